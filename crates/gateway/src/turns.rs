@@ -26,6 +26,9 @@ use crate::elsewhere::Elsewhere;
 /// How often it is looked who takes how much.
 const STRETCH: Duration = Duration::from_millis(100);
 
+/// Between two parts of a list whose keyspace steps back. In one go it would take the thread that serves all others for milliseconds.
+const BETWEEN_PARTS: Duration = Duration::from_millis(1);
+
 /// Calls whose answers go on for as long as there is something to say.
 const STREAMS: [&str; 2] = ["/etcdserverpb.Watch/Watch", "/etcdserverpb.KV/RangeStream"];
 
@@ -87,8 +90,8 @@ impl Serving {
     }
 }
 
-/// An answer that is sent in parts. Those of a stream wait while its keyspace steps back. (A list does not: it would hold memory that
-/// all share. The next requests wait for longer instead.)
+/// An answer that is sent in parts. Those of a stream wait while its keyspace steps back. (Those of a list only for a moment: it
+/// holds memory that all share. The next requests wait for longer instead.)
 struct Long {
     body: Body,
     turns: Turns,
@@ -106,11 +109,12 @@ impl http_body::Body for Long {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        while self.is_stream {
+        loop {
             if let Some(pause) = &mut self.pause {
                 ready!(pause.as_mut().poll(cx));
             }
-            let pause = self.keyspace.upgrade().and_then(|keyspace| keyspace.pause());
+            let pause =
+                self.keyspace.upgrade().filter(|_| self.is_stream).and_then(|keyspace| keyspace.pause());
             self.pause = pause.map(|pause| Box::pin(tokio::time::sleep(pause)));
             if self.pause.is_none() {
                 break;
@@ -120,9 +124,13 @@ impl http_body::Body for Long {
         if let Some(Ok(frame)) = &frame
             && let Some(data) = frame.data_ref()
             && let Some(keyspace) = self.keyspace.upgrade()
-            && keyspace.note_sent(data.len())
         {
-            self.turns.note(&keyspace);
+            if keyspace.note_sent(data.len()) {
+                self.turns.note(&keyspace);
+            }
+            if !self.is_stream && keyspace.steps_back() {
+                self.pause = Some(Box::pin(tokio::time::sleep(BETWEEN_PARTS)));
+            }
         }
         Poll::Ready(frame)
     }
@@ -186,6 +194,7 @@ impl Turns {
             let mut shares = self.shares();
             for (group, pace) in shares.pass_beside(stretch, &parts, self.0.elsewhere.take()) {
                 if let Some(keyspace) = known.get(&group).and_then(Weak::upgrade) {
+                    tracing::debug!(%group, ?pace, slow_micros = shares.slow_micros(), "steps back");
                     keyspace.set_pace(pace);
                 }
             }

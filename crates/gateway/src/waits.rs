@@ -18,7 +18,7 @@ use crate::turns::Turns;
 
 /// How often the others are asked while somebody steps back, and while nobody does.
 const HELD_INTERVAL: Duration = Duration::from_millis(100);
-const INTERVAL: Duration = Duration::from_millis(400);
+const INTERVAL: Duration = Duration::from_millis(200);
 const ANSWER_MAX: Duration = Duration::from_secs(1);
 
 impl Turns {

@@ -83,12 +83,17 @@ pub(crate) async fn follow(keyspace: Arc<Keyspace>) {
             }
             continue;
         }
-        let reads = Arc::clone(&keyspace);
-        let page = tokio::task::spawn_blocking(move || reads.events(from, PAGE_BYTES, with_prev)).await;
-        match page {
-            Ok(Ok(page)) => keyspace.hub.hand_out(from, with_prev, &page),
+        let (reads, (done, handed_out)) = (Arc::clone(&keyspace), tokio::sync::oneshot::channel());
+        // Handing a page out to thousands takes milliseconds, which the runtime's threads do not have.
+        keyspace.run_long_read(move || {
+            if let Ok(page) = reads.events(from, PAGE_BYTES, with_prev) {
+                reads.hub.hand_out(from, with_prev, &page);
+                let _ = done.send(());
+            }
+        });
+        if handed_out.await.is_err() {
             // Their streams will meet the same failure, and tell it.
-            Ok(Err(_)) | Err(_) => keyspace.hub.send_all_off(from),
+            keyspace.hub.send_all_off(from);
         }
     }
 }

@@ -345,9 +345,15 @@ impl Keyspace {
         self.limited()?.pace.clone()
     }
 
+    /// Whether it steps back for others.
+    #[must_use]
+    pub fn steps_back(&self) -> bool {
+        self.pace().is_some()
+    }
+
     /// Runs a read that may take long where it stalls no other request; at low priority while the keyspace steps back for others.
     pub(crate) fn run_long_read(&self, read: impl FnOnce() + Send + 'static) {
-        if self.pace().is_some() {
+        if self.steps_back() {
             self.tables.low_priority.run(read);
         } else {
             tokio::task::spawn_blocking(read);

@@ -13,6 +13,10 @@ const BURST: Duration = Duration::from_millis(5);
 /// request that took long, because of all that was under way when the pace began, keeps a keyspace from everything for many seconds.
 /// Then it is taken for one that asks for nothing any more, its pace ends, and it floods again.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// With many in the line, pauses are so short that each has its turn within this time: `etcdctl` gives up after five seconds.
+const LINE_MAX: Duration = Duration::from_millis(3500);
+/// But the longest pause stays at least so long, or a tenant could get any pace by waiting in numbers.
+const PAUSE_MAX_MIN: Duration = Duration::from_millis(25);
 /// How often who waits looks at the pace, which may change.
 const LOOK: Duration = Duration::from_millis(50);
 
@@ -95,9 +99,10 @@ fn rates(at_a_time: f64) -> (f64, f64) {
     (per_second, per_second * BURST.as_secs_f64())
 }
 
-/// [`PAUSE_MAX`], a quarter more or less.
-fn pause_max() -> u64 {
-    let most = PAUSE_MAX.as_micros() as u64;
+/// The longest pause with so many requests in the line, a quarter more or less.
+fn pause_max(waiting: usize) -> u64 {
+    let each = LINE_MAX / u32::try_from(waiting.max(1)).unwrap_or(u32::MAX);
+    let most = each.clamp(PAUSE_MAX_MIN, PAUSE_MAX).as_micros() as u64;
     most * 3 / 4 + RandomState::new().hash_one(most) % (most / 2)
 }
 
@@ -105,7 +110,7 @@ impl Pace {
     pub(super) fn new(at_a_time: f64) -> Self {
         let (per_second, burst) = rates(at_a_time);
         let bucket = Mutex::new(Bucket::new(per_second, burst, Instant::now()));
-        let (line, pause_max) = (tokio::sync::Mutex::default(), AtomicU64::new(pause_max()));
+        let (line, pause_max) = (tokio::sync::Mutex::default(), AtomicU64::new(pause_max(1)));
         Self { bucket, line, pause_max, usual: AtomicU64::new(1000) }
     }
 
@@ -142,7 +147,8 @@ impl Pace {
         while let Some(pause) = self.pause() {
             tokio::time::sleep(pause).await;
         }
-        self.pause_max.store(pause_max(), Ordering::Relaxed);
+        // The keyspace holds the pace, and so does each of its requests.
+        self.pause_max.store(pause_max(Arc::strong_count(&self) - 1), Ordering::Relaxed);
         let charged = self.usual.load(Ordering::Relaxed);
         self.charge(charged);
         drop(line);
@@ -195,6 +201,17 @@ mod tests {
         let mut pauses = lock(&pace.bucket);
         let pause = pauses.has(0.0, Instant::now()).unwrap_err();
         assert!(pause > PAUSE_MAX / 2 && pause < PAUSE_MAX * 2, "{pause:?}");
+    }
+
+    /// (With the least pace 64 clients got eight turns a second, and their requests timed out.)
+    #[tokio::test]
+    async fn pauses_are_shorter_for_a_long_line_and_not_without_end() {
+        for clients in [64, 10_000] {
+            let pace = Arc::new(Pace::new(1e-6));
+            let _line: Vec<_> = (1..clients).map(|_| Arc::clone(&pace).turn()).collect();
+            drop(Arc::clone(&pace).turn().await);
+            assert!(pace.pause_max() * 64 < Duration::from_secs(5) && pace.pause_max() > PAUSE_MAX_MIN / 2);
+        }
     }
 
     #[test]

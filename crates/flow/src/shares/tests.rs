@@ -1,0 +1,276 @@
+use super::*;
+
+const STRETCH: u64 = 100_000;
+
+/// A store that serves `cores` requests at a time, of a millisecond each. What there is more makes all of them slower.
+struct Store {
+    shares: Shares,
+    paces: BTreeMap<GroupId, f64>,
+    cores: f64,
+    /// Something else makes all requests so many times slower.
+    troubled: f64,
+}
+
+impl Store {
+    fn new() -> Self {
+        Self { shares: Shares::default(), paces: BTreeMap::new(), cores: 4.0, troubled: 1.0 }
+    }
+
+    /// Tenants that would have so many requests at a time: how long one takes in the end, as a multiple of the least, and what
+    /// each tenant got at a time.
+    fn play(&mut self, stretches: usize, tenants: &[(u64, u32, f64)]) -> (f64, Vec<f64>) {
+        let (mut slowness, mut got) = (0.0, Vec::new());
+        for _ in 0..stretches {
+            got = tenants
+                .iter()
+                .map(|(id, _, wants)| wants.min(self.paces.get(&GroupId(*id)).copied().unwrap_or(f64::MAX)))
+                .collect();
+            slowness = (got.iter().sum::<f64>() / self.cores).max(1.0) * self.troubled;
+            let parts: Vec<_> = tenants
+                .iter()
+                .zip(&got)
+                .map(|((id, weight, _), got)| {
+                    let micros = (got * STRETCH as f64) as u64;
+                    let requests = (micros as f64 / (1000.0 * slowness)).ceil() as u64;
+                    // A quiet tenant asks as often, and waits longer.
+                    let micros = if *got < 0.1 { requests * (1000.0 * slowness) as u64 } else { micros };
+                    let are_slow = 1000.0 * slowness > self.shares.slow_micros() as f64;
+                    let slow = if are_slow { requests } else { 0 };
+                    Part { group: GroupId(*id), weight: *weight, requests, micros, slow, sent_micros: 0 }
+                })
+                .collect();
+            for (group, pace) in self.shares.pass(STRETCH, &parts) {
+                match pace {
+                    Some(pace) => self.paces.insert(group, pace),
+                    None => self.paces.remove(&group),
+                };
+            }
+        }
+        (slowness, got)
+    }
+}
+
+fn quiet() -> Vec<(u64, u32, f64)> {
+    (10..30).map(|id| (id, 1, 0.02)).collect()
+}
+
+#[test]
+fn one_that_floods_steps_back_until_the_others_are_well_and_comes_back() {
+    let mut store = Store::new();
+    store.play(50, &quiet());
+    let flood = [&[(1, 1, 64.0)][..], &quiet()[..]].concat();
+    let (slowness, got) = store.play(100, &flood);
+    assert!(slowness < 2.0, "{slowness}");
+    assert!(got[0] > 1.5, "it is left what nobody needs: {}", got[0]);
+    store.play(150, &quiet());
+    assert!(!store.shares.holds(), "it has gone long ago");
+}
+
+/// (The flood came in at one store, and those who suffered were at another.)
+#[test]
+fn one_that_floods_steps_back_for_those_at_another_store() {
+    let (mut there, mut here) = (Shares::default(), Shares::default());
+    let wait = |micros: u64, slow| [part(2, 10, 10 * micros, slow), part(3, 10, 10 * micros, slow)];
+    for _ in 0..50 {
+        there.pass(STRETCH, &wait(1000, 0));
+    }
+    let (usual, mut heard, mut pace) = (there.slow_micros(), there.waits(false), None);
+    for _ in 0..100 {
+        let suffers = pace.is_none_or(|pace| pace > 4.0);
+        there.pass(STRETCH, &if suffers { wait(9000, 5) } else { wait(1000, 0) });
+        let all = there.waits(here.is_anybody_large());
+        let elsewhere = all.since(heard);
+        heard = all;
+        let floods = part(1, 1000, 64 * STRETCH, 0);
+        if let Some((_, told)) = here.pass_beside(STRETCH, &[floods], elsewhere).pop() {
+            pace = told;
+        }
+    }
+    assert!(pace.is_some_and(|pace| pace < 8.0), "{pace:?}");
+    let now = there.slow_micros();
+    assert!(now < 2 * usual, "what the flood costs is not taken for usual: {usual} became {now}");
+    assert_eq!(here.busy().collect::<Vec<_>>(), [GroupId(1)]);
+}
+
+#[test]
+fn another_store_may_say_anything() {
+    let most = Waits { tenants: u64::MAX, requests: u64::MAX, micros: u64::MAX, slow: u64::MAX };
+    let mut shares = Shares::default();
+    for elsewhere in [most, Waits::default(), Waits { requests: 0, ..most }, most] {
+        let told = shares.pass_beside(STRETCH, &[part(1, 1, 1, u64::MAX / 2)], elsewhere);
+        assert!(told.iter().all(|(_, pace)| pace.is_none_or(f64::is_finite)), "{told:?}");
+    }
+}
+
+#[test]
+fn nobody_steps_back_for_long_where_it_is_of_no_use() {
+    let mut store = Store::new();
+    store.play(50, &quiet());
+    store.troubled = 5.0;
+    let busy = [&[(1, 1, 3.0)][..], &quiet()[..]].concat();
+    let held = (0..1000).filter(|_| store.play(1, &busy).1[0] < 3.0).count();
+    assert!(held < 200, "{held} of 1000 stretches");
+}
+
+/// Two small tenants whose requests take a millisecond.
+const QUICK: [Part; 2] = [part(2, 10, 10_000, 0), part(3, 10, 10_000, 0)];
+
+/// What a store knows after so many stretches of them alone.
+fn after_quiet(stretches: usize) -> Shares {
+    let mut shares = Shares::default();
+    for _ in 0..stretches {
+        shares.pass(STRETCH, &QUICK);
+    }
+    shares
+}
+
+const fn part(id: u64, requests: u64, micros: u64, slow: u64) -> Part {
+    Part { group: GroupId(id), weight: 1, requests, micros, slow, sent_micros: 0 }
+}
+
+/// A mean would not show it.
+#[test]
+fn one_slow_request_in_ten_is_enough() {
+    let mut shares = after_quiet(50);
+    let sends = Part { sent_micros: STRETCH, ..part(1, 1, 1000, 0) };
+    for _ in 0..10 {
+        shares.pass(STRETCH, &[sends, part(2, 10, 10_000, 1), part(3, 10, 10_000, 1)]);
+    }
+    let told = shares.pass(STRETCH, &[sends, part(2, 10, 10_000, 0), part(3, 10, 10_000, 0)]);
+    assert!(matches!(told[..], [(GroupId(1), Some(pace))] if pace < 0.2), "{told:?}");
+}
+
+/// Each stretch was looked at for itself: what others bear beside it became usual, and nobody had to step back.
+#[test]
+fn who_floods_with_pauses_steps_back_too() {
+    let mut shares = Shares::default();
+    let quick = part(3, 2, 20_000, 0);
+    for _ in 0..200 {
+        shares.pass(STRETCH, &[part(2, 2, 20_000, 0), quick]);
+    }
+    let before = shares.slow_micros();
+    let lists = Part { sent_micros: 20 * STRETCH, ..part(1, 1, STRETCH, 0) };
+    let mut held = 0;
+    for n in 0..100 {
+        // One request in four waits for a list.
+        let waits = part(2, 2, 60_000, u64::from(shares.slow_micros() < 50_000));
+        let parts = [if shares.holds() { part(2, 2, 20_000, 0) } else { waits }, quick, lists];
+        shares.pass(STRETCH, if n % 4 == 0 { &parts } else { &parts[..2] });
+        held += u32::from(shares.holds());
+    }
+    let now = shares.slow_micros();
+    assert!(now < 2 * before && held > 80, "{before} became {now}; it stepped back in {held} stretches");
+}
+
+/// (On a slow machine five lists a second took all processors, and were too little to count as large.)
+#[test]
+fn few_long_lists_a_second_step_back_and_a_single_one_does_not() {
+    let list = Part { weight: 4, sent_micros: 50_000, ..part(1, 1, 15_000, 1) };
+    let slowed = |id| Part { weight: 4, ..part(id, 2, 16_000, 2) };
+    let is_held = |every: u32| {
+        let (mut shares, parts) = (after_quiet(50), [slowed(2), slowed(3), list]);
+        (0..20).any(|n| !shares.pass(STRETCH, &parts[..if n % every == 0 { 3 } else { 2 }]).is_empty())
+    };
+    assert!(is_held(2) && !is_held(20));
+}
+
+/// (Between its requests the others counted as alone, and what they bore became usual.)
+#[test]
+fn nothing_becomes_usual_in_the_pauses_of_one_that_steps_back() {
+    let mut shares = after_quiet(50);
+    let parts = [part(2, 10, 30_000, 2), part(3, 10, 30_000, 2), part(1, 1000, 64 * STRETCH, 0)];
+    for _ in 0..3 {
+        shares.pass(STRETCH, &parts);
+    }
+    let before = shares.slow_micros();
+    for _ in 0..12 {
+        shares.pass(STRETCH, &parts[..2]);
+    }
+    assert!(shares.holds() && shares.slow_micros() == before);
+}
+
+/// (It would have waited for its next request for half a second.)
+#[test]
+fn a_quiet_one_whose_request_takes_long_is_not_held() {
+    let mut shares = after_quiet(50);
+    let floods = part(1, 1000, 64 * STRETCH, 0);
+    let mut held = 0;
+    for n in 0..20 {
+        let long = part(4, 1, if n % 10 == 5 { 30_000 } else { 1000 }, u64::from(n % 10 == 5));
+        let told = shares.pass(STRETCH, &[floods, part(2, 10, 30_000, 5), part(3, 10, 30_000, 5), long]);
+        assert!(told.iter().all(|(group, _)| *group == GroupId(1)), "{told:?}");
+        held += told.len();
+    }
+    assert!(held > 10, "the flood is: {held}");
+}
+
+/// (It was taken for one that has gone, flooded for a moment, and was held again: every ten seconds.)
+#[test]
+fn who_is_served_once_in_a_while_is_still_there() {
+    let mut shares = after_quiet(50);
+    let suffering = [part(1, 1000, 64 * STRETCH, 0), part(2, 10, 90_000, 5), part(3, 10, 90_000, 5)];
+    while !shares.holds() {
+        shares.pass(STRETCH, &suffering);
+    }
+    for n in 0..1000 {
+        let [a, b] = QUICK;
+        // Its pace is the least, and each of its requests still disturbs somebody.
+        let parts = [a, Part { slow: 1, ..b }, part(1, 1, 2500, 0)];
+        shares.pass(STRETCH, if n % 5 == 0 { &parts } else { &parts[..2] });
+        assert!(shares.holds(), "after {n} stretches");
+    }
+}
+
+/// The small ones are as slow as with the least pace, though less than at the beginning: it was more than the flood.
+#[test]
+fn nobody_has_the_least_pace_for_ever() {
+    let mut shares = after_quiet(200);
+    let floods = part(1, 1000, 64 * STRETCH, 0);
+    let mut paces = Vec::new();
+    for n in 0..3000 {
+        // One request in twenty takes 4 ms; at the beginning nearly all do.
+        let slow = if n < 10 { 9 } else { 1 };
+        let slow = if shares.slow_micros() < 4000 { slow } else { 0 };
+        let told = shares.pass(STRETCH, &[floods, part(2, 10, 13_000, slow), part(3, 10, 10_000, 0)]);
+        paces.extend(told.into_iter().filter_map(|(_, pace)| pace));
+    }
+    let least = paces.iter().position(|pace| *pace <= PACE_MIN);
+    assert!(least.is_some_and(|at| at < 300), "{least:?}");
+    assert!(paces.last().is_some_and(|pace| *pace > 10.0 * PACE_MIN), "{:?}", paces.last());
+}
+
+/// Something else makes all requests slow for a while, so that stepping back seems to be of no use. Then only the flood does.
+#[test]
+fn who_has_given_up_holding_finds_out_that_it_was_of_use() {
+    let mut store = Store::new();
+    store.play(50, &quiet());
+    let flood = [&[(1, 1, 64.0)][..], &quiet()[..]].concat();
+    store.troubled = 5.0;
+    let given_up = (0..200).find(|_| {
+        store.play(1, &flood);
+        store.shares.rest > 0
+    });
+    assert!(given_up.is_some());
+    store.troubled = 1.0;
+    let stretches = (0..REST).take_while(|_| store.play(1, &flood).1[0] > 20.0).count();
+    assert!(stretches < 5, "{stretches}");
+}
+
+#[test]
+fn who_is_alone_or_like_all_others_is_never_held() {
+    let mut store = Store::new();
+    store.play(100, &[(1, 1, 64.0)]);
+    assert!(!store.shares.holds());
+    let equal: Vec<_> = (1..100).map(|id| (id, 1, 1.0)).collect();
+    store.play(20, &quiet());
+    store.play(100, &equal);
+    assert!(!store.shares.holds());
+}
+
+#[test]
+fn weight_is_a_larger_share() {
+    let mut store = Store::new();
+    store.play(50, &quiet());
+    let (_, got) = store.play(200, &[&[(1, 4, 64.0), (2, 1, 64.0)][..], &quiet()[..]].concat());
+    assert!(got[0] > 3.9 * got[1], "{got:?}");
+}
