@@ -12,7 +12,7 @@
 //! ahead of the last whole batch (`engine.rs` looks).
 
 use std::fs::{self, File};
-use std::io::{self, BufReader, ErrorKind, Read, Seek as _};
+use std::io::{self, BufReader, ErrorKind, Read};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
@@ -79,11 +79,12 @@ fn leave_memory(path: &Path) -> io::Result<()> {
 
 /// Where the first batch begins that is not whole, and the sequence number of the one before.
 fn whole_batches(file: &File) -> io::Result<(u64, Option<u64>)> {
-    let mut journal = BufReader::with_capacity(BUFFER_BYTES, file);
+    // It counts what is read: to ask the file would be a system call for each batch.
+    let mut journal = BufReader::with_capacity(BUFFER_BYTES, file).take(u64::MAX);
     let (mut end, mut last) = (0, None);
     loop {
         match read_batch(&mut journal) {
-            Ok(number) => (end, last) = (journal.stream_position()?, Some(number)),
+            Ok(number) => (end, last) = (u64::MAX - journal.limit(), Some(number)),
             Err(e) if matches!(e.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof) => {
                 return Ok((end, last));
             }

@@ -12,9 +12,10 @@
 //! everything. The log's sled gives no room back under data that lives long, and would tie the fate of the log to
 //! that of the state.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use fjall::compaction::Leveled;
 use fjall::config::{BlockSizePolicy, CompressionPolicy};
@@ -35,6 +36,7 @@ use crate::heads::Heads;
 use crate::inventory::Inventory;
 use crate::journal;
 use crate::low_priority::LowPriority;
+use crate::mvcc::records::Revision;
 use crate::mvcc::slot::{self, SlotMeta};
 use crate::set_aside;
 use crate::writeback::Writeback;
@@ -99,6 +101,9 @@ const BLOCK_BYTES: u32 = 4 << 10;
 /// How many tables there are.
 const TABLES: usize = 7;
 
+/// Versions that the removal of compacted ones has passed and left, by slot and revision: how long each is, and whether it is in `index`.
+type Passed = BTreeMap<(u64, Revision), (usize, bool)>;
+
 /// The tables; see `mvcc/records.rs` and `mvcc/slot.rs` for what they hold. One for all keyspaces.
 pub(crate) struct Tables {
     pub(crate) db: Database,
@@ -110,6 +115,7 @@ pub(crate) struct Tables {
     pub(crate) once: fjall::Keyspace,
     pub(crate) control: fjall::Keyspace,
     pub(crate) heads: Heads,
+    pub(crate) passed: Mutex<Passed>,
     pub(crate) writeback: Writeback,
     pub(crate) commits: Commits,
     pub(crate) answers: Answers,
@@ -207,6 +213,7 @@ impl Tables {
             once,
             control,
             heads: Heads::default(),
+            passed: Mutex::default(),
             writeback,
             commits: Commits::default(),
             answers: Answers::new(options.answers_bytes_max),

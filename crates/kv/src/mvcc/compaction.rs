@@ -20,6 +20,9 @@ use crate::mvcc::slot::{self, Cursor, SlotMeta};
 use crate::mvcc::told::Told;
 use crate::tables::Tables;
 
+/// Removals remember so many versions that it has passed, at some 60 bytes each. To look one up again costs a whole block.
+const PASSED_MAX: usize = 1 << 16;
+
 /// What the background thread has to know of a keyspace.
 #[derive(Debug)]
 pub(crate) struct Physical {
@@ -141,6 +144,9 @@ fn remove_some(tables: &Tables, physical: &Physical, records_max: usize) -> Resu
     let mut batch = tables.db.batch();
     let mut index_key = Vec::new();
     let mut more = false;
+    // Forgotten if this step fails.
+    let kept = || tables.passed.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut passed = std::mem::take(&mut *kept());
     let mut at = cursor.revision.max(physical.seen(slot, wanted));
     if let Some(left) = left(slot, at, wanted) {
         for (seen, guard) in snapshot.range(&tables.history, left).enumerate() {
@@ -159,10 +165,18 @@ fn remove_some(tables: &Tables, physical: &Physical, records_max: usize) -> Resu
                 }
                 cursor.freed_bytes += (bytes + HISTORY_KEY_BYTES) as u64;
             };
-            if let Some(old) = version.superseded
-                && let Some(record) = snapshot.get(&tables.history, keys::history_key(slot, old))?
-            {
-                remove(old, record.len(), is_milestone(Version::decode(&record)?.version));
+            if let Some(old) = version.superseded {
+                if let Some((bytes, indexed)) = passed.remove(&(slot, old)) {
+                    remove(old, bytes, indexed);
+                } else if let Some(record) = snapshot.get(&tables.history, keys::history_key(slot, old))? {
+                    remove(old, record.len(), is_milestone(Version::decode(&record)?.version));
+                }
+            }
+            if !version.deletion {
+                if passed.len() >= PASSED_MAX {
+                    passed.pop_first();
+                }
+                passed.insert((slot, revision), (record.len(), is_milestone(version.version)));
             }
             if version.deletion && revision.main < wanted {
                 remove(revision, record.len(), true);
@@ -179,7 +193,9 @@ fn remove_some(tables: &Tables, physical: &Physical, records_max: usize) -> Resu
         *physical.seen.lock().unwrap_or_else(PoisonError::into_inner) = (slot, wanted, at);
     }
     if !more {
+        passed.retain(|(of, _), _| *of != slot);
         physical.done.update(|done| done.max(wanted));
     }
+    *kept() = passed;
     Ok(more)
 }
