@@ -147,7 +147,8 @@ impl AdminService {
     async fn wait_until_known(&self, mut groups: Vec<GroupId>) {
         let known = async {
             loop {
-                groups.retain(|group| !self.directory.knows(*group));
+                groups
+                    .retain(|group| !self.directory.knows(*group) && self.node.dormant_at(*group).is_none());
                 if groups.is_empty() {
                     return;
                 }

@@ -126,9 +126,15 @@ impl AdminService {
         let _ = tokio::time::timeout(CATCH_UP_MAX, self.node.read_barrier(META_GROUP)).await;
     }
 
+    /// Has a group opened if it is dormant here.
+    pub(super) async fn awake(&self, group: GroupId) {
+        pontoon_cluster::dormant::awake(&self.node, &self.directory, group).await;
+    }
+
     /// Waits until a group has a leader that confirms a read here, or has a leader at all if it is not placed here.
     pub(super) async fn wait_until_it_serves(&self, name: &str, group: GroupId) -> Result<(), Status> {
         let serves = async {
+            self.awake(group).await;
             loop {
                 // An older group of the same name may be on its way out.
                 let named = self.directory.is_named(name, group);

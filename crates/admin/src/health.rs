@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::join_all;
-use pontoon_cluster::{reached, restart, vitals};
+use pontoon_cluster::{dormant, reached, restart, vitals};
 use pontoon_gateway::health::resident_bytes;
 use pontoon_gateway::lately::{Lately, millis};
 use pontoon_gateway::{Caller, Tls, files};
@@ -132,6 +132,9 @@ impl AdminService {
         let own = self.header.store.0;
         let members = registry.stores.values().filter(|s| s.state() == StoreState::Member && s.store != own);
         let groups = node.groups();
+        let mut without_leader = dormant::without_quorum(node, &registry);
+        without_leader.extend(groups.iter().filter(|group| node.lacks_leader(**group)));
+        without_leader.sort_unstable();
         let (unwell, unwell_total) = self.unwell(&registry);
         let past = restart::past();
         let name_of = |group: GroupId| registry.group(group).map_or_else(String::new, |g| g.name.clone());
@@ -166,16 +169,12 @@ impl AdminService {
             latencies: lately.latencies(),
             lags: lags.collect(),
             leaders: node.groups_led() as u64,
-            replicas: groups.len() as u64,
+            replicas: (groups.len() + node.dormant_count()) as u64,
             resident_bytes: resident_bytes(),
             restarts: past.restarts,
             restart_reason: past.reason.clone(),
             failure: vitals::failure(node, &self.engine).unwrap_or_default(),
-            without_leader: groups
-                .iter()
-                .filter(|group| node.lacks_leader(**group))
-                .map(|group| group.0)
-                .collect(),
+            without_leader: without_leader.into_iter().map(|group| group.0).collect(),
             unwell,
             unwell_total,
             replica,
@@ -290,6 +289,7 @@ impl AdminService {
 
     /// The same with what its shard knows; `None` if it is not here.
     async fn whole_replica(&self, group: GroupId) -> Option<api::ReplicaHealth> {
+        self.awake(group).await;
         let status = self.node.group_status(group).await?;
         let core = &status.core;
         let mut replica = self.replica(group);

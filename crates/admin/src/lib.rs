@@ -91,7 +91,7 @@ impl AdminService {
         Arc::clone(&self.registry.borrow())
     }
 
-    /// The group of this name that the caller sees, with the id and the kind that the registry gives it.
+    /// The group of this name that the caller sees, with the id and the kind that the registry gives it. Wakes it.
     async fn group_named(&self, caller: &Extensions, name: &str) -> Result<(GroupId, GroupKind), Status> {
         if name == META_NAME && !Caller::is_owner(caller) {
             return Ok((META_GROUP, GroupKind::Meta));
@@ -102,9 +102,11 @@ impl AdminService {
         }
         let registry = self.registry();
         let found = registry.group_named(name).filter(|group| Caller::sees(caller, group));
-        found.map(|g| (g.id(), g.kind())).ok_or_else(|| {
+        let (group, kind) = found.map(|g| (g.id(), g.kind())).ok_or_else(|| {
             Status::not_found(format!("there is no group {name:?}; `pontoon status --wide` shows all groups"))
-        })
+        })?;
+        self.awake(group).await;
+        Ok((group, kind))
     }
 
     /// A store by name, peer address or unique prefix of its id.
@@ -343,6 +345,7 @@ impl Admin for AdminService {
         request: Request<api::DescribeKeyspaceRequest>,
     ) -> Result<Response<api::DescribeKeyspaceResponse>, Status> {
         let record = self.group_of(request.extensions(), GroupKind::Kv, &request.get_ref().name).await?;
+        self.awake(record.id()).await;
         let mut answer =
             api::DescribeKeyspaceResponse { keyspace: Some(self.keyspace(&record)), ..Default::default() };
         if let Some(keyspace) = self.directory.keyspace(record.id()) {

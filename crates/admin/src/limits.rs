@@ -87,6 +87,7 @@ impl Limits for AdminService {
         request: Request<api::GetLimitsRequest>,
     ) -> Result<Response<api::GetLimitsResponse>, Status> {
         let record = self.group_of(request.extensions(), GroupKind::Kv, &request.get_ref().name).await?;
+        self.awake(record.id()).await;
         let taken = self.directory.keyspace(record.id()).map(|keyspace| {
             let Demand { requests, bytes, watches, connections } = keyspace.demand(Instant::now());
             api::KeyspaceUse {

@@ -13,7 +13,7 @@ pub(super) fn figures(node: &Node, engine: &Engine) -> Vec<MemoryFigure> {
     let sum = |f: fn(&pontoon_transport::LinkStatus) -> usize| links.iter().map(f).sum::<usize>() as u64;
     [
         ("resident_bytes", resident_bytes()),
-        ("groups_count", node.groups().len() as u64),
+        ("groups_count", (node.groups().len() + node.dormant_count()) as u64),
         ("log_cached_bytes", log.cached_bytes),
         ("log_pending_bytes", log.pending_bytes),
         ("state_write_buffer_bytes", engine.write_buffer_bytes()),

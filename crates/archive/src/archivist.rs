@@ -1,10 +1,10 @@
 //! Ships what this store leads, for as long as it runs.
 //!
-//! Every group is looked at a few times a second. What has changed goes out in one piece for each group, the oldest changes first.
+//! Groups that change are looked at a few times a second. What is new goes out in one piece for each group, the oldest changes first.
 //! Whole pieces go out beside them now and then: as long as one is on its way, the others carry leases and users as well, so that they
 //! go on from it.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -15,8 +15,8 @@ use pontoon_cluster::KeyspaceDirectory;
 use pontoon_kv::Engine;
 use pontoon_kv::archive::{KeyspaceMark, Moment};
 use pontoon_measure::works::Work;
-use pontoon_node::Node;
-use pontoon_node::meta::{GroupKind, META_GROUP, Registry};
+use pontoon_node::meta::{META_GROUP, Registry};
+use pontoon_node::{ChangedGroups, Node};
 use pontoon_raft_core::types::GroupId;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -121,7 +121,8 @@ impl Archivist {
             groups: HashMap::new(),
             jobs: JoinSet::new(),
             wholes: 0,
-            logs: (None, Vec::new()),
+            changed: self.node.changed_groups(),
+            pending: BTreeSet::new(),
             trouble: Arc::clone(&trouble),
         };
         tokio::join!(shipping.run(), self.keep_catalogue(&bucket, &trouble));
@@ -208,8 +209,9 @@ struct Shipping<'a> {
     jobs: JoinSet<Job>,
     /// Large pieces that are on their way.
     wholes: usize,
-    /// The logs, by the registry that they were taken from.
-    logs: (Option<Arc<Registry>>, Vec<GroupId>),
+    changed: ChangedGroups,
+    /// The groups that may have something to ship, or are in trouble.
+    pending: BTreeSet<GroupId>,
     trouble: Trouble,
 }
 
@@ -229,17 +231,10 @@ impl Shipping<'_> {
         }
     }
 
-    /// All groups with a replica here that can be read.
-    fn sources(&mut self) -> Vec<Source> {
-        let Archivist { engine, directory, registry, .. } = self.archivist;
-        let now = Arc::clone(&registry.borrow());
-        if self.logs.0.as_ref().is_none_or(|known| !Arc::ptr_eq(known, &now)) {
-            let logs = now.groups.values().filter(|record| record.kind() == GroupKind::Log);
-            self.logs.1 = logs.map(|record| record.id()).collect();
-            self.logs.0 = Some(now);
-        }
-        let logs = self.logs.1.iter().filter_map(|group| directory.log(*group)).map(Source::Log);
-        engine.keyspaces().into_iter().map(Source::Keyspace).chain(logs).collect()
+    /// The replica of a group here, if it can be read.
+    fn source(&self, group: GroupId) -> Option<Source> {
+        let Archivist { engine, directory, .. } = self.archivist;
+        engine.keyspace(group).map(Source::Keyspace).or_else(|| directory.log(group).map(Source::Log))
     }
 
     /// Sends what is new on its way.
@@ -247,20 +242,29 @@ impl Shipping<'_> {
         let (archivist, now) = (self.archivist, Instant::now());
         let node = &archivist.node;
         let mut due = Vec::new();
-        let sources = self.sources();
-        // Of what was led and is gone nothing is known any more.
-        let leads =
-            |group: GroupId| node.leadership(group).filter(|(_, leader)| *leader == Some(node.store()));
-        self.groups.retain(|group, known| known.busy || leads(*group).is_some());
-        for source in sources {
-            let id = GroupId(source.group());
-            let Some((term, _)) = leads(id) else { continue };
+        self.pending.extend(self.changed.take().into_keys().filter(|group| *group != META_GROUP));
+        for id in self.pending.clone() {
+            let Some((term, _)) = node.leadership(id).filter(|(_, leader)| *leader == Some(node.store()))
+            else {
+                // Of what was led and is gone nothing is known any more.
+                if !self.groups.get(&id).is_some_and(|known| known.busy) {
+                    self.groups.remove(&id);
+                    self.pending.remove(&id);
+                }
+                continue;
+            };
+            // Before the state is looked at: nobody tells when the rest is applied.
+            let is_applied = node.progress(id).is_some_and(|(commit, applied)| commit == applied);
+            let Some(source) = self.source(id) else { continue };
             let group = self.groups.entry(id).or_default();
             if group.term != term && !group.busy {
                 *group = Group { term, behind: group.behind, ..Group::default() };
             }
             if group.line.is_some_and(|line| line.seen == source.moment(term)) {
                 group.behind = None;
+                if is_applied && group.trouble.is_none() {
+                    self.pending.remove(&id);
+                }
                 continue;
             }
             if !source.is_readable() {
@@ -329,6 +333,7 @@ impl Shipping<'_> {
         let Job { group: id, term, is_large, done } = job;
         self.wholes -= usize::from(is_large);
         let Some(group) = self.groups.get_mut(&id) else { return };
+        self.pending.insert(id);
         if !matches!(done, Done::Whole(_)) {
             group.busy = false;
         }
@@ -375,12 +380,13 @@ impl Shipping<'_> {
     }
 
     fn tell(&self) {
-        let behind = self.groups.values().filter_map(|group| group.behind).min();
-        let done = self.groups.values().filter(|group| group.behind.is_none()).count();
+        let pending = || self.pending.iter().filter_map(|id| self.groups.get(id));
+        let behind = pending().filter_map(|group| group.behind).min();
+        let done = self.groups.len() - pending().filter(|group| group.behind.is_some()).count();
         self.work.at(done as u64, self.groups.len() as u64, "keyspaces");
         self.work.behind(behind.map_or(Duration::ZERO, |since| since.elapsed()));
         let own = self.trouble.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let trouble = own.or_else(|| self.groups.values().find_map(|group| group.trouble.clone()));
+        let trouble = own.or_else(|| pending().find_map(|group| group.trouble.clone()));
         self.work.trouble(&trouble.unwrap_or_default());
     }
 }

@@ -200,7 +200,7 @@ fn page(before: &Sample, now: &Sample, asked: &str, rows: usize) -> Page {
         stores: stores.collect(),
         links: links(&now.status.connections, &names),
         groups_total: groups.len(),
-        without_leader: groups.iter().filter(|g| g.leader.is_none()).count(),
+        without_leader: groups.iter().filter(|g| g.leader.is_none() && g.applied.is_some()).count(),
         entries_per_second: groups.iter().map(rate).sum(),
         groups: {
             groups.truncate(rows);

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
-use pontoon_kv::{Command, Engine, Keyspace, STATE_HASH_VERSION, StateHash};
+use pontoon_kv::{Command, Engine, Keyspace, STATE_HASH_VERSION, StateHash, StoreError};
 use pontoon_node::Node;
 use pontoon_node::meta::{GroupKind, GroupRecord, Registry};
 use pontoon_proto::etcdserverpb::alarm_request::AlarmAction;
@@ -29,19 +29,22 @@ use pontoon_tls::ClientTls;
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
+use self::agenda::Agenda;
 use self::verdict::{Verdict, judge};
+use crate::peers;
 
+mod agenda;
 mod service;
 mod verdict;
 
 pub use service::ReplicasService;
 
-/// How often it is looked which groups are due ...
+/// How often it is looked which groups are due.
 const LOOK: Duration = Duration::from_secs(1);
-/// ... and with many groups so much for each, of which a look takes a thousandth.
-const LOOK_A_GROUP: Duration = Duration::from_millis(1);
+/// So many are looked at before other tasks have their turn.
+const LOOKED_AT_ONCE: usize = 256;
 /// A state that has changed is compared so often.
 const EVERY: Duration = Duration::from_secs(3600);
 /// The same while not all replicas can be asked: what matters is noticed by the start of a store.
@@ -57,7 +60,6 @@ const REACHED_MAX: Duration = Duration::from_secs(2);
 const TRIES: usize = 8;
 /// The longest that anything may take, so that a store that hangs ends nothing for ever.
 const HASHED_MAX: Duration = Duration::from_secs(6 * 3600);
-const CONNECTED_MAX: Duration = Duration::from_secs(2);
 
 /// The alarm names no store: nobody knows which one is wrong.
 const NAMELESS: u64 = 0;
@@ -80,9 +82,13 @@ impl About {
     /// Whether this is to be compared.
     fn is_due(&self, last: Option<&Compared>, now: Instant) -> bool {
         let Some(last) = last else { return true };
+        self.stores != last.about.stores || self.due_at(last).is_some_and(|at| now >= at)
+    }
+
+    /// When that will be, if nothing changes any more.
+    fn due_at(&self, last: &Compared) -> Option<Instant> {
         let is_settled = last.outcome == Outcome::Same && last.about.applied == self.applied;
-        self.stores != last.about.stores
-            || (!is_settled && now.duration_since(last.at) >= last.outcome.rest())
+        (!is_settled).then(|| last.at + last.outcome.rest())
     }
 }
 
@@ -176,6 +182,8 @@ impl Rounds {
         let mut running = JoinSet::new();
         let mut busy = BTreeSet::new();
         let mut starts = Starts::default();
+        let (mut agenda, changed) = (Agenda::default(), self.node.changed_groups());
+        let mut before = Arc::clone(&self.registry.borrow());
         let mut changes = self.registry.clone();
         changes.mark_changed();
         let mut next = tokio::time::Instant::now() + LOOK;
@@ -190,21 +198,42 @@ impl Rounds {
                 }
             }
             let registry = Arc::clone(&self.registry.borrow());
-            compared.retain(|group, _| self.leads(*group));
+            agenda.add(changed.take().into_keys());
+            if !Arc::ptr_eq(&before, &registry) {
+                agenda.add(
+                    registry.groups.changes_since(&before.groups).iter().map(|change| GroupId(change.group)),
+                );
+                if before.stores != registry.stores {
+                    agenda.add(compared.keys().copied());
+                }
+                before = Arc::clone(&registry);
+            }
             // Whoever leads now finds it out for itself.
             for group in self.node.differing().into_keys().filter(|group| !self.leads(*group)) {
                 self.node.note_differing(group, None);
             }
-            for record in registry.groups.values() {
-                let group = record.id();
-                let kept = record.replicas.len() > 1 && record.kind() == GroupKind::Kv;
-                if !kept || busy.contains(&group) || !self.leads(group) {
+            for (n, group) in (1_usize..).zip(agenda.take(Instant::now())) {
+                if n.is_multiple_of(LOOKED_AT_ONCE) {
+                    tokio::task::yield_now().await;
+                }
+                let is_kept = |record: &&GroupRecord| {
+                    record.replicas.len() > 1 && record.kind() == GroupKind::Kv && self.leads(group)
+                };
+                let Some(record) = registry.groups.get(&group.0).filter(is_kept) else {
+                    compared.remove(&group);
+                    continue;
+                };
+                if busy.contains(&group) {
                     continue;
                 }
-                let applied = self.node.progress(group).map_or(LogIndex::ZERO, |(_, applied)| applied);
+                // What is committed is applied in a moment, and nobody tells of that.
+                let applied = self.node.progress(group).map_or(LogIndex::ZERO, |(commit, _)| commit);
                 let about = About::of(&registry, record, applied);
                 let (last, now) = (compared.get(&group), Instant::now());
                 if !about.is_due(last, now) {
+                    if let Some(at) = last.and_then(|last| about.due_at(last)) {
+                        agenda.add_at(at, group);
+                    }
                     continue;
                 }
                 if last.is_none()
@@ -217,7 +246,7 @@ impl Rounds {
                 while running.len() >= AT_A_TIME {
                     tokio::select! {
                         () = stop.cancelled() => return,
-                        done = running.join_next() => note(done, &mut compared, &mut busy),
+                        done = running.join_next() => agenda.add(note(done, &mut compared, &mut busy)),
                     }
                 }
                 busy.insert(group);
@@ -226,13 +255,12 @@ impl Rounds {
                 tokio::time::sleep(PAUSE).await;
             }
             while let Some(done) = running.try_join_next() {
-                note(Some(done), &mut compared, &mut busy);
+                agenda.add(note(Some(done), &mut compared, &mut busy));
             }
             if running.is_empty() {
                 self.lines().clear();
             }
-            let groups = u32::try_from(registry.groups.len()).unwrap_or(u32::MAX);
-            next = tokio::time::Instant::now() + LOOK.max(LOOK_A_GROUP * groups);
+            next = tokio::time::Instant::now() + LOOK;
         }
     }
 
@@ -411,12 +439,7 @@ impl Rounds {
         {
             return Some(client.clone());
         }
-        let endpoint = Endpoint::from_shared(format!("http://{address}")).ok()?;
-        let endpoint = endpoint
-            .connect_timeout(CONNECTED_MAX)
-            .http2_keep_alive_interval(Duration::from_secs(10))
-            .keep_alive_timeout(Duration::from_secs(10));
-        let client = ReplicasClient::new(pontoon_tls::lazy_channel(&endpoint, self.links.clone()));
+        let client = ReplicasClient::new(peers::channel(&address, self.links.clone())?);
         self.lines().insert(store, (address, client.clone()));
         Some(client)
     }
@@ -458,28 +481,34 @@ fn is_alarmed(keyspace: &Keyspace) -> bool {
 
 async fn own_hash(keyspace: &Arc<Keyspace>, index: LogIndex) -> Result<Option<u64>, Missed> {
     match keyspace.hash_at(index, REACHED_MAX).await {
+        // It is being fetched from another store.
+        Err(_) if keyspace.is_withheld() => Ok(None),
+        hash => hashed(keyspace.group(), hash),
+    }
+}
+
+fn hashed(group: GroupId, hash: Result<StateHash, StoreError>) -> Result<Option<u64>, Missed> {
+    match hash {
         Ok(StateHash::At(hash)) => Ok(Some(hash)),
         Ok(StateHash::Passed) => Err(Missed::Passed),
         Ok(StateHash::Behind) => Err(Missed::Behind),
-        // It is being fetched from another store.
-        Err(_) if keyspace.is_withheld() => Ok(None),
         Err(error) => {
-            tracing::warn!(group = %keyspace.group(), %error, "cannot hash a state");
+            tracing::warn!(%group, %error, "cannot hash a state");
             Ok(None)
         }
     }
 }
 
-/// Notes the end of a comparison. A group whose comparison has panicked stays busy: once is enough.
+/// Notes the end of a comparison, and returns its group. One whose comparison has panicked stays busy: once is enough.
 fn note(
     done: Option<Result<(GroupId, About, Outcome), JoinError>>,
     compared: &mut BTreeMap<GroupId, Compared>,
     busy: &mut BTreeSet<GroupId>,
-) {
-    if let Some(Ok((group, about, outcome))) = done {
-        busy.remove(&group);
-        compared.insert(group, Compared { about, outcome, at: Instant::now() });
-    }
+) -> Option<GroupId> {
+    let (group, about, outcome) = done?.ok()?;
+    busy.remove(&group);
+    compared.insert(group, Compared { about, outcome, at: Instant::now() });
+    Some(group)
 }
 
 #[cfg(test)]

@@ -12,12 +12,13 @@
 //! | `join.rs`, `join/` | a new store asks to be let in; the side that is asked |
 //! | `registry.rs` | changes of the registry, asked of the meta group |
 //! | `reconcile.rs`, `opening.rs`, `directory.rs` | this store follows the registry; which keyspaces and logs it serves |
+//! | `dormant.rs` | keyspaces that are opened when they are needed |
 //! | `members.rs`, `move_pace.rs`, `survey.rs`, `spread.rs` | members of groups, how fast they move, and their leaders |
 //! | `compare.rs`, `compare/` | replicas compare their states |
 //! | `diagnosis.rs`, `diagnosis/` | what is wrong, told by facts |
 //! | `vitals.rs`, `revive.rs` | what a store cannot do without; when failed replicas are opened again |
 //! | `consensus.rs` | what the etcd services need of the node |
-//! | `reach.rs` | finds healthy stores |
+//! | `reach.rs`, `peers.rs` | finds healthy stores; calls them |
 //! | `identity.rs`, `random.rs` | ids that are derived from the names of a static start; ids that are drawn |
 //! | `operator_token.rs` | by what operators log in |
 //! | `whereabouts.rs`, `dialable.rs` | where the other stores are dialled, and what they are told to dial |
@@ -35,6 +36,7 @@ pub mod data_dir;
 pub mod diagnosis;
 mod dialable;
 mod directory;
+pub mod dormant;
 mod error;
 pub mod identity;
 mod ids;
@@ -44,6 +46,7 @@ mod move_pace;
 mod opening;
 mod operator_token;
 mod patience;
+mod peers;
 pub mod privacy;
 mod random;
 mod reach;

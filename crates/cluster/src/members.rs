@@ -6,7 +6,7 @@
 //! the store hears by it what is wished. Then it gets a tombstone. Its peers drop their connections and refuse its
 //! next hello as that of a removed store, which notes this and ends.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -112,18 +112,18 @@ impl Members {
         let mut ends = self.node.server_changes();
         let mut spread = Spread::default();
         let mut pace = Paced::new();
-        let mut survey = Survey::default();
+        let mut survey = Survey::new(&self.node);
         loop {
             let registry = Arc::clone(&self.registry.borrow_and_update());
             let is_busy = is_busy(&registry);
             pace.pass(&self.node, is_busy);
             pace.forget_removed(&registry);
-            let has_looked = survey.look(&self.node, &registry, spread.goes_on());
+            let has_news = survey.look(&self.node, &registry);
             self.lead(&registry, survey.strange(), &mut pace).await;
             self.plan().await;
             if is_busy {
                 spread.wait();
-            } else if has_looked {
+            } else if has_news || spread.goes_on() {
                 spread.step(&self.node, &registry).await;
             }
             let pause = if is_busy { pace.wait().min(BUSY_INTERVAL) } else { REST_INTERVAL };
@@ -146,9 +146,9 @@ impl Members {
     /// be removed stays to be removed; but a replica that it wishes to join may have gone meanwhile. Then it is taken in as a
     /// learner that never answers, which costs the group nothing, and goes again when the registry here has caught up
     /// ([`strangers`]). What the registry is told on the other hand is asked of the group first ([`Members::is_gone`]).
-    async fn lead(&self, registry: &Registry, strange: &[u64], pace: &mut Paced) {
+    async fn lead(&self, registry: &Registry, strange: &BTreeSet<GroupId>, pace: &mut Paced) {
         let goes = registry.stores.get(&self.node.store().0).is_some_and(|own| own.goes());
-        let strange = strange.iter().filter_map(|id| registry.group(GroupId(*id)));
+        let strange = strange.iter().filter_map(|id| registry.group(*id));
         let groups: Vec<_> =
             if goes { registry.all_groups().collect() } else { unsettled(registry).chain(strange).collect() };
         for group in groups {

@@ -12,6 +12,7 @@ use pontoon_node::{DriverStep, LogDigest, Node, Opening};
 use pontoon_raft_core::types::{GroupId, ReplicaId};
 
 use crate::directory::Hosted;
+use crate::dormant;
 use crate::reconcile::Reconciler;
 
 /// So many are opened, or destroyed, in one go: enough to share what a sync costs, few enough that the first of them need not wait long.
@@ -52,18 +53,25 @@ impl Reconciler {
         while groups.peek().is_some() {
             by_stores.extend(self.node.take_asked());
             let some = by_stores.len().min(AT_A_TIME);
-            // None twice.
             let mut asked = self.directory.take_asked();
             asked.extend(by_stores.drain(..some));
             let asked = asked.into_iter().map(|group| group.0).filter(|id| registry.groups.contains_key(id));
-            again.extend(self.follow_each(registry, asked).await);
-            again.extend(self.follow_each(registry, groups.by_ref().take(AT_A_TIME)).await);
+            again.extend(self.follow_each(registry, asked.collect()).await);
+            again.extend(self.open_woken(registry).await);
+            again.extend(self.follow_each(registry, groups.by_ref().take(AT_A_TIME).collect()).await);
         }
         again
     }
 
+    /// Opens some of the dormant replicas that were woken, and returns those that have to be tried again. One that the registry does
+    /// not know yet is opened when it does.
+    pub(crate) async fn open_woken(&self, registry: &Registry) -> BTreeSet<u64> {
+        let woken = self.node.take_woken(AT_A_TIME).into_iter().map(|group| group.0);
+        self.follow_each(registry, woken.collect()).await
+    }
+
     /// Makes the replicas of these groups what the registry wishes, and returns those that have to be tried again.
-    async fn follow_each(&self, registry: &Registry, groups: impl IntoIterator<Item = u64>) -> BTreeSet<u64> {
+    async fn follow_each(&self, registry: &Registry, groups: BTreeSet<u64>) -> BTreeSet<u64> {
         let (mut again, mut wanted, mut deleted) = (BTreeSet::new(), Vec::new(), Vec::new());
         for id in groups {
             match registry.groups.get(&id) {
@@ -156,6 +164,11 @@ impl Reconciler {
             self.directory.follow(record, store);
             return Look::Done;
         };
+        if dormant::stays(&self.node, record) && !self.directory.is_open(group) {
+            // An older registry may have had it elsewhere.
+            self.directory.remove(group);
+            return Look::Done;
+        }
         if self.directory.is_to_rest(record) {
             // Opened anew, it has none of the streams that clients had: they hear that it is gone.
             self.directory.closing(group);

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 use pontoon_kv::Engine;
 use pontoon_node::meta::{META_GROUP, Registry, StoreRecord, StoreState, meta_command};
 use pontoon_node::{DriverStep, LogDigest, Node};
@@ -94,19 +94,48 @@ impl Reconciler {
             let (all_closed, closed) = self.close_stopped().await;
             let complete = self.follow(&registry).await && all_closed;
             self.replace_bad_states(closed).await;
-            tokio::select! {
-                () = stop.cancelled() => return,
-                changed = self.registry.changed() => if changed.is_err() { return },
-                changed = self.advertised.changed() => {
-                    if changed.is_err() {
-                        return;
+            let mut retry = (!complete).then(|| tokio::time::Instant::now() + RETRY);
+            loop {
+                tokio::select! {
+                    () = stop.cancelled() => return,
+                    changed = self.registry.changed() => if changed.is_err() { return },
+                    changed = self.advertised.changed() => {
+                        if changed.is_err() {
+                            return;
+                        }
+                        // Somebody is to be dialled elsewhere.
+                        self.followed.stores = None;
                     }
-                    // Somebody is to be dialled elsewhere.
-                    self.followed.stores = None;
+                    changed = self.stopped.changed() => if changed.is_err() { return },
+                    Some(()) = OptionFuture::from(retry.map(tokio::time::sleep_until)) => {}
+                    () = self.node.until_woken() => {
+                        if !self.follow_woken(&registry).await {
+                            retry.get_or_insert_with(|| tokio::time::Instant::now() + RETRY);
+                        }
+                        continue;
+                    }
                 }
-                changed = self.stopped.changed() => if changed.is_err() { return },
-                () = tokio::time::sleep(RETRY), if !complete => {}
+                break;
             }
+        }
+    }
+
+    /// Opens replicas that were woken; `false` if something is left to try again.
+    async fn follow_woken(&mut self, registry: &Registry) -> bool {
+        let left = self.open_woken(registry).await;
+        self.followed.left.extend(left);
+        self.followed.left.is_empty()
+    }
+
+    /// Waits for something that may take seconds, and opens the replicas that are woken meanwhile.
+    async fn beside_woken<T>(&mut self, registry: &Registry, work: impl Future<Output = T>) -> T {
+        let mut work = std::pin::pin!(work);
+        loop {
+            tokio::select! {
+                done = &mut work => return done,
+                () = self.node.until_woken() => {}
+            }
+            self.follow_woken(registry).await;
         }
     }
 
@@ -170,7 +199,7 @@ impl Reconciler {
                 Swept::Failed => return false,
             }
         }
-        complete && self.announce(registry).await
+        complete && self.announce(registry).await && self.followed.left.is_empty()
     }
 
     /// Opens what the registry has here, whatever was done before.
@@ -202,9 +231,15 @@ impl Reconciler {
 
     /// Destroys the states that have no log, and get none: their replica was destroyed, or never quite opened, when the
     /// process died.
-    async fn forget_orphans(&self, registry: &Registry) -> Swept {
+    async fn forget_orphans(&mut self, registry: &Registry) -> Swept {
         let engine = self.engine.clone();
-        let listed = tokio::task::spawn_blocking(move || engine.groups()).await;
+        let log = self.node.log().clone();
+        let without_log = move || {
+            engine
+                .groups()
+                .map(|all| all.into_iter().filter(|group| log.group(*group).is_none()).collect::<Vec<_>>())
+        };
+        let listed = self.beside_woken(registry, tokio::task::spawn_blocking(without_log)).await;
         let states = match listed {
             Ok(Ok(groups)) => groups,
             Ok(Err(error)) => {
@@ -217,9 +252,6 @@ impl Reconciler {
         let (mut swept, mut orphans) = (Swept::All, Vec::new());
         for group in states {
             let log = self.node.log();
-            if log.group(group).is_some() {
-                continue;
-            }
             let is_orphan = match registry.groups.get(&group.0) {
                 // It is about to be opened, unless the registry is older than what was done by its word.
                 Some(record) => record.on(self.node.store().0).is_none_or(|own| {
@@ -305,13 +337,14 @@ impl Reconciler {
     }
 
     /// Tells the others this store's name, addresses and start, if they know other ones.
-    async fn announce(&self, registry: &Registry) -> bool {
+    async fn announce(&mut self, registry: &Registry) -> bool {
         let Some(known) = registry.stores.get(&self.own.store) else { return true };
         let own = StoreRecord { state: known.state, learner: known.learner, ..self.own.clone() };
         if *known == own {
             return true;
         }
-        match change_registry(&self.node, meta_command::Change::AnnounceStore(self.own.clone())).await {
+        let (node, change) = (self.node.clone(), meta_command::Change::AnnounceStore(self.own.clone()));
+        match self.beside_woken(registry, change_registry(&node, change)).await {
             Ok(reply) if reply.error.is_empty() => true,
             Ok(reply) if reply.removed => {
                 self.node.mark_removed(reply.error);

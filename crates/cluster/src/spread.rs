@@ -2,9 +2,10 @@
 //! left alone, so that an operator who moves a leadership is not contradicted.
 
 use std::collections::BTreeMap;
+use std::time::Instant;
 
 use pontoon_node::Node;
-use pontoon_node::meta::{META_GROUP, Registry, StoreRecord};
+use pontoon_node::meta::{Registry, StoreRecord};
 use pontoon_raft_core::types::{GroupId, StoreId};
 
 use crate::reach::{leads, reached};
@@ -19,11 +20,16 @@ const STEP_MIN: usize = 4;
 const STEP_PART: usize = 256;
 /// So many looks in a row must find the difference: after a restart leaders move by themselves.
 const LOOKS: u32 = 3;
+/// A look at all groups is followed by a rest of this many times as long.
+const REST: u32 = 20;
 
 /// What a store remembers between two looks.
 #[derive(Debug, Default)]
 pub(crate) struct Spread {
     looks: u32,
+    rests_until: Option<Instant>,
+    /// A look was left out for that.
+    is_due: bool,
 }
 
 impl Spread {
@@ -34,11 +40,16 @@ impl Spread {
 
     /// Whether the last look has found something to do.
     pub(crate) fn goes_on(&self) -> bool {
-        self.looks > 0
+        self.looks > 0 || self.is_due
     }
 
     /// Looks, and hands some leaderships over if that makes them more even.
     pub(crate) async fn step(&mut self, node: &Node, registry: &Registry) {
+        let began = Instant::now();
+        self.is_due = self.rests_until.is_some_and(|until| began < until);
+        if self.is_due {
+            return;
+        }
         // One that does not answer would cost each of these groups an election timer in which it takes no commands.
         let links = node.transport().links();
         let reached = reached(&links);
@@ -46,14 +57,21 @@ impl Spread {
             s.stays() && !s.learner && (s.store == node.store().0 || reached.contains(&s.store))
         };
         let stores: Vec<_> = registry.stores.values().filter(takes).map(|s| s.store).collect();
+        let (known, said) = (node.leaders(), leads(&links));
+        let led_by = |store: &u64| known.get(&StoreId(*store)).max(said.get(store)).copied().unwrap_or(0);
+        if !stores.iter().any(|store| is_uneven(node.groups_led(), led_by(store))) {
+            self.looks = 0;
+            return;
+        }
         let leader = |group: GroupId| node.leadership(group).and_then(|(_, leader)| leader).map(|s| s.0);
-        let groups: Vec<_> = registry
-            .groups
-            .values()
-            .filter(|g| g.id() != META_GROUP)
+        let groups: Vec<_> = node
+            .groups()
+            .into_iter()
+            .filter_map(|group| registry.groups.get(&group.0))
             .map(|g| (g.id(), leader(g.id()), g.voters().map(|r| r.store).collect()))
             .collect();
-        let moves = choose(node.store().0, &stores, &groups, &leads(&links));
+        let moves = choose(node.store().0, &stores, &groups, &said);
+        self.rests_until = Some(Instant::now() + began.elapsed() * REST);
         self.looks = if moves.is_empty() { 0 } else { self.looks + 1 };
         if self.looks < LOOKS {
             return;
@@ -64,6 +82,11 @@ impl Spread {
             }
         }
     }
+}
+
+/// Whether a store leads too many groups beside another one.
+fn is_uneven(mine: usize, theirs: usize) -> bool {
+    mine.saturating_sub(theirs) > DIFFERENCE_MIN.max(mine / DIFFERENCE_PART)
 }
 
 /// Which of `own`'s leaderships should go where. `groups`: the leader, if known here, and the voters of each. `said`: how many
@@ -95,7 +118,7 @@ fn choose(
         let Some(&mine) = led.get(&own) else { return moves };
         let least = voters.iter().filter_map(|s| Some((*led.get(s)?, *s))).min();
         if let Some((theirs, to)) = least
-            && mine - theirs.min(mine) > DIFFERENCE_MIN.max(mine / DIFFERENCE_PART)
+            && is_uneven(mine, theirs)
         {
             moves.push((*group, to));
             *led.entry(own).or_default() -= 1;

@@ -121,8 +121,8 @@ pub async fn look_after(engine: Engine, node: Node) {
 
 /// Whether all groups of this store have their states.
 fn is_complete(engine: &Engine, node: &Node) -> bool {
-    let open = node.groups();
+    let is_there = |group: &GroupId| node.progress(*group).is_some() || node.dormant_at(*group).is_some();
     node.lost_states().is_empty()
-        && node.log().groups().iter().all(|group| open.contains(group))
+        && node.log().groups().iter().all(is_there)
         && engine.keyspaces().iter().all(|keyspace| !keyspace.is_withheld())
 }

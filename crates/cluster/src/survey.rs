@@ -1,24 +1,21 @@
-//! What a store can only know of its groups by looking at all of them: how many it leads, and which have members that the registry does
-//! not know. It looks when something has changed, and for a small part of its time: there may be a hundred thousand.
+//! What a store knows of all its groups: how many it leads, and which have members that the registry does not know. It looks at those
+//! that have changed: there may be a hundred thousand.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
-use pontoon_node::Node;
-use pontoon_node::meta::{GroupRecord, Registry};
+use pontoon_node::meta::{GroupRecord, META_GROUP, Registry};
+use pontoon_node::{ChangedGroups, Node};
+use pontoon_raft_core::types::GroupId;
 
 use crate::reach::{leads, reached};
 
-/// A look is followed by a rest of this many times as long.
-const REST: u32 = 20;
-
 /// What the last look has found, and what it was of.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Survey {
     last: Option<Seen>,
-    ended: Option<(Instant, Duration)>,
-    strange: Vec<u64>,
+    changed: ChangedGroups,
+    strange: BTreeSet<GroupId>,
 }
 
 /// Everything that a look depends on.
@@ -48,33 +45,34 @@ impl Seen {
 }
 
 impl Survey {
-    /// Looks at all groups, if there is something new to be seen or the last look has left something to do; says whether it did.
-    pub(crate) fn look(&mut self, node: &Node, registry: &Arc<Registry>, is_unfinished: bool) -> bool {
-        let rests = self.ended.is_some_and(|(ended, took)| ended.elapsed() < took * REST);
-        if rests {
-            return false;
-        }
+    pub(crate) fn new(node: &Node) -> Self {
+        Self { last: None, changed: node.changed_groups(), strange: BTreeSet::new() }
+    }
+
+    /// Looks at the groups that have changed. Returns whether leaders, members or stores have.
+    pub(crate) fn look(&mut self, node: &Node, registry: &Arc<Registry>) -> bool {
         let now = Seen::now(node, registry);
-        if !is_unfinished && self.last.as_ref().is_some_and(|last| last.is_same(&now)) {
-            return false;
+        let mut groups: Vec<_> = self.changed.take().into_keys().chain([META_GROUP]).collect();
+        if let Some(last) = self.last.as_ref().filter(|last| !Arc::ptr_eq(&last.registry, registry)) {
+            let changes = registry.groups.changes_since(&last.registry.groups);
+            groups.extend(changes.iter().map(|change| GroupId(change.group)));
         }
-        let began = Instant::now();
-        let mut led = 0;
-        self.strange.clear();
-        for group in registry.all_groups().filter(|group| node.leads(group.id())) {
-            led += 1;
-            if has_more_members(node, group) {
-                self.strange.push(group.group);
+        for group in groups {
+            if node.leads(group) && registry.group(group).is_some_and(|record| has_more_members(node, record))
+            {
+                self.strange.insert(group);
+            } else {
+                self.strange.remove(&group);
             }
         }
-        node.say_leads(led);
+        node.say_leads(node.groups_led() as u64);
+        let is_new = self.last.as_ref().is_none_or(|last| !last.is_same(&now));
         self.last = Some(now);
-        self.ended = Some((Instant::now(), began.elapsed()));
-        true
+        is_new
     }
 
     /// The groups that this store leads and that had more members than the registry knows.
-    pub(crate) fn strange(&self) -> &[u64] {
+    pub(crate) fn strange(&self) -> &BTreeSet<GroupId> {
         &self.strange
     }
 }

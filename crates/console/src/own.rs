@@ -1,5 +1,6 @@
 //! What a store tells the consoles of the cluster of itself: `pontoon.v1.Console`.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -68,6 +69,21 @@ impl Own {
         })
     }
 
+    /// Condition, size and quota of the keyspaces that are dormant here.
+    fn dormant(&self) -> BTreeMap<GroupId, (KeyspaceCondition, u64, u64)> {
+        let registry = Arc::clone(&self.registry.borrow());
+        let leaderless = pontoon_cluster::dormant::without_quorum(&self.node, &registry);
+        let figures = |(group, size)| {
+            let own = registry.group(group)?.limits.and_then(|limits| limits.storage_bytes);
+            let condition = match leaderless.binary_search(&group) {
+                Ok(_) => KeyspaceCondition::Leaderless,
+                Err(_) => KeyspaceCondition::Dormant,
+            };
+            Some((group, (condition, size, own.or(self.limits.quota_bytes).unwrap_or(0))))
+        };
+        self.engine.dormant_sizes().into_iter().filter_map(figures).collect()
+    }
+
     /// Whether a keyspace is there for the caller.
     fn shows(&self, caller: &Extensions, group: GroupId) -> bool {
         !Caller::is_owner(caller)
@@ -130,19 +146,24 @@ impl api::console_server::Console for Own {
         &self,
         request: Request<api::FiguresRequest>,
     ) -> Result<Response<api::FiguresResponse>, Status> {
-        let known = |keyspace: Arc<Keyspace>| Some((self.condition(&keyspace)?, keyspace));
-        let mut keyspaces = self.engine.keyspaces();
-        keyspaces.retain(|keyspace| self.shows(request.extensions(), keyspace.group()));
-        let mut told: Vec<_> = keyspaces.into_iter().filter_map(known).collect();
-        told.sort_unstable_by_key(|(_, keyspace)| keyspace.group());
-        let commit = |group| self.node.progress(group).map_or(0, |(commit, _)| commit.0);
-        Ok(Response::new(api::FiguresResponse {
-            ids: told.iter().map(|(_, keyspace)| keyspace.group().0).collect(),
-            size_bytes: told.iter().map(|(_, keyspace)| keyspace.size_bytes()).collect(),
-            quota_bytes: told.iter().map(|(_, keyspace)| keyspace.quota_bytes(&self.limits)).collect(),
-            commit: told.iter().map(|(_, keyspace)| commit(keyspace.group())).collect(),
-            conditions: told.iter().map(|(condition, _)| (*condition).into()).collect(),
-        }))
+        let open = self.engine.keyspaces().into_iter().filter_map(|keyspace| {
+            let condition = self.condition(&keyspace)?;
+            Some((keyspace.group(), (condition, keyspace.size_bytes(), keyspace.quota_bytes(&self.limits))))
+        });
+        let mut told = self.dormant();
+        told.extend(open);
+        told.retain(|group, _| self.shows(request.extensions(), *group));
+        let mut figures = api::FiguresResponse::default();
+        for (group, (condition, size, quota)) in told {
+            let commit =
+                self.node.progress(group).map(|(commit, _)| commit).or_else(|| self.node.dormant_at(group));
+            figures.ids.push(group.0);
+            figures.size_bytes.push(size);
+            figures.quota_bytes.push(quota);
+            figures.commit.push(commit.unwrap_or_default().0);
+            figures.conditions.push(condition.into());
+        }
+        Ok(Response::new(figures))
     }
 
     async fn ongoing(

@@ -50,7 +50,7 @@ impl Table {
             for (at, id) in told.ids.iter().enumerate() {
                 let condition = told.conditions.get(at).and_then(|c| KeyspaceCondition::try_from(*c).ok());
                 let condition = condition.unwrap_or_default();
-                let leads = condition != KeyspaceCondition::Leaderless;
+                let leads = !matches!(condition, KeyspaceCondition::Leaderless | KeyspaceCondition::Dormant);
                 // A replica that knows no leader knows less than the leader.
                 if leads || !figures.contains_key(id) {
                     figures.insert(*id, (leads.then_some(*store), told, at, condition));

@@ -6,7 +6,7 @@
 //! A store that has just started meets the others before it opens its replicas: requests wait for that.
 //!
 //! A name that is not known here may be of a keyspace that was created a moment ago: `lookup.rs` finds out, and the request
-//! waits until this store has opened its replica or knows where there is one.
+//! waits until this store has opened its replica or knows where there is one. A dormant keyspace is woken on the same way.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,11 +14,11 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use http::{HeaderValue, Request, Response};
-use pontoon_cluster::{KeyspaceDirectory, answers};
+use pontoon_cluster::{KeyspaceDirectory, answers, dormant};
 use pontoon_kv::keyspace::{Directory as _, FoundKeyspace, HiddenKeyspace, dialled_address, with_name};
 use pontoon_kv::{CertificateUser, Keyspace, outcome};
-use pontoon_node::Node;
 use pontoon_node::meta::Registry;
+use pontoon_node::{Need, Node};
 use pontoon_proto::metadata::{
     DIALLED, FORWARDED, KEYSPACE, OPERATOR, SNAPSHOT_FORMAT, SNAPSHOT_FORMAT_ETCD, SNAPSHOT_FORMAT_PONTOON,
     VOUCHED,
@@ -231,17 +231,25 @@ impl Shared {
                 Route::TooEarly => {}
                 settled => return settled,
             }
-            // Where the name cannot be read the way is settled above.
-            let _ = with_name(request.headers(), request.extensions(), |name| self.ask_for(name));
+            if request.extensions().get::<HiddenKeyspace>().is_none() {
+                // Where the name cannot be read the way is settled above.
+                let _ = with_name(request.headers(), request.extensions(), |name| self.ask_for(name));
+            }
         }
         self.route(request)
     }
 
     /// Has a keyspace opened before others, if it is to be here.
     fn ask_for(&self, name: &str) {
-        if let Some(group) = self.registry.borrow().names.get(name) {
-            self.directory.ask_for(GroupId(*group));
+        if let Some(group) = self.group_named(name)
+            && !self.node.wake(group, Need::Now)
+        {
+            self.directory.ask_for(group);
         }
+    }
+
+    fn group_named(&self, name: &str) -> Option<GroupId> {
+        self.registry.borrow().names.get(name).copied().map(GroupId)
     }
 
     /// Where a request goes of whose keyspace nothing is known here, or not that it is here: waits until it is, if there is
@@ -255,6 +263,12 @@ impl Shared {
             Ok(false) => return Route::Here(None),
             Ok(true) => {}
             Err(status) => return Route::Refused(status),
+        }
+        // Calls for keys wait for a leader by themselves. Others would tell that there is none.
+        if !request.uri().path().starts_with("/etcdserverpb.KV/")
+            && let Some(group) = self.group_named(name)
+        {
+            dormant::awake(&self.node, &self.directory, group).await;
         }
         let settled = async {
             loop {

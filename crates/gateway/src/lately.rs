@@ -7,9 +7,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use pontoon_measure::Times;
-use pontoon_node::Node;
+use pontoon_node::{ChangedGroups, Node};
 use pontoon_proto::v1 as api;
-use pontoon_raft_core::types::GroupId;
+use pontoon_raft_core::GroupMap;
+use pontoon_raft_core::types::{GroupId, LogIndex};
 
 use crate::times::{Effect, RequestTimes};
 
@@ -30,11 +31,12 @@ struct Note {
 /// What the times are of, as the admin API names it.
 const NAMES: [&str; 3] = ["write", "read", "sync"];
 
-/// How far the groups were at one moment, by id.
+/// The groups that changed in the last stretch that is over, and how far they were before.
 #[derive(Debug)]
 struct Progress {
-    at: Instant,
-    commits: Vec<(GroupId, u64)>,
+    began: Instant,
+    ended: Instant,
+    commits: GroupMap<LogIndex>,
 }
 
 /// Looks at one store now and then.
@@ -43,16 +45,19 @@ pub struct Lately {
     node: Node,
     requests: RequestTimes,
     notes: Mutex<VecDeque<Note>>,
-    /// The last two: what is told is of half a minute at least.
-    groups: Mutex<VecDeque<Progress>>,
+    /// So what is told is of half a minute at least.
+    groups: Mutex<Progress>,
+    /// Since then.
+    changed: ChangedGroups,
 }
 
 impl Lately {
     /// Takes the first notes.
     pub fn new(node: Node, requests: RequestTimes) -> Arc<Self> {
-        let lately = Self { node, requests, notes: Mutex::default(), groups: Mutex::default() };
+        let (now, changed) = (Instant::now(), node.changed_groups());
+        let groups = Mutex::new(Progress { began: now, ended: now, commits: GroupMap::default() });
+        let lately = Self { node, requests, notes: Mutex::default(), groups, changed };
         lately.note();
-        lately.note_groups();
         Arc::new(lately)
     }
 
@@ -82,13 +87,8 @@ impl Lately {
     }
 
     fn note_groups(&self) {
-        let commit = |group| Some((group, self.node.progress(group)?.0.0));
-        let commits = self.node.groups().into_iter().filter_map(commit).collect();
         let mut groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
-        groups.push_back(Progress { at: Instant::now(), commits });
-        if groups.len() > 2 {
-            groups.pop_front();
-        }
+        *groups = Progress { began: groups.ended, ended: Instant::now(), commits: self.changed.take() };
     }
 
     /// How long things take.
@@ -115,13 +115,12 @@ impl Lately {
     /// The groups led here that were written to most, the busiest first.
     pub fn busiest(&self, most: usize) -> Vec<(GroupId, u64, Duration)> {
         let groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(before) = groups.front() else { return Vec::new() };
-        let window = before.at.elapsed();
-        let mut busy: Vec<_> = before
-            .commits
+        let (window, mut commits) = (groups.began.elapsed(), self.changed.peek());
+        commits.extend(&groups.commits);
+        let mut busy: Vec<_> = commits
             .iter()
             .filter_map(|(group, commit)| {
-                let entries = self.node.progress(*group)?.0.0.saturating_sub(*commit);
+                let entries = self.node.progress(*group)?.0.0.saturating_sub(commit.0);
                 (entries > 0 && self.node.leads(*group)).then_some((*group, entries, window))
             })
             .collect();

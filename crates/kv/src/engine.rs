@@ -26,6 +26,10 @@ struct Inner {
     background: Background,
     /// The next free slot; held while one is taken.
     next_slot: Mutex<u64>,
+    /// The slots that may hold images, by group.
+    images: Mutex<BTreeSet<(GroupId, u64)>>,
+    /// The states that were left closed, with their sizes.
+    dormant: Mutex<BTreeMap<GroupId, u64>>,
     /// The keyspaces that have leases.
     leased: Mutex<BTreeMap<GroupId, Weak<Keyspace>>>,
     /// All keyspaces that are open.
@@ -58,7 +62,7 @@ impl Engine {
             .filter(|(_, meta)| meta.state == SlotState::Live)
             .map(|(_, meta)| (meta.group, meta.applied))
             .collect();
-        let mut next_slot = 1;
+        let (mut next_slot, mut images) = (1, BTreeSet::new());
         for (slot, mut meta) in slots {
             next_slot = next_slot.max(slot + 1);
             let garbage = match meta.state {
@@ -72,12 +76,16 @@ impl Engine {
                 meta.state = SlotState::Dead;
                 tables.meta.insert(slot::meta_key(slot), meta.encode())?;
                 background.submit(Clear { slot });
+            } else if meta.state == SlotState::Staged {
+                images.insert((meta.group, slot));
             }
         }
         Ok(Self(Arc::new(Inner {
             tables,
             background,
             next_slot: Mutex::new(next_slot),
+            images: Mutex::new(images),
+            dormant: Mutex::default(),
             leased: Mutex::default(),
             open: Mutex::default(),
             changed: Mutex::default(),
@@ -148,14 +156,13 @@ impl Engine {
             let tables = self.tables();
             let mut batch = tables.db.batch();
             let mut dead = Vec::new();
-            for (slot, mut meta) in tables.slots()? {
-                if meant.contains(&meta.group) {
+            for group in &meant {
+                self.dormant().remove(group);
+                for (slot, mut meta) in self.images_of(*group)?.into_iter().chain(tables.live_slot(*group)?) {
                     meta.state = SlotState::Dead;
                     batch.insert(&tables.meta, slot::meta_key(slot), meta.encode());
                     dead.push(slot);
                 }
-            }
-            for group in &meant {
                 batch.remove(&tables.meta, slot::group_key(*group));
             }
             tables.commit(batch)?;
@@ -285,6 +292,31 @@ impl Engine {
         let mut leased = self.0.leased.lock().unwrap_or_else(PoisonError::into_inner);
         leased.retain(|_, keyspace| keyspace.strong_count() > 0);
         leased.values().filter_map(Weak::upgrade).collect()
+    }
+
+    pub(crate) fn dormant(&self) -> MutexGuard<'_, BTreeMap<GroupId, u64>> {
+        self.0.dormant.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Notes that an image is written to a slot, whose meta record is there.
+    pub(crate) fn note_image(&self, group: GroupId, slot: u64) {
+        self.0.images.lock().unwrap_or_else(PoisonError::into_inner).insert((group, slot));
+    }
+
+    /// The slots with images of a group, finished or not.
+    pub(crate) fn images_of(&self, group: GroupId) -> Result<Vec<(u64, SlotMeta)>, StoreError> {
+        let mut noted = self.0.images.lock().unwrap_or_else(PoisonError::into_inner);
+        let slots: Vec<_> = noted.range((group, 0)..=(group, u64::MAX)).map(|(_, slot)| *slot).collect();
+        let mut images = Vec::new();
+        for slot in slots {
+            match self.tables().slot_meta(slot)? {
+                Some(meta) if matches!(meta.state, SlotState::Staging | SlotState::Staged) => {
+                    images.push((slot, meta));
+                }
+                _ => _ = noted.remove(&(group, slot)),
+            }
+        }
+        Ok(images)
     }
 
     /// Takes a slot nobody has used. The caller writes its meta record before anything else goes there.

@@ -42,7 +42,7 @@
 //! # Map
 //! `command` what is in the log, and replies · `check` what is refused before · `engine`, `slots` the database and its slots · `log` plain replicated logs ·
 //! `heads` what was written lately · `inventory` what must be there · `set_aside` damaged files ·
-//! `background` slow work · `mvcc::records` how bytes look · `mvcc::writer` batches · `mvcc::apply` commands ·
+//! `dormant` states that stay closed · `background` slow work · `mvcc::records` how bytes look · `mvcc::writer` batches · `mvcc::apply` commands ·
 //! `write_id`, `mvcc::once` writes that come again · `mvcc::txn` · `leases` when they end · `expiry` the task that ends them · `autocompact` when the past is forgotten by itself ·
 //! `upkeep` the task that does it · `auth` users and roles · `mvcc::control` alarms, users, roles · `mvcc::frames` and
 //! `mvcc::filling` saved states · `mvcc::follow` what changed at their source · `archive` states in pieces · `etcd` databases of etcd · `mvcc::state::allowance` what one keyspace may take, `mvcc::state::pace` what it takes · `mvcc::view` and `mvcc::range` reads · `mvcc::events` what watchers see · `mvcc::image` snapshots ·
@@ -62,6 +62,7 @@ mod command;
 mod commits;
 pub mod consensus;
 mod creation;
+mod dormant;
 mod engine;
 mod error;
 mod etcd;

@@ -11,6 +11,7 @@ use crate::mvcc::slot::{self, SlotMeta, SlotState};
 /// The live slot of a group; a new and empty one if it has none here.
 pub(crate) fn live_or_new(engine: &Engine, group: GroupId) -> Result<(u64, SlotMeta), StoreError> {
     let tables = engine.tables();
+    engine.dormant().remove(&group);
     if let Some(found) = tables.live_slot(group)? {
         return Ok(found);
     }
@@ -64,10 +65,10 @@ pub(crate) fn discard_overtaken(
     applied: LogIndex,
 ) -> Result<(), StoreError> {
     let tables = engine.tables();
-    for (slot, mut meta) in tables.slots()? {
+    for (slot, mut meta) in engine.images_of(group)? {
         // A finished image that is newer than the state may be what the log begins after already: it stays until one is
         // activated.
-        if meta.group == group && meta.state == SlotState::Staged && meta.applied <= applied {
+        if meta.state == SlotState::Staged && meta.applied <= applied {
             meta.state = SlotState::Dead;
             tables.meta.insert(slot::meta_key(slot), meta.encode())?;
             engine.submit(Clear { slot });
@@ -101,9 +102,8 @@ pub(crate) fn activate(
     index: LogIndex,
 ) -> Result<Option<Activated>, StoreError> {
     let (group, tables) = (old_meta.group, engine.tables());
-    let staged =
-        |(_, m): &(u64, SlotMeta)| m.group == group && m.state == SlotState::Staged && m.applied == index;
-    let Some((slot, mut meta)) = tables.slots()?.into_iter().find(staged) else {
+    let staged = |(_, m): &(u64, SlotMeta)| m.state == SlotState::Staged && m.applied == index;
+    let Some((slot, mut meta)) = engine.images_of(group)?.into_iter().find(staged) else {
         if old_meta.applied >= index {
             // Activated before a crash that came before the caller could note it.
             return Ok(None);
@@ -117,8 +117,8 @@ pub(crate) fn activate(
     batch.insert(&tables.meta, slot::meta_key(old), dead.encode());
     batch.insert(&tables.meta, slot::group_key(group), slot.to_be_bytes());
     let mut outdated = vec![old];
-    for (other, mut meta) in tables.slots()? {
-        if meta.group == group && meta.state == SlotState::Staged && meta.applied <= index && other != slot {
+    for (other, mut meta) in engine.images_of(group)? {
+        if meta.state == SlotState::Staged && meta.applied <= index && other != slot {
             meta.state = SlotState::Dead;
             batch.insert(&tables.meta, slot::meta_key(other), meta.encode());
             outdated.push(other);

@@ -65,6 +65,7 @@ impl<R: Records> ImageSink<R> {
         let mut meta = SlotMeta::new(live.group, SlotState::Staging);
         meta.applied = index;
         tables.meta.insert(slot::meta_key(slot), meta.encode())?;
+        engine.note_image(live.group, slot);
         let staged = Staged { slot, meta, batch: tables.db.batch(), tables };
         Ok(Self {
             engine: engine.clone(),

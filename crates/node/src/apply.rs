@@ -3,7 +3,7 @@
 //! A state machine may wait for its disk, so it never runs on a shard. A group's entries, snapshots and restores all go
 //! through one worker, in the order in which the shard asked for them. The queue holds index ranges, not entries, so a
 //! state machine that lags costs no memory: its backlog stays in the log. Whoever has much to apply does it in parts, and the other
-//! groups of the worker have their turns in between.
+//! groups of the worker have their turns in between. A machine whose calls take long gets out of their way (`apply/aside.rs`).
 //!
 //! **Snapshots.** A follower asks for entries that are cut, and the core emits `InstallSnapshot`. The worker makes
 //! an image of the state, without stopping writes, and the transport streams it: at most two at a time from a
@@ -12,19 +12,23 @@
 //! the state (`Work::Activate`). A crash between these two is finished when the group is opened (`Node::prepare`).
 //! The sender keeps its log from the image's index on until all this is over.
 
+mod aside;
+
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use pontoon_raft_core::GroupMap;
 use pontoon_raft_core::log_view::LogReadError;
 use pontoon_raft_core::types::{EntryId, GroupId, LogIndex, Payload, ReplicaId, SnapshotMeta, Term};
 use pontoon_storage::LogStore;
 
+use self::aside::Lent;
+pub(crate) use self::aside::Weight;
 use crate::digest::LogDigest;
 use crate::error::StopReason;
 use crate::link_timers::LinkTimers;
@@ -39,6 +43,8 @@ use crate::vitals::Vitals;
 const APPLY_BYTES_MAX: u64 = 32 << 10;
 /// So much of the other groups' work is done between two parts of one group's, if it is there.
 const BETWEEN_PARTS: usize = 64;
+/// A heavy machine is in nobody's way when no light one has applied anything for so long.
+const ALONE_AFTER: Duration = Duration::from_secs(1);
 
 static STOPPED: LogDigest = LogDigest::new("further replicas stop: their state machines failed");
 static UNSYNCED: LogDigest = LogDigest::new("further states cannot be synced now");
@@ -51,6 +57,7 @@ pub(crate) struct Applier {
     pub(crate) report: Box<dyn Fn(Done) + Send>,
     /// Describes the state as of `shared.applied()`.
     pub(crate) meta: SnapshotMeta,
+    pub(crate) weight: Weight,
 }
 
 /// A snapshot that takes the place of the log and the state.
@@ -92,12 +99,31 @@ pub(crate) enum Work {
     Close(GroupId, Option<tokio::sync::oneshot::Sender<()>>),
     /// The node stops: the thread ends after what it was given before.
     Stop,
+    /// A machine that was lent out has applied something, and has so much left.
+    Back(Box<Applier>, Result<Option<Range<LogIndex>>, MachineError>),
+}
+
+impl Work {
+    /// The group whose machine it needs.
+    fn group(&self) -> Option<GroupId> {
+        match self {
+            Self::Open(applier) => Some(applier.shared.id),
+            Self::Apply(group, _)
+            | Self::Sync(group)
+            | Self::Snapshot(group, _)
+            | Self::Stage(group, ..)
+            | Self::Activate(group, _)
+            | Self::GiveUp(group, _)
+            | Self::Close(group, _) => Some(*group),
+            Self::Stop | Self::Back(..) => None,
+        }
+    }
 }
 
 /// The threads, and the way to them.
 #[derive(Debug)]
 pub(crate) struct ApplyPool {
-    queues: Vec<Sender<Work>>,
+    queues: Arc<[Sender<Work>]>,
     threads: Vec<JoinHandle<()>>,
 }
 
@@ -110,28 +136,37 @@ impl ApplyPool {
         vitals: &Arc<Vitals>,
         times: &NodeTimes,
     ) -> std::io::Result<Self> {
-        let mut pool = Self { queues: Vec::new(), threads: Vec::new() };
-        for n in 0..threads.max(1) {
-            let (queue, work) = channel();
+        let (queues, works): (Vec<_>, Vec<_>) = (0..threads.max(1)).map(|_| channel()).unzip();
+        let mut pool = Self { queues: queues.into(), threads: Vec::new() };
+        let applying = Applying {
+            log: log.clone(),
+            ids: Arc::clone(ids),
+            link_timers: link_timers.clone(),
+            times: times.clone(),
+        };
+        for (n, work) in works.into_iter().enumerate() {
+            let (aside, thread) = aside::start(format!("apply-aside-{n}"), applying.clone())?;
+            pool.threads.push(thread);
             let worker = Worker {
-                log: log.clone(),
-                ids: Arc::clone(ids),
-                link_timers: link_timers.clone(),
+                applying: applying.clone(),
                 vitals: Arc::clone(vitals),
-                times: times.clone(),
                 groups: GroupMap::default(),
                 rests: VecDeque::new(),
+                aside,
+                home: (Arc::downgrade(&pool.queues), n),
+                lent: GroupMap::default(),
+                light_at: None,
+                stops: false,
             };
             let thread =
                 std::thread::Builder::new().name(format!("apply-{n}")).spawn(move || worker.run(&work))?;
-            pool.queues.push(queue);
             pool.threads.push(thread);
         }
         Ok(pool)
     }
 
     pub(crate) fn handle(&self) -> ApplyHandle {
-        ApplyHandle { queues: self.queues.clone().into() }
+        ApplyHandle { queues: Arc::clone(&self.queues) }
     }
 
     /// Whether a thread has ended that was not told to.
@@ -141,7 +176,7 @@ impl ApplyPool {
 
     /// Ends the threads after what they have been given, and waits for that.
     pub(crate) fn stop(self) {
-        for queue in &self.queues {
+        for queue in self.queues.iter() {
             let _ = queue.send(Work::Stop);
         }
         for thread in self.threads {
@@ -168,15 +203,30 @@ impl ApplyHandle {
     }
 }
 
-struct Worker {
+/// What it takes to apply entries.
+#[derive(Clone)]
+struct Applying {
     log: LogStore,
     ids: Arc<EntryIds>,
     link_timers: LinkTimers,
-    vitals: Arc<Vitals>,
     times: NodeTimes,
+}
+
+struct Worker {
+    applying: Applying,
+    vitals: Arc<Vitals>,
     groups: GroupMap<Box<Applier>>,
     /// Groups that have more to apply, and what: one range each, in the order of their turns.
     rests: VecDeque<(GroupId, Range<LogIndex>)>,
+    aside: Sender<Lent>,
+    /// Its own queue, which it must not keep open.
+    home: (Weak<[Sender<Work>]>, usize),
+    /// The groups whose machines are lent out, and the work that waits for them.
+    lent: GroupMap<Vec<Work>>,
+    /// Which light machine has applied something last, and when.
+    light_at: Option<(GroupId, Instant)>,
+    /// It ends when all machines are back.
+    stops: bool,
 }
 
 /// Drops a state machine, which may panic as any call.
@@ -213,10 +263,17 @@ impl Worker {
 
     /// Returns whether there will be more.
     fn work(&mut self, next: Work) -> bool {
+        if let Some(waiting) = next.group().and_then(|group| self.lent.get_mut(&group)) {
+            match (waiting.last_mut(), next) {
+                (Some(Work::Apply(_, range)), Work::Apply(_, more)) => range.end = range.end.max(more.end),
+                (_, next) => waiting.push(next),
+            }
+            return true;
+        }
         self.finish_before(&next);
         match next {
             Work::Open(applier) => {
-                self.link_timers.set(applier.shared.id, applier.meta.election_timer_ms);
+                self.applying.link_timers.set(applier.shared.id, applier.meta.election_timer_ms);
                 self.groups.insert(applier.shared.id, applier);
             }
             Work::Apply(group, range) => match self.rests.iter_mut().find(|(other, _)| *other == group) {
@@ -251,7 +308,7 @@ impl Worker {
                 if meta.index > applier.shared.applied() {
                     applier.machine.activate(meta.index)?;
                     applier.meta = meta;
-                    worker.link_timers.set(group, applier.meta.election_timer_ms);
+                    worker.applying.link_timers.set(group, applier.meta.election_timer_ms);
                     applier.shared.waiters.give_up(&attempts, applier.meta.term);
                     applier.shared.set_applied(applier.meta.index);
                 }
@@ -269,10 +326,22 @@ impl Worker {
                     let _ = end(applier);
                 }
                 self.vitals.replica_settled(group);
-                self.link_timers.remove(group);
+                self.applying.link_timers.remove(group);
                 drop(done);
             }
-            Work::Stop => return false,
+            Work::Stop => {
+                self.stops = true;
+                return !self.lent.is_empty();
+            }
+            Work::Back(applier, rest) => {
+                let group = applier.shared.id;
+                self.groups.insert(group, applier);
+                self.note_rest(group, |_, _| rest);
+                for waiting in self.lent.remove(&group).unwrap_or_default() {
+                    self.work(waiting);
+                }
+                return !self.stops || self.work(Work::Stop);
+            }
         }
         true
     }
@@ -302,31 +371,50 @@ impl Worker {
         let is_before = |group: GroupId| match work {
             // What is applied by now can be synced.
             Work::Apply(..) | Work::Sync(_) => false,
-            Work::Open(applier) => applier.shared.id == group,
-            Work::Snapshot(of, _)
-            | Work::Stage(of, ..)
-            | Work::Activate(of, _)
-            | Work::GiveUp(of, _)
-            | Work::Close(of, _) => *of == group,
             Work::Stop => true,
+            _ => work.group() == Some(group),
         };
         while let Some(at) = self.rests.iter().position(|(group, _)| is_before(*group))
             && let Some((group, rest)) = self.rests.remove(at)
         {
-            self.apply_some(group, rest);
+            self.note_rest(group, |worker, applier| worker.applying.apply(applier, rest));
         }
     }
 
     /// Applies the beginning of a range. The rest has its turn after the others.
     fn apply_some(&mut self, group: GroupId, range: Range<LogIndex>) {
+        let is_heavy = self.groups.get(&group).is_some_and(|applier| applier.weight.is_heavy());
+        if !is_heavy {
+            self.light_at = Some((group, Instant::now()));
+        } else if self.light_at.is_some_and(|(light, at)| light != group && at.elapsed() < ALONE_AFTER)
+            && let Some(home) = self.home.0.upgrade().map(|queues| queues[self.home.1].clone())
+            && let Some(applier) = self.groups.remove(&group)
+        {
+            // Fails only if that thread panicked; the store has failed then.
+            if self.aside.send(Lent { applier, range, home }).is_ok() {
+                self.lent.insert(group, Vec::new());
+            }
+            return;
+        }
+        self.note_rest(group, |worker, applier| worker.applying.apply(applier, range));
+    }
+
+    /// As [`Worker::with`], for something that returns what is left to apply.
+    fn note_rest(
+        &mut self,
+        group: GroupId,
+        f: impl FnOnce(&Self, &mut Applier) -> Result<Option<Range<LogIndex>>, MachineError>,
+    ) {
         let mut rest = None;
         self.with(group, |worker, applier| {
-            rest = worker.apply(applier, range)?;
+            rest = f(worker, applier)?;
             Ok(())
         });
         self.rests.extend(rest.map(|rest| (group, rest)));
     }
+}
 
+impl Applying {
     /// Returns what is left of the range.
     fn apply(
         &self,
@@ -380,7 +468,9 @@ impl Worker {
         let (index, term) = (last.index, last.term);
         let began = Instant::now();
         let replies = applier.machine.apply(&batch)?;
-        self.times.applies.record(began.elapsed());
+        let took = began.elapsed();
+        self.times.applies.record(took);
+        applier.weight.note(took);
         applier.meta.index = index;
         applier.meta.term = term;
         applier.shared.set_applied(index);

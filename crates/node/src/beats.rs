@@ -15,8 +15,11 @@ impl Shard {
     /// A message came.
     pub(crate) fn receive(&mut self, now: u64, group: GroupId, message: Message) {
         let Some(host) = self.groups.get_mut(&group) else {
-            // It is not (or no longer, or not yet) here: the sender of anything else will try again if it matters.
-            return self.early.keep(now, group, message);
+            if let Some(message) = self.dormant.receive(group, message) {
+                // It is not (or no longer, or not yet) here: the sender of anything else will try again if it matters.
+                self.early.keep(now, group, message);
+            }
+            return;
         };
         let disk = DiskHealth::of(&self.log);
         let asks_to_lead = matches!(message.body, Body::TimeoutNow);
@@ -43,6 +46,7 @@ impl Shard {
             let Some(group) = self.timers.pop_expired(now) else { break };
             let Some(host) = self.groups.get_mut(&group) else { continue };
             host.timer = Timer::default();
+            host.core.set_quiesce_after(self.config.quiesce_after_ms(self.timers.count()));
             let is_quiet = is_quiet(host, now, disk);
             if regain::puts_off(host, now) {
                 // Others stand for election first.

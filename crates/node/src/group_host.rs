@@ -246,6 +246,9 @@ impl GroupHost {
             self.shared.waiters.lock().shrink_to_fit();
             self.size.marks.shrink_to_fit();
             self.arrived.shrink_to_fit();
+            self.relayed.shrink_to_fit();
+            self.held.shrink_to_fit();
+            self.ledgers.ledgers.shrink_to_fit();
             self.readers.shrink_to_fit();
             self.reads.shrink_to_fit();
             self.sending.shrink_to_fit();

@@ -65,6 +65,7 @@
 //! 9. Each store applies each entry. The one where a caller waits for the entry's id answers, whoever leads by
 //!    then.
 
+mod activity;
 mod apply;
 mod beats;
 mod budget;
@@ -72,6 +73,7 @@ mod clock;
 pub mod config;
 mod crash_points;
 mod digest;
+mod dormant;
 mod doubts;
 pub mod error;
 mod failure;
@@ -79,6 +81,7 @@ mod features;
 mod flow;
 mod group_host;
 mod hand_over;
+mod hosting;
 mod inbound;
 mod injected;
 mod introduction;
@@ -111,9 +114,11 @@ mod vitals;
 mod waking;
 mod work_class;
 
+pub use activity::ChangedGroups;
 pub use config::NodeConfig;
 pub use crash_points::{CrashPoint, DriverStep, UnknownCrashPoint};
 pub use digest::LogDigest;
+pub use dormant::Need;
 pub use error::{ChangeMembersError, OpenGroupError, ProposeError, ReadError, StartError, StopReason};
 pub use failure::{FailureTest, Failures, FailuresForbidden, Injection, UnknownFailureTest};
 pub use features::Lacking;

@@ -3,6 +3,7 @@
 mod failed;
 mod founding;
 mod lagging;
+mod many;
 mod opening;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -20,10 +21,12 @@ use tokio::sync::{broadcast, oneshot};
 use tokio::task::JoinHandle;
 use tracing::Instrument as _;
 
+use crate::activity::Activity;
 use crate::apply::{ApplyHandle, ApplyPool};
 use crate::budget::Budget;
 use crate::clock::Clock;
 use crate::config::NodeConfig;
+use crate::dormant::Dormant;
 use crate::doubts::Doubts;
 use crate::error::{ProposeError, ReadError, StartError, StopReason};
 use crate::failure::{Failures, FailuresForbidden, Injection};
@@ -82,6 +85,8 @@ struct Inner {
     doubts: Arc<Doubts>,
     member_events: broadcast::Sender<(GroupId, ServerChangeDone)>,
     asked: Asked,
+    dormant: Arc<Dormant>,
+    activity: Arc<Activity>,
     /// Opening reads the disk; one at a time is enough and keeps two openings of one group apart.
     opening: Mutex<()>,
     proposals: Arc<Budget>,
@@ -170,6 +175,7 @@ impl Node {
         let turns = Arc::<Turns>::default();
         let member_events = broadcast::Sender::new(EVENTS_MAX);
         let asked = Asked::default();
+        let (dormant, activity) = (Arc::<Dormant>::default(), Arc::<Activity>::default());
         let tasks = inboxes
             .into_iter()
             .enumerate()
@@ -199,6 +205,8 @@ impl Node {
                     waking: Waking::default(),
                     starting: Starting::default(),
                     early: Early::new(asked.clone()),
+                    dormant: Arc::clone(&dormant),
+                    activity: Arc::clone(&activity),
                     member_events: member_events.clone(),
                     news: Arc::clone(&news),
                     failed: false,
@@ -230,6 +238,8 @@ impl Node {
             doubts,
             member_events,
             asked,
+            dormant,
+            activity,
             opening: Mutex::new(()),
             times,
             stopping: AtomicBool::new(false),
@@ -444,10 +454,14 @@ impl Node {
         }
     }
 
-    /// A recent term and leader of a group, without asking its shard; `None` if it is not served here.
+    /// A recent term and leader of a group, without asking its shard; `None` if it is not served here, or is dormant
+    /// and has heard of no leader.
     #[must_use]
     pub fn leadership(&self, group: GroupId) -> Option<(u64, Option<StoreId>)> {
-        self.shared(group).map(|shared| (shared.term(), shared.leader()))
+        match self.shared(group) {
+            Some(shared) => Some((shared.term(), shared.leader())),
+            None => self.inner.dormant.leader(group).map(|(term, leader)| (term.0, Some(leader))),
+        }
     }
 
     /// Tells the other stores how many groups this one leads ([`LinkStatus::leads`](pontoon_transport::LinkStatus::leads)).
@@ -609,13 +623,6 @@ impl Node {
         self.leadership(group).is_some_and(|(_, leader)| leader == Some(self.store()))
     }
 
-    /// How many groups this store leads.
-    #[must_use]
-    pub fn groups_led(&self) -> usize {
-        let groups = self.inner.groups.read().unwrap_or_else(PoisonError::into_inner);
-        groups.values().filter(|g| g.leader() == Some(self.store())).count()
-    }
-
     /// Stops everything. What was acknowledged is durable; what still waits hears that the store has stopped.
     pub async fn shutdown(&self) {
         self.inner.stopping.store(true, Ordering::Relaxed);
@@ -636,6 +643,7 @@ impl Node {
             for task in tasks {
                 let _ = task.await;
             }
+            self.inner.activity.leaders().clear();
             let _ = tokio::task::spawn_blocking(move || pool.stop()).await;
         }
     }

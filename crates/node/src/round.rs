@@ -30,7 +30,7 @@ impl Shard {
         let mut batch = Batch::default();
         let mut tickets = Vec::new();
         let mut outgoing = std::mem::take(&mut self.outgoing);
-        let mut applies = Vec::new();
+        let (mut applies, mut changed) = (Vec::new(), Vec::new());
         let disk = DiskHealth::of(&self.log);
         let no_space = self.log.no_space();
         let armed = self.failures.is_armed();
@@ -86,8 +86,9 @@ impl Shard {
                 host.in_doubt = false;
                 self.doubts.settled(group);
             }
+            let mut has_news = ready.state_change.is_some();
             if let Some(change) = ready.state_change.take() {
-                self.news.fetch_add(1, Ordering::Relaxed);
+                self.activity.led(host.shared.leader(), change.leader.map(|leader| leader.store));
                 note_state_change(host, &change, now);
                 if !host.arrived.is_empty() {
                     route(host);
@@ -177,11 +178,15 @@ impl Shard {
             if host.core.has_ready() {
                 mark(&mut self.dirty, host);
             }
-            host.shared.set_commit(host.core.commit_index());
             let members = host.core.configuration().size();
-            if members != host.shared.members() {
+            has_news |= members != host.shared.members();
+            if has_news {
                 host.shared.set_members(members);
                 self.news.fetch_add(1, Ordering::Relaxed);
+            }
+            if has_news || host.shared.commit() != host.core.commit_index() {
+                changed.push((group, host.shared.commit()));
+                host.shared.set_commit(host.core.commit_index());
             }
             set_timer(&mut self.timers, host);
         }
@@ -211,6 +216,7 @@ impl Shard {
         for report in outgoing.reports {
             self.transport.send_reports(report.to.store, [report]);
         }
+        self.activity.changed(&changed);
         self.hand_on_tokens(now);
         for (worker, work) in applies {
             self.apply.send(worker, work);

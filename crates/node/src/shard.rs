@@ -23,10 +23,12 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::sync::{broadcast, oneshot};
 use tokio::time::Instant;
 
+use crate::activity::Activity;
 use crate::apply::{ApplyHandle, Done, Work};
 use crate::clock::Clock;
 use crate::config::NodeConfig;
 use crate::digest::LogDigest;
+use crate::dormant::Dormant;
 use crate::doubts::Doubts;
 use crate::error::{ProposeError, ReadError, StopReason};
 use crate::failure::{FailureTest, Failures};
@@ -215,6 +217,8 @@ pub(crate) struct Shard {
     pub(crate) starting: Starting,
     /// What was asked of groups that are about to be opened.
     pub(crate) early: Early,
+    pub(crate) dormant: Arc<Dormant>,
+    pub(crate) activity: Arc<Activity>,
     /// Where the ends of changes of members are told.
     pub(crate) member_events: broadcast::Sender<(GroupId, ServerChangeDone)>,
     /// See [`Node::news`](crate::Node::news).
@@ -354,30 +358,8 @@ impl Shard {
                     self.on(group, |_| ());
                 }
             }
-            Input::Open { mut host, is_first } => {
-                let group = host.shared.id;
-                if let Some(earlier) = self.earlier.remove(&group) {
-                    host.come_after(earlier);
-                }
-                if host.core.rests() {
-                    self.starting.add(now, &host.core, group, is_first);
-                }
-                self.groups.insert(group, host);
-                self.on(group, |_| ());
-                for question in self.early.take(group) {
-                    self.receive(now, group, question);
-                }
-            }
-            Input::Close { group, done } => {
-                if let Some(mut host) = self.groups.remove(&group) {
-                    host.flow.close(group, &self.flow);
-                    self.turns.leave(group);
-                    self.earlier.insert(group, host.earlier());
-                    host.shared.stop(StopReason::Closed);
-                    self.timers.set(group, &mut host.timer, None);
-                    self.apply.send(host.shared.worker, Work::Close(group, done));
-                }
-            }
+            Input::Open { host, is_first } => self.open(now, host, is_first),
+            Input::Close { group, done } => self.close(group, done),
             Input::Status { group, answer } => {
                 let status = self.groups.get(&group).map(|host| GroupStatus::of(host, now));
                 let _ = answer.send(status);

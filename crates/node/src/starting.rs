@@ -94,6 +94,11 @@ impl Starting {
         self.others_at = self.others_at.max(now + timers * core.election_timer_ms());
     }
 
+    /// A dormant replica was opened, because somebody needs it.
+    pub(crate) fn add_needed(&mut self, group: GroupId) {
+        self.own.push_front(group);
+    }
+
     fn add_own(&mut self, group: GroupId) {
         // The others may be known only when the registry's group has told of them.
         if group == META_GROUP { self.own.push_front(group) } else { self.own.push_back(group) }

@@ -14,6 +14,7 @@ const UNREACHED_MAX: usize = 1024;
 impl Shard {
     pub(crate) fn link_down(&mut self, now: u64, store: StoreId, refused: bool) {
         self.linked.remove(&store);
+        self.dormant.forget_leader(store);
         for host in self.groups.values_mut() {
             let peers = if host.core.is_leader() { peers_on(host, store) } else { Vec::new() };
             host.flow.link_lost(&self.flow, now, &peers);

@@ -30,6 +30,11 @@ impl Timers {
         }
     }
 
+    /// How many groups have a deadline.
+    pub(crate) fn count(&self) -> usize {
+        self.0.len()
+    }
+
     /// The earliest deadline.
     pub(crate) fn next(&self) -> Option<u64> {
         self.0.first().map(|&(at, _)| at)

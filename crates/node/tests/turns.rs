@@ -119,3 +119,45 @@ async fn who_has_little_to_apply_need_not_wait_for_who_has_much() {
     assert!(order.len() > 5 && quiet < order.len() / 2, "{order:?}");
     node.shutdown().await;
 }
+
+/// One entry cannot be applied in parts. (All others of its worker waited for its end.)
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_machine_whose_calls_take_long_is_in_nobodys_way() {
+    let (node, order) = (start(&MemoryDisk::new(), 1), Order::default());
+    let (go_on, gate) = channel();
+    open(&node, BUSY, &order, Some(gate)).await;
+    let busy_calls =
+        || order.lock().unwrap_or_else(PoisonError::into_inner).iter().filter(|g| **g == BUSY).count();
+    let begun = |calls| {
+        support::until("its call begins", move || async move { (busy_calls() == calls).then_some(()) })
+    };
+    let propose = |group| {
+        let node = node.clone();
+        tokio::spawn(async move { node.propose(group, Bytes::new()).await })
+    };
+    // The first entry is that of its election.
+    begun(1).await;
+    go_on.send(()).expect("it waits");
+    open(&node, QUIET, &order, None).await;
+    let mut calls = 1;
+    let slow = loop {
+        propose(QUIET).await.expect("no panic").expect("applied");
+        let slow = propose(BUSY);
+        calls += 1;
+        begun(calls).await;
+        if tokio::time::timeout(Duration::from_millis(100), propose(QUIET)).await.is_ok() {
+            break slow;
+        }
+        assert!(calls < 100, "the quiet one waits for each of its calls");
+        go_on.send(()).expect("it waits");
+    };
+    // What comes for it meanwhile is done afterwards, before the node stops.
+    let before = committed(&node, BUSY).await;
+    let _next = propose(BUSY);
+    support::until("it is committed", || async { (committed(&node, BUSY).await > before).then_some(()) })
+        .await;
+    committed(&node, BUSY).await;
+    assert!(!slow.is_finished());
+    tokio::join!(node.shutdown(), async { drop(go_on) });
+    assert_eq!(busy_calls(), calls + 1);
+}

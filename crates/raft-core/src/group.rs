@@ -269,6 +269,11 @@ impl<L: LogView> Group<L> {
         self.raft.first_turn = first;
     }
 
+    /// Changes [`Config::quiesce_after_ms`], for the next time that a leader looks whether it may fall silent.
+    pub fn set_quiesce_after(&mut self, millis: Option<u64>) {
+        self.raft.config.quiesce_after_ms = millis;
+    }
+
     /// From now on nothing is told of overwritten commands ([`Ready::dropped`] stays empty). A host that does not need to know
     /// saves reading them back from its log.
     pub fn ignore_overwritten(&mut self) {

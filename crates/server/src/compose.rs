@@ -2,18 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use axum::Router;
-use futures_util::Stream;
 use futures_util::future::BoxFuture;
 use pontoon_admin::{AdminService, HealthFacts};
 use pontoon_archive::Archivist;
 use pontoon_cli::{outlet, telemetry};
 use pontoon_cluster::data_dir::{mark_gone, wrong_state};
+use pontoon_cluster::dormant::{self, Positions};
 use pontoon_cluster::restart::{self, CannotGoOn};
 use pontoon_cluster::vitals::{self, Tasks};
 use pontoon_cluster::{
@@ -35,22 +34,21 @@ use pontoon_node::meta::{
     AUDIT_NAME, GroupRecord, META_GROUP, Registry, RegistryMachine, StoreRecord, StoreState,
 };
 use pontoon_node::{DriverStep, Node, NodeConfig, StartError};
-use pontoon_proto::peer::v1::membership_server::MembershipServer;
-use pontoon_proto::peer::v1::replicas_server::ReplicasServer;
 use pontoon_proto::v1::console_server::ConsoleServer;
 use pontoon_raft_core::types::{ReplicaId, StoreId};
 use pontoon_storage::{Header, LogStore};
-use pontoon_tls::{ClientStream, ClientTls};
+use pontoon_tls::ClientTls;
 use pontoon_transport::TransportConfig;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
 use open::{Listeners, Opened, Prepared};
+use peers::PeerServer;
 
 mod open;
+mod peers;
 
 /// How long requests in flight may take to finish once the store stops.
 const DRAIN_MAX: Duration = Duration::from_secs(3);
@@ -60,9 +58,6 @@ const ANNOUNCED_MAX: Duration = Duration::from_secs(3);
 
 /// How often a store that joins looks whether it leads already.
 const LEADS_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Messages of strangers on the peer listener are no longer than this.
-const JOIN_BYTES_MAX: usize = 16 << 10;
 
 /// Runs a store until it is told to stop.
 ///
@@ -125,6 +120,11 @@ impl Store {
         let node = start_node(&config, &header, &known, log, &tls)?;
         own.lineage = node.identity().lineage;
         own.start = node.identity().start;
+        // Only its leader can tell whether all of a keyspace is in the archive.
+        if config.archive.is_none() {
+            dormant::leave(&node, &engine, config.dormant_above, config.retention);
+        }
+        let positions = Positions::new(node.clone(), registry.clone(), header.cluster, tls.links.clone());
 
         let tasks = Tasks::new(stop.clone());
         let (progress, stages) = Stages::at_start();
@@ -148,6 +148,7 @@ impl Store {
                 &node,
                 MembershipService::new(node.clone(), registry.clone(), header.cluster),
                 ReplicasService::new(node.clone(), engine.clone(), header.cluster),
+                positions.clone(),
                 pontoon_tls::accept_within(listeners.peer, tls.peers.clone(), Arc::clone(&files.peers)),
                 &tasks,
             ),
@@ -163,6 +164,7 @@ impl Store {
             stop,
         };
         reconciler.dial(&known);
+        store.background(positions.tell_all());
         store.background(seek(
             store.node.clone(),
             store.registry.clone(),
@@ -518,40 +520,6 @@ impl Store {
             close.await?;
         }
         end.outcome(&config, &header, leaving)
-    }
-}
-
-/// Serves peers for as long as the node runs, longer than the other tasks: leaderships are handed over through them.
-struct PeerServer {
-    stop: CancellationToken,
-    task: JoinHandle<()>,
-}
-
-impl PeerServer {
-    fn start(
-        node: &Node,
-        membership: MembershipService,
-        replicas: ReplicasService,
-        peers: impl Stream<Item = io::Result<ClientStream>> + Send + 'static,
-        tasks: &Tasks,
-    ) -> Self {
-        let stop = CancellationToken::new();
-        let server = pontoon_transport::server_builder()
-            .add_service(node.transport().peer_service())
-            .add_service(MembershipServer::new(membership).max_decoding_message_size(JOIN_BYTES_MAX))
-            .add_service(ReplicasServer::new(replicas).max_decoding_message_size(JOIN_BYTES_MAX))
-            .serve_with_incoming_shutdown(peers, stop.clone().cancelled_owned());
-        let task = tokio::spawn(tasks.lasting(async move {
-            if let Err(error) = server.await {
-                tracing::error!(%error, "the peer listener failed");
-            }
-        }));
-        Self { stop, task }
-    }
-
-    fn end(&self) {
-        self.stop.cancel();
-        self.task.abort();
     }
 }
 

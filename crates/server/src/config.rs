@@ -116,6 +116,10 @@ pub(crate) struct ServeArgs {
     #[arg(long, value_name = "SIZE", default_value = "512MiB", value_parser = units::answers_bytes)]
     pub(crate) answers_bytes_max: u64,
 
+    /// A store with more keyspaces than this leaves the idle ones on the disk at its start, and opens each when it is needed
+    #[arg(long, value_name = "N", default_value_t = 1024)]
+    pub(crate) dormant_above: usize,
+
     /// What --auto-compaction-retention counts: `periodic` time, `revision` revisions
     #[arg(long, value_name = "MODE", value_enum, default_value_t, hide_possible_values = true)]
     pub(crate) auto_compaction_mode: CompactionMode,
@@ -203,6 +207,8 @@ pub(crate) struct Config {
     pub(crate) retention: Option<Retention>,
     /// Memory for large answers.
     pub(crate) answers_bytes_max: u64,
+    /// With more replicas than this, idle keyspaces stay dormant after a start.
+    pub(crate) dormant_above: usize,
     /// The collector that is told of requests.
     pub(crate) otlp: Option<String>,
     /// Where changes are shipped; `None`: nowhere.
@@ -309,6 +315,7 @@ impl Config {
                 ..Limits::default()
             },
             answers_bytes_max: args.answers_bytes_max,
+            dormant_above: args.dormant_above,
             otlp: args.otlp,
             retention: retention(args.auto_compaction_mode, args.auto_compaction_retention)?,
             archive: archive::archive(args.archive)?,

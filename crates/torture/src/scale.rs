@@ -26,6 +26,8 @@ const MADE_AT_ONCE: usize = 500;
 const AT_ONCE: usize = 64;
 /// Clients that flood one keyspace.
 const FLOOD: usize = 64;
+/// How often they come; the median counts. One stall of the disk is the p99 of a round.
+const FLOODS: usize = 3;
 /// From one write to the next in the quiet keyspace.
 const QUIET_EVERY: Duration = Duration::from_millis(20);
 /// Between two tries of one write.
@@ -98,21 +100,30 @@ async fn measure(arguments: &ScaleArguments, keyspaces: u64, table: &mut Table) 
     table.set("idle, all stores up, % of a core", format!("{idle:.2}"));
 
     let length = Duration::from_secs(arguments.seconds);
-    let alone = quiet_p99(&clients[1], length).await?;
-    let flood = flood(&clients[0]);
-    tokio::time::sleep(length / 4).await;
-    let beside = quiet_p99(&clients[1], length).await?;
-    drop(flood);
-    let ratio = beside.as_secs_f64() / alone.as_secs_f64().max(1e-6);
-    let (alone, beside) = (alone.as_secs_f64() * 1e3, beside.as_secs_f64() * 1e3);
+    let mut rounds = Vec::new();
+    for _ in 0..FLOODS {
+        let alone = quiet_p99(&clients[1], length).await?;
+        let flood = flood(&clients[0]);
+        tokio::time::sleep(length / 4).await;
+        let beside = quiet_p99(&clients[1], length).await?;
+        drop(flood);
+        tokio::time::sleep(length / 4).await;
+        let (alone, beside) = (alone.as_secs_f64() * 1e3, beside.as_secs_f64() * 1e3);
+        rounds.push((beside / alone.max(1e-3), alone, beside));
+    }
+    rounds.sort_by(|a, b| a.0.total_cmp(&b.0));
+    let (ratio, alone, beside) = rounds[FLOODS / 2];
     table.set(
         "p99 of a quiet keyspace alone / beside 64 clients in another one",
         format!("{alone:.1} / {beside:.1} ms: {ratio:.1} times"),
     );
 
     cluster.kill(STORES - 1).await?;
-    let (first, all) = write_all(&clients[..STORES - 1], keyspaces, patience).await?;
-    table.set("one store killed: first write / one to every keyspace", seconds(&[first, all]));
+    let [first, longest, all] = write_all(&clients[..STORES - 1], keyspaces, patience).await?;
+    table.set(
+        "one store killed: first write / longest wait / one to every keyspace",
+        seconds(&[first, longest, all]),
+    );
     let idle_without = self::idle(&cluster, &[0, 1]).await?;
     table.set("idle, one store down, % of a core", format!("{idle_without:.2}"));
     cluster.spawn(STORES - 1)?;
@@ -125,7 +136,7 @@ async fn measure(arguments: &ScaleArguments, keyspaces: u64, table: &mut Table) 
     (0..STORES).try_for_each(|store| cluster.spawn(store))?;
     let (ready, written) =
         tokio::join!(all_ready(&clients, patience), write_all(&clients, keyspaces, patience));
-    let (first, all) = written?;
+    let [first, _, all] = written?;
     table.set(
         "all killed and started: ready / first write / one to every keyspace",
         seconds(&[ready?, first, all]),
@@ -180,12 +191,12 @@ fn seconds(times: &[Duration]) -> String {
     format!("{} s", times.join(" / "))
 }
 
-/// Writes to each keyspace once. Returns when the first and when the last of them took it.
+/// Writes to each keyspace once. Returns when the first of them took it, how long the slowest write took, and when all were done.
 async fn write_all(
     addresses: &[String],
     keyspaces: u64,
     patience: Duration,
-) -> anyhow::Result<(Duration, Duration)> {
+) -> anyhow::Result<[Duration; 3]> {
     let (start, next) = (Instant::now(), Arc::new(AtomicU64::new(0)));
     let first = Arc::new(AtomicU64::new(u64::MAX));
     let mut tasks = JoinSet::new();
@@ -193,26 +204,29 @@ async fn write_all(
         let (next, first, addresses) = (Arc::clone(&next), Arc::clone(&first), addresses.to_vec());
         tasks.spawn(async move {
             let (mut turn, mut connection) = (worker, None);
+            let mut longest = Duration::ZERO;
             loop {
                 let n = next.fetch_add(1, Ordering::Relaxed);
                 if n >= keyspaces {
-                    return;
+                    return longest;
                 }
+                let asked = Instant::now();
                 while !put(&mut connection, &addresses[turn % addresses.len()], n).await {
                     // Another store may know better.
                     (turn, connection) = (turn + 1, None);
                     tokio::time::sleep(AGAIN).await;
                 }
+                longest = longest.max(asked.elapsed());
                 let took = u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX);
                 first.fetch_min(took, Ordering::Relaxed);
             }
         });
     }
-    let all = async { while tasks.join_next().await.is_some() {} };
-    if tokio::time::timeout(patience, all).await.is_err() {
+    let Ok(waits) = tokio::time::timeout(patience, tasks.join_all()).await else {
         bail!("not every keyspace took a write within {patience:?}");
-    }
-    Ok((Duration::from_micros(first.load(Ordering::Relaxed)), start.elapsed()))
+    };
+    let longest = waits.into_iter().max().unwrap_or_default();
+    Ok([Duration::from_micros(first.load(Ordering::Relaxed)), longest, start.elapsed()])
 }
 
 async fn put(connection: &mut Option<Connection>, address: &str, keyspace: u64) -> bool {

@@ -780,7 +780,7 @@ pub struct GroupSummary {
     /// The stores that hold its replicas, sorted.
     #[prost(fixed64, repeated, tag = "6")]
     pub replicas: ::prost::alloc::vec::Vec<u64>,
-    /// The last entry that the asked store has applied of it; absent when it holds no replica of it.
+    /// The last entry that the asked store has applied of it; absent when it holds no replica of it, or a dormant one.
     #[prost(uint64, optional, tag = "7")]
     pub applied: ::core::option::Option<u64>,
 }
@@ -3317,6 +3317,8 @@ pub enum KeyspaceCondition {
     Restoring = 5,
     /// The replica there has failed, or has lost its state.
     Failed = 6,
+    /// Nobody has needed it since the store started; it is opened when somebody does.
+    Dormant = 7,
 }
 impl KeyspaceCondition {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -3332,6 +3334,7 @@ impl KeyspaceCondition {
             Self::Corrupt => "KEYSPACE_CONDITION_CORRUPT",
             Self::Restoring => "KEYSPACE_CONDITION_RESTORING",
             Self::Failed => "KEYSPACE_CONDITION_FAILED",
+            Self::Dormant => "KEYSPACE_CONDITION_DORMANT",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -3344,6 +3347,7 @@ impl KeyspaceCondition {
             "KEYSPACE_CONDITION_CORRUPT" => Some(Self::Corrupt),
             "KEYSPACE_CONDITION_RESTORING" => Some(Self::Restoring),
             "KEYSPACE_CONDITION_FAILED" => Some(Self::Failed),
+            "KEYSPACE_CONDITION_DORMANT" => Some(Self::Dormant),
             _ => None,
         }
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use pontoon_kv::{Engine, STATE_HASH_VERSION};
-use pontoon_node::Node;
+use pontoon_node::{Need, Node};
 use pontoon_proto::peer::v1::replicas_server::Replicas;
 use pontoon_proto::peer::v1::{
     ReplaceReply, ReplaceRequest, StateHashOutcome, StateHashReply, StateHashRequest,
@@ -12,7 +12,8 @@ use pontoon_raft_core::types::{GroupId, LogIndex};
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
-use super::{Missed, own_hash};
+use super::{Missed, hashed, own_hash};
+use crate::peers::check_cluster;
 
 /// States that are hashed for others at a time. Each keeps a picture, and takes a part of a processor.
 const HASHED_MAX: usize = 16;
@@ -31,16 +32,6 @@ impl ReplicasService {
     pub fn new(node: Node, engine: Engine, cluster: u64) -> Self {
         Self { node, engine, cluster, hashing: Arc::new(Semaphore::new(HASHED_MAX)) }
     }
-
-    fn check(&self, cluster: u64) -> Result<(), Status> {
-        if cluster == self.cluster {
-            return Ok(());
-        }
-        Err(Status::failed_precondition(format!(
-            "this is cluster {:016x}, and the question is about {cluster:016x}",
-            self.cluster
-        )))
-    }
 }
 
 #[tonic::async_trait]
@@ -50,15 +41,21 @@ impl Replicas for ReplicasService {
         request: Request<StateHashRequest>,
     ) -> Result<Response<StateHashReply>, Status> {
         let StateHashRequest { cluster, group, index, hash_version } = request.into_inner();
-        self.check(cluster)?;
+        check_cluster(self.cluster, cluster)?;
         let _place = self
             .hashing
             .try_acquire()
             .map_err(|_| Status::resource_exhausted("too many states are hashed"))?;
-        let keyspace = self.engine.keyspace(GroupId(group));
-        let hash = match keyspace.filter(|_| hash_version == STATE_HASH_VERSION) {
-            Some(keyspace) => own_hash(&keyspace, LogIndex(index)).await,
-            None => Ok(None),
+        let (group, index) = (GroupId(group), LogIndex(index));
+        let hash = match self.engine.keyspace(group) {
+            _ if hash_version != STATE_HASH_VERSION => Ok(None),
+            Some(keyspace) => own_hash(&keyspace, index).await,
+            None => self
+                .engine
+                .dormant_hash(group, index)
+                .await
+                .transpose()
+                .map_or(Ok(None), |hash| hashed(group, hash)),
         };
         let outcome = match hash {
             Ok(Some(_)) => StateHashOutcome::Done,
@@ -72,7 +69,7 @@ impl Replicas for ReplicasService {
 
     async fn replace(&self, request: Request<ReplaceRequest>) -> Result<Response<ReplaceReply>, Status> {
         let ReplaceRequest { cluster, group, replica_number, index } = request.into_inner();
-        self.check(cluster)?;
+        check_cluster(self.cluster, cluster)?;
         let group = GroupId(group);
         let here = self.node.log().group(group).map(|state| state.replica.number);
         if here != Some(replica_number) {
@@ -80,6 +77,10 @@ impl Replicas for ReplicasService {
         }
         let reason = format!("it differs from that of most other replicas after entry {index}");
         tracing::error!(%group, index, "the state of a replica here is wrong: {reason}");
+        if self.node.wake(group, Need::Now) {
+            // The leader compares again soon.
+            return Err(Status::unavailable("the replica is being opened"));
+        }
         self.node.replace_state(group, reason).await.map_err(Status::failed_precondition)?;
         Ok(Response::new(ReplaceReply {}))
     }

@@ -59,6 +59,7 @@ fn state(row: &Row, stores: &[StoreSummary]) -> (&'static str, u8) {
         KeyspaceCondition::Unspecified => ("unknown", 2),
         KeyspaceCondition::Serves if row.replicas.iter().all(|id| answers(stores, *id)) => ("well", 0),
         KeyspaceCondition::Serves => ("degraded", 1),
+        KeyspaceCondition::Dormant => ("dormant", 0),
     }
 }
 

@@ -318,13 +318,13 @@ impl Collector for KeyspaceMetrics {
         counter("auto_compaction_failures", help, &upkeep.failed_compactions)?;
         let help = "Alarms of the quota that were taken back because there was room again";
         counter("quota_alarms_cleared", help, &upkeep.alarms_cleared)?;
-        let (mut bytes, mut full, mut largest) = (0, 0_u64, 0);
-        for keyspace in self.engine.keyspaces() {
-            let size = keyspace.size_bytes();
-            bytes += size;
-            largest = largest.max(size);
-            full += u64::from(keyspace.is_out_of_space());
-        }
+        let open = self.engine.keyspaces();
+        let full = open.iter().filter(|keyspace| keyspace.is_out_of_space()).count() as u64;
+        let sizes = open
+            .iter()
+            .map(|keyspace| keyspace.size_bytes())
+            .chain(self.engine.dormant_sizes().into_values());
+        let (bytes, largest) = sizes.fold((0, 0), |(bytes, largest), size| (bytes + size, size.max(largest)));
         let mut gauge = |name: &str, help: &str, value: u64| {
             let metric = ConstGauge::new(value as f64);
             metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)
@@ -375,6 +375,8 @@ impl Collector for NodeMetrics {
             metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)
         };
         gauge("groups", "Groups served by this store", self.0.groups().len() as f64)?;
+        let dormant = self.0.dormant_count();
+        gauge("groups_dormant", "Further groups, which nobody has needed since the start", dormant as f64)?;
         gauge("groups_led", "Groups led by this store", self.0.groups_led() as f64)?;
         let stopped = self.0.stopped_replicas().borrow().len();
         let help = "Replicas here whose state machines have failed and that are not open again";

@@ -115,7 +115,8 @@ impl Measured {
             .iter()
             .filter(|group| self.node.leadership(**group).is_some_and(|(_, leader)| leader.is_none()));
         let help = "Groups with a replica here that know no leader";
-        let leaderless = ConstGauge::new(leaderless.count() as f64);
+        let dormant = pontoon_cluster::dormant::without_quorum(&self.node, &registry);
+        let leaderless = ConstGauge::new((leaderless.count() + dormant.len()) as f64);
         leaderless.encode(encoder.encode_descriptor(
             "groups_without_leader",
             help,

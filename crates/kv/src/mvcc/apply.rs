@@ -100,7 +100,9 @@ impl KeyspaceMachine {
             broken: false,
             staging: None,
         };
-        machine.load_leases(None)?;
+        if machine.writer.lease_count() > 0 {
+            machine.load_leases(None)?;
+        }
         machine.publish();
         machine.engine.note_open(&machine.shared);
         machine.compact_in_background();

@@ -37,6 +37,21 @@ impl Drop for GiveUp {
     }
 }
 
+/// Dropping the future ends the work.
+pub(crate) async fn hash_slowly(frozen: Frozen) -> Result<StateHash, StoreError> {
+    let given_up = GiveUp(Arc::default());
+    let theirs = Arc::clone(&given_up.0);
+    let hashed = tokio::task::spawn_blocking(move || {
+        let Frozen { tables, snapshot, slot, meta } = frozen;
+        let picture = Picture { tables: &tables, snapshot, slot, meta };
+        hash::in_common(&picture, &mut Pace::slow(&theirs))
+    });
+    match hashed.await {
+        Ok(hash) => hash.map(StateHash::At),
+        Err(_) => Err(StoreError::damaged("a state whose hash cannot be made: it panicked")),
+    }
+}
+
 impl Keyspace {
     /// A hash over everything that replicas have in common after they have applied the entry `index`: it is the same on every
     /// store. Waits for that entry, for `patience` at most, and works slowly on purpose.
@@ -51,17 +66,7 @@ impl Keyspace {
             return Ok(StateHash::Behind);
         };
         let Some(frozen) = frozen? else { return Ok(StateHash::Passed) };
-        let given_up = GiveUp(Arc::default());
-        let theirs = Arc::clone(&given_up.0);
-        let hashed = tokio::task::spawn_blocking(move || {
-            let Frozen { tables, snapshot, slot, meta } = frozen;
-            let picture = Picture { tables: &tables, snapshot, slot, meta };
-            hash::in_common(&picture, &mut Pace::slow(&theirs))
-        });
-        match hashed.await {
-            Ok(hash) => hash.map(StateHash::At),
-            Err(_) => Err(StoreError::damaged("a state whose hash cannot be made: it panicked")),
-        }
+        hash_slowly(frozen).await
     }
 
     /// `None`: it is past that entry.

@@ -153,6 +153,11 @@ impl Control {
         Ok(control)
     }
 
+    /// Whether there is no alarm and no unfinished restore.
+    pub(crate) fn is_calm(&self) -> bool {
+        self.alarms.is_empty() && self.restore().is_none()
+    }
+
     /// Takes one record over.
     pub(crate) fn load(&mut self, suffix: &[u8], value: &[u8]) -> Result<(), StoreError> {
         let damaged = || StoreError::damaged("control: a record of an unknown kind or length");

@@ -47,6 +47,14 @@ pub(crate) fn slot_prefix(slot: u64) -> ShortKey {
     key
 }
 
+/// The slot that a key begins with.
+pub(crate) fn slot_of(key: &[u8]) -> Result<u64, StoreError> {
+    let number = key.split_first().and_then(|(&len, rest)| rest.get(..usize::from(len)));
+    let slot = number.map(|bytes| bytes.iter().fold(0, |slot, byte| slot << 8 | u64::from(*byte)));
+    slot.filter(|slot| key.starts_with(&slot_prefix(*slot)))
+        .ok_or_else(|| StoreError::damaged("a key names no slot"))
+}
+
 /// A key without its slot.
 pub(crate) fn after_slot(key: &[u8]) -> &[u8] {
     key.split_first().and_then(|(&len, rest)| rest.get(usize::from(len)..)).unwrap_or_default()
@@ -164,6 +172,7 @@ mod tests {
     proptest! {
         #[test]
         fn slots_keep_their_order_and_no_prefix_begins_another(a in slot(), b in slot()) {
+            prop_assert_eq!(slot_of(&lease_key(a, 0, 7)).ok(), Some(a));
             let (x, y) = (slot_prefix(a), slot_prefix(b));
             prop_assert_eq!(x.cmp(&y), a.cmp(&b));
             prop_assert!(a == b || !y.starts_with(&x));

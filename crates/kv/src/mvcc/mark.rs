@@ -10,11 +10,11 @@ use crate::mvcc::slot::SlotMeta;
 use crate::tables::Tables;
 
 /// A state as of one entry, however it goes on.
-pub(super) struct Frozen {
-    pub(super) tables: Arc<Tables>,
-    pub(super) snapshot: Snapshot,
-    pub(super) slot: u64,
-    pub(super) meta: SlotMeta,
+pub(crate) struct Frozen {
+    pub(crate) tables: Arc<Tables>,
+    pub(crate) snapshot: Snapshot,
+    pub(crate) slot: u64,
+    pub(crate) meta: SlotMeta,
 }
 
 /// The entry at which a picture is to be taken, if any.

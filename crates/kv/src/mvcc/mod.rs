@@ -16,7 +16,7 @@ pub(crate) mod image;
 pub(crate) mod interest;
 pub(crate) mod keys;
 pub(crate) mod list;
-mod mark;
+pub(crate) mod mark;
 pub(crate) mod once;
 pub(crate) mod overlay;
 pub(crate) mod parts;

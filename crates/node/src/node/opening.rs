@@ -11,7 +11,7 @@ use pontoon_storage::{Batch, GroupState, GroupWrite};
 use tokio::sync::oneshot;
 
 use super::Node;
-use crate::apply::{Applier, Work};
+use crate::apply::{Applier, Weight, Work};
 use crate::error::OpenGroupError;
 use crate::flow::GroupFlow;
 use crate::group_host::{GroupHost, LogSize};
@@ -196,10 +196,7 @@ impl Node {
             election_timer_ms: inner.config.election_timer_ms,
             // Different on every store, for every group and after every restart.
             seed: inner.ids.fold() ^ state.replica.store.0.rotate_left(17) ^ group.0,
-            quiesce_after_ms: inner
-                .config
-                .quiesce_after
-                .map(|d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX)),
+            quiesce_after_ms: inner.config.quiesce_after_ms(0),
             heartbeats_per_timer: HEARTBEATS_PER_TIMER,
             align_heartbeats: true,
             stand_in: true,
@@ -238,7 +235,8 @@ impl Node {
         let inbox = inner.shards[shared.shard].clone();
         // Fails only while the node stops.
         let report = Box::new(move |done| drop(inbox.send(Input::Machine { group, done })));
-        let applier = Applier { shared: Arc::clone(&shared), machine, report, meta };
+        let applier =
+            Applier { shared: Arc::clone(&shared), machine, report, meta, weight: Weight::default() };
         Ok((host, applier))
     }
 
@@ -329,6 +327,7 @@ impl Node {
     /// The log store has failed.
     pub async fn destroy_group(&self, group: GroupId) -> Result<(), OpenGroupError> {
         self.close_group(group).await;
+        self.inner.dormant.end(group);
         if self.inner.log.group(group).is_none() {
             return Ok(());
         }

@@ -23,7 +23,7 @@ fn troubles(cluster: &Cluster, store: usize) -> String {
     status["troubles"].to_string()
 }
 
-fn metric(cluster: &Cluster, store: usize, name: &str) -> Option<f64> {
+pub(crate) fn metric(cluster: &Cluster, store: usize, name: &str) -> Option<f64> {
     let (_, metrics) = page(&cluster.endpoint(store), "/metrics").ok()?;
     metrics.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
 }

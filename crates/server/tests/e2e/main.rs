@@ -18,6 +18,7 @@ mod deletion;
 mod deploy;
 #[path = "../dev.rs"]
 mod dev;
+mod dormant;
 mod drivers;
 mod etcdctl;
 mod explain;

@@ -8,13 +8,13 @@ use serde_json::Value;
 use crate::cluster::{Cluster, retry};
 use crate::keyspaces::{addressed, pontoon, pontoon_at};
 
-fn json(cluster: &Cluster, args: &[&str]) -> Value {
+pub(crate) fn json(cluster: &Cluster, args: &[&str]) -> Value {
     let (code, out, err) = pontoon(cluster, &[args, &["--output", "json"]].concat());
     assert_eq!(code, Some(0), "{args:?}: {err}");
     serde_json::from_str(&out).expect("JSON")
 }
 
-async fn put(cluster: &Cluster, i: usize, keyspace: &str, value: &str) {
+pub(crate) async fn put(cluster: &Cluster, i: usize, keyspace: &str, value: &str) {
     retry("put", || async {
         let put = PutRequest { key: "k".into(), value: value.to_owned().into(), ..PutRequest::default() };
         cluster.kv(i).await.put(addressed(put, keyspace)).await.map_err(|e| e.to_string())

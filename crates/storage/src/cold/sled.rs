@@ -31,8 +31,9 @@ use crate::disk::{Disk, DiskFile};
 /// sled refuses to open a database with another segment size, so this is part of the format. Leaves over a quarter of it
 /// become blob files: with 16 values of 32 KiB in a leaf, that never happens.
 const SEGMENT_BYTES: usize = 8 << 20;
-/// How often sled's flusher runs; it is the only one that collects its garbage.
-const FLUSH_EVERY_MS: u64 = 500;
+/// How often sled's flusher runs; it is the only one that collects its garbage, for up to half of this time. It syncs the file each
+/// time, though nothing was written: at its default that is a third of what an idle store does.
+const FLUSH_EVERY_MS: u64 = 2000;
 /// After so many bytes of keys and values the file is synced. sled writes up to six times as much to its log
 /// (measured), which stays below its segment's size.
 const UNSYNCED_BYTES_MAX: usize = 512 << 10;

@@ -15,6 +15,7 @@ const STATES = {
   failed: ["critical", "a replica has failed"],
   restoring: ["warning", "being restored"],
   degraded: ["well", "serves, not on all stores"],
+  dormant: ["well", "dormant until it is asked"],
   unknown: ["warning", "not known"],
 };
 

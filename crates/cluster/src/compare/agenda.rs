@@ -1,0 +1,51 @@
+//! Which groups are to be looked at, and when. All others cost nothing.
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use pontoon_raft_core::types::GroupId;
+
+#[derive(Debug, Default)]
+pub(super) struct Agenda {
+    next: BTreeSet<GroupId>,
+    later: BTreeSet<(Instant, GroupId)>,
+}
+
+impl Agenda {
+    /// For the next look.
+    pub(super) fn add(&mut self, groups: impl IntoIterator<Item = GroupId>) {
+        self.next.extend(groups);
+    }
+
+    /// For the first look from that time on.
+    pub(super) fn add_at(&mut self, at: Instant, group: GroupId) {
+        self.later.insert((at, group));
+    }
+
+    /// The groups of this look.
+    pub(super) fn take(&mut self, now: Instant) -> BTreeSet<GroupId> {
+        while self.later.first().is_some_and(|(at, _)| *at <= now) {
+            self.next.extend(self.later.pop_first().map(|(_, group)| group));
+        }
+        std::mem::take(&mut self.next)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn a_group_comes_once_and_not_before_its_time() {
+        let (mut agenda, now) = (Agenda::default(), Instant::now());
+        let later = now + Duration::from_secs(10);
+        agenda.add([GroupId(1)]);
+        agenda.add_at(now, GroupId(1));
+        agenda.add_at(later, GroupId(2));
+        assert_eq!(agenda.take(now), [GroupId(1)].into());
+        assert_eq!(agenda.take(later), [GroupId(2)].into());
+        assert!(agenda.take(later).is_empty());
+    }
+}

@@ -1,0 +1,155 @@
+//! States that need not be opened after a start: nothing happens to them until a client asks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
+
+use fjall::{Readable as _, Snapshot};
+use pontoon_raft_core::types::{GroupId, LogIndex};
+
+use crate::autocompact::Retention;
+use crate::engine::Engine;
+use crate::error::StoreError;
+use crate::mvcc::compare::{StateHash, hash_slowly};
+use crate::mvcc::control::Control;
+use crate::mvcc::mark::Frozen;
+use crate::mvcc::picture::Picture;
+use crate::mvcc::slot::{Cursor, SlotState};
+use crate::mvcc::{compaction, keys};
+
+/// The slots that have records in a table. Reads one record of each.
+fn slots_in(snapshot: &Snapshot, table: &fjall::Keyspace) -> Result<BTreeSet<u64>, StoreError> {
+    let (mut slots, mut from) = (BTreeSet::new(), Some(0));
+    while let Some(first) = from.map(keys::slot_prefix)
+        && let Some(record) = snapshot.range(table, (Bound::Included(first), Bound::Unbounded)).next()
+    {
+        let slot = keys::slot_of(&record.key()?)?;
+        slots.insert(slot);
+        from = slot.checked_add(1);
+    }
+    Ok(slots)
+}
+
+impl Engine {
+    /// Offers each state with nothing to do to `stays_closed`, with the last entry in it. Such a state has no lease, no alarm, no
+    /// unfinished restore or compaction, and nothing to forget by `keep`. To be called before any is opened.
+    ///
+    /// # Errors
+    /// The engine fails. What was offered by then stays as it was decided.
+    pub fn leave_dormant(
+        &self,
+        keep: Option<Retention>,
+        stays_closed: &mut dyn FnMut(GroupId, LogIndex) -> bool,
+    ) -> Result<(), StoreError> {
+        let tables = self.tables();
+        let snapshot = tables.snapshot();
+        let (leased, controlled) =
+            (slots_in(&snapshot, &tables.lease)?, slots_in(&snapshot, &tables.control)?);
+        for (slot, meta) in tables.slots()? {
+            let compacted = meta.compact_revision;
+            if meta.state != SlotState::Live
+                || leased.contains(&slot)
+                || keep.is_some_and(|keep| !keep.is_settled(meta.revision, compacted))
+                || (controlled.contains(&slot) && !Control::open(&snapshot, tables, slot)?.is_calm())
+            {
+                continue;
+            }
+            let cursor =
+                if compacted > 0 { compaction::cursor(&snapshot, tables, slot)? } else { Cursor::default() };
+            // The cursor rests before the revision that was compacted to.
+            let is_removed = compaction::left(slot, cursor.revision, compacted - 1).is_none();
+            if is_removed && stays_closed(meta.group, meta.applied) {
+                self.dormant().insert(meta.group, meta.written_bytes.saturating_sub(cursor.freed_bytes));
+            }
+        }
+        Ok(())
+    }
+
+    /// [`Keyspace::size_bytes`](crate::Keyspace::size_bytes) of each state that was left dormant and not opened since.
+    #[must_use]
+    pub fn dormant_sizes(&self) -> BTreeMap<GroupId, u64> {
+        self.dormant().clone()
+    }
+
+    /// [`Keyspace::hash_at`](crate::Keyspace::hash_at) of such a state, which stays closed; `None`: it is not dormant.
+    ///
+    /// # Errors
+    /// The engine fails.
+    pub async fn dormant_hash(
+        &self,
+        group: GroupId,
+        index: LogIndex,
+    ) -> Result<Option<StateHash>, StoreError> {
+        if !self.dormant().contains_key(&group) {
+            return Ok(None);
+        }
+        let Picture { tables, snapshot, slot, meta } =
+            Picture::of_group(self.tables(), self.tables().snapshot(), group)?;
+        Ok(Some(match meta.applied.cmp(&index) {
+            std::cmp::Ordering::Less => StateHash::Behind,
+            std::cmp::Ordering::Greater => StateHash::Passed,
+            std::cmp::Ordering::Equal => {
+                hash_slowly(Frozen { tables: Arc::clone(tables), snapshot, slot, meta }).await?
+            }
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use pontoon_node::state_machine::{Committed, StateMachine as _};
+    use pontoon_proto::etcdserverpb::{CompactionRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest};
+    use pontoon_raft_core::types::{EntryId, Term};
+
+    use super::*;
+    use crate::{Command, EngineOptions};
+
+    #[tokio::test]
+    async fn only_states_with_nothing_to_do_stay_closed_and_they_keep_their_size_and_hash() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = Engine::open(dir.path(), &EngineOptions::default()).unwrap();
+        let put = || Command::Put(PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() });
+        let grant = || Command::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 60 });
+        let histories = [
+            [put(), put(), put()],
+            [put(), put(), grant()],
+            [put(), grant(), Command::LeaseRevoke(LeaseRevokeRequest { id: 7 })],
+            [put(), put(), Command::Quota { over: true, member: 1 }],
+            [put(), put(), Command::Compact(CompactionRequest { revision: 3, physical: false })],
+        ];
+        let (last, mut while_open) = (LogIndex(3), Vec::new());
+        for (group, commands) in (0..).zip(histories) {
+            let mut machine = engine.open_keyspace(GroupId(group)).unwrap();
+            for (index, command) in (1..).map(LogIndex).zip(commands) {
+                let (term, id, command) = (Term(1), EntryId::NONE, Some(command.encode()));
+                machine.apply(&[Committed { index, term, id, command, wants_reply: false }]).unwrap();
+            }
+            let keyspace = machine.keyspace();
+            if keyspace.compact_revision().unwrap() > 0 {
+                keyspace.compacted(3).await;
+            }
+            let hash = keyspace.hash_at(last, Duration::from_secs(60)).await.unwrap();
+            while_open.push((keyspace.size_bytes(), Some(hash)));
+        }
+        let offered = |keep| {
+            let mut offered = Vec::new();
+            let mut note = |group: GroupId, applied| {
+                offered.push(group.0);
+                applied == last
+            };
+            engine.leave_dormant(keep, &mut note).unwrap();
+            offered
+        };
+        assert_eq!(offered(Some(Retention::Period(Duration::from_secs(60)))), [4]);
+        assert_eq!(offered(None), [0, 2, 4]);
+        for (group, size) in engine.dormant_sizes() {
+            assert_eq!((size, engine.dormant_hash(group, last).await.unwrap()), while_open[group.0 as usize]);
+        }
+        assert_eq!(engine.dormant_hash(GroupId(0), last.next()).await.unwrap(), Some(StateHash::Behind));
+        drop(engine.open_keyspace(GroupId(0)).unwrap());
+        engine.destroy_keyspace(GroupId(2)).unwrap();
+        assert_eq!(engine.dormant_sizes().into_keys().collect::<Vec<_>>(), [GroupId(4)]);
+    }
+}

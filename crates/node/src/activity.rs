@@ -1,0 +1,99 @@
+//! Which groups have changed, and how many each store leads. Tasks that look after groups ask here, and not each of a hundred thousand.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use pontoon_raft_core::GroupMap;
+use pontoon_raft_core::types::{GroupId, LogIndex, StoreId};
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Gathers the groups that were opened or closed, have committed something, or have another leader or other members. Each is noted
+/// once, with its commit index before the first of these changes.
+#[derive(Debug)]
+pub struct ChangedGroups(Arc<Mutex<GroupMap<LogIndex>>>);
+
+impl ChangedGroups {
+    /// Returns what has gathered, and begins anew.
+    #[must_use]
+    pub fn take(&self) -> GroupMap<LogIndex> {
+        std::mem::take(&mut *lock(&self.0))
+    }
+
+    /// Returns what has gathered, and keeps it.
+    #[must_use]
+    pub fn peek(&self) -> GroupMap<LogIndex> {
+        lock(&self.0).clone()
+    }
+
+    pub(crate) fn add(&self, groups: impl IntoIterator<Item = (GroupId, LogIndex)>) {
+        let mut gathered = lock(&self.0);
+        for (group, commit) in groups {
+            gathered.entry(group).or_insert(commit);
+        }
+    }
+}
+
+/// Written by the shards.
+#[derive(Debug, Default)]
+pub(crate) struct Activity {
+    listeners: Mutex<Vec<Weak<Mutex<GroupMap<LogIndex>>>>>,
+    leaders: Mutex<BTreeMap<StoreId, usize>>,
+}
+
+impl Activity {
+    pub(crate) fn listen(&self) -> ChangedGroups {
+        let gathered = Arc::default();
+        lock(&self.listeners).push(Arc::downgrade(&gathered));
+        ChangedGroups(gathered)
+    }
+
+    /// These groups have changed, and had committed so much before.
+    pub(crate) fn changed(&self, groups: &[(GroupId, LogIndex)]) {
+        if groups.is_empty() {
+            return;
+        }
+        lock(&self.listeners).retain(|listener| {
+            let Some(gathered) = listener.upgrade() else { return false };
+            ChangedGroups(gathered).add(groups.iter().copied());
+            true
+        });
+    }
+
+    /// A group was led from one store, and is from another one now.
+    pub(crate) fn led(&self, before: Option<StoreId>, now: Option<StoreId>) {
+        let mut leaders = lock(&self.leaders);
+        if let Some(count) = before.and_then(|store| leaders.get_mut(&store)) {
+            *count = count.saturating_sub(1);
+        }
+        if let Some(store) = now {
+            *leaders.entry(store).or_default() += 1;
+        }
+    }
+
+    pub(crate) fn leaders(&self) -> MutexGuard<'_, BTreeMap<StoreId, usize>> {
+        lock(&self.leaders)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_listener_hears_of_a_group_once_with_where_it_began() {
+        let activity = Activity::default();
+        let (quick, slow) = (activity.listen(), activity.listen());
+        let only = |commit| GroupMap::from_iter([(GroupId(7), LogIndex(commit))]);
+        activity.changed(&[(GroupId(7), LogIndex(3))]);
+        assert_eq!(quick.take(), only(3));
+        activity.changed(&[(GroupId(7), LogIndex(5))]);
+        assert_eq!((quick.take(), slow.peek(), slow.take()), (only(5), only(3), only(3)));
+        assert!(slow.take().is_empty());
+        drop(slow);
+        activity.changed(&[(GroupId(7), LogIndex(6))]);
+        assert_eq!(lock(&activity.listeners).len(), 1);
+    }
+}

@@ -1,0 +1,242 @@
+//! Dormant replicas: those that stay on the disk after a start, until somebody needs them.
+//!
+//! A dormant replica has applied its whole log. It has no core and no state machine, and says nothing, so to Raft it is a replica
+//! that starts late. Any message wakes it but one: a leader's word that it has everything and may be silent, to which an open replica
+//! would not answer either. The host opens what is woken, and the replica then gets the messages that came meanwhile.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use pontoon_raft_core::message::{AppendEntries, Body, Entries, Heartbeat, Message};
+use pontoon_raft_core::types::{Entry, GroupId, LogIndex, ReplicaId, StoreId, Term};
+use tokio::sync::Notify;
+
+/// Messages are kept for replicas that are being opened: so many bytes for all of them ...
+const KEPT_BYTES_MAX: u64 = 16 << 20;
+/// ... and so many for one. Others are lost, and sent again.
+const KEPT_OF_GROUP_MAX: usize = 8;
+
+/// How soon a dormant replica is needed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Need {
+    /// It has something to catch up with.
+    Soon,
+    /// A client waits for it, here or at another store.
+    Now,
+}
+
+/// A leader's word that a replica may be silent.
+#[derive(Clone, Copy, Debug)]
+struct Silence {
+    from: ReplicaId,
+    to: ReplicaId,
+    round: u64,
+}
+
+#[derive(Debug)]
+struct Replica {
+    term: Term,
+    last: LogIndex,
+    silence: Option<Box<Silence>>,
+    need: Option<Need>,
+    kept: Vec<Message>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    replicas: BTreeMap<GroupId, Replica>,
+    /// Those that were woken and not handed to the host yet, by [`Need`].
+    woken: [VecDeque<GroupId>; 2],
+    kept_bytes: u64,
+}
+
+/// The dormant replicas of a store, and those that were woken and are not open yet.
+#[derive(Debug, Default)]
+pub(crate) struct Dormant {
+    state: Mutex<State>,
+    woken: Notify,
+}
+
+fn size_bytes(message: &Message) -> u64 {
+    let beside = match &message.body {
+        Body::AppendEntries(AppendEntries { entries: Entries::Inline(entries), .. }) => {
+            entries.iter().map(Entry::size_bytes).sum()
+        }
+        _ => 0,
+    };
+    size_of::<Message>() as u64 + beside
+}
+
+impl Dormant {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn add(&self, group: GroupId, term: Term, last: LogIndex) {
+        let replica = Replica { term, last, silence: None, need: None, kept: Vec::new() };
+        self.lock().replicas.entry(group).or_insert(replica);
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.lock().replicas.len()
+    }
+
+    /// The last entry of a replica that nobody has woken.
+    pub(crate) fn last(&self, group: GroupId) -> Option<LogIndex> {
+        self.lock().replicas.get(&group).filter(|replica| replica.need.is_none()).map(|replica| replica.last)
+    }
+
+    /// The replicas from this group on, with their last entries.
+    pub(crate) fn list(&self, from: GroupId, most: usize) -> Vec<(GroupId, LogIndex)> {
+        self.lock().replicas.range(from..).take(most).map(|(group, replica)| (*group, replica.last)).collect()
+    }
+
+    /// The leader that has told a replica to be silent, and its term.
+    pub(crate) fn leader(&self, group: GroupId) -> Option<(Term, StoreId)> {
+        let state = self.lock();
+        let replica = state.replicas.get(&group)?;
+        Some((replica.term, replica.silence.as_ref()?.from.store))
+    }
+
+    /// A store is not reached any more: what it has led is not known to have a leader.
+    pub(crate) fn forget_leader(&self, store: StoreId) {
+        for replica in self.lock().replicas.values_mut() {
+            replica.silence.take_if(|silence| silence.from.store == store);
+        }
+    }
+
+    /// Returns whether the replica is still to be opened.
+    pub(crate) fn wake(&self, group: GroupId, need: Need) -> bool {
+        let mut state = self.lock();
+        let Some(replica) = state.replicas.get_mut(&group) else { return false };
+        if replica.need < Some(need) {
+            replica.need = Some(need);
+            state.woken[need as usize].push_back(group);
+            self.woken.notify_one();
+        }
+        true
+    }
+
+    /// Takes a message for a group that is not open; gives it back if the group is none of these.
+    pub(crate) fn receive(&self, group: GroupId, message: Message) -> Option<Message> {
+        let mut state = self.lock();
+        let State { replicas, kept_bytes, .. } = &mut *state;
+        let Some(replica) = replicas.get_mut(&group) else { return Some(message) };
+        let need = match message.body {
+            Body::Heartbeat(Heartbeat { quiesce: true, leader_commit, round })
+                if (message.term, leader_commit) == (replica.term, replica.last)
+                    && message.doubt.is_none()
+                    && replica.need.is_none() =>
+            {
+                replica.silence = Some(Box::new(Silence { from: message.from, to: message.to, round }));
+                return None;
+            }
+            Body::PreVote(_) | Body::RequestVote(_) => Need::Now,
+            _ => Need::Soon,
+        };
+        // That word is out of date, and would make the replica refuse its vote for an election timer.
+        replica.silence = None;
+        let bytes = size_bytes(&message);
+        if replica.kept.len() < KEPT_OF_GROUP_MAX && *kept_bytes + bytes <= KEPT_BYTES_MAX {
+            *kept_bytes += bytes;
+            replica.kept.reserve_exact(1);
+            replica.kept.push(message);
+        }
+        drop(state);
+        self.wake(group, need);
+        None
+    }
+
+    /// Some of those that were woken, the most needed first.
+    pub(crate) fn take_woken(&self, most: usize) -> Vec<GroupId> {
+        let mut groups = Vec::new();
+        for queue in self.lock().woken.iter_mut().rev() {
+            groups.extend(queue.drain(..queue.len().min(most - groups.len())));
+            if queue.is_empty() {
+                *queue = VecDeque::new();
+            }
+        }
+        groups
+    }
+
+    /// Returns when there is something for [`Dormant::take_woken`].
+    pub(crate) async fn until_woken(&self) {
+        while self.lock().woken.iter().all(VecDeque::is_empty) {
+            self.woken.notified().await;
+        }
+    }
+
+    /// The replica is open, or destroyed. Returns what it was told meanwhile; `None`: it was not dormant.
+    pub(crate) fn end(&self, group: GroupId) -> Option<Vec<Message>> {
+        let mut state = self.lock();
+        let Replica { term, last, silence, mut kept, .. } = state.replicas.remove(&group)?;
+        state.kept_bytes -= kept.iter().map(size_bytes).sum::<u64>();
+        if let Some(Silence { from, to, round }) = silence.map(|silence| *silence) {
+            let body = Body::Heartbeat(Heartbeat { leader_commit: last, round, quiesce: true });
+            kept.push(Message { from, to, term, doubt: None, body });
+        }
+        Some(kept)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn beat(term: u64, commit: u64, quiesce: bool) -> Message {
+        let replica = |store| ReplicaId { store: StoreId(store), number: store };
+        let body = Body::Heartbeat(Heartbeat { leader_commit: LogIndex(commit), round: 4, quiesce });
+        Message { from: replica(1), to: replica(2), term: Term(term), doubt: None, body }
+    }
+
+    /// Groups from 0 on, in term 3 with 9 entries.
+    fn dormant(groups: u64) -> Dormant {
+        let dormant = Dormant::default();
+        (0..groups).for_each(|group| dormant.add(GroupId(group), Term(3), LogIndex(9)));
+        dormant
+    }
+
+    #[test]
+    fn only_the_word_that_it_has_everything_leaves_a_replica_dormant() {
+        let dormant = dormant(4);
+        let told = [beat(3, 9, true), beat(4, 9, true), beat(3, 10, true), beat(3, 9, false)];
+        for (group, message) in (0..).zip(&told) {
+            assert_eq!(dormant.receive(GroupId(group), message.clone()), None);
+        }
+        assert_eq!(dormant.take_woken(10), [1, 2, 3].map(GroupId));
+        assert_eq!(dormant.leader(GroupId(0)), Some((Term(3), StoreId(1))));
+        for (group, message) in (0..).zip(told) {
+            assert_eq!(
+                dormant.end(GroupId(group)),
+                Some(vec![message.clone()]),
+                "it hears that when it is open"
+            );
+            assert_eq!(dormant.receive(GroupId(group), message.clone()), Some(message));
+        }
+    }
+
+    #[test]
+    fn a_leader_whose_store_is_lost_is_forgotten() {
+        let dormant = dormant(1);
+        dormant.receive(GroupId(0), beat(3, 9, true));
+        dormant.forget_leader(StoreId(3));
+        assert!(dormant.leader(GroupId(0)).is_some());
+        dormant.forget_leader(StoreId(1));
+        assert_eq!(dormant.end(GroupId(0)), Some(Vec::new()));
+    }
+
+    #[test]
+    fn clients_come_first_and_what_is_kept_is_bounded() {
+        const GROUPS: u64 = 30_000;
+        let dormant = dormant(GROUPS);
+        for group in (0..GROUPS).flat_map(|group| [GroupId(group); KEPT_OF_GROUP_MAX + 1]) {
+            dormant.receive(group, beat(4, 9, false));
+        }
+        assert!(dormant.wake(GroupId(500), Need::Now) && !dormant.wake(GroupId(GROUPS), Need::Now));
+        assert_eq!(dormant.take_woken(3), [500, 0, 1].map(GroupId));
+        let kept: Vec<_> = (0..GROUPS).filter_map(|group| dormant.end(GroupId(group))).collect();
+        assert_eq!(kept[0].len(), KEPT_OF_GROUP_MAX);
+        assert!(kept.iter().flatten().map(size_bytes).sum::<u64>() <= KEPT_BYTES_MAX);
+        assert_eq!(dormant.lock().kept_bytes, 0);
+    }
+}

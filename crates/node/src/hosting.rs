@@ -1,0 +1,43 @@
+//! A shard takes a replica in, and lets it go.
+
+use pontoon_raft_core::types::GroupId;
+use tokio::sync::oneshot;
+
+use crate::apply::Work;
+use crate::error::StopReason;
+use crate::group_host::GroupHost;
+use crate::shard::Shard;
+
+impl Shard {
+    /// `is_first`: of a new group, whether this store's replica is to lead it first.
+    pub(crate) fn open(&mut self, now: u64, mut host: Box<GroupHost>, is_first: Option<bool>) {
+        let group = host.shared.id;
+        if let Some(earlier) = self.earlier.remove(&group) {
+            host.come_after(earlier);
+        }
+        let while_dormant = self.dormant.end(group);
+        if host.core.rests() {
+            match while_dormant {
+                Some(_) => self.starting.add_needed(group),
+                None => self.starting.add(now, &host.core, group, is_first),
+            }
+        }
+        self.groups.insert(group, host);
+        self.on(group, |_| ());
+        for message in self.early.take(group).into_iter().chain(while_dormant.unwrap_or_default()) {
+            self.receive(now, group, message);
+        }
+    }
+
+    pub(crate) fn close(&mut self, group: GroupId, done: Option<oneshot::Sender<()>>) {
+        let Some(mut host) = self.groups.remove(&group) else { return };
+        host.flow.close(group, &self.flow);
+        self.turns.leave(group);
+        self.earlier.insert(group, host.earlier());
+        host.shared.stop(StopReason::Closed);
+        self.activity.led(host.shared.leader(), None);
+        self.activity.changed(&[(group, host.shared.commit())]);
+        self.timers.set(group, &mut host.timer, None);
+        self.apply.send(host.shared.worker, Work::Close(group, done));
+    }
+}

@@ -1,0 +1,54 @@
+//! The peer listener.
+
+use std::io;
+
+use futures_util::Stream;
+use pontoon_cluster::dormant::Positions;
+use pontoon_cluster::vitals::Tasks;
+use pontoon_cluster::{MembershipService, ReplicasService};
+use pontoon_node::Node;
+use pontoon_proto::peer::v1::dormant_server::DormantServer;
+use pontoon_proto::peer::v1::membership_server::MembershipServer;
+use pontoon_proto::peer::v1::replicas_server::ReplicasServer;
+use pontoon_tls::ClientStream;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+/// Messages of strangers on the peer listener are no longer than this.
+const JOIN_BYTES_MAX: usize = 16 << 10;
+
+/// Serves peers for as long as the node runs, longer than the other tasks: leaderships are handed over through them.
+pub(super) struct PeerServer {
+    stop: CancellationToken,
+    task: JoinHandle<()>,
+}
+
+impl PeerServer {
+    pub(super) fn start(
+        node: &Node,
+        membership: MembershipService,
+        replicas: ReplicasService,
+        positions: Positions,
+        peers: impl Stream<Item = io::Result<ClientStream>> + Send + 'static,
+        tasks: &Tasks,
+    ) -> Self {
+        let stop = CancellationToken::new();
+        let server = pontoon_transport::server_builder()
+            .add_service(node.transport().peer_service())
+            .add_service(MembershipServer::new(membership).max_decoding_message_size(JOIN_BYTES_MAX))
+            .add_service(ReplicasServer::new(replicas).max_decoding_message_size(JOIN_BYTES_MAX))
+            .add_service(DormantServer::new(positions).max_decoding_message_size(JOIN_BYTES_MAX))
+            .serve_with_incoming_shutdown(peers, stop.clone().cancelled_owned());
+        let task = tokio::spawn(tasks.lasting(async move {
+            if let Err(error) = server.await {
+                tracing::error!(%error, "the peer listener failed");
+            }
+        }));
+        Self { stop, task }
+    }
+
+    pub(super) fn end(&self) {
+        self.stop.cancel();
+        self.task.abort();
+    }
+}

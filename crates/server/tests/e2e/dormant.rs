@@ -1,0 +1,169 @@
+//! Keyspaces that stay on the disk after a start, and everything that has to wake them.
+
+use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
+use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use pontoon_proto::etcdserverpb::{LeaseGrantRequest, PutRequest, RangeRequest, StatusRequest};
+use serde_json::Value;
+
+use crate::cluster::{Cluster, retry};
+use crate::healing::metric;
+use crate::keyspaces::{addressed, pontoon_at};
+use crate::placement::{json, put};
+
+const KEYSPACES: usize = 12;
+const ALL: [usize; 3] = [0, 1, 2];
+
+async fn get(cluster: &Cluster, i: usize, keyspace: &str, serializable: bool) -> Option<String> {
+    let range = RangeRequest { key: "k".into(), serializable, ..RangeRequest::default() };
+    let found = retry("get", || async {
+        cluster.kv(i).await.range(addressed(range.clone(), keyspace)).await.map_err(|e| e.to_string())
+    });
+    found.await.into_inner().kvs.first().map(|kv| String::from_utf8_lossy(&kv.value).into_owned())
+}
+
+/// Keyspaces from `t0` on, whose key has their name on all stores.
+async fn filled() -> Cluster {
+    let cluster = Cluster::start(3, &["--dormant-above", "5"]);
+    cluster.leader(&ALL).await;
+    for name in (0..KEYSPACES).map(|n| format!("t{n}")) {
+        json(&cluster, &["keyspace", "create", &name]);
+        put(&cluster, 0, &name, &name).await;
+        for i in ALL {
+            get(&cluster, i, &name, false).await;
+        }
+    }
+    cluster
+}
+
+/// Kills these stores with all that they have applied in their files. (Told to stop, they would hand their leaderships over.)
+async fn kill(cluster: &mut Cluster, stores: &[usize]) {
+    // The engine keeps the last few KiB in memory.
+    for n in 0..8 {
+        cluster.put(stores[0], &format!("filler/{n}"), &"x".repeat(3000)).await;
+    }
+    for i in stores {
+        cluster.range(*i, "filler/", false).await;
+    }
+    stores.iter().for_each(|i| cluster.signal(*i, "STOP"));
+    stores.iter().for_each(|i| cluster.kill(*i));
+}
+
+async fn until_metric(cluster: &Cluster, stores: &[usize], name: &str, wanted: usize) {
+    retry(name, || async {
+        let seen: Vec<_> = stores.iter().map(|i| metric(cluster, *i, name)).collect();
+        seen.iter()
+            .all(|n| *n == Some(wanted as f64))
+            .then_some(())
+            .ok_or_else(|| format!("{seen:?}, not {wanted}"))
+    })
+    .await;
+}
+
+async fn until_dormant(cluster: &Cluster, stores: &[usize], wanted: usize) {
+    until_metric(cluster, stores, "pontoon_groups_dormant", wanted).await;
+}
+
+/// What a store says of a group, which does not wake it.
+fn summary(cluster: &Cluster, i: usize, name: &str) -> Value {
+    let (_, out, _) = pontoon_at(cluster, i, &["keyspace", "list", "--output", "json"]);
+    let list: Value = serde_json::from_str(&out).unwrap_or_default();
+    let all = list["keyspaces"].as_array().or_else(|| list.as_array());
+    all.into_iter().flatten().find(|keyspace| keyspace["name"] == name).cloned().unwrap_or_default()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_keyspace_is_opened_by_whoever_needs_it_and_by_nobody_else() {
+    let mut cluster = filled().await;
+    kill(&mut cluster, &ALL).await;
+    cluster.restart_all();
+    cluster.leader(&ALL).await;
+    until_metric(&cluster, &ALL, "pontoon_groups_without_leader", 0).await;
+    json(&cluster, &["status"]);
+    cluster.range(0, "filler/", false).await;
+    let bytes = metric(&cluster, 0, "pontoon_keyspace_bytes");
+    assert_eq!(summary(&cluster, 0, "t0")["name"], "t0");
+    until_dormant(&cluster, &ALL, KEYSPACES).await;
+
+    assert_eq!(get(&cluster, 0, "t0", false).await.as_deref(), Some("t0"));
+    assert_eq!(get(&cluster, 1, "t1", true).await.as_deref(), Some("t1"));
+    assert_eq!(json(&cluster, &["keyspace", "describe", "t2"])["revision"], 2);
+    retry("a leader", || async {
+        let mut client = MaintenanceClient::new(cluster.channel(2).await);
+        let status = client.status(addressed(StatusRequest {}, "t3")).await.map_err(|e| e.to_string())?;
+        status.into_inner().errors.pop().map_or(Ok(()), Err)
+    })
+    .await;
+    until_dormant(&cluster, &ALL, KEYSPACES - 4).await;
+    assert_eq!(metric(&cluster, 0, "pontoon_keyspace_bytes"), bytes, "dormant ones were counted");
+
+    json(&cluster, &["keyspace", "delete", "t4", "--yes", "--grace", "0"]);
+    until_dormant(&cluster, &ALL, KEYSPACES - 5).await;
+    cluster.kill(2);
+    put(&cluster, 1, "t5", "by two").await;
+    assert_eq!(get(&cluster, 0, "t5", false).await.as_deref(), Some("by two"));
+    cluster.kill(1);
+    // All that are left, `default` and the registry.
+    until_metric(&cluster, &[0], "pontoon_groups_without_leader", KEYSPACES + 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_keyspace_with_a_lease_is_opened_without_being_asked() {
+    let mut cluster = filled().await;
+    let grant = addressed(LeaseGrantRequest { id: 7, ttl: 600 }, "t0");
+    LeaseClient::new(cluster.channel(0).await).lease_grant(grant).await.expect("granted");
+    let leased = PutRequest { key: "k".into(), lease: 7, ..PutRequest::default() };
+    cluster.kv(0).await.put(addressed(leased, "t0")).await.expect("put");
+    for i in ALL {
+        get(&cluster, i, "t0", false).await;
+    }
+    kill(&mut cluster, &ALL).await;
+    cluster.restart_all();
+    until_dormant(&cluster, &ALL, KEYSPACES - 1).await;
+    retry("a leader, who can end the lease", || async {
+        let told = summary(&cluster, 0, "t0");
+        told["leader"].is_string().then_some(()).ok_or_else(|| told.to_string())
+    })
+    .await;
+}
+
+/// No leader is there who would find it out.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_that_has_missed_something_catches_up_though_all_are_dormant() {
+    let mut cluster = filled().await;
+    kill(&mut cluster, &ALL).await;
+    let start_two = |cluster: &mut Cluster| {
+        (0..2).for_each(|i| cluster.spawn(i));
+        (0..2).for_each(|i| cluster.wait_ready(i));
+    };
+    start_two(&mut cluster);
+    put(&cluster, 0, "t0", "missed").await;
+    get(&cluster, 1, "t0", false).await;
+    kill(&mut cluster, &[0, 1]).await;
+    start_two(&mut cluster);
+    until_dormant(&cluster, &[0, 1], KEYSPACES).await;
+    cluster.restart(2);
+    until_dormant(&cluster, &ALL, KEYSPACES - 1).await;
+    retry("it has the write", || async {
+        let value = get(&cluster, 2, "t0", true).await;
+        (value.as_deref() == Some("missed")).then_some(()).ok_or_else(|| format!("{value:?}"))
+    })
+    .await;
+    cluster.kill_and_check();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dormant_keyspaces_move_when_a_store_is_replaced() {
+    let mut cluster = filled().await;
+    kill(&mut cluster, &ALL).await;
+    cluster.restart_all();
+    until_dormant(&cluster, &ALL, KEYSPACES).await;
+    cluster.add(3);
+    cluster.spawn_joining(3, &[0]);
+    cluster.wait_ready(3);
+    cluster.kill(2);
+    json(&cluster, &["kick", "n3"]);
+    until_metric(&cluster, &[3], "pontoon_groups", KEYSPACES + 2).await;
+    for name in (0..KEYSPACES).map(|n| format!("t{n}")) {
+        assert_eq!(get(&cluster, 3, &name, false).await, Some(name));
+    }
+}
