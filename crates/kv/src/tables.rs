@@ -114,7 +114,7 @@ pub(crate) struct Tables {
     pub(crate) lease: fjall::Keyspace,
     pub(crate) once: fjall::Keyspace,
     pub(crate) control: fjall::Keyspace,
-    pub(crate) heads: Heads,
+    pub(crate) heads: Arc<Heads>,
     pub(crate) passed: Mutex<Passed>,
     pub(crate) writeback: Writeback,
     pub(crate) commits: Commits,
@@ -202,8 +202,9 @@ impl Tables {
         }
         let buffers = Buffers::new(db.clone(), dir.to_owned(), limits, options.journal_bytes.max(64 << 20));
         let failing = Failing::new(db.clone());
-        let writeback =
-            Writeback::start(dir.to_owned(), buffers, failing.clone()).map_err(fjall::Error::Io)?;
+        let heads = Arc::<Heads>::default();
+        let writeback = Writeback::start(dir.to_owned(), buffers, Arc::clone(&heads), failing.clone())
+            .map_err(fjall::Error::Io)?;
         let tables = Self {
             meta,
             current,
@@ -212,7 +213,7 @@ impl Tables {
             lease,
             once,
             control,
-            heads: Heads::default(),
+            heads,
             passed: Mutex::default(),
             writeback,
             commits: Commits::default(),

@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 use crate::buffers::Buffers;
 use crate::failing::Failing;
 use crate::fresh_tables::{FreshTables, newest};
+use crate::heads::Heads;
 
 /// How often the write buffers are looked at while something is written.
 const LOOK: Duration = Duration::from_millis(20);
@@ -54,11 +55,16 @@ impl Writeback {
     ///
     /// # Errors
     /// It does not start.
-    pub(crate) fn start(dir: PathBuf, mut buffers: Buffers, failing: Failing) -> io::Result<Self> {
+    pub(crate) fn start(
+        dir: PathBuf,
+        mut buffers: Buffers,
+        heads: Arc<Heads>,
+        failing: Failing,
+    ) -> io::Result<Self> {
         let shared = Arc::new(Shared::default());
         let theirs = Arc::clone(&shared);
         let thread = thread::Builder::new().name("kv-writeback".into()).spawn(move || {
-            let run = AssertUnwindSafe(|| run(&dir, &theirs, &mut buffers, &failing));
+            let run = AssertUnwindSafe(|| run(&dir, &theirs, &mut buffers, &heads, &failing));
             if catch_unwind(run).is_err() {
                 failing.fail("its thread kv-writeback panicked");
             }
@@ -89,7 +95,7 @@ impl Drop for Writeback {
     }
 }
 
-fn run(dir: &Path, shared: &Shared, buffers: &mut Buffers, failing: &Failing) {
+fn run(dir: &Path, shared: &Shared, buffers: &mut Buffers, heads: &Heads, failing: &Failing) {
     let mut fresh = FreshTables::new(dir);
     loop {
         let silent_since = Instant::now();
@@ -102,6 +108,7 @@ fn run(dir: &Path, shared: &Shared, buffers: &mut Buffers, failing: &Failing) {
             thread::park_timeout(if is_busy { GATHER } else { IDLE_LOOK });
             if silent_since.elapsed() >= IDLE_LOOK && !failing.has_failed() {
                 buffers.rest();
+                heads.forget();
             }
         }
         if shared.stop.load(Ordering::Acquire) {
@@ -160,7 +167,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let db = fjall::Database::builder(dir.path()).open().unwrap();
         let buffers = Buffers::new(db.clone(), dir.path().to_owned(), Vec::new(), u64::MAX);
-        let writeback = Writeback::start(dir.path().to_owned(), buffers, Failing::new(db)).unwrap();
+        let writeback =
+            Writeback::start(dir.path().to_owned(), buffers, Arc::default(), Failing::new(db)).unwrap();
         writeback.committed();
         writeback.committed();
         drop(writeback);

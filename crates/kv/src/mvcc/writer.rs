@@ -105,6 +105,10 @@ pub(crate) fn attached(
     found.map(move |guard| Ok(Bytes::copy_from_slice(&guard.key()?[prefix.len()..])))
 }
 
+fn begun<'a>(batch: &'a mut Option<OwnedWriteBatch>, tables: &Tables) -> &'a mut OwnedWriteBatch {
+    batch.get_or_insert_with(|| OwnedWriteBatch::with_capacity(tables.db.clone(), 32))
+}
+
 impl Writer {
     pub(crate) fn open(tables: Arc<Tables>, slot: u64, meta: SlotMeta) -> Result<Self, StoreError> {
         let control = Control::open(&tables.snapshot(), &tables, slot)?;
@@ -163,10 +167,6 @@ impl Writer {
             }
             Err(fault) => Err(fault),
         }
-    }
-
-    fn batch(&mut self) -> &mut OwnedWriteBatch {
-        self.batch.get_or_insert_with(|| OwnedWriteBatch::with_capacity(self.tables.db.clone(), 32))
     }
 
     /// What is committed, and consistent; see [`Writer::working`] for what is not.
@@ -242,13 +242,11 @@ impl Writer {
         self.meta.written_bytes += (record.len() + HISTORY_KEY_BYTES) as u64;
         self.overlay.add_record(revision, record.clone());
         let key = keys::history_key(self.slot, revision);
-        let table = self.tables.history.clone();
-        self.batch().insert(&table, &key[..], record);
+        begun(&mut self.batch, &self.tables).insert(&self.tables.history, &key[..], record);
         if version.deletion || is_milestone(version.version) {
             let mut stored = std::mem::take(&mut self.key);
             keys::index_key(&mut stored, self.slot, version.key, revision);
-            let table = self.tables.index.clone();
-            self.batch().insert(&table, &stored[..], &b""[..]);
+            begun(&mut self.batch, &self.tables).insert(&self.tables.index, &stored[..], &b""[..]);
             self.key = stored;
         }
     }
@@ -298,16 +296,14 @@ impl Writer {
 
     pub(crate) fn grant(&mut self, id: i64, ttl_seconds: i64) {
         self.lease_count += 1;
-        let table = self.tables.lease.clone();
         let key = keys::lease_key(self.slot, LEASE, id);
-        self.batch().insert(&table, &key[..], ttl_seconds.to_be_bytes());
+        begun(&mut self.batch, &self.tables).insert(&self.tables.lease, &key[..], ttl_seconds.to_be_bytes());
     }
 
     pub(crate) fn revoke(&mut self, id: i64) {
         self.lease_count = self.lease_count.saturating_sub(1);
-        let table = self.tables.lease.clone();
         let key = keys::lease_key(self.slot, LEASE, id);
-        self.batch().remove(&table, &key[..]);
+        begun(&mut self.batch, &self.tables).remove(&self.tables.lease, &key[..]);
     }
 
     /// All leases with their TTL in seconds, as far as committed.
@@ -345,13 +341,12 @@ impl Writer {
 
     /// Writes records of `control`.
     pub(crate) fn write_control(&mut self, writes: Vec<Write>) {
-        let table = self.tables.control.clone();
         for (suffix, value) in writes {
             let mut key = keys::slot_prefix(self.slot).to_vec();
             key.extend_from_slice(&suffix);
             match value {
-                Some(value) => self.batch().insert(&table, key, value),
-                None => self.batch().remove(&table, key),
+                Some(value) => begun(&mut self.batch, &self.tables).insert(&self.tables.control, key, value),
+                None => begun(&mut self.batch, &self.tables).remove(&self.tables.control, key),
             }
             self.control_changed = true;
         }
@@ -399,8 +394,7 @@ impl Writer {
         self.lease_count += u64::from(suffix.first() == Some(&LEASE));
         let mut key = keys::slot_prefix(self.slot).to_vec();
         key.extend_from_slice(suffix);
-        let table = self.tables.lease.clone();
-        self.batch().insert(&table, key, value);
+        begun(&mut self.batch, &self.tables).insert(&self.tables.lease, key, value);
     }
 
     /// Takes a record of `control` over.
@@ -417,9 +411,7 @@ impl Writer {
 
     /// A write with a name was executed.
     pub(crate) fn remember(&mut self, id: WriteId, index: LogIndex, answer: &Bytes) {
-        let new = || OwnedWriteBatch::with_capacity(self.tables.db.clone(), 32);
-        let batch = self.batch.get_or_insert_with(new);
-        self.once.remember(&self.tables, batch, id, index, answer);
+        self.once.remember(&self.tables, begun(&mut self.batch, &self.tables), id, index, answer);
     }
 
     /// Makes all changes so far visible to readers, atomically, with the index of the last entry that was noted.
