@@ -5,6 +5,7 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::pin::Pin;
 
 use http::Uri;
 use hyper_util::rt::TokioIo;
@@ -30,8 +31,13 @@ where
     BoxService::new(connector.map_response(any))
 }
 
-async fn open(endpoint: Endpoint, connector: Connector) -> Result<Channel, Error> {
-    endpoint.connect_with_connector(connector).await
+/// Boxed: the body of an `async fn` is compiled where it is awaited.
+#[inline(never)]
+fn open(
+    endpoint: Endpoint,
+    connector: Connector,
+) -> Pin<Box<dyn Future<Output = Result<Channel, Error>> + Send>> {
+    Box::pin(async move { endpoint.connect_with_connector(connector).await })
 }
 
 /// Connects to an endpoint whose scheme is `http`, whether there is TLS or not.
@@ -44,6 +50,7 @@ pub async fn channel(endpoint: Endpoint, tls: Option<ClientTls>) -> Result<Chann
 
 /// As [`channel`], but it connects when it is used.
 #[must_use]
+#[inline(never)]
 pub fn lazy_channel(endpoint: &Endpoint, tls: Option<ClientTls>) -> Channel {
     endpoint.connect_with_connector_lazy(boxed(connector(tls)))
 }
