@@ -30,10 +30,11 @@ use tower_http::trace::TraceLayer;
 use crate::audit::Auditor;
 use crate::channels::Channels;
 use crate::closed::Admitted;
-use crate::express::{Express, Layers};
+use crate::connections;
+use crate::express::Express;
 use crate::forward::ForwardLayer;
 use crate::guard::GuardLayer;
-use crate::http2;
+use crate::http2::Ways;
 use crate::json::JsonLayer;
 use crate::layers::{AdmissionLayer, DeadlineLayer};
 use crate::leader_leases::LeaderLeases;
@@ -275,7 +276,7 @@ impl ClientServer {
             .add_service(v1alpha);
         let routes = Routes::from(services.into_axum_router().merge(self.pages));
         let times = TimesLayer { times: self.times, traces: self.traces };
-        let layers = Layers {
+        let express = Express {
             admission: self.admission.clone(),
             times: times.clone(),
             bound: bound.clone(),
@@ -304,14 +305,14 @@ impl ClientServer {
         let accepted = match listener {
             Listener::Network(listener) => {
                 let stop = stop.clone().cancelled_owned();
-                pontoon_tls::accept_until(listener, self.tls, self.places, stop).left_stream()
+                pontoon_tls::accept_until(listener, self.tls, self.places, stop).boxed()
             }
             Listener::Unix(listener) => {
                 let stop = Box::pin(stop.clone().cancelled_owned());
-                pontoon_tls::accept_local(listener, self.places).take_until(stop).right_stream()
+                pontoon_tls::accept_local(listener, self.places).take_until(stop).boxed()
             }
         };
-        http2::serve(accepted, Express::new(layers, service), stop).await;
+        connections::serve(accepted, Ways::new(service, Some(express)), stop).await;
         watching.abort();
     }
 }

@@ -1,37 +1,32 @@
 //! What a connection speaks, and those that speak HTTP/1.1.
 //!
-//! One port serves gRPC and plain HTTP. A connection that begins with the preface of HTTP/2 is handed on, for gRPC; the others
-//! are served here. The gRPC library would serve them too, but it knows no upgrades, and it closes a connection that has been
-//! idle for half a minute: clients that keep one for their next request may send that at the same moment, and lose it.
+//! One port serves gRPC and plain HTTP. A connection that begins with the preface of HTTP/2 is for `http2.rs`; the others are served
+//! here.
 
-use std::convert::Infallible;
-use std::error::Error;
 use std::io;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes, BytesMut};
-use http::{Request, Response};
+use futures_util::StreamExt as _;
+use futures_util::stream::BoxStream;
+use http::Request;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use pontoon_tls::{ClientStream, ConnectionInfo};
+use pontoon_http2::PREFACE;
+use pontoon_tls::ClientStream;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
-use tokio::sync::mpsc;
 use tokio::time::Sleep;
-use tokio_stream::{Stream, StreamExt as _};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::body::Body;
-use tonic::transport::server::Connected;
-use tower::util::BoxCloneService;
-use tower::{Service, ServiceExt as _};
+use tonic::transport::server::Connected as _;
+use tower::ServiceExt as _;
 
-use crate::authority::Authorities;
-
-/// Every connection of HTTP/2 begins so.
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+use crate::http2::{Client, Ways};
 
 /// How long a connection may say nothing, at its beginning and between its requests. As long as one of gRPC, and as there
 /// the system notices sooner when the other end is gone.
@@ -40,32 +35,14 @@ const SILENCE_MAX: Duration = Duration::from_secs(2 * 3600);
 /// When the store stops, who has just connected has so long to say something, and who is told that it stops to close the connection.
 const FAREWELL: Duration = Duration::from_millis(100);
 
-/// What answers over HTTP/1.1. One type for all ports, so that the library's part is compiled once.
-pub(crate) type Answers = BoxCloneService<Request<Body>, Response<Body>, Infallible>;
-
-/// The service as [`Answers`].
-pub(crate) fn answers<S, B>(service: S) -> Answers
-where
-    S: Service<Request<Body>, Response = Response<B>, Error = Infallible> + Clone + Send + 'static,
-    S::Future: Send + 'static,
-    B: http_body::Body<Data = Bytes> + Send + 'static,
-    B::Error: Into<Box<dyn Error + Send + Sync>>,
-{
-    BoxCloneService::new(service.map_response(|response| response.map(Body::new)))
-}
-
 /// A connection of which the first bytes have been read.
 #[derive(Debug)]
-pub(crate) struct Begun {
+struct Begun {
     io: ClientStream,
     /// It has been closed from this side, and the other has so long to do the same.
     closing: Option<Pin<Box<Sleep>>>,
     /// Is read before anything else.
     ready: Bytes,
-    /// Corrects what comes, of HTTP/2.
-    authorities: Option<Authorities>,
-    /// Came and may yet have to be corrected.
-    held: BytesMut,
 }
 
 impl Begun {
@@ -77,80 +54,20 @@ impl Begun {
                 break;
             }
         }
-        let mut begun = Self::from(io);
-        if first.starts_with(PREFACE) {
-            begun.authorities = Some(Authorities::new());
-            begun.held = first;
-            begun.let_go();
-        } else {
-            begun.ready = first.freeze();
-        }
-        Ok(begun)
-    }
-
-    fn is_http2(&self) -> bool {
-        self.authorities.is_some()
-    }
-
-    /// Makes ready what needs to be held no longer.
-    fn let_go(&mut self) {
-        let done = match &mut self.authorities {
-            Some(authorities) => authorities.pass(&mut self.held),
-            None => self.held.len(),
-        };
-        self.ready = self.held.split_to(done).freeze();
-    }
-}
-
-impl From<ClientStream> for Begun {
-    fn from(io: ClientStream) -> Self {
-        Self { io, closing: None, ready: Bytes::new(), authorities: None, held: BytesMut::new() }
-    }
-}
-
-impl Connected for Begun {
-    type ConnectInfo = ConnectionInfo;
-    fn connect_info(&self) -> ConnectionInfo {
-        self.io.connect_info()
+        Ok(Self { io, closing: None, ready: first.freeze() })
     }
 }
 
 impl AsyncRead for Begun {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        loop {
-            if !this.ready.is_empty() {
-                let bytes = this.ready.len().min(buf.remaining());
-                buf.put_slice(&this.ready[..bytes]);
-                this.ready.advance(bytes);
-                return Poll::Ready(Ok(()));
-            }
-            if !this.held.is_empty() {
-                // Some bytes were cut off from what decides about them.
-                let mut more = [0; 64];
-                let mut more = ReadBuf::new(&mut more);
-                ready!(Pin::new(&mut this.io).poll_read(cx, &mut more))?;
-                this.held.extend_from_slice(more.filled());
-                if more.filled().is_empty() {
-                    this.ready = this.held.split().freeze();
-                } else {
-                    this.let_go();
-                }
-                continue;
-            }
-            let begin = buf.filled().len();
-            ready!(Pin::new(&mut this.io).poll_read(cx, buf))?;
-            let come = &mut buf.filled_mut()[begin..];
-            let Some(authorities) = this.authorities.as_mut().filter(|_| !come.is_empty()) else {
-                return Poll::Ready(Ok(()));
-            };
-            let done = authorities.pass(come);
-            this.held.extend_from_slice(&come[done..]);
-            buf.set_filled(begin + done);
-            if done > 0 {
-                return Poll::Ready(Ok(()));
-            }
+        if this.ready.is_empty() {
+            return Pin::new(&mut this.io).poll_read(cx, buf);
         }
+        let bytes = this.ready.len().min(buf.remaining());
+        buf.put_slice(&this.ready[..bytes]);
+        this.ready.advance(bytes);
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -198,14 +115,14 @@ impl AsyncWrite for Begun {
     }
 }
 
-/// Hands the connections of HTTP/2 on, and serves the others until `stop`; then waits until they are done. `connections` end at `stop`,
-/// too, after those that were there by then: they hear in their protocol's words that the store stops.
+/// Serves connections until `stop`, and waits until they are done. `connections` end at `stop`, too, after those that were there by then:
+/// they hear in their protocol's words that the store stops.
 pub(crate) async fn serve(
-    mut connections: impl Stream<Item = io::Result<ClientStream>> + Unpin,
-    http2: mpsc::Sender<Begun>,
-    service: Answers,
+    mut connections: BoxStream<'static, io::Result<ClientStream>>,
+    ways: Ways,
     stop: CancellationToken,
 ) {
+    let ways = Arc::new(ways);
     let tasks = TaskTracker::new();
     let mut ended = pin!(async {
         stop.cancelled().await;
@@ -218,7 +135,7 @@ pub(crate) async fn serve(
         };
         let Some(connection) = connection else { break };
         let Ok(io) = connection else { continue };
-        let (http2, service, stop) = (http2.clone(), service.clone(), stop.clone());
+        let (ways, stop) = (Arc::clone(&ways), stop.clone());
         tasks.spawn(async move {
             let mut begin = pin!(tokio::time::timeout(SILENCE_MAX, Begun::begin(io)));
             let begun = match stop.run_until_cancelled(begin.as_mut()).await {
@@ -226,25 +143,28 @@ pub(crate) async fn serve(
                 None => tokio::time::timeout(FAREWELL, begin).await,
             };
             let Ok(Ok(Ok(connection))) = begun else { return };
-            if connection.is_http2() {
-                // Fails only when the listener is being closed.
-                let _ = http2.send(connection).await;
-            } else if let Err(error) = serve_http1(connection, service, stop).await {
+            if connection.ready.starts_with(PREFACE) {
+                let client = Client { ways, info: connection.io.connect_info() };
+                if let Err(error) = Box::pin(pontoon_http2::serve(connection, client, stop.cancelled())).await
+                {
+                    tracing::debug!(%error, "a connection of HTTP/2 has ended");
+                }
+            } else if let Err(error) = Box::pin(serve_http1(connection, ways, stop)).await {
                 tracing::debug!(%error, "a connection of HTTP/1.1 has ended");
             }
         });
     }
-    drop((connections, http2));
+    drop(connections);
     tasks.close();
     tasks.wait().await;
 }
 
-async fn serve_http1(io: Begun, service: Answers, stop: CancellationToken) -> hyper::Result<()> {
-    let info = io.connect_info();
+async fn serve_http1(io: Begun, ways: Arc<Ways>, stop: CancellationToken) -> hyper::Result<()> {
+    let info = io.io.connect_info();
     let service = hyper::service::service_fn(move |request: Request<Incoming>| {
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(info.clone());
-        service.clone().oneshot(request)
+        ways.service.clone().oneshot(request)
     });
     let mut builder = http1::Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(SILENCE_MAX);
@@ -258,6 +178,9 @@ async fn serve_http1(io: Begun, service: Answers, stop: CancellationToken) -> hy
 
 #[cfg(test)]
 mod tests {
+    use std::convert::Infallible;
+
+    use http::Response;
     use pontoon_tls::Places;
     use tokio::io::AsyncWriteExt as _;
     use tokio::net::{TcpListener, TcpStream};
@@ -306,8 +229,7 @@ mod tests {
         stop.cancel();
         let places = Places::new(usize::MAX);
         let accepted = pontoon_tls::accept_until(listener, None, places, stop.clone().cancelled_owned());
-        let service = tower::service_fn(answer);
-        crate::http2::serve(accepted, service, stop).await;
+        serve(accepted.boxed(), Ways::new(tower::service_fn(answer), None), stop).await;
         for client in clients {
             let told = client.await.expect("no panic").expect("no reset");
             assert!(told.contains(&GO_AWAY), "{told:?}");

@@ -3,23 +3,22 @@
 //! The layers of a listener (`client_server.rs`) look at each request one after the other, each with a future of its own. Together
 //! that costs more than a small call itself. So here they are all asked at once, by the same functions, whether they let a request
 //! pass as it is. If one of them has anything to say or to wait for, the request goes through them all.
+//!
+//! Calls of one kind on one connection share their headers. What the layers make of those is found once.
 
-use std::convert::Infallible;
-use std::fmt;
+use std::pin::pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Instant;
 
-use futures_util::future::{BoxFuture, TryFutureExt as _};
-use http::{Request, Response};
-use http_body_util::Either;
+use futures_util::future::BoxFuture;
+use http::Request;
 use pontoon_cluster::NodeConsensus;
-use pontoon_kv::Direct;
+use pontoon_http2::Answer;
 use pontoon_kv::keyspace::{BoundKeyspace, note_authority};
+use pontoon_kv::{Answered, Direct, Keyspace, SmallCall};
 use pontoon_proto::metadata::KEYSPACE;
-use pontoon_tls::ConnectionInfo;
+use tokio::sync::OwnedSemaphorePermit;
 use tonic::body::Body;
-use tower::{Service, ServiceExt as _};
 use tower_http::classify::{ClassifiedResponse, ClassifyResponse as _, GrpcErrorsAsFailures};
 use tower_http::trace::{DefaultOnFailure, OnFailure as _};
 use tracing::{Level, Span};
@@ -27,14 +26,15 @@ use tracing::{Level, Span};
 use crate::forward::ForwardLayer;
 use crate::guard::GuardLayer;
 use crate::json::is_grpc;
-use crate::layers::{AdmissionLayer, DeadlineFuture, Held, time_left};
+use crate::layers::{AdmissionLayer, time_left, too_late};
 use crate::receiving::ReceivingLayer;
-use crate::sending::{Sent, send};
+use crate::sending::send;
 use crate::times::TimesLayer;
 use crate::tls::CertificateLayer;
+use crate::turns::Serving;
 
 /// What the layers are asked by; the service has them all.
-pub(crate) struct Layers {
+pub(crate) struct Express {
     pub(crate) admission: AdmissionLayer,
     pub(crate) times: TimesLayer,
     pub(crate) bound: Option<BoundKeyspace>,
@@ -47,42 +47,29 @@ pub(crate) struct Layers {
     pub(crate) keys: Direct<NodeConsensus>,
 }
 
-/// A service behind all layers, and the way past them.
-pub(crate) struct Express<S>(Arc<(Layers, S)>);
-
-impl<S> Express<S> {
-    pub(crate) fn new(layers: Layers, service: S) -> Self {
-        Self(Arc::new((layers, service)))
-    }
+/// The headers of requests of one kind on one connection.
+pub(crate) struct Head {
+    pub(crate) request: Request<()>,
+    /// The call, if these requests may pass the layers by.
+    pub(crate) ordinary: Option<SmallCall>,
 }
 
-impl<S> Clone for Express<S> {
-    fn clone(&self) -> Self {
-        Self(Arc::clone(&self.0))
-    }
+/// A request that passes the layers by.
+pub(crate) struct Passing {
+    call: SmallCall,
+    keyspace: Arc<Keyspace>,
+    place: OwnedSemaphorePermit,
 }
 
-impl<S> fmt::Debug for Express<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Express").finish_non_exhaustive()
-    }
-}
-
-/// Whether a request is for keys, and shows nothing that a layer would have to look at.
-fn is_ordinary(request: &Request<Body>) -> bool {
-    let is_for_keys = matches!(
-        request.uri().path(),
-        "/etcdserverpb.KV/Put" | "/etcdserverpb.KV/Range" | "/etcdserverpb.KV/Txn"
-    );
-    is_for_keys
-        && is_grpc(request.headers())
+/// The call of a request that is for keys, and shows nothing that a layer would have to look at.
+fn ordinary<B>(request: &Request<B>) -> Option<SmallCall> {
+    let is_plain = is_grpc(request.headers())
         && request.headers().keys().all(|name| {
             matches!(
                 name.as_str(),
                 "content-type"
                     | "te"
                     | "user-agent"
-                    | "grpc-timeout"
                     | "grpc-accept-encoding"
                     | "accept-encoding"
                     | "client-api-version"
@@ -91,75 +78,88 @@ fn is_ordinary(request: &Request<Body>) -> bool {
                     | "authorization"
                     | KEYSPACE
             )
-        })
+        });
+    SmallCall::of(request).filter(|_| is_plain)
 }
 
-/// An answer that came past the layers, or through them.
-type Answered<B> = Response<Either<Sent<Held<Body>>, B>>;
-
-impl Layers {
-    /// Has a request answered, or gives it back to go through all layers.
-    #[expect(clippy::result_large_err, reason = "it goes on at once")]
-    fn answer<B: Send + 'static>(
-        &self,
-        mut request: Request<Body>,
-    ) -> Result<BoxFuture<'static, Result<Answered<B>, Infallible>>, Request<Body>> {
-        // Only then requests have spans.
-        let is_traced = tracing::enabled!(target: "tower_http::trace", Level::DEBUG)
-            || tracing::enabled!(target: "pontoon_gateway::traces", Level::DEBUG);
-        if !is_ordinary(&request) || is_traced {
-            return Err(request);
-        }
-        let Some(permit) = self.admission.admit() else { return Err(request) };
-        note_authority(&mut request);
+impl Express {
+    /// What the layers would note of an ordinary request, as far as that stays the same on a connection.
+    pub(crate) fn prepare(&self, request: &mut Request<()>) -> Option<SmallCall> {
+        let call = ordinary(request)?;
+        note_authority(request);
         if let Some(bound) = &self.bound {
             request.extensions_mut().insert(bound.clone());
         }
-        let is_encrypted = request.extensions().get::<ConnectionInfo>().is_some_and(|info| info.encrypted);
-        if is_encrypted && self.certificates.note(&mut request).is_err() {
-            return Err(request);
-        }
-        let Some(keyspace) = self.forward.find(&request) else { return Err(request) };
-        if !self.guard.passes(&request, keyspace.group()) {
-            return Err(request);
-        }
-        let serving = self.forward.begin(&mut request, keyspace);
-        let running = self.times.begin(&request);
-        let (began, limit) = (Instant::now(), time_left(request.headers()));
-        let request = request.map(|body| Body::new(self.receiving.receive(body)));
-        let answered = DeadlineFuture::new(self.keys.answer(request), limit);
-        let failures = self.failures.clone();
-        Ok(Box::pin(async move {
-            let Ok(response) = answered.await;
-            drop(running);
-            if let ClassifiedResponse::Ready(Err(failure)) = failures.classify_response(&response) {
-                DefaultOnFailure::new().on_failure(failure, began.elapsed(), &Span::none());
-            }
-            let response = serving.end(response).map(|body| Held::new(body, permit));
-            Ok(send(response).map(Either::Left))
-        }))
-    }
-}
-
-impl<S, B> Service<Request<Body>> for Express<S>
-where
-    S: Service<Request<Body>, Response = Response<B>, Error = Infallible> + Clone + Send + 'static,
-    S::Future: Send,
-    B: Send + 'static,
-{
-    type Response = Answered<B>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
+        self.certificates.note(request).ok().map(|()| call)
     }
 
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let (layers, service) = &*self.0;
-        layers.answer(request).unwrap_or_else(|request| {
-            Box::pin(service.clone().oneshot(request).map_ok(|answer| answer.map(Either::Right)))
+    /// Whether all layers let a request pass now.
+    pub(crate) fn admit(&self, head: &Head) -> Option<Passing> {
+        let (call, request) = (head.ordinary?, &head.request);
+        // Only then requests have spans.
+        let is_traced = tracing::enabled!(target: "tower_http::trace", Level::DEBUG)
+            || tracing::enabled!(target: "pontoon_gateway::traces", Level::DEBUG);
+        if is_traced {
+            return None;
+        }
+        let keyspace =
+            self.forward.find(request).filter(|found| self.guard.passes(request, found.group()))?;
+        Some(Passing { call, keyspace, place: self.admission.admit()? })
+    }
+
+    /// Has a request answered.
+    pub(crate) fn answer(
+        self: Arc<Self>,
+        head: Arc<Head>,
+        Passing { call, keyspace, place }: Passing,
+        request: pontoon_http2::Request,
+        answer: Answer,
+    ) -> BoxFuture<'static, ()> {
+        let limit = request.timeout.as_ref().and_then(time_left);
+        let mut body = request.body;
+        Box::pin(async move {
+            let (began, serving) = (Instant::now(), self.forward.begin(&head.request, &keyspace));
+            let answered = {
+                let _running = self.times.begin(&head.request);
+                let answered = pin!(async {
+                    let come = match body.take_whole(SmallCall::is_one_message) {
+                        Some(come) => come,
+                        None => SmallCall::read(Body::new(self.receiving.receive(body))).await?,
+                    };
+                    self.keys.answer_small(call, keyspace, &head.request, come).await
+                });
+                match limit {
+                    Some(limit) => {
+                        tokio::time::timeout(limit, answered).await.unwrap_or_else(|_| Err(too_late()))
+                    }
+                    None => answered.await,
+                }
+            };
+            let (answered, answer) = match answered {
+                Ok(Answered::Message(message)) => match answer.succeed(&message) {
+                    Ok(()) => return,
+                    Err(answer) => (Answered::Message(message), answer),
+                },
+                other => (other.unwrap_or_else(Answered::from), answer),
+            };
+            self.send(answered, began, serving, answer).await;
+            drop(place);
         })
+    }
+
+    /// Sends what is long or no success, as the layers do.
+    fn send(
+        &self,
+        answered: Answered,
+        began: Instant,
+        serving: Serving,
+        answer: Answer,
+    ) -> BoxFuture<'static, ()> {
+        let response = answered.into_http();
+        if let ClassifiedResponse::Ready(Err(failure)) = self.failures.clone().classify_response(&response) {
+            DefaultOnFailure::new().on_failure(failure, began.elapsed(), &Span::none());
+        }
+        Box::pin(answer.send(send(serving.end(response))))
     }
 }
 
@@ -175,11 +175,11 @@ mod tests {
             for (name, value) in headers {
                 request.headers_mut().insert(*name, value.parse().expect("a value"));
             }
-            is_ordinary(&request)
+            ordinary(&request).is_some()
         };
         let grpc = ("content-type", "application/grpc");
         let put = "/etcdserverpb.KV/Put";
-        assert!(request(put, &[grpc, ("te", "trailers"), ("grpc-timeout", "5S"), ("token", "x")]));
+        assert!(request(put, &[grpc, ("te", "trailers"), ("token", "x")]));
         assert!(!request(put, &[("content-type", "application/json")]) && !request(put, &[]));
         assert!(!request("/etcdserverpb.KV/Compact", &[grpc]) && !request("/v3/kv/put", &[grpc]));
         for seen in

@@ -120,10 +120,8 @@ impl ForwardLayer {
     }
 
     /// A call for keys begins that goes past the layers.
-    pub(crate) fn begin<B>(&self, request: &mut Request<B>, keyspace: Arc<Keyspace>) -> Serving {
-        let serving = self.0.turns.serving(&keyspace, request);
-        request.extensions_mut().insert(FoundKeyspace(keyspace));
-        serving
+    pub(crate) fn begin<B>(&self, request: &Request<B>, keyspace: &Arc<Keyspace>) -> Serving {
+        self.0.turns.serving(keyspace, request)
     }
 
     /// What other stores ask.

@@ -9,8 +9,8 @@ use axum::extract::{RawQuery, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, StreamExt as _};
 use pontoon_cluster::vitals;
 use pontoon_kv::{ETCD_VERSION, Engine, UpkeepStats};
 use pontoon_node::Node;
@@ -21,9 +21,10 @@ use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
+use crate::connections;
 use crate::exposure::Exposure;
 use crate::files::Files;
-use crate::http2;
+use crate::http2::Ways;
 use crate::stage::Stages;
 use backups::BackupMetrics;
 use limits::LimitMetrics;
@@ -78,7 +79,7 @@ pub fn serve(
     stop: CancellationToken,
 ) -> BoxFuture<'static, ()> {
     let accepted = pontoon_tls::accept_until(listener, tls, places, stop.clone().cancelled_owned());
-    http2::serve(accepted, routes, stop).boxed()
+    connections::serve(accepted.boxed(), Ways::new(routes, None), stop).boxed()
 }
 
 struct Side {

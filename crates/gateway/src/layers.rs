@@ -9,13 +9,16 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use http::{HeaderMap, Request, Response};
+use http::{HeaderValue, Request, Response};
 use http_body::{Body, Frame, SizeHint};
 use pontoon_kv::outcome;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Sleep;
 use tonic::Status;
 use tower::{Layer, Service};
+
+/// How long a client waits for its answer.
+pub(crate) const TIMEOUT: &str = "grpc-timeout";
 
 /// Refuses requests above a bound instead of queueing them: RESOURCE_EXHAUSTED, in etcd's words.
 #[derive(Clone, Debug)]
@@ -107,12 +110,6 @@ pub(crate) struct Held<B> {
     _permit: Option<OwnedSemaphorePermit>,
 }
 
-impl<B> Held<B> {
-    pub(crate) fn new(body: B, permit: OwnedSemaphorePermit) -> Self {
-        Self { body, _permit: Some(permit) }
-    }
-}
-
 impl<B: Default> Default for Held<B> {
     fn default() -> Self {
         Self { body: B::default(), _permit: None }
@@ -170,8 +167,9 @@ where
     }
 
     fn call(&mut self, request: Request<Q>) -> Self::Future {
-        let limit = time_left(request.headers());
-        DeadlineFuture::new(Box::pin(self.inner.call(request)), limit)
+        let limit = request.headers().get(TIMEOUT).and_then(time_left);
+        let limit = limit.map(|limit| Box::pin(tokio::time::sleep(limit)));
+        DeadlineFuture { inner: Box::pin(self.inner.call(request)), limit }
     }
 }
 
@@ -179,13 +177,6 @@ where
 pub(crate) struct DeadlineFuture<F> {
     inner: F,
     limit: Option<Pin<Box<Sleep>>>,
-}
-
-impl<F> DeadlineFuture<F> {
-    /// `limit` is what [`time_left`] says.
-    pub(crate) fn new(inner: F, limit: Option<Duration>) -> Self {
-        Self { inner, limit: limit.map(|limit| Box::pin(tokio::time::sleep(limit))) }
-    }
 }
 
 impl<F, B, E> Future for DeadlineFuture<F>
@@ -202,17 +193,22 @@ where
         match &mut self.limit {
             Some(limit) => {
                 ready!(limit.as_mut().poll(cx));
-                Poll::Ready(Ok(Status::deadline_exceeded("context deadline exceeded").into_http()))
+                Poll::Ready(Ok(too_late().into_http()))
             }
             None => Poll::Pending,
         }
     }
 }
 
+/// What a request hears whose time is over.
+pub(crate) fn too_late() -> Status {
+    Status::deadline_exceeded("context deadline exceeded")
+}
+
 /// What `grpc-timeout` leaves, less a margin: the gRPC library has a timer of its own for the same header that answers
 /// CANCELLED, and ours has to be first.
-pub(crate) fn time_left(headers: &HeaderMap) -> Option<Duration> {
-    let text = headers.get("grpc-timeout")?.to_str().ok()?;
+pub(crate) fn time_left(timeout: &HeaderValue) -> Option<Duration> {
+    let text = timeout.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if digits.is_empty() || digits.len() > 8 {
         return None;
@@ -238,20 +234,13 @@ mod tests {
 
     use super::*;
 
-    fn with_timeout(value: &str) -> HeaderMap {
-        let mut headers = HeaderMap::new();
-        headers.insert("grpc-timeout", value.parse().expect("a header value"));
-        headers
-    }
-
     #[test]
     fn the_header_is_read_as_grpc_defines_it() {
-        assert_eq!(time_left(&with_timeout("1S")), Some(Duration::from_millis(980)));
-        assert_eq!(time_left(&with_timeout("100m")), Some(Duration::from_millis(90)));
+        assert_eq!(time_left(&HeaderValue::from_static("1S")), Some(Duration::from_millis(980)));
+        assert_eq!(time_left(&HeaderValue::from_static("100m")), Some(Duration::from_millis(90)));
         for bad in ["", "S", "1", "x1S", "123456789S", "1Q"] {
-            assert_eq!(time_left(&with_timeout(bad)), None, "{bad}");
+            assert_eq!(time_left(&HeaderValue::from_static(bad)), None, "{bad}");
         }
-        assert_eq!(time_left(&HeaderMap::new()), None);
     }
 
     #[tokio::test]
@@ -261,7 +250,7 @@ mod tests {
         }));
         let first = service.clone().oneshot(Request::new(())).await.expect("infallible");
         let refused = service.clone().oneshot(Request::new(())).await.expect("infallible");
-        assert_eq!(refused.headers().get("grpc-status").map(http::HeaderValue::as_bytes), Some(&b"8"[..]));
+        assert_eq!(refused.headers().get("grpc-status").map(HeaderValue::as_bytes), Some(&b"8"[..]));
         assert_eq!(refused.headers()[outcome::METADATA], outcome::NOT_EXECUTED);
         drop(first);
         let third = service.oneshot(Request::new(())).await.expect("infallible");
@@ -275,8 +264,8 @@ mod tests {
             Ok::<_, Infallible>(Response::new(String::new()))
         }));
         let mut request = Request::new(());
-        *request.headers_mut() = with_timeout("1S");
+        request.headers_mut().insert(TIMEOUT, HeaderValue::from_static("1S"));
         let response = service.oneshot(request).await.expect("infallible");
-        assert_eq!(response.headers().get("grpc-status").map(http::HeaderValue::as_bytes), Some(&b"4"[..]));
+        assert_eq!(response.headers().get("grpc-status").map(HeaderValue::as_bytes), Some(&b"4"[..]));
     }
 }

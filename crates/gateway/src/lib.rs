@@ -3,8 +3,8 @@
 //! | file | job |
 //! |---|---|
 //! | `client_server.rs` | a client listener: services behind the layers below |
-//! | `connections.rs`, `authority.rs` | what a connection speaks, HTTP/1.1; hosts that are given as URLs |
-//! | `http2.rs` | HTTP/2: who runs the requests of a connection |
+//! | `connections.rs` | what a connection speaks; HTTP/1.1 |
+//! | `http2.rs` | HTTP/2: which way a request takes |
 //! | `express.rs`, `shortcut.rs` | ordinary calls for keys, past the layers; all others for keys, past the router |
 //! | `layers.rs` | admission, deadlines |
 //! | `work_class.rs` | how urgent a request is |
@@ -14,7 +14,6 @@
 //! | `traces.rs` | names of requests, and a collector that is told of them |
 //! | `tls.rs` | certificates of the listeners and dialers, and what a client's lets its owner do |
 //! | `receiving.rs`, `sending.rs` | memory for large requests; how answers are sent |
-//! | `pings.rs` | clients that ping too often |
 //! | `files.rs` | how many files may be open, and who gets them |
 //! | `health.rs`, `health/` | pages for probes, and metrics |
 //! | `stage.rs` | how far a store that starts has come |
@@ -29,7 +28,6 @@
 
 mod allowance;
 mod audit;
-mod authority;
 mod borrowing;
 mod callers;
 mod channels;
@@ -48,10 +46,8 @@ mod json;
 pub mod lately;
 mod layers;
 mod leader_leases;
-mod leftover;
 mod lookup;
 mod outlived;
-mod pings;
 mod receiving;
 mod request_text;
 mod rights;

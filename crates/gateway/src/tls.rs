@@ -123,12 +123,12 @@ impl StoreDialer {
 pub(crate) struct CertificateLayer(pub(crate) Vouchers);
 
 impl CertificateLayer {
-    /// Notes in a request what its connection's certificate says.
+    /// Notes in a request what its connection's certificate says, which stays the same. One that leaves it to the certificate to name
+    /// its keyspace is refused here: that depends on the registry.
     ///
     /// # Errors
     /// The request is for something else than the connection was made for.
     pub(crate) fn note<B>(&self, request: &mut Request<B>) -> Result<(), Status> {
-        name_by_certificate(request, &self.0);
         check(request)?;
         note_user(request, &self.0);
         Ok(())

@@ -223,7 +223,7 @@ impl<C: Consensus> EtcdServices<C> {
             }
         }
         // An old token beside the password is no reason to refuse it.
-        let keyspace = self.find(request.metadata(), request.extensions())?;
+        let keyspace = self.keyspace(&request)?;
         self.read_barrier(&keyspace).await?;
         let control = keyspace.control();
         if !control.auth.is_enabled() {

@@ -8,23 +8,26 @@ use std::convert::Infallible;
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use http::header::{CONTENT_TYPE, HeaderValue};
-use http::request;
+use http::{Extensions, HeaderMap};
 use http_body::{Body as _, Frame};
-use pontoon_proto::etcdserverpb::kv_server::{Kv as _, KvServer};
+use pontoon_proto::etcdserverpb::kv_server::KvServer;
+use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest, TxnRequest};
 use prost::Message;
 use tonic::body::Body;
-use tonic::metadata::MetadataMap;
-use tonic::{Request, Response, Status};
+use tonic::{Response, Status};
 use tower::Service;
 
-use super::{EtcdServices, Lists, success};
+use super::{EtcdServices, Lists, success, write_id};
 use crate::consensus::Consensus;
+use crate::keyspace::FoundKeyspace;
 use crate::mvcc::list;
+use crate::mvcc::state::Keyspace;
 
 /// In front of a message: whether it is compressed, and its length.
 const PREFIX_BYTES: usize = 5;
@@ -53,15 +56,20 @@ impl<C> fmt::Debug for Direct<C> {
     }
 }
 
-#[derive(Clone, Copy)]
-enum Call {
+/// A call that has a shorter way.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SmallCall {
+    /// `KV.Put`.
     Put,
+    /// `KV.Range`.
     Range,
+    /// `KV.Txn`.
     Txn,
 }
 
-impl Call {
-    fn of(request: &http::Request<Body>) -> Option<Self> {
+impl SmallCall {
+    /// The call that a request makes, if it is one of these.
+    pub fn of<B>(request: &http::Request<B>) -> Option<Self> {
         let call = match request.uri().path() {
             "/etcdserverpb.KV/Put" => Self::Put,
             "/etcdserverpb.KV/Range" => Self::Range,
@@ -69,6 +77,46 @@ impl Call {
             _ => return None,
         };
         (!request.headers().contains_key("grpc-encoding")).then_some(call)
+    }
+
+    /// Whether these bytes are one message with its prefix.
+    #[must_use]
+    pub fn is_one_message(come: &[u8]) -> bool {
+        end(come) == Some(come.len())
+    }
+
+    /// The first message of a body, with its prefix, once the body has ended; less, if that is all. What follows it is thrown away:
+    /// these calls have one message.
+    ///
+    /// # Errors
+    /// Those of the body.
+    pub fn read(body: Body) -> BoxFuture<'static, Result<Bytes, Status>> {
+        Box::pin(read(body))
+    }
+}
+
+/// The answer to a [`SmallCall`].
+#[derive(Debug)]
+pub enum Answered {
+    /// Success: a message with its prefix, and nothing beside it.
+    Message(Bytes),
+    /// Anything else.
+    Response(Box<http::Response<Body>>),
+}
+
+impl From<Status> for Answered {
+    fn from(status: Status) -> Self {
+        Self::Response(Box::new(status.into_http()))
+    }
+}
+
+impl Answered {
+    /// As the library of gRPC would answer.
+    pub fn into_http(self) -> http::Response<Body> {
+        match self {
+            Self::Message(message) => response(message, HeaderMap::new(), Extensions::new()),
+            Self::Response(response) => *response,
+        }
     }
 }
 
@@ -89,39 +137,72 @@ impl<C: Consensus> Service<http::Request<Body>> for Direct<C> {
 impl<C: Consensus> Direct<C> {
     /// Answers a request. (It is ready at any time.)
     pub fn answer(&self, request: http::Request<Body>) -> <Self as Service<http::Request<Body>>>::Future {
-        let Self { services, mut rest } = self.clone();
-        let Some(call) = Call::of(&request) else { return Box::pin(rest.call(request)) };
+        let Some(call) = SmallCall::of(&request) else { return Box::pin(self.rest.clone().call(request)) };
+        let this = self.clone();
         Box::pin(async move {
-            let (head, mut body) = request.into_parts();
-            let come = match read(&mut body).await {
-                Ok(come) => come,
-                Err(status) => return Ok(status.into_http()),
+            let (head, body) = request.into_parts();
+            let answered = async {
+                let come = SmallCall::read(body).await?;
+                let keyspace = this.services.find(&head.headers, &head.extensions)?;
+                this.answer_small(call, keyspace, &http::Request::from_parts(head, ()), come).await
             };
-            let for_library = match call {
-                Call::Put => match open(head, come, |_| true) {
-                    Ok(request) => return Ok(answer(services.put(request).await)),
-                    Err(request) => request,
-                },
-                Call::Txn => match open(head, come, |_| true) {
-                    Ok(request) => return Ok(answer(services.txn(request).await)),
-                    Err(request) => request,
-                },
-                Call::Range => match open(head, come, |range| !list::suits(range)) {
-                    Ok(request) => return Ok(answer(services.range(request).await)),
-                    Err(request) => request,
-                },
-            };
-            rest.call(for_library).await
+            Ok(answered.await.map_or_else(Status::into_http, Answered::into_http))
         })
+    }
+
+    /// Answers a call to a keyspace. `come` is what [`SmallCall::read`] returns. Calls can share their `head`.
+    ///
+    /// # Errors
+    /// What the client is to hear.
+    pub async fn answer_small(
+        &self,
+        call: SmallCall,
+        keyspace: Arc<Keyspace>,
+        head: &http::Request<()>,
+        come: Bytes,
+    ) -> Result<Answered, Status> {
+        let services = &self.services;
+        let asked = match call {
+            SmallCall::Put => message(&come).map(Asked::Put),
+            SmallCall::Range => message(&come).filter(|range| !list::suits(range)).map(Asked::Range),
+            SmallCall::Txn => message(&come).map(Asked::Txn),
+        };
+        let Some(asked) = asked else {
+            let Ok(response) = self.by_library(keyspace, head, come).await;
+            return Ok(Answered::Response(Box::new(response)));
+        };
+        drop(come);
+        let session = services.session_in(keyspace, head.headers(), head.extensions()).await?;
+        match asked {
+            Asked::Put(r) => answer(services.put_in(&session, write_id(head.headers())?, r).await?),
+            Asked::Range(r) => answer(services.range_in(&session, r).await?),
+            Asked::Txn(r) => answer(services.txn_in(&session, write_id(head.headers())?, r).await?),
+        }
+    }
+
+    fn by_library(
+        &self,
+        keyspace: Arc<Keyspace>,
+        head: &http::Request<()>,
+        come: Bytes,
+    ) -> <Self as Service<http::Request<Body>>>::Future {
+        let mut request = head.clone().map(|()| Body::new(Once(Some(come))));
+        request.extensions_mut().insert(FoundKeyspace(keyspace));
+        Box::pin(self.rest.clone().call(request))
     }
 }
 
-/// The first message of a body, with its prefix, once the body has ended; less, if that is all. What follows it is thrown away:
-/// these calls have one message.
-async fn read(body: &mut Body) -> Result<Bytes, Status> {
+/// The message of a [`SmallCall`].
+enum Asked {
+    Put(PutRequest),
+    Range(RangeRequest),
+    Txn(TxnRequest),
+}
+
+async fn read(mut body: Body) -> Result<Bytes, Status> {
     let mut come = Bytes::new();
     while !body.is_end_stream() {
-        let Some(frame) = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await else { break };
+        let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await else { break };
         let Ok(data) = frame?.into_data() else { continue };
         if come.is_empty() {
             // Nearly always that is all of it.
@@ -147,37 +228,26 @@ fn message<M: Message + Default>(come: &Bytes) -> Option<M> {
     M::decode(come.slice(PREFIX_BYTES..end)).ok()
 }
 
-/// A request for the service; or else, as it came, one for the library.
-#[expect(clippy::result_large_err, reason = "it goes on at once")]
-fn open<M: Message + Default>(
-    head: request::Parts,
-    come: Bytes,
-    suits: impl FnOnce(&M) -> bool,
-) -> Result<Request<M>, http::Request<Body>> {
-    match message(&come).filter(suits) {
-        Some(message) => {
-            Ok(Request::from_parts(MetadataMap::from_headers(head.headers), head.extensions, message))
-        }
-        None => Err(http::Request::from_parts(head, Body::new(Once(Some(come))))),
-    }
-}
-
-fn answer<M: Message>(answered: Result<Response<M>, Status>) -> http::Response<Body> {
-    let (metadata, message, extensions) = match answered {
-        Ok(response) => response.into_parts(),
-        Err(status) => return status.into_http(),
-    };
+fn answer<M: Message>(answered: Response<M>) -> Result<Answered, Status> {
+    let (metadata, message, extensions) = answered.into_parts();
     let length = message.encoded_len();
-    let Ok(prefix) = u32::try_from(length) else {
-        let words = "pontoon: no answer can have 4 GiB; ask for less at a time";
-        return Status::resource_exhausted(words).into_http();
-    };
-    let mut data = BytesMut::with_capacity(PREFIX_BYTES + length);
+    let prefix = u32::try_from(length).map_err(|_| {
+        Status::resource_exhausted("pontoon: no answer can have 4 GiB; ask for less at a time")
+    })?;
+    let mut data = Vec::with_capacity(PREFIX_BYTES + length);
     data.put_u8(0);
     data.put_u32(prefix);
     message.encode_raw(&mut data);
-    let mut response = http::Response::new(Body::new(Answer::Message(data.freeze())));
-    *response.headers_mut() = metadata.into_headers();
+    Ok(if metadata.is_empty() && extensions.is_empty() {
+        Answered::Message(data.into())
+    } else {
+        Answered::Response(Box::new(response(data.into(), metadata.into_headers(), extensions)))
+    })
+}
+
+fn response(message: Bytes, headers: HeaderMap, extensions: Extensions) -> http::Response<Body> {
+    let mut response = http::Response::new(Body::new(Answer::Message(message)));
+    *response.headers_mut() = headers;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     *response.extensions_mut() = extensions;
     response
@@ -232,8 +302,6 @@ impl http_body::Body for Once {
 mod tests {
     use std::collections::VecDeque;
 
-    use pontoon_proto::etcdserverpb::PutRequest;
-
     use super::*;
 
     struct Pieces(VecDeque<Bytes>);
@@ -264,7 +332,7 @@ mod tests {
             for (times, size) in [(1, 3), (1, 4_096), (1, 1 << 20), (5, 1_000), (5, 1 << 20)] {
                 let all = bytes.repeat(times);
                 let pieces = all.chunks(size).map(Bytes::copy_from_slice).collect();
-                let come = read(&mut Body::new(Pieces(pieces))).await.expect("whole");
+                let come = read(Body::new(Pieces(pieces))).await.expect("whole");
                 assert_eq!(message::<PutRequest>(&come).as_ref(), Some(&put), "{value} bytes by {size}");
                 assert!(come.len() < bytes.len() + size);
             }
@@ -278,7 +346,7 @@ mod tests {
         let broken = [&[0, 0, 0, 0, 1][..], &[255]].concat();
         for bad in [&[][..], &bytes[..4], &bytes[..9], &compressed, &broken] {
             let pieces = VecDeque::from([Bytes::copy_from_slice(bad)]);
-            let come = read(&mut Body::new(Pieces(pieces))).await.expect("what there is");
+            let come = read(Body::new(Pieces(pieces))).await.expect("what there is");
             assert_eq!(&come[..], bad);
             assert_eq!(message::<PutRequest>(&come), None);
         }

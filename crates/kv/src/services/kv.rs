@@ -22,11 +22,82 @@ use crate::consensus::Consensus;
 use crate::error::EtcdError;
 use crate::mvcc::state::Keyspace;
 use crate::mvcc::txn;
+use crate::write_id::WriteId;
 
 /// A transaction that only reads writes to no lease.
 fn judge_read_only(session: &Session, r: &TxnRequest) -> Result<(), Status> {
     let judged = judge_txn(&session.control().auth, &session.caller, r, &mut |_| Ok(Vec::new()));
     judged.map_err(|fault| fault.status())
+}
+
+/// The calls that `direct.rs` makes, too.
+impl<C: Consensus> EtcdServices<C> {
+    pub(super) async fn range_in(
+        &self,
+        keyspace: &Session,
+        r: RangeRequest,
+    ) -> Result<Response<RangeResponse>, Status> {
+        check::check_range(&r).map_err(EtcdError::status)?;
+        if !r.serializable {
+            self.read_barrier(keyspace).await?;
+        }
+        keyspace.permit(Access::Read, &r.key, &r.range_end)?;
+        let is_short = r.range_end.is_empty();
+        let read = move |reader: &Arc<Keyspace>, meter: &mut Meter| reader.read_range(&r, meter);
+        let (mut response, meter) = gather(&keyspace.keyspace, is_short, read).await?;
+        keyspace.check_unchanged()?;
+        self.complete(keyspace, &mut response.header);
+        Ok(meter.respond(response))
+    }
+
+    pub(super) async fn put_in(
+        &self,
+        keyspace: &Session,
+        id: Option<WriteId>,
+        r: PutRequest,
+    ) -> Result<Response<PutResponse>, Status> {
+        check::check_put(&r).map_err(EtcdError::status)?;
+        self.make_room(keyspace, id, r.key.len() + r.value.len()).await?;
+        let command = Command::encode_put(&r);
+        // Its key and value hold the whole buffer that they were read into, and the command may wait for long.
+        drop(r);
+        let mut response: PutResponse = self.propose(keyspace, id, command).await?;
+        self.complete(keyspace, &mut response.header);
+        self.answer(keyspace, id, response).await
+    }
+
+    pub(super) async fn txn_in(
+        &self,
+        keyspace: &Session,
+        id: Option<WriteId>,
+        r: TxnRequest,
+    ) -> Result<Response<TxnResponse>, Status> {
+        check::check_txn(&r, self.limits().txn_ops_max).map_err(EtcdError::status)?;
+        if txn::is_read_only(&r) {
+            if !txn::is_serializable(&r) {
+                self.read_barrier(keyspace).await?;
+            }
+            judge_read_only(keyspace, &r)?;
+            let read = move |reader: &Arc<Keyspace>, meter: &mut Meter| reader.read_only_txn(&r, meter);
+            let (mut response, meter) = gather(&keyspace.keyspace, false, read).await?;
+            keyspace.check_unchanged()?;
+            self.complete(keyspace, &mut response.header);
+            let mut response = meter.respond(response);
+            if id.is_some() {
+                put_position(keyspace, response.metadata_mut());
+            }
+            return Ok(response);
+        }
+        if txn::puts(&r) {
+            self.make_room(keyspace, id, r.encoded_len()).await?;
+        }
+        list_limit::judge_written(keyspace, &r).await?;
+        // (Within the call it would live as long as that.)
+        let command = Command::Txn(r).encode();
+        let mut response: TxnResponse = self.propose(keyspace, id, command).await?;
+        self.complete(keyspace, &mut response.header);
+        self.answer(keyspace, id, response).await
+    }
 }
 
 #[tonic::async_trait]
@@ -36,18 +107,7 @@ impl<C: Consensus> Kv for EtcdServices<C> {
             return self.read_list(request).await;
         }
         let keyspace = self.session(request.metadata(), request.extensions()).await?;
-        let r = request.into_inner();
-        check::check_range(&r).map_err(EtcdError::status)?;
-        if !r.serializable {
-            self.read_barrier(&keyspace).await?;
-        }
-        keyspace.permit(Access::Read, &r.key, &r.range_end)?;
-        let is_short = r.range_end.is_empty();
-        let read = move |reader: &Arc<Keyspace>, meter: &mut Meter| reader.read_range(&r, meter);
-        let (mut response, meter) = gather(&keyspace.keyspace, is_short, read).await?;
-        keyspace.check_unchanged()?;
-        self.complete(&keyspace, &mut response.header);
-        Ok(meter.respond(response))
+        self.range_in(&keyspace, request.into_inner()).await
     }
 
     type RangeStreamStream = RangeStream;
@@ -61,16 +121,8 @@ impl<C: Consensus> Kv for EtcdServices<C> {
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let keyspace = self.session(request.metadata(), request.extensions()).await?;
-        let id = write_id(&request)?;
-        let r = request.into_inner();
-        check::check_put(&r).map_err(EtcdError::status)?;
-        self.make_room(&keyspace, id, r.key.len() + r.value.len()).await?;
-        let command = Command::encode_put(&r);
-        // Its key and value hold the whole buffer of 8 KiB that they were read into, and the command may wait for long.
-        drop(r);
-        let mut response: PutResponse = self.propose(&keyspace, id, command).await?;
-        self.complete(&keyspace, &mut response.header);
-        self.answer(&keyspace, id, response).await
+        let id = write_id(request.metadata().as_ref())?;
+        self.put_in(&keyspace, id, request.into_inner()).await
     }
 
     async fn delete_range(
@@ -78,7 +130,7 @@ impl<C: Consensus> Kv for EtcdServices<C> {
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
         let keyspace = self.session(request.metadata(), request.extensions()).await?;
-        let id = write_id(&request)?;
+        let id = write_id(request.metadata().as_ref())?;
         let r = request.into_inner();
         check::check_delete_range(&r).map_err(EtcdError::status)?;
         list_limit::judge_deletion(&keyspace, &r).await?;
@@ -90,33 +142,8 @@ impl<C: Consensus> Kv for EtcdServices<C> {
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
         let keyspace = self.session(request.metadata(), request.extensions()).await?;
-        let id = write_id(&request)?;
-        let r = request.into_inner();
-        check::check_txn(&r, self.limits().txn_ops_max).map_err(EtcdError::status)?;
-        if txn::is_read_only(&r) {
-            if !txn::is_serializable(&r) {
-                self.read_barrier(&keyspace).await?;
-            }
-            judge_read_only(&keyspace, &r)?;
-            let read = move |reader: &Arc<Keyspace>, meter: &mut Meter| reader.read_only_txn(&r, meter);
-            let (mut response, meter) = gather(&keyspace.keyspace, false, read).await?;
-            keyspace.check_unchanged()?;
-            self.complete(&keyspace, &mut response.header);
-            let mut response = meter.respond(response);
-            if id.is_some() {
-                put_position(&keyspace, response.metadata_mut());
-            }
-            return Ok(response);
-        }
-        if txn::puts(&r) {
-            self.make_room(&keyspace, id, r.encoded_len()).await?;
-        }
-        list_limit::judge_written(&keyspace, &r).await?;
-        // (Within the call it would live as long as that.)
-        let command = Command::Txn(r).encode();
-        let mut response: TxnResponse = self.propose(&keyspace, id, command).await?;
-        self.complete(&keyspace, &mut response.header);
-        self.answer(&keyspace, id, response).await
+        let id = write_id(request.metadata().as_ref())?;
+        self.txn_in(&keyspace, id, request.into_inner()).await
     }
 
     async fn compact(
@@ -126,7 +153,7 @@ impl<C: Consensus> Kv for EtcdServices<C> {
         let keyspace = self.session(request.metadata(), request.extensions()).await?;
         // Not when it is applied: stores of older versions take it there from every user.
         keyspace.permit_admin()?;
-        let id = write_id(&request)?;
+        let id = write_id(request.metadata().as_ref())?;
         let r = request.into_inner();
         let mut response: CompactionResponse =
             self.propose(&keyspace, id, Command::Compact(r).encode()).await?;

@@ -244,11 +244,11 @@ impl<C: Consensus> Lease for EtcdServices<C> {
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         // Users may change while the stream lives.
-        let shown = Shown::by(request.metadata(), request.extensions());
+        let shown = Shown::by(request.metadata().as_ref(), request.extensions());
         let keyspace = self.session(request.metadata(), request.extensions()).await?;
         // One at a time: a client that does not read its answers is not read from. The stream ends with the first
         // error, and the client comes again, to whoever leads then.
-        let needs_leader = needs_leader(request.metadata());
+        let needs_leader = needs_leader(request.metadata().as_ref());
         let elsewhere = self.leases_elsewhere(request.metadata());
         let renewals = elsewhere.map(|elsewhere| Renewals::new(keyspace.group(), elsewhere, shown.clone()));
         let state = Some((self.clone(), keyspace, shown, renewals, request.into_inner()));
@@ -278,7 +278,7 @@ impl<C: Consensus> Lease for EtcdServices<C> {
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
         let keyspace = self.session(request.metadata(), request.extensions()).await?;
         keyspace.permit_user()?;
-        let shown = Shown::by(request.metadata(), request.extensions());
+        let shown = Shown::by(request.metadata().as_ref(), request.extensions());
         let LeaseTimeToLiveRequest { id, keys } = *request.get_ref();
         let elsewhere = self.leases_elsewhere(request.metadata());
         let question = self.question(elsewhere.is_some(), Duration::MAX);

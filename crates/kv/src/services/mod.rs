@@ -19,7 +19,7 @@ mod session;
 mod snapshot;
 mod watch;
 
-pub use direct::Direct;
+pub use direct::{Answered, Direct, SmallCall};
 pub use lists::Lists;
 pub use session::CertificateUser;
 
@@ -207,7 +207,7 @@ impl<C: Consensus> EtcdServices<C> {
 
     /// The keyspace that a request means.
     fn keyspace<T>(&self, request: &Request<T>) -> Result<Arc<Keyspace>, Status> {
-        self.find(request.metadata(), request.extensions())
+        self.find(request.metadata().as_ref(), request.extensions())
     }
 
     fn take_snapshot_place(&self) -> Result<OwnedSemaphorePermit, Status> {
@@ -334,10 +334,10 @@ fn with_position(keyspace: &Keyspace, mut status: Status) -> Status {
 }
 
 /// The name that a request gives to its write, if any.
-fn write_id<T>(request: &Request<T>) -> Result<Option<WriteId>, Status> {
-    let mut values = request.metadata().get_all(ENTRY_ID).iter();
+fn write_id(metadata: &HeaderMap) -> Result<Option<WriteId>, Status> {
+    let mut values = metadata.get_all(ENTRY_ID).iter();
     let Some(value) = values.next() else { return Ok(None) };
-    match WriteId::parse(value.as_encoded_bytes()) {
+    match WriteId::parse(value.as_bytes()) {
         Some(id) if values.next().is_none() => Ok(Some(id)),
         _ => Err(Status::invalid_argument(
             "pontoon: the metadata pontoon-eid must be 32 hexadecimal digits, once: 16 of a position and 16 of the \

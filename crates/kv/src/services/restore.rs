@@ -167,7 +167,7 @@ impl<C: Consensus> Filling<'_, C> {
 #[tonic::async_trait]
 impl<C: Consensus> Restore for EtcdServices<C> {
     async fn fill(&self, request: Request<Streaming<FillRequest>>) -> Result<Response<FillResponse>, Status> {
-        let keyspace = self.find(request.metadata(), request.extensions())?;
+        let keyspace = self.keyspace(&request)?;
         let _place = self.take_snapshot_place()?;
         let mut filling = Filling {
             services: self,
@@ -202,7 +202,7 @@ impl<C: Consensus> Restore for EtcdServices<C> {
     }
 
     async fn look(&self, request: Request<LookRequest>) -> Result<Response<LookResponse>, Status> {
-        let keyspace = self.find(request.metadata(), request.extensions())?;
+        let keyspace = self.keyspace(&request)?;
         self.read_barrier(&keyspace).await?;
         Ok(Response::new(LookResponse {
             id: keyspace.group().0,
@@ -212,7 +212,7 @@ impl<C: Consensus> Restore for EtcdServices<C> {
     }
 
     async fn give_up(&self, request: Request<GiveUpRequest>) -> Result<Response<GiveUpResponse>, Status> {
-        let keyspace = self.find(request.metadata(), request.extensions())?;
+        let keyspace = self.keyspace(&request)?;
         let GiveUpRequest { attempt, pieces } = request.into_inner();
         let command = Command::Restore(RestoreStep::GiveUp { attempt, pieces }).encode();
         let done = self.execute::<AuthDisableResponse>(&keyspace, command).await?;
@@ -221,7 +221,7 @@ impl<C: Consensus> Restore for EtcdServices<C> {
     }
 
     async fn follow(&self, request: Request<FollowRequest>) -> Result<Response<FollowResponse>, Status> {
-        let keyspace = self.find(request.metadata(), request.extensions())?;
+        let keyspace = self.keyspace(&request)?;
         self.permit_following()?;
         let changes = request.into_inner().encode_to_vec();
         self.restore_step(&keyspace, RestoreStep::Follow(changes.into())).await?;
@@ -229,7 +229,7 @@ impl<C: Consensus> Restore for EtcdServices<C> {
     }
 
     async fn open(&self, request: Request<OpenRequest>) -> Result<Response<OpenResponse>, Status> {
-        let keyspace = self.find(request.metadata(), request.extensions())?;
+        let keyspace = self.keyspace(&request)?;
         let pieces = request.into_inner().pieces;
         if !keyspace.unfinished_restore().is_some_and(|restore| restore.follows) {
             return Err(EtcdError::RestorePiece.status());

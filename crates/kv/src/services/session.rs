@@ -4,7 +4,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use http::Extensions;
+use http::{Extensions, HeaderMap};
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Request, Status};
 
@@ -36,7 +36,7 @@ pub(super) enum Shown {
 }
 
 impl Shown {
-    pub(super) fn by(metadata: &MetadataMap, extensions: &Extensions) -> Self {
+    pub(super) fn by(metadata: &HeaderMap, extensions: &Extensions) -> Self {
         let certificate = || extensions.get::<CertificateUser>().cloned();
         match token_of(metadata) {
             Some(token) => Self::Token(token.to_owned()),
@@ -111,12 +111,12 @@ pub(super) fn now_seconds() -> u64 {
 }
 
 /// What the caller has shown.
-fn token_of(metadata: &MetadataMap) -> Option<&str> {
+fn token_of(metadata: &HeaderMap) -> Option<&str> {
     TOKEN_METADATA.into_iter().find_map(|name| metadata.get(name)?.to_str().ok())
 }
 
 /// Whether the caller wants no answer without a leader.
-pub(super) fn needs_leader(metadata: &MetadataMap) -> bool {
+pub(super) fn needs_leader(metadata: &HeaderMap) -> bool {
     metadata.get(NEEDS_LEADER_METADATA).is_some_and(|v| v == "true")
 }
 
@@ -124,14 +124,14 @@ impl<C: Consensus> EtcdServices<C> {
     /// The keyspace that a request means, whoever sends it.
     pub(super) fn find(
         &self,
-        metadata: &MetadataMap,
+        metadata: &HeaderMap,
         extensions: &Extensions,
     ) -> Result<Arc<Keyspace>, Status> {
         if let Some(FoundKeyspace(keyspace)) = extensions.get() {
             return Ok(Arc::clone(keyspace));
         }
         let is_hidden = extensions.get::<HiddenKeyspace>().is_some();
-        keyspace::with_name(metadata.as_ref(), extensions, |name| {
+        keyspace::with_name(metadata, extensions, |name| {
             self.0.directory.find(name).filter(|_| !is_hidden).ok_or_else(|| keyspace::unknown(name))
         })?
     }
@@ -142,26 +142,36 @@ impl<C: Consensus> EtcdServices<C> {
         metadata: &MetadataMap,
         extensions: &Extensions,
     ) -> Result<Session, Status> {
-        let (keyspace, caller) = self.enter(metadata, extensions).await?;
+        self.session_in(self.find(metadata.as_ref(), extensions)?, metadata.as_ref(), extensions).await
+    }
+
+    /// The same where the keyspace is known.
+    pub(super) async fn session_in(
+        &self,
+        keyspace: Arc<Keyspace>,
+        metadata: &HeaderMap,
+        extensions: &Extensions,
+    ) -> Result<Session, Status> {
+        let caller = self.enter(&keyspace, metadata, extensions).await?;
         Ok(Session { keyspace, caller: caller.map_err(EtcdError::status)? })
     }
 
-    /// The same, for those who tell a caller that they do not know in another way.
+    /// Who sends a request, for those who tell a caller that they do not know in another way.
     pub(super) async fn enter(
         &self,
-        metadata: &MetadataMap,
+        keyspace: &Keyspace,
+        metadata: &HeaderMap,
         extensions: &Extensions,
-    ) -> Result<(Arc<Keyspace>, Result<Caller, EtcdError>), Status> {
-        let keyspace = self.find(metadata, extensions)?;
+    ) -> Result<Result<Caller, EtcdError>, Status> {
         if needs_leader(metadata) {
-            self.has_leader(&keyspace).await?;
+            self.has_leader(keyspace).await?;
         }
         let shown = Shown::by(metadata, extensions);
-        let caller = match self.caller(&keyspace, &shown) {
+        let caller = match self.caller(keyspace, &shown) {
             // A login by way of another store may be ahead of what is applied here.
             Err(EtcdError::InvalidAuthToken | EtcdError::AuthNotEnabled) => {
-                self.read_barrier(&keyspace).await?;
-                match self.caller(&keyspace, &shown) {
+                self.read_barrier(keyspace).await?;
+                match self.caller(keyspace, &shown) {
                     Err(EtcdError::AuthNotEnabled) => Ok(Caller::Nobody),
                     known => known,
                 }
@@ -171,7 +181,7 @@ impl<C: Consensus> EtcdServices<C> {
         if keyspace.control().restore().is_some() {
             return Err(EtcdError::Restoring.status());
         }
-        Ok((keyspace, caller))
+        Ok(caller)
     }
 
     /// Whom a caller stands for, by what is applied here.

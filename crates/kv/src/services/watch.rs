@@ -495,9 +495,10 @@ impl<C: Consensus> Watch for EtcdServices<C> {
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         // Who asks is looked at for each watcher, and told by its answer.
-        let (keyspace, _) = self.enter(request.metadata(), request.extensions()).await?;
-        let needs_leader = needs_leader(request.metadata());
-        let shown = Shown::by(request.metadata(), request.extensions());
+        let keyspace = self.keyspace(&request)?;
+        let _ = self.enter(&keyspace, request.metadata().as_ref(), request.extensions()).await?;
+        let needs_leader = needs_leader(request.metadata().as_ref());
+        let shown = Shown::by(request.metadata().as_ref(), request.extensions());
         let (responses, taken) = mpsc::channel(RESPONSES_MAX);
         let mailbox = Arc::new(Mailbox::new(keyspace.answers().stream()));
         let task = Stream {

@@ -1,0 +1,290 @@
+//! The task of one connection. It reads what has come, runs the small calls, and sends all that is answered in one write.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::mem::MaybeUninit;
+use std::panic::AssertUnwindSafe;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
+use std::{fmt, io};
+
+use futures_util::future::{AbortHandle, Abortable, BoxFuture, CatchUnwind};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
+use http::HeaderValue;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+use tokio::time::Sleep;
+
+use crate::frame::{Code, Fault};
+use crate::head;
+use crate::session::{Arrival, Arrivals, Session};
+use crate::stream::{Answer, Incoming, Shared};
+
+/// What is read at a time, on the stack: an idle connection holds no buffer.
+const READ_BYTES: usize = 32 << 10;
+/// After so many reads, or writes, other tasks have their turn.
+const AT_A_TIME: usize = 4;
+/// An empty buffer of more bytes is given back.
+const KEPT_BYTES_MAX: usize = 4 << 10;
+
+/// So many different heads are remembered, of at most so many bytes each.
+const HEADS_MAX: usize = 8;
+const HEAD_BYTES_MAX: usize = 2 << 10;
+
+/// As etcd's own default: a client that has been silent this long is asked whether it is still there.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2 * 3600);
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a connection that ends may take for its last words.
+const FAREWELL: Duration = Duration::from_secs(1);
+
+/// Answers the requests of one connection.
+pub trait Handler {
+    /// What it makes of a request's headers.
+    type Head;
+
+    /// Looks at headers that are new, or were forgotten. They lack `grpc-timeout`, so that all calls of one kind have the same.
+    fn head(&self, head: http::Request<()>) -> Self::Head;
+
+    /// Begins a request. What it returns is dropped when the client resets the request, or is gone.
+    fn call(&self, head: &Arc<Self::Head>, request: Request, answer: Answer) -> Call;
+}
+
+/// What is a request's own.
+#[derive(Debug)]
+pub struct Request {
+    /// Its `grpc-timeout`.
+    pub timeout: Option<HeaderValue>,
+    /// Its body.
+    pub body: Incoming,
+}
+
+/// The work on a request. A panic in it ends that request alone.
+pub enum Call {
+    /// It takes little of a processor. The connection's task runs it, so that no other is made or woken.
+    Here(BoxFuture<'static, ()>),
+    /// It gets a task of its own, and delays nobody.
+    Apart(BoxFuture<'static, ()>),
+}
+
+impl fmt::Debug for Call {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if matches!(self, Self::Here(_)) { "Here" } else { "Apart" })
+    }
+}
+
+/// Why a connection has ended, if not in order.
+#[derive(Debug, thiserror::Error)]
+pub enum Ended {
+    /// It broke.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// The client broke a rule, and was told so.
+    #[error("the client broke a rule: {0}")]
+    Rule(&'static str),
+    /// The client is gone.
+    #[error("the client does not answer a ping")]
+    Silent,
+}
+
+/// Serves a connection, from the client's preface on, until the client closes it. From `stop` on it takes no new requests, and ends
+/// with the last answer.
+///
+/// # Errors
+/// See [`Ended`].
+pub async fn serve<Io, H>(io: Io, handler: H, stop: impl Future<Output = ()>) -> Result<(), Ended>
+where
+    Io: AsyncRead + AsyncWrite + Unpin,
+    H: Handler,
+{
+    let mut connection = Connection {
+        io,
+        handler,
+        shared: Shared::new(),
+        heads: VecDeque::new(),
+        arrivals: Arrivals::default(),
+        running: FuturesUnordered::new(),
+        writing: Vec::new(),
+        written: 0,
+        life: Life::Silent,
+    };
+    let (mut stop, mut timer) = (pin!(stop.fuse()), pin!(tokio::time::sleep(KEEP_ALIVE_INTERVAL)));
+    let ended = poll_fn(|cx| {
+        let stops = stop.as_mut().poll(cx).is_ready();
+        connection.shared.with(|session| {
+            // What this task adds it sends without being woken.
+            session.sender = None;
+            if stops {
+                session.stop();
+            }
+        });
+        connection.keep_alive(cx, timer.as_mut())?;
+        connection.poll(cx)
+    })
+    .await;
+    if matches!(ended, Ok(()) | Err(Ended::Rule(_))) {
+        connection.shared.with(Session::close);
+        connection.running.clear();
+        let farewell = async {
+            poll_fn(|cx| connection.poll_write(cx)).await?;
+            connection.io.shutdown().await
+        };
+        // The client may be gone.
+        let _ = tokio::time::timeout(FAREWELL, farewell).await;
+    }
+    ended
+}
+
+/// What was heard of the client since the last look.
+#[derive(Clone, Copy, Debug)]
+enum Life {
+    Heard,
+    Silent,
+    Asked,
+}
+
+/// Fields, and what the handler has made of them.
+type Known<Head> = (Box<[u8]>, Arc<Head>);
+
+struct Connection<Io, H: Handler> {
+    io: Io,
+    handler: H,
+    shared: Shared,
+    /// The newest first.
+    heads: VecDeque<Known<H::Head>>,
+    /// Empty; it takes turns with the session's.
+    arrivals: Arrivals,
+    running: FuturesUnordered<Abortable<CatchUnwind<AssertUnwindSafe<BoxFuture<'static, ()>>>>>,
+    writing: Vec<u8>,
+    written: usize,
+    life: Life,
+}
+
+impl<Io, H: Handler> Drop for Connection<Io, H> {
+    fn drop(&mut self) {
+        self.shared.with(Session::close);
+    }
+}
+
+impl<Io: AsyncRead + AsyncWrite + Unpin, H: Handler> Connection<Io, H> {
+    fn keep_alive(&mut self, cx: &mut Context<'_>, mut timer: Pin<&mut Sleep>) -> Result<(), Ended> {
+        while timer.as_mut().poll(cx).is_ready() {
+            let (life, pause) = match self.life {
+                Life::Heard => (Life::Silent, KEEP_ALIVE_INTERVAL),
+                Life::Silent => {
+                    self.shared.with(|session| session.ping([0; 8]));
+                    (Life::Asked, KEEP_ALIVE_TIMEOUT)
+                }
+                Life::Asked => return Err(Ended::Silent),
+            };
+            self.life = life;
+            timer.as_mut().reset(tokio::time::Instant::now() + pause);
+        }
+        Ok(())
+    }
+
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Ended>> {
+        let was_clogged = self.shared.with(|session| session.is_clogged());
+        if !was_clogged && self.poll_read(cx)?.is_ready() {
+            return Poll::Ready(Ok(()));
+        }
+        while let Poll::Ready(Some(_)) = self.running.poll_next_unpin(cx) {}
+        // The calls may have used up the task's turn in the runtime; their answers should not wait for the next one.
+        let written = tokio::task::unconstrained(poll_fn(|cx| self.poll_write(cx))).poll_unpin(cx)?;
+        let (is_over, is_clogged) = self.shared.with(|session| {
+            if written.is_ready() {
+                session.sender = Some(cx.waker().clone());
+            }
+            (session.is_over(), session.is_clogged())
+        });
+        if was_clogged && !is_clogged {
+            cx.waker().wake_by_ref();
+        }
+        if is_over && written.is_ready() { Poll::Ready(Ok(())) } else { Poll::Pending }
+    }
+
+    /// Ready when the client has closed the connection.
+    fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Ended>> {
+        let mut buffer = [MaybeUninit::uninit(); READ_BYTES];
+        for _ in 0..AT_A_TIME {
+            let mut buffer = ReadBuf::uninit(&mut buffer);
+            ready!(Pin::new(&mut self.io).poll_read(cx, &mut buffer))?;
+            if buffer.filled().is_empty() {
+                return Poll::Ready(Ok(()));
+            }
+            self.life = Life::Heard;
+            let received = self.shared.with(|session| {
+                let received = session.receive(buffer.filled(), &Instant::now);
+                std::mem::swap(&mut session.arrivals, &mut self.arrivals);
+                received
+            });
+            received.map_err(|Fault(_, words)| Ended::Rule(words))?;
+            self.begin_all();
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    }
+
+    fn begin_all(&mut self) {
+        let Arrivals { mut requests, mut fields } = std::mem::take(&mut self.arrivals);
+        for arrival in requests.drain(..) {
+            self.begin(arrival, &fields);
+        }
+        fields.clear();
+        if fields.capacity() <= KEPT_BYTES_MAX {
+            self.arrivals = Arrivals { requests, fields };
+        }
+    }
+
+    fn begin(&mut self, Arrival { stream, fields, timeout }: Arrival, all_fields: &[u8]) {
+        let (work, ends) = AbortHandle::new_pair();
+        let Some(whole) = self.shared.with(|session| session.begin(stream, work)) else { return };
+        let Some(head) = self.head(&all_fields[fields]) else {
+            return self.shared.with(|session| session.reset(stream, Code::Protocol));
+        };
+        let request = Request { timeout, body: Incoming::new(whole, &self.shared, stream) };
+        match self.handler.call(&head, request, Answer::new(&self.shared, stream)) {
+            Call::Here(call) => {
+                self.running.push(Abortable::new(AssertUnwindSafe(call).catch_unwind(), ends));
+            }
+            Call::Apart(call) => _ = tokio::spawn(Abortable::new(call, ends)),
+        }
+    }
+
+    /// `None`: it is malformed.
+    fn head(&mut self, fields: &[u8]) -> Option<Arc<H::Head>> {
+        if let Some((_, head)) = self.heads.iter().find(|(known, _)| **known == *fields) {
+            return Some(Arc::clone(head));
+        }
+        let head = Arc::new(self.handler.head(head::parse(fields)?));
+        if fields.len() <= HEAD_BYTES_MAX {
+            self.heads.truncate(HEADS_MAX - 1);
+            self.heads.push_front((fields.into(), Arc::clone(&head)));
+        }
+        Some(head)
+    }
+
+    /// Ready when all is written.
+    fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        for _ in 0..AT_A_TIME {
+            if self.written == self.writing.len() {
+                self.writing.clear();
+                self.written = 0;
+                if self.writing.capacity() > KEPT_BYTES_MAX {
+                    self.writing = Vec::new();
+                }
+                self.shared.with(|session| session.take_out(&mut self.writing));
+                if self.writing.is_empty() {
+                    return Pin::new(&mut self.io).poll_flush(cx);
+                }
+            }
+            match ready!(Pin::new(&mut self.io).poll_write(cx, &self.writing[self.written..]))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                bytes => self.written += bytes,
+            }
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    }
+}

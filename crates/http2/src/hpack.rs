@@ -1,0 +1,264 @@
+//! Compressed headers (RFC 7541).
+
+mod huffman;
+mod tables;
+
+use std::collections::VecDeque;
+
+use self::tables::STATIC;
+
+/// What each end's table holds, until something else is said.
+const TABLE_BYTES: usize = 4096;
+/// What a field counts beside its name and value.
+pub(crate) const FIELD_BYTES: usize = 32;
+/// What one block may stand for. A byte of it can stand for the whole table.
+const DECODED_BYTES_MAX: usize = 128 << 10;
+
+// How the kinds of representations begin.
+const INDEXED: u8 = 0x80;
+const REMEMBERED: u8 = 0x40;
+const RESIZE: u8 = 0x20;
+/// In front of a string's length.
+const CODED: u8 = 0x80;
+
+/// Reads a number of which the first byte has the lowest `bits`.
+fn take_number(block: &mut &[u8], bits: u32) -> Option<usize> {
+    let most = (1 << bits) - 1;
+    let mut number = usize::from(*block.split_off_first()?) & most;
+    if number < most {
+        return Some(number);
+    }
+    for shift in [0, 7, 14, 21] {
+        let byte = *block.split_off_first()?;
+        number += usize::from(byte & 0x7f) << shift;
+        if byte < 0x80 {
+            return Some(number);
+        }
+    }
+    None
+}
+
+fn take_string(block: &mut &[u8], text: &mut Vec<u8>) -> Option<()> {
+    let is_coded = block.first()? & CODED != 0;
+    let length = take_number(block, 7)?;
+    let string = block.split_off(..length)?;
+    if is_coded {
+        return huffman::decode(string, text);
+    }
+    text.extend_from_slice(string);
+    Some(())
+}
+
+fn put_string(out: &mut Vec<u8>, string: &[u8]) {
+    out.push(string.len().min(0x7f) as u8);
+    if let Some(mut rest) = string.len().checked_sub(0x7f) {
+        while rest >= 0x80 {
+            out.push(rest as u8 | 0x80);
+            rest >>= 7;
+        }
+        out.push(rest as u8);
+    }
+    out.extend_from_slice(string);
+}
+
+/// Reads a client's header blocks, all of them and in their order.
+#[derive(Debug)]
+pub(crate) struct Decoder {
+    /// Name and value, and how long the name is. The newest is first.
+    table: VecDeque<(Box<[u8]>, usize)>,
+    bytes: usize,
+    bytes_max: usize,
+}
+
+impl Default for Decoder {
+    fn default() -> Self {
+        Self { table: VecDeque::new(), bytes: 0, bytes_max: TABLE_BYTES }
+    }
+}
+
+impl Decoder {
+    fn field(&self, index: usize) -> Option<(&[u8], &[u8])> {
+        let index = index.checked_sub(1)?;
+        match STATIC.get(index) {
+            Some((name, value)) => Some((name.as_bytes(), value.as_bytes())),
+            None => self.table.get(index - STATIC.len()).map(|(both, name)| both.split_at(*name)),
+        }
+    }
+
+    fn evict(&mut self) {
+        while self.bytes > self.bytes_max
+            && let Some((both, _)) = self.table.pop_back()
+        {
+            self.bytes -= both.len() + FIELD_BYTES;
+        }
+    }
+
+    /// Shows each name and value. `None`: the block is broken, and no later one can be read.
+    pub(crate) fn decode(&mut self, mut block: &[u8], mut show: impl FnMut(&[u8], &[u8])) -> Option<()> {
+        while block.first().is_some_and(|first| first & 0xe0 == RESIZE) {
+            self.bytes_max = take_number(&mut block, 5).filter(|bytes| *bytes <= TABLE_BYTES)?;
+            self.evict();
+        }
+        let (mut both, mut left) = (Vec::new(), DECODED_BYTES_MAX);
+        let mut show = |name: &[u8], value: &[u8]| {
+            left = left.checked_sub(name.len() + value.len())?;
+            show(name, value);
+            Some(())
+        };
+        while let Some(&first) = block.first() {
+            if first & INDEXED != 0 {
+                let (name, value) = self.field(take_number(&mut block, 7)?)?;
+                show(name, value)?;
+                continue;
+            }
+            let is_remembered = first & REMEMBERED != 0;
+            if !is_remembered && first & RESIZE != 0 {
+                return None;
+            }
+            both.clear();
+            both.reserve(64);
+            match take_number(&mut block, if is_remembered { 6 } else { 4 })? {
+                0 => take_string(&mut block, &mut both)?,
+                index => both.extend_from_slice(self.field(index)?.0),
+            }
+            let name = both.len();
+            take_string(&mut block, &mut both)?;
+            show(&both[..name], &both[name..])?;
+            if is_remembered {
+                self.bytes += both.len() + FIELD_BYTES;
+                self.table.push_front((both.as_slice().into(), name));
+                self.evict();
+            }
+        }
+        Some(())
+    }
+}
+
+/// The fields that every answer of gRPC has. They are all that the client is asked to remember.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Usual {
+    Grpc,
+    Success,
+}
+
+impl Usual {
+    fn field(self) -> (&'static [u8], &'static [u8]) {
+        match self {
+            Self::Grpc => (b"content-type", b"application/grpc"),
+            Self::Success => (b"grpc-status", b"0"),
+        }
+    }
+}
+
+/// Writes header blocks, in the order in which they are sent.
+#[derive(Debug, Default)]
+pub(crate) struct Encoder {
+    /// The client's table, the newest first.
+    remembered: Vec<Usual>,
+    /// The client has asked for a smaller table than usual. It gets none at all.
+    has_no_table: bool,
+    /// And is still to be told so.
+    owes_resize: bool,
+}
+
+impl Encoder {
+    pub(crate) fn table_may_have(&mut self, bytes: u32) {
+        if (bytes as usize) < TABLE_BYTES && !self.has_no_table {
+            *self = Self { remembered: Vec::new(), has_no_table: true, owes_resize: true };
+        }
+    }
+
+    /// Begins a block: of an answer with its status, or of trailers.
+    pub(crate) fn begin(&mut self, out: &mut Vec<u8>, status: Option<http::StatusCode>) {
+        if std::mem::take(&mut self.owes_resize) {
+            out.push(RESIZE);
+        }
+        /// Of `:status: 200`.
+        const INDEX: u8 = 8;
+        match status {
+            Some(http::StatusCode::OK) => out.push(INDEXED | INDEX),
+            Some(other) => {
+                out.push(INDEX);
+                put_string(out, other.as_str().as_bytes());
+            }
+            None => {}
+        }
+    }
+
+    pub(crate) fn usual(&mut self, out: &mut Vec<u8>, usual: Usual) {
+        if let Some(at) = self.remembered.iter().position(|known| *known == usual) {
+            return out.push(INDEXED | (STATIC.len() + 1 + at) as u8);
+        }
+        if !self.has_no_table {
+            self.remembered.insert(0, usual);
+        }
+        literal(out, if self.has_no_table { 0 } else { REMEMBERED }, usual.field());
+    }
+
+    pub(crate) fn field(&mut self, out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
+        match [Usual::Grpc, Usual::Success].into_iter().find(|usual| usual.field() == (name, value)) {
+            Some(usual) => self.usual(out, usual),
+            None => literal(out, 0, (name, value)),
+        }
+    }
+}
+
+fn literal(out: &mut Vec<u8>, kind: u8, (name, value): (&[u8], &[u8])) {
+    out.push(kind);
+    put_string(out, name);
+    put_string(out, value);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn fields(decoder: &mut Decoder, block: &[u8]) -> Option<Vec<String>> {
+        let mut fields = Vec::new();
+        let show = |name: &[u8], value: &[u8]| {
+            fields.push(format!("{}={}", name.escape_ascii(), value.escape_ascii()));
+        };
+        decoder.decode(block, show).map(|()| fields)
+    }
+
+    /// The first two requests of RFC 7541, appendix C.4.
+    #[test]
+    fn later_blocks_refer_to_earlier_ones() {
+        let mut decoder = Decoder::default();
+        let first = b"\x82\x86\x84\x41\x8c\xf1\xe3\xc2\xe5\xf2\x3a\x6b\xa0\xab\x90\xf4\xff";
+        let mut wanted = vec![":method=GET", ":scheme=http", ":path=/", ":authority=www.example.com"];
+        assert_eq!(fields(&mut decoder, first).unwrap(), wanted);
+        wanted.push("cache-control=no-cache");
+        assert_eq!(
+            fields(&mut decoder, b"\x82\x86\x84\xbe\x58\x86\xa8\xeb\x10\x64\x9c\xbf").unwrap(),
+            wanted
+        );
+        assert_eq!(decoder.bytes, 110);
+        assert_eq!(fields(&mut decoder, b"\x20\xbe"), None, "the table was emptied");
+    }
+
+    #[test]
+    fn broken_blocks_are_refused() {
+        let broken: [&[u8]; 7] = [
+            b"\x80",
+            b"\xbe",
+            b"\x82\x20",
+            b"\x3f\xe2\x1f",
+            b"\x00\x05ab",
+            b"\x41",
+            b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01",
+        ];
+        for block in broken {
+            assert_eq!(fields(&mut Decoder::default(), block), None, "{block:?}");
+        }
+    }
+
+    #[test]
+    fn strings_of_any_length_come_back() {
+        for length in [0, 126, 127, 128, 254, 255, 256, 20_000] {
+            let (mut block, value) = (Vec::new(), "v".repeat(length));
+            Encoder::default().field(&mut block, b"n", value.as_bytes());
+            assert_eq!(fields(&mut Decoder::default(), &block).unwrap(), [format!("n={value}")]);
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! The server's side of HTTP/2 (RFC 9113), made for many small gRPC calls.
+//!
+//! ```
+//! use std::sync::Arc;
+//!
+//! use pontoon_http2::{Answer, Call, Handler, Request};
+//!
+//! struct Echo;
+//!
+//! impl Handler for Echo {
+//!     type Head = ();
+//!
+//!     fn head(&self, _: http::Request<()>) {}
+//!
+//!     fn call(&self, _: &Arc<()>, request: Request, answer: Answer) -> Call {
+//!         Call::Apart(Box::pin(answer.send(http::Response::new(request.body))))
+//!     }
+//! }
+//!
+//! async fn echo(socket: tokio::net::TcpStream) -> Result<(), pontoon_http2::Ended> {
+//!     pontoon_http2::serve(socket, Echo, std::future::pending()).await
+//! }
+//! ```
+//!
+//! # Why not a library
+//! A general server builds a header map, a body and a task for each request, and three more for its answer. That costs more than a
+//! get does. Here a connection parses each distinct set of headers once, runs small calls itself, and writes their answers as bytes.
+//! etcd's clients also need three things that hyper has no setting for: a URL as `:authority`, gRPC's rule for pings, and any number
+//! of answers before the request has come whole.
+//!
+//! # What a client can cost
+//! | it sends | bound |
+//! |---|---|
+//! | requests | 10,000 at a time; a reset ends the request's work |
+//! | headers | 16 KiB decoded, 64 KiB as frames |
+//! | bodies that nobody reads yet | 2 MiB a request, 8 MiB together, and 8 KiB for each small request |
+//! | anything, and does not read | one piece of each answer, and 1 MiB of other frames: then it is not read either |
+//! | pings | see `pings.rs` |
+//!
+//! # Map
+//! | file | job |
+//! |---|---|
+//! | `connection.rs` | the task of a connection: socket, timers, small calls |
+//! | `stream.rs` | what a handler has of a request: its body, and the way for its answer |
+//! | `session.rs`, `session/` | the protocol, without I/O: frames in, frames out, windows |
+//! | `head.rs` | header fields become a request |
+//! | `frame.rs`, `hpack.rs`, `hpack/` | how frames and headers look |
+
+mod connection;
+mod frame;
+mod head;
+mod hpack;
+mod pings;
+mod session;
+mod stream;
+
+pub use connection::{Call, Ended, Handler, Request, serve};
+pub use frame::PREFACE;
+pub use stream::{Answer, BrokenOff, Incoming};

@@ -1,0 +1,233 @@
+//! The state of one connection, without I/O. `session/receiving.rs` takes the client's frames, `session/sending.rs` makes the server's.
+
+mod receiving;
+mod sending;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::task::Waker;
+
+use bytes::Bytes;
+use futures_util::future::AbortHandle;
+use http::HeaderValue;
+
+use crate::frame::{self, Code, FIRST_WINDOW_BYTES, Fault, NUMBER_MAX, PREFACE};
+use crate::hpack::{Decoder, Encoder};
+use crate::pings::Judge;
+
+const STREAMS_MAX: usize = 10_000;
+/// What a client may send ahead: a value of 1.5 MiB fits without a pause.
+const STREAM_WINDOW_BYTES: u32 = 2 << 20;
+const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
+/// Of a request's fields, as HTTP/2 counts them.
+const FIELDS_BYTES_MAX: usize = 16 << 10;
+
+/// The ping that follows the first GOAWAY. When it is answered, no request is on its way any more.
+const LAST_CALL: [u8; 8] = *b"farewell";
+
+/// How much the client may send.
+#[derive(Debug)]
+struct Window {
+    left: usize,
+    /// Was read, and the client does not know yet.
+    freed: usize,
+}
+
+impl Window {
+    fn new(bytes: u32) -> Self {
+        Self { left: bytes as usize, freed: 0 }
+    }
+
+    /// Whether the client might send so much.
+    fn take(&mut self, bytes: usize) -> bool {
+        self.left.checked_sub(bytes).map(|left| self.left = left).is_some()
+    }
+
+    /// So much was read. The client is told when that would at least double what it may send.
+    fn free(&mut self, bytes: usize, stream: u32, out: &mut Vec<u8>) {
+        self.freed += bytes;
+        if self.freed >= self.left.max(1) {
+            frame::put(out, frame::WINDOW_UPDATE, 0, stream, &(self.freed as u32).to_be_bytes());
+            self.left += std::mem::take(&mut self.freed);
+        }
+    }
+}
+
+/// A request that is not answered to its end.
+#[derive(Debug)]
+struct Stream {
+    /// Of the request's body, and not read yet. In one piece, however small the frames are.
+    come: Vec<u8>,
+    window: Window,
+    has_come_whole: bool,
+    /// Somebody is going to read the body.
+    is_read: bool,
+    reader: Option<Waker>,
+    /// Of the answer, and not in a frame yet.
+    pending: Bytes,
+    /// What may be sent beyond [`Session::first_window`]; so a change of that setting need not touch each stream.
+    credit: i64,
+    /// It is in [`Session::ready`].
+    is_in_line: bool,
+    writer: Option<Waker>,
+    /// Ends the work on it.
+    work: Option<AbortHandle>,
+}
+
+/// Requests that the handler has not seen yet.
+#[derive(Debug, Default)]
+pub(crate) struct Arrivals {
+    pub(crate) requests: Vec<Arrival>,
+    pub(crate) fields: Vec<u8>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Arrival {
+    pub(crate) stream: u32,
+    /// In [`Arrivals::fields`]; all but the timeout.
+    pub(crate) fields: Range<usize>,
+    pub(crate) timeout: Option<HeaderValue>,
+}
+
+/// A header block of which more is to come.
+#[derive(Debug)]
+struct Block {
+    stream: u32,
+    ends_stream: bool,
+    bytes: Vec<u8>,
+    frames: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    Open,
+    /// The client was told to send no more requests; those that are on their way are taken.
+    LastCall,
+    /// No more requests are taken.
+    Closing,
+}
+
+#[derive(Debug)]
+pub(crate) struct Session {
+    phase: Phase,
+    /// What has not come of the preface.
+    preface: &'static [u8],
+    /// The beginning of a frame.
+    partial: Vec<u8>,
+    block: Option<Block>,
+    decoder: Decoder,
+    /// The highest stream that the client has begun.
+    last_stream: u32,
+    streams: BTreeMap<u32, Box<Stream>>,
+    window: Window,
+    pings: Judge,
+    pub(crate) arrivals: Arrivals,
+    /// Frames to be sent.
+    out: Vec<u8>,
+    encoder: Encoder,
+    /// What the client takes of the whole connection, and of a new stream.
+    credit: i64,
+    first_window: i64,
+    /// Streams that have something to send, in turn.
+    ready: VecDeque<u32>,
+    /// Of the connection's task, while it waits for something to send.
+    pub(crate) sender: Option<Waker>,
+}
+
+impl Session {
+    pub(crate) fn new() -> Self {
+        let settings = [
+            (frame::MAX_CONCURRENT_STREAMS, STREAMS_MAX as u32),
+            (frame::INITIAL_WINDOW_SIZE, STREAM_WINDOW_BYTES),
+            (frame::MAX_HEADER_LIST_SIZE, FIELDS_BYTES_MAX as u32),
+        ];
+        let settings = settings.map(|(name, value)| [&name.to_be_bytes()[..], &value.to_be_bytes()].concat());
+        let mut out = Vec::new();
+        frame::put(&mut out, frame::SETTINGS, 0, 0, &settings.concat());
+        let mut window = Window::new(FIRST_WINDOW_BYTES);
+        window.free((CONNECTION_WINDOW_BYTES - FIRST_WINDOW_BYTES) as usize, 0, &mut out);
+        Self {
+            phase: Phase::Open,
+            preface: PREFACE,
+            partial: Vec::new(),
+            block: None,
+            decoder: Decoder::default(),
+            last_stream: 0,
+            streams: BTreeMap::new(),
+            window,
+            pings: Judge::default(),
+            arrivals: Arrivals::default(),
+            out,
+            encoder: Encoder::default(),
+            credit: FIRST_WINDOW_BYTES.into(),
+            first_window: FIRST_WINDOW_BYTES.into(),
+            ready: VecDeque::new(),
+            sender: None,
+        }
+    }
+
+    /// Tells the client that the server stops. Its requests are answered, also those that are on their way.
+    pub(crate) fn stop(&mut self) {
+        if self.phase == Phase::Open {
+            self.phase = Phase::LastCall;
+            self.go_away(NUMBER_MAX, Fault(Code::NoError, ""));
+            self.ping(LAST_CALL);
+        }
+    }
+
+    pub(crate) fn ping(&mut self, payload: [u8; 8]) {
+        frame::put(&mut self.out, frame::PING, 0, 0, &payload);
+    }
+
+    /// Whether there will be nothing more to do but to send what is there.
+    pub(crate) fn is_over(&self) -> bool {
+        self.phase == Phase::Closing && self.streams.is_empty()
+    }
+
+    fn go_away(&mut self, last_stream: u32, Fault(code, words): Fault) {
+        let payload = [&last_stream.to_be_bytes(), &(code as u32).to_be_bytes(), words.as_bytes()].concat();
+        frame::put(&mut self.out, frame::GOAWAY, 0, 0, &payload);
+    }
+
+    /// Ends all requests.
+    pub(crate) fn close(&mut self) {
+        self.phase = Phase::Closing;
+        while let Some((&id, _)) = self.streams.first_key_value() {
+            self.abort(id);
+        }
+    }
+
+    /// Ends a request, if it is still there, and tells the client.
+    pub(crate) fn reset(&mut self, id: u32, code: Code) {
+        if self.abort(id) {
+            self.say_reset(id, code);
+        }
+    }
+
+    fn say_reset(&mut self, id: u32, code: Code) {
+        frame::put(&mut self.out, frame::RST_STREAM, 0, id, &(code as u32).to_be_bytes());
+    }
+
+    /// Ends a request and the work on it. Returns whether it was there.
+    fn abort(&mut self, id: u32) -> bool {
+        self.remove(id).map(|stream| stream.work.inspect(AbortHandle::abort)).is_some()
+    }
+
+    fn remove(&mut self, id: u32) -> Option<Box<Stream>> {
+        let mut stream = self.streams.remove(&id)?;
+        self.window.free(stream.come.len(), 0, &mut self.out);
+        [stream.reader.take(), stream.writer.take()].into_iter().flatten().for_each(Waker::wake);
+        // A client that gives no credit, and resets what waits for it, would make the line grow for ever.
+        if self.ready.len() > 2 * self.streams.len() + 64 {
+            self.ready.retain(|id| self.streams.contains_key(id));
+        }
+        Some(stream)
+    }
+
+    /// Has what there is sent.
+    pub(crate) fn wake_sender(&mut self) {
+        if let Some(sender) = self.sender.take_if(|_| !self.out.is_empty()) {
+            sender.wake();
+        }
+    }
+}

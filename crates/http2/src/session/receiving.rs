@@ -1,0 +1,283 @@
+//! The client's frames, and the bodies of its requests.
+
+use std::task::{Context, Poll};
+use std::time::Instant;
+
+use bytes::Bytes;
+use futures_util::future::AbortHandle;
+use http::{HeaderMap, HeaderValue, StatusCode};
+
+use super::{
+    Arrival, Block, FIELDS_BYTES_MAX, LAST_CALL, Phase, STREAM_WINDOW_BYTES, STREAMS_MAX, Session, Stream,
+    Window,
+};
+use crate::frame::{self, ACK, Code, END_HEADERS, END_STREAM, Fault, Frame, NUMBER_MAX};
+use crate::head;
+use crate::hpack::FIELD_BYTES;
+
+/// Of one header block as it is sent. Somewhat more than the fields may have is answered; this much ends the connection.
+const BLOCK_BYTES_MAX: usize = 4 * FIELDS_BYTES_MAX;
+const BLOCK_FRAMES_MAX: usize = 64;
+
+/// A body up to this size that has come with its headers is handed over with them.
+const SMALL_BYTES: usize = 8 << 10;
+
+impl Session {
+    /// Takes the next bytes of the client. After a fault the session is over, and the client is told why.
+    pub(crate) fn receive(&mut self, bytes: &[u8], now: &dyn Fn() -> Instant) -> Result<(), Fault> {
+        let first_window = self.first_window;
+        if let Err(fault) = self.take_frames(bytes, now) {
+            self.close();
+            self.go_away(self.last_stream, fault);
+            return Err(fault);
+        }
+        if self.first_window > first_window {
+            self.line_up_all();
+        }
+        self.fill();
+        Ok(())
+    }
+
+    fn take_frames(&mut self, mut bytes: &[u8], now: &dyn Fn() -> Instant) -> Result<(), Fault> {
+        let common = self.preface.len().min(bytes.len());
+        if self.preface.split_off(..common) != bytes.split_off(..common) {
+            return Err(Fault(Code::Protocol, "this is not HTTP/2"));
+        }
+        while !self.partial.is_empty() {
+            let lacking = frame::length(&self.partial)? - self.partial.len();
+            if lacking == 0 {
+                let whole = std::mem::take(&mut self.partial);
+                self.take_frame(Frame::of(&whole), now)?;
+            } else if let Some(more) = bytes.split_off(..lacking) {
+                self.partial.extend_from_slice(more);
+            } else {
+                self.partial.extend_from_slice(bytes);
+                return Ok(());
+            }
+        }
+        while let Some(whole) = bytes.split_off(..frame::length(bytes)?) {
+            self.take_frame(Frame::of(whole), now)?;
+        }
+        self.partial.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    fn take_frame(&mut self, frame: Frame<'_>, now: &dyn Fn() -> Instant) -> Result<(), Fault> {
+        if let Some(block) = self.block.take() {
+            return self.go_on_with(block, frame);
+        }
+        let is_begun = frame.stream % 2 == 1 && frame.stream <= self.last_stream;
+        match (frame.kind, frame.stream) {
+            (frame::HEADERS, id) if id % 2 == 1 => self.take_headers(frame),
+            (frame::DATA, _) if is_begun => self.take_data(frame),
+            (frame::RST_STREAM, id) if is_begun => frame.exactly::<4>().map(|_| _ = self.abort(id)),
+            (frame::WINDOW_UPDATE, id) if id == 0 || is_begun => {
+                self.take_credit(id, u32::from_be_bytes(frame.exactly()?) & NUMBER_MAX)
+            }
+            (frame::PRIORITY, 1..) => frame.exactly::<5>().map(drop),
+            (frame::SETTINGS, 0) => self.take_settings(frame),
+            (frame::PING, 0) => self.take_ping(frame, now),
+            // The client closes the connection when it has its answers.
+            (frame::GOAWAY, 0) => Ok(()),
+            (frame::PUSH_PROMISE, _) => Err(Fault(Code::Protocol, "clients do not push")),
+            (..=frame::CONTINUATION, _) => Err(Fault(Code::Protocol, "a frame is on a wrong stream")),
+            // Of an extension.
+            _ => Ok(()),
+        }
+    }
+
+    fn take_headers(&mut self, frame: Frame<'_>) -> Result<(), Fault> {
+        let priority = if frame.has(frame::HAS_PRIORITY) { 5 } else { 0 };
+        let bytes = frame.without_padding()?.get(priority..);
+        let bytes = bytes.ok_or(Fault(Code::FrameSize, "headers are shorter than their priority"))?;
+        let (stream, ends_stream) = (frame.stream, frame.has(END_STREAM));
+        if frame.has(END_HEADERS) {
+            return self.take_block(stream, ends_stream, bytes);
+        }
+        self.block = Some(Block { stream, ends_stream, bytes: bytes.to_vec(), frames: 1 });
+        Ok(())
+    }
+
+    fn go_on_with(&mut self, mut block: Block, frame: Frame<'_>) -> Result<(), Fault> {
+        if (frame.kind, frame.stream) != (frame::CONTINUATION, block.stream) {
+            return Err(Fault(Code::Protocol, "a frame is in the midst of headers"));
+        }
+        block.bytes.extend_from_slice(frame.payload);
+        block.frames += 1;
+        if block.bytes.len() > BLOCK_BYTES_MAX || block.frames > BLOCK_FRAMES_MAX {
+            return Err(Fault(Code::EnhanceYourCalm, "headers have more than 64 KiB or 64 frames"));
+        }
+        if frame.has(END_HEADERS) {
+            return self.take_block(block.stream, block.ends_stream, &block.bytes);
+        }
+        self.block = Some(block);
+        Ok(())
+    }
+
+    fn take_block(&mut self, id: u32, ends_stream: bool, block: &[u8]) -> Result<(), Fault> {
+        let is_new = id > self.last_stream;
+        self.last_stream = self.last_stream.max(id);
+        let is_taken = is_new && self.phase != Phase::Closing && self.streams.len() < STREAMS_MAX;
+        let fields = &mut self.arrivals.fields;
+        let (begin, mut size, mut timeout) = (fields.len(), 0, None);
+        // Also of what is not taken: later blocks refer to it.
+        let decoded = self.decoder.decode(block, |name, value| {
+            size += name.len() + value.len() + FIELD_BYTES;
+            if !is_taken || size > FIELDS_BYTES_MAX {
+                return;
+            }
+            if name == head::TIMEOUT
+                && timeout.is_none()
+                && let Ok(value) = HeaderValue::from_bytes(value)
+            {
+                timeout = Some(value);
+            } else {
+                head::put_field(fields, name, value);
+            }
+        });
+        decoded.ok_or(Fault(Code::Compression, "headers cannot be decoded"))?;
+        if is_taken {
+            self.streams.insert(id, Box::new(Stream::new(ends_stream)));
+            if size > FIELDS_BYTES_MAX {
+                fields.truncate(begin);
+                self.send_head(id, StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, &HeaderMap::new(), true);
+            } else {
+                self.arrivals.requests.push(Arrival { stream: id, fields: begin..fields.len(), timeout });
+            }
+        } else if is_new {
+            self.say_reset(id, Code::RefusedStream);
+        } else if let Some(stream) = self.streams.get_mut(&id) {
+            // Trailers, which nothing here looks at.
+            match (stream.has_come_whole, ends_stream) {
+                (false, true) => stream.add(&[], true),
+                (false, false) => self.reset(id, Code::Protocol),
+                (true, _) => self.reset(id, Code::StreamClosed),
+            }
+        }
+        Ok(())
+    }
+
+    /// What comes for a request that is over is no mistake: it may have been answered before its message had come.
+    fn take_data(&mut self, frame: Frame<'_>) -> Result<(), Fault> {
+        let (id, data, bytes) = (frame.stream, frame.without_padding()?, frame.payload.len());
+        if !self.window.take(bytes) {
+            return Err(Fault(Code::FlowControl, "more was sent than the window allows"));
+        }
+        let mut unread = bytes;
+        if let Some(stream) = self.streams.get_mut(&id) {
+            if stream.has_come_whole {
+                self.reset(id, Code::StreamClosed);
+            } else if stream.window.take(bytes) {
+                let kept = if stream.is_read { data } else { &[] };
+                unread -= kept.len();
+                stream.add(kept, frame.has(END_STREAM));
+                stream.free(unread, id, &mut self.out);
+            } else {
+                self.reset(id, Code::FlowControl);
+            }
+        }
+        self.window.free(unread, 0, &mut self.out);
+        Ok(())
+    }
+
+    fn take_settings(&mut self, frame: Frame<'_>) -> Result<(), Fault> {
+        if frame.has(ACK) {
+            return frame.exactly::<0>().map(drop);
+        }
+        let (settings, []) = frame.payload.as_chunks::<6>() else {
+            return Err(Fault(Code::FrameSize, "a setting is not whole"));
+        };
+        for &[a, b, value @ ..] in settings {
+            match (u16::from_be_bytes([a, b]), u32::from_be_bytes(value)) {
+                (frame::HEADER_TABLE_SIZE, bytes) => self.encoder.table_may_have(bytes),
+                (frame::INITIAL_WINDOW_SIZE, bytes @ ..=NUMBER_MAX) => self.first_window = bytes.into(),
+                (frame::INITIAL_WINDOW_SIZE, _) => {
+                    return Err(Fault(Code::FlowControl, "a window is too large"));
+                }
+                (frame::ENABLE_PUSH, 2..) | (frame::MAX_FRAME_SIZE, ..0x4000 | 0x100_0000..) => {
+                    return Err(Fault(Code::Protocol, "a setting is out of its range"));
+                }
+                _ => {}
+            }
+        }
+        frame::put(&mut self.out, frame::SETTINGS, ACK, 0, &[]);
+        Ok(())
+    }
+
+    fn take_ping(&mut self, frame: Frame<'_>, now: &dyn Fn() -> Instant) -> Result<(), Fault> {
+        let payload = frame.exactly::<8>()?;
+        if !frame.has(ACK) {
+            if !self.pings.ping(now()) {
+                return Err(Fault(Code::EnhanceYourCalm, "too_many_pings"));
+            }
+            frame::put(&mut self.out, frame::PING, ACK, 0, &payload);
+        } else if payload == LAST_CALL && self.phase == Phase::LastCall {
+            self.phase = Phase::Closing;
+            self.go_away(self.last_stream, Fault(Code::NoError, ""));
+        }
+        Ok(())
+    }
+
+    /// The work on a request begins. Returns its body if that is small and whole; `None`: the request is over already.
+    pub(crate) fn begin(&mut self, id: u32, work: AbortHandle) -> Option<Option<Bytes>> {
+        let stream = self.streams.get_mut(&id)?;
+        stream.work = Some(work);
+        Some((stream.has_come_whole && stream.come.len() <= SMALL_BYTES).then(|| {
+            self.window.free(stream.come.len(), 0, &mut self.out);
+            std::mem::take(&mut stream.come).into()
+        }))
+    }
+
+    /// What has come of a body, and whether that is its end; `None`: the request is over.
+    pub(crate) fn poll_body(&mut self, id: u32, cx: &Context<'_>) -> Poll<Option<(Bytes, bool)>> {
+        let Some(stream) = self.streams.get_mut(&id) else { return Poll::Ready(None) };
+        if stream.come.is_empty() && !stream.has_come_whole {
+            stream.reader = Some(cx.waker().clone());
+            return Poll::Pending;
+        }
+        let come = std::mem::take(&mut stream.come);
+        stream.free(come.len(), id, &mut self.out);
+        self.window.free(come.len(), 0, &mut self.out);
+        Poll::Ready(Some((come.into(), stream.has_come_whole)))
+    }
+
+    /// Nobody reads the rest of a body.
+    pub(crate) fn forget_body(&mut self, id: u32) {
+        let Some(stream) = self.streams.get_mut(&id) else { return };
+        let bytes = std::mem::take(&mut stream.come).len();
+        (stream.is_read, stream.reader) = (false, None);
+        stream.free(bytes, id, &mut self.out);
+        self.window.free(bytes, 0, &mut self.out);
+    }
+}
+
+impl Stream {
+    fn new(has_come_whole: bool) -> Self {
+        Self {
+            come: Vec::new(),
+            window: Window::new(STREAM_WINDOW_BYTES),
+            has_come_whole,
+            is_read: true,
+            reader: None,
+            pending: Bytes::new(),
+            credit: 0,
+            is_in_line: false,
+            writer: None,
+            work: None,
+        }
+    }
+
+    fn add(&mut self, data: &[u8], is_last: bool) {
+        self.come.extend_from_slice(data);
+        self.has_come_whole = is_last;
+        if let Some(reader) = self.reader.take() {
+            reader.wake();
+        }
+    }
+
+    fn free(&mut self, bytes: usize, id: u32, out: &mut Vec<u8>) {
+        if !self.has_come_whole {
+            self.window.free(bytes, id, out);
+        }
+    }
+}

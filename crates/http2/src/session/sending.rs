@@ -1,0 +1,168 @@
+//! The server's frames. Headers are written at once. Data waits for the client's credit and for room, and streams take turns by frames.
+
+use std::task::{Context, Poll};
+
+use bytes::{Buf as _, Bytes};
+use http::{HeaderMap, StatusCode};
+
+use super::{Session, Stream};
+use crate::frame::{self, Code, END_STREAM, Fault, NUMBER_MAX, PAYLOAD_BYTES_MAX};
+use crate::head::is_of_connection;
+use crate::hpack::Usual;
+
+/// Data is put into frames until so much waits to be written.
+const BATCH_BYTES: usize = 128 << 10;
+/// With so much waiting the client is not read: each of its frames could add an answer.
+const CLOGGED_BYTES: usize = 1 << 20;
+
+impl Session {
+    pub(crate) fn is_clogged(&self) -> bool {
+        self.out.len() >= CLOGGED_BYTES
+    }
+
+    /// Exchanges an empty buffer for what is to be written.
+    pub(crate) fn take_out(&mut self, empty: &mut Vec<u8>) {
+        std::mem::swap(&mut self.out, empty);
+        self.fill();
+    }
+
+    pub(crate) fn send_head(&mut self, id: u32, status: StatusCode, headers: &HeaderMap, is_all: bool) {
+        self.send_fields(id, Some(status), headers, is_all);
+    }
+
+    /// Ends an answer of which nothing is pending.
+    pub(crate) fn send_end(&mut self, id: u32, trailers: Option<&HeaderMap>) {
+        if let Some(trailers) = trailers {
+            self.send_fields(id, None, trailers, true);
+        } else if self.streams.contains_key(&id) {
+            frame::put(&mut self.out, frame::DATA, END_STREAM, id, &[]);
+            self.answered(id);
+        }
+    }
+
+    fn send_fields(&mut self, id: u32, status: Option<StatusCode>, fields: &HeaderMap, is_last: bool) {
+        if !self.streams.contains_key(&id) {
+            return;
+        }
+        self.pings.answered = true;
+        frame::put_headers(&mut self.out, if is_last { END_STREAM } else { 0 }, id, |out| {
+            self.encoder.begin(out, status);
+            for (name, value) in fields.iter().filter(|(name, _)| !is_of_connection(name.as_ref())) {
+                self.encoder.field(out, name.as_ref(), value.as_bytes());
+            }
+        });
+        if is_last {
+            self.answered(id);
+        }
+    }
+
+    /// Sends the whole answer to a successful gRPC call, if it need not wait for anything.
+    pub(crate) fn send_success(&mut self, id: u32, message: &[u8]) -> bool {
+        let Some(stream) = self.streams.get(&id) else { return true };
+        let credit = self.credit.min(self.first_window + stream.credit).min(PAYLOAD_BYTES_MAX as i64);
+        if message.len() as i64 > credit || self.out.len() >= BATCH_BYTES {
+            return false;
+        }
+        self.credit -= message.len() as i64;
+        self.pings.answered = true;
+        frame::put_headers(&mut self.out, 0, id, |out| {
+            self.encoder.begin(out, Some(StatusCode::OK));
+            self.encoder.usual(out, Usual::Grpc);
+        });
+        frame::put(&mut self.out, frame::DATA, 0, id, message);
+        frame::put_headers(&mut self.out, END_STREAM, id, |out| self.encoder.usual(out, Usual::Success));
+        self.answered(id);
+        true
+    }
+
+    fn answered(&mut self, id: u32) {
+        if self.remove(id).is_some_and(|stream| !stream.has_come_whole) {
+            // The client may stop sending (section 8.1).
+            self.say_reset(id, Code::NoError);
+        }
+    }
+
+    /// Adds to an answer of which nothing is pending.
+    pub(crate) fn send_data(&mut self, id: u32, data: Bytes) {
+        if let Some(stream) = self.streams.get_mut(&id) {
+            stream.pending = data;
+            self.ready.extend(stream.line_up().then_some(id));
+            self.fill();
+        }
+    }
+
+    /// Waits until nothing of an answer is pending; `false`: the request is over.
+    pub(crate) fn poll_sent(&mut self, id: u32, cx: &Context<'_>) -> Poll<bool> {
+        match self.streams.get_mut(&id) {
+            Some(stream) if !stream.pending.is_empty() => {
+                stream.writer = Some(cx.waker().clone());
+                Poll::Pending
+            }
+            stream => Poll::Ready(stream.is_some()),
+        }
+    }
+
+    /// The client takes more of a stream, or of the connection.
+    pub(super) fn take_credit(&mut self, id: u32, bytes: u32) -> Result<(), Fault> {
+        let judge = |window: i64| match bytes {
+            0 => Err(Fault(Code::Protocol, "a window grows by nothing")),
+            _ if window > NUMBER_MAX.into() => Err(Fault(Code::FlowControl, "a window is too large")),
+            _ => Ok(()),
+        };
+        if id == 0 {
+            self.credit += i64::from(bytes);
+            return judge(self.credit);
+        }
+        if let Some(stream) = self.streams.get_mut(&id) {
+            stream.credit += i64::from(bytes);
+            match judge(self.first_window + stream.credit) {
+                Ok(()) => self.ready.extend(stream.line_up().then_some(id)),
+                Err(Fault(code, _)) => self.reset(id, code),
+            }
+        }
+        Ok(())
+    }
+
+    /// The windows of all streams have grown.
+    pub(super) fn line_up_all(&mut self) {
+        self.ready.extend(self.streams.iter_mut().filter_map(|(id, stream)| stream.line_up().then_some(*id)));
+    }
+
+    /// Makes frames of what is pending, as far as there is credit and room.
+    pub(super) fn fill(&mut self) {
+        while self.out.len() < BATCH_BYTES && self.credit > 0 {
+            let Some(id) = self.ready.pop_front() else { return };
+            let Some(stream) = self.streams.get_mut(&id) else { continue };
+            stream.is_in_line = false;
+            let Ok(credit @ 1..) = usize::try_from(self.credit.min(self.first_window + stream.credit)) else {
+                continue;
+            };
+            if stream.pending.len() > PAYLOAD_BYTES_MAX {
+                // More follows: it would grow several times, and be copied each time.
+                self.out.reserve(BATCH_BYTES + 2 * PAYLOAD_BYTES_MAX - self.out.len());
+            }
+            let bytes = stream.pending.len().min(credit).min(PAYLOAD_BYTES_MAX);
+            frame::put(&mut self.out, frame::DATA, 0, id, &stream.pending[..bytes]);
+            stream.pending.advance(bytes);
+            stream.credit -= bytes as i64;
+            self.credit -= bytes as i64;
+            self.pings.answered = true;
+            if stream.line_up() {
+                self.ready.push_back(id);
+            } else {
+                // An empty slice would keep all of its buffer.
+                stream.pending = Bytes::new();
+                if let Some(writer) = stream.writer.take() {
+                    writer.wake();
+                }
+            }
+        }
+    }
+}
+
+impl Stream {
+    /// Whether it has to be put in the line.
+    fn line_up(&mut self) -> bool {
+        !self.pending.is_empty() && !std::mem::replace(&mut self.is_in_line, true)
+    }
+}

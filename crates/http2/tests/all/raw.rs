@@ -1,0 +1,219 @@
+//! Clients that write their own frames, and mean no good.
+
+use std::time::Duration;
+
+use pontoon_http2::{Ended, PREFACE};
+use proptest::prelude::*;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
+
+use crate::server::{Server, settle, start};
+
+const DATA: u8 = 0;
+const HEADERS: u8 = 1;
+const RST_STREAM: u8 = 3;
+const SETTINGS: u8 = 4;
+const PING: u8 = 6;
+const GOAWAY: u8 = 7;
+const WINDOW_UPDATE: u8 = 8;
+const CONTINUATION: u8 = 9;
+
+fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+    [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+}
+
+/// POST, http, and the path. The body is still to come.
+fn request(stream: u32, path: &str) -> Vec<u8> {
+    frame(HEADERS, 4, stream, &[&[0x83, 0x86, 0x04, path.len() as u8], path.as_bytes()].concat())
+}
+
+fn streams(count: u32) -> impl Iterator<Item = u32> {
+    (0..count).map(|n| 2 * n + 1)
+}
+
+struct Client {
+    socket: DuplexStream,
+    server: Server,
+}
+
+impl Client {
+    async fn new(line_bytes: usize) -> Self {
+        let (mut socket, server) = start(line_bytes);
+        socket.write_all(&[PREFACE, &frame(SETTINGS, 0, 0, &[])].concat()).await.unwrap();
+        Self { socket, server }
+    }
+
+    /// Sends something, and returns kind, stream and payload of all frames that come until the server is silent.
+    async fn exchange(&mut self, bytes: &[u8]) -> Vec<(u8, u32, Vec<u8>)> {
+        let (mut reading, mut writing) = tokio::io::split(&mut self.socket);
+        let mut heard = Vec::new();
+        let read = tokio::time::timeout(Duration::from_millis(10), reading.read_to_end(&mut heard));
+        let _ = tokio::join!(read, writing.write_all(bytes));
+        let (mut rest, mut frames) = (&heard[..], Vec::new());
+        while let Some((&[a, b, c, kind, _, stream @ ..], more)) = rest.split_first_chunk::<9>() {
+            let payload;
+            (payload, rest) = more.split_at(u32::from_be_bytes([0, a, b, c]) as usize);
+            frames.push((kind, u32::from_be_bytes(stream), payload.to_vec()));
+        }
+        frames
+    }
+
+    /// The codes of the frames of a kind that the server answers by.
+    async fn codes(&mut self, bytes: &[u8], kind: u8) -> Vec<u8> {
+        let frames = self.exchange(bytes).await.into_iter().filter(|frame| frame.0 == kind);
+        frames.map(|(.., payload)| payload[if kind == GOAWAY { 7 } else { 3 }]).collect()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_broken_rule_ends_the_connection_with_its_code() {
+    let waits = |then: Vec<u8>| [request(1, "/wait"), then].concat();
+    let unfinished = |then: Vec<u8>| [frame(HEADERS, 0, 1, &[0x83]), then].concat();
+    // A field of 4,000 bytes, and a byte for each of its repetitions.
+    let bomb = [&[0x40, 1, b'a', 0x7f, 0xa1, 0x1e][..], &[b'v'; 4000], &[0xbe; 100]].concat();
+    let beyond_window =
+        streams(5).flat_map(|id| [request(id, "/wait"), frame(DATA, 0, id, &[0; 16_384]).repeat(128)]);
+    let cases = [
+        (frame(DATA, 0, 0, b"x"), 1),
+        (frame(DATA, 0, 1, b"x"), 1),
+        (request(2, "/"), 1),
+        (frame(RST_STREAM, 0, 1, &[0; 4]), 1),
+        (frame(CONTINUATION, 4, 1, &[]), 1),
+        (frame(5, 4, 1, &[0; 4]), 1),
+        (frame(PING, 0, 1, &[0; 8]), 1),
+        (frame(WINDOW_UPDATE, 0, 0, &[0; 4]), 1),
+        (frame(SETTINGS, 0, 0, &[0, 5, 0, 0, 0, 1]), 1),
+        (waits(frame(DATA, 8, 1, &[5, 0])), 1),
+        (unfinished(frame(PING, 0, 0, &[0; 8])), 1),
+        (frame(WINDOW_UPDATE, 0, 0, &[0x7f, 0xff, 0xff, 0xff]), 3),
+        (frame(SETTINGS, 0, 0, &[0, 4, 0x80, 0, 0, 0]), 3),
+        (beyond_window.flatten().collect(), 3),
+        (frame(PING, 0, 0, &[0; 7]), 6),
+        (frame(SETTINGS, 0, 0, &[0; 5]), 6),
+        (waits(frame(DATA, 0, 1, &[0; 16_385])), 6),
+        (frame(HEADERS, 4, 1, &[0xff, 0x7f]), 9),
+        (frame(HEADERS, 4, 1, &bomb), 9),
+        (frame(PING, 0, 0, &[0; 8]).repeat(4), 11),
+        (unfinished(frame(CONTINUATION, 0, 1, &[]).repeat(100)), 11),
+        (unfinished(frame(CONTINUATION, 0, 1, &[0x83; 16_384]).repeat(5)), 11),
+    ];
+    for (n, (bytes, code)) in cases.into_iter().enumerate() {
+        let mut client = Client::new(1 << 20).await;
+        assert_eq!(client.codes(&bytes, GOAWAY).await, [code], "case {n}");
+        assert!(matches!(client.server.ended.await, Ok(Err(Ended::Rule(_)))));
+        assert_eq!(client.server.seen.calls(), 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_mistake_in_a_request_ends_that_one_alone() {
+    let waits = |then: Vec<u8>| [request(1, "/wait"), then].concat();
+    let cases = [
+        (frame(HEADERS, 4, 1, &[0x83]), 1),
+        (waits(request(1, "/again")), 1),
+        (waits(frame(WINDOW_UPDATE, 0, 1, &[0; 4])), 1),
+        (waits(frame(DATA, 0, 1, &[0; 16_384]).repeat(129)), 3),
+        (waits(frame(DATA, 1, 1, b"x").repeat(2)), 5),
+    ];
+    for (n, (bytes, code)) in cases.into_iter().enumerate() {
+        let mut client = Client::new(1 << 20).await;
+        assert_eq!(client.codes(&bytes, RST_STREAM).await, [code], "case {n}");
+        let next = [frame(0x77, 0, 0, b"unknown"), request(3, "/grpc")].concat();
+        assert!(client.exchange(&next).await.iter().any(|frame| (frame.0, frame.1) == (DATA, 3)));
+    }
+}
+
+/// (A library took the rest for a mistake, and ended the connection after 1,024 of them.)
+#[tokio::test(start_paused = true)]
+async fn a_client_that_is_answered_before_its_messages_have_come_keeps_its_connection() {
+    let mut client = Client::new(1 << 20).await;
+    let requests: Vec<_> = streams(3000).flat_map(|id| request(id, "/early")).collect();
+    assert_eq!(client.codes(&requests, RST_STREAM).await, [0; 3000]);
+    // More than the connection's window.
+    let messages = streams(3000).flat_map(|id| frame(DATA, 1, id, &[0; 4096]));
+    let heard = client.exchange(&messages.chain(frame(PING, 0, 0, b"8 bytes.")).collect::<Vec<_>>()).await;
+    assert_eq!(heard.last(), Some(&(PING, 0, b"8 bytes.".to_vec())));
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_are_bounded_and_those_that_are_reset_count_no_more() {
+    let mut client = Client::new(1 << 20).await;
+    let requests: Vec<_> = streams(10_003).flat_map(|id| request(id, "/wait")).collect();
+    assert_eq!(client.codes(&requests, RST_STREAM).await, [7; 3]);
+    assert_eq!(client.server.seen.calls(), 10_000);
+    let resets: Vec<_> = streams(9_999).flat_map(|id| frame(RST_STREAM, 0, id, &[0, 0, 0, 8])).collect();
+    client.exchange(&[resets, request(30_001, "/wait?apart")].concat()).await;
+    assert_eq!(client.server.seen.calls(), 2);
+    drop(client.socket);
+    settle().await;
+    assert_eq!(client.server.seen.calls(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_does_not_read_is_not_read_until_it_does() {
+    const FRAMES: usize = 300_000;
+    let mut client = Client::new(4096).await;
+    let (flood, mut taken) = (frame(SETTINGS, 0, 0, &[]).repeat(FRAMES), 0);
+    while let Ok(bytes) =
+        tokio::time::timeout(Duration::from_millis(10), client.socket.write(&flood[taken..])).await
+    {
+        taken += bytes.unwrap();
+        assert!(taken < 5 << 18, "its answers gather without end");
+    }
+    let answers = client.exchange(&flood[taken..]).await.into_iter().filter(|frame| frame.2.is_empty());
+    assert_eq!(answers.count(), FRAMES + 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn answers_keep_to_windows_that_shrink_and_grow() {
+    let mut client = Client::new(1 << 20).await;
+    let first_window = |bytes: u32| frame(SETTINGS, 0, 0, &[&[0, 4], &bytes.to_be_bytes()[..]].concat());
+    let more = |stream, bytes: u32| frame(WINDOW_UPDATE, 0, stream, &bytes.to_be_bytes());
+    let steps = [
+        ([first_window(10), request(1, "/long")].concat(), 10),
+        ([first_window(0), more(1, 15)].concat(), 5),
+        (first_window(1 << 20), 65_535 - 15),
+        (request(3, "/grpc"), 0),
+        (more(0, 100), 100),
+    ];
+    for (n, (bytes, wanted)) in steps.into_iter().enumerate() {
+        let data = client.exchange(&bytes).await.into_iter().filter(|frame| frame.0 == DATA);
+        assert_eq!(data.map(|frame| frame.2.len()).sum::<usize>(), wanted, "step {n}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_answers_no_ping_is_dropped() {
+    let client = Client::new(4096).await;
+    assert!(matches!(client.server.ended.await, Ok(Err(Ended::Silent))));
+}
+
+fn any_frame() -> impl Strategy<Value = Vec<u8>> {
+    let stream = (0..6_u32).prop_map(|n| (2 * n).saturating_sub(1));
+    let payload = prop_oneof![Just(4_usize), Just(6), Just(8), 0..20_usize]
+        .prop_flat_map(|bytes| prop::collection::vec(prop_oneof![3 => Just(0), 1 => any::<u8>()], bytes));
+    let path = prop::sample::select(&["/", "/?apart", "/wait", "/long", "/early", "/grpc"][..]);
+    prop_oneof![
+        3 => (1..6_u32, path).prop_map(|(n, path)| request(2 * n - 1, path)),
+        3 => (0..2_u8, payload.clone()).prop_map(|(flags, payload)| frame(DATA, flags, 1, &payload)),
+        2 => (0..11_u8, any::<u8>(), stream, payload).prop_map(|(kind, flags, id, bytes)| frame(kind, flags, id, &bytes)),
+    ]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 2000, rng_seed: prop::test_runner::RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+    #[test]
+    fn no_frames_cause_a_panic_or_leave_work_behind(frames in prop::collection::vec(any_frame(), 0..12)) {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
+        runtime.block_on(async {
+            let mut client = Client::new(1 << 20).await;
+            for frame in [request(1, "/")].iter().chain(&frames) {
+                client.exchange(frame).await;
+            }
+            drop(client.socket);
+            assert!(client.server.ended.await.is_ok());
+            settle().await;
+            assert_eq!(client.server.seen.calls(), 0);
+        });
+    }
+}

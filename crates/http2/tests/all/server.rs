@@ -1,0 +1,89 @@
+//! A server that answers as a request's path says.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::Bytes;
+use http::{HeaderMap, Response};
+use http_body_util::{BodyExt as _, Empty, Full};
+use pontoon_http2::{Answer, Call, Ended, Handler, Request};
+use tokio::io::DuplexStream;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+
+pub(crate) const MESSAGE: &[u8] = b"\0\0\0\0\x02ok";
+
+#[derive(Default)]
+pub(crate) struct Seen {
+    pub(crate) heads: AtomicUsize,
+    /// Each call holds it.
+    calls: Arc<()>,
+}
+
+impl Seen {
+    pub(crate) fn calls(&self) -> usize {
+        Arc::strong_count(&self.calls) - 1
+    }
+}
+
+struct ByPath(Arc<Seen>);
+
+impl Handler for ByPath {
+    type Head = http::Request<()>;
+
+    fn head(&self, head: http::Request<()>) -> Self::Head {
+        self.0.heads.fetch_add(1, Ordering::Relaxed);
+        head
+    }
+
+    fn call(&self, head: &Arc<Self::Head>, request: Request, answer: Answer) -> Call {
+        let (head, counted) = (Arc::clone(head), Arc::clone(&self.0.calls));
+        let is_apart = head.uri().query() == Some("apart");
+        let call = Box::pin(async move {
+            let _counted = counted;
+            match head.uri().path() {
+                "/panic" => panic!("a mistake in one request"),
+                "/wait" => std::future::pending().await,
+                "/early" => answer.send(Response::new(Empty::new())).await,
+                "/long" => answer.send(Response::new(Full::new(Bytes::from(vec![7; 1 << 20])))).await,
+                "/grpc" => {
+                    if let Err(answer) = answer.succeed(MESSAGE) {
+                        answer.send(Response::new(Full::new(Bytes::from(MESSAGE)))).await;
+                    }
+                }
+                // The body comes back, with the headers before it and the timeout after it.
+                _ => {
+                    let timeout = request.timeout.map(|timeout| ("timeout".parse().unwrap(), timeout));
+                    let trailers = std::future::ready(Some(Ok(HeaderMap::from_iter(timeout))));
+                    let mut response = Response::new(request.body.with_trailers(trailers));
+                    *response.headers_mut() = head.headers().clone();
+                    answer.send(response).await;
+                }
+            }
+        });
+        if is_apart { Call::Apart(call) } else { Call::Here(call) }
+    }
+}
+
+pub(crate) struct Server {
+    pub(crate) seen: Arc<Seen>,
+    pub(crate) stop: oneshot::Sender<()>,
+    pub(crate) ended: JoinHandle<Result<(), Ended>>,
+}
+
+/// The client's end of a connection that holds so many bytes.
+pub(crate) fn start(bytes: usize) -> (DuplexStream, Server) {
+    let ((near, far), (stop, stopped), seen) = (tokio::io::duplex(bytes), oneshot::channel(), Arc::default());
+    let stopped = async {
+        if stopped.await.is_err() {
+            std::future::pending().await
+        }
+    };
+    let ended = tokio::spawn(pontoon_http2::serve(far, ByPath(Arc::clone(&seen)), stopped));
+    (near, Server { seen, stop, ended })
+}
+
+/// With the clock paused, returns when all other tasks wait.
+pub(crate) async fn settle() {
+    tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+}
