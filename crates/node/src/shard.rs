@@ -10,6 +10,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::task::Poll;
 use std::time::Duration;
 
 use pontoon_raft_core::message::{Body, Message};
@@ -226,6 +227,19 @@ pub(crate) struct Shard {
     pub(crate) failed: bool,
 }
 
+/// Goes to the end of the runtime's queue. Its own `yield_now` also asks the system for news: a system call more in each round.
+async fn let_others_run() {
+    let mut has_waited = false;
+    std::future::poll_fn(|cx| {
+        if std::mem::replace(&mut has_waited, true) {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
 impl Shard {
     /// Runs until every sender of the inbox but the shard's own is gone and `Close` of the node drops the rest, or the
     /// task is cancelled between two rounds: no state is lost by that which a crash would not lose.
@@ -251,7 +265,7 @@ impl Shard {
             }
             // Whoever is ready to run has its turn first and adds to this round: on an idle store nobody is, and on a
             // busy one rounds grow with the load.
-            tokio::task::yield_now().await;
+            let_others_run().await;
             while inputs.len() < ROUND_INPUTS_MAX {
                 match self.inbox.try_recv() {
                     Ok(input) => inputs.push(input),
@@ -310,7 +324,7 @@ impl Shard {
                 }
                 self.permits.push(permit);
             }
-            Input::Relayed { from, proposals, permit } => self.relayed(from, proposals, &permit),
+            Input::Relayed { from, proposals, permit } => self.relayed(now, from, proposals, &permit),
             Input::Replies { replies } => self.replies(replies),
             Input::Persisted { tickets, ok } => self.persisted(now, tickets, ok),
             Input::Machine { group, done } => match done {
@@ -433,7 +447,13 @@ impl Shard {
         }
     }
 
-    fn relayed(&mut self, from: StoreId, proposals: Vec<RelayedProposal>, permit: &Arc<ReceivePermit>) {
+    fn relayed(
+        &mut self,
+        now: u64,
+        from: StoreId,
+        proposals: Vec<RelayedProposal>,
+        permit: &Arc<ReceivePermit>,
+    ) {
         for p in proposals {
             let refusal = match self.groups.get_mut(&p.group) {
                 None => Some(ProposalOutcome::NotLeader { leader: None }),
@@ -452,6 +472,10 @@ impl Shard {
                 continue;
             }
             self.on(p.group, |host| {
+                if host.core.is_leader() {
+                    // The sender is awake and expects heartbeats, also if its command has to wait for room and the core never sees it.
+                    host.core.wake(now);
+                }
                 let permit = Some(Arc::clone(permit));
                 host.relayed.push(RelayedCommand { from, command: p, permit, spot: None });
             });

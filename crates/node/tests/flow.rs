@@ -240,6 +240,32 @@ async fn a_leader_whose_state_machine_is_stuck_takes_no_more_than_a_follower_wou
     }
 }
 
+/// (The follower woke up for its command, heard no heartbeat, and had itself elected.)
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_silent_leader_wakes_for_a_command_that_has_to_wait() {
+    let cluster = Cluster::start_with(3, |config| {
+        configure(Mode::All)(config);
+        config.election_timer_ms = 1000;
+        config.quiesce_after = Some(Duration::from_millis(100));
+    })
+    .await;
+    let leader = cluster.leader().await;
+    let (node, other) = (&cluster.stores[leader].node, (leader + 1) % 3);
+    let stuck = cluster.stores[leader].applied.lock().unwrap_or_else(PoisonError::into_inner);
+    until("a refusal", || async {
+        write(&cluster, other, Class::Regular, 16).await.iter().any(Result::is_err).then_some(())
+    })
+    .await;
+    until("silence", || async { node.group_status(GROUP).await.filter(|status| status.core.quiesced) }).await;
+    let before = node.leadership(GROUP);
+    // It may wait for longer than two election timers.
+    let told = write(&cluster, other, Class::Elastic, 1).await;
+    assert!(matches!(told[..], [Err(ProposeError::Overloaded { .. })]), "{told:?}");
+    assert_eq!(node.leadership(GROUP), before);
+    drop(stuck);
+    cluster.stop().await;
+}
+
 /// T7 in small: a quorum admits nothing. What has begun is answered, the rest is refused in time, wherever it was asked, and
 /// what was refused is not executed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
