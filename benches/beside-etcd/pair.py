@@ -19,6 +19,7 @@ COUNTED_S = 2
 LOADS = {
     "put-64": ("64 clients put", ["put", "--clients", "64"], False),
     "put-256": ("256 clients put", ["put", "--clients", "256"], False),
+    "spread-64": ("64 clients put to 200 keyspaces", ["put", "--clients", "64", "--keyspaces", "200"], False),
     "put-1": ("one client puts, at the leader", ["put", "--clients", "1"], True),
     "get-64": ("64 clients get", ["get", "--clients", "64"], False),
     "get-256": ("256 clients get", ["get", "--clients", "256"], False),
@@ -26,6 +27,8 @@ LOADS = {
     "list": ("a list of 10,000 objects of 2 KiB", ["list", "--clients", "1", "--value-size", "2KiB"], True),
     "beside": ("8 clients get beside a flood of puts", ["get", "--clients", "8", "--rate", "500"], False),
 }
+# Loads that only some kinds of servers can take.
+ALONE = {"spread-64": ["pontoon"], "list": ["pontoon", "etcd"], "beside": ["pontoon", "etcd"]}
 FLOOD = ["put", "--clients", "256", "--warm-up", "0s", "--keep"]
 
 
@@ -106,9 +109,9 @@ def measure(arguments, load, servers):
     with tempfile.TemporaryDirectory(prefix="pair-", dir=arguments.directory) as directory:
         try:
             for number, (name, kind, binary) in enumerate(servers):
+                if kind not in ALONE.get(load, [kind]):
+                    continue
                 if kind == "sink":
-                    if load in ("list", "beside"):
-                        continue
                     clusters.append(Sink(name, binary))
                     continue
                 place = pathlib.Path(directory, str(number))

@@ -57,6 +57,10 @@ class Cluster:
                     status = self.ask(n, "status")
                 except OSError:
                     continue
+                except ValueError:
+                    # The first release has no JSON gateway. Any of its servers will do for loads that go to all.
+                    time.sleep(2)
+                    return n
                 if status.get("leader") == status["header"]["member_id"]:
                     return n
             time.sleep(0.1)

@@ -41,7 +41,7 @@
 //!
 //! # Map
 //! `command` what is in the log, and replies · `check` what is refused before · `engine`, `slots` the database and its slots · `log` plain replicated logs ·
-//! `heads` what was written lately · `inventory` what must be there · `set_aside` damaged files ·
+//! `changes` batches that keyspaces share · `heads` what was written lately · `inventory` what must be there · `set_aside` damaged files ·
 //! `dormant` states that stay closed · `background` slow work · `mvcc::records` how bytes look · `mvcc::writer` batches · `mvcc::apply` commands ·
 //! `write_id`, `mvcc::once` writes that come again · `mvcc::txn` · `leases` when they end · `expiry` the task that ends them · `autocompact` when the past is forgotten by itself ·
 //! `upkeep` the task that does it · `auth` users and roles · `mvcc::control` alarms, users, roles · `mvcc::frames` and
@@ -57,6 +57,7 @@ mod auth;
 mod autocompact;
 mod background;
 mod buffers;
+mod changes;
 mod check;
 mod command;
 mod commits;

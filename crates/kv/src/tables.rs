@@ -28,6 +28,7 @@ use pontoon_raft_core::types::{GroupId, LogIndex};
 
 use crate::answers::Answers;
 use crate::buffers::Buffers;
+use crate::changes::{Changes, Common};
 use crate::commits::{Commits, OwnCommits};
 use crate::creation::Creation;
 use crate::error::StoreError;
@@ -117,6 +118,7 @@ pub(crate) struct Tables {
     pub(crate) heads: Arc<Heads>,
     pub(crate) passed: Mutex<Passed>,
     pub(crate) writeback: Writeback,
+    pub(crate) common: Common,
     pub(crate) commits: Commits,
     pub(crate) answers: Answers,
     pub(crate) failing: Failing,
@@ -216,6 +218,7 @@ impl Tables {
             heads,
             passed: Mutex::default(),
             writeback,
+            common: Common::default(),
             commits: Commits::default(),
             answers: Answers::new(options.answers_bytes_max),
             failing,
@@ -251,6 +254,10 @@ impl Tables {
     pub(crate) fn commit(&self, batch: OwnedWriteBatch) -> fjall::Result<()> {
         let _no_snapshot = self.whole.write().unwrap_or_else(PoisonError::into_inner);
         batch.commit()
+    }
+
+    pub(crate) fn write(&self, changes: Changes) -> fjall::Result<()> {
+        self.commit(changes.into_batch(&self.db))
     }
 
     pub(crate) fn persist(&self) -> Result<(), StoreError> {

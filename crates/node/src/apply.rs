@@ -3,7 +3,8 @@
 //! A state machine may wait for its disk, so it never runs on a shard. A group's entries, snapshots and restores all go
 //! through one worker, in the order in which the shard asked for them. The queue holds index ranges, not entries, so a
 //! state machine that lags costs no memory: its backlog stays in the log. Whoever has much to apply does it in parts, and the other
-//! groups of the worker have their turns in between. A machine whose calls take long gets out of their way (`apply/aside.rs`).
+//! groups of the worker have their turns in between. Machines that share an engine write what one round brings together.
+//! A machine whose calls take long gets out of their way (`apply/aside.rs`).
 //!
 //! **Snapshots.** A follower asks for entries that are cut, and the core emits `InstallSnapshot`. The worker makes
 //! an image of the state, without stopping writes, and the transport streams it: at most two at a time from a
@@ -13,6 +14,7 @@
 //! The sender keeps its log from the image's index on until all this is over.
 
 mod aside;
+mod entries;
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -23,26 +25,25 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use pontoon_raft_core::GroupMap;
-use pontoon_raft_core::log_view::LogReadError;
-use pontoon_raft_core::types::{EntryId, GroupId, LogIndex, Payload, ReplicaId, SnapshotMeta, Term};
+use pontoon_raft_core::types::{EntryId, GroupId, LogIndex, ReplicaId, SnapshotMeta, Term};
 use pontoon_storage::LogStore;
 
 use self::aside::Lent;
 pub(crate) use self::aside::Weight;
+use self::entries::{Applying, Part, Rest};
 use crate::digest::LogDigest;
 use crate::error::StopReason;
 use crate::link_timers::LinkTimers;
 use crate::proposals::EntryIds;
 use crate::shared::GroupShared;
-use crate::state_machine::{Committed, MachineError, SnapshotReader, SnapshotSink, StateMachine};
+use crate::state_machine::{MachineError, SnapshotReader, SnapshotSink, StateMachine};
 use crate::times::NodeTimes;
 use crate::vitals::Vitals;
 
-/// How much of the log one call of `StateMachine::apply` gets, in bytes: enough to spread its fixed costs, little
-/// enough that no other group of the worker waits long. It may be a hundred small puts, which take half a millisecond.
-const APPLY_BYTES_MAX: u64 = 32 << 10;
 /// So much of the other groups' work is done between two parts of one group's, if it is there.
 const BETWEEN_PARTS: usize = 64;
+/// What machines have prepared is published when it has so many entries, though more work is there: the first of them waits meanwhile.
+const PREPARED_ENTRIES_MAX: usize = 64;
 /// A heavy machine is in nobody's way when no light one has applied anything for so long.
 const ALONE_AFTER: Duration = Duration::from_secs(1);
 
@@ -97,10 +98,12 @@ pub(crate) enum Work {
     GiveUp(GroupId, LogIndex),
     /// Drop the state machine; the sender is dropped when that is done.
     Close(GroupId, Option<tokio::sync::oneshot::Sender<()>>),
+    /// What the groups of one round have to do: the worker is woken once.
+    Round(Vec<Self>),
     /// The node stops: the thread ends after what it was given before.
     Stop,
     /// A machine that was lent out has applied something, and has so much left.
-    Back(Box<Applier>, Result<Option<Range<LogIndex>>, MachineError>),
+    Back(Box<Applier>, Result<Rest, MachineError>),
 }
 
 impl Work {
@@ -115,7 +118,7 @@ impl Work {
             | Self::Activate(group, _)
             | Self::GiveUp(group, _)
             | Self::Close(group, _) => Some(*group),
-            Self::Stop | Self::Back(..) => None,
+            Self::Round(_) | Self::Stop | Self::Back(..) => None,
         }
     }
 }
@@ -152,6 +155,7 @@ impl ApplyPool {
                 vitals: Arc::clone(vitals),
                 groups: GroupMap::default(),
                 rests: VecDeque::new(),
+                prepared: Vec::new(),
                 aside,
                 home: (Arc::downgrade(&pool.queues), n),
                 lent: GroupMap::default(),
@@ -201,15 +205,14 @@ impl ApplyHandle {
         // Fails only if the worker panicked; the store has failed then, as `vitals.rs` finds out.
         let _ = self.queues[worker].send(work);
     }
-}
 
-/// What it takes to apply entries.
-#[derive(Clone)]
-struct Applying {
-    log: LogStore,
-    ids: Arc<EntryIds>,
-    link_timers: LinkTimers,
-    times: NodeTimes,
+    /// Sends each worker its part of a round.
+    pub(crate) fn send_all(&self, mut round: Vec<(usize, Work)>) {
+        while let Some(&(worker, _)) = round.first() {
+            let own = round.extract_if(.., |(other, _)| *other == worker).map(|(_, work)| work);
+            self.send(worker, Work::Round(own.collect()));
+        }
+    }
 }
 
 struct Worker {
@@ -218,6 +221,8 @@ struct Worker {
     groups: GroupMap<Box<Applier>>,
     /// Groups that have more to apply, and what: one range each, in the order of their turns.
     rests: VecDeque<(GroupId, Range<LogIndex>)>,
+    /// What machines have prepared and not published. It waits for nothing but work of other groups that is there already.
+    prepared: Vec<(GroupId, Part)>,
     aside: Sender<Lent>,
     /// Its own queue, which it must not keep open.
     home: (Weak<[Sender<Work>]>, usize),
@@ -250,7 +255,9 @@ impl Worker {
             if !self.work(next) {
                 return;
             }
-            while let Some((group, rest)) = self.rests.pop_front() {
+            loop {
+                self.publish();
+                let Some((group, rest)) = self.rests.pop_front() else { break };
                 self.apply_some(group, rest);
                 for next in work.try_iter().take(BETWEEN_PARTS) {
                     if !self.work(next) {
@@ -269,6 +276,13 @@ impl Worker {
                 (_, next) => waiting.push(next),
             }
             return true;
+        }
+        let may_wait = match &next {
+            Work::Apply(group, _) => self.prepared.iter().all(|(other, _)| other != group),
+            other => matches!(other, Work::Round(_)),
+        };
+        if !may_wait {
+            self.publish();
         }
         self.finish_before(&next);
         match next {
@@ -328,6 +342,11 @@ impl Worker {
                 self.vitals.replica_settled(group);
                 self.applying.link_timers.remove(group);
                 drop(done);
+            }
+            Work::Round(all) => {
+                for work in all {
+                    self.work(work);
+                }
             }
             Work::Stop => {
                 self.stops = true;
@@ -396,14 +415,37 @@ impl Worker {
             }
             return;
         }
-        self.note_rest(group, |worker, applier| worker.applying.apply(applier, range));
+        let mut read = None;
+        if is_heavy {
+            self.publish();
+        }
+        self.with(group, |worker, applier| {
+            if let Some(mut part) = worker.applying.read(applier, range)? {
+                read = Some((!is_heavy && part.prepare(applier)?, part));
+            }
+            Ok(())
+        });
+        let Some((is_prepared, part)) = read else { return };
+        // One that is not prepared is applied after the others, and now.
+        self.prepared.push((group, part));
+        if !is_prepared
+            || self.prepared.iter().map(|(_, part)| part.entries()).sum::<usize>() >= PREPARED_ENTRIES_MAX
+        {
+            self.publish();
+        }
+    }
+
+    fn publish(&mut self) {
+        for (group, part) in std::mem::take(&mut self.prepared) {
+            self.note_rest(group, |worker, applier| worker.applying.finish(applier, part));
+        }
     }
 
     /// As [`Worker::with`], for something that returns what is left to apply.
     fn note_rest(
         &mut self,
         group: GroupId,
-        f: impl FnOnce(&Self, &mut Applier) -> Result<Option<Range<LogIndex>>, MachineError>,
+        f: impl FnOnce(&Self, &mut Applier) -> Result<Rest, MachineError>,
     ) {
         let mut rest = None;
         self.with(group, |worker, applier| {
@@ -411,82 +453,5 @@ impl Worker {
             Ok(())
         });
         self.rests.extend(rest.map(|rest| (group, rest)));
-    }
-}
-
-impl Applying {
-    /// Returns what is left of the range.
-    fn apply(
-        &self,
-        applier: &mut Applier,
-        range: Range<LogIndex>,
-    ) -> Result<Option<Range<LogIndex>>, MachineError> {
-        let group = applier.shared.id;
-        let next = range.start.max(applier.shared.applied().next());
-        if next >= range.end {
-            return Ok(None);
-        }
-        let entries = match self.log.entries(group, next..range.end, APPLY_BYTES_MAX) {
-            Ok(entries) => entries,
-            Err(LogReadError::Compacted { first, .. }) => {
-                // A snapshot took the place of the log while this waited in the queue; `Activate` follows.
-                tracing::debug!(%group, %next, %first, "entries were replaced by a snapshot");
-                return Ok(None);
-            }
-            Err(error) => return Err(MachineError::with_source("cannot read committed entries", error)),
-        };
-        let mut batch = Vec::with_capacity(entries.len());
-        {
-            let waiters = applier.shared.waiters.lock();
-            for entry in entries {
-                let command = match entry.payload {
-                    Payload::Command(data) => Some(data),
-                    Payload::Configuration(configuration) => {
-                        applier.meta.configuration = configuration;
-                        None
-                    }
-                    Payload::ElectionTimer { millis } => {
-                        applier.meta.election_timer_ms = millis;
-                        self.link_timers.set(group, millis);
-                        None
-                    }
-                    Payload::Noop => None,
-                };
-                let wants_reply = self.ids.is_ours(entry.id) && waiters.contains_key(&entry.id);
-                batch.push(Committed {
-                    index: entry.index,
-                    term: entry.term,
-                    id: entry.id,
-                    command,
-                    wants_reply,
-                });
-            }
-        }
-        let Some(last) = batch.last() else {
-            return Err(MachineError::new(format!("the log gave no entries from {next}")));
-        };
-        let (index, term) = (last.index, last.term);
-        let began = Instant::now();
-        let replies = applier.machine.apply(&batch)?;
-        let took = began.elapsed();
-        self.times.applies.record(took);
-        applier.weight.note(took);
-        applier.meta.index = index;
-        applier.meta.term = term;
-        applier.shared.set_applied(index);
-        Self::answer(applier, &batch, replies);
-        (applier.report)(Done::Applied { index, term });
-        Ok((index.next() < range.end).then(|| index.next()..range.end))
-    }
-
-    fn answer(applier: &Applier, batch: &[Committed], replies: Vec<bytes::Bytes>) {
-        let mut waiters = applier.shared.waiters.lock();
-        for (committed, reply) in batch.iter().zip(replies) {
-            if committed.wants_reply
-                && let Some(waiter) = waiters.remove(&committed.id)
-            {
-                let _ = waiter.reply.send(Ok(reply));
-            }
-        }
     }
 }

@@ -218,9 +218,7 @@ impl Shard {
         }
         self.activity.changed(&changed);
         self.hand_on_tokens(now);
-        for (worker, work) in applies {
-            self.apply.send(worker, work);
-        }
+        self.apply.send_all(applies);
     }
 }
 

@@ -39,6 +39,25 @@ pub trait StateMachine: Send + 'static {
     /// but a reply that says so, the same on every store.
     fn apply(&mut self, batch: &[Committed]) -> Result<Vec<Bytes>, MachineError>;
 
+    /// The first half of [`apply`](Self::apply), for machines that share an engine and can write to it together. The worker prepares
+    /// several of them, and then has each [`publish`](Self::publish); it calls nothing else of a machine in between. `None`, as without
+    /// an implementation: nothing was done, and `apply` is called instead.
+    ///
+    /// # Errors
+    /// As for `apply`.
+    fn prepare(&mut self, batch: &[Committed]) -> Result<Option<Vec<Bytes>>, MachineError> {
+        let _ = batch;
+        Ok(None)
+    }
+
+    /// The second half: what was prepared is applied when this returns. Only then are its replies given out.
+    ///
+    /// # Errors
+    /// As for `apply`.
+    fn publish(&mut self) -> Result<(), MachineError> {
+        Ok(())
+    }
+
     /// Makes the state durable, as of now or a moment ago, and returns the index up to which it is; the log may then be compacted
     /// up to there. Machines that share a disk can share a sync.
     ///

@@ -103,7 +103,7 @@ impl KeyspaceMachine {
         if machine.writer.lease_count() > 0 {
             machine.load_leases(None)?;
         }
-        machine.publish();
+        machine.show();
         machine.engine.note_open(&machine.shared);
         machine.compact_in_background();
         Ok(machine)
@@ -123,7 +123,8 @@ impl KeyspaceMachine {
         }
     }
 
-    fn apply_batch(&mut self, batch: &[Entry]) -> Result<Vec<Bytes>, StoreError> {
+    /// Commits nothing at its end.
+    fn execute_batch(&mut self, batch: &[Entry]) -> Result<Vec<Bytes>, StoreError> {
         let mut replies = Vec::with_capacity(batch.len());
         for entry in batch {
             if !slots::is_next(&self.writer.meta, entry.index)? {
@@ -145,12 +146,15 @@ impl KeyspaceMachine {
                 self.shared.take_marked()?;
             }
         }
-        self.commit()?;
         Ok(replies)
     }
 
     fn commit(&mut self) -> Result<(), StoreError> {
         self.writer.commit()?;
+        self.committed()
+    }
+
+    fn committed(&mut self) -> Result<(), StoreError> {
         if !self.lease_changes.is_empty() {
             let now = Instant::now();
             let mut leases = self.shared.leases();
@@ -166,7 +170,7 @@ impl KeyspaceMachine {
         if let Some(term) = self.restored.take() {
             self.load_leases(Some(term))?;
         }
-        self.publish();
+        self.show();
         if let Some(forgotten) = self.writer.once.take_forgotten() {
             self.engine.submit(forgotten);
         }
@@ -177,7 +181,7 @@ impl KeyspaceMachine {
     }
 
     /// Readers see what is committed.
-    fn publish(&mut self) {
+    fn show(&mut self) {
         let control = self.writer.take_changed_control();
         self.shared.publish(&self.writer.meta, self.writer.once.floor(), control);
         self.engine.note_changed(&self.shared);
@@ -391,7 +395,7 @@ impl KeyspaceMachine {
         let freed = compaction::cursor(&tables.snapshot(), tables, slot)?.freed_bytes;
         self.shared.physical.moved(slot, self.writer.meta.compact_revision, freed);
         self.load_leases(None)?;
-        self.publish();
+        self.show();
         self.compact_in_background();
         activated.clear_outdated(&self.engine);
         Ok(())
@@ -428,7 +432,20 @@ impl StateMachine for KeyspaceMachine {
 
     fn apply(&mut self, batch: &[Entry]) -> Result<Vec<Bytes>, MachineError> {
         self.usable()?;
-        self.apply_batch(batch).map_err(|e| self.fail(e))
+        self.execute_batch(batch)
+            .and_then(|replies| self.commit().map(|()| replies))
+            .map_err(|e| self.fail(e))
+    }
+
+    fn prepare(&mut self, batch: &[Entry]) -> Result<Option<Vec<Bytes>>, MachineError> {
+        self.usable()?;
+        let replies = self.execute_batch(batch).map_err(|e| self.fail(e))?;
+        self.writer.hand_in();
+        Ok(Some(replies))
+    }
+
+    fn publish(&mut self) -> Result<(), MachineError> {
+        self.writer.settle().and_then(|()| self.committed()).map_err(|e| self.fail(e))
     }
 
     fn sync(&mut self) -> Result<LogIndex, MachineError> {

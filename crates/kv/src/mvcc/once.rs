@@ -23,6 +23,7 @@ use fjall::{Iter, OwnedWriteBatch, Readable};
 use pontoon_raft_core::types::LogIndex;
 
 use crate::background::Job;
+use crate::changes::Changes;
 use crate::error::{EtcdError, StoreError};
 use crate::mvcc::keys;
 use crate::tables::Tables;
@@ -178,7 +179,7 @@ impl Once {
     pub(crate) fn remember(
         &mut self,
         tables: &Tables,
-        batch: &mut OwnedWriteBatch,
+        batch: &mut Changes,
         id: WriteId,
         index: LogIndex,
         answer: &Bytes,
@@ -200,7 +201,7 @@ impl Once {
     }
 
     /// The batch is about to be committed.
-    pub(crate) fn finish(&mut self, tables: &Tables, batch: &mut OwnedWriteBatch) {
+    pub(crate) fn finish(&mut self, tables: &Tables, batch: &mut Changes) {
         if std::mem::take(&mut self.changed) {
             batch.insert(&tables.once, &keys::slot_prefix(self.slot)[..], self.window.encode());
         }

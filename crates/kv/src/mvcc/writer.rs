@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use fjall::{OwnedWriteBatch, Readable as _, Slice, Snapshot};
+use fjall::{Readable as _, Slice, Snapshot};
 use pontoon_proto::mvccpb::KeyValue;
 use pontoon_raft_core::types::LogIndex;
 
 use crate::answers::{Meter, Reply};
+use crate::changes::Changes;
 use crate::commits::OwnCommits;
 use crate::error::{Fault, StoreError};
 use crate::mvcc::control::{Control, Restore, Write};
@@ -34,7 +35,9 @@ pub(crate) struct Writer {
     control_changed: bool,
     /// Leases as of the command at hand.
     lease_count: u64,
-    batch: Option<OwnedWriteBatch>,
+    batch: Changes,
+    /// The common batch that has the last changes.
+    handed_in: u64,
     /// What is committed; taken when the first command of a batch needs ranges.
     snapshot: Option<Snapshot>,
     /// Changes that the command at hand has made.
@@ -105,10 +108,6 @@ pub(crate) fn attached(
     found.map(move |guard| Ok(Bytes::copy_from_slice(&guard.key()?[prefix.len()..])))
 }
 
-fn begun<'a>(batch: &'a mut Option<OwnedWriteBatch>, tables: &Tables) -> &'a mut OwnedWriteBatch {
-    batch.get_or_insert_with(|| OwnedWriteBatch::with_capacity(tables.db.clone(), 32))
-}
-
 impl Writer {
     pub(crate) fn open(tables: Arc<Tables>, slot: u64, meta: SlotMeta) -> Result<Self, StoreError> {
         let control = Control::open(&tables.snapshot(), &tables, slot)?;
@@ -122,7 +121,8 @@ impl Writer {
             slot,
             meta,
             overlay: Overlay::default(),
-            batch: None,
+            batch: Changes::default(),
+            handed_in: 0,
             snapshot: None,
             changes: 0,
             wants_reply: false,
@@ -242,11 +242,11 @@ impl Writer {
         self.meta.written_bytes += (record.len() + HISTORY_KEY_BYTES) as u64;
         self.overlay.add_record(revision, record.clone());
         let key = keys::history_key(self.slot, revision);
-        begun(&mut self.batch, &self.tables).insert(&self.tables.history, &key[..], record);
+        self.batch.insert(&self.tables.history, &key[..], record);
         if version.deletion || is_milestone(version.version) {
             let mut stored = std::mem::take(&mut self.key);
             keys::index_key(&mut stored, self.slot, version.key, revision);
-            begun(&mut self.batch, &self.tables).insert(&self.tables.index, &stored[..], &b""[..]);
+            self.batch.insert(&self.tables.index, &stored[..], &b""[..]);
             self.key = stored;
         }
     }
@@ -297,13 +297,13 @@ impl Writer {
     pub(crate) fn grant(&mut self, id: i64, ttl_seconds: i64) {
         self.lease_count += 1;
         let key = keys::lease_key(self.slot, LEASE, id);
-        begun(&mut self.batch, &self.tables).insert(&self.tables.lease, &key[..], ttl_seconds.to_be_bytes());
+        self.batch.insert(&self.tables.lease, &key[..], ttl_seconds.to_be_bytes());
     }
 
     pub(crate) fn revoke(&mut self, id: i64) {
         self.lease_count = self.lease_count.saturating_sub(1);
         let key = keys::lease_key(self.slot, LEASE, id);
-        begun(&mut self.batch, &self.tables).remove(&self.tables.lease, &key[..]);
+        self.batch.remove(&self.tables.lease, &key[..]);
     }
 
     /// All leases with their TTL in seconds, as far as committed.
@@ -345,8 +345,8 @@ impl Writer {
             let mut key = keys::slot_prefix(self.slot).to_vec();
             key.extend_from_slice(&suffix);
             match value {
-                Some(value) => begun(&mut self.batch, &self.tables).insert(&self.tables.control, key, value),
-                None => begun(&mut self.batch, &self.tables).remove(&self.tables.control, key),
+                Some(value) => self.batch.insert(&self.tables.control, key, value),
+                None => self.batch.remove(&self.tables.control, key),
             }
             self.control_changed = true;
         }
@@ -394,7 +394,7 @@ impl Writer {
         self.lease_count += u64::from(suffix.first() == Some(&LEASE));
         let mut key = keys::slot_prefix(self.slot).to_vec();
         key.extend_from_slice(suffix);
-        begun(&mut self.batch, &self.tables).insert(&self.tables.lease, key, value);
+        self.batch.insert(&self.tables.lease, key, value);
     }
 
     /// Takes a record of `control` over.
@@ -411,13 +411,32 @@ impl Writer {
 
     /// A write with a name was executed.
     pub(crate) fn remember(&mut self, id: WriteId, index: LogIndex, answer: &Bytes) {
-        self.once.remember(&self.tables, begun(&mut self.batch, &self.tables), id, index, answer);
+        self.once.remember(&self.tables, &mut self.batch, id, index, answer);
     }
 
     /// Makes all changes so far visible to readers, atomically, with the index of the last entry that was noted.
     pub(crate) fn commit(&mut self) -> Result<(), StoreError> {
-        let mut batch =
-            self.batch.take().unwrap_or_else(|| OwnedWriteBatch::with_capacity(self.tables.db.clone(), 4));
+        let changes = self.take_changes();
+        self.tables.write(changes)?;
+        self.written();
+        Ok(())
+    }
+
+    /// The first half of a commit whose batch other keyspaces share. Nothing else may be done before the second.
+    pub(crate) fn hand_in(&mut self) {
+        let changes = self.take_changes();
+        self.handed_in = self.tables.common.hand_in(changes);
+    }
+
+    /// The second half.
+    pub(crate) fn settle(&mut self) -> Result<(), StoreError> {
+        self.tables.common.settle(self.handed_in, |changes| self.tables.write(changes))?;
+        self.written();
+        Ok(())
+    }
+
+    fn take_changes(&mut self) -> Changes {
+        let mut batch = std::mem::take(&mut self.batch);
         for (key, current) in &self.overlay.keys {
             keys::current_key(&mut self.key, self.slot, key);
             match current {
@@ -441,7 +460,10 @@ impl Writer {
         }
         self.once.finish(&self.tables, &mut batch);
         batch.insert(&self.tables.meta, slot::meta_key(self.slot), self.meta.encode());
-        self.tables.commit(batch)?;
+        batch
+    }
+
+    fn written(&mut self) {
         self.once.committed();
         for (key, current) in &self.overlay.keys {
             self.tables.heads.note(self.slot, key, *current);
@@ -451,6 +473,5 @@ impl Writer {
         // Most keyspaces are silent for long: none keeps room for its next changes.
         self.overlay = Overlay::default();
         (self.key, self.record) = (Vec::new(), Vec::new());
-        Ok(())
     }
 }

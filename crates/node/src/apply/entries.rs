@@ -1,0 +1,146 @@
+//! Committed entries on their way from the log into one state machine, and its replies on theirs to the callers.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use pontoon_raft_core::log_view::LogReadError;
+use pontoon_raft_core::types::{LogIndex, Payload};
+use pontoon_storage::LogStore;
+
+use super::{Applier, Done};
+use crate::link_timers::LinkTimers;
+use crate::proposals::EntryIds;
+use crate::state_machine::{Committed, MachineError};
+use crate::times::NodeTimes;
+
+/// How much of the log one call of `StateMachine::apply` gets, in bytes: enough to spread its fixed costs, little
+/// enough that no other group of the worker waits long. It may be a hundred small puts, which take half a millisecond.
+const APPLY_BYTES_MAX: u64 = 32 << 10;
+
+/// What it takes to apply entries.
+#[derive(Clone)]
+pub(super) struct Applying {
+    pub(super) log: LogStore,
+    pub(super) ids: Arc<EntryIds>,
+    pub(super) link_timers: LinkTimers,
+    pub(super) times: NodeTimes,
+}
+
+/// The entries for one call of a state machine, at least one.
+pub(super) struct Part {
+    entries: Vec<Committed>,
+    /// Of all that is to be applied.
+    end: LogIndex,
+    /// The machine has [prepared](crate::StateMachine::prepare) them: its replies, and how long that took.
+    prepared: Option<(Vec<Bytes>, Duration)>,
+}
+
+/// What is left to apply.
+pub(super) type Rest = Option<Range<LogIndex>>;
+
+impl Part {
+    /// Returns whether the machine has a use for that.
+    pub(super) fn prepare(&mut self, applier: &mut Applier) -> Result<bool, MachineError> {
+        let began = Instant::now();
+        self.prepared = applier.machine.prepare(&self.entries)?.map(|replies| (replies, began.elapsed()));
+        Ok(self.prepared.is_some())
+    }
+
+    pub(super) fn entries(&self) -> usize {
+        self.entries.len()
+    }
+}
+
+impl Applying {
+    /// Applies the beginning of a range.
+    pub(super) fn apply(&self, applier: &mut Applier, range: Range<LogIndex>) -> Result<Rest, MachineError> {
+        self.read(applier, range)?.map_or(Ok(None), |part| self.finish(applier, part))
+    }
+
+    /// The beginning of a range; `None`: nothing of it is to be applied.
+    pub(super) fn read(
+        &self,
+        applier: &mut Applier,
+        range: Range<LogIndex>,
+    ) -> Result<Option<Part>, MachineError> {
+        let group = applier.shared.id;
+        let next = range.start.max(applier.shared.applied().next());
+        if next >= range.end {
+            return Ok(None);
+        }
+        let entries = match self.log.entries(group, next..range.end, APPLY_BYTES_MAX) {
+            Ok(entries) => entries,
+            Err(LogReadError::Compacted { first, .. }) => {
+                // A snapshot took the place of the log while this waited in the queue; `Activate` follows.
+                tracing::debug!(%group, %next, %first, "entries were replaced by a snapshot");
+                return Ok(None);
+            }
+            Err(error) => return Err(MachineError::with_source("cannot read committed entries", error)),
+        };
+        let mut batch = Vec::with_capacity(entries.len());
+        {
+            let waiters = applier.shared.waiters.lock();
+            for entry in entries {
+                let command = match entry.payload {
+                    Payload::Command(data) => Some(data),
+                    Payload::Configuration(configuration) => {
+                        applier.meta.configuration = configuration;
+                        None
+                    }
+                    Payload::ElectionTimer { millis } => {
+                        applier.meta.election_timer_ms = millis;
+                        self.link_timers.set(group, millis);
+                        None
+                    }
+                    Payload::Noop => None,
+                };
+                let wants_reply = self.ids.is_ours(entry.id) && waiters.contains_key(&entry.id);
+                batch.push(Committed {
+                    index: entry.index,
+                    term: entry.term,
+                    id: entry.id,
+                    command,
+                    wants_reply,
+                });
+            }
+        }
+        if batch.is_empty() {
+            return Err(MachineError::new(format!("the log gave no entries from {next}")));
+        }
+        Ok(Some(Part { entries: batch, end: range.end, prepared: None }))
+    }
+
+    /// Has a part applied or published, and answers those who wait for it.
+    pub(super) fn finish(&self, applier: &mut Applier, part: Part) -> Result<Rest, MachineError> {
+        let (replies, took) = match part.prepared {
+            // What it takes to publish is the work of all that have prepared something.
+            Some(prepared) => applier.machine.publish().map(|()| prepared)?,
+            None => {
+                let began = Instant::now();
+                (applier.machine.apply(&part.entries)?, began.elapsed())
+            }
+        };
+        self.times.applies.record(took);
+        applier.weight.note(took);
+        let Some(&Committed { index, term, .. }) = part.entries.last() else { return Ok(None) };
+        applier.meta.index = index;
+        applier.meta.term = term;
+        applier.shared.set_applied(index);
+        Self::answer(applier, &part.entries, replies);
+        (applier.report)(Done::Applied { index, term });
+        Ok((index.next() < part.end).then(|| index.next()..part.end))
+    }
+
+    fn answer(applier: &Applier, batch: &[Committed], replies: Vec<Bytes>) {
+        let mut waiters = applier.shared.waiters.lock();
+        for (committed, reply) in batch.iter().zip(replies) {
+            if committed.wants_reply
+                && let Some(waiter) = waiters.remove(&committed.id)
+            {
+                let _ = waiter.reply.send(Ok(reply));
+            }
+        }
+    }
+}
