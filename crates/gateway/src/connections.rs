@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use futures_util::StreamExt as _;
+use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use http::Request;
 use hyper::body::Incoming;
@@ -23,6 +24,7 @@ use tokio::time::Sleep;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::body::Body;
+use tonic::service::Routes;
 use tonic::transport::server::Connected as _;
 use tower::ServiceExt as _;
 
@@ -144,12 +146,15 @@ pub(crate) async fn serve(
             };
             let Ok(Ok(Ok(connection))) = begun else { return };
             if connection.ready.starts_with(PREFACE) {
-                let client = Client { ways, info: connection.io.connect_info() };
-                if let Err(error) = Box::pin(pontoon_http2::serve(connection, client, stop.cancelled())).await
+                let (rules, client) = (ways.rules, Client { ways, info: connection.io.connect_info() });
+                if let Err(error) =
+                    Box::pin(pontoon_http2::serve(connection, client, rules, stop.cancelled())).await
                 {
                     tracing::debug!(%error, "a connection of HTTP/2 has ended");
                 }
-            } else if let Err(error) = Box::pin(serve_http1(connection, ways, stop)).await {
+            } else if ways.has_http1
+                && let Err(error) = Box::pin(serve_http1(connection, ways, stop)).await
+            {
                 tracing::debug!(%error, "a connection of HTTP/1.1 has ended");
             }
         });
@@ -157,6 +162,16 @@ pub(crate) async fn serve(
     drop(connections);
     tasks.close();
     tasks.wait().await;
+}
+
+/// Serves the connections of a peer listener until `stop`, and waits until they are done.
+#[must_use]
+pub fn serve_peers(
+    connections: BoxStream<'static, io::Result<ClientStream>>,
+    services: Routes,
+    stop: CancellationToken,
+) -> BoxFuture<'static, ()> {
+    Box::pin(serve(connections, Ways::of_peers(services), stop))
 }
 
 async fn serve_http1(io: Begun, ways: Arc<Ways>, stop: CancellationToken) -> hyper::Result<()> {

@@ -3,12 +3,14 @@
 use std::convert::Infallible;
 use std::error::Error;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Extensions, Request, Response};
-use pontoon_http2::{Answer, Call, Handler};
+use pontoon_http2::{Answer, Call, Handler, Rules};
 use pontoon_tls::ConnectionInfo;
 use tonic::body::Body;
+use tonic::service::Routes;
 use tower::util::BoxCloneSyncService;
 use tower::{Service, ServiceExt as _};
 
@@ -19,6 +21,9 @@ use crate::layers::TIMEOUT;
 pub(crate) struct Ways {
     pub(crate) service: BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>,
     express: Option<Arc<Express>>,
+    pub(crate) rules: Rules,
+    /// HTTP/1.1 is served, too.
+    pub(crate) has_http1: bool,
 }
 
 impl Ways {
@@ -30,7 +35,14 @@ impl Ways {
         B::Error: Into<Box<dyn Error + Send + Sync>>,
     {
         let service = BoxCloneSyncService::new(service.map_response(|response| response.map(Body::new)));
-        Self { service, express: express.map(Arc::new) }
+        Self { service, express: express.map(Arc::new), rules: Rules::default(), has_http1: true }
+    }
+
+    /// For other stores. They need one stream on a connection, and are soon missed.
+    pub(crate) fn of_peers(services: Routes) -> Self {
+        let (silence_max, pong_max) = (Duration::from_secs(10), Duration::from_secs(5));
+        let rules = Rules { streams_max: 16, silence_max, pong_max, judges_pings: false };
+        Self { rules, has_http1: false, ..Self::new(services.prepare(), None) }
     }
 }
 

@@ -66,6 +66,7 @@ mod work_class;
 pub use audit::{Audited, Auditor};
 pub use callers::{Caller, Relay};
 pub use client_server::{ClientServer, Door, Inside, Listener, Served};
+pub use connections::serve_peers;
 pub use exposure::Exposure;
 pub use stage::{Stage, Stages};
 pub use times::{Effect, Method, RequestTimes};

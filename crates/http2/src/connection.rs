@@ -19,6 +19,7 @@ use tokio::time::Sleep;
 
 use crate::frame::{Code, Fault};
 use crate::head;
+use crate::rules::Rules;
 use crate::session::{Arrival, Arrivals, Session};
 use crate::stream::{Answer, Incoming, Shared};
 
@@ -33,9 +34,6 @@ const KEPT_BYTES_MAX: usize = 4 << 10;
 const HEADS_MAX: usize = 8;
 const HEAD_BYTES_MAX: usize = 2 << 10;
 
-/// As etcd's own default: a client that has been silent this long is asked whether it is still there.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2 * 3600);
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a connection that ends may take for its last words.
 const FAREWELL: Duration = Duration::from_secs(1);
 
@@ -93,7 +91,12 @@ pub enum Ended {
 ///
 /// # Errors
 /// See [`Ended`].
-pub async fn serve<Io, H>(io: Io, handler: H, stop: impl Future<Output = ()>) -> Result<(), Ended>
+pub async fn serve<Io, H>(
+    io: Io,
+    handler: H,
+    rules: Rules,
+    stop: impl Future<Output = ()>,
+) -> Result<(), Ended>
 where
     Io: AsyncRead + AsyncWrite + Unpin,
     H: Handler,
@@ -101,7 +104,8 @@ where
     let mut connection = Connection {
         io,
         handler,
-        shared: Shared::new(),
+        rules,
+        shared: Shared::new(rules),
         heads: VecDeque::new(),
         arrivals: Arrivals::default(),
         running: FuturesUnordered::new(),
@@ -109,7 +113,7 @@ where
         written: 0,
         life: Life::Silent,
     };
-    let (mut stop, mut timer) = (pin!(stop.fuse()), pin!(tokio::time::sleep(KEEP_ALIVE_INTERVAL)));
+    let (mut stop, mut timer) = (pin!(stop.fuse()), pin!(tokio::time::sleep(rules.silence_max)));
     let ended = poll_fn(|cx| {
         let stops = stop.as_mut().poll(cx).is_ready();
         connection.shared.with(|session| {
@@ -119,8 +123,10 @@ where
                 session.stop();
             }
         });
+        let polled = connection.poll(cx);
+        // After what has come was read: the process may have stood still.
         connection.keep_alive(cx, timer.as_mut())?;
-        connection.poll(cx)
+        polled
     })
     .await;
     if matches!(ended, Ok(()) | Err(Ended::Rule(_))) {
@@ -150,6 +156,7 @@ type Known<Head> = (Box<[u8]>, Arc<Head>);
 struct Connection<Io, H: Handler> {
     io: Io,
     handler: H,
+    rules: Rules,
     shared: Shared,
     /// The newest first.
     heads: VecDeque<Known<H::Head>>,
@@ -171,10 +178,10 @@ impl<Io: AsyncRead + AsyncWrite + Unpin, H: Handler> Connection<Io, H> {
     fn keep_alive(&mut self, cx: &mut Context<'_>, mut timer: Pin<&mut Sleep>) -> Result<(), Ended> {
         while timer.as_mut().poll(cx).is_ready() {
             let (life, pause) = match self.life {
-                Life::Heard => (Life::Silent, KEEP_ALIVE_INTERVAL),
+                Life::Heard => (Life::Silent, self.rules.silence_max),
                 Life::Silent => {
                     self.shared.with(|session| session.ping([0; 8]));
-                    (Life::Asked, KEEP_ALIVE_TIMEOUT)
+                    (Life::Asked, self.rules.pong_max)
                 }
                 Life::Asked => return Err(Ended::Silent),
             };

@@ -3,7 +3,7 @@
 //! ```
 //! use std::sync::Arc;
 //!
-//! use pontoon_http2::{Answer, Call, Handler, Request};
+//! use pontoon_http2::{Answer, Call, Handler, Request, Rules};
 //!
 //! struct Echo;
 //!
@@ -18,7 +18,7 @@
 //! }
 //!
 //! async fn echo(socket: tokio::net::TcpStream) -> Result<(), pontoon_http2::Ended> {
-//!     pontoon_http2::serve(socket, Echo, std::future::pending()).await
+//!     pontoon_http2::serve(socket, Echo, Rules::default(), std::future::pending()).await
 //! }
 //! ```
 //!
@@ -31,7 +31,7 @@
 //! # What a client can cost
 //! | it sends | bound |
 //! |---|---|
-//! | requests | 10,000 at a time; a reset ends the request's work |
+//! | requests | [`Rules::streams_max`] at a time; a reset ends the request's work |
 //! | headers | 16 KiB decoded, 64 KiB as frames |
 //! | bodies that nobody reads yet | 2 MiB a request, 8 MiB together, and 8 KiB for each small request |
 //! | anything, and does not read | one piece of each answer, and 1 MiB of other frames: then it is not read either |
@@ -51,9 +51,11 @@ mod frame;
 mod head;
 mod hpack;
 mod pings;
+mod rules;
 mod session;
 mod stream;
 
 pub use connection::{Call, Ended, Handler, Request, serve};
 pub use frame::PREFACE;
+pub use rules::Rules;
 pub use stream::{Answer, BrokenOff, Incoming};

@@ -14,8 +14,8 @@ use http::HeaderValue;
 use crate::frame::{self, Code, FIRST_WINDOW_BYTES, Fault, NUMBER_MAX, PREFACE};
 use crate::hpack::{Decoder, Encoder};
 use crate::pings::Judge;
+use crate::rules::Rules;
 
-const STREAMS_MAX: usize = 10_000;
 /// What a client may send ahead: a value of 1.5 MiB fits without a pause.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
@@ -109,6 +109,7 @@ enum Phase {
 
 #[derive(Debug)]
 pub(crate) struct Session {
+    rules: Rules,
     phase: Phase,
     /// What has not come of the preface.
     preface: &'static [u8],
@@ -135,9 +136,9 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(rules: Rules) -> Self {
         let settings = [
-            (frame::MAX_CONCURRENT_STREAMS, STREAMS_MAX as u32),
+            (frame::MAX_CONCURRENT_STREAMS, rules.streams_max),
             (frame::INITIAL_WINDOW_SIZE, STREAM_WINDOW_BYTES),
             (frame::MAX_HEADER_LIST_SIZE, FIELDS_BYTES_MAX as u32),
         ];
@@ -147,6 +148,7 @@ impl Session {
         let mut window = Window::new(FIRST_WINDOW_BYTES);
         window.free((CONNECTION_WINDOW_BYTES - FIRST_WINDOW_BYTES) as usize, 0, &mut out);
         Self {
+            rules,
             phase: Phase::Open,
             preface: PREFACE,
             partial: Vec::new(),

@@ -10,6 +10,7 @@ use http::Response;
 use http_body::{Body, Frame, SizeHint};
 
 use crate::frame::Code;
+use crate::rules::Rules;
 use crate::session::Session;
 
 /// A session, for the connection's task and for those of its requests.
@@ -17,8 +18,8 @@ use crate::session::Session;
 pub(crate) struct Shared(Arc<Mutex<Session>>);
 
 impl Shared {
-    pub(crate) fn new() -> Self {
-        Self(Arc::new(Mutex::new(Session::new())))
+    pub(crate) fn new(rules: Rules) -> Self {
+        Self(Arc::new(Mutex::new(Session::new(rules))))
     }
 
     /// Does something, and has what comes of it sent.

@@ -8,8 +8,7 @@ use futures_util::future::AbortHandle;
 use http::{HeaderMap, HeaderValue, StatusCode};
 
 use super::{
-    Arrival, Block, FIELDS_BYTES_MAX, LAST_CALL, Phase, STREAM_WINDOW_BYTES, STREAMS_MAX, Session, Stream,
-    Window,
+    Arrival, Block, FIELDS_BYTES_MAX, LAST_CALL, Phase, STREAM_WINDOW_BYTES, Session, Stream, Window,
 };
 use crate::frame::{self, ACK, Code, END_HEADERS, END_STREAM, Fault, Frame, NUMBER_MAX};
 use crate::head;
@@ -117,7 +116,8 @@ impl Session {
     fn take_block(&mut self, id: u32, ends_stream: bool, block: &[u8]) -> Result<(), Fault> {
         let is_new = id > self.last_stream;
         self.last_stream = self.last_stream.max(id);
-        let is_taken = is_new && self.phase != Phase::Closing && self.streams.len() < STREAMS_MAX;
+        let is_taken =
+            is_new && self.phase != Phase::Closing && self.streams.len() < self.rules.streams_max as usize;
         let fields = &mut self.arrivals.fields;
         let (begin, mut size, mut timeout) = (fields.len(), 0, None);
         // Also of what is not taken: later blocks refer to it.
@@ -207,7 +207,7 @@ impl Session {
     fn take_ping(&mut self, frame: Frame<'_>, now: &dyn Fn() -> Instant) -> Result<(), Fault> {
         let payload = frame.exactly::<8>()?;
         if !frame.has(ACK) {
-            if !self.pings.ping(now()) {
+            if self.rules.judges_pings && !self.pings.ping(now()) {
                 return Err(Fault(Code::EnhanceYourCalm, "too_many_pings"));
             }
             frame::put(&mut self.out, frame::PING, ACK, 0, &payload);

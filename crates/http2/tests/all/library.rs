@@ -131,6 +131,7 @@ async fn the_work_on_a_request_ends_with_it() {
 async fn a_server_that_stops_answers_what_is_under_way() {
     let (client, server) = connect(&Builder::new(), 4096).await;
     let long = get(&client, "/long").await;
+    settle().await;
     server.stop.send(()).unwrap();
     settle().await;
     assert!(client.ready().await.is_err() && !server.ended.is_finished());

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use http::{HeaderMap, Response};
 use http_body_util::{BodyExt as _, Empty, Full};
-use pontoon_http2::{Answer, Call, Ended, Handler, Request};
+use pontoon_http2::{Answer, Call, Ended, Handler, Request, Rules};
 use tokio::io::DuplexStream;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -76,10 +76,10 @@ pub(crate) fn start(bytes: usize) -> (DuplexStream, Server) {
     let ((near, far), (stop, stopped), seen) = (tokio::io::duplex(bytes), oneshot::channel(), Arc::default());
     let stopped = async {
         if stopped.await.is_err() {
-            std::future::pending().await
+            std::future::pending::<()>().await;
         }
     };
-    let ended = tokio::spawn(pontoon_http2::serve(far, ByPath(Arc::clone(&seen)), stopped));
+    let ended = tokio::spawn(pontoon_http2::serve(far, ByPath(Arc::clone(&seen)), Rules::default(), stopped));
     (near, Server { seen, stop, ended })
 }
 

@@ -6,6 +6,7 @@ use futures_util::Stream;
 use pontoon_cluster::dormant::Positions;
 use pontoon_cluster::vitals::Tasks;
 use pontoon_cluster::{MembershipService, ReplicasService};
+use pontoon_gateway::serve_peers;
 use pontoon_node::Node;
 use pontoon_proto::peer::v1::dormant_server::DormantServer;
 use pontoon_proto::peer::v1::membership_server::MembershipServer;
@@ -13,6 +14,7 @@ use pontoon_proto::peer::v1::replicas_server::ReplicasServer;
 use pontoon_tls::ClientStream;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
 
 /// Messages of strangers on the peer listener are no longer than this.
 const JOIN_BYTES_MAX: usize = 16 << 10;
@@ -33,17 +35,11 @@ impl PeerServer {
         tasks: &Tasks,
     ) -> Self {
         let stop = CancellationToken::new();
-        let server = pontoon_transport::server_builder()
-            .add_service(node.transport().peer_service())
+        let services = Routes::new(node.transport().peer_service())
             .add_service(MembershipServer::new(membership).max_decoding_message_size(JOIN_BYTES_MAX))
             .add_service(ReplicasServer::new(replicas).max_decoding_message_size(JOIN_BYTES_MAX))
-            .add_service(DormantServer::new(positions).max_decoding_message_size(JOIN_BYTES_MAX))
-            .serve_with_incoming_shutdown(peers, stop.clone().cancelled_owned());
-        let task = tokio::spawn(tasks.lasting(async move {
-            if let Err(error) = server.await {
-                tracing::error!(%error, "the peer listener failed");
-            }
-        }));
+            .add_service(DormantServer::new(positions).max_decoding_message_size(JOIN_BYTES_MAX));
+        let task = tokio::spawn(tasks.lasting(serve_peers(Box::pin(peers), services, stop.clone())));
         Self { stop, task }
     }
 
