@@ -96,8 +96,13 @@ pub async fn fetch_registry(node: &Node) {
 /// Looks after the engine while the store runs: has it read anew from the disk where damage has shown itself, if others have what is in
 /// it, and removes the files of one that was damaged when all groups have their states again.
 pub async fn look_after(engine: Engine, node: Node) {
+    // Files are set aside only at a start.
+    let mut keeps_damaged = true;
     loop {
         tokio::time::sleep(LOOK).await;
+        if !keeps_damaged && !engine.is_suspect() {
+            continue;
+        }
         let (engine_, node_) = (engine.clone(), node.clone());
         let looked = tokio::task::spawn_blocking(move || {
             if engine_.is_suspect() && only_here(node_.log()).is_ok_and(|only_here| only_here.is_empty()) {
@@ -113,9 +118,10 @@ pub async fn look_after(engine: Engine, node: Node) {
                     }
                 }
             }
+            engine_.keeps_damaged()
         });
         // Fails only while the runtime stops.
-        let _ = looked.await;
+        keeps_damaged = looked.await.unwrap_or(true);
     }
 }
 

@@ -35,6 +35,7 @@ pub(crate) fn run(args: ServeArgs, failure_test: Option<Injection>) -> anyhow::R
         .enable_all()
         .thread_name("pontoon")
         .build()?;
+    runtime.spawn(give_memory_back());
     vitals::count_panics();
     let began = Instant::now();
     let served = runtime.block_on(async {
@@ -47,6 +48,17 @@ pub(crate) fn run(args: ServeArgs, failure_test: Option<Injection>) -> anyhow::R
     runtime.shutdown_timeout(END_MAX);
     served?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// The allocator returns free pages to the system only when it frees another one. A store that has come to rest would keep all that
+/// it had when it was busy.
+async fn give_memory_back() {
+    /// Large enough for a page of its own. It is never written to.
+    const BYTES: usize = 1 << 20;
+    loop {
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        drop(std::hint::black_box(Vec::<u8>::with_capacity(BYTES)));
+    }
 }
 
 /// Half of the cores: the threads that sync the log and apply entries, and the kernel's share of the network, need the

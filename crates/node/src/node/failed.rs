@@ -11,7 +11,7 @@ use super::Node;
 use crate::shard::Input;
 
 /// How often it is looked whether log, shards and workers are there.
-const LOOK: Duration = Duration::from_millis(250);
+const LOOK: Duration = Duration::from_secs(1);
 
 impl Node {
     /// Why this store cannot go on, if that is so.
