@@ -1,12 +1,13 @@
 //! Which keyspaces and logs there are, and which of them this store serves.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use pontoon_kv::Keyspace;
 use pontoon_kv::keyspace::Directory;
 use pontoon_kv::log::LogState;
 use pontoon_node::meta::{GroupRecord, Registry, ReplicaState};
+use pontoon_raft_core::GroupMap;
 use pontoon_raft_core::types::{GroupId, StoreId};
 use tokio::sync::watch;
 
@@ -33,7 +34,7 @@ struct Leftovers {
 
 #[derive(Debug, Default)]
 struct Entries {
-    by_group: BTreeMap<GroupId, Entry>,
+    by_group: GroupMap<Entry>,
     by_name: HashMap<String, GroupId>,
 }
 

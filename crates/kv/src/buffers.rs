@@ -27,7 +27,7 @@ const PERCENT_MIN: u64 = 50;
 const ALL_EVERY: Duration = Duration::from_secs(5);
 
 /// What a buffer may keep while nothing is written, in bytes. Less would be many small files.
-const REST_BYTES: u64 = 1 << 20;
+const REST_BYTES: u64 = 256 << 10;
 
 /// The room that writing the buffers to files and merging those may take for a while, in bytes, beside what the log keeps in reserve.
 const ROOM_BYTES: u64 = 160 << 20;

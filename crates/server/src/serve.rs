@@ -50,14 +50,17 @@ pub(crate) fn run(args: ServeArgs, failure_test: Option<Injection>) -> anyhow::R
     Ok(ExitCode::SUCCESS)
 }
 
-/// The allocator returns free pages to the system only when it frees another one. A store that has come to rest would keep all that
-/// it had when it was busy.
+/// The allocator tidies up only while it is used: it looks for a thread's empty pages after 10,000 slow allocations, and returns pages to
+/// the system when it frees another one. A store that has come to rest would keep all that it had when it was busy. (To ask for that
+/// directly takes `unsafe`.)
 async fn give_memory_back() {
-    /// Large enough for a page of its own. It is never written to.
-    const BYTES: usize = 1 << 20;
+    // None is written to.
+    let allocate = |bytes| drop(std::hint::black_box(Vec::<u8>::with_capacity(bytes)));
     loop {
         tokio::time::sleep(Duration::from_secs(3)).await;
-        drop(std::hint::black_box(Vec::<u8>::with_capacity(BYTES)));
+        // Above 1 KiB each takes the slow way; a megabyte has a page of its own.
+        (0..10_000).for_each(|_| allocate(2 << 10));
+        allocate(1 << 20);
     }
 }
 

@@ -15,7 +15,7 @@
 //!
 //! Records of forgotten generations are removed in the background; no reader looks at them.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
 
 use bytes::Bytes;
@@ -123,7 +123,7 @@ pub(crate) struct Once {
     slot: u64,
     window: Window,
     /// What the batch at hand adds.
-    added: HashMap<WriteId, Bytes>,
+    added: BTreeMap<WriteId, Bytes>,
     /// The batch at hand changes the window or adds records.
     changed: bool,
     /// Bytes of answers in `added`.
@@ -137,7 +137,7 @@ impl Once {
         let window = window(&tables.snapshot(), tables, slot)?;
         // A restart may have come before the removal was finished.
         let forgotten = (window.oldest() > 0).then_some(0..window.oldest());
-        Ok(Self { slot, window, added: HashMap::new(), changed: false, added_bytes: 0, forgotten })
+        Ok(Self { slot, window, added: BTreeMap::new(), changed: false, added_bytes: 0, forgotten })
     }
 
     /// A position before this one is refused.
@@ -209,7 +209,7 @@ impl Once {
 
     /// The batch is committed.
     pub(crate) fn committed(&mut self) {
-        self.added.clear();
+        self.added = BTreeMap::new();
         self.added_bytes = 0;
     }
 

@@ -27,7 +27,8 @@ pub(crate) struct Writer {
     pub(crate) slot: u64,
     /// As of the last command that ended; committed with the batch.
     pub(crate) meta: SlotMeta,
-    overlay: Overlay,
+    /// Most keyspaces are silent for long: none keeps room for its next changes.
+    pending: Option<Box<Pending>>,
     pub(crate) once: Once,
     /// As of the command at hand.
     pub(crate) control: Arc<Control>,
@@ -35,11 +36,8 @@ pub(crate) struct Writer {
     control_changed: bool,
     /// Leases as of the command at hand.
     lease_count: u64,
-    batch: Changes,
     /// The common batch that has the last changes.
     handed_in: u64,
-    /// What is committed; taken when the first command of a batch needs ranges.
-    snapshot: Option<Snapshot>,
     /// Changes that the command at hand has made.
     changes: u32,
     /// Somebody waits for the command's reply: what only the reply needs is read.
@@ -50,9 +48,19 @@ pub(crate) struct Writer {
     pub(crate) commit_soon: bool,
     /// When leases end that a restore has taken over. No part of the state: whoever lacks it gives them their full time.
     pub(crate) lease_deadlines: Vec<(i64, Instant)>,
+    pub(crate) commits: OwnCommits,
+}
+
+/// The batch at hand.
+#[derive(Default)]
+struct Pending {
+    overlay: Overlay,
+    batch: Changes,
+    /// What is committed; taken when the first command of a batch needs ranges.
+    snapshot: Option<Snapshot>,
+    /// Where keys and records are put together.
     key: Vec<u8>,
     record: Vec<u8>,
-    pub(crate) commits: OwnCommits,
 }
 
 /// The most leases of a keyspace: each takes some hundred bytes of memory. Part of the replicated state's rules.
@@ -120,17 +128,13 @@ impl Writer {
             tables,
             slot,
             meta,
-            overlay: Overlay::default(),
-            batch: Changes::default(),
+            pending: None,
             handed_in: 0,
-            snapshot: None,
             changes: 0,
             wants_reply: false,
             reply,
             commit_soon: false,
             lease_deadlines: Vec::new(),
-            key: Vec::new(),
-            record: Vec::new(),
             commits: OwnCommits::default(),
         };
         writer.lease_count = writer.leases()?.len() as u64;
@@ -171,20 +175,20 @@ impl Writer {
 
     /// What is committed, and consistent; see [`Writer::working`] for what is not.
     pub(crate) fn committed(&mut self) -> Committed<'_> {
-        let snapshot = self.snapshot.get_or_insert_with(|| self.tables.snapshot());
-        Committed { tables: &self.tables, snapshot, slot: self.slot }
+        self.working().committed
     }
 
     /// The newest state, with all that the batch has done so far.
     pub(crate) fn working(&mut self) -> Working<'_> {
-        let snapshot = self.snapshot.get_or_insert_with(|| self.tables.snapshot());
+        let Pending { snapshot, overlay, .. } = &mut **self.pending.get_or_insert_default();
+        let snapshot = snapshot.get_or_insert_with(|| self.tables.snapshot());
         let committed = Committed { tables: &self.tables, snapshot, slot: self.slot };
-        Working { committed, overlay: &self.overlay }
+        Working { committed, overlay }
     }
 
     /// What is there of a key. One point lookup; the key must not be longer than the limit.
     pub(crate) fn find(&self, key: &Bytes) -> Result<Option<Current>, StoreError> {
-        if let Some(current) = self.overlay.keys.get(key) {
+        if let Some(current) = self.pending.as_ref().and_then(|pending| pending.overlay.keys.get(key)) {
             return Ok(*current);
         }
         if let Some(current) = self.tables.heads.find(self.slot, key) {
@@ -197,7 +201,7 @@ impl Writer {
     }
 
     fn record_of(&self, revision: Revision) -> Result<Slice, StoreError> {
-        if let Some(record) = self.overlay.record(revision) {
+        if let Some(record) = self.pending.as_ref().and_then(|pending| pending.overlay.record(revision)) {
             return Ok(record.clone());
         }
         self.tables.history.get(keys::history_key(self.slot, revision))?.ok_or_else(|| {
@@ -232,22 +236,21 @@ impl Writer {
     }
 
     fn add_history(&mut self, revision: Revision, version: &Version<'_>) {
-        self.record.clear();
-        version.encode(&mut self.record);
-        let record = Slice::from(&self.record[..]);
+        let record = &mut self.pending.get_or_insert_default().record;
+        record.clear();
+        version.encode(record);
+        let record = Slice::from(&record[..]);
         self.add_record(revision, version, record);
     }
 
     fn add_record(&mut self, revision: Revision, version: &Version<'_>, record: Slice) {
         self.meta.written_bytes += (record.len() + HISTORY_KEY_BYTES) as u64;
-        self.overlay.add_record(revision, record.clone());
-        let key = keys::history_key(self.slot, revision);
-        self.batch.insert(&self.tables.history, &key[..], record);
+        let Pending { overlay, batch, key, .. } = &mut **self.pending.get_or_insert_default();
+        overlay.add_record(revision, record.clone());
+        batch.insert(&self.tables.history, &keys::history_key(self.slot, revision)[..], record);
         if version.deletion || is_milestone(version.version) {
-            let mut stored = std::mem::take(&mut self.key);
-            keys::index_key(&mut stored, self.slot, version.key, revision);
-            self.batch.insert(&self.tables.index, &stored[..], &b""[..]);
-            self.key = stored;
+            keys::index_key(key, self.slot, version.key, revision);
+            batch.insert(&self.tables.index, &key[..], &b""[..]);
         }
     }
 
@@ -263,7 +266,7 @@ impl Writer {
             self.attach(old_lease, key, false);
             self.attach(lease, key, true);
         }
-        self.overlay.keys.insert(key.clone(), written.current(revision));
+        self.pending.get_or_insert_default().overlay.keys.insert(key.clone(), written.current(revision));
     }
 
     /// Deletes a key that is there.
@@ -275,12 +278,12 @@ impl Writer {
             &Version { deletion: true, create: 0, version: 0, lease: 0, superseded, key, value: &[] },
         );
         self.attach(old.lease, key, false);
-        self.overlay.keys.insert(key.clone(), None);
+        self.pending.get_or_insert_default().overlay.keys.insert(key.clone(), None);
     }
 
     fn attach(&mut self, lease: i64, key: &Bytes, attached: bool) {
         if lease != 0 {
-            self.overlay.attachments.insert((lease, key.clone()), attached);
+            self.pending.get_or_insert_default().overlay.attachments.insert((lease, key.clone()), attached);
         }
     }
 
@@ -297,13 +300,17 @@ impl Writer {
     pub(crate) fn grant(&mut self, id: i64, ttl_seconds: i64) {
         self.lease_count += 1;
         let key = keys::lease_key(self.slot, LEASE, id);
-        self.batch.insert(&self.tables.lease, &key[..], ttl_seconds.to_be_bytes());
+        self.pending.get_or_insert_default().batch.insert(
+            &self.tables.lease,
+            &key[..],
+            ttl_seconds.to_be_bytes(),
+        );
     }
 
     pub(crate) fn revoke(&mut self, id: i64) {
         self.lease_count = self.lease_count.saturating_sub(1);
         let key = keys::lease_key(self.slot, LEASE, id);
-        self.batch.remove(&self.tables.lease, &key[..]);
+        self.pending.get_or_insert_default().batch.remove(&self.tables.lease, &key[..]);
     }
 
     /// All leases with their TTL in seconds, as far as committed.
@@ -328,7 +335,7 @@ impl Writer {
 
     /// The keys attached to a lease, with all that the batch has done so far.
     pub(crate) fn attached_now(&mut self, id: i64) -> Result<Vec<Bytes>, StoreError> {
-        if !self.overlay.attachments.is_empty() {
+        if self.pending.as_ref().is_some_and(|pending| !pending.overlay.attachments.is_empty()) {
             self.commit()?;
         }
         self.attached(id)
@@ -345,8 +352,10 @@ impl Writer {
             let mut key = keys::slot_prefix(self.slot).to_vec();
             key.extend_from_slice(&suffix);
             match value {
-                Some(value) => self.batch.insert(&self.tables.control, key, value),
-                None => self.batch.remove(&self.tables.control, key),
+                Some(value) => {
+                    self.pending.get_or_insert_default().batch.insert(&self.tables.control, key, value)
+                }
+                None => self.pending.get_or_insert_default().batch.remove(&self.tables.control, key),
             }
             self.control_changed = true;
         }
@@ -367,7 +376,7 @@ impl Writer {
     pub(crate) fn restore_version(&mut self, revision: Revision, version: &Version<'_>, record: &[u8]) {
         self.add_record(revision, version, Slice::from(record));
         let key = Bytes::copy_from_slice(version.key);
-        self.overlay.keys.insert(key, version.current(revision));
+        self.pending.get_or_insert_default().overlay.keys.insert(key, version.current(revision));
     }
 
     /// Takes a change over that was made elsewhere; it is newer than all that are there.
@@ -385,7 +394,7 @@ impl Writer {
             self.attach(old_lease, key, false);
             self.attach(version.lease, key, true);
         }
-        self.overlay.keys.insert(key.clone(), version.current(revision));
+        self.pending.get_or_insert_default().overlay.keys.insert(key.clone(), version.current(revision));
         Ok(())
     }
 
@@ -394,7 +403,7 @@ impl Writer {
         self.lease_count += u64::from(suffix.first() == Some(&LEASE));
         let mut key = keys::slot_prefix(self.slot).to_vec();
         key.extend_from_slice(suffix);
-        self.batch.insert(&self.tables.lease, key, value);
+        self.pending.get_or_insert_default().batch.insert(&self.tables.lease, key, value);
     }
 
     /// Takes a record of `control` over.
@@ -411,7 +420,7 @@ impl Writer {
 
     /// A write with a name was executed.
     pub(crate) fn remember(&mut self, id: WriteId, index: LogIndex, answer: &Bytes) {
-        self.once.remember(&self.tables, &mut self.batch, id, index, answer);
+        self.once.remember(&self.tables, &mut self.pending.get_or_insert_default().batch, id, index, answer);
     }
 
     /// Makes all changes so far visible to readers, atomically, with the index of the last entry that was noted.
@@ -436,42 +445,38 @@ impl Writer {
     }
 
     fn take_changes(&mut self) -> Changes {
-        let mut batch = std::mem::take(&mut self.batch);
-        for (key, current) in &self.overlay.keys {
-            keys::current_key(&mut self.key, self.slot, key);
+        let Pending { overlay, batch, key: stored, record, .. } = &mut **self.pending.get_or_insert_default();
+        for (key, current) in &overlay.keys {
+            keys::current_key(stored, self.slot, key);
             match current {
                 Some(current) => {
-                    self.record.clear();
-                    current.encode(&mut self.record);
-                    batch.insert(&self.tables.current, &self.key[..], &self.record[..]);
+                    record.clear();
+                    current.encode(record);
+                    batch.insert(&self.tables.current, &stored[..], &record[..]);
                 }
-                None => batch.remove(&self.tables.current, &self.key[..]),
+                None => batch.remove(&self.tables.current, &stored[..]),
             }
         }
-        for ((lease, key), attached) in &self.overlay.attachments {
-            self.key.clear();
-            self.key.extend_from_slice(&keys::lease_key(self.slot, ATTACHED, *lease));
-            self.key.extend_from_slice(key);
+        for ((lease, key), attached) in &overlay.attachments {
+            stored.clear();
+            stored.extend_from_slice(&keys::lease_key(self.slot, ATTACHED, *lease));
+            stored.extend_from_slice(key);
             if *attached {
-                batch.insert(&self.tables.lease, &self.key[..], &b""[..]);
+                batch.insert(&self.tables.lease, &stored[..], &b""[..]);
             } else {
-                batch.remove(&self.tables.lease, &self.key[..]);
+                batch.remove(&self.tables.lease, &stored[..]);
             }
         }
-        self.once.finish(&self.tables, &mut batch);
+        self.once.finish(&self.tables, batch);
         batch.insert(&self.tables.meta, slot::meta_key(self.slot), self.meta.encode());
-        batch
+        std::mem::take(batch)
     }
 
     fn written(&mut self) {
         self.once.committed();
-        for (key, current) in &self.overlay.keys {
+        for (key, current) in self.pending.take().iter().flat_map(|pending| &pending.overlay.keys) {
             self.tables.heads.note(self.slot, key, *current);
         }
         self.tables.committed(&mut self.commits, self.meta.applied);
-        self.snapshot = None;
-        // Most keyspaces are silent for long: none keeps room for its next changes.
-        self.overlay = Overlay::default();
-        (self.key, self.record) = (Vec::new(), Vec::new());
     }
 }
