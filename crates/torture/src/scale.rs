@@ -27,7 +27,7 @@ const AT_ONCE: usize = 64;
 /// Clients that flood one keyspace.
 const FLOOD: usize = 64;
 /// How often they come; the median counts. One stall of the disk is the p99 of a round.
-const FLOODS: usize = 3;
+const FLOODS: usize = 5;
 /// From one write to the next in the quiet keyspace.
 const QUIET_EVERY: Duration = Duration::from_millis(20);
 /// Between two tries of one write.
