@@ -1,0 +1,89 @@
+//! Commands that other stores relay to this one, and what they answer to those that this one has relayed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use pontoon_raft_core::Heard;
+use pontoon_raft_core::types::StoreId;
+use pontoon_transport::{ProposalOutcome, ProposalReply, ReceivePermit, RelayedProposal};
+use tokio::time::Instant;
+
+use super::{Shard, set_timer};
+use crate::error::ProposeError;
+use crate::group_host::RelayedCommand;
+use crate::routing::RETRY_MS;
+
+impl Shard {
+    pub(super) fn relayed(
+        &mut self,
+        now: u64,
+        from: StoreId,
+        proposals: Vec<RelayedProposal>,
+        permit: &Arc<ReceivePermit>,
+    ) {
+        for p in proposals {
+            let refusal = match self.groups.get_mut(&p.group) {
+                None => Some(ProposalOutcome::NotLeader { leader: None }),
+                Some(_) if self.failed => Some(ProposalOutcome::NotLeader { leader: None }),
+                Some(_) => None,
+            };
+            if let Some(outcome) = refusal {
+                if p.asks {
+                    // Whether the command itself was taken earlier is not known here.
+                    continue;
+                }
+                self.transport.send_proposal_reply(
+                    from,
+                    ProposalReply { group: p.group, id: p.id, term: p.term, number: p.at.number, outcome },
+                );
+                continue;
+            }
+            self.on(p.group, |host| {
+                if host.core.is_leader() {
+                    // The sender is awake and expects heartbeats, also if its command has to wait for room and the core never sees it.
+                    host.core.wake(now);
+                }
+                let permit = Some(Arc::clone(permit));
+                host.relayed.push(RelayedCommand { from, command: p, permit, spot: None });
+            });
+        }
+    }
+
+    pub(super) fn replies(&mut self, replies: Vec<ProposalReply>) {
+        let retry_at = self.clock.now() + RETRY_MS;
+        for reply in replies {
+            let Some(host) = self.groups.get_mut(&reply.group) else { continue };
+            host.core.leader_answers();
+            // The answer to an earlier attempt comes late: the command may be in the log by the one that came after it.
+            let mut waiters = host.shared.waiters.lock();
+            let waiter = waiters.get_mut(&reply.id);
+            let Some(waiter) = waiter.filter(|waiter| waiter.is_of(reply.term, reply.number)) else {
+                continue;
+            };
+            let (now, status) = (self.clock.now(), reply.outcome.status());
+            match waiter.attempt.heard(reply.term, status) {
+                Heard::Late => {}
+                Heard::HandOn => {
+                    host.relay.over(reply.number);
+                    host.arrived.push(reply.id);
+                    host.retry_at = Some(host.retry_at.map_or(retry_at, |at| at.min(retry_at)));
+                }
+                // Its fate is told by this store's own log.
+                Heard::Wait => {
+                    host.relay.in_progress(now, reply.id, reply.term, reply.number);
+                    let patience = Duration::from_millis(2 * host.core.election_timer_ms());
+                    waiter.alive_until = Some(Instant::now() + patience);
+                }
+                Heard::End(status) => {
+                    tracing::debug!(group = %reply.group, %status, outcome = ?reply.outcome, "the leader's store refuses a command");
+                    if let Some(waiter) = waiters.remove(&reply.id) {
+                        let _ = waiter.reply.send(Err(ProposeError::refused(reply.outcome)));
+                    }
+                }
+            }
+            drop(waiters);
+            // Not marked dirty: the retry waits for a new leader or for `retry_at`.
+            set_timer(&mut self.timers, host);
+        }
+    }
+}
