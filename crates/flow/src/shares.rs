@@ -34,6 +34,8 @@ const PACE_MIN: f64 = 0.005;
 const PACE_MAX: f64 = 64.0;
 /// How much of what they took is left to large tenants when they begin to step back.
 const FIRST: f64 = 0.05;
+/// And at most. A pace that is too low costs them some seconds; one that is too high is found out by slow requests of the others.
+const FIRST_MAX: f64 = 0.25;
 /// What one slow request of a small tenant takes off the pace, as a logarithm; more, if many are slow.
 const STEP: f64 = 0.2;
 const STEP_MORE: f64 = 0.5;
@@ -340,7 +342,7 @@ impl Shares {
         }
         (self.evidence, self.slow_most, self.calm, self.vain) = (0.0, self.slow, 0, 0);
         (self.uses, self.least, self.age) = (self.most, 0, 0);
-        Some((self.most * FIRST).clamp(PACE_MIN, PACE_MAX))
+        Some((self.most * FIRST).clamp(PACE_MIN, FIRST_MAX))
     }
 
     /// The next pace.
