@@ -39,6 +39,7 @@ use crate::json::JsonLayer;
 use crate::layers::{AdmissionLayer, DeadlineLayer};
 use crate::leader_leases::LeaderLeases;
 use crate::receiving::ReceivingLayer;
+use crate::reflection;
 use crate::sending::SendingLayer;
 use crate::shortcut::Shortcut;
 use crate::stage::Stages;
@@ -249,21 +250,6 @@ impl ClientServer {
         let (health, health_service) = tonic_health::server::health_reporter();
         let watching = tokio::spawn(report_health(health, self.node, self.stages, stop.clone()));
         let bound = bound.map(|name| BoundKeyspace(name.into()));
-        let reflection = |descriptors: &'static [u8]| {
-            tonic_reflection::server::Builder::configure()
-                .register_encoded_file_descriptor_set(descriptors)
-                .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-        };
-        let (v1, v1alpha) = match (
-            reflection(pontoon_proto::DESCRIPTORS).build_v1(),
-            reflection(pontoon_proto::DESCRIPTORS).build_v1alpha(),
-        ) {
-            (Ok(v1), Ok(v1alpha)) => (v1, v1alpha),
-            (Err(error), _) | (_, Err(error)) => {
-                tracing::error!(%error, "the descriptors in this build cannot be read; it does not serve clients");
-                return;
-            }
-        };
         let services = self
             .services
             .add_service(etcd.watch())
@@ -271,10 +257,8 @@ impl ClientServer {
             .add_service(etcd.maintenance())
             .add_service(etcd.restore())
             .add_service(self.forward.turns())
-            .add_service(health_service)
-            .add_service(v1)
-            .add_service(v1alpha);
-        let routes = Routes::from(services.into_axum_router().merge(self.pages));
+            .add_service(health_service);
+        let routes = Routes::from(reflection::add_to(services.into_axum_router()).merge(self.pages));
         let times = TimesLayer { times: self.times, traces: self.traces };
         let express = Express {
             admission: self.admission.clone(),

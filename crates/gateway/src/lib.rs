@@ -16,6 +16,7 @@
 //! | `receiving.rs`, `sending.rs` | memory for large requests; how answers are sent |
 //! | `files.rs` | how many files may be open, and who gets them |
 //! | `health.rs`, `health/` | pages for probes, and metrics |
+//! | `reflection.rs` | what tells tools of the calls |
 //! | `stage.rs` | how far a store that starts has come |
 //! | `channels.rs`, `leader_leases.rs` | connections to other stores' listeners; leases whose leader is there |
 //! | `forward.rs`, `lookup.rs` | requests for keyspaces that are elsewhere, or not known here yet |
@@ -49,6 +50,7 @@ mod leader_leases;
 mod lookup;
 mod outlived;
 mod receiving;
+mod reflection;
 mod request_text;
 mod rights;
 mod sending;

@@ -47,7 +47,7 @@ pub struct Side {
 }
 
 /// How often another store is asked whether it is still there, on a connection that requests are passed on by: a store that is cut off
-/// never says that the connection is over. Not more often than stores bear it (`pings.rs`).
+/// never says that the connection is over. Not more often than stores bear it (`http2/src/pings.rs`).
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(6);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 

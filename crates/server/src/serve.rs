@@ -1,5 +1,6 @@
 //! `pontoon serve`: runs a store.
 
+use std::convert::Infallible;
 use std::io::Read;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -39,7 +40,12 @@ pub(crate) fn run(args: ServeArgs, failure_test: Option<Injection>) -> anyhow::R
     vitals::count_panics();
     let began = Instant::now();
     let served = runtime.block_on(async {
-        match compose::serve(config).await {
+        // This thread has read the log, and has pages of its own.
+        let served = tokio::select! {
+            served = compose::serve(config) => served,
+            never = give_memory_back() => match never {},
+        };
+        match served {
             Ok(()) => Ok(()),
             Err(error) => restart::after(error, began, outlet::flush).await,
         }
@@ -53,11 +59,11 @@ pub(crate) fn run(args: ServeArgs, failure_test: Option<Injection>) -> anyhow::R
 /// The allocator tidies up only while it is used: it looks for a thread's empty pages after 10,000 slow allocations, and returns pages to
 /// the system when it frees another one. A store that has come to rest would keep all that it had when it was busy. (To ask for that
 /// directly takes `unsafe`.)
-async fn give_memory_back() {
+async fn give_memory_back() -> Infallible {
     // None is written to.
     let allocate = |bytes| drop(std::hint::black_box(Vec::<u8>::with_capacity(bytes)));
     loop {
-        tokio::time::sleep(Duration::from_secs(3)).await;
+        tokio::time::sleep(Duration::from_secs(4)).await;
         // Above 1 KiB each takes the slow way; a megabyte has a page of its own.
         (0..10_000).for_each(|_| allocate(2 << 10));
         allocate(1 << 20);

@@ -23,7 +23,8 @@ pub struct Options {
     /// How many bytes a round may hold before the batches behind it wait for the next one; 8 MiB. A single larger batch
     /// is still one round. Too large makes the slowest answer of a round slow.
     pub round_bytes_max: u64,
-    /// sled's page cache, in bytes; 16 MiB. Only cold entries and metadata live there.
+    /// sled's page cache, in bytes as they are on disk; 4 MiB. Only cold entries and metadata live there, and small ones take
+    /// several times as much in memory.
     pub cold_cache_bytes: u64,
     /// How large sled's file may be, in bytes, beyond eight times what is in it, before it is written anew; 64 MiB. Too
     /// small, and it is written anew often; too large, and a disk holds that much of nothing.
@@ -46,7 +47,7 @@ impl Default for Options {
             kept_segments_max: 128,
             cache_bytes: 16 << 20,
             round_bytes_max: 8 << 20,
-            cold_cache_bytes: 16 << 20,
+            cold_cache_bytes: 4 << 20,
             cold_slack_bytes: 64 << 20,
             checkpoint_bytes_per_second: 32 << 20,
             space_reserve_bytes: 64 << 20,

@@ -129,7 +129,10 @@ impl Groups {
         self.ends.keys().filter_map(|(_, group)| self.get(group))
     }
 
-    pub(super) fn insert(&mut self, record: GroupRecord) {
+    pub(super) fn insert(&mut self, mut record: GroupRecord) {
+        // What was decoded has room for more.
+        record.founders.shrink_to_fit();
+        record.replicas.shrink_to_fit();
         self.put(Arc::new(record));
     }
 
