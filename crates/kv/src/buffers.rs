@@ -29,6 +29,9 @@ const ALL_EVERY: Duration = Duration::from_secs(5);
 /// What a buffer may keep while nothing is written, in bytes. Less would be many small files.
 const REST_BYTES: u64 = 256 << 10;
 
+/// No record has it: keys begin with the length of a number.
+const NO_KEY: [u8; 1] = [0xff];
+
 /// The room that writing the buffers to files and merging those may take for a while, in bytes, beside what the log keeps in reserve.
 const ROOM_BYTES: u64 = 160 << 20;
 
@@ -96,6 +99,26 @@ impl Buffers {
     pub(crate) fn rest(&self) {
         if self.has_room() {
             self.empty_from(REST_BYTES);
+            if !self.goes_to_files() && self.kept_bytes() >= REST_BYTES {
+                self.let_go();
+            }
+        }
+    }
+
+    /// Of buffers that are in files, and still in memory.
+    fn kept_bytes(&self) -> u64 {
+        let kept = |Buffer { table, .. }: &Buffer| {
+            table.tree.version_memtable_size_sum().saturating_sub(table.tree.active_memtable().size())
+        };
+        self.tables.iter().map(kept).sum()
+    }
+
+    /// The engine drops such buffers only when it empties the next one, of any table. So it is given one that changes nothing.
+    fn let_go(&self) {
+        if let Some(Buffer { table, .. }) = self.tables.last()
+            && table.remove(NO_KEY).is_ok()
+        {
+            empty(table);
         }
     }
 
@@ -180,7 +203,18 @@ mod tests {
         let mut buffers = Buffers::new(db, dir.path().to_owned(), limits, u64::MAX);
         buffers.room_bytes = 0;
         buffers.rest();
-        assert_eq!(tables.map(|table| table.tree.active_memtable().is_empty()), [true, false]);
+        assert_eq!(tables.each_ref().map(|table| table.tree.active_memtable().is_empty()), [true, false]);
+        while buffers.goes_to_files() {
+            std::thread::yield_now();
+        }
+        assert!(buffers.kept_bytes() >= REST_BYTES, "the engine has learnt to drop them by itself");
+        // It may be merging again, and then nothing is done.
+        let began = Instant::now();
+        while buffers.kept_bytes() >= REST_BYTES {
+            assert!(began.elapsed() < Duration::from_secs(60), "they stay in memory");
+            buffers.rest();
+        }
+        assert_eq!(tables.map(|table| table.len().unwrap()), [1, 1]);
     }
 
     /// (Writers filled the channel of the engine's only worker while it was busy, and it waited for room there for ever: nothing was
