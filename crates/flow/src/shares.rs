@@ -358,8 +358,8 @@ impl Shares {
         } else {
             1.0
         };
-        // What nobody makes use of need not grow.
-        let grows = before < 4.0 * self.uses;
+        // What nobody makes use of must not grow: a flood that comes back after a pause would find no bound.
+        let grows = before < 4.0 * self.most;
         let pace = if change < 1.0 || grows { (before * change).clamp(PACE_MIN, PACE_MAX) } else { before };
         self.least = if pace > 2.0 * PACE_MIN { 0 } else { self.least + 1 };
         if pace > PACE_MIN {

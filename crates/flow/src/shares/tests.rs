@@ -274,3 +274,14 @@ fn weight_is_a_larger_share() {
     let (_, got) = store.play(200, &[&[(1, 4, 64.0), (2, 1, 64.0)][..], &quiet()[..]].concat());
     assert!(got[0] > 3.9 * got[1], "{got:?}");
 }
+
+/// (It grew to sixty times as much in the pause, and the next flood took seconds to be held again.)
+#[test]
+fn a_pace_does_not_grow_while_the_flood_pauses() {
+    let mut store = Store::new();
+    store.play(50, &quiet());
+    store.play(20, &[&[(1, 1, 64.0)][..], &quiet()[..]].concat());
+    let before = store.paces[&GroupId(1)];
+    store.play(80, &[]);
+    assert!(store.paces[&GroupId(1)] < 2.0 * before, "{before} became {:?}", store.paces);
+}
