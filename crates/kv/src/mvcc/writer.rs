@@ -351,11 +351,10 @@ impl Writer {
         for (suffix, value) in writes {
             let mut key = keys::slot_prefix(self.slot).to_vec();
             key.extend_from_slice(&suffix);
+            let batch = &mut self.pending.get_or_insert_default().batch;
             match value {
-                Some(value) => {
-                    self.pending.get_or_insert_default().batch.insert(&self.tables.control, key, value)
-                }
-                None => self.pending.get_or_insert_default().batch.remove(&self.tables.control, key),
+                Some(value) => batch.insert(&self.tables.control, key, value),
+                None => batch.remove(&self.tables.control, key),
             }
             self.control_changed = true;
         }
