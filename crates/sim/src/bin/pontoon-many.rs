@@ -44,7 +44,7 @@ struct Arguments {
     #[arg(long, default_value_t = 80)]
     open_us: u64,
     /// Keyspaces that are made in a second: the registry's group decides on all of them.
-    #[arg(long, default_value_t = 5_800)]
+    #[arg(long, default_value_t = 8_000)]
     made_a_second: usize,
     /// Replicas that move to another store in a second, in the whole cluster.
     #[arg(long, default_value_t = 50)]
