@@ -1,6 +1,7 @@
 //! Stores that leave or are kicked, and the replicas that move because of it.
 
 use pontoon_cluster::{is_settled, observed};
+use pontoon_kv::consensus::DIALLED_AGAIN;
 use pontoon_node::meta::{ReplicaState, may_go, meta_command};
 use pontoon_proto::v1 as api;
 use tonic::Status;
@@ -34,8 +35,13 @@ impl AdminService {
     }
 
     async fn remove(&self, store: u64, kick: bool) -> Result<(), Status> {
-        may_go(&self.registry(), &observed(&self.node), store)
-            .map_err(|why| Status::failed_precondition(format!("store {store:016x} cannot go now: {why}")))?;
+        let look = || may_go(&self.registry(), &observed(&self.node), store);
+        if look().is_err() {
+            tokio::time::sleep(DIALLED_AGAIN).await;
+            look().map_err(|why| {
+                Status::failed_precondition(format!("store {store:016x} cannot go now: {why}"))
+            })?;
+        }
         let remove = meta_command::RemoveStore { store, kick };
         let reply = self.change(meta_command::Change::RemoveStore(remove)).await?;
         match reply {

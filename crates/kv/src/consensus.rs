@@ -15,6 +15,10 @@ use tonic::{Request, Status, Streaming};
 
 use crate::error::outcome;
 
+/// A store that has just said that it is ready is in touch with the others within this time. Before one is refused to go for want of
+/// them, it is looked once more.
+pub const DIALLED_AGAIN: Duration = Duration::from_secs(1);
+
 /// A group's replica on this store, as far as clients may know.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaStatus {

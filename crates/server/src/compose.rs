@@ -143,6 +143,8 @@ impl Store {
             revivals: Revivals::default(),
             followed: Followed::default(),
         };
+        // Before the peers' listener serves: a store that dials meanwhile would be refused as a stranger, and pause.
+        reconciler.dial(&known);
         let store = Self {
             peers: PeerServer::start(
                 &node,
@@ -163,7 +165,6 @@ impl Store {
             tasks,
             stop,
         };
-        reconciler.dial(&known);
         store.background(positions.tell_all());
         store.background(seek(
             store.node.clone(),

@@ -12,7 +12,7 @@ use pontoon_raft_core::types::StoreId;
 use tonic::{Request, Response, Status};
 
 use super::EtcdServices;
-use crate::consensus::{Consensus, MemberChange, MemberChangeError, MemberInfo, propose_status, read_status};
+use crate::consensus::{Consensus, DIALLED_AGAIN, MemberChange, MemberChangeError, MemberInfo, propose_status, read_status};
 use crate::keyspace::{dialled_address, url_for_client};
 use crate::mvcc::state::Keyspace;
 
@@ -74,7 +74,10 @@ impl<C: Consensus> Cluster for EtcdServices<C> {
         let dialled = dialled(&request);
         let store = StoreId(request.get_ref().id);
         if !self.consensus().may_lose(store) {
-            return Err(Status::unavailable("etcdserver: unhealthy cluster"));
+            tokio::time::sleep(DIALLED_AGAIN).await;
+            if !self.consensus().may_lose(store) {
+                return Err(Status::unavailable("etcdserver: unhealthy cluster"));
+            }
         }
         self.change(MemberChange::Remove(store)).await?;
         let members = self.member_infos(&keyspace, dialled.as_deref());

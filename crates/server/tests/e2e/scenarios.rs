@@ -406,6 +406,10 @@ async fn torture(n: usize) {
         cluster.restart(*victim);
         load.progress(10).await;
     }
+    // From its first moment a store knows those that it knew before.
+    for store in &there {
+        assert!(!cluster.log(*store).contains("REFUSAL_UNKNOWN_STORE"), "{}", cluster.log(*store));
+    }
     // The victim leaves, and comes anew with a new directory.
     for victim in victims {
         let asked = ["leave", "--wait", "60s"];
