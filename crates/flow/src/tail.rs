@@ -54,7 +54,10 @@ impl Tail {
             self.0 = Some(Known { mean: lately, bound: MEANS_FIRST * lately, within: 0.0 });
             return;
         };
+        let before = *mean;
         *mean += (lately - *mean) * (count / MEAN_OF).min(1.0) * weight;
+        // The bound goes with the mean: after a busy time it would be too high for many seconds, in which nobody steps back.
+        *bound *= ((*mean + SLACK_MICROS) / (before + SLACK_MICROS)).powf(weight);
         *within = if slow > 0 { 0.0 } else { *within + count * weight };
         let falls = BEYOND * count * (1.0 + FASTER * BEYOND * *within);
         *bound *= (STEP * (slow as f64 - falls) * weight).clamp(-STEP_MAX, STEP_MAX).exp();
@@ -101,6 +104,17 @@ mod tests {
         (0..60).for_each(|_| tail.learn(7, 9_800, 0, 1.0));
         let bound = tail.slow_micros().expect("it has learnt");
         assert!(bound < 50_000.0, "{bound}");
+    }
+
+    #[test]
+    fn the_bound_of_a_busy_time_is_gone_after_some_hundred_requests() {
+        let mut tail = Tail::default();
+        (0..100).for_each(|_| tail.learn(200, 2_000_000, 1, 1.0));
+        assert!(tail.slow_micros() > Some(30_000.0));
+        // Now they take a fifth of that, and one in a hundred goes beyond the bound, as it should.
+        (1..=60).for_each(|n| tail.learn(5, 10_000, u64::from(n % 20 == 0), 1.0));
+        let bound = tail.slow_micros().expect("it has learnt");
+        assert!(bound < 15_000.0, "{bound}");
     }
 
     #[test]
