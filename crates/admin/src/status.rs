@@ -116,7 +116,7 @@ impl AdminService {
     fn leftovers(&self, registry: &Registry) -> Option<u64> {
         let log = self.node.log();
         let is_gone = |group: &GroupId| match registry.group(*group) {
-            Some(record) => log.group(*group).is_some_and(|here| record.has_removed(here.replica)),
+            Some(record) => log.replica(*group).is_some_and(|here| record.has_removed(here)),
             None => registry.is_deleted(*group),
         };
         let mut left: BTreeSet<_> = log.groups().into_iter().filter(is_gone).collect();

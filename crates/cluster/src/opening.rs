@@ -77,7 +77,7 @@ impl Reconciler {
             match registry.groups.get(&id) {
                 None => {
                     self.directory.remove(GroupId(id));
-                    if registry.is_deleted(GroupId(id)) && self.node.log().group(GroupId(id)).is_some() {
+                    if registry.is_deleted(GroupId(id)) && self.node.log().replica(GroupId(id)).is_some() {
                         deleted.push(GroupId(id));
                     }
                 }
@@ -148,7 +148,7 @@ impl Reconciler {
     async fn look(&self, record: &GroupRecord) -> Look {
         let (group, store) = (record.id(), self.node.store());
         let own = record.on(store.0).map(|r| r.id());
-        let mut here = self.node.log().group(group).map(|state| state.replica);
+        let mut here = self.node.log().replica(group);
         if let Some(removed) = here.filter(|replica| record.has_removed(*replica)) {
             if DESTROYED.tells() {
                 tracing::info!(%group, name = record.name, replica = %removed, "destroys a replica that was removed");

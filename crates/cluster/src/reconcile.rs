@@ -237,7 +237,7 @@ impl Reconciler {
         let without_log = move || {
             engine
                 .groups()
-                .map(|all| all.into_iter().filter(|group| log.group(*group).is_none()).collect::<Vec<_>>())
+                .map(|all| all.into_iter().filter(|group| log.replica(*group).is_none()).collect::<Vec<_>>())
         };
         let listed = self.beside_woken(registry, tokio::task::spawn_blocking(without_log)).await;
         let states = match listed {

@@ -44,8 +44,8 @@ pub struct NodeConfig {
     /// A leader keeps at most this much of the log for a slow follower; past it, the follower gets a snapshot.
     /// Default 64 MiB.
     pub keep_bytes_for_slow_follower: u64,
-    /// A group that has had nothing to do for this long stops its timers and heartbeats; up to ten times sooner while
-    /// hundreds are awake. Default 3 s.
+    /// A group that has had nothing to do for this long stops its timers and heartbeats; up to thirty times sooner while
+    /// hundreds are awake, which is before its next heartbeat. Default 3 s.
     pub quiesce_after: Option<Duration>,
     /// What flow control governs; it can be switched while the store runs. Off: a slow follower is sent what its connection takes.
     /// Default: elastic work only.
@@ -65,7 +65,7 @@ impl NodeConfig {
     /// [`NodeConfig::quiesce_after`] in milliseconds, while so many groups of a shard are awake.
     pub(crate) fn quiesce_after_ms(&self, awake: usize) -> Option<u64> {
         let usual = u64::try_from(self.quiesce_after?.as_millis()).unwrap_or(u64::MAX);
-        Some(usual / (awake as u64).div_ceil(AWAKE_MANY).saturating_pow(2).clamp(1, 10))
+        Some(usual / (awake as u64).div_ceil(AWAKE_MANY).saturating_pow(3).clamp(1, 30))
     }
 
     /// The defaults for this store.
@@ -103,7 +103,7 @@ mod tests {
     fn groups_fall_silent_sooner_while_many_are_awake() {
         let mut config = NodeConfig::new(StoreId(1));
         let after = [0, 256, 500, 100_000].map(|awake| config.quiesce_after_ms(awake));
-        assert_eq!(after, [3000, 3000, 750, 300].map(Some));
+        assert_eq!(after, [3000, 3000, 375, 100].map(Some));
         config.quiesce_after = None;
         assert_eq!(config.quiesce_after_ms(100_000), None);
     }

@@ -1,7 +1,8 @@
 //! The index: the state of each group, and where its entries are.
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::ops::Range;
+use std::sync::Arc;
 
 use pontoon_raft_core::types::{GroupId, HardState, LogIndex, ReplicaId, SnapshotMeta, Term};
 
@@ -76,7 +77,7 @@ pub(crate) struct GroupIndex {
     /// The entry before the log's first one: index, term, and the whole `SnapshotMeta` encoded.
     base_index: LogIndex,
     base_term: Term,
-    base: Box<[u8]>,
+    base: Arc<[u8]>,
     /// One for each entry; the first is at `base_index + 1`.
     places: VecDeque<Place>,
     /// Where each term begins. Runs wholly at or before `base_index` are dropped.
@@ -87,10 +88,10 @@ pub(crate) struct GroupIndex {
     pub(crate) begins_later: bool,
 }
 
-fn encode_meta(meta: &SnapshotMeta) -> Box<[u8]> {
+fn encode_meta(meta: &SnapshotMeta) -> Arc<[u8]> {
     let mut out = Vec::with_capacity(128);
     codec::put_snapshot(&mut out, meta);
-    out.into_boxed_slice()
+    out.into()
 }
 
 impl GroupIndex {
@@ -126,6 +127,15 @@ impl GroupIndex {
             group.push_place(place);
         }
         group
+    }
+
+    /// A copy that takes no more memory than it needs. Many logs begin alike: `bases` has those that were seen.
+    pub(crate) fn packed(&self, bases: &mut HashSet<Arc<[u8]>>) -> Self {
+        let base = bases.get(&self.base).cloned().unwrap_or_else(|| {
+            bases.insert(Arc::clone(&self.base));
+            Arc::clone(&self.base)
+        });
+        Self { base, places: self.places.iter().copied().collect(), terms: self.terms.clone(), ..*self }
     }
 
     pub(crate) fn first_index(&self) -> LogIndex {

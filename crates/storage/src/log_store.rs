@@ -239,6 +239,11 @@ impl LogStore {
         Some(self.inner.shared.lock().groups.get(&group)?.state())
     }
 
+    /// The replica of a group that lives here: much less work than its whole [state](Self::group).
+    pub fn replica(&self, group: GroupId) -> Option<ReplicaId> {
+        Some(self.inner.shared.lock().groups.get(&group)?.replica)
+    }
+
     /// Which segment of the journal is written to. Grows each time the journal goes on in the next one.
     pub fn segment(&self) -> u32 {
         self.inner.shared.segment.load(Relaxed)

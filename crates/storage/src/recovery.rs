@@ -29,6 +29,10 @@ use scan::{Files, Scanned};
 /// The first segment of a new store is at most this large, so that many stores can be made quickly.
 const FIRST_SEGMENT_BYTES_MAX: u64 = 4 << 20;
 
+/// sled keeps a little of each page that it has read, scattered over all the memory that the reading took. After more keys than this it
+/// is opened anew, which gives that back.
+const READ_KEYS_KEPT_MAX: u64 = 10_000;
+
 /// The findings of opening.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
@@ -91,10 +95,14 @@ pub(crate) fn open(disk: Arc<dyn Disk>, options: Options) -> Result<Recovered, O
         read_from_disk(&*disk, &place, marker.cold_generation)?;
     }
     let files = Files::read(&*disk, &marker)?;
-    let cold = open_cold(&place, marker.cold_generation, true)?;
+    let mut cold = open_cold(&place, marker.cold_generation, true)?;
     let mut replay = Replay::default();
     let name = place.name(marker.cold_generation);
     let contents = replay.load_cold(&*cold, &marker, &name, files.entries_max())?;
+    if contents.keys > READ_KEYS_KEPT_MAX {
+        drop(cold);
+        cold = open_cold(&place, marker.cold_generation, true)?;
+    }
     let scanned = scan::run(&files, &marker, |change| replay.apply(change))?;
     let tier = ColdTier::new(place, marker.cold_generation, cold, contents);
     finish(disk, tier, options, marker, header, replay, files, scanned, created, opened)

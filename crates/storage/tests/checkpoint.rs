@@ -54,6 +54,43 @@ fn idle_groups_do_not_hold_segments() {
     }
 }
 
+/// After so many keys sled is opened a second time, to give back what the reading took.
+#[test]
+fn thousands_of_idle_groups_come_back_from_the_cold_tier_and_take_little_memory() {
+    const GROUPS: u64 = 6000;
+    let dir = tempfile::tempdir().unwrap();
+    let mut options = small();
+    (options.segment_bytes, options.checkpoint_bytes_per_second) = (256 << 10, 1 << 30);
+    let (store, _) = LogStore::open(dir.path(), options.clone()).unwrap();
+    for first in (2..GROUPS + 2).step_by(100) {
+        put(&store, (first..first + 100).flat_map(|g| [create(g), append(g, 1, 1, 1, 20)]).collect())
+            .unwrap();
+    }
+    put(&store, vec![create(1)]).unwrap();
+    let mut last = 0;
+    let mut move_to_cold = |store: &LogStore, entries| {
+        until("the entries are in sled", || {
+            put(store, vec![append(1, last + 1, 1, 1, 30_000)]).unwrap();
+            last += 1;
+            compact_to(store, 1, last);
+            store.stats().checkpoint_entries >= entries
+        });
+    };
+    move_to_cold(&store, GROUPS);
+    drop(store);
+    let (store, _) = LogStore::open(dir.path(), options.clone()).unwrap();
+    assert!(store.index_bytes() / GROUPS < 350, "{} bytes", store.index_bytes());
+    put(&store, vec![append(2, 2, 1, 1, 20)]).unwrap();
+    move_to_cold(&store, 1);
+    drop(store);
+    let (store, report) = LogStore::open(dir.path(), options).unwrap();
+    assert_eq!(report.groups as u64, GROUPS + 1);
+    assert_eq!(all_entries(&store, 2), [entry(2, 1, 1, 20), entry(2, 2, 1, 20)]);
+    for group in 3..GROUPS + 2 {
+        assert_eq!(all_entries(&store, group), [entry(group, 1, 1, 20)]);
+    }
+}
+
 /// How many entries each round of the next test appends.
 fn entries_per_round() -> u64 {
     std::env::var("PONTOON_SPACE_ENTRIES").map_or(20_000, |n| n.parse().unwrap())

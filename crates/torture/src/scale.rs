@@ -110,6 +110,7 @@ async fn measure(arguments: &ScaleArguments, keyspaces: u64, table: &mut Table) 
         drop(flood);
         tokio::time::sleep(length / 4).await;
         let (alone, beside) = (alone.as_secs_f64() * 1e3, beside.as_secs_f64() * 1e3);
+        println!("    a round: {alone:.1} ms alone, {beside:.1} ms beside the flood");
         rounds.push((beside / alone.max(1e-3), alone, beside));
     }
     rounds.sort_by(|a, b| a.0.total_cmp(&b.0));

@@ -71,7 +71,7 @@ impl Replicas for ReplicasService {
         let ReplaceRequest { cluster, group, replica_number, index } = request.into_inner();
         check_cluster(self.cluster, cluster)?;
         let group = GroupId(group);
-        let here = self.node.log().group(group).map(|state| state.replica.number);
+        let here = self.node.log().replica(group).map(|replica| replica.number);
         if here != Some(replica_number) {
             return Err(Status::not_found(format!("replica {replica_number} of group {group} is not here")));
         }

@@ -39,7 +39,7 @@ impl Node {
             openings.iter().map(|Opening { group, voters, machine }| -> Result<bool, OpenGroupError> {
                 if !seen.insert(*group)
                     || self.shared(*group).is_some()
-                    || self.inner.log.group(*group).is_some()
+                    || self.inner.log.replica(*group).is_some()
                 {
                     return Ok(false);
                 }

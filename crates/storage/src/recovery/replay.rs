@@ -3,7 +3,7 @@
 //! The cold tier knows each group as of some batch, and the journal usually begins before that one. Up to that batch the
 //! journal only tells where entries lie; after it, every rule of the log is checked as it is when a batch is submitted.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use bytes::Bytes;
 use pontoon_raft_core::GroupMap;
@@ -302,7 +302,7 @@ impl Replay {
     /// Checks that every log is whole.
     pub(crate) fn finish(self) -> Result<Outcome, OpenError> {
         let mut groups = GroupMap::with_capacity_and_hasher(self.groups.len(), Default::default());
-        let mut entries = 0;
+        let (mut entries, mut bases) = (0, HashSet::new());
         for (id, group) in self.groups {
             let group = match group {
                 Group::Live(group) => group,
@@ -325,7 +325,7 @@ impl Replay {
                 return Err(OpenError::Group { group: id.0, what });
             }
             entries += group.last_index().0 + 1 - group.first_index().0;
-            groups.insert(id, Box::new(group));
+            groups.insert(id, Box::new(group.packed(&mut bases)));
         }
         let mut garbage = self.garbage;
         for (group, index) in self.cold_entries {
