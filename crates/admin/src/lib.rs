@@ -37,6 +37,7 @@ mod memory;
 mod operators;
 mod owners;
 mod placement;
+mod reflection;
 mod status;
 
 pub use health::HealthFacts;
@@ -243,9 +244,9 @@ impl AdminService {
     }
 }
 
-/// All services of the admin API, and those of etcd's that are seldom asked.
+/// All services of the admin API, those of etcd's that are seldom asked, and reflection.
 pub fn routes(admin: AdminService, etcd: &EtcdServices<NodeConsensus>) -> Routes {
-    Routes::new(AdminServer::new(admin.clone()))
+    let routes = Routes::new(AdminServer::new(admin.clone()))
         .add_service(KeyspacesServer::new(admin.clone()))
         .add_service(OperatorsServer::new(admin.clone()))
         .add_service(LimitsServer::new(admin))
@@ -253,6 +254,9 @@ pub fn routes(admin: AdminService, etcd: &EtcdServices<NodeConsensus>) -> Routes
         .add_service(etcd.cluster())
         .add_service(etcd.election())
         .add_service(etcd.lock())
+        .add_service(etcd.maintenance())
+        .add_service(etcd.restore());
+    reflection::add_to(routes.into_axum_router()).into()
 }
 
 fn not_moved() -> Status {

@@ -1,4 +1,4 @@
-//! One client listener: the etcd services, those of the store, health and reflection, and the pages for plain HTTP, behind the
+//! One client listener: the etcd services, those of the store, health, and the pages for plain HTTP, behind the
 //! tower layers.
 
 use std::convert::Infallible;
@@ -39,7 +39,6 @@ use crate::json::JsonLayer;
 use crate::layers::{AdmissionLayer, DeadlineLayer};
 use crate::leader_leases::LeaderLeases;
 use crate::receiving::ReceivingLayer;
-use crate::reflection;
 use crate::sending::SendingLayer;
 use crate::shortcut::Shortcut;
 use crate::stage::Stages;
@@ -86,7 +85,7 @@ pub struct Served {
     pub stages: Stages,
     /// The services of etcd.
     pub etcd: EtcdServices<NodeConsensus>,
-    /// The gRPC services of this store besides, with those of etcd's that nobody waits for: `Auth`, `Cluster`, `Election` and `Lock`.
+    /// The gRPC services of this store besides, with those of etcd's that nobody waits for: all but `KV`, `Watch` and `Lease`.
     pub services: Routes,
     /// What plain HTTP gets.
     pub pages: axum::Router,
@@ -254,11 +253,9 @@ impl ClientServer {
             .services
             .add_service(etcd.watch())
             .add_service(etcd.lease())
-            .add_service(etcd.maintenance())
-            .add_service(etcd.restore())
             .add_service(self.forward.turns())
             .add_service(health_service);
-        let routes = Routes::from(reflection::add_to(services.into_axum_router()).merge(self.pages));
+        let routes = Routes::from(services.into_axum_router().merge(self.pages));
         let times = TimesLayer { times: self.times, traces: self.traces };
         let express = Express {
             admission: self.admission.clone(),

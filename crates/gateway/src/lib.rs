@@ -16,7 +16,6 @@
 //! | `receiving.rs`, `sending.rs` | memory for large requests; how answers are sent |
 //! | `files.rs` | how many files may be open, and who gets them |
 //! | `health.rs`, `health/` | pages for probes, and metrics |
-//! | `reflection.rs` | what tells tools of the calls |
 //! | `stage.rs` | how far a store that starts has come |
 //! | `channels.rs`, `leader_leases.rs` | connections to other stores' listeners; leases whose leader is there |
 //! | `forward.rs`, `lookup.rs` | requests for keyspaces that are elsewhere, or not known here yet |
@@ -50,7 +49,6 @@ mod leader_leases;
 mod lookup;
 mod outlived;
 mod receiving;
-mod reflection;
 mod request_text;
 mod rights;
 mod sending;

@@ -38,6 +38,11 @@ struct Replica {
     term: Term,
     last: LogIndex,
     silence: Option<Box<Silence>>,
+}
+
+/// A replica that is to be opened.
+#[derive(Debug, Default)]
+struct Needed {
     need: Option<Need>,
     kept: Vec<Message>,
 }
@@ -45,6 +50,8 @@ struct Replica {
 #[derive(Debug, Default)]
 struct State {
     replicas: BTreeMap<GroupId, Replica>,
+    /// Apart from the others, which are many more.
+    needed: BTreeMap<GroupId, Needed>,
     /// Those that were woken and not handed to the host yet, by [`Need`].
     woken: [VecDeque<GroupId>; 2],
     kept_bytes: u64,
@@ -73,8 +80,13 @@ impl Dormant {
     }
 
     pub(crate) fn add(&self, group: GroupId, term: Term, last: LogIndex) {
-        let replica = Replica { term, last, silence: None, need: None, kept: Vec::new() };
+        let replica = Replica { term, last, silence: None };
         self.lock().replicas.entry(group).or_insert(replica);
+    }
+
+    /// Whether a replica is dormant, or was and is not open yet.
+    pub(crate) fn has(&self, group: GroupId) -> bool {
+        self.lock().replicas.contains_key(&group)
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -83,7 +95,8 @@ impl Dormant {
 
     /// The last entry of a replica that nobody has woken.
     pub(crate) fn last(&self, group: GroupId) -> Option<LogIndex> {
-        self.lock().replicas.get(&group).filter(|replica| replica.need.is_none()).map(|replica| replica.last)
+        let state = self.lock();
+        state.replicas.get(&group).filter(|_| !state.needed.contains_key(&group)).map(|replica| replica.last)
     }
 
     /// The replicas from this group on, with their last entries.
@@ -108,9 +121,12 @@ impl Dormant {
     /// Returns whether the replica is still to be opened.
     pub(crate) fn wake(&self, group: GroupId, need: Need) -> bool {
         let mut state = self.lock();
-        let Some(replica) = state.replicas.get_mut(&group) else { return false };
-        if replica.need < Some(need) {
-            replica.need = Some(need);
+        if !state.replicas.contains_key(&group) {
+            return false;
+        }
+        let needed = state.needed.entry(group).or_default();
+        if needed.need < Some(need) {
+            needed.need = Some(need);
             state.woken[need as usize].push_back(group);
             self.woken.notify_one();
         }
@@ -120,13 +136,13 @@ impl Dormant {
     /// Takes a message for a group that is not open; gives it back if the group is none of these.
     pub(crate) fn receive(&self, group: GroupId, message: Message) -> Option<Message> {
         let mut state = self.lock();
-        let State { replicas, kept_bytes, .. } = &mut *state;
+        let State { replicas, needed, kept_bytes, .. } = &mut *state;
         let Some(replica) = replicas.get_mut(&group) else { return Some(message) };
         let need = match message.body {
             Body::Heartbeat(Heartbeat { quiesce: true, leader_commit, round })
                 if (message.term, leader_commit) == (replica.term, replica.last)
                     && message.doubt.is_none()
-                    && replica.need.is_none() =>
+                    && !needed.contains_key(&group) =>
             {
                 replica.silence = Some(Box::new(Silence { from: message.from, to: message.to, round }));
                 return None;
@@ -137,10 +153,11 @@ impl Dormant {
         // That word is out of date, and would make the replica refuse its vote for an election timer.
         replica.silence = None;
         let bytes = size_bytes(&message);
-        if replica.kept.len() < KEPT_OF_GROUP_MAX && *kept_bytes + bytes <= KEPT_BYTES_MAX {
+        let kept = &mut needed.entry(group).or_default().kept;
+        if kept.len() < KEPT_OF_GROUP_MAX && *kept_bytes + bytes <= KEPT_BYTES_MAX {
             *kept_bytes += bytes;
-            replica.kept.reserve_exact(1);
-            replica.kept.push(message);
+            kept.reserve_exact(1);
+            kept.push(message);
         }
         drop(state);
         self.wake(group, need);
@@ -169,7 +186,8 @@ impl Dormant {
     /// The replica is open, or destroyed. Returns what it was told meanwhile; `None`: it was not dormant.
     pub(crate) fn end(&self, group: GroupId) -> Option<Vec<Message>> {
         let mut state = self.lock();
-        let Replica { term, last, silence, mut kept, .. } = state.replicas.remove(&group)?;
+        let Replica { term, last, silence } = state.replicas.remove(&group)?;
+        let mut kept = state.needed.remove(&group).unwrap_or_default().kept;
         state.kept_bytes -= kept.iter().map(size_bytes).sum::<u64>();
         if let Some(Silence { from, to, round }) = silence.map(|silence| *silence) {
             let body = Body::Heartbeat(Heartbeat { leader_commit: last, round, quiesce: true });

@@ -16,7 +16,7 @@ impl Features {
         self.0.write().unwrap_or_else(PoisonError::into_inner).insert(store, features);
     }
 
-    fn of(&self, store: StoreId) -> Option<u64> {
+    pub(crate) fn of(&self, store: StoreId) -> Option<u64> {
         self.0.read().unwrap_or_else(PoisonError::into_inner).get(&store).copied()
     }
 

@@ -219,6 +219,11 @@ impl GroupFlow {
         }
     }
 
+    /// Whether reads are to cause rounds of heartbeats in any case, for [`GroupFlow::tell_commit`].
+    pub(crate) fn needs_heartbeats(&self) -> bool {
+        self.berths.is_busy()
+    }
+
     /// This leader is about to write these entries.
     pub(crate) fn leads_with(&mut self, now: u64, entries: &[Entry]) {
         for entry in entries {

@@ -37,6 +37,7 @@ impl Node {
             let timer = Duration::from_millis(self.config().election_timer_ms);
             let patience = timer.min(ROLL_CALL_TIMER_MAX) + ROLL_CALL_MARGIN;
             let _ = tokio::time::timeout(patience, self.roll_call(to)).await;
+            self.outlast_promises().await;
         } else {
             lineages.introduce(to).await?;
         }

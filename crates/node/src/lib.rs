@@ -86,6 +86,7 @@ mod inbound;
 mod injected;
 mod introduction;
 mod lags;
+mod leases;
 mod line;
 pub mod lineage;
 mod link_timers;

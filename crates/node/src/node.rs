@@ -5,18 +5,18 @@ mod founding;
 mod lagging;
 mod many;
 mod opening;
+mod start;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
-use std::time::Duration;
 
 use bytes::Bytes;
 use pontoon_flow::Class;
 use pontoon_raft_core::types::{EntryId, GroupId, LogIndex, StoreId};
 use pontoon_raft_core::{GroupMap, ServerChangeDone};
 use pontoon_storage::LogStore;
-use pontoon_transport::{Transport, TransportConfig};
-use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use pontoon_transport::Transport;
+use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::{broadcast, oneshot};
 use tokio::task::JoinHandle;
 use tracing::Instrument as _;
@@ -28,33 +28,24 @@ use crate::clock::Clock;
 use crate::config::NodeConfig;
 use crate::dormant::Dormant;
 use crate::doubts::Doubts;
-use crate::error::{ProposeError, ReadError, StartError, StopReason};
+use crate::error::{ProposeError, ReadError, StopReason};
 use crate::failure::{Failures, FailuresForbidden, Injection};
 use crate::features::{Features, Lacking};
 use crate::flow::{Flow, FlowView};
-use crate::group_host::EVENTS_MAX;
-use crate::inbound::{Delivery, LogEntries};
+use crate::leases::Leases;
 use crate::lineage::Lineages;
-use crate::link_timers::LinkTimers;
-use crate::lost_state::Turns;
 use crate::meta::{META_GROUP, Registry};
-use crate::outgoing::Outgoing;
 use crate::proposals::{EntryIds, Waiter};
-use crate::shard::{Input, Shard};
+use crate::shard::Input;
 use crate::shared::GroupShared;
-use crate::starting::{Asked, Early, Starting};
+use crate::starting::Asked;
 use crate::status::GroupStatus;
-use crate::timers::Timers;
 use crate::times::{NodeTimes, Timed};
 use crate::vitals::Vitals;
-use crate::waking::Waking;
 use crate::work_class;
 
 pub use founding::Opening;
 pub(crate) use opening::Birth;
-
-/// Elastic commands of this store's callers may take this part of the budget of waiting commands.
-const ELASTIC_PART: usize = 4;
 
 /// A running store: shards, apply workers, and the groups that they own. Cheap to clone.
 #[derive(Clone)]
@@ -94,6 +85,7 @@ struct Inner {
     elastic: Arc<Budget>,
     flow: Arc<Flow>,
     features: Arc<Features>,
+    leases: Arc<Leases>,
     failures: Arc<Failures>,
     reads: Arc<Budget>,
     times: NodeTimes,
@@ -125,130 +117,6 @@ pub struct Load {
 }
 
 impl Node {
-    /// Starts the runtime of one store on the current tokio runtime. `origin` must be unique to this run of this store
-    /// (draw it from the system's randomness): it keeps entry ids apart. Writes one note to the log, which counts the
-    /// start, and waits for the disk; nothing else should have been written since the log was opened, so that peers hear
-    /// how far it was then.
-    ///
-    /// # Errors
-    /// A thread cannot be started, the start cannot be noted, or peers have refused this directory for good.
-    pub fn start(
-        config: NodeConfig,
-        origin: u64,
-        log: LogStore,
-        mut transport: TransportConfig,
-    ) -> Result<Self, StartError> {
-        let lineages = Arc::new(Lineages::begin(&log, origin)?);
-        transport.identity = Some(lineages.identity());
-        let config = Arc::new(config);
-        let clock = Clock::start();
-        let ids = Arc::new(EntryIds::new(origin));
-        let link_timers = LinkTimers::default();
-        let leads = Arc::new(AtomicU64::new(0));
-        let news = Arc::new(AtomicU64::new(0));
-        let vitals = Arc::new(Vitals::default());
-        let times = NodeTimes::default();
-        let pool = ApplyPool::start(config.apply_threads, &log, &ids, &link_timers, &vitals, &times)?;
-        let apply = pool.handle();
-        let (shards, inboxes): (Vec<_>, Vec<_>) =
-            (0..config.shards.max(1)).map(|_| unbounded_channel()).unzip();
-        let shards: Arc<[_]> = shards.into();
-        let flow = Arc::new(Flow::new(config.flow, config.flow_limits));
-        let features = Arc::<Features>::default();
-        let failures = Arc::clone(&config.failures);
-        let delivery = Delivery {
-            shards: Arc::clone(&shards),
-            apply: apply.clone(),
-            lineages: Arc::clone(&lineages),
-            flow: Arc::clone(&flow),
-            features: Arc::clone(&features),
-            patience: Duration::from_millis(config.election_timer_ms),
-        };
-        let transport = Transport::start(
-            transport,
-            Arc::new(delivery),
-            Arc::new(LogEntries { log: log.clone(), leads: Arc::clone(&leads) }),
-            tokio::runtime::Handle::current(),
-        );
-        link_timers.attach(&transport);
-        let doubts = Doubts::new(&log);
-        let turns = Arc::<Turns>::default();
-        let member_events = broadcast::Sender::new(EVENTS_MAX);
-        let asked = Asked::default();
-        let (dormant, activity) = (Arc::<Dormant>::default(), Arc::<Activity>::default());
-        let tasks = inboxes
-            .into_iter()
-            .enumerate()
-            .map(|(n, inbox)| {
-                let shard = Shard {
-                    config: Arc::clone(&config),
-                    clock,
-                    log: log.clone(),
-                    transport: transport.clone(),
-                    apply: apply.clone(),
-                    inbox,
-                    own_inbox: shards[n].clone(),
-                    shards: Arc::clone(&shards),
-                    flow: Arc::clone(&flow),
-                    failures: Arc::clone(&failures),
-                    wakes: std::collections::BTreeSet::new(),
-                    groups: GroupMap::default(),
-                    earlier: GroupMap::default(),
-                    timers: Timers::default(),
-                    dirty: Vec::new(),
-                    outgoing: Outgoing::default(),
-                    permits: Vec::new(),
-                    segment: 0,
-                    doubts: Arc::clone(&doubts),
-                    turns: Arc::clone(&turns),
-                    linked: std::collections::BTreeSet::new(),
-                    waking: Waking::default(),
-                    starting: Starting::default(),
-                    early: Early::new(asked.clone()),
-                    dormant: Arc::clone(&dormant),
-                    activity: Arc::clone(&activity),
-                    member_events: member_events.clone(),
-                    news: Arc::clone(&news),
-                    failed: false,
-                };
-                tokio::spawn(shard.run())
-            })
-            .collect();
-        let inner = Inner {
-            proposals: Budget::new(config.proposals_max, config.proposal_bytes_max),
-            elastic: Budget::new(
-                (config.proposals_max / ELASTIC_PART).max(1),
-                (config.proposal_bytes_max / ELASTIC_PART).max(1),
-            ),
-            reads: Budget::new(config.reads_max, usize::MAX),
-            flow,
-            features,
-            failures,
-            config,
-            clock,
-            log,
-            transport,
-            leads,
-            news,
-            lineages,
-            ids,
-            shards,
-            apply,
-            groups: RwLock::default(),
-            doubts,
-            member_events,
-            asked,
-            dormant,
-            activity,
-            opening: Mutex::new(()),
-            times,
-            stopping: AtomicBool::new(false),
-            vitals,
-            threads: Mutex::new(Some((pool, tasks))),
-        };
-        Ok(Self { inner: Arc::new(inner) })
-    }
-
     /// This store.
     #[must_use]
     pub fn store(&self) -> StoreId {

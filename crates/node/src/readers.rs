@@ -3,8 +3,8 @@
 //! A linearizable read begins with a read barrier. The shard gathers all readers of a round and asks the core once
 //! for a read index (`routing.rs`). A follower asks the leader. The leader notes its commit index and confirms by a
 //! round of heartbeats that it still leads (Raft thesis 6.4). When this store has applied up to that index, the
-//! reader looks at a snapshot of the state, beside the writer. The server leaves leader leases off, so no read
-//! trusts a clock.
+//! reader looks at a snapshot of the state, beside the writer. No read trusts a clock, unless the store is told
+//! to (`leases.rs`).
 
 use std::collections::BTreeMap;
 

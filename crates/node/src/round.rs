@@ -80,6 +80,7 @@ impl Shard {
             let mut write = GroupWrite { group, ..GroupWrite::default() };
             let mut writes = false;
             host.flow.plan(&mut host.core, &self.flow, now);
+            self.leases.look(host, &self.linked);
             let mut ready = host.core.ready();
             let mut happened = Happened::in_group(group);
             if host.in_doubt && !host.core.in_doubt() {

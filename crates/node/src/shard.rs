@@ -37,6 +37,7 @@ use crate::flow::Flow;
 use crate::group_host::{Earlier, GroupHost, MemberRequest, peers_on};
 use crate::hand_over::DiskHealth;
 use crate::lags::{self, Lags};
+use crate::leases::Leases;
 use crate::lost_state::Turns;
 use crate::outgoing::Outgoing;
 use crate::readers::ReadResult;
@@ -190,6 +191,7 @@ pub(crate) struct Shard {
     /// The inboxes of all shards.
     pub(crate) shards: Arc<[UnboundedSender<Input>]>,
     pub(crate) flow: Arc<Flow>,
+    pub(crate) leases: Arc<Leases>,
     pub(crate) failures: Arc<Failures>,
     /// Groups that tokens have come for, of all shards.
     pub(crate) wakes: BTreeSet<GroupId>,

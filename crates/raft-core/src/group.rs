@@ -274,6 +274,20 @@ impl<L: LogView> Group<L> {
         self.raft.config.quiesce_after_ms = millis;
     }
 
+    /// Switches on leader leases that are short, in place of [`Config::lease_margin_ms`]; before anything else is called. After each
+    /// word of a leader this replica elects nobody else for [`BRIEF_PROMISE_MS`](crate::BRIEF_PROMISE_MS). `is_bound`: from now on as
+    /// well, for it may have promised so just before it was opened. Needs [`Config::check_quorum`].
+    pub fn promise_briefly(&mut self, now: u64, is_bound: bool) {
+        self.raft.told(now);
+        self.raft.promise_briefly(is_bound);
+    }
+
+    /// Whether all other replicas [promise briefly](Self::promise_briefly), as this one does. Then a leader answers reads without asking
+    /// for half that time after a quorum has answered. Its clock must not run at less than half the pace of theirs.
+    pub fn rely_on_promises(&mut self, relies: bool) {
+        self.raft.rely_on_promises(relies);
+    }
+
     /// From now on nothing is told of overwritten commands ([`Ready::dropped`] stays empty). A host that does not need to know
     /// saves reading them back from its log.
     pub fn ignore_overwritten(&mut self) {

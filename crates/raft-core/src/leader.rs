@@ -432,6 +432,7 @@ impl Raft {
             leader.busy_at = None;
             leader.silent_at = self.now;
             leader.uncommitted.shrink_to_fit();
+            leader.lease.shrink();
             leader.followers.values_mut().for_each(|progress| progress.inflights.shrink());
         }
         self.log.shrink();

@@ -15,12 +15,20 @@
 //!
 //! A follower's answer counts for a lease only if the heartbeat told it of the newest committed election timer: it
 //! protects the leader for as long as *its* timer says, and an older one may have been shorter.
+//!
+//! **Brief promises** (`Group::promise_briefly`) bind for the shortest timer that there is instead of for T, and the lease is half as
+//! long. So timers need not be equal, one clock may run twice as fast as another, and an election after a leader's death hardly waits.
+//! Under load a lease is renewed by the first read that finds it ended.
 
 use std::collections::VecDeque;
 
+use crate::config::ELECTION_TIMER_MS_MIN;
 use crate::quorum::joint;
 use crate::raft::{Raft, RoleState};
 use crate::types::{LogIndex, ReplicaId};
+
+/// How long a brief promise binds, in milliseconds. The lease that rests on it is half as long.
+pub const BRIEF_PROMISE_MS: u64 = ELECTION_TIMER_MS_MIN;
 
 /// More heartbeat rounds than this within a timer are not remembered; the lease is then a little shorter.
 const ROUNDS_MAX: usize = 64;
@@ -36,7 +44,33 @@ pub(crate) struct Lease {
     pub(crate) given_up: bool,
 }
 
+impl Lease {
+    /// The group falls silent: no more answers are waited for.
+    pub(crate) fn shrink(&mut self) {
+        self.rounds = VecDeque::new();
+    }
+}
+
 impl Raft {
+    /// See `Group::promise_briefly`.
+    pub(crate) fn promise_briefly(&mut self, is_bound: bool) {
+        self.promises_briefly = true;
+        self.bound_since = is_bound.then_some(self.now);
+        self.rely_on_promises(false);
+    }
+
+    /// See `Group::rely_on_promises`.
+    pub(crate) fn rely_on_promises(&mut self, relies: bool) {
+        if self.promises_briefly {
+            self.config.lease_margin_ms = Some(if relies { BRIEF_PROMISE_MS / 2 } else { u64::MAX });
+        }
+    }
+
+    /// How long an answer binds.
+    fn promise_ms(&self) -> u64 {
+        if self.promises_briefly { BRIEF_PROMISE_MS } else { self.election_timer_ms }
+    }
+
     /// Whether leases are on. Without check-quorum nobody would keep the promise.
     fn leases(&self) -> Option<u64> {
         self.config.lease_margin_ms.filter(|_| self.config.check_quorum)
@@ -45,7 +79,7 @@ impl Raft {
     /// Whether this voter has promised to elect nobody else yet; until when.
     pub(crate) fn bound_until(&self) -> Option<u64> {
         self.leases()?;
-        let until = self.bound_since?.saturating_add(self.election_timer_ms);
+        let until = self.bound_since?.saturating_add(self.promise_ms());
         (self.now < until).then_some(until)
     }
 
@@ -100,6 +134,6 @@ impl Raft {
             if voter == id { self.now } else { leader.followers.get(&voter).map_or(0, |p| p.lease_from) }
         });
         // 0 is "never": a clock that begins at 0 loses the lease of its first moment, which hurts nobody.
-        since > 0 && self.now.saturating_add(margin) < since.saturating_add(self.election_timer_ms)
+        since > 0 && self.now.saturating_add(margin) < since.saturating_add(self.promise_ms())
     }
 }

@@ -65,7 +65,7 @@
 //!
 //! # What it does not do
 //! It reads no entries to send them, keeps none after handing them out, retries no client's command, and trusts no
-//! clock unless it is told to ([`Config::lease_margin_ms`]).
+//! clock unless it is told to ([`Config::lease_margin_ms`], [`Group::promise_briefly`]).
 
 pub mod attempt;
 pub mod command_status;
@@ -113,6 +113,7 @@ pub use error::{
 };
 pub use group::{Group, Proposal};
 pub use group_map::{GroupMap, GroupSet};
+pub use lease::BRIEF_PROMISE_MS;
 pub use log_view::{LogReadError, LogView};
 pub use mem_log::MemLog;
 pub use message::{AppendEntries, AppendReply, Body, Entries, Heartbeat, Message, VoteRequest};

@@ -77,6 +77,8 @@ pub(crate) struct Raft {
     pub(crate) overwritten: Option<Overwritten>,
     /// With leases: when a leader was last heard, in whatever term; the start, as long as none was. It binds this voter.
     pub(crate) bound_since: Option<u64>,
+    /// It binds for less than the election timer.
+    pub(crate) promises_briefly: bool,
     /// How many bytes of entries the transport takes for whom; who is not in here has no bound.
     pub(crate) credits: ByReplica<u64>,
     /// Changes of servers that ended since the last `Ready`.
@@ -114,6 +116,7 @@ impl Raft {
             last_command: LastCommand::Unknown,
             overwritten: Some(Overwritten::default()),
             bound_since: config.lease_margin_ms.map(|_| now),
+            promises_briefly: false,
             credits: ByReplica::default(),
             server_changes: Vec::new(),
             failed: false,

@@ -13,12 +13,11 @@ use pontoon_archive::Archivist;
 use pontoon_cli::{outlet, telemetry};
 use pontoon_cluster::data_dir::{mark_gone, wrong_state};
 use pontoon_cluster::dormant::{self, Positions};
-use pontoon_cluster::restart::{self, CannotGoOn};
+use pontoon_cluster::restart;
 use pontoon_cluster::vitals::{self, Tasks};
 use pontoon_cluster::{
     Comparer, Endpoint, Followed, Granted, KeyspaceDirectory, Members, MembershipService, NodeConsensus,
-    Reconciler, ReplicasService, Revivals, Schemes, UsageError, Whereabouts, random_u64, seek, shutdown,
-    states,
+    Reconciler, ReplicasService, Revivals, Schemes, Whereabouts, random_u64, seek, shutdown, states,
 };
 use pontoon_console::{Console, Own, Parts, Reach};
 use pontoon_gateway::files::Files;
@@ -44,9 +43,11 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
+use end::{End, fenced};
 use open::{Listeners, Opened, Prepared};
 use peers::PeerServer;
 
+mod end;
 mod open;
 mod peers;
 
@@ -118,6 +119,9 @@ impl Store {
         let Opened { log, engine, registry, machine, header, mut own, granted, registry_lost } = opened;
         let known = Arc::clone(&registry.borrow());
         let node = start_node(&config, &header, &known, log, &tls)?;
+        if config.lease_reads {
+            node.use_leases();
+        }
         own.lineage = node.identity().lineage;
         own.start = node.identity().start;
         // Only its leader can tell whether all of a keyspace is in the archive.
@@ -556,59 +560,6 @@ fn start_node(
         }
         started => started.context("cannot start the node"),
     }
-}
-
-/// Why a store ends.
-enum End {
-    /// A signal.
-    Told,
-    /// Its directory must not act as this store.
-    Fenced(Fenced),
-    /// Something that it cannot do without has failed.
-    Failed(String),
-}
-
-impl End {
-    /// `leaving`: it was to leave, so that it is gone now is what was wished.
-    fn outcome(self, config: &Config, header: &Header, leaving: bool) -> anyhow::Result<()> {
-        match self {
-            Self::Told => Ok(()),
-            Self::Failed(reason) => Err(CannotGoOn(reason).into()),
-            Self::Fenced(why) if why.removed && leaving => {
-                tracing::info!(name = header.name, "has left the cluster");
-                Ok(())
-            }
-            Self::Fenced(why) => Err(fenced(config, header, &why)),
-        }
-    }
-}
-
-/// A directory that must not act as its store: exit code 2.
-fn fenced(config: &Config, header: &Header, why: &Fenced) -> anyhow::Error {
-    let reason = &why.reason;
-    if why.removed {
-        return UsageError::new(format!(
-            "--data-dir {} cannot run as store {} ({}): {reason}; a store that is gone never comes back; to run one here \
-             again, give a new directory and --join",
-            config.data_dir.display(),
-            header.name,
-            header.store,
-        ))
-        .into();
-    }
-    let by = match why.by {
-        Some(store) => format!("store {store} refuses it: "),
-        None => String::new(),
-    };
-    UsageError::new(format!(
-        "--data-dir {} must not run as store {} ({}): {by}{reason}; a store that has forgotten its votes or acknowledged \
-         writes must not vote again; start it with the directory that it ran on last, and if that is lost, leave this \
-         store stopped: the others go on without it (see \"Replacing a dead store\" in the documentation)",
-        config.data_dir.display(),
-        header.name,
-        header.store,
-    ))
-    .into()
 }
 
 /// The one line on standard output, for scripts.

@@ -120,6 +120,11 @@ pub(crate) struct ServeArgs {
     #[arg(long, value_name = "N", default_value_t = 1024)]
     pub(crate) dormant_above: usize,
 
+    /// Leaders answer linearizable reads without asking their followers, for 50 ms after these have confirmed them. Takes effect where
+    /// all stores have it. Not for machines that may be suspended or migrated: if a clock stands still, a read can be stale
+    #[arg(long)]
+    pub(crate) lease_reads: bool,
+
     /// What --auto-compaction-retention counts: `periodic` time, `revision` revisions
     #[arg(long, value_name = "MODE", value_enum, default_value_t, hide_possible_values = true)]
     pub(crate) auto_compaction_mode: CompactionMode,
@@ -209,6 +214,8 @@ pub(crate) struct Config {
     pub(crate) answers_bytes_max: u64,
     /// With more replicas than this, idle keyspaces stay dormant after a start.
     pub(crate) dormant_above: usize,
+    /// Reads may trust the clock.
+    pub(crate) lease_reads: bool,
     /// The collector that is told of requests.
     pub(crate) otlp: Option<String>,
     /// Where changes are shipped; `None`: nowhere.
@@ -316,6 +323,7 @@ impl Config {
             },
             answers_bytes_max: args.answers_bytes_max,
             dormant_above: args.dormant_above,
+            lease_reads: args.lease_reads,
             otlp: args.otlp,
             retention: retention(args.auto_compaction_mode, args.auto_compaction_retention)?,
             archive: archive::archive(args.archive)?,

@@ -101,6 +101,9 @@ pub const FEATURE_LIMITS: u64 = 1 << 8;
 pub const FEATURE_FOLLOWS: u64 = 1 << 9;
 /// Bit of [`Inbound::features`]: the store's registry knows which replica goes when a new one has come.
 pub const FEATURE_MOVES: u64 = 1 << 10;
+/// Bit of [`Inbound::features`]: the store's replicas make the brief promises on which leases rest. Only where its host
+/// [says so](crate::Transport::announce).
+pub const FEATURE_PROMISES: u64 = 1 << 11;
 /// What this version can.
 pub const FEATURES: u64 = FEATURE_REPORTS
     | FEATURE_BEATS

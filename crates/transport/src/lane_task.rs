@@ -243,16 +243,19 @@ impl Driver {
         match result {
             Ok(session) => {
                 self.machine.connected(now);
+                if self.lane.lane == Lane::Control {
+                    // Before anything is sent to that process, and answered by it.
+                    self.shared.inbound.features(self.lane.store, session.features);
+                }
                 // Before `link_up`, so that what is sent from there finds the lane open.
                 self.lane.queue.opened(session.features, session.credit);
                 self.session_started = Instant::now();
                 self.refusal_matters = false;
-                let (name, features) = (session.name.clone(), session.features);
+                let name = session.name.clone();
                 self.session = Some(session);
                 self.tell(|told| told.name = name);
                 tracing::debug!(store = %self.lane.store, lane = %self.lane.lane, "link up");
                 if self.lane.lane == Lane::Control {
-                    self.shared.inbound.features(self.lane.store, features);
                     self.shared.inbound.link_up(self.lane.store);
                 }
             }

@@ -125,9 +125,9 @@ mod wire;
 
 pub use api::{
     EntrySource, FEATURE_ACKNOWLEDGEMENTS, FEATURE_BEATS, FEATURE_CREDITS, FEATURE_FOLLOWS, FEATURE_LIMITS,
-    FEATURE_MOVES, FEATURE_OPERATORS, FEATURE_PIECES, FEATURE_REPORTS, FEATURE_RETIRED_GROUPS,
-    FEATURE_STATES, FEATURES, Inbound, OnDisk, Parcel, ProposalOutcome, ProposalReply, RelayedProposal,
-    Report, StateWanted,
+    FEATURE_MOVES, FEATURE_OPERATORS, FEATURE_PIECES, FEATURE_PROMISES, FEATURE_REPORTS,
+    FEATURE_RETIRED_GROUPS, FEATURE_STATES, FEATURES, Inbound, OnDisk, Parcel, ProposalOutcome,
+    ProposalReply, RelayedProposal, Report, StateWanted,
 };
 #[doc(hidden)]
 pub use assembly::pass_gate;

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use crate::api::{FEATURE_CREDITS, FEATURES, ProposalOutcome, ProposalReply, RelayedProposal};
+use crate::api::{FEATURE_CREDITS, ProposalOutcome, ProposalReply, RelayedProposal};
 use crate::assembly::{Added, Assembler, Purse};
 use crate::dial::PROTOCOL_VERSION;
 use crate::error::WireError;
@@ -100,7 +100,7 @@ async fn hello(
         cluster: shared.config.cluster,
         store: shared.config.store.0,
         name: shared.config.name.clone(),
-        features: FEATURES,
+        features: shared.features.load(Ordering::Relaxed),
         incarnation: shared.incarnation,
         lineage: shared.lineage(),
     };

@@ -12,7 +12,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::acceptor::Acceptor;
-use crate::api::{EntrySource, FEATURES, Inbound};
+use crate::api::{EntrySource, Inbound};
 use crate::config::TransportConfig;
 use crate::credit_book::CreditBook;
 use crate::dial::PROTOCOL_VERSION;
@@ -36,6 +36,8 @@ pub(crate) struct Shared {
     pub(crate) handle: Handle,
     /// Random for each process start.
     pub(crate) incarnation: u64,
+    /// What it says that it can.
+    pub(crate) features: AtomicU64,
     /// How often this process has said hello.
     pub(crate) hellos: AtomicU64,
     /// The origin of [`Self::now_ms`].
@@ -86,7 +88,7 @@ impl Shared {
             to_store: to.0,
             name: self.config.name.clone(),
             lane: lane.into(),
-            features: FEATURES,
+            features: self.features.load(Ordering::Relaxed),
             incarnation: self.incarnation,
             advertise: self.config.advertise.clone(),
             lineage: self.lineage(),

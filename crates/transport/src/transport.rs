@@ -12,9 +12,12 @@ use pontoon_raft_core::types::{GroupId, StoreId};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
 
 use crate::acceptor::Acceptor;
-use crate::api::{EntrySource, Inbound, Parcel, ProposalReply, RelayedProposal, Report, StateWanted};
+use crate::api::{
+    EntrySource, FEATURES, Inbound, Parcel, ProposalReply, RelayedProposal, Report, StateWanted,
+};
 use crate::beats::{self, Beat};
 use crate::config::TransportConfig;
 use crate::credit_book::CreditBook;
@@ -53,6 +56,7 @@ impl Transport {
         let limits = &config.limits;
         let shared = Shared {
             incarnation: RandomState::new().hash_one(config.store.0),
+            features: AtomicU64::new(FEATURES),
             hellos: AtomicU64::new(0),
             started: Instant::now(),
             fenced: AtomicBool::new(false),
@@ -236,11 +240,23 @@ impl Transport {
         self.shared.handle.spawn(snapshot_send::run(shared, to, group, message, reader));
     }
 
+    /// Adds to the [`FEATURES`] that this store tells of in its greetings from now on.
+    pub fn announce(&self, features: u64) {
+        self.shared.features.fetch_or(features, Ordering::Relaxed);
+    }
+
     /// The gRPC service for the peer listener. Serve it with [`server_builder`](crate::server_builder) and
     /// [`incoming`](crate::incoming), which set what the links need.
     #[must_use]
     pub fn peer_service(&self) -> PeerService {
         PeerService::new(Arc::clone(&self.shared))
+    }
+
+    /// The same as routes, to which a host adds its own. (So it is compiled here, and optimized as this crate is.)
+    #[must_use]
+    #[inline(never)]
+    pub fn peer_routes(&self) -> Routes {
+        Routes::new(self.peer_service())
     }
 
     /// All lanes, outbound and inbound, ordered by store.

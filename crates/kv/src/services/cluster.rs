@@ -12,7 +12,9 @@ use pontoon_raft_core::types::StoreId;
 use tonic::{Request, Response, Status};
 
 use super::EtcdServices;
-use crate::consensus::{Consensus, DIALLED_AGAIN, MemberChange, MemberChangeError, MemberInfo, propose_status, read_status};
+use crate::consensus::{
+    Consensus, DIALLED_AGAIN, MemberChange, MemberChangeError, MemberInfo, propose_status, read_status,
+};
 use crate::keyspace::{dialled_address, url_for_client};
 use crate::mvcc::state::Keyspace;
 

@@ -128,7 +128,7 @@ impl Node {
         if self.shared(group).is_some() {
             return Ok(());
         }
-        let is_new = self.inner.log.group(group).is_none();
+        let is_new = self.inner.log.replica(group).is_none();
         if is_new {
             let first = self.first_record(group, birth, machine.as_ref())?;
             if !self.write_first(vec![first]) {
@@ -149,6 +149,8 @@ impl Node {
         rests: bool,
     ) -> Result<(), OpenGroupError> {
         let (mut host, applier) = self.prepare(group, machine)?;
+        let was_silent = is_new || self.inner.dormant.has(group);
+        self.inner.leases.open(&mut host.core, self.inner.clock.now(), was_silent);
         if rests {
             host.core.rest();
         }
@@ -328,7 +330,7 @@ impl Node {
     pub async fn destroy_group(&self, group: GroupId) -> Result<(), OpenGroupError> {
         self.close_group(group).await;
         self.inner.dormant.end(group);
-        if self.inner.log.group(group).is_none() {
+        if self.inner.log.replica(group).is_none() {
             return Ok(());
         }
         let (done, written) = oneshot::channel();

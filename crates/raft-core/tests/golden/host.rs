@@ -66,6 +66,7 @@ impl Interpreter {
                     self.priorities.insert(number(n), u32::try_from(number(priority)).expect("small"));
                 }
                 _ if *word == "standin" => self.config.stand_in = true,
+                _ if *word == "brief" => self.promises_briefly = true,
                 _ if *word == "align" => self.config.align_heartbeats = true,
                 _ if *word == "nopv" => self.config.pre_vote = false,
                 _ if *word == "nocq" => self.config.check_quorum = false,
@@ -120,7 +121,11 @@ impl Interpreter {
             last_index: host.log.last(),
             doubt: host.doubt,
         };
-        host.group = Some(Group::new(config, initial, host.log.clone(), now).unwrap());
+        let group = host.group.insert(Group::new(config, initial, host.log.clone(), now).unwrap());
+        if self.promises_briefly {
+            group.promise_briefly(now, true);
+            group.rely_on_promises(true);
+        }
     }
 
     /// Carries out what all replicas ask for.

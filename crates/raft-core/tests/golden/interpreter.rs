@@ -3,6 +3,7 @@
 //! ```text
 //! cluster N [learners=M] [joining=K]                  N voters, M learners, K replicas that know nobody
 //!     quiesce=MS lease=MARGIN nopv nocq               when to fall silent; leases; no pre-vote; no check-quorum
+//!     brief                                           leases that rest on brief promises
 //!     align                                           heartbeats when a multiple of their interval is reached
 //!     standin                                         who reaches all leads instead of who does not
 //!     append=BYTES inflight=N window=BYTES uncommitted=BYTES   bounds          priority=N:P   of one replica
@@ -82,6 +83,7 @@ impl Parcel {
 pub(crate) struct Interpreter {
     hosts: BTreeMap<u64, Host>,
     config: Config,
+    promises_briefly: bool,
     now: u64,
     priorities: BTreeMap<u64, u32>,
     waiting: VecDeque<Parcel>,

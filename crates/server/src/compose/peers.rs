@@ -14,7 +14,6 @@ use pontoon_proto::peer::v1::replicas_server::ReplicasServer;
 use pontoon_tls::ClientStream;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
-use tonic::service::Routes;
 
 /// Messages of strangers on the peer listener are no longer than this.
 const JOIN_BYTES_MAX: usize = 16 << 10;
@@ -35,7 +34,9 @@ impl PeerServer {
         tasks: &Tasks,
     ) -> Self {
         let stop = CancellationToken::new();
-        let services = Routes::new(node.transport().peer_service())
+        let services = node
+            .transport()
+            .peer_routes()
             .add_service(MembershipServer::new(membership).max_decoding_message_size(JOIN_BYTES_MAX))
             .add_service(ReplicasServer::new(replicas).max_decoding_message_size(JOIN_BYTES_MAX))
             .add_service(DormantServer::new(positions).max_decoding_message_size(JOIN_BYTES_MAX));

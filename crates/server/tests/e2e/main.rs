@@ -33,6 +33,7 @@ mod healing;
 mod health;
 mod keyspaces;
 mod kubernetes;
+mod lease_reads;
 mod leases;
 mod limits;
 mod locks;

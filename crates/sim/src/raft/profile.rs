@@ -61,6 +61,8 @@ pub struct Profile {
     pub clocks: (u64, u64),
     /// Reads are answered under leases, with this margin for what the clocks disagree.
     pub lease_margin_ms: Option<u64>,
+    /// Reads are answered under leases that are so short that no clock here can break them.
+    pub brief_leases: bool,
     /// Who reaches all leads instead of who does not.
     pub stand_in: bool,
     /// Servers are added and removed with their phases, instead of by bare changes of the configuration.
@@ -130,6 +132,7 @@ impl Profile {
             disk_faults: rng.chance(400),
             clocks: if rng.chance(400) { (1_000, 1_000) } else { (750, 1_300) },
             lease_margin_ms: None,
+            brief_leases: false,
             // By the seed and not by the generator, so that the other seeds keep their stories.
             links: seed % 3 != 1,
             align_heartbeats: seed % 3 == 2,
@@ -143,6 +146,8 @@ impl Profile {
         // Clocks that run at 750 and 1,300 ‰ would need a margin of nearly half the timer.
         if [5, 7].contains(&(seed % 11)) && profile.clocks == (1_000, 1_000) {
             profile.lease_margin_ms = Some(20);
+        } else {
+            profile.brief_leases = [5, 7, 9].contains(&(seed % 11));
         }
         profile
     }

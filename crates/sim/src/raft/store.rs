@@ -200,6 +200,10 @@ impl Store {
             };
             let started = Group::new(config, initial, replica.disk.clone(), local);
             let mut core = started.expect("the disk kept its promises");
+            if profile.brief_leases {
+                core.promise_briefly(local, true);
+                core.rely_on_promises(true);
+            }
             if profile.links {
                 core.rest();
             }

@@ -1,0 +1,187 @@
+//! A node is put together: its apply workers, its transport and its shards.
+
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::time::Duration;
+
+use pontoon_raft_core::{BRIEF_PROMISE_MS, GroupMap};
+use pontoon_storage::LogStore;
+use pontoon_transport::{FEATURE_PROMISES, Transport, TransportConfig};
+use tokio::sync::broadcast;
+use tokio::sync::mpsc::unbounded_channel;
+
+use super::{Inner, Node};
+use crate::activity::Activity;
+use crate::apply::ApplyPool;
+use crate::budget::Budget;
+use crate::clock::Clock;
+use crate::config::NodeConfig;
+use crate::dormant::Dormant;
+use crate::doubts::Doubts;
+use crate::error::StartError;
+use crate::features::Features;
+use crate::flow::Flow;
+use crate::group_host::EVENTS_MAX;
+use crate::inbound::{Delivery, LogEntries};
+use crate::leases::Leases;
+use crate::lineage::Lineages;
+use crate::link_timers::LinkTimers;
+use crate::lost_state::Turns;
+use crate::outgoing::Outgoing;
+use crate::proposals::EntryIds;
+use crate::shard::Shard;
+use crate::starting::{Asked, Early, Starting};
+use crate::timers::Timers;
+use crate::times::NodeTimes;
+use crate::vitals::Vitals;
+use crate::waking::Waking;
+
+/// Elastic commands of this store's callers may take this part of the budget of waiting commands.
+const ELASTIC_PART: usize = 4;
+
+impl Node {
+    /// Starts the runtime of one store on the current tokio runtime. `origin` must be unique to this run of this store
+    /// (draw it from the system's randomness): it keeps entry ids apart. Writes one note to the log, which counts the
+    /// start, and waits for the disk; nothing else should have been written since the log was opened, so that peers hear
+    /// how far it was then.
+    ///
+    /// # Errors
+    /// A thread cannot be started, the start cannot be noted, or peers have refused this directory for good.
+    pub fn start(
+        config: NodeConfig,
+        origin: u64,
+        log: LogStore,
+        mut transport: TransportConfig,
+    ) -> Result<Self, StartError> {
+        let lineages = Arc::new(Lineages::begin(&log, origin)?);
+        transport.identity = Some(lineages.identity());
+        let config = Arc::new(config);
+        let clock = Clock::start();
+        let ids = Arc::new(EntryIds::new(origin));
+        let link_timers = LinkTimers::default();
+        let leads = Arc::new(AtomicU64::new(0));
+        let news = Arc::new(AtomicU64::new(0));
+        let vitals = Arc::new(Vitals::default());
+        let times = NodeTimes::default();
+        let pool = ApplyPool::start(config.apply_threads, &log, &ids, &link_timers, &vitals, &times)?;
+        let apply = pool.handle();
+        let (shards, inboxes): (Vec<_>, Vec<_>) =
+            (0..config.shards.max(1)).map(|_| unbounded_channel()).unzip();
+        let shards: Arc<[_]> = shards.into();
+        let flow = Arc::new(Flow::new(config.flow, config.flow_limits));
+        let features = Arc::<Features>::default();
+        let leases = Arc::new(Leases::new(Arc::clone(&features)));
+        let failures = Arc::clone(&config.failures);
+        let delivery = Delivery {
+            shards: Arc::clone(&shards),
+            apply: apply.clone(),
+            lineages: Arc::clone(&lineages),
+            flow: Arc::clone(&flow),
+            features: Arc::clone(&features),
+            patience: Duration::from_millis(config.election_timer_ms),
+        };
+        let transport = Transport::start(
+            transport,
+            Arc::new(delivery),
+            Arc::new(LogEntries { log: log.clone(), leads: Arc::clone(&leads) }),
+            tokio::runtime::Handle::current(),
+        );
+        link_timers.attach(&transport);
+        let doubts = Doubts::new(&log);
+        let turns = Arc::<Turns>::default();
+        let member_events = broadcast::Sender::new(EVENTS_MAX);
+        let asked = Asked::default();
+        let (dormant, activity) = (Arc::<Dormant>::default(), Arc::<Activity>::default());
+        let tasks = inboxes
+            .into_iter()
+            .enumerate()
+            .map(|(n, inbox)| {
+                let shard = Shard {
+                    config: Arc::clone(&config),
+                    clock,
+                    log: log.clone(),
+                    transport: transport.clone(),
+                    apply: apply.clone(),
+                    inbox,
+                    own_inbox: shards[n].clone(),
+                    shards: Arc::clone(&shards),
+                    flow: Arc::clone(&flow),
+                    leases: Arc::clone(&leases),
+                    failures: Arc::clone(&failures),
+                    wakes: std::collections::BTreeSet::new(),
+                    groups: GroupMap::default(),
+                    earlier: GroupMap::default(),
+                    timers: Timers::default(),
+                    dirty: Vec::new(),
+                    outgoing: Outgoing::default(),
+                    permits: Vec::new(),
+                    segment: 0,
+                    doubts: Arc::clone(&doubts),
+                    turns: Arc::clone(&turns),
+                    linked: std::collections::BTreeSet::new(),
+                    waking: Waking::default(),
+                    starting: Starting::default(),
+                    early: Early::new(asked.clone()),
+                    dormant: Arc::clone(&dormant),
+                    activity: Arc::clone(&activity),
+                    member_events: member_events.clone(),
+                    news: Arc::clone(&news),
+                    failed: false,
+                };
+                tokio::spawn(shard.run())
+            })
+            .collect();
+        let inner = Inner {
+            proposals: Budget::new(config.proposals_max, config.proposal_bytes_max),
+            elastic: Budget::new(
+                (config.proposals_max / ELASTIC_PART).max(1),
+                (config.proposal_bytes_max / ELASTIC_PART).max(1),
+            ),
+            reads: Budget::new(config.reads_max, usize::MAX),
+            flow,
+            features,
+            leases,
+            failures,
+            config,
+            clock,
+            log,
+            transport,
+            leads,
+            news,
+            lineages,
+            ids,
+            shards,
+            apply,
+            groups: RwLock::default(),
+            doubts,
+            member_events,
+            asked,
+            dormant,
+            activity,
+            opening: Mutex::new(()),
+            times,
+            stopping: AtomicBool::new(false),
+            vitals,
+            threads: Mutex::new(Some((pool, tasks))),
+        };
+        Ok(Self { inner: Arc::new(inner) })
+    }
+
+    /// Lets leaders answer linearizable reads without asking their followers, for 50 ms after these have confirmed them. That takes
+    /// effect in groups all of whose stores do so. A read can then be stale if the monotonic clock here stands still for longer than
+    /// that while the others go on. To be called before peers are set or served.
+    ///
+    /// # Panics
+    /// A group is open already.
+    pub fn use_leases(&self) {
+        let groups = self.inner.groups.read().unwrap_or_else(PoisonError::into_inner);
+        assert!(groups.is_empty(), "replicas that are open would not keep the promise");
+        self.inner.leases.switch_on();
+        self.inner.transport.announce(FEATURE_PROMISES);
+    }
+
+    /// Waits until what an earlier process of this store may have promised binds no more.
+    pub(crate) async fn outlast_promises(&self) {
+        tokio::time::sleep_until(self.inner.clock.instant(BRIEF_PROMISE_MS).into()).await;
+    }
+}

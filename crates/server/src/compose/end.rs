@@ -1,0 +1,61 @@
+//! Why a store ends, and what its process says then.
+
+use pontoon_cluster::UsageError;
+use pontoon_cluster::restart::CannotGoOn;
+use pontoon_node::lineage::Fenced;
+use pontoon_storage::Header;
+
+use crate::config::Config;
+
+/// Why a store ends.
+pub(super) enum End {
+    /// A signal.
+    Told,
+    /// Its directory must not act as this store.
+    Fenced(Fenced),
+    /// Something that it cannot do without has failed.
+    Failed(String),
+}
+
+impl End {
+    /// `leaving`: it was to leave, so that it is gone now is what was wished.
+    pub(super) fn outcome(self, config: &Config, header: &Header, leaving: bool) -> anyhow::Result<()> {
+        match self {
+            Self::Told => Ok(()),
+            Self::Failed(reason) => Err(CannotGoOn(reason).into()),
+            Self::Fenced(why) if why.removed && leaving => {
+                tracing::info!(name = header.name, "has left the cluster");
+                Ok(())
+            }
+            Self::Fenced(why) => Err(fenced(config, header, &why)),
+        }
+    }
+}
+
+/// A directory that must not act as its store: exit code 2.
+pub(super) fn fenced(config: &Config, header: &Header, why: &Fenced) -> anyhow::Error {
+    let reason = &why.reason;
+    if why.removed {
+        return UsageError::new(format!(
+            "--data-dir {} cannot run as store {} ({}): {reason}; a store that is gone never comes back; to run one here \
+             again, give a new directory and --join",
+            config.data_dir.display(),
+            header.name,
+            header.store,
+        ))
+        .into();
+    }
+    let by = match why.by {
+        Some(store) => format!("store {store} refuses it: "),
+        None => String::new(),
+    };
+    UsageError::new(format!(
+        "--data-dir {} must not run as store {} ({}): {by}{reason}; a store that has forgotten its votes or acknowledged \
+         writes must not vote again; start it with the directory that it ran on last, and if that is lost, leave this \
+         store stopped: the others go on without it (see \"Replacing a dead store\" in the documentation)",
+        config.data_dir.display(),
+        header.name,
+        header.store,
+    ))
+    .into()
+}

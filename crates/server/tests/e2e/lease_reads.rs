@@ -1,0 +1,48 @@
+//! `--lease-reads`: a leader that was confirmed a moment ago asks nobody, but only if all stores keep the promise.
+
+use pontoon_proto::etcdserverpb::RangeRequest;
+
+use crate::cluster::{Cluster, retry};
+use crate::healing::metric;
+use crate::members::{in_touch, until};
+use crate::placement::json;
+
+const ALL: [usize; 3] = [0, 1, 2];
+const READS: u32 = 100;
+/// Where each of them asks: a question and an answer, at least.
+const ASKED: f64 = 2.0 * READS as f64;
+
+/// How many messages the first store exchanges with the others for [`READS`] reads, one after the other, while it leads.
+async fn messages_of_reads(cluster: &Cluster) -> f64 {
+    let messages = || metric(cluster, 0, "pontoon_peer_messages_total").expect("a counter");
+    until("all are in touch", || in_touch(cluster, 0) == 3).await;
+    json(cluster, &["take-leadership", "default"]);
+    let (mut kv, before) = (cluster.kv(0).await, messages());
+    for _ in 0..READS {
+        let range = RangeRequest { key: "k".into(), ..RangeRequest::default() };
+        assert_eq!(kv.range(range).await.expect("a read").into_inner().kvs[0].value, "v");
+    }
+    messages() - before
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_ask_nobody_while_all_stores_promise() {
+    let mut cluster = Cluster::start(3, &["--lease-reads"]);
+    cluster.leader(&ALL).await;
+    cluster.put(0, "k", "v").await;
+    retry("reads under a lease", || async {
+        let messages = messages_of_reads(&cluster).await;
+        if messages < ASKED { Ok(()) } else { Err(format!("{messages} messages")) }
+    })
+    .await;
+
+    cluster.extra_mut().clear();
+    cluster.kill(2);
+    cluster.restart(2);
+    let messages = messages_of_reads(&cluster).await;
+    assert!(messages >= ASKED, "each read has asked: {messages} messages");
+
+    cluster.kill(0);
+    cluster.put(1, "k", "w").await;
+    assert_eq!(cluster.range(2, "k", false).await.kvs[0].value, "w");
+}
