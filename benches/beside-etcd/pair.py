@@ -3,6 +3,7 @@
 
     ./pair.py --etcd "$(command -v etcd)"
     ./pair.py --etcd "$(command -v etcd)" --before old/pontoon put-64 get-64
+    ./pair.py --store-flag=--lease-reads get-1 get-64
 
 Three servers of each, and a load of `pontoon bench` on them for some seconds, again and again; every round has each of them
 once. Figures are medians of the rounds, ratios the medians of each round's ratio. Processor time is the servers', by /proc.
@@ -23,6 +24,7 @@ LOADS = {
     "put-1": ("one client puts, at the leader", ["put", "--clients", "1"], True),
     "get-64": ("64 clients get", ["get", "--clients", "64"], False),
     "get-256": ("256 clients get", ["get", "--clients", "256"], False),
+    "get-1": ("one client gets, at the leader", ["get", "--clients", "1"], True),
     "renew-64": ("64 clients renew leases of nodes", ["renew", "--clients", "64"], False),
     "list": ("a list of 10,000 objects of 2 KiB", ["list", "--clients", "1", "--value-size", "2KiB"], True),
     "beside": ("8 clients get beside a flood of puts", ["get", "--clients", "8", "--rate", "500"], False),
@@ -116,7 +118,8 @@ def measure(arguments, load, servers):
                     continue
                 place = pathlib.Path(directory, str(number))
                 place.mkdir()
-                clusters.append(Cluster(kind, binary, place))
+                more = arguments.store_flag if name == "Pontoon" else []
+                clusters.append(Cluster(kind, binary, place, more=more))
                 clusters[-1].name = name
             for cluster in clusters:
                 cluster.leader()
@@ -145,6 +148,7 @@ def main():
     parser.add_argument("--pontoon", default=str(built), help="the binary (default: target/dist/pontoon, as it is released)")
     parser.add_argument("--etcd", help="the binary of etcd; without it, Pontoon is measured alone")
     parser.add_argument("--before", help="another build of Pontoon, which takes its turns as well")
+    parser.add_argument("--store-flag", action="append", default=[], help="for Pontoon; without it, it takes its turns as well")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=int, default=4, help="how long each turn loads")
     parser.add_argument("--directory", help="where the servers have their data (default: the system's for such)")
@@ -156,6 +160,8 @@ def main():
     servers = [("Pontoon", "pontoon", arguments.pontoon)]
     if arguments.before:
         servers.append(("before", "pontoon", arguments.before))
+    if arguments.store_flag:
+        servers.append(("without", "pontoon", arguments.pontoon))
     if arguments.etcd:
         servers.append(("etcd", "etcd", arguments.etcd))
     servers.append(("nothing", "sink", arguments.pontoon))

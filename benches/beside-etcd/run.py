@@ -24,7 +24,7 @@ def free_ports(number):
 class Cluster:
     """Three servers."""
 
-    def __init__(self, name, binary, directory, hosts=("127.0.0.1",) * 3, start=subprocess.Popen):
+    def __init__(self, name, binary, directory, hosts=("127.0.0.1",) * 3, start=subprocess.Popen, more=()):
         self.name, self.processes = name, []
         ports = free_ports(6)
         self.clients, peers = [[f"{host}:{port}" for host, port in zip(hosts, some)] for some in (ports[:3], ports[3:])]
@@ -38,7 +38,7 @@ class Cluster:
             else:
                 flags = ["--listen-client", client, "--listen-peer", peer, "--advertise-peer", peer]
             command = [binary] + (["serve"] if name == "pontoon" else [])
-            command += ["--name", f"n{n}", "--data-dir", str(data), "--initial-cluster", members] + flags
+            command += ["--name", f"n{n}", "--data-dir", str(data), "--initial-cluster", members, *flags, *more]
             with open(f"{data}.log", "w") as log:
                 self.processes.append(start(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log))
 
