@@ -9,7 +9,7 @@
 //! - It takes a snapshot of its own that was not written to its end, because the process was killed, for a damaged one, and
 //!   refuses to open: such a file is removed before.
 //! - It panics on damage: caught here, and told as an error.
-//! - Its file lock may outlive a dropped handle for a moment: opening is tried again for one second, for that error only.
+//! - Its file lock may outlive a dropped handle for a moment: opening is tried again for ten seconds, for that error only.
 //! - A flipped bit near its end silently drops its last writes: see `marker`; and `contents` for whatever else may go.
 //! - It never syncs its blob files. Values are kept small (`VALUE_BYTES_MAX`), so it does not use them; if it did, they
 //!   would be synced here.
@@ -40,7 +40,7 @@ const UNSYNCED_BYTES_MAX: usize = 512 << 10;
 /// Where it would put what is too long for a segment.
 const BLOBS: &str = "blobs";
 /// How long an opening waits for sled's own threads to let go of the file.
-const LOCK_WAIT: Duration = Duration::from_secs(1);
+const LOCK_WAIT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(crate) struct SledCold {
