@@ -26,6 +26,8 @@
 //! | `audit.rs`, `trail.rs`, `request_text.rs` | calls that change the cluster are told, and written down |
 //! | `vouch.rs` | stores tell each other who asks, where a request is passed on |
 
+mod access;
+mod admission;
 mod allowance;
 mod audit;
 mod borrowing;
@@ -54,6 +56,7 @@ mod rights;
 mod sending;
 mod shortcut;
 mod stage;
+mod tenancy;
 mod times;
 mod tls;
 mod traces;

@@ -1,0 +1,1 @@
+//! Limits on what one connection or tenant can make a store hold.

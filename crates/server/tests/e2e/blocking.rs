@@ -1,0 +1,1 @@
+//! One client must not block others.

@@ -1,0 +1,1 @@
+//! Backups under faults, and what a restore preserves.

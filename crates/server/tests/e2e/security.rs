@@ -1,0 +1,1 @@
+//! Credentials, joins and the audit log.
