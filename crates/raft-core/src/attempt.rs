@@ -1,33 +1,33 @@
-//! One command's way into the log, for a host that answers whoever asked for it: when it may be handed to a leader, and when to
-//! the next one under the same id, so that it is never executed twice.
+//! At-most-once retries of a command, for the host on which the client waits. Decides when the host may forward the
+//! command to a leader, and when it may retry with the next leader under the same id.
 //!
-//! Three facts make it work, whoever leads, falls, comes back or is this very replica:
-//! - A host hands a command to a leader *in a term*, and a leader takes it only while that is its term.
-//! - Once an entry of a *later* term is applied here, the log up to there is settled: an attempt of an earlier term that was not
-//!   applied by then never will be (leader completeness, thesis 3.6.3).
-//! - A snapshot settles nothing: what it contains cannot be told from outside.
+//! Three rules hold across any leader change, and also if the local replica is the leader:
+//! - A host forwards a command to the leader *of a specific term*, and the leader accepts it only during that term.
+//! - Once an entry of a *later* term is applied locally, an attempt from an earlier term that has not been applied
+//!   never will be (Leader Completeness, thesis 3.6.3).
+//! - A snapshot does not resolve an attempt, because the host cannot see which commands it contains.
 //!
-//! An applied command completes by its id, however it came into the log; the host looks for it before it calls
-//! [`Attempt::settled`]. ovsdb gives a command up with "lost leadership" or "timeout" where this tries again.
-//! [`Attempt::heard`] says what the status means that somebody else answered.
+//! A command completes when an entry with its id is applied, whichever attempt appended it. The host must check for
+//! that before it calls [`Attempt::settled`]. Where ovsdb fails a command with "lost leadership" or "timeout", this
+//! module retries it. [`Attempt::heard`] interprets the status that another host returns.
 
 use crate::command_status::CommandStatus;
 use crate::types::Term;
 
-/// The next step of a host whose caller waits, after an answer about an attempt.
+/// The host's next action after it receives a response about an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Heard {
-    /// Nothing: it is about another attempt.
+    /// Ignore the response: it belongs to another attempt.
     Late,
-    /// The leader has it: go on waiting. This host's own log will tell how it ends, and with what reply.
+    /// Keep waiting: the leader has the command. The local log will provide the outcome and the reply.
     Wait,
-    /// The attempt came to nothing: the command may be handed on again, under the same id.
+    /// The attempt had no effect. The command may be forwarded again under the same id.
     HandOn,
-    /// The caller hears this, and the command is not handed on again.
+    /// Return this status to the caller, and do not retry.
     End(CommandStatus),
 }
 
-/// Where a command is, as far as its host knows.
+/// The forwarding state of one command: the term of its in-flight attempt, if any.
 ///
 /// ```
 /// use pontoon_raft_core::{Attempt, Term};
@@ -43,46 +43,46 @@ pub enum Heard {
 pub struct Attempt(Option<Term>);
 
 impl Attempt {
-    /// Whether it is in a leader's hands, as far as is known. If not, it certainly is not in any log, and may be handed on.
+    /// Whether an attempt is in flight. If not, no earlier attempt can be applied, and the command may be forwarded.
     #[must_use]
     pub fn is_under_way(self) -> bool {
         self.0.is_some()
     }
 
-    /// Whether it was handed on in this very term.
+    /// Whether the in-flight attempt was forwarded in `term`.
     #[must_use]
     pub fn is_of(self, term: Term) -> bool {
         self.0 == Some(term)
     }
 
-    /// It goes to the leader of `term`.
+    /// Records that the command is forwarded to the leader of `term`.
     ///
     /// # Panics
-    /// It is under way already: it could be executed twice.
+    /// If an attempt is already in flight, because the command could then be applied twice.
     pub fn handed_on(&mut self, term: Term) {
         assert!(self.0.is_none(), "a command is handed on while an attempt in term {:?} is open", self.0);
         self.0 = Some(term);
     }
 
-    /// Whoever was asked in `term` says that nothing was appended, or it certainly was not asked. Returns whether that is the
-    /// attempt under way: then the command may be handed on again.
+    /// Records that the attempt in `term` was rejected without being appended, or was definitely never sent. Returns
+    /// whether that was the in-flight attempt; if so, the command may be forwarded again.
     pub fn refused(&mut self, term: Term) -> bool {
         self.0.take_if(|attempt| *attempt == term).is_some()
     }
 
-    /// The host that was asked in `term` answers with `status`.
+    /// Handles the `status` that the leader's host returned for the attempt in `term`.
     pub fn heard(&mut self, term: Term, status: CommandStatus) -> Heard {
         if !self.is_of(term) {
             return Heard::Late;
         }
         match status {
-            // The word of one host is not what counts, but the log: it may be a word about an entry that is lost later.
+            // Only the local log decides success: the response may refer to an entry that is lost later.
             CommandStatus::InProgress | CommandStatus::Success => Heard::Wait,
             CommandStatus::NotLeader | CommandStatus::LostLeadership => {
                 self.0 = None;
                 Heard::HandOn
             }
-            // Asking again at once would not help, and what was appended before it cannot be told.
+            // An immediate retry would not help, and the entry may have been appended before the error.
             CommandStatus::BadPrerequisite
             | CommandStatus::Overloaded
             | CommandStatus::Shutdown
@@ -91,20 +91,20 @@ impl Attempt {
         }
     }
 
-    /// The caller waits no longer: how the command stands then.
+    /// The status to report when the caller stops waiting.
     #[must_use]
     pub fn given_up(self) -> CommandStatus {
         if self.is_under_way() { CommandStatus::TimedOut } else { CommandStatus::NotLeader }
     }
 
-    /// An entry of `term` was applied here, and the command was not before it. Returns whether an attempt came to nothing
-    /// by that: then the command may be handed on again.
+    /// Records that an entry of `term` was applied locally without the command having been applied first. Returns
+    /// whether this proves that the in-flight attempt failed; if so, the command may be forwarded again.
     pub fn settled(&mut self, term: Term) -> bool {
         self.0.take_if(|attempt| *attempt < term).is_some()
     }
 
-    /// A snapshot that ends with an entry of `term` took the place of entries that were not seen one by one. Returns whether
-    /// the command may be among them: then its outcome stays unknown.
+    /// Whether an installed snapshot whose last entry has `term` may contain the command. If so, the outcome stays
+    /// unknown, because the host never sees the entries that the snapshot replaced.
     #[must_use]
     pub fn skipped(self, term: Term) -> bool {
         self.0.is_some_and(|attempt| attempt <= term)
@@ -115,7 +115,7 @@ impl Attempt {
 mod tests {
     use super::*;
 
-    /// Every order of what can happen to an attempt of term 3.
+    /// Checks each event on an attempt of term 3, for earlier, equal and later terms.
     #[test]
     fn only_proof_opens_the_way_again() {
         let of = |term| {
@@ -135,7 +135,7 @@ mod tests {
         assert!(!fresh.refused(Term(3)) && !fresh.settled(Term(3)) && !fresh.skipped(Term(3)));
     }
 
-    /// Every status, as an answer to the attempt under way, and to another one.
+    /// Checks every status as a response to the in-flight attempt and to other attempts.
     #[test]
     fn every_answer_means_something() {
         for status in CommandStatus::ALL {
@@ -145,10 +145,10 @@ mod tests {
                 assert_eq!(attempt.heard(Term(other), status), Heard::Late, "{status} of term {other}");
             }
             let heard = attempt.heard(Term(3), status);
-            // Only what certainly is in no log is handed on again.
+            // A command is retried only if it definitely was not executed.
             assert_eq!(heard == Heard::HandOn, !attempt.is_under_way(), "{status}");
             assert!(heard != Heard::HandOn || status.executed() == Some(false), "{status}");
-            // What is open or done is told by the log; an end is told as it was heard.
+            // `InProgress` and `Success` wait for the local log; a final status is passed through unchanged.
             let waits = matches!(status, CommandStatus::InProgress | CommandStatus::Success);
             assert_eq!(heard == Heard::Wait, waits, "{status}");
             assert!(!matches!(heard, Heard::End(told) if told != status), "{status}");

@@ -1,4 +1,4 @@
-//! Elections (thesis 3.4): asking for votes, giving them, counting them.
+//! Elections (thesis 3.4): requesting, granting and counting votes.
 
 use crate::doubt::{self, Answers};
 use crate::message::{Body, VoteRequest};
@@ -6,17 +6,17 @@ use crate::quorum::VoteResult;
 use crate::raft::{NUMBER_MAX, Raft, RoleState};
 use crate::types::{DoubtId, HardState, ReplicaId};
 
-/// The answers of one (pre-)election.
+/// The votes received in one election or pre-vote.
 #[derive(Clone, Debug)]
 pub(crate) struct Election {
     pub(crate) votes: Answers,
 }
 
-/// One answer.
+/// One voter's response.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Answer {
     pub(crate) granted: bool,
-    /// The voter is in doubt: its yes counts only if everybody says yes.
+    /// Set if the voter may have lost its log tail (`doubt.rs`). Its vote then counts only in a unanimous election.
     pub(crate) doubt: Option<DoubtId>,
 }
 
@@ -25,25 +25,27 @@ impl Election {
         Self { votes: [(own, Answer { granted: true, doubt })].into() }
     }
 
-    /// The first answer counts: a repeated message cannot change it. Who does not vote is not counted.
+    /// Records a vote. Only a voter's first response counts, so a duplicate cannot change it. The tally ignores
+    /// non-voters.
     pub(crate) fn answer(&mut self, from: ReplicaId, granted: bool, doubt: Option<DoubtId>) {
         self.votes.entry(from).or_insert(Answer { granted, doubt });
     }
 }
 
-/// Why an election starts.
+/// The reason for an election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cause {
-    /// No leader was heard for too long.
+    /// The election timeout expired.
     Timeout,
-    /// The host wants this replica to lead.
+    /// The host called `Group::campaign`.
     Host,
-    /// The leader wants this replica to lead.
+    /// The leader sent TimeoutNow.
     Leader,
 }
 
 impl Raft {
-    /// A lone voter needs nobody's vote, so it need not wait for a timer either.
+    /// Campaigns immediately if this replica is the only voter: it needs no other votes, so it need not wait for a
+    /// timeout.
     pub(crate) fn campaign_if_alone(&mut self) {
         let configuration = self.log.configuration();
         if !configuration.is_joint() && configuration.voters.len() == 1 && self.is_voter() {
@@ -51,23 +53,24 @@ impl Raft {
         }
     }
 
-    /// The timer ran out, or somebody wants this replica to lead, whatever the others hear.
+    /// Starts a pre-vote or an election, if this replica may campaign. `cause` decides whether it overrides a live
+    /// leader.
     pub(crate) fn start_election(&mut self, cause: Cause) {
         if !self.may_campaign() || matches!(self.role, RoleState::Leader(_)) {
             return;
         }
         if self.doubt.is_some() && cause != Cause::Timeout {
-            // It would disturb a leader that lives, and nearly always lose.
+            // A replica in doubt would disrupt a live leader and almost always lose.
             return;
         }
         if cause != Cause::Leader
             && let Some(until) = self.bound_until()
         {
-            // Its answers were a promise to stand no sooner (`lease.rs`).
+            // The leader's lease relies on this replica not campaigning before `until` (`lease.rs`).
             self.election_deadline = until;
             return;
         }
-        // Under leases only the leader itself can lift the protection that voters give it.
+        // With leases, only the leader can make voters ignore a live leader.
         let overrides = match cause {
             Cause::Timeout => false,
             Cause::Host => self.config.lease_margin_ms.is_none(),
@@ -82,7 +85,7 @@ impl Raft {
 
     pub(crate) fn become_candidate(&mut self, leadership_transfer: bool) {
         if self.term().0 + 1 >= NUMBER_MAX {
-            // Only a lying peer brings the term here. Without a next term there is no election.
+            // Only a faulty peer can raise the term this high. No further term is available for an election.
             self.reset_election_deadline();
             return;
         }
@@ -98,7 +101,7 @@ impl Raft {
         self.count_votes();
     }
 
-    /// An election that nobody answers is given up after a while, in a time of each replica's own.
+    /// Sets a randomized deadline after which an undecided election is retried.
     pub(crate) fn set_candidate_deadline(&mut self) {
         let timer = self.election_timer_ms;
         self.election_deadline = self.now.saturating_add(self.rng.between(timer / 2, timer));
@@ -106,7 +109,7 @@ impl Raft {
 
     pub(crate) fn other_voters(&self) -> Vec<ReplicaId> {
         if self.met_doubt || self.doubt.is_some() {
-            // It may take everybody's word.
+            // The election may need to be unanimous (`doubt.rs`).
             return self.log.voters_until_commit().into_iter().filter(|id| *id != self.id()).collect();
         }
         let configuration = self.log.configuration();
@@ -126,12 +129,13 @@ impl Raft {
         }
     }
 
-    /// Whether the candidate's log is at least as good as ours (thesis 3.6.1).
+    /// Whether the candidate's log is at least as up to date as the local log (thesis 3.6.1).
     pub(crate) fn is_up_to_date(&self, request: &VoteRequest) -> bool {
         (request.last_log_term, request.last_log_index) >= (self.log.terms.last_term(), self.log.last())
     }
 
-    /// Somebody asks for the vote in the current term. A learner answers too: it may be a voter by now and not know it.
+    /// Handles a vote request in the current term. A learner responds too, because it may have been promoted without
+    /// knowing it yet.
     pub(crate) fn handle_request_vote(&mut self, from: ReplicaId, request: VoteRequest) {
         let free = match self.hard_state.voted_for {
             Some(candidate) => candidate == from,
@@ -175,7 +179,7 @@ impl Raft {
         }
     }
 
-    /// A quorum said no. Nobody leads as far as is known, so the next try comes soon.
+    /// Returns to follower after a lost election. No leader is known, so the next attempt is scheduled early.
     pub(crate) fn lose_election(&mut self) {
         self.become_follower(self.term(), None);
         self.retry_election_soon();

@@ -1,5 +1,5 @@
-//! Refuses messages without looking at the state. Everything in a message may be a lie; the numbers that pass here can be
-//! counted on from, compared and appended without overflow.
+//! Stateless validation of untrusted messages. Terms and indexes that pass can be incremented, compared and appended
+//! without overflow.
 
 use crate::error::StepError;
 use crate::message::{AppendEntries, AppendReply, Body, Entries, Message};
@@ -7,7 +7,7 @@ use crate::raft::{NUMBER_MAX, Raft};
 use crate::types::{LogIndex, Payload, Term};
 
 impl Raft {
-    /// Refuses messages that are wrong in any state.
+    /// Rejects messages that are invalid in every state.
     pub(crate) fn check(&self, message: &Message) -> Result<(), StepError> {
         if message.to != self.id() {
             return Err(StepError::Misaddressed { to: message.to });
@@ -53,7 +53,7 @@ impl Raft {
     }
 }
 
-/// Entries must be contiguous, and their terms neither fall nor pass their leader's.
+/// Checks that the entries are contiguous, and that their terms never decrease or exceed the leader's term.
 fn check_entries(term: Term, append: &AppendEntries) -> Result<(), StepError> {
     let prev = append.prev_log_index;
     if prev.0 >= NUMBER_MAX || append.prev_log_term > term {

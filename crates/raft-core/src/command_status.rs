@@ -1,21 +1,20 @@
-//! How a command stands, and how it ended: one vocabulary for everything in here that answers for a command. The words are
-//! those of Open vSwitch's ovsdb, and one of ours.
+//! The status of a command, shared by every component that reports one. All statuses but `Overloaded` follow Open
+//! vSwitch's ovsdb.
 //!
-//! | who answers | by |
-//! |---|---|
-//! | the leader's core, when a command is proposed | [`ProposeError::status`](crate::ProposeError::status) |
+//! | reported by | through |
+//! | the leader's core, on a proposal | [`ProposeError::status`](crate::ProposeError::status) |
 //! | a core whose log held the command | [`Dropped`](crate::Dropped) |
-//! | the leader's host, to the host that relayed it | [`Verdict::status`](crate::relay::Verdict::status) |
-//! | the host whose caller waits | [`Attempt::heard`](crate::Attempt::heard), [`Attempt::given_up`](crate::Attempt::given_up) |
+//! | the leader's host, to the forwarding host | [`Verdict::status`](crate::relay::Verdict::status) |
+//! | the caller's host | [`Attempt::heard`](crate::Attempt::heard), [`Attempt::given_up`](crate::Attempt::given_up) |
 //!
-//! A command ends with [`Success`](CommandStatus::Success) when its id is applied, whoever led, fell or came back meanwhile; no
-//! change of roles ends it by itself. What an answer of another host means for one that waits is for [`Attempt::heard`](crate::Attempt::heard) to say.
-//! Where ovsdb says "lost leadership" of a command that *probably* was not replicated when its time is up, this says "time-out",
-//! for nothing is known; "lost leadership" is said with proof only.
+//! A command ends with [`Success`](CommandStatus::Success) when an entry with its id is applied; a leader change alone
+//! never ends it. [`Attempt::heard`](crate::Attempt::heard) interprets another host's response for a waiting caller.
+//! ovsdb reports "lost leadership" for an expired command that was *probably* not replicated. This crate reports a
+//! timeout in that case, because the outcome is unknown, and reports "lost leadership" only with proof.
 
 use std::fmt;
 
-/// How a command stands.
+/// The status of a command.
 ///
 /// ```
 /// use pontoon_raft_core::{CommandStatus, EntryId, ProposeError};
@@ -27,29 +26,30 @@ use std::fmt;
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum CommandStatus {
-    /// It waits, or is in a log and not committed yet.
+    /// The command is queued, or appended but not yet committed.
     InProgress,
-    /// It is committed and was executed.
+    /// The command was committed and executed.
     Success,
-    /// Nobody who leads has taken it. It is in no log; ask the leader, or wait for one.
+    /// No leader accepted the command, so it is in no log. Retry with the leader, or wait for one.
     NotLeader,
-    /// The command that it depends on is not the last one. It is in no log.
+    /// The prerequisite is not the last command in the log. The command was not appended.
     BadPrerequisite,
-    /// The leader that took it fell, and another entry is committed in its place: it is in no log any more.
+    /// The leader that appended the command was deposed, and another entry is committed at its index.
     LostLeadership,
-    /// The host stops, or takes no more commands for good. It may still be executed, if a leader had taken it before.
+    /// The host is stopping, or permanently rejects commands. The command may still be executed if a leader had already
+    /// accepted it.
     Shutdown,
-    /// The host's storage failed. It may still be executed.
+    /// The host's storage failed. The command may still be executed.
     IoError,
-    /// Nothing was heard of it in time. It may still be executed.
+    /// No response arrived in time. The command may still be executed.
     TimedOut,
-    /// The leader has no room for it at present: too much waits. It is in no log. (ovsdb bounds nothing here, and has no such
-    /// word.)
+    /// Backpressure: the leader has too much uncommitted data. The command was not appended. (ovsdb has no such limit
+    /// or status.)
     Overloaded,
 }
 
 impl CommandStatus {
-    /// All of them.
+    /// All statuses.
     pub const ALL: [Self; 9] = [
         Self::InProgress,
         Self::Success,
@@ -62,14 +62,14 @@ impl CommandStatus {
         Self::Overloaded,
     ];
 
-    /// Whether the command has ended: nothing else will be said of it.
+    /// Whether the status is final.
     #[must_use]
     pub fn is_final(self) -> bool {
         self != Self::InProgress
     }
 
-    /// Whether the command was executed, as far as the status tells; `None`: that is open. After `Some(false)` the same command
-    /// may be asked again without being executed twice.
+    /// Whether the command was executed, or `None` if the status leaves that unknown. After `Some(false)`, the command
+    /// can be retried without being executed twice.
     #[must_use]
     pub fn executed(self) -> Option<bool> {
         match self {
@@ -112,8 +112,8 @@ mod tests {
         assert!(CommandStatus::ALL.iter().all(|status| status.is_final() || status.executed().is_none()));
     }
 
-    /// A refusal appends nothing; so its status must not leave open whether the command was executed, but where the whole host is
-    /// out of service.
+    /// A rejected proposal appends nothing, so its status must say "not executed", unless the whole host is out of
+    /// service.
     #[test]
     fn refusals_are_certain() {
         let refusals = [

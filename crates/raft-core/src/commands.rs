@@ -1,4 +1,4 @@
-//! Commands by their ids: prerequisites, and the fate of those that were overwritten.
+//! Tracks commands by id: prerequisites, and the outcome of overwritten commands.
 
 use std::collections::BTreeSet;
 
@@ -13,11 +13,11 @@ use crate::types::{Entry, EntryId, LogIndex, Payload, Term};
 /// A command for the state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposal {
-    /// Names it; [`EntryId::NONE`] if nobody waits for it.
+    /// The command's id, or [`EntryId::NONE`] if no caller waits for it.
     pub id: EntryId,
-    /// The bytes that the state machine gets.
+    /// The payload for the state machine.
     pub data: Bytes,
-    /// Append it only if this is the id of the last command in the log.
+    /// If set, the command is appended only if this is the id of the last command in the log.
     pub prerequisite: Option<EntryId>,
 }
 
@@ -28,15 +28,15 @@ impl Proposal {
     }
 }
 
-/// How much of the log is read at once when it must be searched.
+/// The page size for log scans.
 pub(crate) const PAGE_BYTES: u64 = 1 << 20;
 
-/// The id of the last command in the log; a prerequisite must equal it.
+/// Caches the id of the last command in the log, which a prerequisite must equal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LastCommand {
-    /// This one.
+    /// The cached id.
     Known(EntryId),
-    /// The log was cut or replaced since: it must be searched when somebody asks.
+    /// Not cached, after a start, a truncation or a snapshot. The next lookup searches the log.
     Unknown,
 }
 
@@ -51,7 +51,8 @@ impl LastCommand {
         *self = Self::Unknown;
     }
 
-    /// The id, searched for in the log if need be; [`EntryId::NONE`] if the log holds no command since its snapshot.
+    /// Returns the id, searching the log on a cache miss; [`EntryId::NONE`] if the log has no command after its
+    /// snapshot.
     pub(crate) fn get(&mut self, log: &Log, view: &dyn LogView) -> EntryId {
         if let Self::Known(id) = *self {
             return id;
@@ -66,7 +67,7 @@ fn last_command(entries: &[Entry]) -> Option<EntryId> {
     entries.iter().rev().find(|entry| matches!(entry.payload, Payload::Command(_))).map(|entry| entry.id)
 }
 
-/// Goes back from the end in steps that double, so that a recent command is found with little reading.
+/// Searches the log backwards in doubling steps, so that finding a recent command reads little.
 fn search(log: &Log, view: &dyn LogView) -> EntryId {
     let first = log.first();
     let (mut end, mut step) = (log.handed().next(), 16);
@@ -88,24 +89,23 @@ fn search(log: &Log, view: &dyn LogView) -> EntryId {
     EntryId::NONE
 }
 
-/// Commands that were cut off this replica's log, and whose fate is not settled yet.
+/// Commands that were truncated from this replica's log and whose outcome is still unknown.
 ///
-/// A cut proves nothing by itself: the entry may live on another replica, which may be elected next and bring it back
-/// (figure 3.7 of the thesis). Only when another entry is *committed* at its index is it certain that the command will
-/// never be executed from there.
+/// Truncation alone proves nothing: another replica may have the entry, win the next election and restore it (thesis
+/// figure 3.7). The entry is definitely lost only once another entry is *committed* at its index.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Overwritten(BTreeSet<(LogIndex, Term, EntryId)>);
 
 impl Overwritten {
-    /// Remembers the commands at and after `from`, which are about to be cut off.
+    /// Records the commands at and after `from`, which are about to be truncated.
     pub(crate) fn cut(&mut self, log: &Log, view: &dyn LogView, from: LogIndex) {
         for_each_command(log, view, from, |entry| {
             self.0.insert((entry.index, entry.term, entry.id));
         });
     }
 
-    /// A snapshot at `index` replaces the log, which contradicts it there. What follows a contradiction can never be
-    /// committed; of what comes before, nothing is known any more.
+    /// Handles a snapshot at `index` that replaces a conflicting log. Commands after `index` can never commit and are
+    /// reported as dropped. The outcome of earlier commands can no longer be determined.
     pub(crate) fn replaced(
         &mut self,
         log: &Log,
@@ -117,14 +117,14 @@ impl Overwritten {
         for_each_command(log, view, index.next(), |entry| dropped.push(overwritten(entry.id, entry.term)));
     }
 
-    /// The commit index rose: tells the fate of what lies below it.
+    /// Reports the truncated commands at whose index another entry is now committed.
     pub(crate) fn settle(&mut self, log: &Log, dropped: &mut Vec<Dropped>) {
         if self.0.is_empty() {
             return;
         }
         let open = self.0.split_off(&(log.commit().next(), Term::ZERO, EntryId::NONE));
         for (index, term, id) in std::mem::replace(&mut self.0, open) {
-            // The same term at the same index is the same entry: it came back.
+            // The same term at the same index means that the entry was restored.
             if log.terms.term(index).is_some_and(|committed| committed != term) {
                 dropped.push(overwritten(id, term));
             }
@@ -136,14 +136,15 @@ fn overwritten(id: EntryId, term: Term) -> Dropped {
     Dropped { id, term, status: CommandStatus::LostLeadership }
 }
 
-/// Visits the commands with an id at and after `from`.
+/// Visits each command that has an id, at and after `from`.
 fn for_each_command(log: &Log, view: &dyn LogView, from: LogIndex, mut visit: impl FnMut(&Entry)) {
     let mut visit_all = |entries: &[Entry]| {
         let commands =
             entries.iter().filter(|e| matches!(e.payload, Payload::Command(_)) && e.id != EntryId::NONE);
         commands.for_each(&mut visit);
     };
-    // What was handed out is in the host's log. If it cannot be read, the waiting simply goes on.
+    // Entries up to `handed` are in the host's log. After a read error they go unreported, and their callers keep
+    // waiting.
     let (mut at, end) = (from.max(log.first()), log.handed().next());
     while at < end && !log.has_replacement() {
         let Ok(entries) = view.entries(at..end, PAGE_BYTES) else { break };

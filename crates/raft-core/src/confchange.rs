@@ -1,4 +1,4 @@
-//! Pure: an old configuration and a change give the new configuration (thesis chapter 4).
+//! Pure functions that apply a membership change to a configuration (thesis chapter 4).
 
 use crate::types::{Configuration, ReplicaId};
 
@@ -9,7 +9,7 @@ pub enum MemberChange {
     AddVoter(ReplicaId),
     /// A new learner, or a voter's demotion.
     AddLearner(ReplicaId),
-    /// No longer a member.
+    /// Removes the member.
     Remove(ReplicaId),
 }
 
@@ -26,16 +26,16 @@ impl MemberChange {
 /// A change of the group's configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ConfigurationChange {
-    /// These changes at once. If at most one voter changes it is a single step (thesis 4.2); else it goes through a
-    /// joint configuration that the leader leaves by itself (thesis 4.3).
+    /// Applies the changes atomically. If at most one voter changes, this is a single-server change (thesis 4.2).
+    /// Otherwise it uses a joint configuration, which the leader leaves automatically (thesis 4.3).
     Change(Vec<MemberChange>),
-    /// These changes through a joint configuration that stays until [`ConfigurationChange::Leave`].
+    /// Enters a joint configuration with these changes, and stays in it until [`ConfigurationChange::Leave`].
     EnterJoint(Vec<MemberChange>),
     /// Leaves a joint configuration.
     Leave,
 }
 
-/// A change that makes no sense for the configuration it meets.
+/// The reason why a change is invalid for the current configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidChange {
     /// No voter would be left.
@@ -47,10 +47,10 @@ pub enum InvalidChange {
     /// One replica appears twice.
     #[error("replica {0} appears twice in the change")]
     Twice(ReplicaId),
-    /// Only [`ConfigurationChange::Leave`] is possible now.
+    /// The configuration is joint, so only [`ConfigurationChange::Leave`] is allowed.
     #[error("the configuration is joint: leave it first")]
     Joint,
-    /// There is nothing to leave.
+    /// `Leave` was requested, but the configuration is not joint.
     #[error("the configuration is not joint")]
     NotJoint,
 }
@@ -58,7 +58,7 @@ pub enum InvalidChange {
 /// The configuration after `change`.
 ///
 /// # Errors
-/// The change makes no sense for `old`.
+/// The change is invalid for `old`.
 pub fn apply(old: &Configuration, change: &ConfigurationChange) -> Result<Configuration, InvalidChange> {
     match change {
         ConfigurationChange::Leave => leave(old),
@@ -84,7 +84,7 @@ fn leave(old: &Configuration) -> Result<Configuration, InvalidChange> {
     })
 }
 
-/// Where the changes lead in the end.
+/// The final, non-joint configuration that results from `changes`.
 fn target(old: &Configuration, changes: &[MemberChange]) -> Result<Configuration, InvalidChange> {
     if old.is_joint() {
         return Err(InvalidChange::Joint);
@@ -117,7 +117,7 @@ fn target(old: &Configuration, changes: &[MemberChange]) -> Result<Configuration
 }
 
 fn joint(old: &Configuration, target: Configuration, auto_leave: bool) -> Configuration {
-    // A voter that becomes a learner still votes in the outgoing half; it must not be both until the joint state ends.
+    // A demoted voter still votes in the outgoing set, so it becomes a learner only when the joint configuration ends.
     let next_learners = target.learners.intersection(&old.voters).copied().collect();
     Configuration {
         learners: target.learners.difference(&old.voters).copied().collect(),

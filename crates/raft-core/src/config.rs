@@ -1,64 +1,71 @@
-//! The knobs of one replica, and the state it starts from.
+//! A replica's settings and initial state.
 
 use crate::types::{HardState, LogIndex, ReplicaId, SnapshotMeta};
 
-/// The shortest election timer, in milliseconds: below it, one late disk sync costs an election.
+/// The minimum election timeout, in milliseconds. Below it, a single slow fsync causes an election.
 pub const ELECTION_TIMER_MS_MIN: u64 = 100;
-/// The longest election timer, in milliseconds: ten minutes without a leader is no service.
+/// The maximum election timeout, in milliseconds. Ten minutes without a leader is already an outage.
 pub const ELECTION_TIMER_MS_MAX: u64 = 600_000;
-/// The election timer of a group whose snapshot names none.
+/// The default election timeout in milliseconds, used if neither the log, the snapshot nor the `Config` sets one.
 pub const ELECTION_TIMER_MS_DEFAULT: u64 = 1_000;
 /// The highest priority; see [`Config::priority`].
 pub const PRIORITY_MAX: u32 = 100;
 
-/// The knobs of one replica. None of them must be equal on all replicas of a group, but for the leases.
+/// The settings of one replica. They may differ between the replicas of a group, except for the lease settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     /// This replica's id.
     pub id: ReplicaId,
-    /// The election timer T in milliseconds until the log or the snapshot names another; 0 means
-    /// [`ELECTION_TIMER_MS_DEFAULT`]. Too small: elections on every hiccup of disk or
-    /// network. Too large: a long time without service after a crash.
+    /// The election timeout T in milliseconds, unless the log or the snapshot sets one; 0 means
+    /// [`ELECTION_TIMER_MS_DEFAULT`]. If too small, brief disk or network stalls cause elections. If too large,
+    /// failover after a crash is slow.
     pub election_timer_ms: u64,
-    /// Where all randomness comes from. Must differ between replicas (or elections tie for ever) and between two starts
-    /// of the same replica (or an answer to a read of the earlier life could be taken for one of this life).
+    /// Seeds the random number generator. Must differ between replicas, or elections tie forever. Must also differ
+    /// between starts of the same replica, or a ReadIndex response from before a restart could match a new request.
     pub seed: u64,
-    /// The most bytes of entries in one append (an entry that is larger travels alone). Too small: overhead per
-    /// message. Too large: one message delays the others.
+    /// The maximum bytes of entries in one append; a larger entry is sent alone. If too small, per-message overhead
+    /// grows. If too large, one message delays the others.
     pub append_bytes_max: u64,
-    /// The most unacknowledged appends per follower. Too small: the pipe runs dry on long links.
+    /// The maximum number of unacknowledged appends per follower. If too small, it limits throughput on high-latency
+    /// links.
     pub inflight_messages_max: usize,
-    /// The most unacknowledged bytes per follower. Bounds what a slow follower makes others hold.
+    /// The maximum unacknowledged bytes per follower. Bounds the data that is buffered for a slow follower.
     pub inflight_bytes_max: u64,
-    /// The most bytes that may wait for commit at the leader before proposals are refused as `Overloaded`.
+    /// The maximum uncommitted bytes at the leader. At this limit, proposals are rejected as `Overloaded`.
     pub uncommitted_bytes_max: u64,
-    /// Ask before an election whether it could be won (thesis 9.6). Off: a replica that comes back from a partition
-    /// deposes a healthy leader.
+    /// Enables pre-vote (thesis 9.6). Without it, a replica that rejoins after a partition deposes a healthy leader.
     pub pre_vote: bool,
-    /// The leader steps down when it has not heard a quorum for T, and voters who hear a leader refuse candidates
-    /// (thesis 6.2, 4.2.3). Off: a cut-off leader believes in itself for ever (it still answers no read).
+    /// Enables check-quorum: the leader steps down if it has no contact with a quorum for T, and voters with a live
+    /// leader reject candidates (thesis 6.2, 4.2.3). Without it, a partitioned leader never steps down, although it
+    /// still cannot serve linearizable reads.
     pub check_quorum: bool,
-    /// Answer reads without a round trip while a quorum's last answers still bind it ("leader lease", thesis 6.4.1); `None`:
-    /// never, every read has a round of heartbeats. The value is the clock assumption: the most, in milliseconds, that the
-    /// clocks of two stores drift apart within an election timer, plus the most that a `now` is old when it is told. The lease
-    /// is shorter than the timer by this much. Too small: stale reads when a clock lies. Too large: no lease is ever held.
-    /// *Must be on for all voters of the group or for none*, with `check_quorum` and one election timer; see `lease.rs`.
+    /// Enables leader leases (thesis 6.4.1): the leader serves reads without a round trip while a quorum's latest
+    /// heartbeat responses rule out another leader. With `None`, every read waits for a heartbeat round.
+    ///
+    /// The value is the clock assumption, in milliseconds: the maximum drift between two stores' clocks within one
+    /// election timeout, plus the maximum age of a `now` that the host passes in. The lease lasts the election timeout
+    /// minus this margin. If too small, clock errors cause stale reads. If too large, the leader never holds a lease.
+    ///
+    /// *Enable it on all voters of the group or on none.* It requires `check_quorum` and the same election timeout on
+    /// all voters; see `lease.rs`.
     pub lease_margin_ms: Option<u64>,
-    /// Fall silent after this many milliseconds without anything to do; `None`: never. The host must then call
-    /// `Group::leader_lost` when the leader's store dies. Too small: wake-up traffic; too large: idle heartbeats.
+    /// Quiesces the group (stops heartbeats and election timers) after this many idle milliseconds; `None` disables
+    /// quiescence. If set, the host must call `Group::leader_lost` when the leader's store dies. If too small, frequent
+    /// wake-ups add traffic. If too large, idle groups keep sending heartbeats.
     pub quiesce_after_ms: Option<u64>,
-    /// How many heartbeats a leader sends within an election timer, 2 at least. Too small: a lost one or a hiccup costs an election.
-    /// Too large: with many groups awake, heartbeats are most of what a host does.
+    /// The number of heartbeats per election timeout, at least 2. If too small, a lost heartbeat or a brief stall
+    /// causes an election. If too large, heartbeats dominate the load of a host with many active groups.
     pub heartbeats_per_timer: u64,
-    /// Heartbeats go out when `now` passes a multiple of their interval, so those of all groups of a host with one timer leave
-    /// together and can share a message. The first one after an election or a silence comes sooner for that, none ever later.
-    /// Off: each group counts from its own beginning.
+    /// Sends heartbeats when `now` crosses a multiple of the heartbeat interval, so that the host can coalesce the
+    /// heartbeats of all groups with the same interval into one message. The first heartbeat after an election or a
+    /// wake-up may come early, but none comes late. If off, each group keeps its own phase.
     pub align_heartbeats: bool,
-    /// Where a voter and the leader cannot talk to each other, and another voter can to both, that one comes to lead
-    /// (`stand_in.rs`). Off: the host of the voter that is cut off serves nobody for as long as it lasts.
+    /// Enables leader transfer around a partial partition: if a voter cannot communicate with the leader, leadership
+    /// moves to a voter that reaches both (`stand_in.rs`). If off, the cut-off voter's host cannot serve clients until
+    /// the partition heals.
     pub stand_in: bool,
-    /// How much this replica wants to lead, 0 to [`PRIORITY_MAX`]: it waits (100 - priority) % of T longer before it
-    /// campaigns. 100 for all is the default.
+    /// The election priority, from 0 to [`PRIORITY_MAX`]. The replica waits an extra (100 - priority) % of T before it
+    /// campaigns. The default is 100.
     pub priority: u32,
 }
 
@@ -84,22 +91,24 @@ impl Default for Config {
     }
 }
 
-/// This replica's state, as the host's storage remembers it.
+/// A replica's state as recovered from the host's storage.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct InitialState {
     /// The last durable term and vote.
     pub hard_state: HardState,
-    /// The last noted commit index; 0 if there is no note. Too low costs nothing.
+    /// The last recorded commit index, or 0 if none was recorded. A stale value is safe.
     pub commit: LogIndex,
-    /// The last entry that the state machine contains, at least `snapshot.index`.
+    /// The index of the last applied entry; at least `snapshot.index`.
     pub applied: LogIndex,
-    /// The entry before the log's first one. A new group begins at index 0 with its initial configuration on every replica; a
-    /// replica that joins an existing group begins at index 0 with an empty configuration.
+    /// The entry before the log's first one. A new group begins at index 0 with its initial configuration on every
+    /// replica. A replica that joins an existing group begins at index 0 with an empty configuration.
     pub snapshot: SnapshotMeta,
     /// The log's last entry; `snapshot.index` if there is none.
     pub last_index: LogIndex,
-    /// The log's last record may be missing, though it was acknowledged: the replica neither votes for itself nor counts until a
-    /// leader has settled that (`doubt.rs`; [`Group::in_doubt`](crate::Group::in_doubt)). Too often true costs availability,
-    /// wrongly false costs acknowledged entries.
+    /// Whether the log may have lost its last record after acknowledging it. If so, the replica is *in doubt*: it can
+    /// win only a unanimous election, and does not count towards quorums until a leader has confirmed its recovery
+    /// (`doubt.rs`; [`Group::in_doubt`](crate::Group::in_doubt)).
+    ///
+    /// A needless `true` costs availability. A wrong `false` can lose acknowledged entries.
     pub doubt: bool,
 }

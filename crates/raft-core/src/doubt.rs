@@ -1,40 +1,47 @@
-//! Replicas that may have lost the last record of their log ("in doubt"): how they take part without doing harm, and how the
-//! doubt is settled.
+//! Recovery of a replica that may have lost the last record of its log. Such a replica is *in doubt*, and the doubt is
+//! *settled* when its recovery completes.
 //!
-//! A log whose last record is not whole was usually torn while it was written, and then nobody heard of what it held. But
-//! damage of the last *acknowledged* record looks the same. A replica that starts from such a log
-//! ([`InitialState::doubt`](crate::InitialState)) may have forgotten entries that it acknowledged, votes that it gave, terms
-//! that it saw. (Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST 2018, show what comes of
-//! believing such a log.)
+//! An incomplete last record is usually a torn write, whose contents no peer has seen acknowledged. But corruption of
+//! the last *acknowledged* record looks the same. A replica that starts from such a log
+//! ([`InitialState::doubt`](crate::InitialState)) may therefore have lost acknowledged entries, granted votes and
+//! terms. Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage" (FAST 2018), show the consequences of
+//! trusting such a log.
 //!
-//! # What a replica in doubt does
-//! - Everything it says carries the doubt's name ([`Message::doubt`](crate::Message)), which is new at each start.
-//! - It counts for nothing: not for commit, not for read indexes and leases, not for check-quorum, not as heir.
-//! - It may vote and stand (after the others, and only at its own timer), but a vote in doubt helps only an election that is
-//!   *unanimous*: every voter of every configuration since the last committed one says yes, itself included.
-//! - It takes entries and executes what is committed. It learns the commit index from appends alone, which prove where the logs
-//!   match; a heartbeat's is clamped to what the leader remembers of acknowledgements, and those may be what was lost.
+//! # Rules for a replica in doubt
+//! - Every message carries its doubt id ([`Message::doubt`](crate::Message)), which is new at each start.
+//! - It does not count towards commit, read index, lease or check-quorum quorums, and a leader never picks it as its
+//!   successor.
+//! - It may vote, and it may campaign (later than the others, and only on its own timeout). But its vote counts only in
+//!   a *unanimous* election: one that every voter of every configuration since the last committed one grants, including
+//!   the replica itself.
+//! - It appends entries and applies committed ones. It takes the commit index only from appends, which prove where the
+//!   logs match. A heartbeat's commit index is capped by the leader's match index, which may cover lost entries.
 //!
-//! # How the doubt ends
-//! The leader forgets what the replica acknowledged before, and appends an entry E after it has heard of the doubt. Once E is
-//! committed *by others* and the replica has it, the leader says so, the replica makes sure that it gives no second vote in this
-//! term, and answers. Why that suffices:
-//! - *Lost entries.* A leader has all that was committed before its term, and the replica has the leader's log up to E, which is
-//!   behind everything that it ever acknowledged to this leader.
-//! - *Forgotten votes.* A candidate C that has the replica's forgotten vote in a later term asked for it before the replica
-//!   started, so C's log lacks E. C's quorum meets E's in somebody else, who refuses C or, having voted first, could not have
-//!   taken E. So nobody is elected by that vote any more, and what the replica acknowledges from here on is safe. Votes of
-//!   earlier terms mean nothing, and in the present one it gives none.
+//! # Settling the doubt
+//! When the leader learns of the doubt, it resets the replica's progress and appends an entry E. Once E is committed
+//! *by other voters* and the replica has it, the leader notifies the replica. The replica ensures that it cannot vote
+//! again in this term, and responds. This is sufficient:
+//! - *Lost entries.* The leader has every entry committed before its term. The replica has the leader's log up to E,
+//!   and E follows every entry that the replica ever acknowledged to this leader.
+//! - *Lost votes.* A candidate C that holds the replica's lost vote for a later term requested it before the replica
+//!   restarted, so C's log lacks E. C's quorum and E's quorum intersect in another voter, which either rejects C or,
+//!   had it voted first, could not have accepted E. So the lost vote can no longer elect a leader, and the replica's
+//!   future acknowledgements are safe. Votes in earlier terms are irrelevant, and the replica grants no vote in the
+//!   current term.
 //!
-//! After a *unanimous* election everybody's log was compared with the new leader's, so that has every entry which at least one
-//! voter still has; and who asked for a forgotten vote in a later term would have refused. So the leader itself is settled at once,
-//! and the others as soon as they have its first entry, committed or not.
+//! In a *unanimous* election, every voter compared its log with the new leader's, so the leader has every committed
+//! entry that at least one voter still has. Also, a candidate that had requested a lost vote in a later term would have
+//! rejected the request. So the leader's own doubt is settled immediately, and a follower's as soon as it has the
+//! leader's first entry, committed or not.
 //!
-//! # What this rests on
-//! Where all voters are in doubt at once (a power cut of the whole cluster), or the others are too few for a quorum, the group waits
-//! until every voter is there: each entry that was acknowledged must have survived on one of them, which is so while fewer than
-//! a quorum have really lost it. A group with a single voter has nobody to ask: it goes on at once with what is left. A lost
-//! record that held a change from one or two voters to more hides a voter whose word may be needed; that one case is not covered.
+//! # Assumptions and limits
+//! If all voters are in doubt (after a cluster-wide power failure), or the remaining voters are not a quorum, the group
+//! waits until every voter is available. Each committed entry must have survived on at least one of them, which holds
+//! as long as fewer than a quorum really lost it. A single-voter group has no peer to consult and continues immediately
+//! with the log that remains.
+//!
+//! One case is not covered: if the lost record held a change from one or two voters to more, the replica does not know
+//! of a voter whose vote may be needed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,11 +53,11 @@ use crate::raft::{Raft, RoleState};
 use crate::tracker::FollowerDoubt;
 use crate::types::{Configuration, DoubtId, EntryId, HardState, Payload, ReplicaId, Ticket};
 
-/// This replica's own doubt.
+/// The recovery state of this replica while it is in doubt.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OwnDoubt {
     pub(crate) id: DoubtId,
-    /// The leader has settled it; that is so once this is durable.
+    /// Set once the leader has settled the doubt. The doubt ends when this ticket is durable.
     settled_with: Option<Ticket>,
 }
 
@@ -60,7 +67,7 @@ impl OwnDoubt {
     }
 }
 
-/// How an election ends where some answers are in doubt.
+/// Tallies an election. Votes from replicas in doubt count only if all voters in `everybody` grant their vote.
 pub(crate) fn election_result(
     election: &Election,
     configuration: &Configuration,
@@ -72,13 +79,14 @@ pub(crate) fn election_result(
         let answer = election.votes.get(&id)?;
         (!answer.granted || answer.doubt.is_none()).then_some(answer.granted)
     });
-    // Who is in doubt must not lead by the others' votes alone: its log would be good enough, its memory of votes not.
+    // A candidate in doubt must not win on the others' votes alone: its log would be up to date, but it may have lost a
+    // vote that it granted.
     let in_doubt = election.votes.get(&own).is_some_and(|answer| answer.doubt.is_some());
     match firm {
         VoteResult::Won if !in_doubt => VoteResult::Won,
         VoteResult::Won | VoteResult::Pending if is_unanimous(election, everybody) => VoteResult::Won,
         VoteResult::Won | VoteResult::Pending => {
-            // One refusal is enough against unanimity.
+            // One rejection rules out a unanimous result.
             let refused =
                 in_doubt && everybody.iter().any(|id| election.votes.contains_key(id) && !granted(id));
             if refused { VoteResult::Lost } else { VoteResult::Pending }
@@ -93,7 +101,7 @@ fn is_unanimous(election: &Election, everybody: &BTreeSet<ReplicaId>) -> bool {
 }
 
 impl Raft {
-    /// The election that made this replica the leader tells who is in doubt.
+    /// On winning an election, records which voters were in doubt. A unanimous result settles this replica's own doubt.
     pub(crate) fn elected_with_doubts(&mut self, election: &Election, everybody: &BTreeSet<ReplicaId>) {
         let unanimous = is_unanimous(election, everybody);
         if unanimous && self.doubt.take().is_some() {
@@ -104,15 +112,15 @@ impl Raft {
         let first = leader.first_index;
         for (id, Answer { doubt, .. }) in &election.votes {
             if let (Some(doubt), Some(progress)) = (doubt, leader.followers.get_mut(id)) {
-                // The term's first entry comes after their answers.
+                // The term's first entry was appended after these votes, so it serves as entry E.
                 progress.doubt =
                     Some(FollowerDoubt { id: *doubt, settles_at: Some(first), unanimous, since });
             }
         }
     }
 
-    /// A message of the present term said that its sender is in doubt. Returns whether it may count: whether it is not in doubt,
-    /// and speaks after any doubt that is known.
+    /// On a leader, records the doubt id of a message from the current term. Returns `false` if the message may predate
+    /// the start or the end of the sender's doubt, in which case its acknowledgements must be ignored.
     pub(crate) fn hear_doubt(&mut self, from: ReplicaId, doubt: Option<DoubtId>) -> bool {
         let (next, now) = (self.log.last().next(), self.now);
         let RoleState::Leader(leader) = &mut self.role else { return true };
@@ -122,9 +130,9 @@ impl Raft {
             return true;
         }
         match doubt {
-            // Said before the doubt began, or before this leader knows that it has ended.
+            // Sent before the doubt began, or received before the leader learned that it ended.
             None => false,
-            // Said before it ended.
+            // Sent before the doubt ended.
             Some(doubt) if progress.settled_doubt == Some(doubt) => false,
             Some(doubt) => {
                 let doubt = FollowerDoubt { id: doubt, settles_at: None, unanimous: false, since: now };
@@ -135,13 +143,14 @@ impl Raft {
         }
     }
 
-    /// With each heartbeat: takes the followers' doubts a step on.
+    /// Advances the recovery of followers in doubt: appends entry E if needed and sends `DoubtCheck`. Runs with each
+    /// heartbeat.
     pub(crate) fn advance_doubts(&mut self) {
         let RoleState::Leader(leader) = &self.role else { return };
         if leader.followers.values().all(|progress| progress.doubt.is_none()) {
             return;
         }
-        // At most one entry for each heartbeat, whatever the followers say.
+        // Append at most one entry per heartbeat, however many doubts the followers report.
         let new =
             |progress: &crate::tracker::Progress| progress.doubt.is_some_and(|d| d.settles_at.is_none());
         if leader.followers.values().any(new) {
@@ -164,14 +173,14 @@ impl Raft {
         }
     }
 
-    /// The leader says what it knows of this replica's doubt.
+    /// Handles the leader's report on this replica's recovery.
     pub(crate) fn handle_doubt_check(&mut self, from: ReplicaId, doubt: DoubtId, settled: bool) {
         match &self.doubt {
-            // Over: the leader has not heard it, or somebody else settled it.
+            // Already settled: the leader missed the response, or another leader settled the doubt.
             None => self.send(from, Body::DoubtSettled { doubt }),
             Some(own) if own.id == doubt && settled && own.settled_with.is_none() => {
                 if self.hard_state.voted_for.is_none() {
-                    // A vote of this term may be what was lost: there must not be a second one.
+                    // The lost record may have held a vote in this term. Record a vote to prevent a second one.
                     self.set_hard_state(HardState { voted_for: Some(from), ..self.hard_state });
                 }
                 let ticket = self.hard_state_ticket();
@@ -182,7 +191,7 @@ impl Raft {
         }
     }
 
-    /// Ends the doubt if what it ends with is durable.
+    /// Ends this replica's doubt if the leader has settled it and the hard state is durable.
     pub(crate) fn end_own_doubt(&mut self) {
         let Some(OwnDoubt { id, settled_with: Some(ticket) }) = self.doubt else { return };
         if ticket > self.tickets.durable() {
@@ -195,7 +204,7 @@ impl Raft {
         }
     }
 
-    /// A follower is in doubt no more: what it has acknowledged since it started counts.
+    /// Handles a follower's completed recovery. Its acknowledgements since its restart now count.
     pub(crate) fn handle_doubt_settled(&mut self, from: ReplicaId, doubt: DoubtId) -> Result<(), StepError> {
         let now = self.now;
         let RoleState::Leader(leader) = &mut self.role else { return Ok(()) };
@@ -213,5 +222,5 @@ impl Raft {
     }
 }
 
-/// The answers of an election, each with the doubt of who gave it.
+/// The vote responses of an election, each with the voter's doubt id, if any.
 pub(crate) type Answers = BTreeMap<ReplicaId, Answer>;

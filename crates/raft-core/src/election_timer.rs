@@ -1,8 +1,9 @@
-//! The election timer T: one for the whole group, changed through the log and kept in snapshots (as in ovsdb), and the deadlines
-//! that are drawn from it (thesis 3.4).
+//! The election timeout T and the randomized deadlines derived from it (thesis 3.4). As in ovsdb, T is the same for the
+//! whole group, is changed through the log and is stored in snapshots.
 //!
-//! A change is in force at each replica once that knows it to be committed. It at most doubles the timer, so that a leader which
-//! is ahead of its followers does not outlast their patience, and one at a time may be under way.
+//! A replica applies a change once it knows that the change is committed. A change may at most double T, so that
+//! followers that still use the old value do not time out between the leader's heartbeats. Only one change may be
+//! pending at a time.
 
 use crate::config::{ELECTION_TIMER_MS_DEFAULT, ELECTION_TIMER_MS_MAX, ELECTION_TIMER_MS_MIN, PRIORITY_MAX};
 use crate::error::TimerError;
@@ -31,24 +32,26 @@ impl Raft {
         Ok(self.append_own(id, Payload::ElectionTimer { millis }))
     }
 
-    /// Draws the time of the next election: within `[T, 1.5 T)`, for each voter in its turn.
+    /// Resets the election deadline to a random point in this voter's slot of `[T, 1.5 T)`. Low priority and doubt add
+    /// further delay.
     pub(crate) fn reset_election_deadline(&mut self) {
         let timer = self.election_timer_ms;
         let turn = self.turn(timer / 2);
         let reluctance = timer * u64::from(PRIORITY_MAX - self.config.priority.min(PRIORITY_MAX)) / 100;
-        // Who is in doubt can only win if everybody agrees: the others have their turn first.
+        // A replica in doubt (`doubt.rs`) can win only unanimously, so let the others campaign first.
         let modesty = if self.doubt.is_some() { timer } else { 0 };
         self.election_deadline = self.now.saturating_add(timer + turn + reluctance + modesty);
     }
 
-    /// The leader's store is gone, which all may have heard at the same moment: sooner than the timer.
+    /// Schedules an early election after the leader's store has died. Deadlines are staggered, because all followers
+    /// may learn of the failure at once.
     pub(crate) fn stand_in_for_the_leader(&mut self) {
         let timer = self.election_timer_ms;
         self.election_deadline = self.now.saturating_add(timer / 20 + self.turn(timer / 3));
     }
 
-    /// Nobody leads, and somebody stands in vain because this replica's log is better: it stands soon itself, never later than it
-    /// would anyway.
+    /// Schedules an early election after this leaderless follower has rejected a candidate with an outdated log. Never
+    /// postpones the existing deadline.
     pub(crate) fn stand_soon(&mut self) {
         let waits = matches!(&self.role, RoleState::Follower(follower) if follower.leader.is_none());
         if !waits || self.doubt.is_some() {
@@ -59,8 +62,9 @@ impl Raft {
         self.election_deadline = self.election_deadline.min(deadline);
     }
 
-    /// A moment within `width`, in a slot of its own for each voter but the leader, so that two seldom start together. The slots turn
-    /// with the term, and from group to group if the host wishes, so that no store leads everything.
+    /// Returns a random delay below `width`. Each voter except the leader has its own slot, so that two rarely campaign
+    /// at once. The slots rotate with the term and with the host's per-group offset, so that no store leads every
+    /// group.
     fn turn(&mut self, width: u64) -> u64 {
         let leader = self.leader();
         let (mut place, mut n) = (0, 0);
@@ -78,7 +82,8 @@ impl Raft {
         self.rng.between(start, (width * (slot + 1) / n).max(start + 1))
     }
 
-    /// The next try comes soon: nobody leads, and waiting a whole timer would only prolong that.
+    /// Schedules an early retry of a lost election. There is no leader, so a full timeout would only prolong the
+    /// outage.
     pub(crate) fn retry_election_soon(&mut self) {
         if self.doubt.is_some() {
             return self.reset_election_deadline();
@@ -87,12 +92,12 @@ impl Raft {
         self.election_deadline = self.now.saturating_add(self.rng.between(timer / 10, timer / 2));
     }
 
-    /// Follows the committed election timer.
+    /// Applies the committed election timeout, or else the configured or default one.
     pub(crate) fn refresh_election_timer(&mut self) {
         let committed =
             [self.log.election_timer_ms(), self.config.election_timer_ms, ELECTION_TIMER_MS_DEFAULT];
         let timer = committed.into_iter().find(|millis| *millis > 0).unwrap_or(ELECTION_TIMER_MS_DEFAULT);
-        // A snapshot's word is foreign data; a timer out of bounds must not overflow the arithmetic on deadlines.
+        // A snapshot's value is untrusted. Clamp it so that deadline arithmetic cannot overflow.
         let timer = timer.clamp(10, ELECTION_TIMER_MS_MAX);
         if timer != self.election_timer_ms {
             self.election_timer_ms = timer;
@@ -110,7 +115,7 @@ mod tests {
         ReplicaId { store: StoreId(n), number: 1 }
     }
 
-    /// When a follower of replica 1 stands for election after that one's store has died.
+    /// The time at which replica `n` campaigns after the store of its leader, replica 1, has died.
     fn stands_at(n: u64, first_turn: u64) -> u64 {
         let configuration = Configuration::of_voters((1..=3).map(replica));
         let snapshot = SnapshotMeta { configuration, ..SnapshotMeta::default() };
@@ -132,7 +137,7 @@ mod tests {
         group.next_deadline().expect("it stands")
     }
 
-    /// (All groups of a store that was lost came to be led by the same one of the others.)
+    /// The groups that a failed store led must not all elect the same successor.
     #[test]
     fn who_stands_first_differs_from_group_to_group() {
         let first = |group| stands_at(2, group) < stands_at(3, group);

@@ -1,4 +1,4 @@
-//! Refusals, sorted by who can act.
+//! Error types, one per kind of operation.
 
 use crate::command_status::CommandStatus;
 use crate::confchange::InvalidChange;
@@ -6,7 +6,7 @@ use crate::log_view::LogReadError;
 use crate::status::ServerPhase;
 use crate::types::{EntryId, LogIndex, ReplicaId, Term};
 
-/// A replica cannot start from what its storage remembers: the storage is damaged, or not this replica's.
+/// A replica cannot start from its stored state: the storage is damaged or belongs to another replica.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InitError {
     /// The indexes contradict each other.
@@ -17,22 +17,22 @@ pub enum InitError {
     Indexes {
         /// The entry before the log's first one.
         snapshot: LogIndex,
-        /// The last entry that the state machine contains.
+        /// The last applied entry.
         applied: LogIndex,
         /// The last entry.
         last: LogIndex,
     },
-    /// An entry that must be there cannot be read.
+    /// A required entry cannot be read.
     #[error("the log cannot be read")]
     Read(#[from] LogReadError),
-    /// The log is not one run of entries with terms that never fall.
+    /// The log has a gap or a decreasing term.
     #[error("entry {found} of term {term} stands where entry {expected} belongs; the log is damaged")]
     Entries {
-        /// The index that belongs there.
+        /// The expected index.
         expected: LogIndex,
-        /// The index that is there.
+        /// The index found instead.
         found: LogIndex,
-        /// Its term.
+        /// The term of the entry found.
         term: Term,
     },
     /// The log is ahead of the stored term.
@@ -45,34 +45,34 @@ pub enum InitError {
     },
 }
 
-/// A proposal was refused; nothing of it was appended.
+/// A proposal was rejected; nothing was appended.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// Ask the leader.
+    /// This replica is not the leader. Retry with the leader.
     #[error("this replica is not the leader")]
     NotLeader {
         /// The leader, if known.
         leader: Option<ReplicaId>,
     },
-    /// Wait until some of what is there commits.
+    /// The limit on uncommitted bytes is reached. Retry after some entries have committed.
     #[error("{bytes} bytes wait for commit already; wait")]
     Overloaded {
-        /// The bytes that wait.
+        /// The uncommitted bytes at the leader.
         bytes: u64,
     },
-    /// Leadership is on its way to another replica; retry there.
+    /// A leader transfer is in progress. Retry with the new leader.
     #[error("leadership is being transferred to {to}; retry there")]
     Transferring {
-        /// The next leader.
+        /// The transfer's target.
         to: ReplicaId,
     },
-    /// The command depends on another one being the last.
+    /// The prerequisite is not the last command in the log.
     #[error("the last command is {current}, not the prerequisite")]
     BadPrerequisite {
         /// The last command in the log.
         current: EntryId,
     },
-    /// The storage failed; only a restart helps.
+    /// The storage failed; the replica must be restarted.
     #[error("this replica's storage failed; restart it")]
     Failed,
     /// The log has used up its indexes.
@@ -81,11 +81,11 @@ pub enum ProposeError {
 }
 
 impl ProposeError {
-    /// How the command stands by that.
+    /// The command status that corresponds to this error.
     #[must_use]
     pub fn status(&self) -> CommandStatus {
         match self {
-            // The next leader takes it.
+            // The caller can retry with the next leader.
             Self::NotLeader { .. } | Self::Transferring { .. } => CommandStatus::NotLeader,
             Self::Overloaded { .. } => CommandStatus::Overloaded,
             Self::BadPrerequisite { .. } => CommandStatus::BadPrerequisite,
@@ -95,170 +95,171 @@ impl ProposeError {
     }
 }
 
-/// A change of the configuration was refused.
+/// A configuration change was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigurationError {
     /// See [`ProposeError`].
     #[error(transparent)]
     Propose(#[from] ProposeError),
-    /// One change at a time: wait.
+    /// The previous change is not committed yet. Retry later.
     #[error("the configuration at {index} is not committed yet; wait")]
     Pending {
-        /// Where it stands.
+        /// The log index of the pending configuration.
         index: LogIndex,
     },
-    /// The leader is too new to know what is committed (the bug of 2015 in single-server changes): wait.
+    /// The leader has not yet committed an entry of its term, so a change could overlap an earlier one (the
+    /// single-server membership bug found in 2015). Retry later.
     #[error("this leader has not committed an entry of its own term yet; wait")]
     NotReady,
-    /// The change makes no sense.
+    /// The change is invalid for the current configuration.
     #[error(transparent)]
     Invalid(#[from] InvalidChange),
-    /// The voters that can be reached would be no quorum of the new configuration.
+    /// The reachable voters would not form a quorum of the new configuration.
     #[error("{reachable} of the {voters} new voters can be reached: the group would lose its quorum")]
     WouldLoseQuorum {
-        /// New voters that were heard within the election timer.
+        /// The number of new voters that responded within the election timeout.
         reachable: usize,
-        /// All new voters.
+        /// The number of voters in the new configuration.
         voters: usize,
     },
 }
 
-/// Adding or removing a server was refused.
+/// A request to add or remove a server was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ServerChangeError {
     /// See [`ProposeError`].
     #[error(transparent)]
     Propose(#[from] ProposeError),
-    /// Nothing to do: it is a voter.
+    /// The server is already a voter.
     #[error("the server is present already")]
     AlreadyPresent,
-    /// Nothing to do: it is no member. Whoever wanted it removed may count that as success.
+    /// The server is not a member. The caller may treat this as a successful removal.
     #[error("the server is gone already")]
     AlreadyGone,
-    /// The same was asked for before; wait for its end.
+    /// The same change is already in progress. Wait for its outcome.
     #[error("in progress already: {phase}")]
     InProgress {
-        /// How far it is.
+        /// The current phase of that change.
         phase: ServerPhase,
     },
-    /// The opposite is in the log and cannot be called off; wait for its end.
+    /// The opposite change is already in the log and cannot be cancelled. Wait for its outcome.
     #[error("the opposite change is being committed; wait")]
     Committing,
-    /// A group without a voter could never do anything again.
+    /// The change would remove the last voter, after which the group could never make progress.
     #[error("the last server cannot be removed")]
     LastVoter,
-    /// The voters that can be reached would be no quorum of what is left.
+    /// The reachable voters would not form a quorum of the remaining voters.
     #[error("{reachable} of the {voters} voters left can be reached: the group would lose its quorum")]
     WouldLoseQuorum {
-        /// Voters that were heard within the election timer.
+        /// The number of remaining voters that responded within the election timeout.
         reachable: usize,
-        /// All voters that would be left.
+        /// The number of remaining voters.
         voters: usize,
     },
 }
 
-/// A change of the election timer was refused.
+/// A change of the election timeout was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TimerError {
     /// See [`ProposeError`].
     #[error(transparent)]
     Propose(#[from] ProposeError),
-    /// Out of bounds.
+    /// The timeout is outside the allowed range.
     #[error("an election timer of {millis} ms is outside {min} to {max} ms")]
     OutOfRange {
-        /// The timer that was asked for.
+        /// The requested timeout, in milliseconds.
         millis: u64,
-        /// The shortest.
+        /// The minimum, in milliseconds.
         min: u64,
-        /// The longest.
+        /// The maximum, in milliseconds.
         max: u64,
     },
-    /// A timer may at most double at once, or followers with the old one would depose the leader.
+    /// One change may at most double the timeout, or followers that still use the old value would depose the leader.
     #[error("the election timer may at most double per change: {current} to {millis} ms")]
     TooFast {
-        /// The timer in force.
+        /// The current timeout, in milliseconds.
         current: u64,
-        /// The timer that was asked for.
+        /// The requested timeout, in milliseconds.
         millis: u64,
     },
-    /// One change at a time: wait.
+    /// The previous change is not committed yet. Retry later.
     #[error("another change of the election timer is not committed yet; wait")]
     Pending,
 }
 
-/// A transfer of leadership was refused.
+/// A leader transfer was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TransferError {
-    /// Ask the leader.
+    /// This replica is not the leader. Retry with the leader.
     #[error("this replica is not the leader")]
     NotLeader {
         /// The leader, if known.
         leader: Option<ReplicaId>,
     },
-    /// Only voters lead.
+    /// The target is not a voter.
     #[error("{0} is not a voter of this group")]
     NotVoter(ReplicaId),
-    /// The group would stand still until the transfer is given up.
+    /// The target has not responded for an election timeout. A transfer would block proposals until it timed out.
     #[error("nothing was heard of {0} for an election timer")]
     Silent(ReplicaId),
-    /// There is nobody else.
+    /// No other voter is reachable.
     #[error("no other voter can be reached")]
     Nobody,
-    /// Another transfer is under way.
+    /// Another transfer is in progress.
     #[error("leadership is being transferred to {to} already")]
     InProgress {
-        /// The next leader.
+        /// The target of that transfer.
         to: ReplicaId,
     },
-    /// The storage failed; only a restart helps.
+    /// The storage failed; the replica must be restarted.
     #[error("this replica's storage failed; restart it")]
     Failed,
 }
 
-/// A message was refused. The state is unchanged, except that its sender's term may have been taken over.
+/// A message was rejected. The state is unchanged, except that the replica may have adopted the sender's term.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StepError {
-    /// It is for somebody else.
+    /// The message is addressed to another replica.
     #[error("the message is for {to}")]
     Misaddressed {
         /// The receiver.
         to: ReplicaId,
     },
-    /// It claims to come from this very replica.
+    /// The message names its receiver as its sender.
     #[error("the message claims to come from its receiver")]
     FromSelf,
-    /// The sender is no member of the group, and only members say this.
+    /// The sender is not a member of the group, and only members may send this message type.
     #[error("{from} is not a member of this group")]
     UnknownSender {
         /// The sender.
         from: ReplicaId,
     },
-    /// A number is so large that counting on from it would overflow.
+    /// A term or an index is so large that incrementing it could overflow, or another value is out of range.
     #[error("the message holds a term or an index out of range")]
     OutOfRange,
-    /// A term no replica can have.
+    /// The message has the invalid term 0.
     #[error("the message has term 0")]
     NoTerm,
     /// The entries are not contiguous.
     #[error("the entries have a gap: expected index {expected}, found {found}")]
     Gap {
-        /// The index that belongs there.
+        /// The expected index.
         expected: LogIndex,
-        /// The index that is there.
+        /// The index found instead.
         found: LogIndex,
     },
-    /// The entries' terms fall, or are above their leader's.
+    /// An entry's term is below its predecessor's or above the leader's.
     #[error("entry {index} has the impossible term {term}")]
     EntryTerm {
-        /// The entry.
+        /// The entry's index.
         index: LogIndex,
-        /// Its term.
+        /// The entry's term.
         term: Term,
     },
-    /// An interval came in where entries belong.
+    /// An incoming append holds an index range (`Entries::Interval`) instead of the entries.
     #[error("the append names entries up to {last} and does not contain them")]
     Unread {
-        /// The last entry named.
+        /// The last index of the range.
         last: LogIndex,
     },
     /// Two leaders in one term.
@@ -271,16 +272,16 @@ pub enum StepError {
         /// The leader of the term.
         leader: ReplicaId,
     },
-    /// The leader's entry contradicts a committed one.
+    /// The leader's entry conflicts with a committed entry.
     #[error("entry {index} contradicts a committed entry")]
     ContradictsCommitted {
-        /// The entry.
+        /// The entry's index.
         index: LogIndex,
     },
-    /// It acknowledges what was never sent.
+    /// The message acknowledges an entry or a heartbeat round that was never sent.
     #[error("the message acknowledges what was never sent")]
     NeverSent,
-    /// The storage failed; only a restart helps.
+    /// The storage failed; the replica must be restarted.
     #[error("this replica's storage failed; restart it")]
     Failed,
 }

@@ -1,4 +1,4 @@
-//! The follower: how it handles its leader's messages (thesis 3.5, 5.3).
+//! The follower role: handles the leader's messages (thesis 3.5, 5.3).
 
 use crate::error::StepError;
 use crate::log_view::LogView;
@@ -8,18 +8,18 @@ use crate::read_index::AskedReads;
 use crate::stand_in::Help;
 use crate::types::{Entry, LogIndex, ReplicaId, SnapshotMeta};
 
-/// A follower's own fields.
+/// The state of the follower role.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Follower {
-    /// The leader of this term, once heard.
+    /// The leader of this term, once known.
     pub(crate) leader: Option<ReplicaId>,
-    /// When it was heard last, or taken for heard.
+    /// The time of the leader's last message, or of the last role change or wake-up if that is later.
     heard_at: u64,
-    /// The newest heartbeat round: an older wish to be silent is void.
+    /// The highest heartbeat round received. A quiesce request from an older round is ignored.
     round: u64,
     /// The highest index acknowledged to this leader.
     acknowledged: LogIndex,
-    /// Reads that wait for the leader's word.
+    /// Reads that wait for a read index from the leader.
     pub(crate) asked: AskedReads,
     pub(crate) help: Help,
 }
@@ -33,20 +33,20 @@ impl Follower {
         self.heard_at
     }
 
-    /// After a silence the leader gets a whole timer to be heard.
+    /// Gives the leader a full election timeout to make contact after a wake-up.
     pub(crate) fn woken(&mut self, now: u64) {
         self.heard_at = now;
     }
 }
 
 impl Raft {
-    /// Whether there is a leader that voters must protect (thesis 4.2.3).
+    /// Whether this replica has a live leader, and must therefore ignore candidates (thesis 4.2.3).
     pub(crate) fn hears_leader(&self) -> bool {
         if !self.config.check_quorum {
             return false;
         }
         match &self.role {
-            // It has heard a quorum within the timer, or would have stepped down.
+            // A leader has had contact with a quorum within the timeout, or it would have stepped down.
             RoleState::Leader(_) => true,
             RoleState::Follower(f) => {
                 f.leader.is_some() && self.now < f.heard_at.saturating_add(self.election_timer_ms)
@@ -55,12 +55,13 @@ impl Raft {
         }
     }
 
-    /// Whether a candidate that the leader did not send is turned away.
+    /// Whether this replica rejects candidates, other than those of a leader transfer, because of a live leader or a
+    /// lease.
     pub(crate) fn protects_leader(&self) -> bool {
         self.hears_leader() || self.bound_until().is_some()
     }
 
-    /// `from` speaks as the leader of this term.
+    /// Records a message from `from` as the leader of this term, and resets the election timer.
     pub(crate) fn heard_leader(&mut self, from: ReplicaId) -> Result<(), StepError> {
         let term = self.term();
         match &mut self.role {
@@ -99,7 +100,7 @@ impl Raft {
         let empty = entries.is_empty();
         let commit = self.log.commit();
         let matched = if prev_log_index < commit {
-            // What is committed here is in the leader's log too (thesis 3.6.3): only what lies above is news.
+            // The leader's log contains every locally committed entry (thesis 3.6.3), so only later entries are new.
             let end = entries.last().map_or(prev_log_index, |entry| entry.index);
             let known = entries.iter().take_while(|entry| entry.index <= commit).count();
             for entry in &entries[..known] {
@@ -112,7 +113,7 @@ impl Raft {
             self.append_all(view, entries.into_iter())?;
             end
         } else {
-            // The last place where both logs may agree: one round trip per conflicting term (thesis 3.5).
+            // Hint at the last index where the logs may match, for one round trip per conflicting term (thesis 3.5).
             let (hint_index, hint_term) = self.log.terms.last_at_most(prev_log_index, prev_log_term);
             let reply = AppendReply::Rejected {
                 prev_log_index,
@@ -122,15 +123,15 @@ impl Raft {
             self.send(from, Body::AppendReply(reply));
             return Ok(());
         };
-        // Clamped to what is proved to match: a commit index may be ahead of these entries.
+        // Cap the commit index at the proven match, because the leader's may be ahead of these entries.
         let rose = self.log.commit_to(leader_commit.min(matched));
         if rose {
             self.after_commit();
         }
         let RoleState::Follower(follower) = &mut self.role else { return Ok(()) };
-        // An append without entries that raised the commit index, and whose place was acknowledged before, was sent
-        // for the sake of the commit index: nobody waits for an answer. Should the earlier one be lost, the leader asks
-        // again, and that raises nothing.
+        // An empty append that advanced the commit index, at an already acknowledged position, was only a commit
+        // notification and needs no response. If the earlier acknowledgement was lost, the leader probes again; that
+        // probe does not advance the commit index, so it gets a response.
         let acknowledged = matched <= follower.acknowledged;
         follower.acknowledged = follower.acknowledged.max(matched);
         if !(empty && rose && acknowledged) {
@@ -140,15 +141,15 @@ impl Raft {
     }
 
     fn check_against_committed(&self, entry: &Entry) -> Result<(), StepError> {
-        // Below the log there is nothing left to compare with.
+        // Compacted entries cannot be compared.
         if entry.index >= self.log.first() && self.log.terms.term(entry.index) != Some(entry.term) {
             return Err(StepError::ContradictsCommitted { index: entry.index });
         }
         Ok(())
     }
 
-    /// Appends entries whose predecessor matches; those that are there already are left alone, and what contradicts them
-    /// is cut off.
+    /// Appends entries whose predecessor matches. Skips entries that are already present, and truncates the log at the
+    /// first conflict.
     fn append_all(
         &mut self,
         view: &dyn LogView,
@@ -200,7 +201,8 @@ impl Raft {
     }
 
     pub(crate) fn handle_heartbeat(&mut self, from: ReplicaId, heartbeat: Heartbeat) {
-        // In doubt the log may not match any more where the leader believes that it does; appends will tell.
+        // A replica in doubt (`doubt.rs`) may have lost entries below the leader's match index, so it takes the commit
+        // index only from appends.
         if self.doubt.is_none() && self.log.commit_to(heartbeat.leader_commit) {
             self.after_commit();
         }
@@ -213,12 +215,12 @@ impl Raft {
         let fresh = heartbeat.round > follower.round;
         follower.round = follower.round.max(heartbeat.round);
         if heartbeat.quiesce && fresh && nothing_to_do && follower.asked.is_empty() {
-            // No answer: it would wake the leader.
+            // Do not respond, because a response would wake the leader.
             self.quiesced = true;
             self.log.shrink();
             return;
         }
-        // An old wish to be silent is not worth an answer that wakes somebody.
+        // Ignore a stale quiesce request, because a response could wake the leader.
         if heartbeat.quiesce && !fresh && self.quiesced {
             return;
         }
@@ -226,7 +228,7 @@ impl Raft {
         self.send(from, Body::HeartbeatReply { round: heartbeat.round });
     }
 
-    /// A snapshot has arrived whole (thesis 5.3).
+    /// Handles a completely received snapshot (thesis 5.3).
     pub(crate) fn handle_install_snapshot(
         &mut self,
         view: &dyn LogView,
@@ -236,11 +238,11 @@ impl Raft {
         let index = snapshot.index;
         let accepted = |match_index| Body::AppendReply(AppendReply::Accepted { match_index });
         if index <= self.log.commit() {
-            // Stale: all of it is here.
+            // Stale: the snapshot is already committed here.
             return self.send(from, accepted(self.log.commit()));
         }
         if self.log.terms.term(index) == Some(snapshot.term) {
-            // The log reaches there and matches: it is worth more than the snapshot, which only proves a commit index.
+            // The log already has the snapshot's last entry. Keep the log, and only advance the commit index.
             if self.log.commit_to(index) {
                 self.after_commit();
             }
@@ -257,7 +259,7 @@ impl Raft {
         self.send(from, accepted(index));
     }
 
-    /// Waits until a message comes, or the host wants a leader.
+    /// Suspends the election timer of a leaderless replica until a message arrives or the host wakes it.
     pub(crate) fn rest(&mut self) {
         if self.failed || self.doubt.is_some() || self.leader().is_some() {
             return;
@@ -272,7 +274,7 @@ impl Raft {
         self.quiesced && self.leader().is_none()
     }
 
-    /// The host saw the leader's store die.
+    /// Handles the host's report that the leader's store has died: forgets the leader and schedules an early election.
     pub(crate) fn leader_lost(&mut self) {
         if matches!(self.role, RoleState::Leader(_)) {
             return;

@@ -1,4 +1,4 @@
-//! The public handle of one group's replica.
+//! The public API of a replica.
 
 use std::ops::Range;
 
@@ -19,12 +19,12 @@ use crate::status::{FollowerState, FollowerStatus, ServerPhase, Status};
 use crate::tracker::SendState;
 use crate::types::{Configuration, EntryId, LogIndex, ReplicaId, Role, StoreId, Term, Ticket};
 
-/// One group's replica: call it, then carry out [`Group::ready`].
+/// One replica of a Raft group. Call its methods, then process [`Group::ready`].
 ///
-/// Every call that is told `now` takes milliseconds from an arbitrary origin; time that runs backwards is ignored.
+/// Every `now` argument is in milliseconds from an arbitrary origin. A value below an earlier one is ignored.
 ///
-/// A clone is a second replica in the same state: what a search through all schedules needs. Whether the two share their
-/// log is up to `L`.
+/// Cloning yields a second replica in the same state, which a model checker needs. `L` determines whether the two share
+/// their log.
 #[derive(Clone, Debug)]
 pub struct Group<L> {
     raft: Raft,
@@ -32,10 +32,10 @@ pub struct Group<L> {
 }
 
 impl<L: LogView> Group<L> {
-    /// Starts a replica from what its storage remembers. Reads the log once, in pages, for terms and configurations.
+    /// Starts a replica from its stored state. Scans the log once, in pages, to recover terms and configurations.
     ///
     /// # Errors
-    /// The storage's memory contradicts itself: it is damaged.
+    /// The stored state is unreadable or inconsistent, which means that the storage is damaged.
     pub fn new(config: Config, initial: InitialState, log: L, now: u64) -> Result<Self, InitError> {
         let InitialState { hard_state, commit, applied, snapshot, last_index, doubt } = initial;
         if applied < snapshot.index || last_index < applied {
@@ -65,7 +65,7 @@ impl<L: LogView> Group<L> {
         Ok(Self { raft: Raft::new(config, hard_state, core, doubt, now), view: log })
     }
 
-    /// Appends commands to the leader's log: all of them, or none. Returns their indexes.
+    /// Appends commands to the leader's log, either all or none. Returns their indexes.
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -78,8 +78,8 @@ impl<L: LogView> Group<L> {
         self.raft.propose(&self.view, proposals)
     }
 
-    /// Changes the group's members. The change is complete once the entry is committed and, if the configuration became
-    /// joint, the entry that leaves it too.
+    /// Proposes a membership change. The change is complete once its entry is committed and, for a joint configuration,
+    /// so is the entry that leaves it.
     ///
     /// # Errors
     /// See [`ConfigurationError`].
@@ -93,9 +93,9 @@ impl<L: LogView> Group<L> {
         self.raft.propose_configuration(id, change)
     }
 
-    /// Adds a server as operators mean it: it catches up as a learner, and votes when it is close behind (thesis 4.2.1).
-    /// Whatever has to wait waits: several may be asked for at once. The end comes in [`Ready::server_changes`]; until
-    /// then [`Status::server_changes`] tells the phase. The new replica starts with an empty configuration.
+    /// Adds a server in phases: it catches up as a learner and is then promoted to voter (thesis 4.2.1). Several
+    /// changes may be requested at once; the leader queues them. [`Status::server_changes`] shows the current phase,
+    /// and [`Ready::server_changes`] reports the outcome. The new replica must start with an empty configuration.
     ///
     /// # Errors
     /// See [`ServerChangeError`].
@@ -104,7 +104,8 @@ impl<L: LogView> Group<L> {
         self.raft.add_server(replica)
     }
 
-    /// Removes a server, this one too; its addition is called off if it is not in the log yet. As [`Group::add_server`].
+    /// Removes a server, which may be this replica. Cancels a pending addition of that server if its promotion is not
+    /// in the log yet. Progress is reported as for [`Group::add_server`].
     ///
     /// # Errors
     /// See [`ServerChangeError`].
@@ -113,7 +114,7 @@ impl<L: LogView> Group<L> {
         self.raft.remove_server(replica)
     }
 
-    /// Changes the election timer of the whole group, in force once committed.
+    /// Proposes a new election timeout for the whole group. It takes effect once committed.
     ///
     /// # Errors
     /// See [`TimerError`].
@@ -127,78 +128,80 @@ impl<L: LogView> Group<L> {
         self.raft.propose_election_timer(id, millis)
     }
 
-    /// Takes a message of a peer. It may say anything: nothing in it can panic or overflow.
+    /// Processes a message from a peer. The message is untrusted: no content can cause a panic or an overflow.
     ///
     /// # Errors
-    /// The message was refused; see [`StepError`].
+    /// The message was rejected; see [`StepError`].
     pub fn step(&mut self, now: u64, message: Message) -> Result<(), StepError> {
         self.raft.step(&self.view, now, message)
     }
 
-    /// Does what is due. Too early is harmless.
+    /// Fires the timers that are due. Calling it early is harmless.
     pub fn tick(&mut self, now: u64) {
         self.raft.tick(now, &|_| true);
     }
 
-    /// The same for a host that knows to which stores it has a connection: a leader does not stay awake for followers on the others.
-    /// They hear what they missed after [`Group::link_established`], which the host must call then.
+    /// Like `tick`, for a host that knows which stores it is connected to. Followers on stores for which `reaches` is
+    /// false do not prevent the leader from quiescing. The host must call [`Group::link_established`] when such a store
+    /// reconnects, so that its follower catches up.
     pub fn tick_reaching(&mut self, now: u64, reaches: &dyn Fn(StoreId) -> bool) {
         self.raft.tick(now, reaches);
     }
 
-    /// When to call [`Group::tick`] next; `None`: not before something else happens.
+    /// The time of the next [`Group::tick`], or `None` if no timer is running.
     pub fn next_deadline(&self) -> Option<u64> {
         self.raft.next_deadline()
     }
 
-    /// The batch of this ticket is durable, and so are all before it.
+    /// Reports that the batch with this ticket, and all earlier batches, are durable.
     ///
     /// # Panics
-    /// The ticket was never handed out.
+    /// If the ticket was never issued.
     pub fn persisted(&mut self, now: u64, ticket: Ticket) {
         self.raft.persisted(now, ticket);
     }
 
-    /// A write or a sync failed. That is final: what is on disk is unknown from here on.
+    /// Reports that a write or a sync failed. The replica stops permanently, because the disk's contents are now
+    /// unknown.
     pub fn persist_failed(&mut self) {
         self.raft.persist_failed();
     }
 
-    /// The state machine contains everything up to `index`.
+    /// Reports that the state machine has applied all entries up to `index`.
     ///
     /// # Panics
-    /// `index` was never handed out to be applied.
+    /// If `index` was never delivered in `Ready::committed`.
     pub fn applied(&mut self, index: LogIndex) {
         self.raft.log.applied_to(index);
     }
 
-    /// The state machine has lost its state, or it is not to be trusted. The log is whole: this replica votes and acknowledges as before,
-    /// and hands out nothing to be applied until [`Group::state_regained`], or until a snapshot takes the place of the log. To get a
-    /// state is the host's business, and so is that somebody else leads meanwhile.
+    /// Reports that the state machine's data is lost or untrustworthy while the log is intact. The replica keeps voting
+    /// and acknowledging, but delivers no committed entries until [`Group::state_regained`] or until a snapshot
+    /// replaces the log. The host must fetch a new state, and must ensure that another replica leads in the meantime.
     pub fn state_lost(&mut self) {
         self.raft.log.lose_state();
     }
 
-    /// Whether that is so.
+    /// Whether the state machine's data is lost (`state_lost`) and not yet restored.
     pub fn is_stateless(&self) -> bool {
         self.raft.log.is_stateless()
     }
 
-    /// The host is about to give the state machine a state as of `index`, made by a replica that had applied everything up to there;
-    /// what follows comes from this log. `false`, and nothing happens, if the log begins later, or if it is not known yet that
-    /// everything up to `index` is committed and durable here.
+    /// Reports that the host is about to restore the state machine from another replica's state as of `index`. Delivery
+    /// of committed entries resumes after `index`. Returns `false` and does nothing if the state is not lost, if the
+    /// log is compacted beyond `index`, or if `index` is not yet known to be committed and locally durable.
     pub fn state_regained(&mut self, index: LogIndex) -> bool {
         self.raft.log.regain_state(index)
     }
 
-    /// Asks for an index at which a read is linearizable. Ends in exactly one `Ready::reads` with this context.
+    /// Requests a read index for a linearizable read. Produces exactly one `Ready::reads` item with this context.
     pub fn read_index(&mut self, now: u64, context: u64) {
         self.raft.told(now);
         self.raft.read_index(context);
     }
 
-    /// Hands leadership to `to`, or to the best follower. Proposals are refused until it is done or given up after one
-    /// election timer.
+    /// Transfers leadership to `to`, or to the most up-to-date follower if `to` is `None`. Proposals are rejected until
+    /// the transfer completes, or is aborted after one election timeout.
     ///
     /// # Errors
     /// See [`TransferError`].
@@ -207,8 +210,8 @@ impl<L: LogView> Group<L> {
         self.raft.transfer_leadership(to)
     }
 
-    /// Gives leadership up, whether anybody takes it or not: this leader's host can do nothing for the group at present (its
-    /// disk hangs, say). The best follower is told to stand for election at once. Does nothing on others.
+    /// Steps down without waiting for a successor, and tells the most up-to-date follower to campaign immediately. Use
+    /// it when the host cannot serve the group, for example because its disk hangs. Does nothing on a non-leader.
     pub fn resign(&mut self, now: u64) {
         self.raft.told(now);
         if self.is_leader() {
@@ -216,8 +219,8 @@ impl<L: LogView> Group<L> {
         }
     }
 
-    /// Takes leadership: starts an election at once that a living leader does not prevent. Does nothing on a leader and
-    /// on a replica without a vote. With leader leases a living leader does prevent it: only it can hand over.
+    /// Forces an immediate election, even if the group has a live leader. Does nothing on a leader or a non-voter. With
+    /// leader leases, a live leader does prevent the election; use a leader transfer instead.
     pub fn campaign(&mut self, now: u64) {
         self.raft.told(now);
         if !self.raft.failed {
@@ -225,37 +228,42 @@ impl<L: LogView> Group<L> {
         }
     }
 
-    /// The host dropped the entries before `first_index`.
+    /// Reports that the host compacted the entries before `first_index`.
     ///
     /// # Panics
-    /// Not all of them were committed and durable.
+    /// If any of those entries was not both committed and durable.
     pub fn compacted(&mut self, first_index: LogIndex) {
         self.raft.log.compact(first_index);
     }
 
-    /// The link lost messages to `peer`: it is probed, at the pace of heartbeats.
+    /// Reports that the transport lost messages to `peer`. The leader falls back to probing it, at most once per
+    /// heartbeat.
     pub fn unreachable(&mut self, now: u64, peer: ReplicaId) {
         self.raft.told(now);
         self.raft.unreachable(peer);
     }
 
-    /// The link to `peer` stands again: whatever was under way on the old one is not, a snapshot neither.
+    /// Reports that the link to `peer` has reconnected. Anything in flight on the old link, including a snapshot, is
+    /// presumed lost.
     pub fn link_established(&mut self, now: u64, peer: ReplicaId) {
         self.raft.told(now);
         self.raft.link_established(peer);
     }
 
-    /// The transport takes `bytes` of entries for `peer` from now on, whatever it took before; `None`: no bound, which is so
-    /// until the first call. An append takes what it carries, the last one a little more than was left. Without credit entries
-    /// wait as an interval of indexes, not as bytes: heartbeats, questions and votes go on. It holds in whatever role, so a
-    /// replica that becomes leader keeps to what it was told before. Sizes are [`Entry::size_bytes`](crate::Entry); for entries
-    /// that are read back from the host's log, the most that they can be.
+    /// Sets the flow-control credit for `peer`: the bytes of entries that the transport now accepts. The value replaces
+    /// any remaining credit. `None`, the initial setting, means unlimited.
+    ///
+    /// Each append consumes its size, and the last one may exceed the remaining credit slightly. Without credit,
+    /// entries wait in the log and need no buffer; heartbeats, empty probes and votes are still sent. The credit
+    /// survives role changes, so it also applies to a replica that becomes leader later. Appends are charged by
+    /// [`Entry::size_bytes`](crate::Entry), or by an upper bound if the entries are read back from the host's log.
     pub fn send_credit(&mut self, now: u64, peer: ReplicaId, bytes: Option<u64>) {
         self.raft.told(now);
         self.raft.send_credit(peer, bytes);
     }
 
-    /// The leader's store died, as far as the host can see: an election starts soon instead of after the whole timer.
+    /// Reports that the leader's store appears to be dead. The replica campaigns early instead of waiting a full
+    /// election timeout.
     pub fn leader_lost(&mut self, now: u64) {
         self.raft.told(now);
         if !self.raft.failed {
@@ -263,39 +271,42 @@ impl<L: LogView> Group<L> {
         }
     }
 
-    /// Voters stand for election in turns, which change with the term. A host of many groups gives each of them another `first`, which
-    /// must be the same on all hosts of the group: then all other hosts share what one of them has led when it is lost.
+    /// Sets the offset of this group's election order. Voters campaign in a staggered order that rotates with the term.
+    /// A host of many groups should use a different `first` per group, and the same value on all hosts of a group. The
+    /// leaderships of a failed host are then spread over the remaining hosts.
     pub fn take_turns_from(&mut self, first: u64) {
         self.raft.first_turn = first;
     }
 
-    /// Changes [`Config::quiesce_after_ms`], for the next time that a leader looks whether it may fall silent.
+    /// Changes [`Config::quiesce_after_ms`]. Takes effect at the leader's next idle check.
     pub fn set_quiesce_after(&mut self, millis: Option<u64>) {
         self.raft.config.quiesce_after_ms = millis;
     }
 
-    /// Switches on leader leases that are short, in place of [`Config::lease_margin_ms`]; before anything else is called. After each
-    /// word of a leader this replica elects nobody else for [`BRIEF_PROMISE_MS`](crate::BRIEF_PROMISE_MS). `is_bound`: from now on as
-    /// well, for it may have promised so just before it was opened. Needs [`Config::check_quorum`].
+    /// Enables short leader leases, replacing [`Config::lease_margin_ms`]. Call it before any other method. After each
+    /// message from a leader, this replica neither votes nor campaigns for
+    /// [`BRIEF_PROMISE_MS`](crate::BRIEF_PROMISE_MS) (its *promise*). If `is_bound` is set, such a period also starts
+    /// now, because the replica may have made a promise just before it was opened. Requires [`Config::check_quorum`].
     pub fn promise_briefly(&mut self, now: u64, is_bound: bool) {
         self.raft.told(now);
         self.raft.promise_briefly(is_bound);
     }
 
-    /// Whether all other replicas [promise briefly](Self::promise_briefly), as this one does. Then a leader answers reads without asking
-    /// for half that time after a quorum has answered. Its clock must not run at less than half the pace of theirs.
+    /// Declares whether all other replicas also have [short leases enabled](Self::promise_briefly). If so, a leader
+    /// serves reads without a round trip for half of `BRIEF_PROMISE_MS` after a heartbeat that a quorum acknowledged.
+    /// The leader's clock must run at least half as fast as the followers' clocks.
     pub fn rely_on_promises(&mut self, relies: bool) {
         self.raft.rely_on_promises(relies);
     }
 
-    /// From now on nothing is told of overwritten commands ([`Ready::dropped`] stays empty). A host that does not need to know
-    /// saves reading them back from its log.
+    /// Stops reporting overwritten commands, so [`Ready::dropped`] stays empty. This saves reading them back from the
+    /// log on truncation.
     pub fn ignore_overwritten(&mut self) {
         self.raft.overwritten = None;
     }
 
-    /// The leader's host has not answered what this one has sent there, for so long that it should have: with
-    /// [`Config::stand_in`] somebody else comes to lead whom both can talk to.
+    /// Reports that a request from this host to the leader's host is overdue. With [`Config::stand_in`], leadership
+    /// then moves to a replica that both can reach.
     pub fn leader_does_not_answer(&mut self, now: u64) {
         self.raft.told(now);
         if !self.raft.failed {
@@ -303,26 +314,27 @@ impl<L: LogView> Group<L> {
         }
     }
 
-    /// It has answered: takes [`Group::leader_does_not_answer`] back.
+    /// Reports that the leader's host has responded, which cancels [`Group::leader_does_not_answer`].
     pub fn leader_answers(&mut self) {
         self.raft.leader_answers();
     }
 
-    /// The leader before this one, if it could not reach all voters and should not be asked to lead again yet.
+    /// The previous leader, if this replica took over because of a partial partition and leadership should not be
+    /// transferred back yet.
     #[must_use]
     pub fn stands_in_for(&self) -> Option<ReplicaId> {
         self.raft.stands_in_for()
     }
 
-    /// For a replica that knows no leader, because it has just started or its election does not end: it is silent, in place of standing
-    /// for election when its timer ends. A host of many groups lets them stand at its own pace ([`Group::seek_leader`]). Does nothing
-    /// where there is a leader, nor in doubt.
+    /// Suspends the election timer of a replica without a leader, such as one that has just started or whose elections
+    /// keep failing. A host of many groups uses this to rate-limit elections ([`Group::seek_leader`]). Does nothing if
+    /// a leader is known or the replica is in doubt (`in_doubt`).
     pub fn rest(&mut self) {
         self.raft.rest();
     }
 
-    /// Ends such a rest by asking the others at once: they tell who leads, or elect this replica. Does nothing on one that knows a
-    /// leader, or is awake and will find out by itself.
+    /// Resumes a replica that `rest` suspended, and campaigns immediately: it either discovers the leader or is
+    /// elected. Does nothing if the replica knows a leader or its election timer is running.
     pub fn seek_leader(&mut self, now: u64) {
         self.raft.told(now);
         if self.raft.rests() {
@@ -331,39 +343,40 @@ impl<L: LogView> Group<L> {
         }
     }
 
-    /// Whether it rests, and knows no leader.
+    /// Whether the replica has no leader and its election timer is suspended (`rest`).
     pub fn rests(&self) -> bool {
         self.raft.rests()
     }
 
-    /// Ends a silence, if there is one.
+    /// Wakes the replica if it is quiesced.
     pub fn wake(&mut self, now: u64) {
         self.raft.told(now);
         self.raft.wake();
     }
 
-    /// A snapshot that `InstallSnapshot` asked for was streamed whole and taken (`ok`), or not.
+    /// Reports the result of a snapshot transfer that `InstallSnapshot` requested. `ok` means that `to` received and
+    /// accepted the complete snapshot.
     pub fn snapshot_sent(&mut self, now: u64, to: ReplicaId, ok: bool) {
         self.raft.told(now);
         self.raft.snapshot_sent(to, ok);
     }
 
-    /// Takes the host's next steps. Cheap if there are none.
+    /// Takes the pending work for the host. Cheap if there is none.
     pub fn ready(&mut self) -> Ready {
         let mut ready = Ready::default();
         self.ready_into(&mut ready);
         ready
     }
 
-    /// The same as [`Group::ready`] into an old `Ready`, whose buffers are used again: in the steady state nothing is
-    /// allocated. What was in it is dropped, so it must have been carried out.
+    /// Like [`Group::ready`], but reuses the buffers of `ready`, so the steady state does not allocate. The previous
+    /// contents are dropped, so the host must have processed them.
     pub fn ready_into(&mut self, ready: &mut Ready) {
         self.raft.ready_into(&self.view, ready);
     }
 
-    /// The steady state of a group without news: if what is ready is nothing but heartbeats and answers to them, or nothing at
-    /// all, `send` gets them, and [`Group::ready`] has nothing more to say. Otherwise nothing happens, and it returns `false`. For
-    /// hosts of many groups, which need not look at anything else of such a group.
+    /// Fast path for idle groups on a host of many groups. If the only pending work is heartbeats and heartbeat
+    /// responses, or there is none, passes those messages to `send` and returns `true`; the host can then skip
+    /// [`Group::ready`]. Otherwise does nothing and returns `false`.
     pub fn take_beats(&mut self, send: impl FnMut(Message)) -> bool {
         self.raft.take_beats(send)
     }
@@ -378,17 +391,17 @@ impl<L: LogView> Group<L> {
         self.raft.id()
     }
 
-    /// Its role.
+    /// The current role.
     pub fn role(&self) -> Role {
         self.raft.role()
     }
 
-    /// Whether it leads.
+    /// Whether this replica is the leader.
     pub fn is_leader(&self) -> bool {
         self.role() == Role::Leader
     }
 
-    /// The latest term it knows.
+    /// The current term.
     pub fn term(&self) -> Term {
         self.raft.term()
     }
@@ -398,90 +411,96 @@ impl<L: LogView> Group<L> {
         self.raft.leader()
     }
 
-    /// The last entry known to be committed.
+    /// The index of the last entry known to be committed.
     pub fn commit_index(&self) -> LogIndex {
         self.raft.log.commit()
     }
 
-    /// The last entry of the log, durable or not.
+    /// The index of the last entry, durable or not.
     pub fn last_index(&self) -> LogIndex {
         self.raft.log.last()
     }
 
-    /// The first entry of the log.
+    /// The index of the first entry in the log.
     pub fn first_index(&self) -> LogIndex {
         self.raft.log.first()
     }
 
-    /// The last durable entry.
+    /// The index of the last durable entry.
     pub fn stable_index(&self) -> LogIndex {
         self.raft.log.stable()
     }
 
-    /// The term of the entry at `index`, or of what the log begins after.
+    /// The term of the entry at `index`, which may also be the last compacted entry. `None` outside that range.
     pub fn entry_term(&self, index: LogIndex) -> Option<Term> {
         self.raft.log.terms.term(index)
     }
 
-    /// The configuration in force.
+    /// The current configuration, committed or not.
     pub fn configuration(&self) -> &Configuration {
         self.raft.log.configuration()
     }
 
-    /// Where in the log that is; of two configurations of one leader's term the later one is farther. Zero: the one that the group
-    /// began with.
+    /// The log index of the current configuration; zero for the group's initial configuration. Within one term, a later
+    /// configuration has a higher index.
     pub fn configuration_index(&self) -> LogIndex {
         self.raft.log.configuration_index()
     }
 
-    /// The configuration and the election timer as of `index`, for a snapshot that the host takes there; `None` if the
-    /// log does not reach there, or `index` is not committed.
+    /// The metadata for a snapshot at `index`, including the configuration and the election timeout as of that entry.
+    /// `None` if `index` is outside the log or not committed.
     pub fn snapshot_meta(&self, index: LogIndex) -> Option<crate::types::SnapshotMeta> {
         self.raft.log.snapshot_meta(index)
     }
 
-    /// The election timer in force, in milliseconds.
+    /// The current election timeout, in milliseconds.
     pub fn election_timer_ms(&self) -> u64 {
         self.raft.election_timer_ms
     }
 
-    /// Whether the group is silent.
+    /// Whether the replica is quiesced: its timers are stopped until it is woken.
     pub fn is_quiesced(&self) -> bool {
         self.raft.quiesced
     }
 
-    /// Gives the buffers of a busy time back. For hosts of many groups, of which most are silent
-    /// ([`Group::is_quiesced`]) most of the time.
+    /// Releases spare buffer capacity. Intended for hosts of many groups, most of which are usually quiesced
+    /// ([`Group::is_quiesced`]).
     pub fn give_memory_back(&mut self) {
         self.raft.give_memory_back();
     }
 
-    /// Whether the log may still lack what was acknowledged (`InitialState::doubt`): `false` once that is settled, durably. A
-    /// host that started its replicas in doubt asks after each `Ready`.
+    /// Whether the replica is in doubt: its log may lack entries that it acknowledged (`InitialState::doubt`). Becomes
+    /// `false` once recovery is complete and durable. A host that started the replica in doubt checks this after each
+    /// `Ready`.
     pub fn in_doubt(&self) -> bool {
         self.raft.doubt.is_some()
     }
 
-    /// Whom this replica has voted for in its term. After a start that is mostly who led last.
+    /// This replica's vote in the current term. After a restart, this is usually the last leader.
     pub fn voted_for(&self) -> Option<ReplicaId> {
         self.raft.hard_state.voted_for
     }
 
-    /// The log, as the host gave it.
+    /// The log view that the host passed to `new`.
     pub fn log_view(&self) -> &L {
         &self.view
     }
 
-    /// The last entry that may be dropped, as far as the group goes: it is committed and durable, and a leader's followers do
-    /// not need it. A follower is waited for down to `budget_floor` only, which the host sets so that what it keeps for slow
-    /// followers stays within its byte budget (behind it they get a snapshot); but what one that was sent a snapshot will need
-    /// next is kept while it is heard, or it would need another snapshot for ever. The host applies bounds of its own beside: what
-    /// its state machine has made durable, and snapshots it is still streaming.
+    /// The highest index that the group allows the host to compact: committed, durable and, on a leader, not needed by
+    /// any follower.
+    ///
+    /// The log is retained for a slow follower only back to `budget_floor`, which the host derives from its retention
+    /// budget in bytes; a follower that is further behind gets a snapshot. The entries after a snapshot that was sent
+    /// to a follower are retained as long as that follower responds, because it could otherwise need one snapshot after
+    /// another.
+    ///
+    /// The host must also apply its own limits: the state machine's durable index, and snapshots that it is still
+    /// streaming.
     pub fn compaction_limit(&self, budget_floor: LogIndex) -> LogIndex {
         self.raft.compaction_limit(budget_floor)
     }
 
-    /// The others, as a leader sees them; nobody on other replicas.
+    /// The replication status of each follower. Empty on a non-leader.
     pub fn followers(&self) -> impl Iterator<Item = FollowerStatus> + '_ {
         let raft = &self.raft;
         let leader = match &raft.role {
@@ -508,7 +527,7 @@ impl<L: LogView> Group<L> {
         })
     }
 
-    /// Everything about this replica, for people.
+    /// The replica's full status, for diagnostics.
     pub fn status(&self) -> Status {
         let raft = &self.raft;
         let leader = match &raft.role {

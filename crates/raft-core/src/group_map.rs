@@ -1,5 +1,6 @@
-//! Maps and sets by group. Group ids are given out by the cluster, one after the other, and not by those who send to it, so they
-//! need no hash that resists being chosen badly; and there are several look-ups for each message. For hosts: the core is of one group.
+//! Maps and sets keyed by group id, for hosts of many groups. They use a fast hash, because each message needs several
+//! lookups. HashDoS resistance is unnecessary: the cluster assigns group ids sequentially, and clients cannot choose
+//! them.
 
 #![expect(
     clippy::disallowed_types,
@@ -11,15 +12,15 @@ use std::hash::{BuildHasherDefault, Hasher};
 
 use crate::types::GroupId;
 
-/// Something for each of many groups: a `HashMap` whose hash takes next to no time.
+/// A `HashMap` keyed by group id, with a fast hash.
 pub type GroupMap<V> = HashMap<GroupId, V, BuildHasherDefault<GroupHasher>>;
-/// Many groups: a `HashSet` whose hash takes next to no time.
+/// A `HashSet` of group ids, with a fast hash.
 pub type GroupSet = HashSet<GroupId, BuildHasherDefault<GroupHasher>>;
 
-/// 2^64 divided by the golden ratio: numbers that follow each other end far from each other.
+/// The multiplier of Fibonacci hashing: 2^64 divided by the golden ratio. It spreads consecutive ids far apart.
 const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// Multiplies. For ids that nobody chooses to collide.
+/// A multiplicative hasher. Not suitable for keys that an attacker can choose.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct GroupHasher(u64);
 
@@ -35,7 +36,8 @@ impl Hasher for GroupHasher {
     }
 
     fn finish(&self) -> u64 {
-        // A map looks at both ends, and a product's low bits know nothing of the high ones of its factor.
+        // `HashMap` uses both the low and the high bits, but a product's low bits do not depend on the id's high bits.
+        // Mix the two halves.
         self.0 ^ self.0.rotate_left(32)
     }
 }
@@ -47,7 +49,8 @@ mod tests {
 
     use super::*;
 
-    /// Whatever power of two the ids are multiples of: a map of 1,024 places uses the lowest ten bits and the highest seven.
+    /// Ids with any power-of-two stride must spread over the bits that a map of 1,024 buckets uses: the lowest ten and
+    /// the highest seven.
     #[test]
     fn groups_spread_over_both_ends_of_the_hash() {
         let hasher = BuildHasherDefault::<GroupHasher>::default();

@@ -1,4 +1,4 @@
-//! A leader's own work: heartbeats, commit, check-quorum, quiescence, changes of the configuration.
+//! The leader role: heartbeats, commit, check-quorum, quiescence and configuration changes.
 
 use std::collections::VecDeque;
 
@@ -18,14 +18,15 @@ use crate::tracker::{ByReplica, Progress};
 use crate::transfer::Transfer;
 use crate::types::{Configuration, Entry, EntryId, LogIndex, Payload, ReplicaId, StoreId};
 
-/// A leader's own fields.
+/// The state of the leader role.
 #[derive(Clone, Debug)]
 pub(crate) struct Leader {
-    /// Everybody else who receives the log.
+    /// The progress of every other member, including learners.
     pub(crate) followers: ByReplica<Progress>,
-    /// When leadership began, or a silence ended: who was not heard since has had less than a timer to speak.
+    /// The time of the election or of the last wake-up. Every follower gets a full election timeout from then to
+    /// respond.
     pub(crate) since: u64,
-    /// The newest heartbeat round.
+    /// The sequence number of the latest heartbeat round.
     pub(crate) round: u64,
     heartbeat_due: u64,
     pub(crate) reads: LeaderReads,
@@ -33,32 +34,34 @@ pub(crate) struct Leader {
     pub(crate) lease: Lease,
     /// Servers that are being added or removed.
     pub(crate) changes: ServerChanges,
-    /// The term's no-op: what is committed is known once this is.
+    /// The index of this term's no-op. The leader's commit index is up to date only once this entry is committed.
     pub(crate) first_index: LogIndex,
-    /// Proposals that wait for commit: last index and bytes of each batch.
+    /// The last index and the size in bytes of each uncommitted batch of proposals.
     uncommitted: VecDeque<(LogIndex, u64)>,
     /// The sum of the bytes in `uncommitted`.
     pub(crate) uncommitted_bytes: u64,
-    /// Since something was asked of this group: when it last had anything to do. `None`: nothing was, since this leader began or woke up.
+    /// The time of the last activity, for the idle timeout. `None` if no request has arrived since the election or the
+    /// last wake-up.
     busy_at: Option<u64>,
-    /// When the last silence began.
+    /// The time at which the group last quiesced.
     pub(crate) silent_at: u64,
-    /// There may be something to send.
+    /// Whether there may be messages to send.
     pub(crate) dirty: bool,
-    /// It leads because the one before did not reach everybody.
+    /// Set if this leader took over because of a partial partition (`stand_in.rs`).
     pub(crate) stands_in: Option<StandsIn>,
-    /// A configuration without this replica is committed: its last duty is to say so (thesis 4.2.2).
+    /// Whether a configuration in which this replica is not a voter is committed. The leader sends the new commit index
+    /// and then steps down (thesis 4.2.2).
     pub(crate) resigns: bool,
 }
 
 impl Leader {
-    /// Something happened, and there may be something to send.
+    /// Records protocol activity: restarts the idle timeout if it is running, and schedules a send.
     pub(crate) fn touched(&mut self, now: u64) {
         self.busy_at = self.busy_at.map(|_| now);
         self.dirty = true;
     }
 
-    /// Somebody wants something of this group, and may want more soon.
+    /// Records a request: starts or restarts the idle timeout, because more requests may follow, and schedules a send.
     pub(crate) fn asked(&mut self, now: u64) {
         self.busy_at = Some(now);
         self.dirty = true;
@@ -70,12 +73,12 @@ impl Leader {
         self.touched(now);
     }
 
-    /// When a follower was last heard, or had less than a timer to speak.
+    /// The time of the follower's last response, or `since` if that is later.
     pub(crate) fn heard(&self, follower: &Progress) -> u64 {
         follower.heard_at.unwrap_or(0).max(self.since)
     }
 
-    /// Whether this leader knows what is committed.
+    /// Whether `commit` includes an entry of this leader's term, and is therefore up to date.
     pub(crate) fn commits(&self, commit: LogIndex) -> bool {
         commit >= self.first_index
     }
@@ -111,18 +114,19 @@ impl Raft {
         }));
         self.state_changed = true;
         self.sync_followers();
-        // Only an entry of the own term can be committed by counting, and it commits all before it (thesis 3.6.2).
+        // A leader commits by counting replicas only for an entry of its own term, which then commits all earlier
+        // entries (thesis 3.6.2).
         self.append_own(EntryId::NONE, Payload::Noop);
     }
 
-    /// Appends an entry of this leader. Returns whether the configuration changed.
+    /// Appends an entry in this leader's term and returns its index.
     pub(crate) fn append_own(&mut self, id: EntryId, payload: Payload) -> LogIndex {
         let entry = Entry { index: self.log.last().next(), term: self.term(), id, payload };
         let (index, is_wanted) = (entry.index, entry.payload != Payload::Noop);
         self.last_command.appended(&entry);
         if self.log.append(entry) {
             self.configuration_changed();
-            // Fewer voters may make a quorum of what was too few.
+            // With fewer voters, the existing acknowledgements may already form a quorum.
             self.maybe_commit();
         }
         if let RoleState::Leader(leader) = &mut self.role {
@@ -131,7 +135,7 @@ impl Raft {
         index
     }
 
-    /// Keeps a progress for each other member.
+    /// Adds and removes `Progress` entries to match the current configuration.
     pub(crate) fn sync_followers(&mut self) {
         let (id, next, now) = (self.id(), self.log.last().next(), self.now);
         let members = self.log.configuration().members();
@@ -146,7 +150,7 @@ impl Raft {
         leader.dirty = true;
     }
 
-    /// Checks that hold for every proposal.
+    /// Checks the preconditions that all proposals share.
     pub(crate) fn may_propose(&self) -> Result<&Leader, ProposeError> {
         if self.failed {
             return Err(ProposeError::Failed);
@@ -166,14 +170,14 @@ impl Raft {
         Ok(leader)
     }
 
-    /// Appends commands: all of them, or none.
+    /// Appends commands, either all or none.
     pub(crate) fn propose(
         &mut self,
         view: &dyn LogView,
         proposals: impl IntoIterator<Item = Proposal>,
     ) -> Result<std::ops::Range<LogIndex>, ProposeError> {
         let waiting = self.may_propose()?.uncommitted_bytes;
-        // One batch always fits an empty log, or an entry larger than the limit could never be written.
+        // The new batch is not counted, or an entry larger than the limit could never be proposed.
         if waiting >= self.config.uncommitted_bytes_max {
             return Err(ProposeError::Overloaded { bytes: waiting });
         }
@@ -216,8 +220,8 @@ impl Raft {
         change: &ConfigurationChange,
     ) -> Result<LogIndex, ConfigurationError> {
         let leader = self.may_propose()?;
-        // Without an entry of its own term a new leader does not know whether the last change is committed, and two
-        // changes that overlap can split the group (the bug of 2015; thesis 4.1 forbids it this way since).
+        // Until it commits an entry of its own term, a new leader does not know whether the last change is committed.
+        // Two overlapping changes can split the group (the single-server membership bug found in 2015; thesis 4.1).
         if !leader.commits(self.log.commit()) {
             return Err(ConfigurationError::NotReady);
         }
@@ -230,7 +234,8 @@ impl Raft {
         Ok(self.append_own(id, Payload::Configuration(new)))
     }
 
-    /// Refuses a configuration whose quorum is out of reach already. A silent leader wakes up then: who is back will be heard.
+    /// Rejects a configuration whose quorum is already unreachable. A rejection wakes a quiesced leader, so that it
+    /// detects voters that have returned.
     pub(crate) fn check_reachable(&mut self, new: &Configuration) -> Result<(), ConfigurationError> {
         let RoleState::Leader(leader) = &self.role else { return Ok(()) };
         let moment = self.last_awake();
@@ -251,7 +256,8 @@ impl Raft {
         Err(ConfigurationError::WouldLoseQuorum { reachable, voters })
     }
 
-    /// The moment by which a leader judges who is there: now, or when it fell silent. Nobody spoke since, and that says nothing.
+    /// The reference time for follower liveness: now, or the time at which the leader quiesced. Followers send nothing
+    /// while the group is quiesced, so that period does not count against them.
     pub(crate) fn last_awake(&self) -> u64 {
         match &self.role {
             RoleState::Leader(leader) if self.quiesced => leader.silent_at,
@@ -259,12 +265,12 @@ impl Raft {
         }
     }
 
-    /// Commits what a quorum has, if it is of this term (thesis 3.6.2; figure 3.7 shows the danger).
+    /// Commits the highest index that a quorum has, if its entry is from this term (thesis 3.6.2 and figure 3.7).
     pub(crate) fn maybe_commit(&mut self) {
         let id = self.id();
         let RoleState::Leader(leader) = &mut self.role else { return };
         let stable = self.log.stable().0;
-        // The own entries count once they are durable, like everybody's.
+        // Like a follower's entries, the leader's own count only once they are durable.
         let reached = joint::reached(self.log.configuration(), |voter| {
             if voter == id { stable } else { leader.followers.get(&voter).map_or(0, |p| p.counted_match().0) }
         });
@@ -285,7 +291,8 @@ impl Raft {
         self.configuration_committed();
     }
 
-    /// Leaves a joint configuration, and leaves office if the group goes on without this replica.
+    /// Once the current configuration is committed, leaves it if it is joint with `auto_leave`, or schedules stepping
+    /// down if this replica is no longer a voter.
     fn configuration_committed(&mut self) {
         let configuration = self.log.configuration();
         if self.log.configuration_index() > self.log.commit() {
@@ -323,9 +330,10 @@ impl Raft {
         }
         leader.heartbeat_due = next;
         if self.config.check_quorum && !self.hears_quorum() {
-            // Somebody else may lead by now, and nothing can be committed here (thesis 6.2).
-            // It stands again at once, as ovsdb's do: with pre-vote that disturbs nobody, and if nobody else stood
-            // meanwhile the group has a leader again as soon as a quorum can be heard. Those who still hear it need not wait.
+            // Step down: another leader may exist, and this one cannot commit (thesis 6.2). Then campaign immediately,
+            // as ovsdb does. With pre-vote that is not disruptive, and if no other replica was elected, the group has a
+            // leader again as soon as a quorum is reachable. TimeoutNow spares followers that still receive this
+            // replica's messages the wait for their election timeout.
             let heir = self.heir_of_a_deaf_leader();
             self.become_follower(self.term(), None);
             if let Some(heir) = heir {
@@ -337,7 +345,7 @@ impl Raft {
             return;
         }
         if let RoleState::Leader(leader) = &mut self.role {
-            // A change of servers may wait for somebody to be heard again.
+            // Retry pending membership changes: they may be waiting for a voter to become reachable.
             leader.dirty |= !leader.changes.is_empty();
         }
         self.expire_reads();
@@ -348,14 +356,15 @@ impl Raft {
         }
     }
 
-    /// Whether a quorum spoke within the election timer.
+    /// Whether a quorum responded within the last election timeout.
     fn hears_quorum(&self) -> bool {
         let RoleState::Leader(leader) = &self.role else { return false };
         let heard = joint::reached(self.log.configuration(), |voter| {
             if voter == self.id() {
                 self.now
             } else {
-                // A follower in doubt commits nothing: a leader with nobody else leads nothing, unless that is about to be settled.
+                // A follower in doubt (`doubt.rs`) does not count towards commit, so it keeps the leader in office for
+                // only one election timeout, which leaves time for its recovery.
                 let followers = &leader.followers;
                 followers
                     .get(&voter)
@@ -365,7 +374,7 @@ impl Raft {
         self.now < heard.saturating_add(self.election_timer_ms)
     }
 
-    /// One round of heartbeats: signs of life, the commit index, and proof of leadership for waiting reads.
+    /// Sends a heartbeat round, which asserts leadership, carries the commit index and confirms pending reads.
     pub(crate) fn broadcast_heartbeat(&mut self) {
         let now = self.now;
         let commit = self.log.commit();
@@ -395,13 +404,15 @@ impl Raft {
         }
     }
 
-    /// Falls silent if nothing is left to do for anybody who can be reached. Those who cannot do not keep the others awake, as long as
-    /// these are a quorum: what they missed is found out when they are back ([`Raft::link_established`]).
+    /// Quiesces the group if it is idle and all reachable followers are up to date; returns whether it did. Unreachable
+    /// followers do not prevent this as long as the rest form a quorum. They catch up when they reconnect
+    /// ([`Raft::link_established`]).
     fn try_quiesce(&mut self, reaches: &dyn Fn(StoreId) -> bool) -> bool {
         let Some(after) = self.config.quiesce_after_ms else { return false };
         let (last, own) = (self.log.last(), self.id());
         let RoleState::Leader(leader) = &self.role else { return false };
-        // Whom nobody has asked for anything has no reason to stay awake, once the others have answered.
+        // Without a request since the election or wake-up, skip the idle timeout: quiesce as soon as the reachable
+        // followers have responded.
         let rests = match leader.busy_at {
             Some(at) => self.now >= at.saturating_add(after),
             None => {
@@ -424,7 +435,7 @@ impl Raft {
         if reached.len() < leader.followers.len()
             && joint::vote(self.log.configuration(), agrees) != VoteResult::Won
         {
-            // Somebody else may be elected: this leader has to find out.
+            // Without a reachable quorum another leader may be elected, so stay awake to detect that.
             return false;
         }
         self.say_silence(&reached);
@@ -440,7 +451,8 @@ impl Raft {
         true
     }
 
-    /// Tells followers that have everything that they may be silent. One that knows better answers, and that wakes the leader.
+    /// Sends a quiesce heartbeat to up-to-date followers. A follower that cannot quiesce responds, which wakes the
+    /// leader.
     pub(crate) fn say_silence(&mut self, to: &[ReplicaId]) {
         let leader_commit = self.log.commit();
         let RoleState::Leader(leader) = &mut self.role else { return };

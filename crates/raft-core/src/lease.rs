@@ -1,24 +1,25 @@
-//! Reads without a round trip, as an option (Raft thesis 6.4.1): a leader that a quorum has answered lately is still the
-//! leader, because those who answered elect nobody else for a whole election timer.
+//! Optional leader leases, for reads without a round trip (Raft thesis 6.4.1). A voter that acknowledges a heartbeat
+//! *promises* not to help elect another leader for the election timeout T. So a leader with recent acknowledgements
+//! from a quorum is still the leader.
 //!
-//! **The clock assumption.** From the moment a heartbeat was built to the end of the lease, T minus the margin later, the
-//! clocks of two stores must not drift apart by more than the margin (`Config::lease_margin_ms`); and the `now` that a host tells
-//! must not be older than the margin when it is told (a host that reads its clock, is paused, and then hands over what arrived
-//! meanwhile with the old time breaks it). A host that cannot promise this leaves the option off and gets the same answers by
-//! a heartbeat round. All voters must have the option on, check-quorum too, and the same election timer: a voter without it
-//! does not know that it is bound.
+//! **The clock assumption.** A lease starts when the heartbeat is created and lasts T minus the margin
+//! (`Config::lease_margin_ms`). During that time, the clocks of two stores must not drift apart by more than the
+//! margin. Also, the `now` that the host passes in must not be older than the margin; a host violates this if it reads
+//! its clock, is paused, and then delivers newer messages with the old time. A host that cannot guarantee both should
+//! leave leases off, and gets the same results from a heartbeat round. All voters must have leases and check-quorum
+//! enabled, and the same election timeout, because a voter without leases does not suppress its vote.
 //!
-//! What binds a voter, for T from the last word of a leader, *whatever its role or term is by then* (a stray message of a newer
-//! term ends a follower's role, and must not end the promise that its answer was): it gives nobody a vote and does not stand
-//! itself. The same after a start, because what it promised before is forgotten. The one exception is an election that the leader
-//! asked for; a leader that has asked for one grants itself no more leases in its term.
+//! **Vote suppression.** For T after the last message from a leader, a voter neither grants votes nor campaigns,
+//! *regardless of its role or term by then*: a stray message with a higher term resets the follower state, but must not
+//! end the promise. The same applies for T after a start, because promises are not persisted. The only exception is an
+//! election that the leader requested; after requesting one, the leader uses no lease for the rest of its term.
 //!
-//! A follower's answer counts for a lease only if the heartbeat told it of the newest committed election timer: it
-//! protects the leader for as long as *its* timer says, and an older one may have been shorter.
+//! A follower's acknowledgement counts towards the lease only if the heartbeat's commit index covered the latest
+//! committed change of T. The follower suppresses its vote for *its own* T, and an older value may be shorter.
 //!
-//! **Brief promises** (`Group::promise_briefly`) bind for the shortest timer that there is instead of for T, and the lease is half as
-//! long. So timers need not be equal, one clock may run twice as fast as another, and an election after a leader's death hardly waits.
-//! Under load a lease is renewed by the first read that finds it ended.
+//! **Short leases** (`Group::promise_briefly`) suppress votes for the minimum election timeout instead of T, and the
+//! lease lasts half of that. So election timeouts may differ, one clock may run twice as fast as another, and failover
+//! is barely delayed. Under load, the first read that finds the lease expired renews it.
 
 use std::collections::VecDeque;
 
@@ -27,25 +28,27 @@ use crate::quorum::joint;
 use crate::raft::{Raft, RoleState};
 use crate::types::{LogIndex, ReplicaId};
 
-/// How long a brief promise binds, in milliseconds. The lease that rests on it is half as long.
+/// The duration of vote suppression with short leases, in milliseconds. The lease itself lasts half as long.
 pub const BRIEF_PROMISE_MS: u64 = ELECTION_TIMER_MS_MIN;
 
-/// More heartbeat rounds than this within a timer are not remembered; the lease is then a little shorter.
+/// The maximum number of heartbeat rounds whose send time is kept. With more rounds per election timeout, the lease may
+/// be slightly shorter.
 const ROUNDS_MAX: usize = 64;
 
-/// A leader's memory of its heartbeat rounds.
+/// The leader's lease state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Lease {
-    /// Rounds that may still be answered: number, when they were built.
+    /// The sequence number and creation time of recent heartbeat rounds.
     rounds: VecDeque<(u64, u64)>,
-    /// The newest committed election timer that the followers' answers are about.
+    /// The log index of the election timeout under which the followers' acknowledgements were collected.
     timer_index: LogIndex,
-    /// This leader asked somebody to take over: that election is not held up by anybody's promise.
+    /// Set once this leader has sent TimeoutNow for a transfer. That election bypasses vote suppression, so the lease
+    /// is invalid.
     pub(crate) given_up: bool,
 }
 
 impl Lease {
-    /// The group falls silent: no more answers are waited for.
+    /// Frees the round history when the group quiesces, because no more responses are expected.
     pub(crate) fn shrink(&mut self) {
         self.rounds = VecDeque::new();
     }
@@ -66,24 +69,25 @@ impl Raft {
         }
     }
 
-    /// How long an answer binds.
+    /// The duration of vote suppression after a message from the leader.
     fn promise_ms(&self) -> u64 {
         if self.promises_briefly { BRIEF_PROMISE_MS } else { self.election_timer_ms }
     }
 
-    /// Whether leases are on. Without check-quorum nobody would keep the promise.
+    /// The lease margin, if leases are enabled. Leases require check-quorum, without which voters do not protect a live
+    /// leader.
     fn leases(&self) -> Option<u64> {
         self.config.lease_margin_ms.filter(|_| self.config.check_quorum)
     }
 
-    /// Whether this voter has promised to elect nobody else yet; until when.
+    /// The end of this voter's vote suppression, or `None` if it is not active.
     pub(crate) fn bound_until(&self) -> Option<u64> {
         self.leases()?;
         let until = self.bound_since?.saturating_add(self.promise_ms());
         (self.now < until).then_some(until)
     }
 
-    /// A round of heartbeats goes out.
+    /// Records the creation time of a heartbeat round.
     pub(crate) fn lease_round(&mut self, round: u64) {
         if self.leases().is_none() {
             return;
@@ -92,7 +96,7 @@ impl Raft {
         let RoleState::Leader(leader) = &mut self.role else { return };
         let lease = &mut leader.lease;
         if lease.timer_index != timer_index {
-            // Another timer is in force: who promised what under the old one does not count.
+            // The election timeout changed, so discard the acknowledgements collected under the old one.
             lease.timer_index = timer_index;
             lease.rounds.clear();
             for progress in leader.followers.values_mut() {
@@ -110,7 +114,7 @@ impl Raft {
         }
     }
 
-    /// A follower answered a round.
+    /// Extends the follower's support for the lease from the creation time of the round that it acknowledged.
     pub(crate) fn lease_answer(&mut self, from: ReplicaId, round: u64) {
         let RoleState::Leader(leader) = &mut self.role else { return };
         let Some(progress) = leader.followers.get_mut(&from) else { return };
@@ -122,7 +126,7 @@ impl Raft {
         }
     }
 
-    /// Whether a read may be answered now without asking anybody.
+    /// Whether this leader holds a valid lease, and may serve a read without a round trip.
     pub(crate) fn holds_lease(&self) -> bool {
         let (Some(margin), RoleState::Leader(leader)) = (self.leases(), &self.role) else { return false };
         let lease = &leader.lease;
@@ -133,7 +137,8 @@ impl Raft {
         let since = joint::reached(self.log.configuration(), |voter| {
             if voter == id { self.now } else { leader.followers.get(&voter).map_or(0, |p| p.lease_from) }
         });
-        // 0 is "never": a clock that begins at 0 loses the lease of its first moment, which hurts nobody.
+        // 0 means "never acknowledged". If the clock starts at 0, a heartbeat at that instant yields no lease, which is
+        // safe.
         since > 0 && self.now.saturating_add(margin) < since.saturating_add(self.promise_ms())
     }
 }

@@ -1,10 +1,10 @@
 //! Raft consensus for one group: sans-IO and deterministic.
 //!
-//! The core decides, the host acts. The host tells it what happened (a message came, a write is durable, time passed);
-//! the core says what to do ([`Ready`]). There is no clock, thread, lock or socket in here, and no randomness but a
-//! seeded generator: the same calls give the same answers.
+//! The application that embeds the core is called the *host*. The host passes events in (a message arrived, a write is
+//! durable, time passed), and the core returns the I/O to perform as a [`Ready`]. The core has no clock, thread, lock
+//! or socket, and its only randomness is a seeded generator, so the same calls produce the same results.
 //!
-//! One replica in memory, which is a group of its own:
+//! A single-replica group in memory:
 //!
 //! ```
 //! use pontoon_raft_core::*;
@@ -43,29 +43,44 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! `tests/whole_loop.rs` has three replicas, with elections, reads and snapshots.
+//! `tests/whole_loop.rs` runs three replicas, with elections, reads and snapshots.
 //!
-//! # What it promises
-//! - A command that [`Ready::committed`] names is never lost while a majority of disks keeps what it acknowledged, and
-//!   every replica executes the same commands in the same order.
-//! - No message claims what is not durable: terms, votes and acknowledgements wait in the core until
-//!   [`Group::persisted`]. The host cannot send them too early, because it does not get them.
-//! - A read index from [`Ready::reads`] is linearizable, whatever clocks do.
-//! - Nothing in a message can panic, overflow, or make memory grow with a claimed length.
-//! - A group with nothing to do has no deadline.
+//! # Guarantees
+//! - A command in [`Ready::committed`] is never lost while a majority of disks retain what they acknowledged, and every
+//!   replica applies the same commands in the same order.
+//! - No message depends on state that is not yet durable. The core holds back terms, votes and acknowledgements until
+//!   [`Group::persisted`], so the host cannot send them too early.
+//! - A read index from [`Ready::reads`] is linearizable regardless of clock behaviour, unless leader leases are
+//!   enabled.
+//! - No message can cause a panic, an overflow, or an allocation sized by a length that the sender merely claims.
+//! - A quiesced group has no deadline, so it needs no ticks.
+//!
+//! # Terms
+//! - *Thesis*: Diego Ongaro's dissertation, "Consensus: Bridging Theory and Practice". Comments cite its sections.
+//! - *Store*: one process with one data directory. It hosts at most one replica of each group.
+//! - *Link*: the transport's connections to one other store.
+//! - *Election timer*, or T: the group's base election timeout.
+//! - *Ticket*: the sequence number of a write that the host must make durable.
+//! - *Quiesced*: an idle group has stopped its heartbeats and election timers.
+//! - *In doubt*: a replica may have lost the acknowledged tail of its log, and does not count towards quorums until it
+//!   has recovered. The term is unrelated to prepared transactions.
 //!
 //! # Code map
-//! [`group`] is the handle. `raft` holds the state, compares terms and hands over to a role: `follower`, `candidate`,
-//! `leader` (on its own) and `replicate` (with its followers). `check` is what is refused before. One extension each: `pre_vote`, `read_index`, `lease`,
-//! `transfer`, `election_timer`, [`server_change`] (adding and removing servers in phases), `doubt` (replicas that may have lost
-//! their last record), `commands` (prerequisites, overwritten commands). [`command_status`] is how a command stands. [`attempt`]
-//! is the rule by which a host hands a command on from leader to leader, [`relay`] how it finds out what was lost on the way there. `log` knows terms, configurations and how far things are; the
-//! entries are the host's ([`LogView`]). `tracker` is what a leader knows of each follower. `tickets` and `outbox` hold
-//! back what is not durable. [`quorum`] and [`confchange`] are pure.
+//! - [`group`] is the public API. `check` validates incoming messages. `raft` holds the state, compares terms and
+//!   dispatches to the role: `follower`, `candidate`, or `leader` and `replicate`.
+//! - Each extension has a module: `pre_vote`, `read_index`, `lease`, `transfer`, `election_timer`, [`server_change`]
+//!   (phased membership changes), `doubt` (recovery from a possibly lost log tail), `stand_in` (leader transfer around
+//!   a partial partition) and `commands` (prerequisites, overwritten commands).
+//! - [`command_status`] defines the statuses of a command. [`attempt`] decides when a host may retry a command with the
+//!   next leader, and [`relay`] detects forwarded commands that were lost in transit.
+//! - `log` tracks terms, configurations and indexes; the host stores the entries ([`LogView`]). `tracker` holds the
+//!   leader's per-follower progress. `tickets` and `outbox` hold messages back until their state is durable.
+//! - [`quorum`] and [`confchange`] are pure functions.
 //!
-//! # What it does not do
-//! It reads no entries to send them, keeps none after handing them out, retries no client's command, and trusts no
-//! clock unless it is told to ([`Config::lease_margin_ms`], [`Group::promise_briefly`]).
+//! # Non-goals
+//! The core does not read entries in order to send them, keep entries after passing them to the host, or retry client
+//! commands. Its safety does not depend on clocks unless leases are enabled ([`Config::lease_margin_ms`],
+//! [`Group::promise_briefly`]).
 
 pub mod attempt;
 pub mod command_status;

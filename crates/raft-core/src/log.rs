@@ -1,25 +1,25 @@
-//! The core's memory of its log: runs of terms, configurations, how far things are. The entries themselves are
-//! the host's; only those that were not handed out yet are here.
+//! The core's log metadata: terms, configurations and indexes. The host stores the entries; the core holds only those
+//! that it has not yet passed to the host in a `Persist`.
 //!
-//! Most Raft libraries keep an unstable log and a cache. Here a store has one cache for all its groups, under one
-//! budget of bytes, and the core sends intervals of indexes.
+//! Most Raft libraries keep an unstable log and an entry cache per group. Here a store has one cache with one byte
+//! budget for all its groups, and the core's appends carry index ranges.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 
 use crate::types::{Configuration, Entry, LogIndex, Payload, ReplicaId, SnapshotMeta, Term};
 
-/// A buffer larger than this is given back to the allocator, so that one burst is not remembered for ever.
+/// A buffer with a larger capacity is freed instead of reused, so that one burst does not pin memory forever.
 const SPARE_ENTRIES_MAX: usize = 4096;
 
-/// The terms of the entries, as runs: their number grows with elections, not with entries.
+/// The terms of the log's entries, run-length encoded. The size grows with the number of elections, not of entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TermRuns {
-    /// The entry before the log's first one, and its term.
+    /// The index and term of the entry before the log's first one.
     base: (LogIndex, Term),
-    /// First index and term of each run; both grow.
+    /// The first index and the term of each run, both ascending.
     runs: Vec<(LogIndex, Term)>,
-    /// The last entry; the base's index if there is none.
+    /// The last index; the base index if the log is empty.
     last: LogIndex,
 }
 
@@ -40,12 +40,12 @@ impl TermRuns {
         self.runs.last().map_or(self.base.1, |(_, term)| *term)
     }
 
-    /// The term of the entry at `index`; `None` if the log does not reach there, on either side.
+    /// The term of the entry at `index`; `None` if `index` is below the base or beyond the last entry.
     pub(crate) fn term(&self, index: LogIndex) -> Option<Term> {
         if index < self.base.0 || index > self.last {
             return None;
         }
-        // The newest run first: almost every question is about it.
+        // Fast path: almost every lookup is for the newest run.
         if let Some((first, term)) = self.runs.last()
             && index >= *first
         {
@@ -64,7 +64,7 @@ impl TermRuns {
         self.last
     }
 
-    /// Cuts the log: entries at and after `from` are gone.
+    /// Removes the entries at and after `from`.
     pub(crate) fn truncate(&mut self, from: LogIndex) {
         assert!(
             from > self.base.0,
@@ -80,11 +80,11 @@ impl TermRuns {
         }
     }
 
-    /// The log begins after `base` now.
+    /// Removes the entries up to and including `base`.
     pub(crate) fn compact(&mut self, base: LogIndex) {
         let Some(term) = self.term(base) else { return };
         let after = self.runs.partition_point(|(first, _)| *first <= base);
-        // The run that contains base goes on behind it, unless it ends there.
+        // Keep the run that contains `base`, unless it ends at `base`.
         let keep_from = after.saturating_sub(1);
         self.runs.drain(..keep_from);
         if after > 0 {
@@ -98,55 +98,56 @@ impl TermRuns {
         self.base = (base, term);
     }
 
-    /// The last index at or below `index` whose term is at most `term`, with its term: where two logs may still agree.
-    /// An index below the log is returned as it came, with an unknown term.
+    /// Finds the last index at or below `index` whose term is at most `term`, which is where two logs may still match.
+    /// Returns that index and its term. An index below the base is returned unchanged, without a term.
     pub(crate) fn last_at_most(&self, index: LogIndex, term: Term) -> (LogIndex, Option<Term>) {
         let index = index.min(self.last);
         let Some(own) = self.term(index) else { return (index, None) };
         if own <= term {
             return (index, Some(own));
         }
-        // The first run of a larger term begins right after the place that is looked for.
+        // The result is the index just before the first run with a higher term.
         let run = self.runs.partition_point(|(_, t)| *t <= term);
         let at = self.runs.get(run).map_or(index, |(first, _)| first.prev()).min(index);
         (at, self.term(at))
     }
 }
 
-/// A log as the core sees it.
+/// The log's metadata, and the entries not yet passed to the host.
 #[derive(Clone, Debug)]
 pub(crate) struct Log {
     pub(crate) terms: TermRuns,
-    /// Every configuration since the base, with the index of its entry; the first is the one in force at the base.
-    /// Never empty.
+    /// Every configuration since the base, with the index of its entry. Never empty: the first is the configuration as
+    /// of the base.
     configurations: Vec<(LogIndex, Configuration)>,
-    /// Every election timer since the base; the first is the one in force at the base (0: none was ever set).
+    /// Every election timeout since the base, with the index of its entry. The first is the value as of the base, or 0
+    /// if none was set.
     timers: Vec<(LogIndex, u64)>,
-    /// Entries that no `Persist` has carried yet: `(handed, last]`.
+    /// Entries not yet included in a `Persist`: `(handed, last]`.
     unstable: Vec<Entry>,
-    /// An old buffer, to be filled when `unstable` is handed out.
+    /// A recycled buffer that replaces `unstable` at the next `Persist`.
     spare: Vec<Entry>,
-    /// The sizes of `unstable`, summed.
+    /// The total size of `unstable`.
     unstable_bytes: u64,
-    /// The last entry that a `Persist` has carried.
+    /// The last index included in a `Persist`.
     handed: LogIndex,
-    /// The last entry that is durable. Falls only by truncation.
+    /// The last durable index. Decreases only when the log is truncated or replaced.
     stable: LogIndex,
-    /// The last entry that is known to be committed. Never falls.
+    /// The last index known to be committed. Never decreases.
     commit: LogIndex,
-    /// The last entry that the state machine contains.
+    /// The last index that the state machine has applied.
     applied: LogIndex,
-    /// The last entry that was handed out to be applied.
+    /// The last index delivered to the host in `Ready::committed`.
     delivered: LogIndex,
-    /// The next `Persist` cuts the host's log here.
+    /// A pending truncation of the host's log, for the next `Persist`.
     truncate_from: Option<LogIndex>,
-    /// The next `Persist` replaces the host's log.
+    /// A pending snapshot that replaces the host's log, for the next `Persist`.
     snapshot: Option<Box<SnapshotMeta>>,
-    /// The state machine has lost what was applied: nothing is handed out before it has a state again.
+    /// Whether the state machine has lost its data. No committed entries are delivered until it is restored.
     stateless: bool,
 }
 
-/// Changes of the log for the next `Persist`.
+/// The log changes for the next `Persist`.
 #[derive(Debug)]
 pub(crate) struct LogWork {
     pub(crate) snapshot: Option<SnapshotMeta>,
@@ -174,7 +175,7 @@ impl Log {
         }
     }
 
-    /// Learns an entry that is durable already; only while starting.
+    /// Records an entry that is already durable. Used only at startup.
     pub(crate) fn recover(&mut self, entry: &Entry) {
         let index = self.terms.push(entry.term);
         self.note(index, &entry.payload);
@@ -182,14 +183,14 @@ impl Log {
         self.stable = index;
     }
 
-    /// Where things stood before the restart.
+    /// Restores the commit and applied indexes at startup.
     pub(crate) fn recovered(&mut self, commit: LogIndex, applied: LogIndex) {
         self.commit = commit;
         self.applied = applied;
         self.delivered = applied;
     }
 
-    /// Gives back the memory of a busy time.
+    /// Releases spare buffer capacity.
     pub(crate) fn shrink(&mut self) {
         self.spare = Vec::new();
         self.unstable.shrink_to_fit();
@@ -230,24 +231,24 @@ impl Log {
         self.unstable_bytes
     }
 
-    /// The configuration in force: that of the last configuration entry, committed or not (thesis 4.1).
+    /// The current configuration: that of the last configuration entry, committed or not (thesis 4.1).
     pub(crate) fn configuration(&self) -> &Configuration {
         &self.newest_configuration().1
     }
 
-    /// Where the configuration in force was written.
+    /// The log index of the current configuration.
     pub(crate) fn configuration_index(&self) -> LogIndex {
         self.newest_configuration().0
     }
 
-    /// Whether `id` votes in the last committed configuration, or in one that came between and is not committed.
+    /// Whether `id` is a voter in the last committed configuration or in any later one.
     pub(crate) fn votes_until_commit(&self, id: ReplicaId) -> bool {
         let committed =
             self.configurations.partition_point(|(index, _)| *index <= self.commit).saturating_sub(1);
         self.configurations[committed..].iter().any(|(_, configuration)| configuration.is_voter(id))
     }
 
-    /// Everybody who votes in the last committed configuration, or in one that came after it.
+    /// The voters of the last committed configuration and of all later ones.
     pub(crate) fn voters_until_commit(&self) -> BTreeSet<ReplicaId> {
         let committed =
             self.configurations.partition_point(|(index, _)| *index <= self.commit).saturating_sub(1);
@@ -259,12 +260,12 @@ impl Log {
         self.configurations.last().expect("the base's configuration is always there")
     }
 
-    /// The election timer in force: the last committed one.
+    /// The last committed election timeout, or 0 if none was set.
     pub(crate) fn election_timer_ms(&self) -> u64 {
         self.timers.iter().rev().find(|(index, _)| *index <= self.commit).map_or(0, |(_, millis)| *millis)
     }
 
-    /// Where the election timer in force was written; the base if it is older.
+    /// The log index of the last committed election timeout; the base index if that entry is compacted.
     pub(crate) fn election_timer_index(&self) -> LogIndex {
         self.timers
             .iter()
@@ -273,12 +274,12 @@ impl Log {
             .map_or(LogIndex::ZERO, |(index, _)| *index)
     }
 
-    /// The election timer that waits for commit.
+    /// The election timeout that is appended but not yet committed, if any.
     pub(crate) fn pending_timer(&self) -> Option<u64> {
         self.timers.last().filter(|(index, _)| *index > self.commit).map(|(_, millis)| *millis)
     }
 
-    /// The entry before the log's first one.
+    /// The metadata of a snapshot at the base, the entry before the log's first one.
     pub(crate) fn base_snapshot(&self) -> SnapshotMeta {
         let (index, term) = self.terms.base();
         SnapshotMeta {
@@ -300,7 +301,7 @@ impl Log {
         Some(SnapshotMeta { index, term, configuration, election_timer_ms })
     }
 
-    /// Remembers what an entry changes. Returns whether the configuration changed.
+    /// Records the entry's configuration or election timeout, if it has one. Returns whether the configuration changed.
     fn note(&mut self, index: LogIndex, payload: &Payload) -> bool {
         match payload {
             Payload::Configuration(configuration) => {
@@ -315,7 +316,7 @@ impl Log {
         }
     }
 
-    /// Appends an entry, whose index must follow. Returns whether the configuration changed.
+    /// Appends an entry, which must have the next index. Returns whether the configuration changed.
     pub(crate) fn append(&mut self, entry: Entry) -> bool {
         let index = self.terms.push(entry.term);
         assert_eq!(index, entry.index, "entries follow each other without a gap");
@@ -325,7 +326,7 @@ impl Log {
         configuration_changed
     }
 
-    /// Cuts the log: entries at and after `from` are void. Returns whether the configuration changed.
+    /// Removes the entries at and after `from`. Returns whether the configuration changed.
     pub(crate) fn truncate(&mut self, from: LogIndex) -> bool {
         assert!(
             from > self.commit,
@@ -340,7 +341,7 @@ impl Log {
         }
         if from <= self.handed {
             self.handed = from.prev();
-            // A snapshot that waits replaces the whole log anyway; then nothing behind it was handed out.
+            // Not reached while a snapshot is pending: the host has no entries after that snapshot yet.
             self.truncate_from = Some(self.truncate_from.map_or(from, |earlier| earlier.min(from)));
         }
         self.stable = self.stable.min(from.prev());
@@ -350,7 +351,7 @@ impl Log {
         before != self.configurations.len()
     }
 
-    /// A snapshot takes the place of the whole log.
+    /// Replaces the whole log with a snapshot.
     pub(crate) fn restore(&mut self, snapshot: SnapshotMeta) {
         assert!(
             snapshot.index > self.commit,
@@ -359,7 +360,7 @@ impl Log {
             self.commit
         );
         *self = Self::new(&snapshot);
-        // Nothing of it is durable before its ticket is.
+        // Nothing counts as durable until the snapshot's ticket is.
         self.stable = LogIndex::ZERO;
         self.snapshot = Some(Box::new(snapshot));
     }
@@ -369,7 +370,7 @@ impl Log {
         self.snapshot.is_some()
     }
 
-    /// Entries before `first` are gone from the host's log.
+    /// Records that the host compacted the entries before `first`.
     pub(crate) fn compact(&mut self, first: LogIndex) {
         let base = first.prev();
         if base <= self.terms.base().0 {
@@ -384,7 +385,7 @@ impl Log {
         keep_from(&mut self.timers, base);
     }
 
-    /// Raises the commit index, at most to the last entry. Returns whether it rose.
+    /// Advances the commit index, at most to the last entry. Returns whether it advanced.
     pub(crate) fn commit_to(&mut self, index: LogIndex) -> bool {
         let index = index.min(self.last());
         if index <= self.commit {
@@ -394,7 +395,7 @@ impl Log {
         true
     }
 
-    /// Entries up to `index` are durable.
+    /// Records that the entries up to `index` are durable.
     pub(crate) fn stable_to(&mut self, index: LogIndex) {
         assert!(index <= self.handed, "entry {index} cannot be durable: only {} was handed out", self.handed);
         self.stable = self.stable.max(index);
@@ -417,7 +418,8 @@ impl Log {
         self.stateless = true;
     }
 
-    /// The state machine is about to have a state as of `index`. Returns whether the entries behind it can follow from here.
+    /// Resumes delivery after `index` for a restored state machine. Returns `false` unless the state was lost and the
+    /// log can continue from `index`.
     pub(crate) fn regain_state(&mut self, index: LogIndex) -> bool {
         let follows = (self.terms.base().0..=self.commit.min(self.stable)).contains(&index);
         if !self.stateless || !follows {
@@ -429,7 +431,7 @@ impl Log {
         true
     }
 
-    /// Up to where entries may be handed out.
+    /// The highest index that may be delivered for applying.
     fn deliverable(&self) -> LogIndex {
         if self.stateless { LogIndex::ZERO } else { self.commit.min(self.stable) }
     }
@@ -438,7 +440,7 @@ impl Log {
         self.deliverable() > self.delivered
     }
 
-    /// The entries to apply next: committed, durable here, and not handed out before.
+    /// Takes the entries to apply next: committed, locally durable, and not yet delivered.
     pub(crate) fn take_committed(&mut self) -> Option<Range<LogIndex>> {
         let end = self.deliverable();
         if end <= self.delivered {
@@ -453,7 +455,7 @@ impl Log {
         !self.unstable.is_empty() || self.truncate_from.is_some() || self.snapshot.is_some()
     }
 
-    /// Takes an old buffer back.
+    /// Keeps a used buffer for reuse.
     pub(crate) fn recycle(&mut self, mut buffer: Vec<Entry>) {
         buffer.clear();
         if (self.spare.capacity()..=SPARE_ENTRIES_MAX).contains(&buffer.capacity()) {
@@ -474,7 +476,7 @@ impl Log {
     }
 }
 
-/// Drops what a later value at or below `base` has replaced.
+/// Drops the values that a later value at or below `base` supersedes.
 fn keep_from<T>(values: &mut Vec<(LogIndex, T)>, base: LogIndex) {
     let in_force = values.partition_point(|(index, _)| *index <= base).saturating_sub(1);
     values.drain(..in_force);
@@ -546,11 +548,11 @@ mod properties {
     }
 
     proptest! {
-        /// Runs of terms answer like a plain list of terms.
+        /// `TermRuns` behaves like a plain list of terms.
         #[test]
         fn term_runs_are_a_list(steps in prop::collection::vec(step(), 1..80), asked in 0u64..30, term in 0u64..40) {
             let mut runs = TermRuns::new(LogIndex(3), Term(1));
-            // The naive version: the base's index, and the terms from there on.
+            // The reference model: the base index, and the terms from the base onwards.
             let (mut base, mut terms) = (3u64, vec![1u64]);
             for step in steps {
                 match step {

@@ -1,4 +1,4 @@
-//! A log in memory: for tests, examples, and hosts that keep nothing.
+//! An in-memory log for tests, examples and hosts that need no durability.
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -8,13 +8,13 @@ use crate::log_view::{LogReadError, LogView};
 use crate::ready::Persist;
 use crate::types::{Entry, LogIndex, Term};
 
-/// A log in memory. Clones share it, so that the host writes what the core reads.
+/// An in-memory log. Clones share the entries, so the host can write through one while the core reads through another.
 #[derive(Clone, Debug, Default)]
 pub struct MemLog(Rc<RefCell<Inner>>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// The entry before the log's first one, and its term.
+    /// The index and term of the entry before the log's first one.
     base: (LogIndex, Term),
     entries: Vec<Entry>,
 }
@@ -30,7 +30,7 @@ impl Inner {
         self.base.0 + self.entries.len() as u64
     }
 
-    /// How many entries of `range` fit into `bytes_max`; one at least, if it is there.
+    /// The number of entries of `range` that fit in `bytes_max`; at least one if the log has any of them.
     fn fitting(&self, range: &Range<LogIndex>, bytes_max: u64) -> usize {
         let mut bytes = 0;
         let entries = self.entries[self.offset(range.start)..self.offset(range.end)].iter();
@@ -48,7 +48,7 @@ impl MemLog {
         Self(Rc::new(RefCell::new(Inner { base: (base, term), entries: Vec::new() })))
     }
 
-    /// Writes what a `Persist` says about the log.
+    /// Applies the snapshot, the truncation and the entries of a `Persist`.
     pub fn write(&self, persist: &Persist) {
         let mut inner = self.0.borrow_mut();
         if let Some(snapshot) = &persist.snapshot {
@@ -72,14 +72,14 @@ impl MemLog {
         }
     }
 
-    /// Cuts the log at `from`, as a crash does with what was not synced.
+    /// Removes the entries at and after `from`, for example to simulate the loss of unsynced writes in a crash.
     pub fn truncate(&self, from: LogIndex) {
         let mut inner = self.0.borrow_mut();
         let offset = inner.offset(from);
         inner.entries.truncate(offset);
     }
 
-    /// The last entry; what the log begins after if there is none.
+    /// The last index; the base index if the log is empty.
     pub fn last(&self) -> LogIndex {
         self.0.borrow().last()
     }

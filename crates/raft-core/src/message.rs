@@ -1,20 +1,20 @@
-//! Messages between the replicas of one group: one variant per RPC of the thesis, and the extensions' own.
+//! Messages between the replicas of one group: the RPCs of the Raft thesis and those of the extensions.
 
 use std::fmt;
 
 use crate::types::{DoubtId, Entry, LogIndex, ReplicaId, SnapshotMeta, Term};
 
-/// One message between two replicas of the same group. The group's id is the host's to add.
+/// A message between two replicas of the same group. The host adds the group id.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Message {
     /// The sender.
     pub from: ReplicaId,
     /// The receiver.
     pub to: ReplicaId,
-    /// The sender's term; in a pre-vote and in its granted reply, the term that would follow.
+    /// The sender's term. A pre-vote request and a granted pre-vote response carry the candidate's next term instead.
     pub term: Term,
-    /// The sender may have lost the last record of its log: what it says proves nothing of what it said before, and counts
-    /// only as `doubt.rs` tells.
+    /// Set if the sender is in doubt: it may have lost its log tail, including earlier acknowledgements and votes.
+    /// `doubt.rs` defines how such a message counts.
     pub doubt: Option<DoubtId>,
     /// The content.
     pub body: Body,
@@ -23,135 +23,141 @@ pub struct Message {
 /// The content of a [`Message`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Body {
-    /// "Would you vote for me in the next term?" (thesis 9.6); changes nobody's term.
+    /// Asks whether the receiver would vote for the sender in the next term (thesis 9.6). Changes no replica's term.
     PreVote(VoteRequest),
-    /// The answer to [`Body::PreVote`].
+    /// The response to [`Body::PreVote`].
     PreVoteReply {
-        /// Whether the vote would be given.
+        /// Whether the sender would grant the vote.
         granted: bool,
     },
     /// RequestVote (thesis 3.4).
     RequestVote(VoteRequest),
-    /// The answer to [`Body::RequestVote`].
+    /// The response to [`Body::RequestVote`].
     RequestVoteReply {
-        /// Whether the vote was given; it is durable by now.
+        /// Whether the vote was granted. The vote is durable before this message is sent.
         granted: bool,
     },
     /// AppendEntries (thesis 3.5).
     AppendEntries(AppendEntries),
-    /// The answer to [`Body::AppendEntries`] and [`Body::InstallSnapshot`].
+    /// The response to [`Body::AppendEntries`] and [`Body::InstallSnapshot`].
     AppendReply(AppendReply),
-    /// "I am still the leader": carries no entries and checks no log.
+    /// A leader's heartbeat. Carries no entries and performs no log consistency check.
     Heartbeat(Heartbeat),
-    /// The answer to [`Body::Heartbeat`].
+    /// The response to [`Body::Heartbeat`].
     HeartbeatReply {
         /// The heartbeat's `round`, for ReadIndex (thesis 6.4) and check-quorum.
         round: u64,
     },
-    /// InstallSnapshot (thesis 5.3). Leaving the core it is a request to the host to stream its newest snapshot, at or
-    /// above this index, to `to`; entering a core it says that such a snapshot has arrived whole and is checked.
+    /// InstallSnapshot (thesis 5.3). As an output of the core, it asks the host to stream its newest snapshot, at or
+    /// above this index, to `to`. As an input, it reports that the host has received and verified a complete snapshot.
     InstallSnapshot(SnapshotMeta),
-    /// "Start an election at once" (thesis 3.10). From a follower to its leader: "let me lead" (`stand_in.rs`).
+    /// Tells the receiver to start an election immediately (thesis 3.10). Sent by a follower to its leader, it requests
+    /// a leader transfer to that follower (`stand_in.rs`).
     TimeoutNow,
     /// A follower asks the leader for a read index (thesis 6.4).
     ReadIndex {
-        /// The follower's name for its batch of waiting reads.
+        /// The follower's id for its batch of pending reads.
         context: u64,
     },
-    /// The answer to [`Body::ReadIndex`], once a quorum has confirmed the leader.
+    /// The response to [`Body::ReadIndex`], sent once a quorum has confirmed the leader.
     ReadIndexReply {
         /// The request's context.
         context: u64,
-        /// Reads may be served once this index is applied; `None`: ask again, leadership could not be confirmed.
+        /// The reads may be served once this index is applied. `None` if leadership could not be confirmed; retry.
         index: Option<LogIndex>,
     },
-    /// The leader tells a follower, with each heartbeat, in which doubt it knows it (`doubt.rs`).
+    /// Sent with each heartbeat to a follower that may have lost its log tail, to report whether it has recovered
+    /// (`doubt.rs`).
     DoubtCheck {
-        /// Which doubt.
+        /// The follower's doubt id, as known to the leader.
         doubt: DoubtId,
-        /// The follower has all that it may have lost, and forgotten votes can do no harm.
+        /// Whether recovery is complete: the follower has every entry that it may have lost, and any lost vote is
+        /// harmless.
         settled: bool,
     },
-    /// The answer to [`Body::DoubtCheck`] of a follower that is not in that doubt any more.
+    /// The response to [`Body::DoubtCheck`] from a follower that has completed its recovery.
     DoubtSettled {
-        /// Which doubt.
+        /// The doubt id from the check.
         doubt: DoubtId,
     },
 }
 
-/// A candidate's claim to a vote.
+/// The arguments of a vote or pre-vote request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct VoteRequest {
     /// Index of the candidate's last entry.
     pub last_log_index: LogIndex,
     /// Term of the candidate's last entry.
     pub last_log_term: Term,
-    /// The current leader asked for this election: voters do not protect it (thesis 4.2.3).
+    /// The current leader requested this election, so voters grant votes even though they have a live leader (thesis
+    /// 4.2.3).
     pub leadership_transfer: bool,
 }
 
 /// Entries that follow `prev_log_index`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct AppendEntries {
-    /// The entry that must be there before these.
+    /// The index of the entry that precedes the new entries.
     pub prev_log_index: LogIndex,
     /// That entry's term.
     pub prev_log_term: Term,
-    /// Everything up to here is committed.
+    /// The leader's commit index.
     pub leader_commit: LogIndex,
     /// The entries.
     pub entries: Entries,
 }
 
-/// The entries of an [`AppendEntries`]: an interval while it waits, the entries themselves once on the wire.
+/// The entries of an [`AppendEntries`]: an index range while the message is queued, and the entries themselves on the
+/// wire.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Entries {
-    /// Leaving the core: the entries `(prev_log_index, last]` of the sender's log. Whoever builds the frame reads them,
-    /// and drops the message if the entry at `last` is missing or has another term: by log matching, one equal term at
-    /// `last` proves the whole interval unchanged. `last == prev_log_index` means no entries (and nothing to check).
+    /// Output of the core: the entries `(prev_log_index, last]` of the sender's log. The host reads them when it
+    /// encodes the message, and must drop the message if the entry at `last` is missing or has another term. By the Log
+    /// Matching property, an equal term at `last` proves the whole range unchanged. If `last == prev_log_index`, there
+    /// are no entries and nothing to check.
     Interval {
         /// The last entry's index.
         last: LogIndex,
         /// The last entry's term.
         last_term: Term,
     },
-    /// Entering a core: contiguous, the first at `prev_log_index + 1`.
+    /// Input to the core: contiguous entries, starting at `prev_log_index + 1`.
     Inline(Vec<Entry>),
 }
 
-/// How an append ended at the follower.
+/// A follower's response to an append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum AppendReply {
-    /// The follower's log equals the leader's up to here, durably.
+    /// The follower's log durably matches the leader's up to `match_index`.
     Accepted {
         /// The last index known to match.
         match_index: LogIndex,
     },
-    /// The entry before was missing or of another term.
+    /// The consistency check failed: the entry at `prev_log_index` is missing or has another term.
     Rejected {
         /// The append's `prev_log_index`.
         prev_log_index: LogIndex,
-        /// Where the leader should look next: the follower's last index, or the last index whose term is at most
-        /// the term of the refused entry (one round trip per conflicting term).
+        /// The index to probe next: the follower's last index, or its last index whose term is at most the append's
+        /// `prev_log_term`. With this hint, finding the match takes one round trip per conflicting term.
         hint_index: LogIndex,
         /// The follower's term at `hint_index`.
         hint_term: Term,
     },
 }
 
-/// A leader's sign of life.
+/// The arguments of a heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Heartbeat {
-    /// Committed, and known to match the receiver's log.
+    /// The leader's commit index, capped at the receiver's match index.
     pub leader_commit: LogIndex,
-    /// Grows with each round of heartbeats in a term; the reply returns it.
+    /// The sequence number of the heartbeat round within this term. The response echoes it.
     pub round: u64,
-    /// The group has nothing to do: whoever has everything up to `leader_commit` may stop its timers until any
-    /// message or `Group::wake`.
+    /// The group is idle. A follower whose log ends at `leader_commit` may stop its timers until the next message or
+    /// `Group::wake`.
     pub quiesce: bool,
 }
 
-/// The trace format: `sender -> receiver term: what`.
+/// Formats the message for traces: `FROM -> TO term TERM: BODY`.
 impl fmt::Display for Message {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} -> {} term {}: {}", short(self.from), short(self.to), self.term, self.body)?;
@@ -159,7 +165,7 @@ impl fmt::Display for Message {
     }
 }
 
-/// A replica in a trace: its store, and its number if it is not the first there.
+/// Formats a replica id for traces: the store id, followed by the replica number unless that is 1.
 fn short(id: ReplicaId) -> String {
     if id.number == 1 { format!("{:x}", id.store.0) } else { format!("{:x}/{}", id.store.0, id.number) }
 }
@@ -210,7 +216,7 @@ impl fmt::Display for Body {
                 write!(f, "ReadIndexReply {context}: {index}")
             }
             Self::ReadIndexReply { context, index: None } => write!(f, "ReadIndexReply {context}: ask again"),
-            // The name is a random number, and says nothing to a reader.
+            // The doubt id is random, so the trace omits it.
             Self::DoubtCheck { settled, .. } => {
                 write!(f, "DoubtCheck {}", if *settled { "settled" } else { "open" })
             }

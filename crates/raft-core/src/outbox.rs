@@ -1,19 +1,20 @@
-//! Messages, each held until what it claims is durable.
+//! Holds outgoing messages until the state that they depend on is durable.
 
 use crate::message::{AppendReply, Body, Message};
 use crate::types::{Term, Ticket};
 
-/// Where messages wait for the disk, and then for the host.
+/// The queue of outgoing messages. A message waits first for the disk, then for the host to collect it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Outbox {
-    /// Free to go.
+    /// Messages that are ready to send.
     messages: Vec<Message>,
-    /// Waiting for a ticket. The term is the sender's own, which in a pre-vote is not the message's.
+    /// Messages that wait for a ticket, each with the sender's term at the time. For a pre-vote, that term differs from
+    /// the message's.
     held: Vec<(Ticket, Term, Message)>,
 }
 
 impl Outbox {
-    /// Takes `message`, which claims what is durable once `needs` is.
+    /// Queues `message`, to be released once the ticket `needs` is durable.
     pub(crate) fn push(&mut self, message: Message, needs: Ticket, durable: Ticket, own_term: Term) {
         if needs <= durable {
             if !merge(self.messages.last_mut(), &message) {
@@ -21,7 +22,8 @@ impl Outbox {
             }
             return;
         }
-        // With any of them, for a disk may hang for as long as it likes, and heartbeats go on.
+        // Try to merge with every held message, not only the last: heartbeats keep arriving while a disk hangs, and the
+        // queue must stay bounded.
         let mut alike =
             self.held.iter_mut().filter(|(ticket, term, _)| (*ticket, *term) == (needs, own_term));
         if !alike.any(|(.., earlier)| merge(Some(earlier), &message)) {
@@ -29,24 +31,23 @@ impl Outbox {
         }
     }
 
-    /// Everything up to `durable` is durable.
+    /// Releases the messages whose ticket is at most `durable`.
     pub(crate) fn release(&mut self, durable: Ticket) {
         let free = self.held.extract_if(.., |(needs, ..)| *needs <= durable);
         self.messages.extend(free.map(|(.., message)| message));
     }
 
-    /// The term is new: what was held was said in an older one, and is of no use to anybody.
+    /// Drops the held messages of older terms, which are obsolete.
     pub(crate) fn term_changed(&mut self, term: Term) {
         self.held.retain(|(_, own, _)| *own == term);
     }
 
-    /// Drops everything.
     pub(crate) fn clear(&mut self) {
         self.messages.clear();
         self.held.clear();
     }
 
-    /// Gives back what it does not need now.
+    /// Releases spare buffer capacity.
     pub(crate) fn shrink(&mut self) {
         self.messages.shrink_to_fit();
         self.held.shrink_to_fit();
@@ -60,7 +61,7 @@ impl Outbox {
         self.held.len()
     }
 
-    /// Hands over heartbeats and answers to them, unless something else is free to go too.
+    /// If all ready messages are heartbeats or heartbeat responses, passes them to `send` and returns `true`.
     pub(crate) fn take_beats(&mut self, send: impl FnMut(Message)) -> bool {
         let is_beat = |m: &Message| matches!(m.body, Body::Heartbeat(_) | Body::HeartbeatReply { .. });
         let only_beats = self.messages.iter().all(is_beat);
@@ -70,15 +71,15 @@ impl Outbox {
         only_beats
     }
 
-    /// Hands over what is free to go, and takes the buffer of the last time back.
+    /// Moves the ready messages into `messages`, and keeps its old buffer for reuse.
     pub(crate) fn take_into(&mut self, messages: &mut Vec<Message>) {
         messages.clear();
         std::mem::swap(&mut self.messages, messages);
     }
 }
 
-/// Folds a message into an earlier one if the two say no more than the later: acknowledgements are cumulative, so a burst of appends
-/// costs one answer, and of a follower's questions only the last is open.
+/// Coalesces `message` into `earlier` if one message can replace both, and returns whether it did. Acknowledgements are
+/// cumulative, so a burst of appends needs one response, and only a follower's latest ReadIndex request is pending.
 fn merge(earlier: Option<&mut Message>, message: &Message) -> bool {
     let Some(earlier) = earlier else { return false };
     if (earlier.to, earlier.term, earlier.doubt) != (message.to, message.term, message.doubt) {
@@ -110,7 +111,7 @@ mod tests {
     use super::*;
     use crate::types::{LogIndex, ReplicaId, StoreId};
 
-    /// (A store whose disk hung in a new term held an answer to every heartbeat until it was full.)
+    /// A follower whose disk hangs in a new term must not hold one response per heartbeat until it runs out of memory.
     #[test]
     fn what_is_held_does_not_grow_while_the_disk_hangs() {
         let replica = |store| ReplicaId { store: StoreId(store), number: 1 };

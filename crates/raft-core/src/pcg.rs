@@ -1,5 +1,5 @@
-//! PCG-XSH-RR 64/32 (O'Neill 2014): the core's only source of randomness. Named by algorithm, so that a seed gives the
-//! same stream in every version.
+//! PCG-XSH-RR 64/32 (O'Neill 2014), the core's only source of randomness. The algorithm is fixed, so that a seed
+//! produces the same sequence in every version.
 
 const MULTIPLIER: u64 = 6_364_136_223_846_793_005;
 
@@ -30,8 +30,8 @@ impl Pcg {
         (u64::from(self.next_u32()) << 32) | u64::from(self.next_u32())
     }
 
-    /// A number in `[low, high)`; `low` if the range is empty. The bias of the remainder (2^-32 of the range) does not
-    /// matter for timeouts.
+    /// A number in `[low, high)`; `low` if the range is empty. The modulo bias (2^-32 of the range) does not matter for
+    /// timeouts.
     pub(crate) fn between(&mut self, low: u64, high: u64) -> u64 {
         if high <= low { low } else { low + self.next_u64() % (high - low) }
     }

@@ -1,5 +1,5 @@
-//! Asking before an election whether it could be won (thesis 9.6), so that a replica that comes back from a partition
-//! disturbs nobody.
+//! Pre-vote (thesis 9.6): a replica checks that it could win before it starts an election, so that rejoining after a
+//! partition does not disrupt the group.
 
 use crate::candidate::Election;
 use crate::doubt;
@@ -9,7 +9,7 @@ use crate::raft::{Raft, RoleState};
 use crate::types::{DoubtId, ReplicaId, Term};
 
 impl Raft {
-    /// Starts to ask. No term changes, nothing becomes durable.
+    /// Starts a pre-vote. Changes no term and persists nothing.
     pub(crate) fn become_pre_candidate(&mut self) {
         self.end_role();
         self.role = RoleState::PreCandidate(Election::of(self.id(), self.doubt.map(|own| own.id)));
@@ -22,15 +22,16 @@ impl Raft {
         self.count_pre_votes();
     }
 
-    /// Yes, if this replica would vote so: the term would be new, the log is good enough, and it hears no leader.
+    /// Grants a pre-vote if the proposed term is higher, the candidate's log is up to date, and this replica has no
+    /// live leader.
     pub(crate) fn handle_pre_vote(&mut self, from: ReplicaId, term: Term, request: VoteRequest) {
         let protects = !request.leadership_transfer && self.protects_leader();
         if term > self.term() && !protects && self.is_up_to_date(&request) {
-            // In the candidate's coming term: it counts only answers to the question it asked.
+            // Respond in the proposed term, because the candidate counts only grants for that term.
             self.send_in_term(from, term, Body::PreVoteReply { granted: true });
             let rivals = matches!(self.role, RoleState::PreCandidate(_)) && self.log.votes_until_commit(from);
             if rivals && from < self.id() {
-                // Both would win this round, and then take the votes from each other: one makes way.
+                // Both pre-candidates could win the pre-vote and then split the vote, so the higher id backs off.
                 self.lose_election();
             }
         } else {
@@ -38,7 +39,8 @@ impl Raft {
             if !protects && !self.is_up_to_date(&request) {
                 self.stand_soon();
             }
-            // Who does not learn the term from that answer does not hear this replica either.
+            // A sender that missed a term adopts it from this response, unless it cannot receive from this replica
+            // either. Only a sender with a current term counts towards a leader transfer (`stand_in.rs`).
             if term > self.term() {
                 self.asked_for_help(from);
             }

@@ -1,4 +1,4 @@
-//! The state of one replica; `step` compares terms, then hands over to a role.
+//! The state of one replica. `step` compares terms, then dispatches the message to the role's handler.
 
 use crate::candidate::{Cause, Election};
 use crate::commands::{LastCommand, Overwritten};
@@ -19,14 +19,14 @@ use crate::tickets::Tickets;
 use crate::tracker::ByReplica;
 use crate::types::{DoubtId, HardState, LogIndex, ReplicaId, Role, StoreId, Term, Ticket};
 
-/// Terms and indexes of messages stay below this, so that counting on from them never overflows; no cluster lives long
-/// enough to reach it.
+/// The exclusive upper bound on terms and indexes in messages, so that incrementing them cannot overflow. No cluster
+/// runs long enough to reach it.
 pub(crate) const NUMBER_MAX: u64 = u64::MAX >> 1;
 
-/// A heartbeat is never closer to the next than this: a shorter interval is mostly overhead.
+/// The minimum heartbeat interval. A shorter interval would be mostly overhead.
 const HEARTBEAT_MS_MIN: u64 = 20;
 
-/// State of a replica's role. Only the fields of the role exist.
+/// The replica's role, with the state that only this role needs.
 ///
 /// ```text
 ///                timeout              quorum would vote            quorum voted
@@ -35,7 +35,7 @@ const HEARTBEAT_MS_MIN: u64 = 20;
 ///      |  +-----------------------+-----------------------+                         |
 ///      |     leader seen, newer term, or the election is lost                       |
 ///      +----------------------------------------------------------------------------+
-///                    newer term, no quorum heard, or removed from the group
+///                    newer term, check-quorum fails, or removed from the group
 /// ```
 #[derive(Clone, Debug)]
 pub(crate) enum RoleState {
@@ -49,47 +49,49 @@ pub(crate) enum RoleState {
 #[derive(Clone, Debug)]
 pub(crate) struct Raft {
     pub(crate) config: Config,
-    /// Term and vote as they will be durable soon.
+    /// The current term and vote, which may not be durable yet.
     pub(crate) hard_state: HardState,
-    /// `hard_state` differs from what the last `Persist` with a hard state carried.
+    /// Whether `hard_state` has changed since it was last included in a `Persist`.
     pub(crate) hard_state_dirty: bool,
     pub(crate) log: Log,
     pub(crate) tickets: Tickets,
     pub(crate) outbox: Outbox,
     pub(crate) role: RoleState,
     pub(crate) rng: Pcg,
-    /// The latest time that was told.
+    /// The latest `now` that the host passed in.
     pub(crate) now: u64,
-    /// The election timer T in force.
+    /// The current election timeout T.
     pub(crate) election_timer_ms: u64,
-    /// When an election starts, unless a leader is heard before.
+    /// The time at which the replica campaigns, unless a leader contacts it first.
     pub(crate) election_deadline: u64,
     /// See [`Group::take_turns_from`](crate::Group::take_turns_from).
     pub(crate) first_turn: u64,
-    /// Silent, because there is nothing to do.
+    /// Whether the timers are stopped, because the group is idle or the host called `rest`.
     pub(crate) quiesced: bool,
     pub(crate) reads: Vec<ReadOutcome>,
     pub(crate) dropped: Vec<Dropped>,
     /// Role, term, leader or configuration changed since the last `Ready`.
     pub(crate) state_changed: bool,
     pub(crate) last_command: LastCommand,
-    /// `None`: the host does not want to hear of them.
+    /// Truncated commands whose outcome is still unknown. `None` after `Group::ignore_overwritten`.
     pub(crate) overwritten: Option<Overwritten>,
-    /// With leases: when a leader was last heard, in whatever term; the start, as long as none was. It binds this voter.
+    /// With leases, the start of the current vote suppression: the last contact with a leader of any term, or else the
+    /// replica's start.
     pub(crate) bound_since: Option<u64>,
-    /// It binds for less than the election timer.
+    /// Whether vote suppression lasts `BRIEF_PROMISE_MS` instead of the election timeout.
     pub(crate) promises_briefly: bool,
-    /// How many bytes of entries the transport takes for whom; who is not in here has no bound.
+    /// The remaining flow-control credit per peer, in bytes of entries. A peer without an entry is unlimited.
     pub(crate) credits: ByReplica<u64>,
-    /// Changes of servers that ended since the last `Ready`.
+    /// Membership changes that finished since the last `Ready`.
     pub(crate) server_changes: Vec<ServerChangeDone>,
-    /// The storage failed: nothing is said or done any more.
+    /// Whether the storage failed. A failed replica no longer takes part in the protocol.
     pub(crate) failed: bool,
-    /// The log may lack what was acknowledged.
+    /// Set while the log may lack entries that this replica acknowledged (`doubt.rs`).
     pub(crate) doubt: Option<OwnDoubt>,
-    /// Somebody's vote was in doubt: the next election asks everybody whose word unanimity needs.
+    /// Whether a vote response came from a voter in doubt (`doubt.rs`). Later elections then ask every voter that a
+    /// unanimous result needs.
     pub(crate) met_doubt: bool,
-    /// This follower has asked its leader for the place.
+    /// Set when this follower has asked the leader to transfer leadership to it (`stand_in.rs`).
     pub(crate) place_asked: Option<StandsIn>,
 }
 
@@ -161,9 +163,9 @@ impl Raft {
         self.log.configuration().is_voter(self.id())
     }
 
-    /// Whether this replica may stand for election: as a voter, or because the configuration that removes it is not
-    /// committed yet (thesis 4.2.2). It may be the only one that has that entry, and then nobody else can be elected:
-    /// the others need its vote, and its log is longer than theirs.
+    /// Whether this replica may campaign: it is a voter, or the configuration that removes it is not committed yet
+    /// (thesis 4.2.2). In the second case it may hold the only copy of that entry. No other replica could then be
+    /// elected, because the others need its vote and its log is longer than theirs.
     pub(crate) fn may_campaign(&self) -> bool {
         self.is_voter() || self.log.votes_until_commit(self.id())
     }
@@ -172,19 +174,19 @@ impl Raft {
         (self.election_timer_ms / self.config.heartbeats_per_timer.max(2)).max(HEARTBEAT_MS_MIN)
     }
 
-    /// When the next heartbeats are due after some at this moment.
+    /// The time of the next heartbeat round, assuming that one is sent now.
     pub(crate) fn next_heartbeat(&self) -> u64 {
         let interval = self.heartbeat_ms();
         let since = if self.config.align_heartbeats { self.now - self.now % interval } else { self.now };
         since.saturating_add(interval)
     }
 
-    /// Time never runs backwards here, whatever the caller says.
+    /// Advances the clock to `now`. The clock never moves backwards.
     pub(crate) fn told(&mut self, now: u64) {
         self.now = self.now.max(now);
     }
 
-    /// Takes a message. Everything in it may be a lie.
+    /// Processes an untrusted message.
     pub(crate) fn step(&mut self, view: &dyn LogView, now: u64, message: Message) -> Result<(), StepError> {
         self.told(now);
         if self.failed {
@@ -195,10 +197,10 @@ impl Raft {
         let Message { from, term, doubt, body, .. } = message;
         if term > self.term() {
             match &body {
-                // Asking for a pre-vote changes nobody's term, and neither does a yes (thesis 9.6).
+                // Neither a pre-vote request nor a granted response changes the receiver's term (thesis 9.6).
                 Body::PreVote(_) | Body::PreVoteReply { granted: true } => {}
-                // Disruptive servers (thesis 4.2.3): whoever hears a leader keeps it, and does not even take the term
-                // over, unless that leader asked for the election.
+                // Disruptive servers (thesis 4.2.3): a replica with a live leader ignores the request and its term,
+                // unless the leader requested the election.
                 Body::RequestVote(request) if !request.leadership_transfer && self.protects_leader() => {
                     return Ok(());
                 }
@@ -232,7 +234,7 @@ impl Raft {
                 self.heard_leader(from)?;
                 self.handle_install_snapshot(view, from, snapshot);
             }
-            // Of a life before the doubt, of which it is not known what is left.
+            // The reply may predate the sender's restart in doubt, so the acknowledged entries may be lost.
             Body::AppendReply(_) if !counts => {}
             Body::AppendReply(reply) => self.handle_append_reply(from, reply)?,
             Body::HeartbeatReply { round } => self.handle_heartbeat_reply(from, round)?,
@@ -248,7 +250,8 @@ impl Raft {
         Ok(())
     }
 
-    /// A message of an older term changes nothing here; but its sender must learn the term, or it would wait for ever.
+    /// Handles a message from an older term. A request gets a response with the current term, because its sender would
+    /// otherwise wait forever.
     fn step_stale(&mut self, from: ReplicaId, term: Term, doubt: Option<DoubtId>, body: Body) {
         let last = self.log.last();
         match body {
@@ -266,7 +269,7 @@ impl Raft {
         }
     }
 
-    /// Does what is due. `reaches` tells the stores to which this one has a connection.
+    /// Fires the timers that are due. `reaches` returns whether the host is connected to a store.
     pub(crate) fn tick(&mut self, now: u64, reaches: &dyn Fn(StoreId) -> bool) {
         self.told(now);
         if self.failed || self.quiesced {
@@ -298,8 +301,7 @@ impl Raft {
         }
     }
 
-    /// Whoever speaks to a silent group wakes it; only the wish to be silent does not, nor an answer that comes late and
-    /// says nothing new.
+    /// Wakes a quiesced replica on any message, except a quiesce heartbeat or a late response with no new information.
     fn wake_for(&mut self, message: &Message) {
         if !self.quiesced {
             return;
@@ -329,7 +331,7 @@ impl Raft {
         }
     }
 
-    /// Takes a term over, and maybe a leader. Whatever the role was, it ends here.
+    /// Ends the current role and becomes a follower in `term`, of `leader` if known.
     pub(crate) fn become_follower(&mut self, term: Term, leader: Option<ReplicaId>) {
         assert!(term >= self.term(), "terms never fall: {} then {term}", self.term());
         self.end_role();
@@ -339,8 +341,8 @@ impl Raft {
         let led = matches!(self.role, RoleState::Leader(_));
         self.role = RoleState::Follower(self.new_follower(leader));
         self.state_changed = true;
-        // A newer term alone does not put the own election off (thesis 3.4: only a leader or a vote given does), or a
-        // candidate with an outdated log that tries again and again would keep the others from ever standing.
+        // A higher term alone does not reset the election timer; only a leader or a granted vote does (thesis 3.4).
+        // Otherwise a candidate with an outdated log could keep retrying and prevent the others from ever campaigning.
         if leader.is_some() || led {
             self.reset_election_deadline();
         }
@@ -350,7 +352,7 @@ impl Raft {
         Follower::new(leader, self.now, self.rng.next_u64())
     }
 
-    /// Settles a role's duties when it ends.
+    /// Fails the current role's pending reads and membership changes before a role change.
     pub(crate) fn end_role(&mut self) {
         self.quiesced = false;
         match &mut self.role {
@@ -379,7 +381,7 @@ impl Raft {
         }
     }
 
-    /// The commit index rose: what waits for that happens.
+    /// Runs after the commit index advances: reports overwritten commands and applies a new election timeout.
     pub(crate) fn after_commit(&mut self) {
         if let Some(overwritten) = &mut self.overwritten {
             overwritten.settle(&self.log, &mut self.dropped);
@@ -387,7 +389,7 @@ impl Raft {
         self.refresh_election_timer();
     }
 
-    /// The configuration in force is another one.
+    /// Runs after the current configuration changes.
     pub(crate) fn configuration_changed(&mut self) {
         self.state_changed = true;
         if matches!(self.role, RoleState::Leader(_)) {
@@ -402,7 +404,7 @@ impl Raft {
         if self.hard_state_dirty { self.tickets.next() } else { self.tickets.hard_state() }
     }
 
-    /// The ticket at which everything up to `index` is durable.
+    /// The ticket at which all entries up to `index` are durable.
     fn entries_ticket(&self, index: LogIndex) -> Ticket {
         if index > self.log.handed() || self.log.has_replacement() {
             self.tickets.next()
@@ -413,12 +415,12 @@ impl Raft {
         }
     }
 
-    /// Says something in the current term; goes out when that term is durable.
+    /// Queues a message in the current term. The outbox releases it once the state that it depends on is durable.
     pub(crate) fn send(&mut self, to: ReplicaId, body: Body) {
         self.send_in_term(to, self.term(), body);
     }
 
-    /// Says something in a term that may be hypothetical.
+    /// Like `send`, with an explicit term. Pre-vote messages carry a term that has not started yet.
     pub(crate) fn send_in_term(&mut self, to: ReplicaId, term: Term, body: Body) {
         let mut needs = self.hard_state_ticket();
         if let Body::AppendReply(AppendReply::Accepted { match_index }) = &body {
@@ -448,7 +450,8 @@ impl Raft {
         if self.failed {
             return;
         }
-        // A last service: a leader that can no longer write asks the best follower to take over. It claims nothing.
+        // A leader that can no longer write asks the most up-to-date follower to take over. This is safe because
+        // TimeoutNow does not depend on durable state.
         let heir = self.best_heir();
         self.end_role();
         self.outbox.clear();
@@ -491,7 +494,7 @@ impl Raft {
         self.server_changes.shrink_to_fit();
     }
 
-    /// Fills `ready` with what the host must do; what was in it is gone, its buffers are used again.
+    /// Replaces the contents of `ready` with the pending work, reusing its buffers.
     pub(crate) fn ready_into(&mut self, view: &dyn LogView, ready: &mut Ready) {
         if !self.failed {
             match &self.role {
@@ -538,7 +541,7 @@ impl Raft {
     }
 }
 
-/// Hands `from` over, and takes the buffer of `to` back, empty.
+/// Moves the contents of `from` into `to`, and leaves the cleared buffer of `to` in `from` for reuse.
 fn swap_out<T>(from: &mut Vec<T>, to: &mut Vec<T>) {
     to.clear();
     std::mem::swap(from, to);

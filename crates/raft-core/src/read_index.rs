@@ -1,8 +1,9 @@
-//! Linearizable reads without log entries (thesis 6.4): the leader proves by a round of heartbeats that it still led
-//! when the read came in. One round serves all reads that wait.
+//! ReadIndex: linearizable reads without log entries (thesis 6.4). The leader uses a heartbeat round to prove that it
+//! was still the leader when the read arrived. One round confirms all pending reads.
 //!
-//! A follower's question is an answer to such a round as well: it is of the leader's term, so the follower had elected nobody
-//! else when it asked. Where the two of them are a quorum, as with three voters, the leader answers at once.
+//! A follower's ReadIndex request is itself such a confirmation: it carries the leader's term, so the follower had not
+//! voted in a later term when it sent the request. If the leader and that follower form a quorum, as with three voters,
+//! the leader responds immediately.
 
 use std::collections::VecDeque;
 
@@ -14,18 +15,19 @@ use crate::ready::ReadOutcome;
 use crate::tracker::{Progress, SendState};
 use crate::types::{LogIndex, ReplicaId};
 
-/// The most reads that a leader keeps for followers; each stands for a whole batch there. Above it they are dropped, and
-/// asked again.
+/// The maximum number of follower ReadIndex requests that a leader queues; each represents a batch of reads. Further
+/// requests are dropped, and the followers retry them.
 const REMOTE_READS_MAX: usize = 4096;
 
-/// A follower with more than this under way hears of commits late, which follow it; heartbeats tell them beside it.
+/// The limit on a follower's in-flight bytes for the ReadIndex fast path. Above it, the commit index in appends queues
+/// behind too much data, so the leader uses a heartbeat round, which delivers it separately.
 const PROMPT_BYTES: u64 = 128 << 10;
 
-/// A read at the leader.
+/// A pending read at the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Waiting {
     context: u64,
-    /// The follower that asks; `None`: this replica's host.
+    /// The requesting follower, or `None` for a local read.
     from: Option<ReplicaId>,
     since: u64,
 }
@@ -40,12 +42,12 @@ struct Round {
     reads: Vec<Waiting>,
 }
 
-/// The reads at a leader.
+/// The leader's pending reads.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LeaderReads {
-    /// Not yet in a round: the term's first commit or the end of the running round is awaited.
+    /// Reads that wait for the next round, which starts after the term's first commit and after the current round.
     waiting: Vec<Waiting>,
-    /// Rounds in order.
+    /// Unconfirmed rounds, oldest first.
     rounds: VecDeque<Round>,
 }
 
@@ -54,13 +56,14 @@ impl LeaderReads {
         self.waiting.is_empty() && self.rounds.is_empty()
     }
 
-    /// Whether a round should begin now. One at a time: while it runs, the next batch gathers.
+    /// Whether to start a round now. New reads are batched while a round is in flight, unless that round is older than
+    /// `patience_ms`.
     fn should_start(&self, now: u64, patience_ms: u64) -> bool {
         !self.waiting.is_empty()
             && self.rounds.back().is_none_or(|round| now >= round.started_at.saturating_add(patience_ms))
     }
 
-    /// Whatever waits joins `round`.
+    /// Assigns all waiting reads to `round`.
     pub(crate) fn join(&mut self, round: u64, index: LogIndex, now: u64) {
         if !self.waiting.is_empty() {
             self.rounds.push_back(Round {
@@ -72,7 +75,7 @@ impl LeaderReads {
         }
     }
 
-    /// Leadership ends: all reads fail. Returns those of others.
+    /// Fails all reads. Adds local reads to `outcomes`, and returns the followers' reads for the caller to reject.
     pub(crate) fn fail(&mut self, outcomes: &mut Vec<ReadOutcome>) -> Vec<(ReplicaId, u64)> {
         let rounds = std::mem::take(&mut self.rounds);
         let waiting = std::mem::take(&mut self.waiting);
@@ -86,7 +89,7 @@ impl LeaderReads {
         remote
     }
 
-    /// The oldest read's age begins here.
+    /// The arrival time of the oldest pending read.
     fn oldest(&self) -> Option<u64> {
         let in_rounds = self.rounds.iter().flat_map(|round| round.reads.iter());
         in_rounds.chain(&self.waiting).map(|read| read.since).min()
@@ -103,7 +106,7 @@ impl LeaderReads {
     }
 }
 
-/// A follower's batch that the leader was asked about.
+/// A follower's batch of reads with an outstanding ReadIndex request.
 #[derive(Clone, Debug)]
 struct Asked {
     id: u64,
@@ -112,14 +115,15 @@ struct Asked {
     give_up_at: u64,
 }
 
-/// The reads at a follower.
+/// A follower's pending reads.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AskedReads {
-    /// The next batch's name. It starts at random, so that an answer to an earlier life of this replica names nothing.
+    /// The id of the next batch. It starts at a random value, so that a response from before a restart matches no
+    /// batch.
     next_id: u64,
-    /// The next batch.
+    /// The contexts of the next batch.
     gathering: Vec<u64>,
-    /// The batch that the leader was asked about.
+    /// The batch whose request is outstanding.
     asked: Option<Box<Asked>>,
 }
 
@@ -132,7 +136,7 @@ impl AskedReads {
         self.gathering.is_empty() && self.asked.is_none()
     }
 
-    /// Whether a question should go out.
+    /// Whether a ReadIndex request should be sent.
     pub(crate) fn has_work(&self) -> bool {
         self.asked.is_none() && !self.gathering.is_empty()
     }
@@ -141,12 +145,12 @@ impl AskedReads {
         self.asked.as_ref().map(|asked| asked.ask_again_at.min(asked.give_up_at))
     }
 
-    /// So long before the leader's answer is given up, if one is awaited.
+    /// The time `millis` before the outstanding request times out, if there is one.
     pub(crate) fn before_the_end(&self, millis: u64) -> Option<u64> {
         self.asked.as_ref().map(|asked| asked.give_up_at.saturating_sub(millis))
     }
 
-    /// All reads fail.
+    /// Fails all pending reads.
     pub(crate) fn fail(&mut self, outcomes: &mut Vec<ReadOutcome>) {
         let asked = self.asked.take().map(|asked| asked.contexts).unwrap_or_default();
         let contexts = asked.into_iter().chain(std::mem::take(&mut self.gathering));
@@ -154,13 +158,13 @@ impl AskedReads {
     }
 }
 
-/// Whether a follower hears soon what is committed, without a heartbeat.
+/// Whether appends deliver the commit index to this follower promptly, so that it needs no heartbeat.
 fn is_prompt(progress: &Progress) -> bool {
     progress.state == SendState::Replicate && progress.inflights.bytes() <= PROMPT_BYTES
 }
 
 impl Raft {
-    /// The host wants to read.
+    /// Handles a local read request.
     pub(crate) fn read_index(&mut self, context: u64) {
         if !self.failed {
             self.wake();
@@ -181,7 +185,7 @@ impl Raft {
         self.reads.push(ReadOutcome { context, index: None });
     }
 
-    /// A follower wants to read.
+    /// Handles a follower's ReadIndex request.
     pub(crate) fn handle_read_index(&mut self, from: ReplicaId, context: u64) -> Result<(), StepError> {
         let (now, own, commit) = (self.now, self.id(), self.log.commit());
         let RoleState::Leader(leader) = &mut self.role else {
@@ -199,7 +203,7 @@ impl Raft {
             self.send(from, Body::ReadIndexReply { context, index: Some(commit) });
             return Ok(());
         }
-        // Asked again while the first question still waits: one answer is enough.
+        // A retry of a request that is still pending needs no second response.
         if !leader.reads.knows(from, context) && leader.reads.remote() < REMOTE_READS_MAX {
             leader.reads.waiting.push(Waiting { context, from: Some(from), since: now });
             leader.asked(now);
@@ -207,8 +211,8 @@ impl Raft {
         Ok(())
     }
 
-    /// Starts a round if reads wait for one. Not before the term's first commit: until then the leader does not know
-    /// what is committed (thesis 6.4, step 1).
+    /// Serves waiting reads under the lease, or starts a round for them. Both wait for the term's first commit, because
+    /// until then the leader's commit index may be stale (thesis 6.4, step 1).
     pub(crate) fn start_read_round(&mut self) {
         let patience = self.heartbeat_ms();
         let RoleState::Leader(leader) = &self.role else { return };
@@ -224,7 +228,8 @@ impl Raft {
         }
     }
 
-    /// Nobody else can have committed anything: what is committed here is all there is.
+    /// Completes the waiting reads with the local commit index. The lease guarantees that no other leader has committed
+    /// anything later.
     fn answer_under_lease(&mut self) {
         let index = self.log.commit();
         let RoleState::Leader(leader) = &mut self.role else { return };
@@ -239,7 +244,7 @@ impl Raft {
         }
     }
 
-    /// Answers the reads whose round a quorum has confirmed.
+    /// Completes the reads whose round a quorum has acknowledged.
     pub(crate) fn confirm_reads(&mut self) {
         let id = self.id();
         let RoleState::Leader(leader) = &mut self.role else { return };
@@ -252,7 +257,7 @@ impl Raft {
             if voter == id {
                 own
             } else {
-                // Who is in doubt may have forgotten that it elected somebody else.
+                // A follower in doubt (`doubt.rs`) may have lost the record of a vote for another leader.
                 followers.get(&voter).filter(|p| p.doubt.is_none()).map_or(0, |p| p.acked_round)
             }
         });
@@ -272,7 +277,8 @@ impl Raft {
         }
     }
 
-    /// Gives up when a read is older than two timers; with check-quorum the leader steps down long before.
+    /// Fails all reads once the oldest has waited two election timeouts. With check-quorum, the leader steps down well
+    /// before that.
     pub(crate) fn expire_reads(&mut self) {
         let patience = self.election_timer_ms * 2;
         let RoleState::Leader(leader) = &mut self.role else { return };
@@ -284,7 +290,7 @@ impl Raft {
         }
     }
 
-    /// Asks the leader about the batch that has gathered.
+    /// Sends a ReadIndex request for the next batch of reads.
     pub(crate) fn ask_reads(&mut self) {
         let (now, again, timer) = (self.now, 2 * self.heartbeat_ms(), self.election_timer_ms);
         let RoleState::Follower(follower) = &mut self.role else { return };
@@ -301,7 +307,7 @@ impl Raft {
         self.send(leader, Body::ReadIndex { context: id });
     }
 
-    /// Asks again, or gives up.
+    /// Retries the outstanding ReadIndex request, or fails its reads on timeout.
     pub(crate) fn tick_asked_reads(&mut self) {
         let (now, again) = (self.now, 2 * self.heartbeat_ms());
         let RoleState::Follower(follower) = &mut self.role else { return };

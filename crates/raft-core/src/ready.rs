@@ -1,4 +1,4 @@
-//! The host's tasks after a mutation, in the order of the fields.
+//! The core's output: the work that the host must perform.
 
 use std::ops::Range;
 
@@ -9,75 +9,75 @@ use crate::types::{
     Configuration, Entry, EntryId, HardState, LogIndex, ReplicaId, Role, SnapshotMeta, Term, Ticket,
 };
 
-/// Everything that a group asks of its host. Take it with `Group::ready` after each mutation, or after several.
+/// The work that a group needs from its host, to be done in field order. Fetch it with `Group::ready` after one or more
+/// calls that mutate the group.
 #[derive(Clone, Debug, Default)]
 #[must_use = "a Ready that is not carried out stops the group"]
 pub struct Ready {
-    /// 1. Write this, in the order of tickets; answer with `Group::persisted` when it is durable.
+    /// 1. State to write, in ticket order. Call `Group::persisted` when it is durable.
     pub persist: Option<Persist>,
-    /// 2. Send these, in parallel with the write: the core has already held back what is not durable.
+    /// 2. Messages to send, in parallel with the write. The core holds back those that depend on unsynced state.
     pub messages: Vec<Message>,
-    /// 3. Apply these entries, in order; answer with `Group::applied`. They are durable here.
+    /// 3. Entries to apply, in order; they are already durable locally. Call `Group::applied` afterwards.
     pub committed: Option<Range<LogIndex>>,
-    /// 4. Reads whose index is known, or that must be asked again.
+    /// 4. Reads that have a read index or must be retried.
     pub reads: Vec<ReadOutcome>,
-    /// 5. Commands that were in this replica's log and certainly will not be executed from there.
+    /// 5. Commands whose entries in this replica's log were overwritten and can never commit.
     pub dropped: Vec<Dropped>,
-    /// 6. Servers whose adding or removing ended; see `Group::add_server`.
+    /// 6. Membership changes that have finished; see `Group::add_server`.
     pub server_changes: Vec<ServerChangeDone>,
-    /// 7. The role, the term, the leader or the configuration is new.
+    /// 7. Set if the role, the term, the leader or the configuration changed.
     pub state_change: Option<StateChange>,
 }
 
-/// State to be made durable together: all or nothing.
+/// State that must be made durable atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Persist {
-    /// Names it; grows by one each time.
+    /// The batch's sequence number; increases by one per batch.
     pub ticket: Ticket,
     /// The new term and vote, if they changed.
     pub hard_state: Option<HardState>,
-    /// Replaces the whole log: it now begins after this snapshot, which the host has to restore *before* it writes
-    /// this. Comes before `entries`.
+    /// Replaces the whole log, which now begins after this snapshot. The host must restore the snapshot *before* it
+    /// writes this batch. Takes effect before `entries`.
     pub snapshot: Option<SnapshotMeta>,
-    /// Cuts the log: entries at and after this index are void. Comes before `entries`.
+    /// Truncates the log: deletes the entries at and after this index. Takes effect before `entries`.
     pub truncate_from: Option<LogIndex>,
     /// New entries, contiguous.
     pub entries: Vec<Entry>,
-    /// The commit index: a note that need not be synced by itself, of use after a restart and to offline checks.
+    /// The commit index. It needs no sync of its own; it is a hint for restarts and offline checks.
     pub commit: LogIndex,
 }
 
-/// How a call of `Group::read_index` ended.
+/// The result of a `Group::read_index` call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadOutcome {
-    /// The caller's name for the read.
+    /// The context that the caller passed.
     pub context: u64,
-    /// The read may be served from the state machine once this index is applied. `None`: leadership was lost or no
-    /// leader is known; ask again.
+    /// The read may be served from the state machine once this index is applied. `None` if leadership was lost or no
+    /// leader is known; retry.
     pub index: Option<LogIndex>,
 }
 
-/// A command that was in this replica's log.
+/// A command whose entry in this replica's log was overwritten.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Dropped {
-    /// The command.
+    /// The command's id.
     pub id: EntryId,
-    /// The term in which a leader had taken it. An attempt that began later, under the same id, is not meant.
+    /// The term in which a leader appended the command. A retry with the same id in a later term is unaffected.
     pub term: Term,
-    /// [`CommandStatus::LostLeadership`]: another entry is committed in its place, so it was not executed from there, and never
-    /// will be.
+    /// [`CommandStatus::LostLeadership`]: another entry is committed at its index, so this entry will never be applied.
     pub status: CommandStatus,
 }
 
-/// The part of the state that a host shows and routes by.
+/// The state that a host needs for request routing and status reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StateChange {
-    /// The role now.
+    /// The current role.
     pub role: Role,
-    /// The term now.
+    /// The current term.
     pub term: Term,
     /// The leader, if known.
     pub leader: Option<ReplicaId>,
-    /// The configuration in force.
+    /// The current configuration.
     pub configuration: Configuration,
 }

@@ -1,17 +1,18 @@
-//! Commands that one host relays to the leader's host, where a message may be lost and a connection may break: what is asked
-//! when, and how nothing is taken twice. Beside [`Attempt`](crate::Attempt), which says what a change of leaders means.
+//! Loss detection and deduplication for commands that one host forwards (relays) to the leader's host over an
+//! unreliable connection. It complements [`Attempt`](crate::Attempt), which handles leader changes.
 //!
-//! The relaying host numbers what it hands on ([`Relay`]). When it has heard nothing of a command for an election timer, it asks
-//! about it by number. The leader's host keeps a [`Ledger`] for each host that relays: which numbers it has seen in the present
-//! term. So it can answer "in progress", which keeps the command from timing out; or that it never saw it, and then it never
-//! will: the number is void from there on, a late copy is ignored, and the relaying host may hand the command on again. Who gets
-//! no answer for two election timers though the leader stays gives up, as in ovsdb.
+//! The forwarding host gives each attempt a sequence number ([`Relay`]). If it gets no response for one election
+//! timeout, it queries the attempt by that number. The leader's host keeps one [`Ledger`] per forwarding host, which
+//! records the numbers seen in the current term. It responds either "in progress", which extends the command's timeout,
+//! or "not taken". The second response fences the number: a late copy is ignored, so the forwarding host may safely
+//! retry. As in ovsdb, a command times out after two election timeouts without a response from an unchanged leader.
 //!
-//! Each message also carries the lowest number that is still open, so the ledger remembers gaps, and not everything.
+//! Each message also carries the lowest sequence number that is still pending (the *floor*), so the ledger stores only
+//! the gaps and rejections above it.
 //!
-//! A ledger is lost with its process, and what it had taken is not: it is in the log. So a ledger knows nothing of the terms that
-//! the replica may have led before it started, up to the one it had stored, and says nothing of them; an entry of a later term
-//! will tell.
+//! A restart loses the ledger, but the commands that it accepted are still in the log. So a new ledger does not respond
+//! for terms that the replica may have led before the restart, which are those up to the stored term. The forwarding
+//! host learns the outcome when it applies an entry of a later term.
 //!
 //! ```
 //! use pontoon_raft_core::{EntryId, Term};
@@ -33,34 +34,35 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::command_status::CommandStatus;
 use crate::types::{EntryId, Term};
 
-/// More numbers than this are never open at once on an honest host, whose budget of waiting commands is smaller. A ledger
-/// remembers at most this many gaps.
+/// The maximum number of missing sequence numbers that a ledger tracks. A correct host never has this many attempts
+/// pending, because its limit on waiting commands is lower.
 pub const GAPS_MAX: u64 = 1 << 17;
 
-/// And this many refusals: those of an honest host since its oldest open attempt, at some hundred thousand a second.
+/// The maximum number of rejections that a ledger tracks. It covers those of a correct host since its oldest pending
+/// attempt, at a few hundred thousand per second.
 const VOID_MAX: usize = 1 << 20;
 
-/// Names one attempt of a relaying host, and says which earlier ones are still open.
+/// The sequence number of one forwarding attempt, with the sender's lowest pending number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct RelayNumber {
-    /// The attempt. Numbers grow by one from attempt to attempt; 0 is none.
+    /// The attempt's sequence number. Increases by one per attempt; 0 is invalid.
     pub number: u64,
-    /// Attempts below this one are over: nothing will be asked about them.
+    /// All attempts below this number have finished and will not be queried.
     pub floor: u64,
 }
 
-/// One attempt that is open.
+/// A pending attempt.
 #[derive(Clone, Copy, Debug)]
 struct Open {
     id: EntryId,
     term: Term,
-    /// When it was sent, or the leader last said that it is in progress.
+    /// The time of sending, or of the leader's last "in progress" response.
     heard_at: u64,
-    /// When it was sent, or last asked about.
+    /// The time of sending, or of the last query.
     asked_at: u64,
 }
 
-/// Commands that a relaying host has handed on, for one group.
+/// The forwarding host's pending attempts for one group.
 #[derive(Clone, Debug, Default)]
 pub struct Relay {
     last: u64,
@@ -68,31 +70,32 @@ pub struct Relay {
     look_at: Option<u64>,
 }
 
-/// The next step of a relaying host.
+/// The queries and timeouts that are due at a forwarding host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Due {
-    /// Ask the leader of this term about these.
+    /// Attempts to query, each at the leader of the given term.
     pub ask: Vec<(EntryId, Term, RelayNumber)>,
-    /// Nothing was heard of these for two election timers: if the leader that they were sent to still leads, their callers hear
+    /// Attempts without a response for two election timeouts. If the leader has not changed, their callers get
     /// [`CommandStatus::TimedOut`].
     pub silent: Vec<(EntryId, Term)>,
 }
 
 impl Relay {
-    /// Goes on behind the last number of an earlier replica of the group on this host: the ledgers of the others know hosts, not
-    /// replicas, and take a number that they have seen for one that is over.
+    /// Continues the numbering of this host's previous replica of the group. Ledgers are kept per host, not per
+    /// replica, so they would treat a reused number as a finished attempt.
     #[must_use]
     pub fn after(last: u64) -> Self {
         Self { last, ..Self::default() }
     }
 
-    /// The last number that was given.
+    /// The last sequence number assigned.
     #[must_use]
     pub fn last(&self) -> u64 {
         self.last
     }
 
-    /// A command goes to the leader of `term`. `timer_ms` is the group's election timer.
+    /// Registers a command that is forwarded to the leader of `term`, and returns its number. `timer_ms` is the group's
+    /// election timeout.
     pub fn sent(&mut self, now: u64, id: EntryId, term: Term, timer_ms: u64) -> RelayNumber {
         self.last += 1;
         self.open.insert(self.last, Open { id, term, heard_at: now, asked_at: now });
@@ -104,7 +107,7 @@ impl Relay {
         self.open.first_key_value().map_or(self.last + 1, |(number, _)| *number)
     }
 
-    /// The leader says that the attempt is in progress. Returns whether that one is open.
+    /// Records the leader's "in progress" response. Returns whether the attempt is still pending.
     pub fn in_progress(&mut self, now: u64, id: EntryId, term: Term, number: u64) -> bool {
         match self.open.get_mut(&number) {
             Some(open) if (open.id, open.term) == (id, term) => {
@@ -115,23 +118,24 @@ impl Relay {
         }
     }
 
-    /// The attempt came to nothing, or its command is done. What is not told is found out by [`Relay::due`].
+    /// Removes an attempt that failed or whose command completed. Optional: [`Relay::due`] also prunes finished
+    /// attempts.
     pub fn over(&mut self, number: u64) {
         self.open.remove(&number);
     }
 
-    /// When to call [`Relay::due`] next.
+    /// The time at which to call [`Relay::due`] next.
     pub fn next_deadline(&self) -> Option<u64> {
         self.look_at
     }
 
-    /// No leader is known: what is due waits.
+    /// Postpones the next check. Call it instead of `due` while no leader is known.
     pub fn later(&mut self, now: u64, timer_ms: u64) {
         self.look_at = (!self.open.is_empty()).then(|| now.saturating_add((timer_ms / 4).max(1)));
     }
 
-    /// The next step. `is_open` says whether a command still waits for the attempt of that number. Not to be called while
-    /// there is nobody to ask: see [`Relay::later`].
+    /// Returns the queries and timeouts that are due. `is_open` returns whether a command still waits for the attempt
+    /// with that number. While no leader is known, call [`Relay::later`] instead.
     pub fn due(&mut self, now: u64, timer_ms: u64, is_open: impl Fn(EntryId, u64) -> bool) -> Due {
         let mut due = Due::default();
         if self.look_at.is_none_or(|at| now < at) {
@@ -139,7 +143,7 @@ impl Relay {
         }
         self.open.retain(|number, open| is_open(open.id, *number));
         if self.open.is_empty() {
-            // An empty map may keep room for some.
+            // An emptied map may keep its allocation.
             self.open = BTreeMap::new();
         }
         let floor = self.floor();
@@ -155,27 +159,27 @@ impl Relay {
                 due.ask.push((open.id, open.term, RelayNumber { number: *number, floor }));
             }
         }
-        // Often enough that nothing waits much longer than it should, seldom enough that many open attempts cost little.
+        // A quarter of the timeout keeps the extra delay small, and scans of many pending attempts infrequent.
         self.look_at = (!self.open.is_empty()).then(|| now.saturating_add((timer_ms / 4).max(1)));
         due
     }
 }
 
-/// The next step with something that another host relayed.
+/// The ledger's decision on a forwarded command or a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Propose it.
+    /// Propose the command.
     Take,
-    /// It was taken in this term and is in the log: say so.
+    /// Respond that the command was accepted in this term and is in the log.
     InProgress,
-    /// It was not taken, and will not be: say so. The relaying host may hand the command on again.
+    /// Respond that the command was not accepted and never will be. The forwarding host may retry.
     NotTaken,
-    /// Say nothing: it is over, or only a later term can tell.
+    /// Do not respond: the attempt has finished, or only an entry of a later term can determine its outcome.
     Silent,
 }
 
 impl Verdict {
-    /// The answer to the relaying host; `None`: nothing (yet).
+    /// The status to send to the forwarding host, or `None` if there is no response yet.
     #[must_use]
     pub fn status(self) -> Option<CommandStatus> {
         match self {
@@ -186,43 +190,45 @@ impl Verdict {
     }
 }
 
-/// Commands that one other host has relayed to this one in a term, for one group.
+/// The deduplication state for the commands that one peer host forwards to this host, for one group and one term.
 #[derive(Clone, Debug)]
 pub struct Ledger {
-    /// The term of which it tells; at first the last one of which it cannot tell.
+    /// The term that the ledger covers. While `blank`, the last term about which it knows nothing.
     term: Term,
-    /// Nothing of `term` was heard: that was another life's.
+    /// Whether the ledger is still unused, so that any commands of `term` arrived before the restart.
     blank: bool,
-    /// Numbers below this are over.
+    /// All attempts below this number have finished.
     floor: u64,
     /// The highest number seen.
     last: u64,
     /// Numbers up to `last` that were not seen.
     gaps: BTreeSet<u64>,
-    /// Numbers that were seen and not taken.
+    /// Numbers that were rejected or fenced.
     void: BTreeSet<u64>,
 }
 
 impl Ledger {
-    /// An empty ledger of a replica that starts with the stored term `restored`. Of terms up to that one it cannot tell, unless it
-    /// leads them now, for the life before may have led them. Where the stored term may be older than the life before was (a
-    /// start in doubt), the highest term there is.
+    /// Creates an empty ledger for a replica that starts with the stored term `restored`. The replica may have led the
+    /// terms up to `restored` before the restart, so the ledger does not respond for them unless the replica leads that
+    /// term now. If the stored term may be stale (a start in doubt, with a possibly lost log tail), pass the maximum
+    /// term.
     #[must_use]
     pub fn after(restored: Term) -> Self {
         Self { term: restored, blank: true, floor: 0, last: 0, gaps: BTreeSet::new(), void: BTreeSet::new() }
     }
 
-    /// A command arrives that was sent to the leader of `term`; `leads`: that is this replica, now.
+    /// Handles a command that was forwarded to the leader of `term`. `leads` is whether this replica currently leads
+    /// that term.
     pub fn receive(&mut self, term: Term, at: RelayNumber, leads: bool) -> Verdict {
         self.look(term, at, leads, leads)
     }
 
-    /// A question about an attempt arrives.
+    /// Handles a query about an attempt.
     pub fn asked(&mut self, term: Term, at: RelayNumber, leads: bool) -> Verdict {
         self.look(term, at, leads, false)
     }
 
-    /// The leader refuses a command that was to be taken.
+    /// Records that the leader rejected a command after `Verdict::Take`.
     pub fn refused(&mut self, term: Term, number: u64) {
         if term == self.term {
             self.void.insert(number);
@@ -236,7 +242,8 @@ impl Ledger {
             return Verdict::Silent;
         }
         if self.blank || term > self.term {
-            // Numbers below the floor are over, so of this term there are none.
+            // Start the new term with an empty ledger. The sender's floor then excludes the numbers that have already
+            // finished.
             *self = Self { blank: false, ..Self::after(term) };
         }
         if floor > self.floor {
@@ -246,12 +253,12 @@ impl Ledger {
             self.last = self.last.max(floor - 1);
         }
         if number < self.floor {
-            // A later message has overtaken this one.
+            // Reordered: a later message has already reported this attempt as finished.
             return Verdict::Silent;
         }
         if number > self.last {
             if self.gaps.len() as u64 + (number - self.last) > GAPS_MAX || self.void.len() >= VOID_MAX {
-                // Only a host that lies. Nothing is promised to it.
+                // Only a faulty host exceeds these limits, and it gets no response.
                 return Verdict::Silent;
             }
             self.gaps.extend(self.last + 1..=number);
@@ -267,7 +274,7 @@ impl Ledger {
         if self.void.contains(&number) {
             return Verdict::NotTaken;
         }
-        // Taken. Whether it will be committed only the leader of its term can say.
+        // Already accepted. Only the leader of that term can say that it is still in progress.
         if leads { Verdict::InProgress } else { Verdict::Silent }
     }
 }
@@ -299,7 +306,8 @@ mod tests {
         assert_eq!(relay.sent(4 * T, EntryId(2), Term(2), T), RelayNumber { number: 2, floor: 2 });
     }
 
-    /// A replica that went and came back to the same host relays to a leader that has seen the earlier one.
+    /// A replica that is removed and re-added on the same host forwards to a leader that has seen its predecessor's
+    /// numbers.
     #[test]
     fn the_next_replica_of_a_host_is_heard_where_the_one_before_was() {
         let (mut first, mut ledger) = (Relay::default(), Ledger::after(Term(1)));
@@ -353,7 +361,7 @@ mod tests {
         );
     }
 
-    /// A process may forget: the log still has it.
+    /// A restart loses the ledger, but the accepted command is still in the log.
     #[test]
     fn a_host_that_starts_anew_denies_nothing_of_before() {
         let at = RelayNumber { number: 1, floor: 1 };
@@ -369,12 +377,13 @@ mod tests {
         assert_eq!(ledger.asked(Term(4), at, false), Verdict::Silent, "taken, and it leads no more");
     }
 
-    /// What the property plays: 0 hands a command on, 1 lets a timer pass, 2 delivers a message that stays on the way, 3 one for
-    /// the last time, 4 starts the leader's host anew. The number picks the message, as a fraction of how many there are.
+    /// A step of the property test: 0 forwards a command, 1 advances time by T, 2 delivers a copy of a message, 3
+    /// delivers and removes a message, 4 restarts the leader's host. The `u64` selects the message, as a fraction of
+    /// the queue length.
     type Step = (u8, u64);
 
-    /// However messages and questions are lost, doubled and reordered, and the leader's host restarted: no attempt is taken twice,
-    /// none is taken after the host has heard that it was not, and none that was taken is denied.
+    /// Under message loss, duplication, reordering and leader restarts: no attempt is accepted twice, none is accepted
+    /// after a `NotTaken` response, and no accepted attempt gets `NotTaken`.
     fn nothing_is_taken_twice(steps: &[Step]) -> Result<(), TestCaseError> {
         let (mut relay, mut ledger, mut leads) = (Relay::default(), Ledger::after(Term(0)), true);
         let mut network = Vec::new();
@@ -388,7 +397,7 @@ mod tests {
                 }
                 1 => {
                     now += T;
-                    // The host forgets what was denied (it hands it on again, as another attempt), and some that are done.
+                    // The host drops rejected attempts (a retry is a new attempt) and some of the accepted ones.
                     let open = |id: EntryId, number| {
                         !denied.contains(&number) && (!id.0.is_multiple_of(3) || !taken.contains(&number))
                     };
@@ -433,10 +442,10 @@ mod tests {
         }
     }
 
-    /// A schedule that the property has found, kept.
+    /// Regression cases from the property test.
     #[test]
     fn what_the_property_found() {
-        // A number below a floor that was seen already was answered "in progress", though it was never taken.
+        // A number below the known floor must not get "in progress" if it was never accepted.
         let below_the_floor: [Step; 9] = [
             (0, 0),
             (0, 0),
@@ -448,7 +457,8 @@ mod tests {
             (2, 13_835_058_055_282_163_712),
             (2, 4_611_686_018_427_387_904),
         ];
-        // The leader's host starts anew in the term in which it took a command, and is asked about it: it denied what is in the log.
+        // The leader's host restarts in the term in which it accepted a command. A query must not get `NotTaken`,
+        // because the command is in the log.
         let restarted: [Step; 5] = [(0, 0), (2, 0), (4, 0), (1, 0), (3, u64::MAX)];
         for steps in [&below_the_floor[..], &restarted] {
             nothing_is_taken_twice(steps).unwrap_or_else(|found| panic!("{found}"));

@@ -1,4 +1,4 @@
-//! A leader and its followers: what is sent to each, and what their answers mean (thesis 3.5, 10.2.1).
+//! Log replication at the leader: builds each follower's appends and handles the responses (thesis 3.5, 10.2.1).
 
 use crate::error::StepError;
 use crate::log::Log;
@@ -14,7 +14,7 @@ enum Next {
     Snapshot(SnapshotMeta),
 }
 
-/// The bounds that a follower's appends keep.
+/// The size and in-flight limits for a follower's appends.
 struct Limits {
     append_bytes_max: u64,
     inflight_messages_max: usize,
@@ -22,7 +22,7 @@ struct Limits {
 }
 
 impl Raft {
-    /// Builds what goes to the followers: once for everything that happened since the last time.
+    /// Builds the messages to the followers. Runs once per `Ready`, which batches everything since the previous one.
     pub(crate) fn leader_round(&mut self, view: &dyn LogView) {
         self.advance_server_changes();
         self.start_read_round();
@@ -55,7 +55,8 @@ impl Raft {
         }
     }
 
-    /// The group goes on without this replica as its leader: the best follower need not wait for its timer.
+    /// Steps down, and sends TimeoutNow to the most up-to-date follower so that it need not wait for its election
+    /// timeout.
     pub(crate) fn resign(&mut self) {
         if let Some(heir) = self.best_heir() {
             self.send(heir, Body::TimeoutNow);
@@ -63,10 +64,10 @@ impl Raft {
         self.become_follower(self.term(), None);
     }
 
-    /// The follower's progress, which now was heard.
+    /// Records a response from `from` and returns its progress, or `None` if this replica is not the leader.
     fn heard(&mut self, from: ReplicaId) -> Result<Option<&mut Progress>, StepError> {
         let now = self.now;
-        // Answers to an earlier role of the same term come late and mean nothing.
+        // Ignore late responses that arrive after stepping down in the same term.
         let RoleState::Leader(leader) = &mut self.role else { return Ok(None) };
         let progress = leader.followers.get_mut(&from).ok_or(StepError::UnknownSender { from })?;
         progress.heard_at = Some(now);
@@ -142,7 +143,7 @@ impl Raft {
         Ok(())
     }
 
-    /// The link lost messages to `peer`.
+    /// Handles the host's report that messages to `peer` were lost.
     pub(crate) fn unreachable(&mut self, peer: ReplicaId) {
         let now = self.now;
         let RoleState::Leader(leader) = &mut self.role else { return self.wake() };
@@ -151,12 +152,12 @@ impl Raft {
         {
             let next = progress.match_index.next();
             progress.become_paced_probe(next, now, true);
-            // Of who was known to lack something this is no news.
+            // Wake only in this case: a follower in another state was already known to be behind.
             self.wake();
         }
     }
 
-    /// The link to `peer` is new: what was sent on the old one, a snapshot too, does not arrive any more.
+    /// Handles a reconnect to `peer`. Anything sent on the old link, including a snapshot, will no longer arrive.
     pub(crate) fn link_established(&mut self, peer: ReplicaId) {
         let (now, last) = (self.now, self.log.last());
         let RoleState::Leader(leader) = &mut self.role else { return };
@@ -170,13 +171,14 @@ impl Raft {
             SendState::Probe { .. } => {
                 progress.state = SendState::Probe { sent_at: None, retry: false, paced: false };
             }
-            // What is not answered may be lost: ask.
+            // Unacknowledged appends may be lost, so check with an empty append.
             SendState::Replicate => progress.asks = true,
         }
         if !self.quiesced {
             leader.touched(now);
         } else if has_all {
-            // It may have started anew, or waited for this leader in vain, and need not wake anybody to find out. It is there now.
+            // The follower may have restarted or timed out on this leader. Mark it as live and tell it to quiesce, so
+            // that it learns the leader without waking the group.
             progress.heard_at = progress.heard_at.max(Some(leader.silent_at));
             self.say_silence(&[peer]);
         } else {
@@ -206,7 +208,7 @@ impl Raft {
         needs.min().map_or(own, |needs| needs.min(own))
     }
 
-    /// The host's stream of a snapshot to `to` ended.
+    /// Handles the end of the host's snapshot transfer to `to`.
     pub(crate) fn snapshot_sent(&mut self, to: ReplicaId, ok: bool) {
         let now = self.now;
         let RoleState::Leader(leader) = &mut self.role else { return };
@@ -215,15 +217,16 @@ impl Raft {
         {
             let next = if ok { index.next() } else { progress.match_index.next() };
             progress.restoring = progress.restoring.filter(|_| ok);
-            // Paced: the follower may still be busy restoring, and a failure must not be repeated at once.
+            // Delay the probe: the follower may still be restoring, and a failed transfer must not be retried
+            // immediately.
             progress.become_paced_probe(next, now, false);
         }
     }
 }
 
 impl Progress {
-    /// The follower showed life. Returns whether it should be asked for what it has not answered: "do you have all of it?" costs no
-    /// entries, and a refusal says what is missing.
+    /// Called on a heartbeat response. If an append's acknowledgement is overdue, schedules an empty append and returns
+    /// `true`. That probe resends no entries, and a rejection shows which ones are missing.
     fn chase(&mut self, now: u64, interval: u64) -> bool {
         let patience = self.patience.ms(interval);
         let late = |since: u64| now >= since.saturating_add(patience);
@@ -242,7 +245,7 @@ impl Progress {
     }
 }
 
-/// A follower's word that an append at `prev` does not fit.
+/// A follower's rejection of the append whose `prev_log_index` is `prev`.
 struct Refusal {
     prev: LogIndex,
     hint_index: LogIndex,
@@ -251,15 +254,15 @@ struct Refusal {
     interval: u64,
 }
 
-/// A follower refused an append. Returns whether that was news.
+/// Handles a rejected append. Returns whether the leader should send a new probe.
 fn refused(progress: &mut Progress, log: &Log, refusal: &Refusal) -> bool {
     let &Refusal { prev, hint_index, hint_term, now, interval } = refusal;
     match progress.state {
-        // Late: what was refused has been accepted since.
+        // Stale: the follower has since accepted that index.
         SendState::Replicate if prev <= progress.match_index => return false,
-        // Late: another place is being probed.
+        // Stale: another index is being probed.
         SendState::Probe { .. } if prev.next() != progress.next_index => return false,
-        // Late, or one of a burst. If it is neither, the next heartbeat asks, and the answer will tell.
+        // Stale, or part of a burst. If it is neither, the probe after the next heartbeat is rejected again.
         SendState::Replicate if progress.rewound_at.is_some_and(|at| now < at.saturating_add(interval)) => {
             return false;
         }
@@ -268,8 +271,8 @@ fn refused(progress: &mut Progress, log: &Log, refusal: &Refusal) -> bool {
         SendState::Probe { .. } => {}
     }
     if prev <= progress.match_index {
-        // It refuses the very place that it had acknowledged. Probing lower would not help: what it acknowledged may
-        // be committed by its word. Heartbeats pace the further tries.
+        // The follower rejects an index that it had acknowledged. Probing lower would not help, because those entries
+        // may have been committed on that acknowledgement. Heartbeats rate-limit further probes.
         progress.lost_acknowledged |= hint_index < progress.match_index;
         return false;
     }
@@ -278,13 +281,13 @@ fn refused(progress: &mut Progress, log: &Log, refusal: &Refusal) -> bool {
         _ => None,
     };
     progress.patience.answered(sent_at, now);
-    // Where our log may agree with what the follower told of its own: at most one round trip per term.
+    // Skip back to where the local log may match the follower's hint: at most one round trip per term.
     let (agree, _) = log.terms.last_at_most(hint_index, hint_term);
     progress.become_probe(agree.next().min(prev));
     true
 }
 
-/// The next message to this follower; `None`: nothing (more) for now.
+/// The next message to this follower, or `None` if there is nothing more to send now.
 fn next_message(
     progress: &mut Progress,
     log: &Log,
@@ -348,7 +351,7 @@ fn next_message(
     }))
 }
 
-/// The log no longer reaches back to what this follower needs.
+/// If the entries that this follower needs are compacted, switches it to the snapshot state and returns the metadata.
 fn needs_snapshot(progress: &mut Progress, log: &Log) -> Option<SnapshotMeta> {
     if log.terms.term(progress.next_index.prev()).is_some() {
         return None;
@@ -358,7 +361,7 @@ fn needs_snapshot(progress: &mut Progress, log: &Log) -> Option<SnapshotMeta> {
     Some(snapshot)
 }
 
-/// An append without entries after everything that was sent.
+/// An empty append positioned just before the follower's `next_index`.
 fn empty_append(progress: &mut Progress, log: &Log) -> AppendEntries {
     let last = progress.next_index.prev();
     let last_term = log.terms.term(last).unwrap_or_default();
@@ -371,11 +374,11 @@ fn empty_append(progress: &mut Progress, log: &Log) -> AppendEntries {
     }
 }
 
-/// The end (half-open) of the append that starts at `start`, and the bytes that the window counts for it.
+/// The exclusive end of the append that starts at `start`, and the bytes that the in-flight window charges for it.
 fn extent(log: &Log, view: &dyn LogView, start: LogIndex, bytes_max: u64) -> (LogIndex, u64) {
     let fresh = log.handed().next();
     if start < fresh {
-        // Sizes are in the host's index. The window counts the most that it can be: catch-up needs no fine measure.
+        // Only the host knows these entries' sizes. Charge the upper bound, which is precise enough for catch-up.
         let end = view.extent(start..fresh, bytes_max);
         return (end.clamp(start.next(), fresh), bytes_max);
     }

@@ -1,13 +1,14 @@
-//! Adding and removing servers as operators mean it: a new server catches up as a learner before it votes (Raft thesis 4.2.1),
-//! one change follows the other, and whoever asks hears how it went. The phases and the answers are those of Open vSwitch's
-//! ovsdb; the steps themselves are ordinary changes of the configuration (`leader.rs`), so nothing here can break safety.
+//! Phased membership changes. A new server catches up as a learner before it becomes a voter (Raft thesis 4.2.1),
+//! changes run one at a time, and the caller receives the outcome. The phases and outcomes follow Open vSwitch's ovsdb.
+//! Each step is an ordinary configuration change (`leader.rs`), so this module cannot violate safety.
 //!
 //! ```text
 //!   add:     CatchUp (learner, in rounds) -> CaughtUp -> Committing -> Stable
-//!   remove:  Remove (waits for its turn)              -> Committing -> gone
+//!   remove:  Remove (queued)                          -> Committing -> gone
 //! ```
-//! All of it is the leader's and ends with its leadership: who asked hears [`ServerChangeOutcome::LostLeadership`] and asks the
-//! next leader, which goes on with whatever the log says.
+//! This state exists only on the leader. When the leader steps down, the caller gets
+//! [`ServerChangeOutcome::LostLeadership`] and retries with the next leader, which resumes from the configuration in
+//! the log.
 
 use std::collections::BTreeMap;
 
@@ -17,20 +18,21 @@ use crate::raft::{Raft, RoleState};
 pub use crate::status::{ServerChangeDone, ServerChangeOutcome, ServerPhase};
 use crate::types::{EntryId, LogIndex, Payload, ReplicaId};
 
-/// Rounds of catching up before a server is given up as too slow (thesis 4.2.1 suggests a fixed number, such as ten).
+/// The number of catch-up rounds after which an addition fails as too slow (thesis 4.2.1 suggests a fixed number, such
+/// as ten).
 const ROUNDS_MAX: u32 = 10;
 
-/// A change under way at the leader.
+/// A membership change in progress at the leader.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ServerChange {
     add: bool,
     pub(crate) phase: ServerPhase,
-    /// The round ends when the server has this entry.
+    /// The catch-up round ends when the server has this entry.
     round_end: LogIndex,
     round_started: u64,
 }
 
-/// The changes under way, by server.
+/// The changes in progress, by server.
 pub(crate) type ServerChanges = BTreeMap<ReplicaId, ServerChange>;
 
 impl Raft {
@@ -42,7 +44,7 @@ impl Raft {
         match leader.changes.get(&replica) {
             Some(change) if change.add => Err(ServerChangeError::InProgress { phase: change.phase }),
             Some(change) if change.phase == ServerPhase::Committing => Err(ServerChangeError::Committing),
-            // A removal that is not in the log yet is called off.
+            // Cancel a removal that is not in the log yet.
             Some(_) => {
                 leader.changes.remove(&replica);
                 let done = ServerChangeDone { replica, add: false, outcome: ServerChangeOutcome::Cancelled };
@@ -79,7 +81,7 @@ impl Raft {
             Some(change) if !change.add => {
                 return Err(ServerChangeError::InProgress { phase: change.phase });
             }
-            // An addition that is not in the log yet is called off; the learner has to go all the same.
+            // Cancel an addition whose promotion is not in the log yet. The learner must still be removed.
             Some(_) => cancelled = true,
             None if !member => return Err(ServerChangeError::AlreadyGone),
             None => {}
@@ -116,7 +118,7 @@ impl Raft {
         Ok(ServerPhase::Remove)
     }
 
-    /// Leadership ends, and with it the care for changes.
+    /// Ends all pending changes with `LostLeadership`.
     pub(crate) fn abandon_server_changes(&mut self) {
         let RoleState::Leader(leader) = &mut self.role else { return };
         let outcome = ServerChangeOutcome::LostLeadership;
@@ -128,8 +130,8 @@ impl Raft {
         }));
     }
 
-    /// Takes each change one step on, if its time has come. Called before anything is sent, so that what happened since is
-    /// known.
+    /// Advances each pending change by one phase, if possible. Runs before the leader builds its messages, so it sees
+    /// all events since the last `Ready`.
     pub(crate) fn advance_server_changes(&mut self) {
         let RoleState::Leader(leader) = &self.role else { return };
         if leader.changes.is_empty() {
@@ -158,7 +160,7 @@ impl Raft {
         }
     }
 
-    /// The configuration in force is committed and not joint, and this leader knows it.
+    /// Whether this leader knows that the current configuration is committed and not joint.
     fn configuration_is_settled(&self) -> bool {
         let RoleState::Leader(leader) = &self.role else { return false };
         leader.commits(self.log.commit())
@@ -179,13 +181,14 @@ impl Raft {
         let (now, timer, last) = (self.now, self.election_timer_ms, self.log.last());
         let RoleState::Leader(leader) = &mut self.role else { return None };
         let matched = leader.followers.get(&replica).map(|p| p.match_index);
-        // A replica that joins has nothing: an answer must have come, and it must cover the round.
+        // A joining replica starts empty, so require an acknowledgement that covers the round.
         if matched.is_none_or(|index| index < change.round_end || index == LogIndex::ZERO) {
             return None;
         }
         let change = leader.changes.get_mut(&replica)?;
         if now.saturating_sub(change.round_started) < timer {
-            // What it misses now, it gets within a timer: promoting it cannot hold up the commits for longer.
+            // The server can fetch the remaining entries within an election timeout, so promoting it cannot stall
+            // commits for longer than that.
             change.phase = ServerPhase::CaughtUp;
             self.try_change(replica, MemberChange::AddVoter(replica));
             None
@@ -198,7 +201,7 @@ impl Raft {
         }
     }
 
-    /// Writes the configuration with this change, if the rules allow one now; else it is tried again later.
+    /// Appends a configuration with this change if that is allowed now. Otherwise the change is retried later.
     fn try_change(&mut self, replica: ReplicaId, member: MemberChange) {
         if self.may_propose().is_err() || !self.configuration_is_settled() {
             return;
@@ -210,7 +213,7 @@ impl Raft {
         }
         self.append_own(EntryId::NONE, Payload::Configuration(new));
         let (now, last) = (self.now, self.log.last());
-        // A lone voter has committed it already, and may have resigned by it.
+        // A sole voter may already have committed the change and stepped down.
         let RoleState::Leader(leader) = &mut self.role else { return };
         if let Some(change) = leader.changes.get_mut(&replica) {
             match member {
@@ -228,7 +231,7 @@ impl From<ConfigurationError> for ServerChangeError {
             ConfigurationError::WouldLoseQuorum { reachable, voters } => {
                 Self::WouldLoseQuorum { reachable, voters }
             }
-            // The change waits for these by itself.
+            // A phased change waits out these conditions instead of failing.
             ConfigurationError::Pending { .. }
             | ConfigurationError::NotReady
             | ConfigurationError::Invalid(_) => Self::Committing,

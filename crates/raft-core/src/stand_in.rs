@@ -1,54 +1,60 @@
-//! A leader that one voter cannot talk to, though a third can talk to both: the link between two hosts is dead, or one direction of it.
+//! Leader transfer around a partial partition: the link between the leader and one voter is down in one or both
+//! directions, while a third voter can reach both.
 //!
-//! The others protect such a leader (thesis 4.2.3), so that voter stands for election in vain for as long as it lasts, its log stays
-//! behind, and its host serves nobody. Here the third one takes the leader's place, for it reaches everybody:
+//! The other voters still have a live leader and reject the cut-off voter's campaigns (thesis 4.2.3). Its log falls
+//! behind, and its host cannot serve clients until the partition heals. So the third voter takes over, or *stands in*:
 //!
-//! 1. A follower that has not heard its leader for half a timer, or gets no answer from it, asks the other voters whether they would
-//!    elect it ([`Body::PreVote`]), again with each heartbeat that is due. It stays a follower.
-//! 2. A follower that is asked so again and again, for longer than a heartbeat takes, and hears the leader all the time, asks the
-//!    leader for its place ([`Body::TimeoutNow`], which means nothing else from a follower).
-//! 3. A leader that has not heard some voter for half a timer hands over to who asked (thesis 3.10).
+//! 1. A follower that has received nothing from the leader for half an election timeout, or whose requests to it are
+//!    overdue, sends [`Body::PreVote`] to the other voters once per heartbeat interval. It remains a follower.
+//! 2. A follower that receives these requests for longer than a heartbeat interval, while it still receives the
+//!    leader's heartbeats, asks the leader for a transfer. It sends [`Body::TimeoutNow`], which has no other meaning
+//!    from a follower.
+//! 3. If some voter has not responded to the leader for half an election timeout, the leader transfers leadership to
+//!    the requester (thesis 3.10).
 //!
-//! Nothing is decided by it but when a leader hands over, so nothing can go wrong by it but the time that this takes. Where nobody
-//! reaches everybody, leaderships would go round for ever: who leads by standing in keeps its place for [`KEEPS_TIMERS`].
+//! This mechanism only triggers an ordinary leader transfer, so it can cost time but cannot violate safety. If no voter
+//! reaches all others, leadership could rotate forever, so a stand-in leader refuses such requests for [`KEEPS_TIMERS`]
+//! election timeouts.
 //!
-//! A leader that hears nobody may still be heard by all, who would wait for it a whole timer longer than it waited for them. When it steps
-//! down it tells the best of them to stand at once, as in a transfer. If nothing of it arrives, their timers run as ever.
+//! A leader that receives nothing may still be able to send, so its followers would time out a full election timeout
+//! after it steps down. It therefore sends TimeoutNow to the most up-to-date follower when it steps down. If that
+//! message is lost too, the followers time out as usual.
 //!
-//! A replica of a version that knows nothing of this refuses the question and ignores the request, as ever.
+//! A replica of a version without this mechanism rejects the pre-vote and ignores the transfer request.
 
 use crate::message::Body;
 use crate::raft::{Raft, RoleState};
 use crate::types::ReplicaId;
 
-/// For so many election timers a leader that stands in for another one gives its place to nobody who asks.
+/// The number of election timeouts for which a stand-in leader refuses further stand-in requests.
 const KEEPS_TIMERS: u64 = 30;
 
-/// And for so many it should not be offered back to the one before: whether that link stands again is not known here.
+/// The number of election timeouts for which leadership should not return to the previous leader. This replica cannot
+/// tell whether the broken link has recovered.
 const STANDS_IN_TIMERS: u64 = 600;
 
-/// A follower's knowledge of leaders that do not reach everybody.
+/// A follower's state for detecting a partial partition.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Help {
-    /// The leader does not answer this replica's host, as that says; until then it is taken to be so.
+    /// Until this time, the leader counts as unresponsive, because the host called `Group::leader_does_not_answer`.
     unanswered_until: u64,
-    /// When this follower asked the others last.
+    /// The time at which this follower last sent pre-votes to report the partition.
     asked_at: Option<u64>,
-    /// The replica that asked this one first, and when.
+    /// The voter that is reporting a partition to this follower, and the time of its first report.
     asked_by: Option<(ReplicaId, u64)>,
 }
 
-/// A leader in the place of another one.
+/// A takeover from a partially partitioned leader.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StandsIn {
-    /// The former leader, which does not reach everybody.
+    /// The previous leader, which could not reach all voters.
     pub(crate) instead_of: ReplicaId,
-    /// When this one asked for the place.
+    /// The time at which this replica requested the transfer.
     since: u64,
 }
 
 impl Raft {
-    /// When a follower should ask the others next, if it hears nothing until then.
+    /// The time at which this follower should next report the leader as unreachable, unless a message arrives first.
     pub(crate) fn help_deadline(&self) -> Option<u64> {
         let RoleState::Follower(follower) = &self.role else { return None };
         if !self.config.stand_in || follower.leader.is_none() || self.doubt.is_some() || !self.is_voter() {
@@ -63,7 +69,7 @@ impl Raft {
         Some(reason.max(again))
     }
 
-    /// Asks the others whether they hear the leader, if that is due.
+    /// Reports the leader as unreachable by sending pre-votes to the other voters, if that is due.
     pub(crate) fn ask_for_help(&mut self) {
         if self.help_deadline().is_none_or(|at| self.now < at) {
             return;
@@ -78,7 +84,7 @@ impl Raft {
         }
     }
 
-    /// The host has heard nothing of what it sent to the leader's.
+    /// See `Group::leader_does_not_answer`.
     pub(crate) fn leader_does_not_answer(&mut self) {
         let until = self.now.saturating_add(self.election_timer_ms);
         if let RoleState::Follower(follower) = &mut self.role {
@@ -87,27 +93,29 @@ impl Raft {
         self.ask_for_help();
     }
 
-    /// The host has heard of what it sent after all.
+    /// See `Group::leader_answers`.
     pub(crate) fn leader_answers(&mut self) {
         if let RoleState::Follower(follower) = &mut self.role {
             follower.help.unanswered_until = 0;
         }
     }
 
-    /// Somebody would like to be elected. If this follower hears the leader and that one does not, it should lead instead.
+    /// Handles a rejected pre-vote as a report that `from` cannot reach the leader. If the reports persist while this
+    /// follower can, it requests a leader transfer.
     pub(crate) fn asked_for_help(&mut self, from: ReplicaId) {
         let (now, timer, heartbeat) = (self.now, self.election_timer_ms, self.heartbeat_ms());
         let votes = self.is_voter() && self.log.configuration().is_voter(from) && self.doubt.is_none();
         let RoleState::Follower(follower) = &mut self.role else { return };
         let Some(leader) = follower.leader.filter(|leader| *leader != from) else { return };
-        // A heartbeat may be a little late.
+        // Allow for a slightly late heartbeat.
         let hears = now <= follower.heard_at().saturating_add(heartbeat + heartbeat / 4);
         if !self.config.stand_in || !votes || !hears {
             return;
         }
         match follower.help.asked_by {
             Some((first, at)) if first == from && now <= at.saturating_add(timer) => {
-                // Who was paused, or whose connection is just being made again, hears the leader's next heartbeat.
+                // Wait for over one interval: a voter that was only paused or reconnecting recovers with the next
+                // heartbeat.
                 if now >= at.saturating_add(heartbeat + heartbeat / 2) {
                     self.place_asked = Some(StandsIn { instead_of: leader, since: now });
                     self.send(leader, Body::TimeoutNow);
@@ -117,12 +125,12 @@ impl Raft {
         }
     }
 
-    /// A follower asks this leader for its place.
+    /// Handles a follower's request for a leader transfer. Grants it if another voter is unresponsive.
     pub(crate) fn asked_for_place(&mut self, from: ReplicaId) {
         let (now, timer) = (self.now, self.election_timer_ms);
         let RoleState::Leader(leader) = &mut self.role else { return };
         if self.config.stand_in {
-            // Awake it finds out whom it does not hear.
+            // Stay awake long enough to detect unresponsive voters.
             leader.asked(now);
         }
         let keeps = |stands_in: StandsIn| now < stands_in.since.saturating_add(KEEPS_TIMERS * timer);
@@ -134,12 +142,13 @@ impl Raft {
             *id != from && voters.contains(id) && leader.heard(progress).saturating_add(timer / 2) <= now
         });
         if is_missed {
-            // What is in its way (it lags, somebody else is to lead) may be over when it asks again.
+            // Ignore errors: the obstacle (a lagging follower, another transfer) may be gone by the next request.
             let _ = self.transfer_leadership(Some(from));
         }
     }
 
-    /// Whom a leader that hears no quorum tells to stand when it steps down: the best heir when it last heard anybody.
+    /// The successor of a leader that fails check-quorum: the most up-to-date voter as of the last response from any
+    /// voter.
     pub(crate) fn heir_of_a_deaf_leader(&self) -> Option<ReplicaId> {
         let RoleState::Leader(leader) = &self.role else { return None };
         if !self.config.stand_in {
@@ -150,13 +159,13 @@ impl Raft {
         self.best_heir_at(heard.filter_map(|(_, progress)| progress.heard_at).max()?)
     }
 
-    /// This replica comes to lead: did it ask for that?
+    /// On becoming leader, takes this replica's stand-in request, if it made one within the last two election timeouts.
     pub(crate) fn take_place(&mut self) -> Option<StandsIn> {
         let patience = 2 * self.election_timer_ms;
         self.place_asked.take().filter(|asked| self.now <= asked.since.saturating_add(patience))
     }
 
-    /// The replica for which this leader stands in.
+    /// See `Group::stands_in_for`.
     pub(crate) fn stands_in_for(&self) -> Option<ReplicaId> {
         let RoleState::Leader(leader) = &self.role else { return None };
         let stands_in = leader.stands_in?;

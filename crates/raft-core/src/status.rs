@@ -4,22 +4,22 @@ use std::fmt;
 
 use crate::types::{Configuration, LogIndex, ReplicaId, Role, Term};
 
-/// Everything about one replica, for people.
+/// A replica's full status, for diagnostics.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
     /// The replica's id.
     pub id: ReplicaId,
-    /// Its role.
+    /// The current role.
     pub role: Role,
-    /// The latest term it knows.
+    /// The current term.
     pub term: Term,
-    /// Its vote in that term.
+    /// The replica's vote in the current term.
     pub voted_for: Option<ReplicaId>,
     /// The leader, if known.
     pub leader: Option<ReplicaId>,
-    /// The first entry of its log.
+    /// The first index of the log.
     pub first_index: LogIndex,
-    /// The last entry of its log.
+    /// The last index of the log.
     pub last_index: LogIndex,
     /// The last durable entry.
     pub stable_index: LogIndex,
@@ -27,49 +27,50 @@ pub struct Status {
     pub commit_index: LogIndex,
     /// The last applied entry.
     pub applied_index: LogIndex,
-    /// The configuration in force.
+    /// The current configuration.
     pub configuration: Configuration,
-    /// Where that configuration was written; above `commit_index` the change is pending.
+    /// The log index of that configuration. If it is above `commit_index`, the change is pending.
     pub configuration_index: LogIndex,
-    /// The election timer in force, in milliseconds.
+    /// The current election timeout, in milliseconds.
     pub election_timer_ms: u64,
-    /// The election timer that is in the log and not known to be committed.
+    /// A new election timeout that is in the log but not known to be committed.
     pub election_timer_new_ms: Option<u64>,
-    /// The group is silent because it has nothing to do.
+    /// Whether the replica is quiesced: its timers are stopped until it is woken.
     pub quiesced: bool,
-    /// The storage failed.
+    /// Whether the storage failed.
     pub failed: bool,
-    /// Its log may lack what was acknowledged: it neither leads by its own vote nor counts until that is settled.
+    /// Whether the log may lack entries that the replica acknowledged. Until it has recovered, the replica does not
+    /// count towards quorums and can win only a unanimous election.
     pub in_doubt: bool,
-    /// Messages that wait for the disk.
+    /// The number of outgoing messages that wait for a disk sync.
     pub held_messages: usize,
-    /// Leader only: bytes of proposals that wait for commit.
+    /// Leader only: the bytes of uncommitted proposals.
     pub uncommitted_bytes: u64,
-    /// Leader only: who is to lead next.
+    /// Leader only: the target of the current leader transfer.
     pub transferring_to: Option<ReplicaId>,
     /// Leader only: servers that are being added or removed.
     pub server_changes: Vec<(ReplicaId, ServerPhase)>,
-    /// Leader only: the others.
+    /// Leader only: the replication status of each other member.
     pub followers: Vec<FollowerStatus>,
 }
 
-/// How far the adding or removing of a server is.
+/// The phase of adding or removing a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServerPhase {
-    /// It is to be a learner, or is one and receives the log. Each round ends when it has what the log held when the round
-    /// began.
+    /// The server is being added as a learner, or is receiving the log as one. A round ends when the server has all
+    /// entries that existed at the start of that round.
     CatchUp {
-        /// The round, from 1.
+        /// The round number, starting at 1.
         round: u32,
     },
-    /// A whole round took less than an election timer. It waits for its turn: one configuration at a time, and none that
-    /// strands the quorum.
+    /// A round took less than an election timeout. The promotion waits until no other configuration change is pending
+    /// and a quorum of the new configuration is reachable.
     CaughtUp,
-    /// The configuration that adds or removes it is in the log, and not yet committed.
+    /// The configuration that adds or removes the server is in the log but not yet committed.
     Committing,
-    /// It is a voter.
+    /// The server is a voter.
     Stable,
-    /// It is to be removed and waits for its turn.
+    /// The removal is queued.
     Remove,
 }
 
@@ -85,39 +86,39 @@ impl fmt::Display for ServerPhase {
     }
 }
 
-/// How the adding or removing of a server ended.
+/// The outcome of adding or removing a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServerChangeOutcome {
-    /// It is committed.
+    /// The change is committed.
     Done,
-    /// The opposite was asked for before it was in the log.
+    /// The opposite change was requested before this change reached the log.
     Cancelled,
     /// The new server did not catch up within ten rounds. It stays a learner.
     TooSlow,
-    /// This replica no longer leads. The change may happen all the same; ask the next leader for it, which does not do it
-    /// twice.
+    /// This replica is no longer the leader. The change may still take effect. Retrying it with the next leader is
+    /// safe, because it is never applied twice.
     LostLeadership,
 }
 
-/// The end of one change; see `Group::add_server`.
+/// A finished membership change; see `Group::add_server`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ServerChangeDone {
     /// The server.
     pub replica: ReplicaId,
-    /// Whether it was to be added; else to be removed.
+    /// `true` for an addition, `false` for a removal.
     pub add: bool,
-    /// How it ended.
+    /// The outcome.
     pub outcome: ServerChangeOutcome,
 }
 
-/// How a leader sends to a follower.
+/// The leader's replication mode for a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FollowerState {
-    /// One append at a time, until it is known where the logs part.
+    /// One append at a time, until the leader finds where the logs diverge.
     Probe,
-    /// Pipelined.
+    /// Appends are pipelined.
     Replicate,
-    /// A snapshot is under way.
+    /// A snapshot is in flight.
     Snapshot,
 }
 
@@ -126,9 +127,9 @@ pub enum FollowerState {
 pub struct FollowerStatus {
     /// The replica's id.
     pub id: ReplicaId,
-    /// How it is sent to.
+    /// The replication mode.
     pub state: FollowerState,
-    /// Its log equals the leader's up to here.
+    /// The highest index at which the follower's log is known to match the leader's.
     pub match_index: LogIndex,
     /// The next entry to send.
     pub next_index: LogIndex,
@@ -136,15 +137,16 @@ pub struct FollowerStatus {
     pub inflight_messages: usize,
     /// Unacknowledged bytes.
     pub inflight_bytes: u64,
-    /// Milliseconds since it was last heard in this term; of a silent group, until the silence began.
+    /// Milliseconds since the follower's last response in this term, excluding the time since the group quiesced.
     pub silent_ms: Option<u64>,
-    /// It refused what it had acknowledged: its disk lost something, and it must be replaced.
+    /// The follower rejected an index that it had acknowledged. Its disk lost data, and it must be replaced.
     pub lost_acknowledged: bool,
-    /// It started from a log that may lack what it acknowledged: it does not count until it has caught up.
+    /// The follower may have lost acknowledged entries at a restart. It does not count towards quorums until it has
+    /// caught up.
     pub in_doubt: bool,
 }
 
-/// One line for people.
+/// Formats the status as one human-readable line.
 impl fmt::Display for Status {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {

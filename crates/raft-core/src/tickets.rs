@@ -1,20 +1,20 @@
-//! Which batches of state are on their way to the disk, and what each will prove.
+//! Tracks the `Persist` batches in flight to the disk, and the log index that each makes durable.
 
 use std::collections::VecDeque;
 
 use crate::types::{LogIndex, Ticket};
 
-/// The tickets in flight.
+/// The issued and durable tickets of one replica.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Tickets {
-    /// The newest that was handed out.
+    /// The latest ticket issued.
     issued: Ticket,
-    /// The newest that is durable; all older ones are too.
+    /// The latest durable ticket. All earlier tickets are durable too.
     durable: Ticket,
-    /// The newest that carried a hard state.
+    /// The latest ticket whose batch included a hard state.
     hard_state: Ticket,
-    /// Handed out and not yet durable, oldest first, with the last index that each proves. A truncation lowers what
-    /// the older ones prove: what they wrote above it is void.
+    /// Tickets that are not yet durable, oldest first, each with the last index that it makes durable. A truncation
+    /// lowers these indexes, because the entries above it are obsolete.
     in_flight: VecDeque<(Ticket, Option<LogIndex>)>,
 }
 
@@ -32,12 +32,12 @@ impl Tickets {
         self.durable
     }
 
-    /// The ticket that carried the newest hard state which was handed out.
+    /// The latest ticket whose batch included a hard state.
     pub(crate) fn hard_state(&self) -> Ticket {
         self.hard_state
     }
 
-    /// The oldest ticket whose durability proves the entries up to `index`.
+    /// The oldest ticket that makes the entries up to `index` durable.
     pub(crate) fn proving(&self, index: LogIndex) -> Ticket {
         self.in_flight
             .iter()
@@ -54,21 +54,21 @@ impl Tickets {
         self.issued
     }
 
-    /// Entries at and after `from` are void: no ticket in flight proves them any more.
+    /// Records a truncation: no ticket in flight makes the entries at or after `from` durable any more.
     pub(crate) fn truncated(&mut self, from: LogIndex) {
         for (_, proves) in &mut self.in_flight {
             *proves = proves.map(|last| last.min(from.prev()));
         }
     }
 
-    /// The log was replaced: no ticket in flight proves any entry.
+    /// Records that a snapshot replaced the log: no ticket in flight makes any entry durable any more.
     pub(crate) fn replaced(&mut self) {
         for (_, proves) in &mut self.in_flight {
             *proves = None;
         }
     }
 
-    /// This ticket and all older ones are durable. Returns the last index that they prove.
+    /// Marks `ticket` and all earlier tickets as durable. Returns the last index that they make durable.
     pub(crate) fn persisted(&mut self, ticket: Ticket) -> Option<LogIndex> {
         assert!(ticket <= self.issued, "ticket {ticket} was never handed out; the newest is {}", self.issued);
         let mut proved = None;

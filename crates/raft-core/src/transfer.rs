@@ -1,4 +1,4 @@
-//! Handing leadership over (thesis 3.10).
+//! Leader transfer (thesis 3.10).
 
 use crate::candidate::Cause;
 use crate::error::TransferError;
@@ -7,12 +7,12 @@ use crate::message::Body;
 use crate::raft::{Raft, RoleState};
 use crate::types::ReplicaId;
 
-/// A transfer under way.
+/// A transfer in progress.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Transfer {
-    /// The next leader.
+    /// The target.
     pub(crate) to: ReplicaId,
-    /// When it is given up and proposals are taken again.
+    /// The time at which the transfer is aborted and proposals are accepted again.
     pub(crate) deadline: u64,
 }
 
@@ -30,7 +30,7 @@ impl Raft {
             }
             Some(to) if to == self.id() => return Ok(()),
             Some(to) if self.is_silent(leader, to) => {
-                // It may be back since this leader fell silent: awake it hears that.
+                // The target may have returned since the group quiesced. Wake up to find out.
                 self.wake();
                 return Err(TransferError::Silent(to));
             }
@@ -58,7 +58,8 @@ impl Raft {
         Ok(())
     }
 
-    /// A voter may hear this leader well, and be heard by nobody.
+    /// Whether `voter` has not responded for an election timeout. Under a one-way partition it could receive TimeoutNow
+    /// but never win.
     fn is_silent(&self, leader: &Leader, voter: ReplicaId) -> bool {
         let progress = leader.followers.get(&voter);
         let heard = if self.quiesced {
@@ -69,12 +70,13 @@ impl Raft {
         heard.saturating_add(self.election_timer_ms) <= self.last_awake()
     }
 
-    /// The voter with the longest log among those that were heard lately.
+    /// The best successor: the voter with the highest match index among those that responded within the election
+    /// timeout and are not in doubt.
     pub(crate) fn best_heir(&self) -> Option<ReplicaId> {
         self.best_heir_at(self.last_awake())
     }
 
-    /// The same by who was heard lately at an earlier moment.
+    /// Like `best_heir`, with liveness evaluated at the time `moment`.
     pub(crate) fn best_heir_at(&self, moment: u64) -> Option<ReplicaId> {
         let RoleState::Leader(leader) = &self.role else { return None };
         let voters = &self.log.configuration().voters;
@@ -88,7 +90,8 @@ impl Raft {
             .map(|(id, _)| *id)
     }
 
-    /// Tells the next leader to start, once it has everything. Repeated with each heartbeat, for the message may be lost.
+    /// Sends TimeoutNow to the target once it has the whole log. Repeats with each heartbeat, because the message may
+    /// be lost.
     pub(crate) fn advance_transfer(&mut self) {
         let RoleState::Leader(leader) = &self.role else { return };
         let Some(transfer) = leader.transfer else { return };
@@ -100,13 +103,14 @@ impl Raft {
         }
     }
 
-    /// The leader wants this replica to lead; or a follower wants its leader's place.
+    /// Handles TimeoutNow: an order from the leader to campaign, or a follower's request for a transfer
+    /// (`stand_in.rs`).
     pub(crate) fn handle_timeout_now(&mut self, from: ReplicaId) {
         match &self.role {
             RoleState::Follower(follower) if follower.leader.is_none_or(|leader| leader == from) => {
                 self.start_election(Cause::Leader);
             }
-            // It is on its way already, or this is not from the leader.
+            // The sender is not the leader, or an election is already in progress.
             RoleState::Follower(_) | RoleState::Candidate(_) => {}
             RoleState::Leader(_) => self.asked_for_place(from),
             RoleState::PreCandidate(_) => self.start_election(Cause::Leader),

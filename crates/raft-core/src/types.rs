@@ -1,4 +1,4 @@
-//! Identifiers and the data that consensus is about.
+//! Identifiers, log entries, configurations and persistent state.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -41,12 +41,13 @@ id!(
     "{}"
 );
 id!(
-    /// Names a doubt of a replica about its own log (`doubt.rs`); never zero, and another one at each start.
+    /// Identifies one recovery of a replica that may have lost its log tail (`doubt.rs`). Random, never zero, and new
+    /// at each start.
     DoubtId,
     "{:x}"
 );
 id!(
-    /// Names one batch of state that the host must make durable; see `Group::persisted`.
+    /// The sequence number of a batch of state that the host must make durable; see `Group::persisted`.
     Ticket,
     "{}"
 );
@@ -55,13 +56,13 @@ impl LogIndex {
     /// The position before the first entry.
     pub const ZERO: Self = Self(0);
 
-    /// The position after this one.
+    /// The next index.
     #[must_use]
     pub fn next(self) -> Self {
         Self(self.0 + 1)
     }
 
-    /// The position before this one; stays at 0.
+    /// The previous index, saturating at 0.
     #[must_use]
     pub fn prev(self) -> Self {
         Self(self.0.saturating_sub(1))
@@ -102,12 +103,12 @@ impl fmt::Display for ReplicaId {
     }
 }
 
-/// Names a command for prerequisites, idempotence and completion (128 bits, chosen by whoever proposes).
+/// A 128-bit command id, chosen by the proposer. Used for prerequisites, idempotence and matching results to callers.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EntryId(pub u128);
 
 impl EntryId {
-    /// The id of entries that no client asked for (no-op, leave of a joint configuration).
+    /// The id of internal entries, such as a no-op or the entry that leaves a joint configuration.
     pub const NONE: Self = Self(0);
 }
 
@@ -126,7 +127,7 @@ impl fmt::Debug for EntryId {
 /// One log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Entry {
-    /// Its position.
+    /// The entry's index in the log.
     pub index: LogIndex,
     /// The term of the leader that created it.
     pub term: Term,
@@ -136,12 +137,12 @@ pub struct Entry {
     pub payload: Payload,
 }
 
-/// A fixed charge for what an entry costs beyond its data (indexes, framing), in bytes. It keeps a window in bytes
-/// meaningful when the entries are tiny.
+/// The fixed per-entry overhead (indexes, framing) that is added to the payload size, in bytes. It keeps byte limits
+/// effective when entries are tiny.
 pub const ENTRY_OVERHEAD_BYTES: u64 = 48;
 
 impl Entry {
-    /// The bytes that every window and budget counts for this entry.
+    /// The size that all in-flight windows and byte budgets charge for this entry.
     #[must_use]
     pub fn size_bytes(&self) -> u64 {
         ENTRY_OVERHEAD_BYTES
@@ -159,15 +160,15 @@ impl Entry {
 /// The content of an entry.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Payload {
-    /// Starts a leader's term (Raft thesis 6.4); means nothing to the state machine.
+    /// Starts a leader's term (Raft thesis 6.4). The state machine ignores it.
     Noop,
     /// A command for the state machine.
     Command(Bytes),
-    /// The group's configuration from this entry on (in force when appended, Raft thesis 4.1).
+    /// A new configuration. Takes effect when appended (Raft thesis 4.1).
     Configuration(Configuration),
-    /// A new election timer, in force when committed.
+    /// A new election timeout. Takes effect when committed.
     ElectionTimer {
-        /// Milliseconds.
+        /// The timeout in milliseconds.
         millis: u64,
     },
 }
@@ -175,43 +176,43 @@ pub enum Payload {
 /// The members of the group. A joint configuration (Raft thesis 4.3) has `outgoing_voters`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Configuration {
-    /// The voters; in a joint configuration, the incoming ones.
+    /// The voters; in a joint configuration, the incoming voters.
     pub voters: BTreeSet<ReplicaId>,
     /// The voters of the old configuration; empty unless the configuration is joint.
     pub outgoing_voters: BTreeSet<ReplicaId>,
-    /// Members that receive the log and neither vote nor count.
+    /// Members that receive the log but do not vote or count towards quorums.
     pub learners: BTreeSet<ReplicaId>,
     /// Outgoing voters that become learners when the joint configuration is left.
     pub next_learners: BTreeSet<ReplicaId>,
-    /// Whether the leader leaves the joint configuration by itself once it is committed.
+    /// Whether the leader leaves the joint configuration automatically once it is committed.
     pub auto_leave: bool,
 }
 
 impl Configuration {
-    /// A configuration of these voters alone.
+    /// Creates a configuration with these voters and no learners.
     pub fn of_voters(voters: impl IntoIterator<Item = ReplicaId>) -> Self {
         Self { voters: voters.into_iter().collect(), ..Self::default() }
     }
 
-    /// Whether two quorums are needed.
+    /// Whether the configuration is joint, so that decisions need a majority of both voter sets.
     #[must_use]
     pub fn is_joint(&self) -> bool {
         !self.outgoing_voters.is_empty()
     }
 
-    /// Whether `id` votes, in either half.
+    /// Whether `id` is an incoming or an outgoing voter.
     #[must_use]
     pub fn is_voter(&self, id: ReplicaId) -> bool {
         self.voters.contains(&id) || self.outgoing_voters.contains(&id)
     }
 
-    /// How many members it has, without gathering them; in a joint configuration some count twice.
+    /// Counts the members without allocating. In a joint configuration, a member of several sets counts once per set.
     #[must_use]
     pub fn size(&self) -> usize {
         self.voters.len() + self.outgoing_voters.len() + self.learners.len() + self.next_learners.len()
     }
 
-    /// Everybody that receives the log, each once, in order.
+    /// All voters and learners, sorted and without duplicates.
     #[must_use]
     pub fn members(&self) -> BTreeSet<ReplicaId> {
         self.voters
@@ -224,16 +225,16 @@ impl Configuration {
     }
 }
 
-/// Term and vote, which must never be forgotten (Raft thesis figure 3.1, persistent state).
+/// The term and vote, which must survive a restart (Raft thesis figure 3.1, persistent state).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct HardState {
     /// The latest term this replica has seen.
     pub term: Term,
-    /// The candidate that got its vote in that term.
+    /// The candidate that this replica voted for in that term.
     pub voted_for: Option<ReplicaId>,
 }
 
-/// The last entry that a snapshot contains; the log begins after it.
+/// Snapshot metadata. The log begins after the snapshot's last entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct SnapshotMeta {
     /// The last entry that the snapshot contains.
@@ -242,20 +243,20 @@ pub struct SnapshotMeta {
     pub term: Term,
     /// The configuration as of that entry.
     pub configuration: Configuration,
-    /// The election timer as of that entry, in milliseconds.
+    /// The election timeout as of that entry, in milliseconds.
     pub election_timer_ms: u64,
 }
 
 /// The role of a replica (Raft thesis figure 3.3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Role {
-    /// Answers leaders and candidates.
+    /// Responds to leaders and candidates.
     Follower,
-    /// Asks whether an election could be won, without disturbing anybody (thesis 9.6).
+    /// Runs a pre-vote: checks whether it could win an election, without raising any term (thesis 9.6).
     PreCandidate,
-    /// Asks for votes.
+    /// Requests votes.
     Candidate,
-    /// Replicates its log to the others.
+    /// Replicates its log to the other members.
     Leader,
 }
 

@@ -1,9 +1,10 @@
-//! Both halves of a joint configuration (thesis 4.3); an ordinary configuration is its simple case.
+//! Quorums of a configuration that may be joint (thesis 4.3). A joint configuration needs a majority of both voter
+//! sets.
 
 use super::{VoteResult, majority};
 use crate::types::{Configuration, ReplicaId};
 
-/// The largest value that a quorum of each half has reached.
+/// The largest value that a majority of each voter set has reached.
 pub fn reached(configuration: &Configuration, value: impl Fn(ReplicaId) -> u64) -> u64 {
     let incoming = majority::reached(&configuration.voters, &value);
     if configuration.is_joint() {
@@ -13,7 +14,7 @@ pub fn reached(configuration: &Configuration, value: impl Fn(ReplicaId) -> u64) 
     }
 }
 
-/// How the vote stands: both halves must say yes.
+/// Tallies a vote. Winning needs a majority of each voter set.
 pub fn vote(configuration: &Configuration, answer: impl Fn(ReplicaId) -> Option<bool>) -> VoteResult {
     let incoming = majority::vote(&configuration.voters, &answer);
     if !configuration.is_joint() {

@@ -1,11 +1,11 @@
-//! More than half of one set of voters.
+//! Majority quorums of one voter set.
 
 use std::collections::BTreeSet;
 
 use super::VoteResult;
 use crate::types::ReplicaId;
 
-/// More voters than this are counted on the heap; groups have 1 to 7.
+/// The largest voter set whose values are sorted on the stack. Groups typically have 1 to 7 voters.
 const ON_STACK: usize = 8;
 
 /// The largest value that more than half of the voters have reached; 0 for an empty set, which can agree on nothing.
@@ -26,11 +26,11 @@ pub fn reached(voters: &BTreeSet<ReplicaId>, value: impl Fn(ReplicaId) -> u64) -
         *slot = value(*id);
     }
     values.sort_unstable();
-    // n/2 + 1 voters have at least the value at this place: itself and everything after it.
+    // This value and those after it belong to n/2 + 1 voters.
     values[n - (n / 2 + 1)]
 }
 
-/// How the vote stands among these voters; an empty set can elect nobody.
+/// Tallies a vote among `voters`. An empty set always loses.
 pub fn vote(voters: &BTreeSet<ReplicaId>, answer: impl Fn(ReplicaId) -> Option<bool>) -> VoteResult {
     let quorum = voters.len() / 2 + 1;
     let (mut yes, mut no) = (0, 0);

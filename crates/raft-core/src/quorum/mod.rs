@@ -1,15 +1,15 @@
-//! Pure: what sets of voters have agreed on.
+//! Pure quorum calculations: commit indexes and vote tallies.
 
 pub mod joint;
 pub mod majority;
 
-/// How a vote stands.
+/// The result of a vote so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VoteResult {
-    /// A quorum said yes.
+    /// A quorum granted the vote.
     Won,
-    /// A quorum can no longer say yes.
+    /// Too many voters rejected the vote for a quorum to remain possible.
     Lost,
-    /// Too few answers yet.
+    /// The outcome depends on outstanding responses.
     Pending,
 }

@@ -1,9 +1,9 @@
-//! What is kept for each of a few replicas.
+//! A small map keyed by replica id.
 
 use crate::types::ReplicaId;
 
-/// A sorted table. A tree has room for eleven entries from the first one on, and most groups have two followers: with thousands of
-/// groups that is most of a store's memory.
+/// A map stored as a sorted `Vec`. A `BTreeMap` allocates space for eleven entries on its first insert, while most
+/// groups have two followers. With thousands of groups, that would be most of a store's memory.
 #[derive(Clone, Debug)]
 pub(crate) struct ByReplica<V>(Vec<(ReplicaId, V)>);
 
@@ -34,7 +34,7 @@ impl<V> ByReplica<V> {
         self.place(id).ok().map(|at| &mut self.0[at].1)
     }
 
-    /// Adds what `value` gives if there is nothing for this replica.
+    /// Inserts `value()` if the map has no entry for `id`.
     pub(crate) fn or_insert_with(&mut self, id: ReplicaId, value: impl FnOnce() -> V) {
         if let Err(at) = self.place(&id) {
             self.0.reserve_exact(1);

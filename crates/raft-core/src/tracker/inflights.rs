@@ -1,10 +1,10 @@
-//! One follower's window: the appends that were sent and not yet acknowledged.
+//! A follower's in-flight window: the appends that were sent but not yet acknowledged.
 
 use std::collections::VecDeque;
 
 use crate::types::LogIndex;
 
-/// An append.
+/// An unacknowledged append.
 #[derive(Clone, Copy, Debug)]
 struct Sent {
     last: LogIndex,
@@ -15,7 +15,7 @@ struct Sent {
 /// A sliding window bounded in messages and in bytes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Inflights {
-    /// Oldest first; the indexes grow.
+    /// Oldest first, with ascending indexes.
     sent: VecDeque<Sent>,
     /// The sum of the bytes in `sent`.
     bytes: u64,
@@ -31,7 +31,7 @@ impl Inflights {
         self.bytes += bytes;
     }
 
-    /// Everything up to `match_index` has arrived. Returns when the newest append of that was sent.
+    /// Frees the appends up to `match_index`. Returns the send time of the newest one freed.
     pub(crate) fn free_to(&mut self, match_index: LogIndex) -> Option<u64> {
         let mut at = None;
         while let Some(oldest) = self.sent.front().filter(|oldest| oldest.last <= match_index) {
@@ -47,12 +47,12 @@ impl Inflights {
         self.bytes = 0;
     }
 
-    /// Gives back the memory of a busy time.
+    /// Releases spare buffer capacity.
     pub(crate) fn shrink(&mut self) {
         self.sent.shrink_to_fit();
     }
 
-    /// Whether nothing more may be sent. An empty window is never full, so an entry larger than it still travels.
+    /// Whether the window is full. An empty window is never full, so an entry larger than the window can still be sent.
     pub(crate) fn full(&self, messages_max: usize, bytes_max: u64) -> bool {
         !self.sent.is_empty() && (self.sent.len() >= messages_max || self.bytes >= bytes_max)
     }
@@ -95,7 +95,7 @@ mod properties {
     enum Step {
         /// An append of this many entries and bytes.
         Add(u64, u64),
-        /// An acknowledgement of this share of what was ever sent, in eighths.
+        /// An acknowledgement of this many eighths of all entries sent so far.
         Free(u64),
         Clear,
     }
@@ -109,7 +109,7 @@ mod properties {
     }
 
     proptest! {
-        /// The window against a plain list of what was sent and not yet acknowledged.
+        /// `Inflights` behaves like a plain list of unacknowledged appends.
         #[test]
         fn a_window_is_a_list(steps in prop::collection::vec(step(), 1..60), messages_max in 0usize..6, bytes_max in 0u64..200) {
             let (mut window, mut naive, mut last) = (Inflights::default(), Vec::new(), 0);

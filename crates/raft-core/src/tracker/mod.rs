@@ -1,4 +1,4 @@
-//! The leader's knowledge of each follower.
+//! The leader's per-follower replication state.
 
 mod by_replica;
 pub(crate) mod inflights;

@@ -1,20 +1,21 @@
-//! How long a follower's answer may take before it is asked for.
+//! The per-follower retransmission timeout.
 
-/// The longest patience, in heartbeat intervals: by then what was lost without anybody's notice is found.
+/// The maximum timeout, in heartbeat intervals. It bounds the time to detect a loss that the transport did not report.
 const INTERVALS_MAX: u64 = 64;
 
-/// Like a retransmission timer (RFC 6298): it knows how long answers take, and doubles with each question. What is sent waits with
-/// what other groups send, so where a link is slow it is late and not lost, and impatience would fill the link with questions.
+/// A retransmission timeout in the style of RFC 6298: it follows the measured round-trip time and doubles with each
+/// retry. Appends queue behind other groups' traffic, so on a slow link they are usually late rather than lost, and a
+/// short timeout would congest the link with probes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Patience {
-    /// How long the last answer took.
+    /// The last measured round-trip time, in milliseconds.
     took: u64,
-    /// Questions since then.
+    /// The number of retries since the last response.
     asked: u32,
 }
 
 impl Patience {
-    /// With a heartbeat interval of so many milliseconds.
+    /// The current timeout in milliseconds, for a heartbeat interval of `interval` milliseconds.
     pub(crate) fn ms(&self, interval: u64) -> u64 {
         let first = interval.max(self.took.saturating_mul(2));
         first.saturating_mul(1 << self.asked.min(16)).min(interval.saturating_mul(INTERVALS_MAX))
@@ -24,7 +25,7 @@ impl Patience {
         self.asked = self.asked.saturating_add(1);
     }
 
-    /// What was sent at `sent_at`, if that is known, is answered.
+    /// Records a response: resets the back-off and, if `sent_at` is known, updates the round-trip time.
     pub(crate) fn answered(&mut self, sent_at: Option<u64>, now: u64) {
         self.asked = 0;
         self.took = sent_at.map_or(self.took, |at| now.saturating_sub(at));

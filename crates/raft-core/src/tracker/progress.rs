@@ -1,13 +1,13 @@
-//! One follower, as the leader sees it.
+//! The leader's replication progress for one follower.
 
 use super::inflights::Inflights;
 use super::patience::Patience;
 use crate::types::{DoubtId, LogIndex};
 
-/// How appends are sent to a follower.
+/// The replication mode for a follower.
 ///
 /// ```text
-///            accepted                    refused, unreachable
+///            accepted                    rejected, unreachable
 ///   Probe ------------> Replicate ---------------------------> Probe
 ///     |  log compacted                                           ^
 ///     +----------------> Snapshot -------------------------------+
@@ -15,73 +15,77 @@ use crate::types::{DoubtId, LogIndex};
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum SendState {
-    /// Where the logs part is not known: one append at a time.
+    /// The point where the logs diverge is unknown, so the leader sends one append at a time.
     Probe {
-        /// When the probe went out that waits for its answer.
+        /// The send time of the outstanding probe.
         sent_at: Option<u64>,
-        /// The next probe carries no entries, because the one before it got lost or the follower is slow.
+        /// Whether the next probe carries no entries, because the previous probe was lost or the follower is slow.
         retry: bool,
-        /// The link lost messages: only an answer to the next probe counts, not one that was under way before.
+        /// Set after the link lost messages. Only the response to the next probe ends probing, not one that was already
+        /// in flight.
         paced: bool,
     },
     /// Optimistic: appends are pipelined within the window.
     Replicate,
-    /// The host streams a snapshot; no appends.
+    /// The host is streaming a snapshot; no appends are sent.
     Snapshot {
-        /// The snapshot's least index.
+        /// The minimum index of that snapshot.
         index: LogIndex,
     },
 }
 
-/// A leader's knowledge of a follower in doubt.
+/// The leader's recovery state for a follower that may have lost its log tail (`doubt.rs`).
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FollowerDoubt {
     pub(crate) id: DoubtId,
-    /// An entry that was appended after the doubt was heard of; `None`: with the next heartbeat.
+    /// The index of an entry appended after the leader learned of the doubt. If `None`, the next heartbeat appends one.
     pub(crate) settles_at: Option<LogIndex>,
-    /// The election of this leader was unanimous: that entry need not be committed.
+    /// Whether this leader was elected unanimously, in which case the entry at `settles_at` need not be committed.
     pub(crate) unanimous: bool,
-    /// When it was heard of. Settling takes a few heartbeats, so for a timer from then on check-quorum is patient.
+    /// The time at which the leader learned of the doubt. Recovery takes a few heartbeats, so check-quorum counts the
+    /// follower for one election timeout from then.
     pub(crate) since: u64,
 }
 
-/// A leader's knowledge of one follower. Only the leader's own handlers change it.
+/// The leader's replication state for one follower. Only the leader's handlers modify it.
 #[derive(Clone, Debug)]
 pub(crate) struct Progress {
-    /// The follower's log equals ours up to here, durably. Never falls, but when the follower says that it may have lost what it
-    /// had.
+    /// The follower's log durably matches the leader's up to this index. Decreases only when the follower reports that
+    /// it may have lost its log tail.
     pub(crate) match_index: LogIndex,
     /// The next entry to send; always above `match_index`.
     pub(crate) next_index: LogIndex,
-    /// The highest commit index that an append has told it (it may have been lost; heartbeats repeat it).
+    /// The highest commit index sent in an append. If that append is lost, heartbeats repeat the commit index.
     pub(crate) sent_commit: LogIndex,
     pub(crate) state: SendState,
-    /// The window; empty outside [`SendState::Replicate`].
+    /// The in-flight window; empty outside [`SendState::Replicate`].
     pub(crate) inflights: Inflights,
-    /// When it last said anything in this term.
+    /// The time of the follower's last response in this term.
     pub(crate) heard_at: Option<u64>,
-    /// Since when an answer is awaited: the window was empty, `match_index` grew, or the answer was asked for.
+    /// The start of the retransmission timeout: the last send into an empty window, advance of `match_index`, or retry.
     pub(crate) awaited_since: u64,
-    /// How long it is awaited.
+    /// The retransmission timeout.
     pub(crate) patience: Patience,
-    /// It should be asked whether it has everything that was sent.
+    /// Whether to send an empty append that checks if the follower has received all earlier ones.
     pub(crate) asks: bool,
-    /// The newest heartbeat round it answered.
+    /// The latest heartbeat round that the follower acknowledged.
     pub(crate) acked_round: u64,
-    /// When the newest heartbeat round was built whose answer binds this follower (`lease.rs`); 0: never.
+    /// The creation time of the latest acknowledged heartbeat round that counts towards the lease (`lease.rs`), or 0 if
+    /// there is none.
     pub(crate) lease_from: u64,
-    /// The first round whose answer binds it.
+    /// The first heartbeat round whose acknowledgement counts towards the lease.
     pub(crate) lease_round: Option<u64>,
-    /// The snapshot it was last sent, until it has acknowledged it: what follows is what it needs next.
+    /// The index of the last snapshot sent, until the follower acknowledges it. Compaction retains the entries after
+    /// it.
     pub(crate) restoring: Option<LogIndex>,
-    /// When a refusal last moved `next_index` back out of the pipeline. Refusals come in bursts, and late ones say
-    /// nothing new: each would cost a whole window sent again.
+    /// The time at which a rejection last interrupted pipelining and rewound `next_index`. Rejections come in bursts,
+    /// and acting on each would resend a whole window.
     pub(crate) rewound_at: Option<u64>,
-    /// It refused what it had acknowledged: its disk lost something.
+    /// The follower rejected an index that it had acknowledged, so its disk lost data.
     pub(crate) lost_acknowledged: bool,
-    /// It may have lost what it acknowledged before: it does not count (`doubt.rs`).
+    /// Set while the follower may have lost acknowledged entries. It does not count towards quorums (`doubt.rs`).
     pub(crate) doubt: Option<FollowerDoubt>,
-    /// The doubt that was settled last: messages that still tell of it are old.
+    /// The id of the last settled doubt. Messages that still carry it are stale.
     pub(crate) settled_doubt: Option<DoubtId>,
 }
 
@@ -108,24 +112,25 @@ impl Progress {
         }
     }
 
-    /// Whether it has the whole log, up to `last`, and nothing is to be settled with it.
+    /// Whether the follower has the whole log up to `last`, is in the `Replicate` state and is not in doubt.
     pub(crate) fn has_all(&self, last: LogIndex) -> bool {
         self.match_index == last && self.state == SendState::Replicate && self.doubt.is_none()
     }
 
-    /// How far it counts for commit.
+    /// The match index that counts towards commit: zero while the follower is in doubt.
     pub(crate) fn counted_match(&self) -> LogIndex {
         if self.doubt.is_some() { LogIndex::ZERO } else { self.match_index }
     }
 
-    /// It has started anew and does not know what it has lost: everything that it said before is void.
+    /// Resets the progress of a follower that restarted with a possibly lost log tail. Its earlier acknowledgements are
+    /// invalid.
     pub(crate) fn opened_in_doubt(&mut self, doubt: FollowerDoubt, next_index: LogIndex, now: u64) {
         let heard_at = self.heard_at;
         let settled_doubt = self.settled_doubt;
         *self = Self { heard_at, settled_doubt, doubt: Some(doubt), ..Self::new(next_index, now) };
     }
 
-    /// The follower has everything up to `index`. Returns whether that is news.
+    /// Records an acknowledgement up to `index`. Returns whether `match_index` advanced.
     pub(crate) fn accepted(&mut self, index: LogIndex, now: u64) -> bool {
         let news = index > self.match_index;
         if news {
@@ -141,7 +146,7 @@ impl Progress {
                     self.patience.answered(Some(sent_at), now);
                 }
             }
-            // The answer to the probe; a lower one was under way before it.
+            // Only the probe's own response ends probing. A lower index comes from an earlier append.
             SendState::Probe { paced, sent_at, .. } => {
                 if reaches_probe && !paced {
                     self.patience.answered(sent_at, now);
@@ -167,11 +172,12 @@ impl Progress {
         self.state = SendState::Probe { sent_at: None, retry: false, paced: false };
         self.next_index = next_index.max(self.match_index.next());
         self.inflights.clear();
-        // What was told of the commit index may be among what was lost.
+        // The appends that carried the commit index may have been lost too.
         self.sent_commit = self.sent_commit.min(self.match_index);
     }
 
-    /// A probe, but only after the follower's next sign of life. `paced`: and what was under way does not count.
+    /// Switches to probing, but delays the probe until a later heartbeat response. With `paced`, responses that are
+    /// already in flight do not end probing.
     pub(crate) fn become_paced_probe(&mut self, next_index: LogIndex, now: u64, paced: bool) {
         self.become_probe(next_index);
         self.state = SendState::Probe { sent_at: Some(now), retry: false, paced };
