@@ -1,10 +1,12 @@
-//! `cargo bench -p pontoon-raft-core`: what committing an entry costs on three replicas in memory, all of them together, in
-//! one thread: commands of 256 bytes, in batches of 1, 16 and 256. *Lockstep* proposes a batch and waits until all three
-//! have applied it; *pipelined* proposes a batch each turn. Allocations are told apart: those of the entry itself (its buffer and
-//! the count of its copies), those of the host for the entries of a message, and those of the core, which must be none. The same beside raft-rs and openraft in one run:
+//! `cargo bench -p pontoon-raft-core`: the total cost of committing an entry on three in-memory replicas in one thread.
+//! Commands are 256 bytes, in batches of 1, 16 and 256. *Lockstep* proposes a batch and waits until all three replicas
+//! have applied it; *pipelined* proposes a batch in every iteration.
+//!
+//! Allocations are split into those of the entry itself (its buffer and reference count), those of the host (the entry
+//! list of each message), and those of the core, which must be zero. To compare with raft-rs and openraft, use
 //! `cargo run --release --manifest-path benches/raft-compare/Cargo.toml`.
 //!
-//! `PONTOON_BENCH_ENTRIES` sets the entries per figure.
+//! `PONTOON_BENCH_ENTRIES` sets the number of entries per run.
 #![expect(clippy::print_stdout, reason = "the table is what it is run for")]
 #![expect(clippy::disallowed_methods, clippy::disallowed_types, reason = "a benchmark measures time")]
 
@@ -19,12 +21,12 @@ use trio::{COMMAND_BYTES, Trio, command};
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-/// Each figure is the best of this many: what disturbs a run only makes it slower.
+/// The number of runs per measurement. The fastest is reported, because noise only slows a run down.
 const RUNS: usize = 5;
 
 fn main() {
     let entries = std::env::var("PONTOON_BENCH_ENTRIES").ok().and_then(|n| n.parse().ok()).unwrap_or(200_000);
-    // What every entry costs before any consensus: its buffer, and the reference count of its first copy.
+    // Measure an entry's allocations without consensus: its buffer, and the reference count of its first clone.
     let region = Region::new(ALLOCATOR);
     let entry = bytes::Bytes::from(command());
     let copies = [entry.clone(), entry.clone(), entry];

@@ -1,4 +1,4 @@
-//! The core from outside. One program for all of them: each further one would be compiled and linked with everything again.
+//! The core's integration tests. They share one binary, because each additional binary costs compile and link time.
 
 mod golden;
 mod hostile;

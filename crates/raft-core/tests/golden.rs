@@ -1,15 +1,15 @@
-//! Golden scripts: small groups driven by commands, with the whole trace written down.
+//! Golden tests: scripts drive small groups and record the full expected trace.
 //!
-//! Each block of a script is `then`, commands, `----`, and the trace they must give. `REWRITE=1 cargo test --test all golden`
-//! rewrites the traces; read the diff as carefully as code. `scripts/README.md` says what each shows, `interpreter.rs` lists
-//! the commands.
+//! Each block of a script consists of `then`, commands, `----` and the expected trace.
+//! `REWRITE=1 cargo test --test all golden` rewrites the traces; review the diff as carefully as code.
+//! `scripts/README.md` describes each script, and `interpreter.rs` lists the commands.
 
 #[path = "golden/interpreter.rs"]
 mod interpreter;
 
 use interpreter::Interpreter;
 
-/// The scripts' names, in order.
+/// The sorted script names.
 fn names() -> Vec<String> {
     let files = std::fs::read_dir("tests/scripts").expect("the scripts are there");
     let names = files.filter_map(|file| file.ok()?.file_name().into_string().ok());
@@ -38,7 +38,7 @@ fn the_readme_lists_every_script() {
     assert_eq!(listed, names().len(), "the README lists a script that is not there, or one twice");
 }
 
-/// Each feature in the crate's README names scripts and files that are there.
+/// The scripts and files that the crate's README names for each feature exist.
 #[test]
 fn the_features_have_their_scripts() {
     let readme = std::fs::read_to_string("README.md").expect("it is there");

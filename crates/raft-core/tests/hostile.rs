@@ -1,4 +1,4 @@
-//! Nothing that a peer says may panic a replica, overflow it, or make it forget what it has committed.
+//! No message from a peer may cause a panic or an overflow, or lower a replica's commit index.
 
 use pontoon_raft_core::*;
 use proptest::prelude::*;
@@ -7,7 +7,7 @@ fn replica(n: u64) -> ReplicaId {
     ReplicaId { store: StoreId(n), number: 1 }
 }
 
-/// Small numbers, so that they mean something, and absurd ones.
+/// Mostly small numbers, which pass validation, and some extreme ones.
 fn number() -> impl Strategy<Value = u64> {
     prop_oneof![8 => 0u64..8, 1 => Just(u64::MAX), 1 => Just(u64::MAX - 1), 1 => Just(u64::MAX >> 1), 1 => any::<u64>()]
 }
@@ -47,7 +47,7 @@ fn entries() -> impl Strategy<Value = Entries> {
         payload,
     });
     prop_oneof![
-        // Contiguous, so that they get further.
+        // Contiguous entries, which pass validation more often.
         (number(), number(), 0usize..4).prop_map(|(first, term, n)| Entries::Inline(
             (0..n as u64)
                 .map(|i| Entry {
@@ -144,7 +144,7 @@ proptest! {
             if i % 3 == 0 {
                 let _ = group.propose(now, [Proposal::new(EntryId(1), "y")]);
             }
-            // The host does what hosts do, at any time.
+            // Interleave the host's other calls.
             let peer = replica(i as u64 % 6);
             match i % 11 {
                 1 => drop(group.add_server(now, peer)),

@@ -1,4 +1,5 @@
-//! The core's memory does not grow with the log: it keeps no entry that it has handed out, and of all others their terms as runs.
+//! The core's memory does not grow with the log: it drops entries once it has passed them to the host, and run-length
+//! encodes their terms.
 
 use std::alloc::System;
 
@@ -9,7 +10,7 @@ use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-/// A host whose log is not in this process's memory. Nothing here makes the core read it.
+/// A log that stores nothing in this process. The test never makes the core read it.
 #[derive(Debug)]
 struct Elsewhere;
 
@@ -35,7 +36,7 @@ fn start(n: u64) -> Group<Elsewhere> {
     Group::new(config, initial, Elsewhere, 0).expect("a new group")
 }
 
-/// Carries out what `group` asks for, and gives away what it wrote and what it says.
+/// Processes the group's pending work, and returns the entries written and the messages sent.
 fn drive(group: &mut Group<Elsewhere>) -> (Vec<Entry>, Vec<Message>) {
     let (mut written, mut said) = (Vec::new(), Vec::new());
     while group.has_ready() {
@@ -52,7 +53,7 @@ fn drive(group: &mut Group<Elsewhere>) -> (Vec<Entry>, Vec<Message>) {
     (written, said)
 }
 
-/// A leader and one follower commit `entries` of 1 KiB, one after the other; the third replica says nothing.
+/// Commits `entries` commands of 1 KiB, one at a time, on a leader and one follower. The third replica is down.
 fn commit(leader: &mut Group<Elsewhere>, follower: &mut Group<Elsewhere>, entries: u64) {
     for n in 0..entries {
         let proposal = Proposal::new(EntryId(u128::from(n) + 1), vec![0; 1024]);
@@ -88,7 +89,7 @@ fn it_does_not_grow_with_the_log() {
             leader.step(0, answer).expect("an honest voter");
         }
     }
-    // The windows and buffers get their size first.
+    // Warm up, so that windows and buffers reach their steady-state size.
     commit(&mut leader, &mut follower, 1000);
     let region = Region::new(ALLOCATOR);
     commit(&mut leader, &mut follower, 10_000);

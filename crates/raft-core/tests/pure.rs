@@ -1,4 +1,4 @@
-//! The pure parts against naive second versions.
+//! Tests the quorum functions against naive reference implementations.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +21,7 @@ fn naive_reached(voters: &BTreeSet<ReplicaId>, values: &BTreeMap<ReplicaId, u64>
     voters.iter().map(value).filter(|v| agreed(*v)).max().unwrap_or(0)
 }
 
-/// Tries all ways in which the missing answers may still come.
+/// Tallies a vote by assuming the best and the worst case for the missing responses.
 fn naive_vote(voters: &BTreeSet<ReplicaId>, answers: &BTreeMap<ReplicaId, bool>) -> VoteResult {
     let count = |missing: bool| {
         voters.iter().filter(|id| answers.get(id).copied().unwrap_or(missing)).count() * 2 > voters.len()

@@ -1,6 +1,6 @@
-//! The whole loop of a host: three replicas in memory, and the first to lead is asked for a write and a read.
+//! A complete host loop: three in-memory replicas elect a leader, which serves a write and a read.
 //!
-//! One mutation (or several), then take [`Group::ready`] and carry it out in the order of its fields.
+//! After one or more calls that mutate the group, take [`Group::ready`] and process its fields in order.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,26 +9,26 @@ use pontoon_raft_core::*;
 struct Host {
     group: Group<MemLog>,
     log: MemLog,
-    /// The state machine: which commands it has executed, and up to which entry.
+    /// The state machine: the ids of the commands executed up to `applied`.
     executed: Vec<EntryId>,
     applied: LogIndex,
-    /// A state that arrived, and is not the state machine's yet.
+    /// A received snapshot that is not installed yet.
     staged: Option<Vec<EntryId>>,
     /// Reads that wait until their index is applied.
     readers: Vec<(LogIndex, u64)>,
-    /// What clients and operators hear.
+    /// The responses and events reported to clients and operators.
     told: Vec<String>,
 }
 
-/// A message on its way; with a snapshot, the state that belongs to it.
+/// A message in transit, with the state machine's data if it is a snapshot.
 type Parcel = (Message, Option<Vec<EntryId>>);
 
-/// Carries out what one replica asks for.
+/// Processes the pending work of one replica.
 fn drive(host: &mut Host, now: u64, network: &mut VecDeque<Parcel>) {
     while host.group.has_ready() {
         let Ready { persist, messages, committed, reads, dropped, server_changes, state_change } =
             host.group.ready();
-        // 1. Write. A real host hands this to its disk and goes on; all of it is one atomic batch.
+        // 1. Write, as one atomic batch. A real host submits it to its disk and continues without waiting.
         let ticket = persist.as_ref().map(|persist| persist.ticket);
         if let Some(persist) = persist {
             if let Some(snapshot) = &persist.snapshot {
@@ -41,18 +41,18 @@ fn drive(host: &mut Host, now: u64, network: &mut VecDeque<Parcel>) {
         for mut message in messages {
             let mut state = None;
             match &mut message.body {
-                // Appends leave the core as intervals; whoever builds the frame reads the entries.
+                // The core emits an index range; the host reads the entries when it encodes the message.
                 Body::AppendEntries(AppendEntries { prev_log_index, entries, .. }) => {
                     if let Entries::Interval { last, last_term } = *entries {
                         let range = prev_log_index.next()..last.next();
                         let Ok(read) = host.log.entries(range, u64::MAX) else { continue };
                         if read.last().is_some_and(|entry| entry.term != last_term) {
-                            continue; // The log was cut since.
+                            continue; // The log was truncated in the meantime.
                         }
                         *entries = Entries::Inline(read);
                     }
                 }
-                // A request for the newest state. A real host streams it, and sends the message when it has arrived.
+                // The core requests a snapshot. A real host streams it, and delivers the message afterwards.
                 Body::InstallSnapshot(snapshot) => {
                     *snapshot = host.group.snapshot_meta(host.applied).expect("it is applied");
                     state = Some(host.executed.clone());
@@ -61,7 +61,7 @@ fn drive(host: &mut Host, now: u64, network: &mut VecDeque<Parcel>) {
             }
             network.push_back((message, state));
         }
-        // 3. Apply. What is executed is done, for whoever waits for its id.
+        // 3. Apply. Applying an entry completes the request that waits for its id.
         if let Some(range) = committed {
             host.applied = range.end.prev();
             for entry in host.log.entries(range, u64::MAX).expect("what is committed is there") {
@@ -81,19 +81,19 @@ fn drive(host: &mut Host, now: u64, network: &mut VecDeque<Parcel>) {
         }
         let served = host.readers.extract_if(.., |(index, _)| *index <= host.applied);
         host.told.extend(served.map(|(_, context)| format!("read {context}: served")));
-        // 5. What a leader of that term had taken may be proposed again, under the same id (`Attempt` says when).
+        // 5. An overwritten command may be proposed again under the same id (`Attempt` decides when).
         for Dropped { id, term, status } in dropped {
             host.told.push(format!("command {id} of term {term}: {status}"));
         }
-        // 6. Whoever asked for servers to be added or removed hears how that ended.
+        // 6. Report the outcome of membership changes to their callers.
         for ServerChangeDone { replica, outcome, .. } in server_changes {
             host.told.push(format!("server {replica}: {outcome:?}"));
         }
-        // 7. Clients are sent to the leader, and people see who it is.
+        // 7. Update client routing and status reports.
         if let Some(StateChange { role, term, .. }) = state_change {
             host.told.push(format!("{role} of term {term}"));
         }
-        // Later, when the disk says so; `persist_failed` if it says that it cannot.
+        // A real host calls this when the sync completes, or `persist_failed` if it fails.
         if let Some(ticket) = ticket {
             host.group.persisted(now, ticket);
         }
@@ -135,7 +135,7 @@ fn three_replicas_execute_a_command_and_serve_a_read() -> Result<(), Box<dyn std
             let (from, to, is_snapshot) = (message.from, message.to, state.is_some());
             let host = hosts.get_mut(&to).expect("all are here");
             host.staged = state.or_else(|| host.staged.take());
-            host.group.step(now, message)?; // A real host notes a refusal, and goes on.
+            host.group.step(now, message)?; // A real host logs the error and continues.
             drive(host, now, &mut network);
             if is_snapshot {
                 hosts.get_mut(&from).expect("all are here").group.snapshot_sent(now, to, true);

@@ -1,17 +1,17 @@
-//! Three replicas in memory, driven in one thread: what the benchmarks measure.
+//! The benchmark fixture: three in-memory replicas driven by one thread.
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 use pontoon_raft_core::*;
 
-/// The size of a command, as the figures name it.
+/// The size of each command.
 pub(crate) const COMMAND_BYTES: usize = 256;
 
-/// The log is cut after this many entries, so that memory stays flat.
+/// The compaction interval in entries, which keeps memory use constant.
 const COMPACT_AFTER: u64 = 20_000;
 
-/// A command of [`COMMAND_BYTES`]: the one buffer that an entry is made of.
+/// A command of [`COMMAND_BYTES`]. It is the entry's only buffer.
 pub(crate) fn command() -> Vec<u8> {
     vec![b'x'; COMMAND_BYTES]
 }
@@ -19,18 +19,18 @@ pub(crate) fn command() -> Vec<u8> {
 struct Replica {
     group: Group<MemLog>,
     log: MemLog,
-    /// Its buffers are used again and again.
+    /// Kept so that its buffers are reused.
     ready: Ready,
     inbox: VecDeque<Message>,
     snapshot: SnapshotMeta,
     applied: LogIndex,
 }
 
-/// Three replicas, the first of them the leader.
+/// Three replicas. The first is the leader.
 pub(crate) struct Trio {
     replicas: Vec<Replica>,
     next_id: u128,
-    /// Buffers of entries that this host, not the core, made for messages.
+    /// The number of entry lists that the host, not the core, allocated for messages.
     pub(crate) wire_buffers: u64,
 }
 
@@ -60,13 +60,13 @@ impl Trio {
         trio
     }
 
-    /// Whether all have applied all.
+    /// Whether every replica has applied the leader's whole log.
     fn agreed(&self) -> bool {
         let last = self.replicas[0].group.last_index();
         self.replicas.iter().all(|replica| replica.applied == last)
     }
 
-    /// `batch` commands enter the leader's log.
+    /// Proposes `batch` commands at the leader.
     fn propose(&mut self, batch: u64) {
         let next_id = &mut self.next_id;
         let commands = (0..batch).map(|_| {
@@ -76,7 +76,7 @@ impl Trio {
         self.replicas[0].group.propose(0, commands).expect("the leader has room");
     }
 
-    /// Each replica takes what arrived and does what is to do.
+    /// Runs one iteration: each replica processes its inbox and then its `Ready`.
     fn turn(&mut self) {
         for i in 0..self.replicas.len() {
             let mut inbox = std::mem::take(&mut self.replicas[i].inbox);
@@ -114,7 +114,7 @@ impl Trio {
         if let Some(range) = ready.committed.clone() {
             replica.applied = range.end.prev();
             replica.group.applied(replica.applied);
-            // What all have is kept a while, as any host does.
+            // Retain some applied entries, as a real host does.
             if replica.applied.0 >= replica.snapshot.index.0 + 2 * COMPACT_AFTER {
                 let upto = LogIndex(replica.applied.0 - COMPACT_AFTER);
                 replica.snapshot = replica.group.snapshot_meta(upto).expect("committed");
@@ -125,7 +125,7 @@ impl Trio {
         replica.ready = ready;
     }
 
-    /// Proposes a batch and waits until all three have applied it, `entries` in all.
+    /// Commits `entries` commands, waiting after each batch until all three replicas have applied it.
     pub(crate) fn lockstep(&mut self, batch: u64, entries: u64) {
         for _ in 0..entries / batch {
             self.propose(batch);
@@ -135,7 +135,7 @@ impl Trio {
         }
     }
 
-    /// Proposes a batch each turn, and waits only at the end.
+    /// Commits `entries` commands, proposing one batch per iteration and waiting only at the end.
     pub(crate) fn pipelined(&mut self, batch: u64, entries: u64) {
         for _ in 0..entries / batch {
             self.propose(batch);

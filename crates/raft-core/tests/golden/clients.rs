@@ -1,29 +1,29 @@
-//! Commands whose clients wait at a host, and how hosts hand them to the leader's host: what a store does around its cores, with
-//! the same parts ([`Attempt`], [`relay`], [`CommandStatus`]).
+//! Client commands and their forwarding to the leader's host. Uses the same components as a real store ([`Attempt`],
+//! [`relay`], [`CommandStatus`]).
 
 use pontoon_raft_core::relay::{RelayNumber, Verdict};
 use pontoon_raft_core::*;
 
 use super::{Interpreter, Parcel};
 
-/// How long a command that was not taken waits before it is handed on again.
+/// The back-off before a rejected command is forwarded again.
 const RETRY_MS: u64 = 50;
 
-/// A command whose client waits.
+/// A command with a waiting client.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Asked {
     attempt: Attempt,
-    /// The attempt's number, if it was relayed.
+    /// The attempt's sequence number, if it was forwarded.
     number: u64,
     prerequisite: Option<EntryId>,
-    /// It is not handed on again before.
+    /// The earliest time of the next attempt.
     not_before: u64,
 }
 
-/// A command on its way to the leader's host, or a question about it.
+/// A forwarded command, or a query about one, in transit to the leader's host.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Relayed {
-    /// Which life of the host that relays it.
+    /// The incarnation of the forwarding host.
     run: u64,
     term: Term,
     at: RelayNumber,
@@ -32,7 +32,7 @@ pub(super) struct Relayed {
     asks: bool,
 }
 
-/// What the leader's host says of it.
+/// The response of the leader's host to a forwarded command or a query.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Answer {
     term: Term,
@@ -46,7 +46,7 @@ fn proposal(id: u128, prerequisite: Option<EntryId>) -> Proposal {
 }
 
 impl Interpreter {
-    /// Clients of `n` ask for a command.
+    /// Submits a client command at host `n`.
     pub(super) fn ask(&mut self, n: u64, id: u128, prerequisite: Option<EntryId>) {
         let host = self.hosts.get_mut(&n).expect("such a host");
         host.asked.insert(id, Asked { attempt: Attempt::default(), number: 0, prerequisite, not_before: 0 });
@@ -55,13 +55,13 @@ impl Interpreter {
         }
     }
 
-    /// The client of `n` waits no longer.
+    /// Times out the client that waits for command `id` at host `n`.
     pub(super) fn give_up(&mut self, n: u64, id: u128) {
         let status = self.hosts[&n].asked.get(&id).expect("its client waits").attempt.given_up();
         self.end(n, id, status);
     }
 
-    /// All that wait at `n` hear the same.
+    /// Ends all pending commands at host `n` with `status`.
     pub(super) fn end_all(&mut self, n: u64, status: CommandStatus) {
         for id in self.hosts[&n].asked.keys().copied().collect::<Vec<_>>() {
             self.end(n, id, status);
@@ -75,7 +75,7 @@ impl Interpreter {
         }
     }
 
-    /// Hands on what `n`'s clients wait for and no leader has: to the group here, or to the leader's host.
+    /// Proposes or forwards each pending command at host `n` that has no attempt in flight.
     pub(super) fn hand_on(&mut self, n: u64) {
         let now = self.now;
         let Some(host) = self.hosts.get_mut(&n) else { return };
@@ -105,7 +105,7 @@ impl Interpreter {
                     asked.attempt.handed_on(term);
                     asked.number = 0;
                 }
-                // The next leader takes it.
+                // Keep the command for the next leader.
                 Err(error) if error.status() == CommandStatus::NotLeader => {}
                 Err(error) => ends.push((*id, error.status())),
             }
@@ -118,7 +118,7 @@ impl Interpreter {
         }
     }
 
-    /// When `n` should look after what it has relayed, or hand on what was not taken.
+    /// The next time at which host `n` must query a forwarded command or retry a rejected one.
     pub(super) fn clients_deadline(&self, n: u64) -> Option<u64> {
         let host = &self.hosts[&n];
         let retries = host.asked.values().filter(|asked| !asked.attempt.is_under_way());
@@ -126,7 +126,7 @@ impl Interpreter {
         [retry, host.relay.next_deadline()].into_iter().flatten().min()
     }
 
-    /// `n` looks after what it has relayed, if it is time.
+    /// Queries or times out the forwarded commands of host `n`, if that is due.
     pub(super) fn look_after(&mut self, n: u64) {
         let now = self.now;
         let Some(host) = self.hosts.get_mut(&n) else { return };
@@ -143,7 +143,7 @@ impl Interpreter {
             asked.get(&id.0).is_some_and(|asked| asked.attempt.is_under_way() && asked.number == number)
         });
         let run = host.life;
-        // Of attempts of earlier terms the log will tell.
+        // Skip attempts of earlier terms, which the log resolves.
         for (EntryId(id), _, at) in due.ask.into_iter().filter(|(_, of, _)| *of == term) {
             let RelayNumber { number, floor } = at;
             self.tell(&format!(
@@ -157,7 +157,7 @@ impl Interpreter {
         }
     }
 
-    /// A relayed command, or a question about one, arrives at `n`.
+    /// Handles a forwarded command, or a query about one, at host `n`.
     pub(super) fn relayed(&mut self, from: u64, n: u64, relayed: Relayed) {
         let now = self.now;
         let Relayed { run, term, at, id, prerequisite, asks } = relayed;
@@ -186,7 +186,7 @@ impl Interpreter {
         self.waiting.push_back(Parcel::Answer { from: n, to: from, answer });
     }
 
-    /// The leader's host has answered to `n`.
+    /// Handles a response from the leader's host at host `n`.
     pub(super) fn answered(&mut self, n: u64, answer: Answer) {
         let now = self.now;
         let Answer { term, number, id, status } = answer;
@@ -205,7 +205,8 @@ impl Interpreter {
         }
     }
 
-    /// An entry is applied at `n`: its client hears of it, and those who wait for earlier leaders learn that they wait in vain.
+    /// Handles an applied entry at host `n`: completes its command, and releases the attempts of earlier terms for a
+    /// retry.
     pub(super) fn applied_entry(&mut self, n: u64, entry: &Entry) {
         self.end(n, entry.id.0, CommandStatus::Success);
         let host = self.hosts.get_mut(&n).expect("it applies");
@@ -220,7 +221,7 @@ impl Interpreter {
         }
     }
 
-    /// A snapshot that ends in `term` took the place of entries at `n`.
+    /// Handles a snapshot at host `n` whose last entry has `term`: times out the commands that it may contain.
     pub(super) fn skipped(&mut self, n: u64, term: Term) {
         let skipped = self.hosts[&n].asked.iter().filter(|(_, asked)| asked.attempt.skipped(term));
         for id in skipped.map(|(id, _)| *id).collect::<Vec<_>>() {

@@ -1,10 +1,10 @@
-//! Messages that nobody sent: `step` in the scripts.
+//! Forged messages, for the `step` command of the scripts.
 
 use pontoon_raft_core::*;
 
 use super::{link, number, replica};
 
-/// The message in `words`: `step A>B TERM WHAT`.
+/// Parses the message of a `step A>B TERM WHAT` command.
 pub(super) fn message(words: &[&str]) -> Message {
     let arg = |i: usize| number(words[i]);
     let (from, to) = link(words[1]);

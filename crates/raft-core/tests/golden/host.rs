@@ -1,4 +1,4 @@
-//! A replica's host: its disk, its state machine, and how it carries out what the core asks for.
+//! A replica's test host: its disk, its state machine and its `Ready` loop.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use pontoon_raft_core::*;
 use super::clients::Asked;
 use super::{Interpreter, Parcel, number, replica};
 
-/// A replica with what a store has around it.
+/// A replica, with the state that a store keeps for it.
 pub(super) struct Host {
     pub(super) group: Option<Group<MemLog>>,
     pub(super) log: MemLog,
@@ -15,28 +15,28 @@ pub(super) struct Host {
     pub(super) tickets: Vec<Ticket>,
     pub(super) hard_state: HardState,
     pub(super) durable: HardState,
-    /// The log's end if the power failed now.
+    /// The last index that would survive a power failure.
     pub(super) durable_last: LogIndex,
     pub(super) snapshot: SnapshotMeta,
     pub(super) applied: LogIndex,
     pub(super) role: (Role, Term, Option<ReplicaId>),
-    /// Commands whose clients wait here, as a store keeps them.
+    /// Commands with a client waiting at this host.
     pub(super) asked: BTreeMap<u128, Asked>,
-    /// What it has relayed to leaders elsewhere, and what others have relayed to it, in each of their lives.
+    /// The commands that this host has forwarded. `ledgers` records those forwarded to it, by sender and incarnation.
     pub(super) relay: relay::Relay,
     pub(super) ledgers: BTreeMap<(u64, u64), relay::Ledger>,
-    /// Which life this is, of all hosts' lives.
+    /// This host's incarnation number, unique across all hosts.
     pub(super) life: u64,
-    /// The term that was stored when it started; the highest there is if that is in doubt.
+    /// The stored term at startup, or the maximum term after a start in doubt.
     pub(super) restored: Term,
-    /// The latest term of which an entry was applied here.
+    /// The term of the last applied entry.
     pub(super) applied_term: Term,
-    /// It starts in doubt, until that is settled.
+    /// Whether the log tail may be lost. The replica starts in doubt until it has recovered.
     pub(super) doubt: bool,
 }
 
 impl Host {
-    /// The process ends, and what it had in memory.
+    /// Ends the process and drops its in-memory state.
     pub(super) fn die(&mut self) {
         self.group = None;
         self.tickets.clear();
@@ -128,7 +128,7 @@ impl Interpreter {
         }
     }
 
-    /// Carries out what all replicas ask for.
+    /// Processes every replica's `Ready` until none has pending work.
     pub(super) fn drive(&mut self) {
         for n in self.hosts.keys().copied().collect::<Vec<_>>() {
             self.hand_on(n);
@@ -165,7 +165,7 @@ impl Interpreter {
                 append.entries = Entries::Inline(host.log.entries(range, u64::MAX).unwrap());
             };
             let mut message = message;
-            // The persist below must be readable first.
+            // Write the batch first, so that this message's entries are readable.
             if let Some(persist) = &ready.persist
                 && !host.tickets.contains(&persist.ticket)
             {

@@ -1,37 +1,62 @@
 //! The commands of the golden scripts.
 //!
 //! ```text
-//! cluster N [learners=M] [joining=K]                  N voters, M learners, K replicas that know nobody
-//!     quiesce=MS lease=MARGIN nopv nocq               when to fall silent; leases; no pre-vote; no check-quorum
-//!     brief                                           leases that rest on brief promises
-//!     align                                           heartbeats when a multiple of their interval is reached
-//!     standin                                         who reaches all leads instead of who does not
-//!     append=BYTES inflight=N window=BYTES uncommitted=BYTES   bounds          priority=N:P   of one replica
-//! at MS               the time is now MS              tick N       replica N is told the time
-//! run MS              time passes; every deadline is kept, every message delivered
-//! campaign N          N takes leadership              timeout N    time passes until N's deadline; N is told
-//! propose N ID..      commands                        prereq N ID P  a command that needs P before it
-//! read N CONTEXT      a read index                    transfer N M | transfer N best
-//! change N +4 ~5 -2   add voter, learner; remove      joint N ..   the same, to stay      leave N
-//! add N M | kick N M  a server, with its phases       phases N     of the servers that are added or removed
-//! timer N [MS]        the election timer              compact N I  entries before I are dropped
-//! limit N FLOOR       how far it may compact          credit N M BYTES|none   what the transport takes for M
-//! ask N ID[:P]..      clients of N's host: it proposes, or passes the command to the leader's host, and waits for the id; after P
-//! impatient N ID      the client waits no longer
-//! hold N | release N  N's disk hangs | syncs all      crash N      what N did not sync is lost; N starts again
-//! stop N | start N    a clean stop                    lost N       N's host saw the leader's store die
-//! tear N [I TERM VOTE]   N starts again in doubt; its disk has lost what is behind I, and knows TERM and VOTE (0: none)
-//! unanswered N        N's host got no answer of the leader's
-//! wake N              unreachable N M                 fail N       N's disk fails
-//! rest N              N has started and waits until it is needed     seek N    it is
-//! unlink N M          N has no connection to M        link N M     it stands again
-//! cut A>B             messages are lost               mend         isolate N
-//! clog A>B            appends wait, all else arrives  unclog A>B   says how many did, and delivers them
-//! deliver A>B         what waits on the link          drop A>B     is lost           deliver   what waits now
-//! repeat A>B          delivered, and still waiting    late A>B     the newest first
-//! settle              delivers until nothing waits    status N..
-//! quiet CMD           without the trace               commands CMD   with what concerns clients' commands only
-//! step A>B TERM WHAT  a forged message: hb R C, app P T C I@T.., acc I, vote I T
+//! cluster N [learners=M] [joining=K]   N voters, M learners, K replicas with an empty configuration; options:
+//!     quiesce=MS                 quiesce after MS idle milliseconds
+//!     lease=MARGIN | brief       leader leases | short leader leases
+//!     nopv | nocq                disable pre-vote | check-quorum
+//!     align                      send heartbeats at multiples of their interval
+//!     standin                    transfer leadership around a partial partition
+//!     priority=N:P               give replica N the election priority P
+//!     append=BYTES inflight=N window=BYTES uncommitted=BYTES   size limits
+//!
+//! at MS                  set the clock to MS
+//! tick N                 tick replica N
+//! run MS                 advance the clock by MS, firing every timer and delivering every message
+//! timeout N              advance the clock to N's deadline and tick N
+//!
+//! campaign N             force an election
+//! resign N               step down
+//! propose N ID..         propose commands
+//! prereq N ID P          propose a command with the prerequisite P
+//! read N CONTEXT         request a read index
+//! transfer N M|best      transfer leadership
+//! change N +4 ~5 -2      add a voter, add a learner, remove a member
+//! joint N .. | leave N   like change, but stay in the joint configuration | leave it
+//! add N M | kick N M     add | remove server M in phases
+//! phases N               print the phases of pending additions and removals
+//! timer N [MS]           print or change the election timeout
+//! compact N I            compact the entries before I
+//! limit N FLOOR          print the compaction limit
+//! credit N M BYTES|none  set N's flow-control credit for M
+//! ask N ID[:P]..         submit client commands at N's host, which proposes or forwards them; P is a prerequisite
+//! impatient N ID         time out the client that waits for ID
+//!
+//! hold N | release N     hang N's disk | sync all pending writes
+//! fail N                 fail N's disk
+//! crash N                restart N, losing its unsynced writes
+//! stop N | start N       stop N cleanly | start N
+//! tear N [I TERM VOTE]   restart N in doubt: its log ends at I, and it has stored TERM and VOTE (0: no vote)
+//! lost N                 report to N that the leader's store died
+//! unanswered N           report to N that the leader's host does not respond
+//! unreachable N M        report to N that messages to M were lost
+//! wake N                 wake a quiesced replica
+//! rest N | seek N        suspend N's election timer | resume it and campaign
+//!
+//! unlink N M | link N M  report that N is disconnected from M | reconnected
+//! cut A>B | isolate N    drop future messages from A to B | from and to N
+//! mend                   undo every cut and isolate
+//! clog A>B | unclog A>B  delay appends but no other messages | print their number and deliver them
+//! deliver A>B | deliver  deliver the messages that are queued now on one link | on all links
+//! drop A>B               drop the queued messages
+//! repeat A>B             deliver the queued messages and keep a duplicate of each
+//! late A>B               deliver the queued messages in reverse order
+//! settle                 deliver messages until none is queued
+//! step A>B TERM WHAT     deliver a forged message: hb R C, app P T C I@T.., acc I, vote I T
+//!
+//! status N..             print the status
+//! quiet CMD              run CMD without a trace
+//! commands CMD           run CMD and trace only the events of client commands
 //! ```
 
 mod clients;
@@ -45,17 +70,17 @@ use clients::{Answer, Relayed};
 use host::Host;
 use pontoon_raft_core::*;
 
-/// What travels between two stores.
+/// A message between two stores.
 #[derive(Clone)]
 enum Parcel {
     Core(Message),
-    /// A host passes a command to the leader that it knows of, or asks about one.
+    /// A command forwarded to the presumed leader, or a query about one.
     Command {
         from: u64,
         to: u64,
         relayed: Relayed,
     },
-    /// What that one's host says of it.
+    /// The response of the leader's host.
     Answer {
         from: u64,
         to: u64,
@@ -88,13 +113,13 @@ pub(crate) struct Interpreter {
     priorities: BTreeMap<u64, u32>,
     waiting: VecDeque<Parcel>,
     cut: BTreeSet<(u64, u64)>,
-    /// The appends that wait where the log's lane is slow.
+    /// The appends that `clog` has delayed, by link.
     clogged: BTreeMap<(u64, u64), Vec<Parcel>>,
-    /// Who has no connection to whom.
+    /// The (from, to) pairs of stores that are disconnected.
     unlinked: BTreeSet<(u64, u64)>,
     lives: u64,
     trace: String,
-    /// What of the last line's trace is about clients' commands.
+    /// The client-command events in the trace of the current script line.
     told: String,
 }
 
@@ -135,7 +160,7 @@ impl Interpreter {
         writeln!(self.trace, "{line}").unwrap();
     }
 
-    /// Says something about a client's command.
+    /// Traces an event of a client command.
     fn tell(&mut self, line: &str) {
         writeln!(self.told, "{line}").unwrap();
         self.say(line);
@@ -380,7 +405,7 @@ impl Interpreter {
         }
     }
 
-    /// Delivers until nothing waits.
+    /// Delivers messages until none is queued.
     fn settle(&mut self) {
         for _ in 0..1000 {
             self.drive();
