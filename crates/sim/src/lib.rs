@@ -1,9 +1,9 @@
-//! Development only: every schedule of a small group, many seeds of large ones, and a linearizability checker.
+//! Test tools: a model checker and a deterministic simulation for the Raft core, and a linearizability checker.
 //!
-//! - [`explore`](mod@explore) visits all states of small groups of the real core.
-//! - [`raft`] lets many groups on a few stores live through bad weather that comes from one seed.
-//! - [`mutations`] are known mistakes that the explorer must find.
-//! - [`linearizability`] decides whether what clients saw can be explained.
+//! - [`explore`](mod@explore) is the model checker. It visits all states of small groups that run the real core.
+//! - [`raft`] simulates many groups on a few stores, with random faults derived from one seed.
+//! - [`mutations`] defines the mutants of the core that the model checker must detect.
+//! - [`linearizability`] checks whether a history of client operations is linearizable.
 pub mod explore;
 pub mod linearizability;
 pub mod mutations;

@@ -1,19 +1,20 @@
-//! Known mistakes, to be made on purpose: if the explorer does not find one of them, it has a hole.
+//! Mutation testing for the model checker: deliberate bugs in the core. A mutant that survives shows a gap in the
+//! models or the invariants.
 //!
-//! Each file in `crates/sim/mutations` is one mistake: its story, the properties of which it breaks one, the model that
-//! finds it, and the text to replace in the sources of the core. `pontoon-mutants` makes them one by one in a copy of the
-//! sources; a test checks that each still fits.
+//! Each file in `crates/sim/mutations` defines one mutation: a description, the invariants of which it violates at
+//! least one, the model that detects it, and text replacements in the core's sources. `pontoon-mutants` applies them
+//! one at a time to a copy of the sources, and a test checks that each still applies.
 //!
 //! ```text
-//! Why it is wrong, in a few lines.
+//! A short description of the bug.
 //!
-//! breaks: one of these, or that
-//! model: the model of the explorer that finds it
+//! breaks: an invariant, another invariant
+//! model: the model that detects the bug
 //! file: crates/raft-core/src/…
 //! --- before
-//! text that occurs once
+//! text that occurs exactly once
 //! --- after
-//! what takes its place
+//! the replacement
 //! --- file another/file.rs        (optional; for the edits that follow)
 //! --- before
 //! …
@@ -26,45 +27,45 @@ use std::{fmt, fs, io};
 /// One replacement.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Edit {
-    /// In which file, from the root of the repository.
+    /// The file's path, relative to the repository root.
     pub file: String,
-    /// What must occur there exactly once.
+    /// The text to replace, which must occur exactly once.
     pub before: String,
-    /// What takes its place.
+    /// The replacement.
     pub after: String,
 }
 
-/// One mistake.
+/// One deliberate bug.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Mutation {
-    /// The name of its file.
+    /// The mutation's file name, without the extension.
     pub name: String,
-    /// Why it is wrong.
+    /// A description of the bug.
     pub story: String,
-    /// The properties of which it breaks one.
+    /// The invariants of which the mutant violates at least one.
     pub breaks: Vec<String>,
-    /// The model that finds it.
+    /// The model that detects the mutant.
     pub model: String,
     /// The replacements.
     pub edits: Vec<Edit>,
 }
 
-/// A mutation cannot be read, or does not fit.
+/// A mutation cannot be read or no longer applies.
 #[derive(Debug)]
 pub enum MutationError {
     /// A file cannot be read or written.
     Io(PathBuf, io::Error),
-    /// The mutation is not written as it should be.
+    /// The mutation file has a syntax error.
     Malformed(String, &'static str),
-    /// The sources have changed: the mutation must follow them.
+    /// The text to replace does not occur exactly once. The mutation must be updated to match the sources.
     Misfit {
-        /// Which mutation.
+        /// The mutation's name.
         name: String,
-        /// Which file.
+        /// The source file.
         file: String,
-        /// What should occur once.
+        /// The text to replace.
         before: String,
-        /// How often it does.
+        /// The number of occurrences.
         found: usize,
     },
 }
@@ -85,10 +86,10 @@ impl fmt::Display for MutationError {
 
 impl std::error::Error for MutationError {}
 
-/// All mutations of the repository at `root`, by name.
+/// Loads all mutations of the repository at `root`, sorted by name.
 ///
 /// # Errors
-/// One of them cannot be read.
+/// A mutation file is unreadable or malformed.
 pub fn all(root: &Path) -> Result<Vec<Mutation>, MutationError> {
     let directory = root.join("crates/sim/mutations");
     let io = |error| MutationError::Io(directory.clone(), error);
@@ -164,15 +165,15 @@ impl Mutation {
     /// Checks that every text to replace occurs exactly once below `root`.
     ///
     /// # Errors
-    /// One does not.
+    /// A file is unreadable, or a text does not occur exactly once.
     pub fn fits(&self, root: &Path) -> Result<(), MutationError> {
         self.edits.iter().try_for_each(|edit| self.edited(root, edit).map(drop))
     }
 
-    /// Makes the mistake in the sources below `root`, which should be a copy.
+    /// Applies the mutation to the sources below `root`, which should be a copy.
     ///
     /// # Errors
-    /// It does not fit.
+    /// A file cannot be read or written, or a text does not occur exactly once.
     pub fn apply(&self, root: &Path) -> Result<(), MutationError> {
         for edit in &self.edits {
             let text = self.edited(root, edit)?;

@@ -1,4 +1,4 @@
-//! The simulation and what it finds. One program for all of them: each further one would be compiled and linked with everything again.
+//! The crate's integration tests. They share one binary, because each additional binary costs compile and link time.
 
 mod explore;
 mod linearizability;

@@ -1,8 +1,8 @@
-//! The smallest models, each to its end. `pontoon-explore` runs all of them.
+//! Exhaustive searches of the smallest models. `pontoon-explore` runs all models.
 
 use pontoon_sim::explore::{Limits, MODELS, Model, Order, exhaustible, explore, model};
 
-/// Visits every state of the model with bounds that make it small.
+/// Searches the named model exhaustively, after `shrink` has reduced its bounds.
 fn all_states(name: &str, shrink: impl FnOnce(&mut Model)) -> pontoon_sim::explore::Report {
     let mut model = *model(name).unwrap();
     shrink(&mut model);
@@ -35,7 +35,7 @@ fn order_makes_no_difference() {
     model.term_max = 1;
     let [breadth, depth] = [Order::Breadth, Order::Depth]
         .map(|order| explore(&model, order, Limits::NONE).unwrap_or_else(|found| panic!("{found}")));
-    // How many states are covered by others depends on which comes first; what is found does not.
+    // The number of subsumed states depends on the search order, but the findings do not.
     assert_eq!((breadth.complete, depth.complete), (true, true));
     assert_eq!(
         (breadth.committed_max, breadth.leaders_max),
@@ -45,7 +45,7 @@ fn order_makes_no_difference() {
     assert!(breadth.depth <= depth.depth, "breadth first goes the shortest ways");
 }
 
-/// Every state of the smallest of the bounded models; `pontoon-explore --exhaust` sees all of them whole.
+/// Searches the smallest of the reduced models exhaustively. `pontoon-explore --exhaust` searches all of them.
 #[test]
 fn bounded_models_are_exhausted() {
     let bounded: Vec<Model> = MODELS.iter().filter_map(exhaustible).collect();

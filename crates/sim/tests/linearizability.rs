@@ -1,4 +1,4 @@
-//! The checker against histories that are known to be right or wrong.
+//! Tests the checker on histories with a known verdict.
 
 use std::sync::Arc;
 
@@ -100,7 +100,7 @@ fn stale_read_is_rejected() {
 
 #[test]
 fn reads_that_run_backwards_are_rejected() {
-    // The write is still open, so each read alone would be fine.
+    // The write is still in flight, so each read alone would be valid.
     rejects(&[put(1, 0, 1, 1), put(1, 10, 20, 2), get(2, 11, 12, Some(2)), get(3, 13, 14, Some(1))]);
 }
 
@@ -142,7 +142,7 @@ fn unknown_write_may_take_effect_late_or_never() {
     accepts(&[put(1, 0, 1, 1), lost.clone(), get(2, 4, 5, Some(1)), get(2, 100, 101, Some(1))]);
     accepts(&[put(1, 0, 1, 1), lost.clone(), get(2, 4, 5, Some(1)), get(2, 100, 101, Some(2))]);
     accepts(&[put(1, 0, 1, 1), lost.clone(), put(2, 4, 5, 3), get(2, 6, 7, Some(2))]);
-    // But not twice, and not before it was called.
+    // It cannot take effect twice, or before it was invoked.
     rejects(&[put(1, 0, 1, 1), lost.clone(), get(2, 4, 5, Some(2)), put(2, 6, 7, 3), get(2, 8, 9, Some(2))]);
     rejects(&[put(1, 0, 1, 1), get(2, 2, 3, Some(2)), unknown(1, 4, Action::Put(2))]);
 }
@@ -155,7 +155,7 @@ fn unknown_delete_and_unknown_transaction() {
     let swap = unknown(1, 2, Action::Cas(Compare::Value(1), 2));
     accepts(&[put(1, 0, 1, 1), swap.clone(), get(2, 3, 4, Some(2))]);
     rejects(&[put(1, 0, 1, 5), swap.clone(), get(2, 3, 4, Some(2))]);
-    // A chain of unknown operations, of which only the last is seen.
+    // A chain of unknown operations, of which only the last is observed.
     let second = unknown(3, 2, Action::Cas(Compare::Value(2), 3));
     accepts(&[put(1, 0, 1, 1), swap.clone(), second.clone(), get(2, 3, 4, Some(3))]);
     rejects(&[put(1, 0, 1, 1), second, get(2, 3, 4, Some(3))]);
@@ -175,7 +175,7 @@ fn swap_on_the_revision_of_an_unknown_write() {
     accepts(&[first.clone(), lost.clone(), read.clone(), swap(12, written)]);
     rejects(&[first.clone(), lost.clone(), read.clone(), swap(11, written)]);
     rejects(&[first.clone(), lost.clone(), read, swap(12, seen(Some((2, 12))))]);
-    // Nobody read it before: any revision after the first write may be its own.
+    // Without a preceding read, the unknown write may have any revision after the first write's.
     accepts(&[first.clone(), lost.clone(), swap(11, written)]);
     accepts(&[first.clone(), lost.clone(), swap(11, seen(Some((2, 12))))]);
     rejects(&[first, lost, swap(10, seen(Some((1, 10))))]);
@@ -223,7 +223,7 @@ fn limits_give_undecided() {
     assert!(matches!(report.verdict, Verdict::Undecided(_)), "{report}");
 }
 
-/// A long history of overlapping operations with one stale read in it: the window shows the two writes and the read.
+/// In a long history of overlapping operations with one stale read, the counterexample is the two writes and the read.
 #[test]
 fn window_of_a_stale_read_is_small() {
     let mut history = Vec::new();
@@ -265,7 +265,7 @@ fn revision_rules() {
     assert!(matches!(only(&backwards, &[]), RevisionViolation::Backwards { .. }));
     let old_read = [on("a", put_at(1, 0, 1, 1, 5)), on("b", get_at(2, 2, 3, None, 4))];
     assert!(matches!(only(&old_read, &[]), RevisionViolation::Backwards { .. }));
-    // A serializable read may be old, but at its revision it must be whole.
+    // A serializable read may be stale, but must include every write up to its revision.
     let missed = on("a", get_at(9, 20, 21, None, 3));
     assert!(matches!(only(&good, &[missed]), RevisionViolation::Missed { write: Some(_), .. }));
     let invented = on("c", get_at(9, 20, 21, Some((77, 3)), 3));
@@ -275,7 +275,7 @@ fn revision_rules() {
     assert!(matches!(only(&lost, &two), RevisionViolation::TwoValues { revision: 3, .. }));
 }
 
-/// 200,000 operations of 64 clients over 500 keys, with operations that never were answered.
+/// 200,000 operations of 64 clients over 500 keys, some with an unknown outcome.
 #[test]
 fn long_histories_are_quick() {
     let mut history = Vec::new();
@@ -287,7 +287,7 @@ fn long_histories_are_quick() {
         let key = (random >> 33) as usize % state.len();
         let name = format!("k{key}");
         let client = u32::try_from(step % 64).unwrap();
-        // All 64 clients overlap, and each operation takes effect in the middle of its time.
+        // All 64 clients overlap, and each operation takes effect in the middle of its interval.
         let (call, at) = (step * 10, step * 10 + 640);
         let operation = if random >> 63 == 0 {
             revision += 1;

@@ -1,4 +1,4 @@
-//! The checker against a brute-force second version, over random histories.
+//! Tests the checker against a brute-force reference implementation, on random histories.
 
 use std::sync::Arc;
 
@@ -8,16 +8,16 @@ use pontoon_sim::linearizability::{
 };
 use proptest::prelude::*;
 
-/// What an operation of a generated history is made from.
+/// The random parameters of one generated operation.
 #[derive(Clone, Debug)]
 struct Step {
     kind: u8,
-    /// Which earlier value or revision a transaction compares with.
+    /// Selects the earlier value or revision that a transaction compares with.
     pick: u8,
-    /// How far the call reaches back and the answer forward from the moment of effect.
+    /// The time from the invocation to the linearization point; `after` is the time from there to the response.
     before: u64,
     after: u64,
-    /// Unknown outcome: it took effect (1), it did not (2), or it was answered.
+    /// 1: no response, but it took effect. 2: no response and no effect. Otherwise: completed.
     fate: u8,
 }
 
@@ -26,7 +26,7 @@ fn step() -> impl Strategy<Value = Step> {
         .prop_map(|(kind, pick, before, after, fate)| Step { kind, pick, before, after, fate })
 }
 
-/// Runs the steps one after the other and gives each a random time around its effect.
+/// Executes the steps sequentially, and gives each operation a random interval around its linearization point.
 fn execute(steps: &[Step], with_revisions: bool) -> Vec<KvOperation> {
     let mut value: Option<(u64, u64)> = None;
     let mut revision = 1;
@@ -83,7 +83,7 @@ fn execute(steps: &[Step], with_revisions: bool) -> Vec<KvOperation> {
     history
 }
 
-/// Changes something that a client saw.
+/// Corrupts one response in the history.
 fn mutate(history: &mut [KvOperation], which: usize, change: u64) {
     let count = history.len();
     if count == 0 {
@@ -107,7 +107,7 @@ fn mutate(history: &mut [KvOperation], which: usize, change: u64) {
     }
 }
 
-/// Tries every order: no memory, no ranks, no shortcuts.
+/// Tries every order, without memoization or pruning.
 fn brute_force<M: Model>(model: &M, operations: &[&Operation<M::Input, M::Output>]) -> bool {
     fn go<M: Model>(model: &M, left: &[&Operation<M::Input, M::Output>], state: &M::State) -> bool {
         if left.iter().all(|operation| operation.completion.is_none()) {
@@ -129,7 +129,7 @@ fn brute_force<M: Model>(model: &M, operations: &[&Operation<M::Input, M::Output
     go(model, operations, &model.initial())
 }
 
-/// Whether the order the search gives is one: respects time, and the model accepts it.
+/// Whether `order` is a valid linearization: it respects real time, and the model accepts it.
 fn witness_holds<M: Model>(
     model: &M,
     operations: &[&Operation<M::Input, M::Output>],
@@ -156,7 +156,7 @@ fn models() -> [KvModel; 2] {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 1_000, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// What one execution produced is accepted, however the calls overlap, and the witness is an order.
+    /// The history of a real execution is accepted with a valid witness, however the calls overlap.
     #[test]
     fn real_executions_are_accepted(steps in prop::collection::vec(step(), 0..60), with_revisions: bool) {
         let history = execute(&steps, with_revisions);
@@ -169,7 +169,7 @@ proptest! {
         }
     }
 
-    /// Whatever is changed in a small history, the search says what brute force says.
+    /// The search agrees with brute force on small, randomly corrupted histories.
     #[test]
     fn agrees_with_brute_force(
         steps in prop::collection::vec(step(), 0..8),

@@ -1,5 +1,5 @@
-//! Every known mistake can still be made: the sources have not moved on without it. (Whether the explorer finds them is
-//! asked by `pontoon-mutants`, which takes minutes.)
+//! Checks that every mutation still applies to the current sources. `pontoon-mutants`, which takes minutes, checks that
+//! the model checker detects them.
 
 use std::path::Path;
 

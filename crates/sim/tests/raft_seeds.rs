@@ -1,11 +1,12 @@
-//! Seeds of the simulation; every failure names the command that replays it. CI runs 2,000 of them in a release build
-//! (`pontoon-seeds`), `just soak` as many as time allows.
+//! Runs simulation seeds; each failure prints the command that replays it. CI runs 2,000 seeds in a release build
+//! (`pontoon-seeds`), and `just soak` runs as many as time allows.
 
 use std::collections::BTreeSet;
 
 use pontoon_sim::raft::run;
 
-/// The first seeds: debug builds are slow. Among them are twelve with several groups, two of these with hundreds.
+/// The number of seeds, kept low because debug builds are slow. Twelve of them have several groups, two of those
+/// hundreds.
 const SEEDS: u64 = 48;
 
 #[test]
@@ -35,7 +36,7 @@ fn seeds() {
     assert!(weather.is_empty(), "the weather is too good: no {weather:?}");
 }
 
-/// What must have happened in some of the seeds.
+/// The faults and events that must each occur in at least one seed.
 const KINDS: [&str; 16] = [
     "power cuts",
     "torn records",
@@ -66,7 +67,7 @@ fn a_crowd() {
 /// A seed with more than a hundred groups.
 const CROWD: u64 = 19;
 
-/// One seed, run twice, does the same: not only in the end, but event by event.
+/// Two runs of one seed are identical, event by event.
 #[test]
 fn one_seed_is_one_story() {
     for seed in [3, 1_000_003, 77] {
@@ -79,8 +80,8 @@ fn one_seed_is_one_story() {
     }
 }
 
-/// Seeds that once found something, and what. They run for ever. (A change of the simulation gives them other stories; what they
-/// found is kept by the golden scripts of `pontoon-raft-core`, the explorer's models and the invariants, as told here.)
+/// Regression seeds, each with the bug that it exposed. A change to the simulation changes what a seed does, so the
+/// golden scripts of `pontoon-raft-core`, the models and the invariants named here also cover these bugs.
 const STORIES: [(&[u64], &str); 9] = [
     (
         &[31, 88, 199],

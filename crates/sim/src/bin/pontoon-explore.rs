@@ -1,4 +1,4 @@
-//! Searches all schedules of small groups for one that breaks a property. See `pontoon_sim::explore`.
+//! Command line for the model checker; see `pontoon_sim::explore`.
 #![allow(clippy::print_stdout, reason = "a command line program reports on standard output")]
 
 use std::process::ExitCode;
@@ -7,36 +7,37 @@ use std::time::{Duration, Instant};
 use clap::{Parser, ValueEnum};
 use pontoon_sim::explore::{Limits, MODELS, Model, Order, exhaustible, explore, model};
 
-/// Searches all schedules of small groups of the real consensus core for one that breaks a property.
+/// Model-checks the real Raft core: searches all schedules of small groups for an invariant violation.
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// Which models; all if none is named.
+    /// The models to check; all if none is given.
     models: Vec<String>,
-    /// Lists the models and ends.
+    /// List the models and exit.
     #[arg(long)]
     list: bool,
-    /// Ends the search of a model after so many states.
+    /// Stop searching a model after this many states.
     #[arg(long, default_value_t = u64::MAX)]
     states_max: u64,
-    /// Ends the search of a model after so many seconds.
+    /// Stop searching a model after this many seconds.
     #[arg(long)]
     seconds_max: Option<u64>,
-    /// Changes a bound of every model named, for example crashes=2 or term_max=3. May be repeated.
+    /// Override a bound of every selected model, for example crashes=2 or term_max=3. May be repeated.
     #[arg(long = "bound", value_name = "NAME=NUMBER")]
     bounds: Vec<String>,
-    /// Bounds each model so that it is seen whole, within a minute or so; those that cannot be are left out. Fails if one is not.
+    /// Reduce each model's bounds so that an exhaustive search takes about a minute, and skip models that cannot be
+    /// reduced. Fails if a search is incomplete.
     #[arg(long)]
     exhaust: bool,
-    /// Which state is looked at next.
+    /// The search order.
     #[arg(long, value_enum, default_value_t = Way::Depth)]
     order: Way,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Way {
-    /// Shortest counterexamples, much memory.
+    /// Breadth-first: finds the shortest counterexamples, but needs more memory.
     Breadth,
-    /// Little memory.
+    /// Depth-first: needs little memory.
     Depth,
 }
 

@@ -1,9 +1,10 @@
-//! A model of a large cluster: what its keyspaces cost each store at rest, when a store dies, and when all start anew, and what of that
-//! exceeds its limit first.
+//! A capacity model of a large cluster. Estimates the cost of idle keyspaces, of a store failure and of a cold start,
+//! and reports which limit is reached first.
 //!
-//! Each store is a number of cores that take pieces of work in turn. What a piece costs is an argument: the defaults
-//! are what `pontoon-torture scale` measured with 100,000 keyspaces on three stores, but for the registry's checkpoint and the pace of
-//! moves, which are estimates. Disks and networks are in it only where replicas move: idle keyspaces need little of either.
+//! Each store is modelled as a pool of CPU cores that run tasks in order. The task costs are arguments. Their defaults
+//! were measured by `pontoon-torture scale` with 100,000 keyspaces on three stores, except for the registry checkpoint
+//! and the replica move rate, which are estimates. Disk and network enter only through the move rate, because idle
+//! keyspaces need little of either.
 #![allow(clippy::print_stdout, reason = "a command line program reports on standard output")]
 
 use std::cmp::Reverse;
@@ -12,11 +13,12 @@ use std::collections::BinaryHeap;
 use clap::Parser;
 use pontoon_sim::raft::rng::Rng;
 
-/// Groups that a store tells of a dead leader at a time, and how often (`node/src/waking.rs`).
+/// The number of groups that a store notifies of a dead leader per batch; `TOLD_EVERY_US` is the interval between
+/// batches (`node/src/waking.rs`).
 const TOLD_AT_ONCE: usize = 64;
 const TOLD_EVERY_US: u64 = 10_000;
 
-/// Plays a store's death and a cold start in a cluster of many keyspaces, and tells which limit is met first.
+/// Models a store failure and a cold start in a cluster of many keyspaces, and reports which limit is reached first.
 #[derive(Debug, Parser)]
 struct Arguments {
     #[arg(long, default_value_t = 30)]
@@ -25,38 +27,38 @@ struct Arguments {
     keyspaces: usize,
     #[arg(long, default_value_t = 3)]
     replicas: usize,
-    /// Cores of each store.
+    /// CPU cores per store.
     #[arg(long, default_value_t = 8)]
     cores: usize,
-    /// Memory of each store for idle keyspaces, in MiB.
+    /// Memory per store that is available for idle keyspaces, in MiB.
     #[arg(long, default_value_t = 16_384)]
     memory_mib: usize,
     /// Memory of an idle replica, in bytes.
     #[arg(long, default_value_t = 6_000)]
     replica_bytes: usize,
-    /// Memory of what every store knows of each keyspace, in bytes.
+    /// Memory of a keyspace's registry record, which every store holds, in bytes.
     #[arg(long, default_value_t = 750)]
     record_bytes: usize,
-    /// Processor time of an election on each store that takes part, in microseconds.
+    /// CPU time of an election on each participating store, in microseconds.
     #[arg(long, default_value_t = 60)]
     election_us: u64,
-    /// Processor time of opening a replica, in microseconds.
+    /// CPU time to open a replica, in microseconds.
     #[arg(long, default_value_t = 80)]
     open_us: u64,
-    /// Keyspaces that are made in a second: the registry's group decides on all of them.
+    /// Keyspaces created per second in the whole cluster; every creation goes through the registry's Raft group.
     #[arg(long, default_value_t = 8_000)]
     made_a_second: usize,
-    /// Replicas that move to another store in a second, in the whole cluster.
+    /// Replicas moved per second in the whole cluster.
     #[arg(long, default_value_t = 50)]
     moved_a_second: usize,
-    /// Processor time of the registry's checkpoint for each keyspace, in nanoseconds. Nothing in the registry changes meanwhile.
+    /// CPU time per keyspace of a registry checkpoint, in nanoseconds. The checkpoint blocks registry updates.
     #[arg(long, default_value_t = 1_000)]
     checkpoint_ns: u64,
     #[arg(long, default_value_t = 1)]
     seed: u64,
 }
 
-/// The cores of one store, by when they are free.
+/// One store's CPU cores, as a min-heap of the times at which they become free.
 struct Store(BinaryHeap<Reverse<u64>>);
 
 impl Store {
@@ -64,7 +66,7 @@ impl Store {
         Self((0..cores.max(1)).map(|_| Reverse(0)).collect())
     }
 
-    /// Does a piece of work that comes at `at`; when it is done.
+    /// Runs a task that arrives at `at` on the first free core. Returns its completion time.
     fn work(&mut self, at: u64, takes: u64) -> u64 {
         let Reverse(free) = self.0.pop().unwrap_or_default();
         let done = free.max(at) + takes;
@@ -72,13 +74,13 @@ impl Store {
         done
     }
 
-    /// When all is done.
+    /// The time at which all tasks have completed.
     fn idle_at(&self) -> u64 {
         self.0.iter().map(|Reverse(at)| *at).max().unwrap_or_default()
     }
 }
 
-/// The stores of a keyspace's replicas; the first one leads.
+/// Picks the stores for a keyspace's replicas. The first is the leader.
 fn place(rng: &mut Rng, arguments: &Arguments) -> Vec<usize> {
     let mut places: Vec<usize> = Vec::with_capacity(arguments.replicas);
     while places.len() < arguments.replicas.min(arguments.stores) {
@@ -90,13 +92,13 @@ fn place(rng: &mut Rng, arguments: &Arguments) -> Vec<usize> {
     places
 }
 
-/// The first store dies: the others elect leaders for what it led. Returns when the last of these keyspaces has one.
+/// Fails store 0. Returns the time at which all keyspaces that it led have a new leader.
 fn one_dies(arguments: &Arguments, groups: &[Vec<usize>]) -> u64 {
     let mut stores: Vec<_> = (0..arguments.stores).map(|_| Store::new(arguments.cores)).collect();
     let mut told = vec![0; arguments.stores];
     let orphans = groups.iter().filter(|places| places[0] == 0);
     let elected = orphans.map(|places| {
-        // Whoever is told first stands, and the others vote.
+        // The replica that is notified first campaigns, and the others vote.
         let others = &places[1..];
         let first = others.iter().copied().min_by_key(|store| told[*store]).unwrap_or_default();
         others.iter().for_each(|store| told[*store] += 1);
@@ -106,7 +108,7 @@ fn one_dies(arguments: &Arguments, groups: &[Vec<usize>]) -> u64 {
     elected.max().unwrap_or_default()
 }
 
-/// All stores start at once. Returns when the last keyspace has a leader.
+/// Starts all stores at once. Returns the time at which all keyspaces have a leader.
 fn all_start(arguments: &Arguments, groups: &[Vec<usize>]) -> u64 {
     let mut stores: Vec<_> = (0..arguments.stores).map(|_| Store::new(arguments.cores)).collect();
     for places in groups {
@@ -122,7 +124,7 @@ fn all_start(arguments: &Arguments, groups: &[Vec<usize>]) -> u64 {
     elected.max().unwrap_or_default()
 }
 
-/// Something that grows with the keyspaces, and what it should not exceed.
+/// A cost that grows with the number of keyspaces, and its limit.
 struct Cost {
     what: &'static str,
     unit: &'static str,
@@ -178,7 +180,7 @@ fn main() {
     println!("| | | limit | met with so many keyspaces |\n|---|---|---|---|");
     for cost in &costs {
         let Cost { what, unit, figure, limit } = cost;
-        // All of these grow with the number of keyspaces.
+        // Extrapolate linearly in the number of keyspaces.
         let enough = arguments.keyspaces as f64 / part(cost).max(1e-9);
         println!("| {what} | {figure:.1} {unit} | {limit} {unit} | {:.1} million |", enough / 1e6);
     }

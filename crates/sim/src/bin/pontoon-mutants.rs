@@ -1,6 +1,6 @@
-//! Makes each known mistake in a copy of the sources, and demands that the explorer finds it.
+//! Mutation testing: applies each mutation to a copy of the sources and requires the model checker to detect it.
 //!
-//! See `crates/sim/src/mutations.rs` for what a mutation is.
+//! `crates/sim/src/mutations.rs` describes the mutation files.
 #![allow(clippy::print_stdout, reason = "a command line program reports on standard output")]
 
 use std::path::{Path, PathBuf};
@@ -11,21 +11,21 @@ use std::{env, fs, io};
 use clap::Parser;
 use pontoon_sim::mutations::{self, Mutation};
 
-/// Makes each known mistake in a copy of the core, and demands that the explorer finds it.
+/// Applies each mutation to a copy of the Raft core and requires the model checker (pontoon-explore) to detect it.
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// Which mutations; all if none is named.
+    /// The mutations to test; all if none is given.
     mutations: Vec<String>,
-    /// The repository.
+    /// The repository root.
     #[arg(long, default_value = ".")]
     root: PathBuf,
-    /// Where the copy and what is built from it goes; kept, so that the next run is faster.
+    /// The directory for the source copy and its build output. It is kept to speed up the next run.
     #[arg(long, default_value = "target/mutants")]
     work: PathBuf,
-    /// A mutation that is not found within so many states has survived.
+    /// A mutant survives if it is not detected within this many states.
     #[arg(long, default_value_t = 1_500_000)]
     states_max: u64,
-    /// How many seeds of the simulation are tried as well, to see whether it finds the mistake too.
+    /// The number of simulation seeds to run as well, to report whether the simulation also detects the mutant.
     #[arg(long, default_value_t = 300)]
     seeds: u64,
 }
@@ -63,7 +63,7 @@ fn run(arguments: &Arguments) -> Result<usize, Error> {
         copy_sources(&arguments.root, &tree)?;
         mutation.apply(&tree)?;
         let binaries = build(&tree, &arguments.work.join("build"))?;
-        // The shortest way first; if there are too many short ones, a long one will do.
+        // Search breadth-first for the shortest counterexample. If that finds none, try depth-first.
         let mut explored = explore(&binaries, mutation, "breadth", arguments.states_max)?;
         if explored.status.success() {
             explored = explore(&binaries, mutation, "depth", arguments.states_max)?;
@@ -95,7 +95,7 @@ fn explore(binaries: &Path, mutation: &Mutation, order: &str, states_max: u64) -
         .output()
 }
 
-/// How the explorer found the mistake: by one of the properties that it breaks.
+/// The model checker's summary line, if it detected the mutant through one of the expected invariants.
 fn verdict(mutation: &Mutation, explored: &Output) -> Option<String> {
     if explored.status.code() != Some(1) {
         return None;
@@ -116,7 +116,7 @@ fn first_failure(simulated: &Output) -> String {
     )
 }
 
-/// Copies what the explorer and the simulation are built from, and whatever else cargo wants to see of it.
+/// Copies the sources of the model checker and the simulation, and the workspace files that cargo needs.
 fn copy_sources(root: &Path, tree: &Path) -> io::Result<()> {
     for directory in ["crates", "proto"] {
         copy(&root.join(directory), &tree.join(directory))?;
@@ -124,14 +124,14 @@ fn copy_sources(root: &Path, tree: &Path) -> io::Result<()> {
     for file in ["Cargo.lock", "rust-toolchain.toml"] {
         fs::copy(root.join(file), tree.join(file))?;
     }
-    // The other members are not there.
+    // The copy lacks some workspace members, so drop `default-members`.
     let manifest = fs::read_to_string(root.join("Cargo.toml"))?;
     let kept = manifest.lines().filter(|line| !line.starts_with("default-members"));
     let manifest: String = kept.flat_map(|line| [line, "\n"]).collect();
     fs::write(tree.join("Cargo.toml"), manifest)
 }
 
-/// Copies files that differ, so that the build has little to do.
+/// Copies only the files that differ, to keep the build incremental.
 fn copy(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
@@ -154,7 +154,7 @@ fn build(tree: &Path, target: &Path) -> Result<PathBuf, Error> {
         .args(["build", "--release", "--offline", "-p", "pontoon-sim"])
         .args(["--bin", "pontoon-explore", "--bin", "pontoon-seeds"])
         .env("CARGO_TARGET_DIR", &target)
-        // Built often and run shortly.
+        // Favour build time: each build is run only briefly.
         .env("CARGO_PROFILE_RELEASE_LTO", "off")
         .env("CARGO_PROFILE_RELEASE_DEBUG", "0")
         .env("CARGO_PROFILE_RELEASE_INCREMENTAL", "true")

@@ -1,4 +1,4 @@
-//! Runs seeds of the simulation, for a while or a given number of them.
+//! Runs the simulation for a given number of seeds or a given time.
 #![allow(clippy::print_stdout, reason = "a command line program reports on standard output")]
 
 use std::process::ExitCode;
@@ -9,25 +9,25 @@ use std::time::{Duration, Instant};
 use clap::Parser;
 use pontoon_sim::raft::{Totals, run};
 
-/// Lets many groups live through bad weather, one seed after the other, and ends at the first that breaks a property.
+/// Simulates Raft groups under random faults, seed by seed, and stops at the first invariant violation.
 #[derive(Debug, Parser)]
 struct Arguments {
     /// The first seed.
     #[arg(long, default_value_t = 1)]
     first: u64,
-    /// How many seeds; without it and without --seconds: 2000.
+    /// The number of seeds; 2000 if neither this nor --seconds is given.
     #[arg(long)]
     seeds: Option<u64>,
-    /// How long.
+    /// Stop after this many seconds.
     #[arg(long)]
     seconds: Option<u64>,
-    /// How many at once; as many as there are cores if not given.
+    /// The number of seeds to run in parallel; defaults to the number of CPU cores.
     #[arg(long)]
     threads: Option<usize>,
-    /// Goes on after a failure.
+    /// Continue after a failure.
     #[arg(long)]
     keep_going: bool,
-    /// Shows what happened before a failure.
+    /// Print the events that led to a failure.
     #[arg(long)]
     trace: bool,
 }

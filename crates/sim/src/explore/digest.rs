@@ -1,10 +1,10 @@
-//! What makes a replica's state: its `Debug` text, which is derived and so forgets no field, with clocks, tickets and
-//! random numbers reduced to what they decide.
+//! Hashes a replica's state through its derived `Debug` output, which omits no field. Timestamps, tickets and random
+//! numbers are normalized first, so that states that behave alike get the same digest.
 
 use std::fmt::{Debug, Write as _};
 use std::hash::{DefaultHasher, Hasher};
 
-/// Fields that hold the time of something past, in the replica's milliseconds.
+/// Fields that hold a past timestamp, in milliseconds of the replica's clock.
 const PAST: [&str; 10] = [
     "heard_at",
     "since",
@@ -17,25 +17,25 @@ const PAST: [&str; 10] = [
     "lease_from",
     "round_started",
 ];
-/// Fields that hold the time of something to come.
+/// Fields that hold a deadline.
 const COMING: [&str; 5] = ["election_deadline", "heartbeat_due", "deadline", "ask_again_at", "give_up_at"];
-/// Fields that decide nothing by themselves.
+/// Fields whose absolute value does not affect behaviour.
 const IDLE: [&str; 3] = ["now", "next_id", "seed"];
 
-/// What is needed to judge the numbers in a replica's state.
+/// The reference values for normalizing a replica's timestamps and tickets.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Scale {
     /// The replica's clock.
     pub(super) now: u64,
-    /// Its election timer.
+    /// The replica's election timeout.
     pub(super) timer_ms: u64,
-    /// The newest ticket that is durable.
+    /// The latest durable ticket.
     pub(super) durable: u64,
-    /// Nothing in the model asks who was heard when.
+    /// Whether the model never depends on `heard_at` timestamps, so that they can be omitted.
     pub(super) timeless: bool,
 }
 
-/// Texts are built here, again and again.
+/// Reusable buffers for computing digests.
 #[derive(Debug, Default)]
 pub(super) struct Digester {
     text: String,
@@ -61,7 +61,7 @@ fn canonicalize(text: &str, scale: Scale, out: &mut Vec<u8>) {
     while at < bytes.len() {
         let start = at;
         if !bytes[at].is_ascii_alphabetic() {
-            // Quoted text is data of ours and holds no field names; everything else is punctuation and numbers.
+            // Copy punctuation and numbers. Quoted text is test data without field names, so it needs no special case.
             out.push(bytes[at]);
             at += 1;
             continue;
@@ -73,7 +73,7 @@ fn canonicalize(text: &str, scale: Scale, out: &mut Vec<u8>) {
         out.extend_from_slice(word.as_bytes());
         if word == "Ticket" && bytes.get(at) == Some(&b'(') {
             let (number, end) = number(bytes, at + 1);
-            // How many syncs it is away; whatever is durable is equally so.
+            // Normalize to the number of outstanding syncs, so that all durable tickets are equal.
             push(out, number.saturating_sub(scale.durable));
             at = end;
         } else if word == "heard_at" && scale.timeless {

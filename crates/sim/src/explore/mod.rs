@@ -1,40 +1,41 @@
-//! Every schedule of a small group: an exhaustive search over the *real* core.
+//! The *explorer*: a bounded model checker that searches every schedule of a small group running the *real* core.
 //!
-//! A [`Model`] bounds a group (replicas, terms, entries, crashes, …). [`explore`] then tries every order in which its
-//! messages can arrive and its timers, disks, clients and power can act, and checks all invariants of
-//! [`crate::raft::invariants`] in each state. There is no second description of the protocol that could differ from the
-//! code: a state is a set of cloned `Group`s with their disks.
+//! A [`Model`] bounds a group (replicas, terms, entries, crashes, …). [`explore`] tries every interleaving of message
+//! deliveries, timeouts, disk syncs, client requests and crashes, and checks all invariants of
+//! [`crate::raft::invariants`] in each state. A state is a set of cloned `Group`s with their disks, so there is no
+//! separate specification that could diverge from the code.
 //!
-//! | what may happen | how it is in the model |
-//! |---|---|
-//! | a message is late, or overtaken | the network is a multiset; any message may be the next |
-//! | a message is lost | it is never delivered: nothing forces it to be |
-//! | a message comes twice | delivered and kept, as often as the model allows |
-//! | a timer runs out, or a clock is fast | any replica may time out at any moment; each has a clock of its own |
-//! | a disk is slow | each write is synced as a step of its own, in order, whenever |
-//! | power fails | a replica falls back to what was synced and starts again at once (being down for long is the same as getting no messages and no time) |
-//! | a synced record is lost | the last batch of a replica is taken back, and it starts in doubt |
-//! | clients, operators | propose, read, change members, compact, transfer, within the model's bounds |
+//! | event | how it is modelled |
+//! | message delay or reordering | the network is a multiset, and any message may be delivered next |
+//! | message loss | the message is never delivered; nothing forces a delivery |
+//! | message duplication | the message is delivered and also kept, up to the model's bound |
+//! | timeout or fast clock | each replica has its own clock and may time out at any point |
+//! | slow disk | each sync is a separate step; syncs happen in order, at any point |
+//! | power failure | the replica restarts at once from its synced state; downtime is the same as getting no steps |
+//! | loss of a synced record | the last batch is rolled back, and the replica restarts with `InitialState::doubt` |
+//! | client and operator requests | propose, read, change members, compact and transfer, within the model's bounds |
 //!
 //! # States
-//! A state is known again by a 64-bit digest of the replicas ([`digest`](self)), their disks and state machines, the
-//! network as a multiset, the invariants' memory (who led which term, what was ever committed, who voted for whom: two
-//! pasts that a property may tell apart are two states), and what is left of the bounds. In ten million states two have
-//! the same digest with a probability of about 3 in a million; then one of them is not searched further.
+//! A state is identified by a 64-bit digest of the replicas ([`digest`](self)), their disks and state machines, and the
+//! invariants' history, together with the network as a multiset and the remaining bounds. The history (the leader of
+//! each term, all committed entries, all votes) is included so that two pasts that an invariant can distinguish are two
+//! states. Among ten million states, the probability of a digest collision is about 3 in a million; a collision leaves
+//! one of the two states unexplored.
 //!
-//! Clocks and random timeouts are no part of a state but for what they decide: a timestamp counts as "just now", "within a
-//! heartbeat", "within an election timer" or "longer ago", a deadline as due or not. So of the states that differ in
-//! nothing else one stands for all; what is reported is always real, since every state was reached by real calls.
+//! Clocks and random timeouts are abstracted. A timestamp counts as "now", "within a heartbeat interval", "within an
+//! election timeout" or "older", and a deadline as due or not due. One state represents all that differ only within
+//! these classes. There are no false counterexamples, because every state is reached by real calls.
 //!
 //! # Reductions
-//! - Messages that would change nothing but their own number are not delivered: whatever follows also follows from not
-//!   delivering them.
-//! - The first timeout is the first replica's if the model names no replica otherwise: the others are its mirror images.
-//! - Equal messages are delivered once per state, being the same.
-//! - A message need not arrive, and what may happen need not: whatever follows from a state also follows from one that has the same
-//!   replicas, more messages on the way and more that may happen. Once that one was seen, this one is not looked at (`seen.rs`).
-//! - Where nothing asks who was heard when (no leases, transfers, changes of members), that is no part of a state.
-//! - Most models forget answers of terms that their receiver has left for good ([`Model::forget_stale`]).
+//! - A delivery that only removes the message from the network is skipped, because every state reachable after it is
+//!   also reachable without it.
+//! - Symmetry: if the model treats all replicas alike, the first timeout is always at the first replica.
+//! - Identical messages yield one delivery step per state.
+//! - Subsumption: a state is skipped if a visited state has the same replicas, a superset of its messages and at least
+//!   its remaining bounds (`seen.rs`). This is sound because no delivery and no event is mandatory.
+//! - Last-contact timestamps are omitted if the model cannot depend on them (no check-quorum, heartbeats, pauses,
+//!   transfers or membership changes).
+//! - Most models drop responses from terms older than the receiver's durable term ([`Model::forget_stale`]).
 
 mod digest;
 mod model;

@@ -2,44 +2,44 @@
 
 use pontoon_raft_core::{ConfigurationChange, MemberChange, ReplicaId, StoreId};
 
-/// How disks answer.
+/// The timing of disk syncs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sync {
-    /// At once.
+    /// Every write is durable immediately.
     AtOnce,
-    /// As a step of its own: anything may happen between a write and its sync.
+    /// Each sync is a separate step, so other events may occur between a write and its sync.
     Later,
 }
 
-/// How often each thing may still happen. Counted over the whole group.
+/// The remaining number of events of each kind, for the whole group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Bounds {
-    /// Timeouts of replicas that do not lead.
+    /// Election timeouts of non-leaders.
     pub timeouts: u8,
-    /// Heartbeats of leaders.
+    /// Heartbeat rounds.
     pub heartbeats: u8,
-    /// Long pauses of a leader: its clock jumps by two election timers.
+    /// Leader pauses, each of which advances the leader's clock by two election timeouts.
     pub pauses: u8,
-    /// Commands.
+    /// Proposed commands.
     pub proposals: u8,
-    /// Power cuts.
+    /// Power failures.
     pub crashes: u8,
-    /// Power cuts after which the last synced batch is lost too; the replica starts in doubt.
+    /// Power failures that also lose the last synced batch. The replica restarts in doubt (`InitialState::doubt`).
     pub losses: u8,
-    /// Second deliveries of a message.
+    /// Duplicate deliveries of a message.
     pub duplicates: u8,
     /// Linearizable reads.
     pub reads: u8,
-    /// Changes of the members; which ones is in the model.
+    /// Membership changes, taken from `Model::changes`.
     pub changes: u8,
-    /// Compactions up to what is applied.
+    /// Log compactions up to the applied index.
     pub compactions: u8,
-    /// Transfers of leadership.
+    /// Leader transfers.
     pub transfers: u8,
 }
 
 impl Bounds {
-    /// Whether everything may happen at least as often as `other` allows.
+    /// Whether every bound is at least as high as in `other`.
     pub(super) fn covers(&self, other: &Self) -> bool {
         let all = |bounds: &Self| {
             let Self {
@@ -73,26 +73,27 @@ impl Bounds {
     }
 }
 
-/// A small group, and what may happen to it.
+/// A small group, and the events that the search may apply to it.
 #[derive(Clone, Copy, Debug)]
 pub struct Model {
-    /// Its name on the command line.
+    /// The model's name on the command line.
     pub name: &'static str,
-    /// What it is for.
+    /// A one-line description.
     pub about: &'static str,
-    /// Replicas that vote from the start; numbered from 1.
+    /// The number of initial voters, which are numbered from 1.
     pub voters: u64,
-    /// Replicas that know nothing and belong to nobody at the start; numbered after the voters.
+    /// The number of replicas that start as non-members with an empty configuration. They are numbered after the
+    /// voters.
     pub spares: u64,
-    /// No replica goes beyond this term by itself.
+    /// A replica in this term or a later one no longer times out.
     pub term_max: u64,
-    /// Nothing is proposed to a log that is longer.
+    /// A leader whose log has reached this index gets no more proposals.
     pub log_max: u64,
-    /// How disks answer.
+    /// The timing of disk syncs.
     pub sync: Sync,
-    /// Takes it for granted that an answer of a term older than its receiver's durable term means nothing, and forgets
-    /// it. Without that, states that differ in such leftovers alone are many; with it, a core that heeds them would go
-    /// unnoticed, so some models go without.
+    /// Drops responses from terms older than the receiver's durable term, on the assumption that the core ignores them.
+    /// This removes many states that differ only in such leftovers. It would also hide a core that acts on them, so
+    /// some models turn it off.
     pub forget_stale: bool,
     /// See `Config::pre_vote`.
     pub pre_vote: bool,
@@ -102,22 +103,22 @@ pub struct Model {
     pub append_bytes_max: u64,
     /// See `Config::inflight_messages_max`.
     pub inflight_messages_max: usize,
-    /// How often each thing may happen.
+    /// The maximum number of events of each kind.
     pub bounds: Bounds,
-    /// Only snapshots come twice, no other messages.
+    /// Restricts duplication to snapshots.
     pub only_snapshots_twice: bool,
-    /// Links, from one replica to another, on which every message is lost.
+    /// The (from, to) links that lose every message.
     pub dead_links: &'static [(u64, u64)],
-    /// Who times out, in this order, if not anybody; then everything else is still free.
+    /// The replicas that time out, in order; if empty, any replica may. All other events remain unconstrained.
     pub campaigners: &'static [u64],
-    /// The changes of members, in this order: add voter `n`, or remove `-n`, a few at once.
+    /// The membership changes, in order. Within a change, `n` adds voter `n` and `-n` removes it.
     pub changes: &'static [&'static [i64]],
-    /// Whether changes stay in the joint configuration until they are told to leave it, by an empty change.
+    /// Whether a change stays in the joint configuration until an empty change leaves it.
     pub explicit_joint: bool,
 }
 
 impl Model {
-    /// What most models have in common: three voters, disks that answer at once, and nothing that may happen.
+    /// The defaults of most models: three voters, immediate syncs, and all bounds zero.
     pub const BASE: Self = Self {
         name: "",
         about: "",
@@ -151,10 +152,10 @@ impl Model {
         explicit_joint: false,
     };
 
-    /// Changes one bound.
+    /// Sets the bound called `name`.
     ///
     /// # Errors
-    /// There is no bound of that name; the text says which there are.
+    /// There is no bound of that name. The error lists the valid names.
     pub fn bound(&mut self, name: &str, number: u8) -> Result<(), &'static str> {
         let bounds = &mut self.bounds;
         let which = match name {
@@ -188,7 +189,7 @@ impl Model {
         Ok(())
     }
 
-    /// The change of members that comes after `done` others.
+    /// The next membership change after `done` earlier ones.
     pub(super) fn change(&self, done: usize) -> Option<ConfigurationChange> {
         let changes = self.changes.get(done)?;
         let one = |n: &i64| {
@@ -203,18 +204,19 @@ impl Model {
         })
     }
 
-    /// Whether a message from one to the other can arrive.
+    /// Whether the link from `from` to `to` delivers messages.
     pub(super) fn connects(&self, from: ReplicaId, to: ReplicaId) -> bool {
         !self.dead_links.contains(&(from.store.0, to.store.0))
     }
 
-    /// Whether nobody asks who was heard when: that matters for leases of leadership, transfers and changes of members.
+    /// Whether last-contact timestamps are irrelevant. They matter only with check-quorum, heartbeats, pauses,
+    /// transfers or membership changes.
     pub(super) fn is_timeless(&self) -> bool {
         let Bounds { heartbeats, pauses, changes, transfers, .. } = self.bounds;
         !self.check_quorum && (heartbeats, pauses, changes, transfers) == (0, 0, 0, 0)
     }
 
-    /// Whether the replicas are mirror images of each other.
+    /// Whether the model treats all replicas alike.
     pub(super) fn is_symmetric(&self) -> bool {
         self.spares == 0
             && self.changes.is_empty()

@@ -1,4 +1,4 @@
-//! The models that are run: the small ones in the tests, all by `pontoon-explore`.
+//! The predefined models. The tests run the small ones, and `pontoon-explore` runs all.
 
 use super::model::{Bounds, Model, Sync};
 
@@ -129,7 +129,7 @@ pub const MODELS: &[Model] = &[
         about: "two leaders in turn who hear of each other through a third only, entries one by one: what old terms left must \
                 not be counted (thesis 3.7)",
         bounds: Bounds { timeouts: 5, crashes: 1, ..NOTHING },
-        // The second one finds the first term's vote given away and stands again.
+        // Replica 3 loses term 1, whose vote is already taken, and campaigns again.
         campaigners: &[1, 3, 3, 1, 3],
         dead_links: &[(1, 3), (3, 1)],
         term_max: 4,
@@ -199,12 +199,12 @@ pub const MODELS: &[Model] = &[
     },
 ];
 
-/// The model of that name.
+/// Looks up a model by name.
 pub fn model(name: &str) -> Option<&'static Model> {
     MODELS.iter().find(|model| model.name == name)
 }
 
-/// Bounds under which a model is small enough to be seen whole within a minute.
+/// For each model, reduced bounds under which an exhaustive search takes less than a minute.
 const SMALL: &[(&str, &[(&str, u8)])] = &[
     ("two-elections", &[("crashes", 0)]),
     ("stale-votes", &[]),
@@ -221,7 +221,7 @@ const SMALL: &[(&str, &[(&str, u8)])] = &[
     ("replication", &[("timeouts", 1)]),
 ];
 
-/// The model, bounded so that all of its states can be seen soon; `None`: it has too many, however it is bounded.
+/// The model with bounds reduced for a quick exhaustive search, or `None` if it has no such bounds.
 pub fn exhaustible(model: &Model) -> Option<Model> {
     let (_, bounds) = SMALL.iter().find(|(name, _)| *name == model.name)?;
     let mut small = *model;

@@ -1,4 +1,4 @@
-//! One replica with its disk and its state machine, and a host that does at once whatever follows from a step.
+//! One replica with its disk and state machine, and a host that processes every `Ready` immediately.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -12,7 +12,7 @@ use crate::raft::disk::{OwnDisk, Volume, Written};
 use crate::raft::invariants::{Invariants, Violation, violated};
 use crate::raft::machine::Machine;
 
-/// A message on its way; a snapshot travels with its state.
+/// A message in transit, with the state machine's data if it is a snapshot.
 #[derive(Debug, Hash)]
 pub(super) struct Envelope {
     pub(super) message: Message,
@@ -31,10 +31,10 @@ pub(super) struct Replica {
     pub(super) digest: u64,
 }
 
-/// A replica that starts from what its disk holds.
+/// Starts a replica from the durable contents of `volume`.
 ///
 /// # Errors
-/// It cannot.
+/// The core rejects the stored state.
 pub(super) fn start(
     model: &Model,
     id: ReplicaId,
@@ -68,7 +68,7 @@ pub(super) fn start(
     }
 }
 
-/// The oldest batch that is not durable becomes so.
+/// Makes the oldest unsynced batch durable.
 pub(super) fn sync(replica: &mut Replica, invariants: &mut Invariants) -> Result<(), Violation> {
     let view = replica.group.log_view();
     let Some((round, ticket)) = view.look(Volume::oldest_pending) else { return Ok(()) };
@@ -79,7 +79,7 @@ pub(super) fn sync(replica: &mut Replica, invariants: &mut Invariants) -> Result
     Ok(())
 }
 
-/// Carries out what the replica asks for.
+/// Processes the replica's pending work and checks the invariants.
 pub(super) fn flush(
     model: &Model,
     replica: &mut Replica,
@@ -105,7 +105,7 @@ pub(super) fn flush(
                     replica.arrived.remove(&snapshot.index).expect("only what arrived is installed");
                 replica.machine.clone()
             });
-            // Each batch is a round of its own.
+            // Each batch gets its own disk round.
             group.log_view().change(|volume| volume.persist(persist.ticket.0, persist, restored));
         }
         for message in ready.messages {
@@ -135,7 +135,7 @@ pub(super) fn flush(
     Ok(())
 }
 
-/// What of a message goes on the wire.
+/// Prepares a message for the network by reading its entries or its snapshot. `None` if they are no longer available.
 fn envelope(
     replica: &Replica,
     invariants: &mut Invariants,
@@ -168,7 +168,7 @@ fn envelope(
     }
 }
 
-/// Whether `message` answers something of a term that its receiver has left for good.
+/// Whether `message` is a response from a term older than its receiver's durable term.
 pub(super) fn is_stale_answer(replicas: &[Rc<Replica>], message: &Message) -> bool {
     let answers = match message.body {
         Body::PreVoteReply { .. }

@@ -1,4 +1,4 @@
-//! The search: a frontier, and the states that were seen.
+//! The state-space search: a frontier and a set of visited states.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -10,21 +10,21 @@ use super::seen::Seen;
 use super::world::{Action, DigesterPool, World};
 use crate::raft::invariants::Violation;
 
-/// Which state is looked at next.
+/// The search order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Order {
-    /// The one with the fewest steps: counterexamples are as short as can be, and the frontier needs memory.
+    /// Breadth-first: finds the shortest counterexamples, but the frontier needs more memory.
     Breadth,
-    /// The newest: little memory.
+    /// Depth-first: needs little memory.
     Depth,
 }
 
-/// When a search ends without having seen everything.
+/// The limits at which a search stops before it is complete.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// States.
+    /// The maximum number of states.
     pub states_max: u64,
-    /// Time.
+    /// The maximum running time.
     pub time_max: Option<Duration>,
 }
 
@@ -33,22 +33,22 @@ impl Limits {
     pub const NONE: Self = Self { states_max: u64::MAX, time_max: None };
 }
 
-/// What a search saw.
+/// The statistics of a search.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
     /// The model's name.
     pub model: &'static str,
-    /// Different states, but for those that another one covers.
+    /// The number of distinct states, excluding those subsumed by an earlier state.
     pub states: u64,
-    /// Steps tried.
+    /// The number of steps tried.
     pub transitions: u64,
-    /// The longest way to a state on which it was first seen.
+    /// The greatest depth at which a state was first reached.
     pub depth: u32,
-    /// Whether all states were seen.
+    /// Whether the search was exhaustive.
     pub complete: bool,
     /// The highest committed index in any state.
     pub committed_max: u64,
-    /// The most leaders (of different terms) in one state.
+    /// The maximum number of simultaneous leaders, each in a different term.
     pub leaders_max: usize,
 }
 
@@ -64,16 +64,16 @@ impl fmt::Display for Report {
     }
 }
 
-/// A way to a broken property.
+/// A sequence of steps that violates an invariant.
 #[derive(Clone, Debug)]
 pub struct Counterexample {
-    /// What was seen until then.
+    /// The statistics up to the violation.
     pub report: Report,
-    /// What broke.
+    /// The violated invariant.
     pub violation: Violation,
-    /// How: one line for each step.
+    /// One line per step.
     pub steps: Vec<String>,
-    /// The replicas before the last step.
+    /// The status of the replicas before the last step.
     pub before: String,
 }
 
@@ -96,14 +96,14 @@ impl fmt::Display for Counterexample {
     }
 }
 
-/// The last step of a way, and the way before it.
+/// A path from the initial state, as a linked list from its last step backwards.
 #[derive(Debug)]
 struct Way {
     action: Action,
     before: Option<Rc<Self>>,
 }
 
-/// A state that was not looked at yet.
+/// A frontier state that has not been expanded yet.
 #[derive(Debug)]
 struct Open {
     world: World,
@@ -111,10 +111,10 @@ struct Open {
     depth: u32,
 }
 
-/// Visits every state of `model`.
+/// Visits every state of `model`, within `limits`.
 ///
 /// # Errors
-/// A property is broken in one of them.
+/// A state violates an invariant.
 pub fn explore(model: &Model, order: Order, limits: Limits) -> Result<Report, Box<Counterexample>> {
     let began = Instant::now();
     let mut digester = DigesterPool::default();
@@ -174,7 +174,7 @@ pub fn explore(model: &Model, order: Order, limits: Limits) -> Result<Report, Bo
     Ok(report)
 }
 
-/// The steps of a way in words, found by going it again.
+/// Replays a path to describe each of its steps.
 fn retell(model: &Model, way: Option<&Way>, last: &World, action: Action) -> Vec<String> {
     let mut actions = Vec::new();
     let mut at = way;

@@ -1,4 +1,4 @@
-//! The states that were seen, and those that are seen with them.
+//! The set of visited states, with subsumption.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
@@ -6,7 +6,7 @@ use std::hash::{BuildHasherDefault, Hasher};
 use super::model::Bounds;
 use super::world::World;
 
-/// A digest is its own hash.
+/// An identity hasher, because the keys are already digests.
 #[derive(Debug, Default)]
 struct Identity(u64);
 
@@ -24,22 +24,23 @@ impl Hasher for Identity {
     }
 }
 
-/// What of a state is only more or less of the same.
+/// The part of a state that is compared by inclusion instead of equality: the remaining bounds and the messages in
+/// transit.
 #[derive(Debug)]
 struct Rest {
     left: Bounds,
-    /// Digests of messages, in order.
+    /// The sorted message digests.
     network: Box<[u64]>,
 }
 
 impl Rest {
-    /// Whether whatever can follow from `other` can follow from this one.
+    /// Whether `self` subsumes `other`: every step sequence that is possible from `other` is also possible from `self`.
     fn covers(&self, other: &Self) -> bool {
         self.left.covers(&other.left) && contains(&self.network, &other.network)
     }
 }
 
-/// Whether the multiset `most` contains `least`; both are in order.
+/// Whether the multiset `most` contains the multiset `least`. Both must be sorted.
 fn contains(most: &[u64], least: &[u64]) -> bool {
     if least.len() > most.len() {
         return false;
@@ -48,12 +49,12 @@ fn contains(most: &[u64], least: &[u64]) -> bool {
     least.iter().all(|wanted| most.find(|found| *found >= wanted) == Some(wanted))
 }
 
-/// The states that were seen. Of those with the same replicas only the ones are kept that no other one covers.
+/// The visited states, keyed by `World::digest`. Keeps only states that no other state with the same key subsumes.
 #[derive(Debug, Default)]
 pub(super) struct Seen(HashMap<u64, Vec<Rest>, BuildHasherDefault<Identity>>);
 
 impl Seen {
-    /// Whether nothing that was seen covers `world`, which is seen from now on.
+    /// Records `world` as visited. Returns `false` if a visited state already subsumes it.
     pub(super) fn is_news(&mut self, world: &World) -> bool {
         let rest = Rest { left: *world.left(), network: world.network().collect() };
         let known = self.0.entry(world.digest()).or_default();
@@ -73,7 +74,7 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// Against counting.
+        /// Compares `contains` with counting occurrences.
         #[test]
         fn a_multiset_contains_another(
             mut most in prop::collection::vec(0u64..5, 0..8),

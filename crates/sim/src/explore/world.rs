@@ -1,4 +1,4 @@
-//! One state of a small group, and every step that leads on from it.
+//! One state of a small group, and its transitions.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -12,59 +12,59 @@ use super::replica::{Envelope, Replica, flush, is_stale_answer, start, sync};
 use crate::raft::disk::Volume;
 use crate::raft::invariants::{Invariants, Violation, violated};
 
-/// One step. Replicas are named by their place, messages by theirs in the network.
+/// One step. Replicas are identified by their index in the group, and messages by their index in the network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// A message arrives; `again`: and another copy of it stays on the way.
+    /// Delivers a message.
     Deliver {
-        /// Its place in the network.
+        /// The message's index in the network.
         place: usize,
-        /// Whether a copy stays.
+        /// Whether a duplicate stays in the network.
         again: bool,
     },
-    /// The disk has written the oldest batch.
+    /// Syncs the replica's oldest unsynced batch.
     Sync(usize),
-    /// The election timer runs out.
+    /// The election timer expires.
     Timeout(usize),
-    /// The heartbeat timer runs out.
+    /// The heartbeat timer expires.
     Heartbeat(usize),
-    /// A leader sleeps for two election timers.
+    /// A leader pauses for two election timeouts.
     Pause(usize),
     /// A client writes.
     Propose(usize),
     /// A client reads.
     Read(usize),
-    /// An operator changes the members.
+    /// An operator changes the membership.
     Change(usize),
-    /// An operator moves the leadership.
+    /// An operator transfers leadership from the first replica to the second.
     Transfer(usize, usize),
     /// The host compacts its log.
     Compact(usize),
-    /// The power fails, and comes back.
+    /// The replica loses power and restarts.
     Crash(usize),
-    /// The same, and the last synced batch is damaged.
+    /// Like `Crash`, but the last synced batch is lost too.
     Lose(usize),
 }
 
-/// One state. Clones share what they have in common.
+/// One state of the model. Clones share unchanged parts.
 #[derive(Clone, Debug)]
 pub struct World {
     replicas: Vec<Rc<Replica>>,
-    /// Everything that was sent and may still arrive, in the order of the digests.
+    /// The messages in transit, sorted by digest.
     network: Vec<(u64, Rc<Envelope>)>,
     invariants: Rc<Invariants>,
     left: Bounds,
-    /// Elections, commands and changes so far.
+    /// The number of elections so far; `commands` and `changes` count likewise.
     elections: usize,
     commands: u128,
     changes: usize,
 }
 
 impl World {
-    /// The state in which a model begins.
+    /// The initial state of a model.
     ///
     /// # Errors
-    /// It breaks a property at once.
+    /// The initial state violates an invariant.
     pub fn new(model: &Model, digester: &mut DigesterPool) -> Result<Self, Violation> {
         let voters = (1..=model.voters).map(replica);
         let snapshot =
@@ -91,8 +91,8 @@ impl World {
         Ok(world)
     }
 
-    /// A digest of everything that can make a difference from here on, but for what is only more of the same: what is on the way
-    /// ([`World::network`]) and what may still happen ([`World::left`]).
+    /// A digest of all state that can affect future steps, except the parts that are compared by inclusion: the
+    /// messages in transit ([`World::network`]) and the remaining bounds ([`World::left`]).
     pub(super) fn digest(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         for replica in &self.replicas {
@@ -103,31 +103,31 @@ impl World {
         hasher.finish()
     }
 
-    /// The digests of the messages on the way, in order.
+    /// The sorted digests of the messages in transit.
     pub(super) fn network(&self) -> impl ExactSizeIterator<Item = u64> {
         self.network.iter().map(|(digest, _)| *digest)
     }
 
-    /// How often each thing may still happen.
+    /// The remaining number of events of each kind.
     pub(super) fn left(&self) -> &Bounds {
         &self.left
     }
 
-    /// The highest index that anybody knows to be committed.
+    /// The highest index that any replica has known to be committed.
     pub fn committed_max(&self) -> LogIndex {
         self.invariants.committed_max()
     }
 
-    /// How many replicas lead, each in a term of its own.
+    /// The number of current leaders, each in a different term.
     pub fn leaders(&self) -> usize {
         self.replicas.iter().filter(|replica| replica.group.is_leader()).count()
     }
 
-    /// Every step that the model allows here.
+    /// Replaces the contents of `actions` with the steps that the model allows in this state.
     pub fn actions(&self, model: &Model, actions: &mut Vec<Action>) {
         actions.clear();
         for place in 0..self.network.len() {
-            // Equal messages are one.
+            // Skip identical messages.
             if place > 0 && self.network[place].0 == self.network[place - 1].0 {
                 continue;
             }
@@ -188,17 +188,17 @@ impl World {
         match model.campaigners.get(self.elections) {
             Some(next) => *next == place as u64 + 1,
             None if model.campaigners.is_empty() => {
-                // Until somebody stands the replicas are mirror images of each other.
+                // Before the first election the replicas are symmetric, so only the first one times out.
                 place == 0 || self.elections > 0 || !model.is_symmetric()
             }
             None => false,
         }
     }
 
-    /// The state after `action`; `None`: the action is refused, or changes nothing that matters.
+    /// The state after `action`, or `None` if the action is rejected or has no relevant effect.
     ///
     /// # Errors
-    /// A property is broken there, or the core panicked.
+    /// The step violates an invariant, or the core panicked.
     pub fn after(
         &self,
         model: &Model,
@@ -218,7 +218,7 @@ impl World {
         }
         if let Action::Deliver { place, .. } = action {
             let to = self.place(self.network[place].1.message.to);
-            // An unchanged receiver sends nothing that was not there, or it was an answer: then the network grew.
+            // Skip a delivery that neither changed the receiver nor added a message to the network.
             let gone = usize::from(next.left == self.left);
             let nothing_sent = next.network.len() + gone == self.network.len();
             if nothing_sent && next.replicas[to].digest == self.replicas[to].digest {
@@ -301,7 +301,7 @@ impl World {
         Ok(true)
     }
 
-    /// Lets the replica's clock go on to its next deadline, or by `pause`.
+    /// Advances the replica's clock by `pause`, or to its next deadline if `pause` is 0, and ticks it.
     fn tick(
         &mut self,
         model: &Model,
@@ -317,7 +317,7 @@ impl World {
         })
     }
 
-    /// Asks for something that may be refused, and then has changed nothing.
+    /// Submits a request to a replica and returns whether it was accepted. A rejected request changes nothing.
     fn ask(
         &mut self,
         model: &Model,
@@ -352,7 +352,7 @@ impl World {
                 replica.arrived.insert(machine.applied, machine.clone());
             }
             let before = replica.group.term();
-            // A refusal is an answer like any other.
+            // A rejected message is a valid outcome.
             let _ = replica.group.step(replica.now, envelope.message.clone());
             invariants.received(&envelope.message, before, replica.group.term())
         })
@@ -364,7 +364,7 @@ impl World {
         self.act(model, place, digester, |replica, _| {
             let machine = replica.machine.clone();
             replica.group.log_view().change(|volume| {
-                // It is as durable as what was written last, or as the next write.
+                // The compaction becomes durable with the latest pending write, or else with the next write.
                 volume.compact(volume.newest_round(), meta, machine);
                 if model.sync == Sync::AtOnce {
                     volume.synced(u64::MAX);
@@ -376,7 +376,8 @@ impl World {
         Ok(true)
     }
 
-    /// What was not synced is lost. (Had some of it reached the disk, that would be a sync before.)
+    /// Restarts a replica without its unsynced writes. A write that survives a crash is modelled as a `Sync` step
+    /// before it.
     fn crash(
         &mut self,
         model: &Model,
@@ -393,7 +394,7 @@ impl World {
             volume.lose_last();
             invariants.lost(id, volume.durable());
         }
-        // A doubt that is not settled outlives the crash.
+        // A replica that has not finished recovering restarts in doubt again.
         let doubt = loses || replica.group.in_doubt();
         let restarted = start(model, id, volume, replica.lives + 1, doubt)?;
         self.replicas[place] = Rc::new(restarted);
@@ -403,7 +404,7 @@ impl World {
         self.act(model, place, digester, |_, _| Ok(()))
     }
 
-    /// Lets a replica do something, and its host everything that follows from it.
+    /// Runs `act` on a replica, processes the resulting work, and updates the digests and the network.
     fn act(
         &mut self,
         model: &Model,
@@ -442,7 +443,7 @@ impl World {
         Ok(())
     }
 
-    /// The step in words.
+    /// Describes a step for a counterexample.
     pub fn describe(&self, action: Action) -> String {
         let name = |place: usize| place + 1;
         match action {
@@ -468,7 +469,7 @@ impl World {
         }
     }
 
-    /// One line for each replica.
+    /// Formats each replica's status and log on one line.
     pub fn show(&self) -> String {
         let lines = self.replicas.iter().map(|replica| {
             let log: Vec<_> = replica.group.log_view().look(|volume| {
@@ -481,6 +482,6 @@ impl World {
     }
 }
 
-/// What digests are computed with; one for a whole search.
+/// The digest buffers, shared by a whole search.
 #[derive(Debug, Default)]
 pub struct DigesterPool(Digester);

@@ -1,4 +1,4 @@
-//! Split by key, verdict.
+//! Partitions a history by key, checks each key and combines the results.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,45 +8,45 @@ use super::model::Model;
 use super::search::{Limits, Outcome, search};
 use super::shrink::{Window, shrink};
 
-/// A key whose history has no explanation.
+/// A key whose history is not linearizable.
 #[derive(Clone, Debug)]
 pub struct Violation<K> {
-    /// Which key.
+    /// The key.
     pub key: K,
-    /// Operations on this key in the whole history.
+    /// The number of operations on this key in the whole history.
     pub operations: usize,
-    /// The smallest part of it that fails; empty for all but the first few keys.
+    /// A minimized counterexample; empty for all but the first few keys.
     pub window: Window,
 }
 
-/// The answer for a whole history.
+/// The result for a whole history.
 #[derive(Clone, Debug)]
 pub enum Verdict<K> {
-    /// Every key has an explanation.
+    /// Every key's history is linearizable.
     Linearizable,
-    /// These keys have none.
+    /// The histories of these keys are not linearizable.
     NotLinearizable(Vec<Violation<K>>),
-    /// No key is known to fail, but for these the limits were reached.
+    /// No violation was found, but the search reached its limits for these keys.
     Undecided(Vec<K>),
 }
 
 impl<K> Verdict<K> {
-    /// Whether every key has an explanation.
+    /// Whether every key's history is linearizable.
     pub fn is_linearizable(&self) -> bool {
         matches!(self, Self::Linearizable)
     }
 }
 
-/// What [`check`] found, and over how much.
+/// The verdict of [`check`], with the size of the history.
 #[derive(Clone, Debug)]
 pub struct Report<K> {
-    /// Keys in the history.
+    /// The number of keys.
     pub keys: usize,
-    /// Operations in the history.
+    /// The number of operations.
     pub operations: usize,
-    /// Those of them without an answer.
+    /// The number of operations with an unknown outcome.
     pub unknown: usize,
-    /// The answer.
+    /// The result.
     pub verdict: Verdict<K>,
 }
 
@@ -77,13 +77,13 @@ impl<K: fmt::Debug> fmt::Display for Report<K> {
     }
 }
 
-/// Windows of failing keys are looked for only for so many keys: the first ones tell the story.
+/// The maximum number of failing keys whose history is minimized. The first few suffice for a diagnosis.
 const WINDOWS_MAX: usize = 5;
 
-/// An operation on an object of this model.
+/// A reference to an operation of model `M`.
 type OperationOf<'a, M> = &'a Operation<<M as Model>::Input, <M as Model>::Output>;
 
-/// Checks every key of a history; `limits` are for each key.
+/// Checks every key of a history. `limits` apply per key.
 pub fn check<M: Model>(
     model: &M,
     history: &[Operation<M::Input, M::Output>],
@@ -103,7 +103,7 @@ pub fn check<M: Model>(
             Outcome::NotLinearizable => failing.push((key, operations)),
         }
     }
-    // The shortest histories make the plainest windows.
+    // The shortest histories give the clearest counterexamples.
     failing.sort_by_key(|(_, operations)| operations.len());
     let violations: Vec<_> = failing
         .into_iter()

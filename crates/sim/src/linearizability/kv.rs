@@ -1,29 +1,29 @@
-//! The model of an etcd key: a value with the revision that wrote it.
+//! The model of an etcd key: a register that also stores the revision of its last write.
 
 use std::sync::Arc;
 
 use super::history::Operation;
 use super::model::Model;
 
-/// A call on one key.
+/// A request on one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KvInput {
-    /// Which key; with the keyspace in front where there are several.
+    /// The key, prefixed with its keyspace if the history covers several.
     pub key: Arc<str>,
-    /// What to do with it.
+    /// The operation.
     pub action: Action,
 }
 
-/// What a call does. Values are numbers; a test that writes each number once sees most.
+/// An operation on a key. Values are numbers; a test that writes each number only once detects the most violations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Linearizable read.
+    /// A linearizable read.
     Get,
-    /// Write, whatever was there.
+    /// An unconditional write.
     Put(u64),
-    /// Delete, whatever was there.
+    /// An unconditional delete.
     Delete,
-    /// A transaction: if the comparison holds put the value, else read the key.
+    /// A compare-and-swap transaction: puts the value if the comparison holds, and otherwise reads the key.
     Cas(Compare, u64),
 }
 
@@ -32,38 +32,38 @@ pub enum Action {
 pub enum Compare {
     /// The key exists with this value.
     Value(u64),
-    /// The key was last written at this revision; 0: it does not exist.
+    /// The key's `mod_revision` equals this value; 0 means that the key does not exist.
     ModRevision(u64),
 }
 
-/// A key as a read or a transaction saw it: value and mod_revision (0: not recorded), or absent.
+/// A key as a read or a transaction observed it: its value and `mod_revision` (0 if not recorded), or `None` if absent.
 pub type Seen = Option<(u64, u64)>;
 
-/// What a call was answered. A `revision` is that of the response's header; 0: not recorded.
+/// A response. Each `revision` comes from the response header, and is 0 if it was not recorded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KvOutput {
-    /// To a get.
+    /// The response to a get.
     Got {
-        /// What was there.
+        /// The observed key.
         seen: Seen,
         /// The revision that was read.
         revision: u64,
     },
-    /// To a put, and to a transaction whose comparison held.
+    /// The response to a put, or to a transaction whose comparison held.
     Written {
         /// The revision of the write.
         revision: u64,
     },
-    /// To a delete.
+    /// The response to a delete.
     Deleted {
-        /// What the response gives as the previous pair; `None` if there was nothing to delete.
+        /// The previous key-value pair; `None` if there was nothing to delete.
         previous: Seen,
         /// The revision of the delete, or the current one if there was nothing to delete.
         revision: u64,
     },
-    /// To a transaction whose comparison did not hold.
+    /// The response to a transaction whose comparison failed.
     NotSwapped {
-        /// What was there.
+        /// The observed key.
         seen: Seen,
         /// The revision that was read.
         revision: u64,
@@ -71,7 +71,7 @@ pub enum KvOutput {
 }
 
 impl KvOutput {
-    /// The revision of the response's header; 0: not recorded.
+    /// The revision in the response header; 0 if not recorded.
     pub fn revision(&self) -> u64 {
         match *self {
             Self::Got { revision, .. }
@@ -81,28 +81,28 @@ impl KvOutput {
         }
     }
 
-    /// Whether the call wrote something, that is whether `revision` is its own.
+    /// Whether the operation modified the key, and therefore created `revision`.
     pub fn wrote(&self) -> bool {
         matches!(self, Self::Written { .. } | Self::Deleted { previous: Some(_), .. })
     }
 }
 
-/// A call with its answer.
+/// A request with its response.
 pub type KvOperation = Operation<KvInput, KvOutput>;
 
-/// Whether the order must also be that of the revisions in the answers' headers.
+/// Whether the linearization must also agree with the revisions in the response headers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Revisions {
-    /// Header revisions are ignored: only what was read and written counts.
+    /// Ignores header revisions, and checks only the values read and written.
     Ignore,
-    /// A write must have a greater revision than everything before it, a read none smaller.
+    /// A write's revision must exceed all earlier revisions, and a read's must not be below any of them.
     Check,
 }
 
 /// The sequential specification of an etcd key.
 #[derive(Clone, Copy, Debug)]
 pub struct KvModel {
-    /// What counts.
+    /// Whether header revisions are checked.
     pub revisions: Revisions,
 }
 
@@ -110,7 +110,7 @@ pub struct KvModel {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct KvState {
     value: Option<Written>,
-    /// The keyspace is at this revision or later. Stays 0 if revisions are ignored.
+    /// A lower bound on the keyspace's revision. Stays 0 if revisions are ignored.
     floor: u64,
 }
 
@@ -124,14 +124,14 @@ struct Written {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum At {
     Exactly(u64),
-    /// Nobody was told, or a write whose answer carries no revision.
+    /// Only a lower bound is known, because the write got no response or its revision was not recorded.
     NotBefore(u64),
 }
 
 impl KvModel {
-    /// The model that also holds the order of revisions against the history.
+    /// The model that checks values and the order of revisions.
     pub const CHECK_REVISIONS: Self = Self { revisions: Revisions::Check };
-    /// The model that looks at values only.
+    /// The model that checks only values.
     pub const VALUES: Self = Self { revisions: Revisions::Ignore };
 
     fn write(&self, state: &KvState, value: Option<u64>, revision: u64) -> Option<KvState> {
@@ -147,7 +147,7 @@ impl KvModel {
         })
     }
 
-    /// The state after somebody saw the key like this.
+    /// The state after a read observed `seen` at `revision`, or `None` if that contradicts `state`.
     fn see(&self, state: &KvState, seen: Seen, revision: u64) -> Option<KvState> {
         if self.revisions == Revisions::Check
             && revision != 0
@@ -170,7 +170,7 @@ impl KvModel {
         if self.revisions == Revisions::Check { state.floor.max(revision) } else { 0 }
     }
 
-    /// Whether the comparison cannot fail; with an unknown revision it can.
+    /// Whether the comparison must hold. With an unknown revision, a revision comparison may fail.
     fn surely_holds(state: &KvState, compare: Compare) -> bool {
         match (compare, state.value) {
             (Compare::Value(value), Some(written)) => written.value == value,
@@ -180,7 +180,7 @@ impl KvModel {
         }
     }
 
-    /// The state if the comparison holds, as far as it can.
+    /// The state refined by assuming that the comparison holds, or `None` if it cannot hold.
     fn if_holds(state: &KvState, compare: Compare) -> Option<KvState> {
         match (compare, state.value) {
             (Compare::Value(value), Some(written)) if written.value == value => Some(state.clone()),
@@ -234,7 +234,7 @@ impl Model for KvModel {
             (Action::Put(value), Some(&KvOutput::Written { revision })) => {
                 self.write(state, Some(value), revision)
             }
-            // A delete of nothing takes no revision.
+            // Deleting an absent key creates no revision.
             (Action::Delete, None) if state.value.is_none() => Some(state.clone()),
             (Action::Delete, None) => self.write(state, None, 0),
             (Action::Delete, Some(&KvOutput::Deleted { previous: None, revision })) => {
@@ -255,7 +255,7 @@ impl Model for KvModel {
                 let state = self.see(state, seen, revision)?;
                 (!Self::surely_holds(&state, compare)).then_some(state)
             }
-            // An answer to another question.
+            // The response does not match the request type.
             _ => None,
         }
     }
@@ -266,7 +266,7 @@ impl Model for KvModel {
             .then(|| revision * 2 + u64::from(!output.wrote()))
     }
 
-    /// The less is known of revisions, the more can happen.
+    /// A state with weaker constraints on revisions allows more continuations.
     fn covers(&self, general: &KvState, special: &KvState) -> bool {
         general.floor <= special.floor
             && match (general.value, special.value) {
@@ -305,7 +305,7 @@ impl Model for KvModel {
     }
 
     fn observes(&self, operation: &KvOperation, input: &KvInput) -> bool {
-        /// Whether somebody who saw this could have seen the effect of the action.
+        /// Whether a read that returned `seen` could have observed the effect of `action`.
         fn explains(action: Action, seen: Seen) -> bool {
             match action {
                 Action::Get => false,
@@ -315,8 +315,8 @@ impl Model for KvModel {
         }
         match (operation.input.action, operation.output()) {
             (Action::Get, None) => false,
-            // Whoever overwrites blindly sees nothing. A revision more or less in front of it does not matter: with
-            // fewer writes before it every answer stays possible.
+            // A blind write observes nothing. The revision that an earlier write consumes is irrelevant too, because
+            // every response remains possible with fewer preceding writes.
             (Action::Put(_), _) | (Action::Delete, None) => false,
             (_, Some(&KvOutput::Got { seen, .. } | &KvOutput::NotSwapped { seen, .. })) => {
                 explains(input.action, seen)
@@ -324,7 +324,7 @@ impl Model for KvModel {
             (_, Some(&KvOutput::Deleted { previous, .. })) => explains(input.action, previous),
             (Action::Cas(compare, _), _) => match (compare, input.action) {
                 (Compare::Value(value), Action::Put(put) | Action::Cas(_, put)) => put == value,
-                // A key that an unknown operation wrote has an unknown revision, so it may be any.
+                // A write with an unknown outcome has an unknown revision, which may match any comparison.
                 (Compare::ModRevision(revision), Action::Put(_) | Action::Cas(..)) => revision != 0,
                 (Compare::ModRevision(0), Action::Delete) => true,
                 _ => false,
@@ -333,7 +333,7 @@ impl Model for KvModel {
         }
     }
 
-    /// A write becomes one that may happen at any time or never, and whatever was there before.
+    /// Weakens a write to an unconditional one with an unknown outcome, and drops an operation that wrote nothing.
     fn forget(&self, operation: &KvOperation) -> Option<KvOperation> {
         let action = match operation.input.action {
             Action::Get => return None,

@@ -1,28 +1,26 @@
-//! Decides whether what clients saw can be explained by one operation after the other.
+//! A linearizability checker for histories of client operations.
 //!
-//! A *history* is a list of operations: who called what, when the call began, and when which answer
-//! came. An operation without an answer has an *unknown outcome*: it may have taken effect at any time
-//! after its call, or never. A history is linearizable (Herlihy and Wing 1990) if there is an order of the
-//! operations that (1) a sequential [`Model`] accepts with exactly these answers, and (2) never puts an
-//! operation before another one that was answered before the first was called.
+//! A *history* is a list of operations, each with a client, a request, an invocation time and usually a timed response.
+//! An operation without a response has an *unknown outcome*: it may have taken effect at any time after its invocation,
+//! or never. A history is linearizable (Herlihy and Wing 1990) if its operations have an order that (1) a sequential
+//! [`Model`] accepts with exactly these responses, and (2) respects real time: an operation that completed before
+//! another was invoked comes first.
 //!
-//! The search is that of Wing and Gong with the memory of Lowe ("Testing for linearizability", 2017):
-//! depth first, never twice into the same pair of (set of operations done, state). Since a history over
-//! many keys is linearizable exactly if the history of each key is (P-compositionality), [`check`] looks at
-//! one key after the other.
+//! The algorithm is that of Wing and Gong with Lowe's memoization ("Testing for linearizability", 2017): a depth-first
+//! search that never revisits a pair of (linearized operations, state). A history over many keys is linearizable if and
+//! only if each key's history is (P-compositionality), so [`check`] checks one key at a time.
 //!
-//! | module | what it holds |
-//! |---|---|
+//! | module | contents |
 //! | `history` | operations and their outcomes |
-//! | `model` | what a sequential specification must tell |
+//! | `model` | the trait for sequential specifications |
 //! | `search` | the search over the operations of one key |
-//! | `check` | split by key, verdict |
-//! | `shrink` | the smallest failing window of a history that failed |
-//! | `report` | that window for people: text, HTML |
+//! | `check` | partitioning by key, and the verdict |
+//! | `shrink` | minimization of a failing history to a small counterexample (a *window*) |
+//! | `report` | HTML rendering of counterexamples |
 //! | `kv` | the model of an etcd key |
-//! | `revisions` | what etcd's revisions must fulfil besides, over all keys |
+//! | `revisions` | additional rules for etcd's revisions, across all keys |
 //!
-//! What it does not do: transactions over several keys (the split by key would be wrong for them).
+//! Multi-key transactions are not supported, because partitioning by key would be unsound for them.
 
 mod check;
 mod history;

@@ -5,18 +5,18 @@ use std::hash::Hash;
 
 use super::history::Operation;
 
-/// A sequential object: what each operation may answer in each state, and which state follows.
+/// A sequential specification: the responses that each operation may return in each state, and the resulting state.
 pub trait Model {
-    /// What a client asks.
+    /// A request.
     type Input: Clone;
-    /// What it is answered.
+    /// A response.
     type Output: Clone;
     /// The state of one key.
     type State: Clone + Eq + Hash + Debug;
-    /// Operations with different keys do not touch each other.
+    /// The partition key. Operations on different keys are independent.
     type Key: Clone + Ord + Debug;
 
-    /// The key an operation is about.
+    /// The key that an operation accesses.
     fn key(&self, input: &Self::Input) -> Self::Key;
 
     /// The state of every key before the first operation.
@@ -24,7 +24,8 @@ pub trait Model {
 
     /// The state after the operation, or `None` if it cannot give this output in this state.
     ///
-    /// With `output` `None` the outcome is unknown: the state that follows if the operation took effect.
+    /// If `output` is `None`, the outcome is unknown, and the result is the state that follows if the operation took
+    /// effect.
     fn step(
         &self,
         state: &Self::State,
@@ -32,60 +33,60 @@ pub trait Model {
         output: Option<&Self::Output>,
     ) -> Option<Self::State>;
 
-    /// A number that says where the operation stands in every order that `step` accepts, as far as its output
-    /// tells: an operation with a smaller rank is always before one with a greater rank.
+    /// An ordering constraint derived from the output: in every order that `step` accepts, an operation with a lower
+    /// rank precedes one with a higher rank.
     ///
-    /// Only saves work; an operation without a rank may stand anywhere.
+    /// This only prunes the search. An operation without a rank may appear anywhere.
     fn rank(&self, _input: &Self::Input, _output: &Self::Output) -> Option<u64> {
         None
     }
 
-    /// Whether everything that can happen after `special` can happen after `general` too.
+    /// Whether every continuation that is valid from `special` is also valid from `general`.
     ///
-    /// Only saves work; equality is always right.
+    /// This only prunes the search. Equality is always correct.
     fn covers(&self, general: &Self::State, special: &Self::State) -> bool {
         general == special
     }
 
-    /// The value that the output proves was there when the operation took effect, for models of one value.
+    /// For single-register models, the value that the register must have held when the operation took effect.
     ///
-    /// With [`provides`](Self::provides) and [`holds`](Self::holds) this saves work: no value is overwritten while
-    /// somebody is still to see it and nobody is left to write it again.
+    /// Together with [`provides`](Self::provides) and [`holds`](Self::holds), this prunes the search: a value is not
+    /// overwritten while a remaining operation needs it and no remaining operation can write it again.
     fn needs(&self, _input: &Self::Input, _output: &Self::Output) -> Option<u64> {
         None
     }
 
-    /// The value that the operation can put into the state.
+    /// The value that the operation may write.
     fn provides(&self, _input: &Self::Input) -> Option<u64> {
         None
     }
 
-    /// The value that is in the state.
+    /// The value that the state holds.
     fn holds(&self, _state: &Self::State) -> Option<u64> {
         None
     }
 
-    /// Whether the operation never does more to the state than to narrow down what is possible: without it, all
-    /// later operations could answer the same.
+    /// Whether the operation is read-only: it can only narrow the set of possible states, so all later responses remain
+    /// valid without it.
     fn is_observation(&self, input: &Self::Input) -> bool;
 
-    /// Whether there is a state in which it makes a difference for `operation` (its output, or the state after
-    /// it) that `input` took effect just before.
+    /// Whether, in some state, applying `input` just before `operation` affects the output of `operation` or the state
+    /// after it.
     ///
-    /// Only saves work; `true` is always right.
+    /// This only prunes the search. `true` is always correct.
     fn observes(&self, _operation: &Operation<Self::Input, Self::Output>, _input: &Self::Input) -> bool {
         true
     }
 
-    /// Something weaker to put in the place of the operation, with no answer: every order that explains a history also
-    /// explains the one with this in it. `None`: it can be left out, for it changed nothing.
+    /// A weaker replacement for the operation, with an unknown outcome: every valid linearization of a history must
+    /// remain valid after the replacement. `None` if the operation changed nothing and can be dropped.
     ///
-    /// Used to find the few operations that a violation is made of.
+    /// Used to minimize a counterexample.
     fn forget(
         &self,
         operation: &Operation<Self::Input, Self::Output>,
     ) -> Option<Operation<Self::Input, Self::Output>>;
 
-    /// One line for a report.
+    /// Describes the operation on one line, for reports.
     fn describe(&self, input: &Self::Input, output: Option<&Self::Output>) -> String;
 }

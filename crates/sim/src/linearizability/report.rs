@@ -1,10 +1,10 @@
-//! A violation for people, as one HTML page that needs nothing else.
+//! Renders violations as a self-contained HTML page.
 
 use std::fmt::{Debug, Write as _};
 
 use super::check::{Report, Verdict};
 
-/// Writes a page with the windows of a report that found violations: time runs to the right, one line per operation.
+/// Renders the counterexamples of a report as timelines, with one row per operation and time running to the right.
 pub fn html<K: Debug>(report: &Report<K>) -> String {
     let mut page = String::from(
         "<!doctype html><meta charset=\"utf-8\"><title>Linearizability</title><style>\

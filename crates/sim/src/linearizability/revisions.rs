@@ -1,11 +1,11 @@
 //! The rules of etcd's revisions, over all keys of a keyspace.
 //!
 //! - Two writes never share a revision.
-//! - Revisions follow real time: what was answered before another call began has a smaller revision than that
-//!   call's write, and no greater one than what that call read.
-//! - A read at revision r sees all writes up to r, and nothing later. That holds for serializable reads too,
-//!   which may be old but never wrong.
-//! - One revision of a key has one value, whoever reads it.
+//! - Revisions follow real time. If operation A completes before B is invoked, A's revision is below B's if B writes,
+//!   and at most B's if B reads.
+//! - A read at revision r sees all writes up to r and none after it. This also holds for serializable reads, which may
+//!   be stale but must be consistent.
+//! - All reads of a key at one `mod_revision` return the same value.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -14,7 +14,7 @@ use std::sync::Arc;
 use super::kv::{Action, KvModel, KvOperation, Seen};
 use super::model::Model as _;
 
-/// A rule of revisions that is broken; the operations are given as text.
+/// A violated revision rule. Operations are given as descriptions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RevisionViolation {
     /// Two writes share a revision.
@@ -24,25 +24,25 @@ pub enum RevisionViolation {
         /// The writes.
         operations: [String; 2],
     },
-    /// An operation that began after another was answered has too small a revision.
+    /// An operation has too low a revision, given another that completed before it was invoked.
     Backwards {
-        /// The one that was answered first.
+        /// The operation that completed first.
         earlier: String,
-        /// The one that began later.
+        /// The operation that was invoked later.
         later: String,
     },
     /// A read does not show the latest acknowledged write up to its revision.
     Missed {
-        /// The write; `None`: none that is known of, so the read shows something nobody wrote.
+        /// The missed write. `None` if there is no known write, so the read returned a value that was never written.
         write: Option<String>,
         /// The read.
         read: String,
     },
-    /// The same revision of a key with two values.
+    /// Two reads returned different values for the same revision of a key.
     TwoValues {
         /// The key.
         key: Arc<str>,
-        /// The revision that wrote it.
+        /// The key's `mod_revision`.
         revision: u64,
         /// The values.
         values: [u64; 2],
@@ -69,10 +69,10 @@ impl fmt::Display for RevisionViolation {
     }
 }
 
-/// Checks the operations of **one** keyspace. `serializable` are reads that were allowed to be old: `Get`s with
-/// their answers, which count for what they show but not for when.
+/// Checks the operations of **one** keyspace. `serializable` holds the completed `Get`s that were allowed to be stale;
+/// their contents are checked, but not their real-time order.
 ///
-/// Operations whose header revision was not recorded are left out.
+/// Operations without a recorded header revision are skipped.
 pub fn check_revisions(history: &[KvOperation], serializable: &[KvOperation]) -> Vec<RevisionViolation> {
     let mut violations = Vec::new();
     shared(history, &mut violations);
@@ -128,14 +128,14 @@ fn backwards(history: &[KvOperation], violations: &mut Vec<RevisionViolation>) {
     }
 }
 
-/// What was written to a key.
+/// The writes to one key.
 #[derive(Default)]
 struct Written<'a> {
-    /// By revision; the value that is there from then on.
+    /// The acknowledged writes by revision, each with the resulting value (`None` for a delete).
     known: BTreeMap<u64, (Option<u64>, &'a KvOperation)>,
-    /// Values of puts whose outcome or revision is unknown.
+    /// The values of puts whose outcome or revision is unknown.
     values: BTreeSet<u64>,
-    /// When the first delete began whose outcome or revision is unknown.
+    /// The invocation time of the first delete whose outcome or revision is unknown.
     unknown_delete: Option<u64>,
 }
 
@@ -187,27 +187,28 @@ fn missed<'a>(
     }
 }
 
-/// What an operation shows of its key, and the last revision that counts for it.
+/// The key as the operation observed it, and the revision of that observation.
 fn shown(operation: &KvOperation) -> Option<(Seen, u64)> {
     use super::kv::KvOutput::{Deleted, Got, NotSwapped};
     match *operation.output()? {
         Got { seen, revision } | NotSwapped { seen, revision } => Some((seen, revision)),
         Deleted { previous: None, revision } => Some((None, revision)),
-        // What was there just before.
+        // A delete returns the pair as of the previous revision.
         Deleted { previous, revision } => Some((previous, revision.saturating_sub(1))),
         _ => None,
     }
     .filter(|&(seen, revision)| revision != 0 && seen.is_none_or(|(_, at)| at != 0))
 }
 
-/// Whether what a read at `upto` shows can be; if not, the write it ought to show.
+/// Checks that a read at revision `upto` may return `seen`. The error describes the write that it should have returned,
+/// if any.
 fn explained(written: &Written<'_>, read: &KvOperation, seen: Seen, upto: u64) -> Result<(), Option<String>> {
     let last = written.known.range(..=upto).next_back().map(|(&at, &(value, write))| (at, value, write));
     match (last, seen) {
         (None, None) => Ok(()),
         (Some((at, Some(value), _)), Some((seen, seen_at))) if at == seen_at && seen == value => Ok(()),
         (Some((_, None, _)), None) => Ok(()),
-        // Later than what is known of, by a write whose answer is missing.
+        // The value is newer than the last known write, and comes from a write with an unknown outcome.
         (last, Some((seen, at)))
             if at <= upto
                 && last.as_ref().is_none_or(|&(last, ..)| at > last)

@@ -1,80 +1,79 @@
 //! The search over the operations of one key.
 //!
-//! Answered operations are in a list of their events, calls and returns, in the order of time. Every
-//! operation whose call stands before the first return of the list may be next: it is taken out of the list
-//! with both its events, and the search goes on from the new state. When nothing fits, the latest
-//! operation is put back and the next candidate is tried. Success is an empty list.
+//! The call and return events of all completed operations form a list in time order. Any operation whose call precedes
+//! the list's first return may be linearized next: both its events are removed, and the search continues from the new
+//! state. If no candidate is valid, the search backtracks and tries the next one. It succeeds when the list is empty.
 //!
-//! Two observations save most of the work. A read that fits the state as it is can be taken at once, without ever
-//! trying anything else in its place: whatever order there is, it stays one with that read moved here. And a
-//! value must not be overwritten while an answer that shows it is left and nobody is left to write it again.
+//! Two pruning rules save most of the work. First, a read that is valid in the current state is linearized immediately,
+//! without trying alternatives, because any valid order stays valid with that read moved here. Second, a value must not
+//! be overwritten while a remaining response returns it and no remaining operation can write it again.
 //!
-//! Operations with unknown outcome have no return and may be left out. They are candidates only after all
-//! answered ones, and only where they make a difference: in a shortest explanation no unknown operation is
-//! followed by one to which it does not matter, for it could be left out. That keeps hundreds of timed-out
-//! writes from doubling the work each.
+//! Operations with an unknown outcome have no return event and may be omitted. They are tried after all completed
+//! candidates, and only where they affect the next operation, because a shortest linearization would omit them
+//! otherwise. Without this rule, each of hundreds of timed-out writes would double the work.
 
 use std::collections::{HashMap, HashSet};
 
 use super::history::Operation;
 use super::model::Model;
 
-/// How much work one key may cost before the answer is [`Outcome::Undecided`].
+/// The per-key work limits. At a limit, the result is [`Outcome::Undecided`].
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Calls of [`Model::step`].
+    /// The maximum number of calls to [`Model::step`].
     pub steps_max: u64,
-    /// Remembered pairs of (operations done, state), about 150 bytes each.
+    /// The maximum number of memoized pairs of (linearized operations, state), about 150 bytes each.
     pub configurations_max: usize,
 }
 
 impl Default for Limits {
-    /// Some ten seconds and some hundred megabytes.
+    /// Allows on the order of ten seconds and a few hundred megabytes.
     fn default() -> Self {
         Self { steps_max: 100_000_000, configurations_max: 4_000_000 }
     }
 }
 
-/// What the search found.
+/// The result of a search.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The operations in an order that explains them, as positions in the given slice. Unknown operations that
-    /// are not in it had no effect.
+    /// A valid linearization, as indexes into the given slice. Omitted operations have an unknown outcome and had no
+    /// effect.
     Linearizable(Vec<usize>),
-    /// There is no such order.
+    /// No valid linearization exists.
     NotLinearizable,
-    /// The limits were reached before either was certain.
+    /// The search reached its limits without a result.
     Undecided,
 }
 
-/// A set of operations, small in the usual case. Trailing zero words do not count.
+/// A bit set of operations, stored inline in the common case. Trailing zero words are insignificant.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Mask {
     Inline([u64; 2]),
     Heap(Box<[u64]>),
 }
 
-/// What has been done, and where that led to.
+/// The memoization key: the linearized operations and the resulting state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Configuration<S> {
-    /// All answered operations called before this one are done.
+    /// All completed operations invoked before this one are linearized.
     frontier: u32,
-    /// The unknown operations that are done, then the answered ones from the word of the frontier on.
+    /// The bits of the linearized unknown operations, followed by those of the completed operations, starting at the
+    /// word that contains `frontier`.
     done: Mask,
     state: S,
-    /// The state before the last operation, if that one's outcome is unknown: it must still prove useful.
+    /// The state before the last operation, if its outcome is unknown. The next operation must depend on it.
     before_unknown: Option<S>,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Cursor {
-    /// An event of the list; only reads that do not change the state are looked for.
+    /// An event in the list, during the first pass, which considers only reads that leave the state unchanged.
     Fitting(u32),
-    /// An event of the list.
+    /// An event in the list, during the second pass, which considers all completed operations.
     Answered(u32),
-    /// A position in `unknown`; the time of the first return in the list.
+    /// An index into `unknown`, and the time of the first return in the list.
     Unknown(u32, u64),
-    /// Nothing is left to try.
+    /// No candidates remain.
     End,
 }
 
@@ -86,33 +85,33 @@ struct Frame<S> {
     chosen: Cursor,
 }
 
-/// The events of the answered operations in the order of time, as a doubly linked list.
+/// The events of the completed operations in time order, as a doubly linked list.
 #[derive(Debug)]
 struct Events {
     /// Per event: the operation, and whether this is its return.
     what: Vec<(u32, bool)>,
     next: Vec<u32>,
     prev: Vec<u32>,
-    /// Per operation: its call and its return.
+    /// Per operation: the indexes of its call and return events.
     places: Vec<(u32, u32)>,
 }
 
 impl Events {
-    /// `times`: call and return of each operation.
+    /// Builds the list from each operation's call and return times.
     fn new(times: &[(u64, u64)]) -> Self {
         let mut order: Vec<(u64, bool, u32)> = Vec::with_capacity(times.len() * 2);
         for (operation, &(call, at)) in (0u32..).zip(times) {
             order.push((call, false, operation));
             order.push((at.max(call), true, operation));
         }
-        // A call at the very time of a return counts as before it: they overlap.
+        // At equal times a call sorts before a return, so the two operations overlap.
         order.sort_unstable();
         let mut places = vec![(0, 0); times.len()];
         for (event, &(_, is_return, operation)) in (0u32..).zip(&order) {
             let place = &mut places[operation as usize];
             *(if is_return { &mut place.1 } else { &mut place.0 }) = event;
         }
-        // One more place at the end: the sentinel, which is before the first and after the last event.
+        // The extra node at the end is the sentinel of the circular list.
         let count = u32::try_from(order.len()).expect("fewer than 2^31 operations on one key");
         Self {
             what: order.into_iter().map(|(_, is_return, operation)| (operation, is_return)).collect(),
@@ -148,17 +147,17 @@ impl Events {
     }
 }
 
-/// The operations with a rank, and how far the search has come in their order.
+/// Tracks the lowest rank (`Model::rank`) among the operations that are not yet linearized.
 #[derive(Debug)]
 struct Ranks {
-    /// Per answered operation.
+    /// The rank of each completed operation.
     ranks: Vec<Option<u64>>,
-    /// Answered operations that have a rank, lowest first.
+    /// The completed operations that have a rank, lowest first.
     order: Vec<u32>,
-    /// Per answered operation: its place in `order`.
+    /// Per completed operation: its index in `order`.
     places: Vec<usize>,
     done: Vec<bool>,
-    /// All places before this one are done.
+    /// All operations before this index in `order` are linearized.
     low: usize,
 }
 
@@ -174,7 +173,7 @@ impl Ranks {
         Self { done: vec![false; order.len()], ranks, order, places, low: 0 }
     }
 
-    /// Whether nothing with a lower rank is left.
+    /// Whether every operation with a lower rank is already linearized.
     fn allows(&self, operation: u32) -> bool {
         let rank = self.ranks[operation as usize];
         rank.is_none() || self.order.get(self.low).is_none_or(|&low| rank <= self.ranks[low as usize])
@@ -198,12 +197,12 @@ impl Ranks {
     }
 }
 
-/// Which values are still to be seen, and by how many operations they can still be written.
+/// Counts the remaining readers and writers of each value.
 #[derive(Debug, Default)]
 struct Values {
-    /// Per value: answers left that show it, operations left that can write it.
+    /// Per value: the remaining responses that return it, and the remaining operations that can write it.
     left: HashMap<u64, (u32, u32)>,
-    /// Per position in the history: the value that is needed, the value that is provided.
+    /// Per operation in the history: the value that it needs, and the value that it provides.
     of: Vec<(Option<u64>, Option<u64>)>,
 }
 
@@ -236,7 +235,7 @@ impl Values {
         }
     }
 
-    /// Whether the value may go away, now that everything done has been removed.
+    /// Whether `value` may be overwritten: no remaining operation needs it, or one can write it again.
     fn may_go(&self, value: u64) -> bool {
         self.left.get(&value).is_none_or(|&(needed, provided)| needed == 0 || provided > 0)
     }
@@ -245,22 +244,22 @@ impl Values {
 struct Search<'a, M: Model> {
     model: &'a M,
     operations: &'a [&'a Operation<M::Input, M::Output>],
-    /// Positions in `operations`, by time of call.
+    /// Indexes of the completed operations in `operations`, sorted by invocation time.
     answered: Vec<usize>,
     unknown: Vec<usize>,
     events: Events,
     ranks: Ranks,
     values: Values,
-    /// Bits of the answered operations that are done.
+    /// A bit set of the completed operations that are linearized.
     answered_done: Vec<u64>,
     unknown_done: Vec<u64>,
-    /// No answered operation after this one is done.
+    /// No completed operation after this one is linearized.
     highest_done: usize,
     stack: Vec<Frame<M::State>>,
     seen: HashSet<Configuration<M::State>>,
 }
 
-/// Looks for an order of the operations, all on one key, that the model accepts.
+/// Searches for a linearization that the model accepts. All operations must be on the same key.
 pub fn search<M: Model>(
     model: &M,
     operations: &[&Operation<M::Input, M::Output>],
@@ -320,7 +319,7 @@ impl<'a, M: Model> Search<'a, M> {
                 self.unmark(frame.chosen, frame.highest_done);
                 state = frame.state;
                 before_unknown = frame.before_unknown;
-                // What fitted can be taken first in every order, so nothing else need be tried here.
+                // A read that was valid here can come first in every order, so skip the alternatives.
                 cursor = match frame.chosen {
                     Cursor::Fitting(_) => Cursor::End,
                     chosen => self.after(chosen),
@@ -357,7 +356,7 @@ impl<'a, M: Model> Search<'a, M> {
         }
     }
 
-    /// The first candidate from the cursor on.
+    /// The first candidate at or after the cursor.
     fn candidate(&self, mut cursor: Cursor) -> Cursor {
         loop {
             match cursor {
@@ -407,7 +406,7 @@ impl<'a, M: Model> Search<'a, M> {
         }
     }
 
-    /// The position in the history of what the cursor points at.
+    /// The index in the history of the operation at the cursor.
     fn position(&self, cursor: Cursor) -> usize {
         match cursor {
             Cursor::Fitting(event) | Cursor::Answered(event) => {
@@ -426,7 +425,7 @@ impl<'a, M: Model> Search<'a, M> {
     ) -> Option<M::State> {
         let operation = self.operations[self.position(candidate)];
         let next = self.model.step(state, &operation.input, operation.output())?;
-        // The unknown operation before this one is useless if this one does as well without it.
+        // Prune if the preceding unknown operation is unnecessary, because this one succeeds equally well without it.
         let useless = before_unknown.is_some_and(|before| {
             let without = self.model.step(before, &operation.input, operation.output());
             without.is_some_and(|without| self.model.covers(&without, &next))
@@ -471,10 +470,10 @@ impl<'a, M: Model> Search<'a, M> {
         }
     }
 
-    /// Remembers that the search was here; `false` if it was before.
+    /// Memoizes the current configuration. Returns `false` if it was visited before.
     fn remember(&mut self, state: &M::State, before_unknown: Option<&M::State>) -> bool {
         let first = self.events.first();
-        // The first event is always the call of the first operation that is not done.
+        // The first event is always the call of the earliest operation that is not linearized.
         let frontier =
             if first == self.events.sentinel() { return true } else { self.events.what[first as usize].0 };
         let from = frontier as usize / 64;
@@ -499,7 +498,8 @@ impl<'a, M: Model> Search<'a, M> {
     }
 }
 
-/// The unknown operations whose effect could matter to anybody.
+/// The unknown operations whose effect a completed operation could observe, directly or through other unknown
+/// operations.
 fn relevant_unknown<M: Model>(model: &M, operations: &[&Operation<M::Input, M::Output>]) -> Vec<usize> {
     let (mut left, mut observers): (Vec<usize>, Vec<usize>) = (0..operations.len())
         .filter(|&o| operations[o].completion.is_some() || !model.is_observation(&operations[o].input))

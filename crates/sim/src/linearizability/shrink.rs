@@ -1,8 +1,8 @@
-//! The smallest failing window of a history that failed.
+//! Minimizes a non-linearizable history to a small counterexample, called a *window*.
 //!
-//! A history is made *weaker* by forgetting reads, and by letting writes happen at any time or never
-//! ([`Model::forget`]): whatever explains the stronger history explains the weaker one too. So if a weaker history
-//! fails, what is left of it proves the violation. The window is what is left when nothing more can be forgotten.
+//! A history is *weakened* by dropping reads and by giving writes an unknown outcome ([`Model::forget`]). Every
+//! linearization of the original is also valid for the weakened history, so a weakened history that still fails proves
+//! the violation. The window consists of the operations that remain when no further weakening fails.
 
 use std::fmt;
 
@@ -13,19 +13,19 @@ use super::search::{Limits, Outcome, search};
 /// One operation of a [`Window`].
 #[derive(Clone, Debug)]
 pub struct WindowEntry {
-    /// Who called.
+    /// The client's id.
     pub client: u32,
-    /// When the call began.
+    /// The invocation time.
     pub call: u64,
-    /// When the answer came; `None`: never, or its answer does not matter for the violation.
+    /// The response time; `None` if there was no response or it is irrelevant to the violation.
     pub at: Option<u64>,
-    /// Call and answer.
+    /// A description of the request and the response.
     pub text: String,
-    /// Whether there was an answer that does not matter.
+    /// Whether the operation had a response that is irrelevant to the violation.
     pub weakened: bool,
 }
 
-/// A few operations that cannot be brought into an order, by time of call.
+/// A small set of operations that has no valid linearization, sorted by invocation time.
 #[derive(Clone, Debug, Default)]
 pub struct Window {
     /// The operations.
@@ -50,20 +50,20 @@ impl fmt::Display for Window {
     }
 }
 
-/// Searches of the last step; a window is read by people, it need not be perfect.
+/// The maximum number of searches in the last phase. A window only has to be readable, not minimal.
 const TRIES_MAX: usize = 1_000;
 
-/// A search that takes longer than this is taken for one that finds an order: the window is then a little larger than
-/// it could be, but still proves the violation.
+/// The step limit per search. A search that reaches it counts as linearizable, which may leave the window larger than
+/// necessary, but still a valid counterexample.
 const STEPS_MAX: u64 = 2_000_000;
 const CONFIGURATIONS_MAX: usize = 100_000;
 
 type OperationOf<M> = Operation<<M as Model>::Input, <M as Model>::Output>;
 
-/// A history in the making: positions stay, what is left out leaves a gap.
+/// A partly weakened history. Dropped operations become `None`, so indexes stay stable.
 type Draft<M> = Vec<Option<OperationOf<M>>>;
 
-/// Looks for the smallest part of a failing history of one key that fails by itself.
+/// Minimizes a non-linearizable history of one key to a small part that fails on its own.
 pub fn shrink<M: Model>(
     model: &M,
     operations: &[&Operation<M::Input, M::Output>],
@@ -79,13 +79,13 @@ pub fn shrink<M: Model>(
     let mut all: Vec<OperationOf<M>> = operations.iter().map(|&operation| operation.clone()).collect();
     all.sort_by_key(|operation| operation.call);
 
-    // The first moment at which it is wrong.
+    // Find the earliest time at which the history fails.
     let mut times: Vec<u64> = all.iter().filter_map(|o| o.completion.as_ref().map(|c| c.at)).collect();
     times.sort_unstable();
     let end = first(times.len(), |index| fails(&until::<M>(&all, times[index])));
     let draft = until::<M>(&all, times.get(end).copied().unwrap_or(u64::MAX));
 
-    // The longest beginning that can be forgotten.
+    // Weaken the longest possible prefix.
     let forget = |draft: &Draft<M>, positions: &[usize]| {
         let mut draft = draft.clone();
         for &position in positions {
@@ -97,7 +97,7 @@ pub fn shrink<M: Model>(
     let strict = first(draft.len(), |count| !fails(&forget(&draft, &positions[..=count])));
     let mut current = forget(&draft, &positions[..strict]);
 
-    // Whatever else can be forgotten, in ever smaller pieces.
+    // Weaken the remaining operations in chunks of halving size, as in delta debugging.
     let mut kept = positions[strict..].to_vec();
     let mut size = kept.len();
     let mut tries = 0;
@@ -118,7 +118,7 @@ pub fn shrink<M: Model>(
     window(model, &all, &current)
 }
 
-/// The first index below `count` for which the (monotone) question is answered by yes, or `count`.
+/// Binary search: the first index below `count` for which the monotonic predicate `yes` holds, or `count`.
 fn first(count: usize, yes: impl Fn(usize) -> bool) -> usize {
     let (mut low, mut high) = (0, count);
     while low < high {
@@ -128,7 +128,7 @@ fn first(count: usize, yes: impl Fn(usize) -> bool) -> usize {
     low
 }
 
-/// What was known at that time.
+/// The history as of `time`: later calls are dropped, and later responses become unknown outcomes.
 fn until<M: Model>(operations: &[OperationOf<M>], time: u64) -> Draft<M> {
     let known = |operation: &OperationOf<M>| {
         let mut operation = operation.clone();
@@ -138,7 +138,7 @@ fn until<M: Model>(operations: &[OperationOf<M>], time: u64) -> Draft<M> {
     operations.iter().map(|operation| (operation.call <= time).then(|| known(operation))).collect()
 }
 
-/// What is left of the draft: the answered operations, and the open ones that somebody among them could have seen.
+/// Builds the window from the draft's completed operations, and the unknown ones that they could have observed.
 fn window<M: Model>(model: &M, original: &[OperationOf<M>], draft: &Draft<M>) -> Window {
     let answered: Vec<_> =
         draft.iter().flatten().filter(|operation| operation.completion.is_some()).collect();

@@ -1,5 +1,5 @@
-//! Clients: they write commands with ids of their own, retry what was certainly not executed, and read. What they asked
-//! and were told is a history, which must be linearizable.
+//! Simulated clients. They write commands with unique ids, retry those that were definitely not executed, and read.
+//! Their requests and responses form a history, which must be linearizable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,10 +12,10 @@ use crate::linearizability::{
     Action, Compare, Completion, KvInput, KvModel, KvOperation, KvOutput, Limits, Operation, Verdict, check,
 };
 
-/// How much work the history of one register may cost. Usual ones need some thousand steps.
+/// The checker's work limits per register. A typical history needs a few thousand steps.
 const LIMITS: Limits = Limits { steps_max: 20_000_000, configurations_max: 1_000_000 };
 
-/// A read on its way.
+/// A pending read.
 #[derive(Debug)]
 struct Read {
     store: StoreId,
@@ -26,16 +26,16 @@ struct Read {
 /// The clients of one group.
 #[derive(Debug, Default)]
 pub(super) struct Clients {
-    /// Every write, answered or not, and every read that was answered.
+    /// Every write, with or without a response, and every completed read.
     history: Vec<KvOperation>,
-    /// Where a command's write is in the history, and the command.
+    /// Each pending write's index in `history`, and its command.
     writes: BTreeMap<EntryId, (usize, Command)>,
     /// The latest value that was proposed for each register.
     latest: BTreeMap<u8, u64>,
     reads: BTreeMap<u64, Read>,
-    /// Commands that were certainly not executed, so that their clients try again under the same id.
+    /// Commands that were definitely not executed, and will be retried under the same id.
     retries: Vec<EntryId>,
-    /// Counts what clients do; their common clock.
+    /// A logical clock that all clients share.
     time: u64,
 }
 
@@ -49,7 +49,7 @@ impl Clients {
         u32::try_from(self.history.len()).unwrap_or(u32::MAX)
     }
 
-    /// Somebody wants to write. The operation begins now.
+    /// Records the invocation of a write.
     fn begin(&mut self, id: EntryId, command: Command) {
         let (key, action, value) = match command {
             Command::Put { key, value } => (key, Action::Put(value), value),
@@ -63,7 +63,7 @@ impl Clients {
         self.history.push(Operation::unknown(client, call, KvInput { key: name(key), action }));
     }
 
-    /// What somebody wants to write next: what was certainly not executed before, or something new.
+    /// The next command to propose: a pending retry if there is one, or else a new write.
     pub(super) fn next_write(&mut self, key: u8, swap: bool) -> (EntryId, Option<Command>) {
         let id = self.retries.pop().unwrap_or_else(|| {
             let value = self.history.len() as u64 + 1;
@@ -78,13 +78,13 @@ impl Clients {
         (id, self.writes.get(&id).map(|(_, command)| *command))
     }
 
-    /// Somebody asks a store for a register.
+    /// Records the invocation of a read at `store`.
     pub(super) fn begin_read(&mut self, context: u64, store: StoreId, key: u8) {
         let call = self.tick();
         self.reads.insert(context, Read { store, call, key });
     }
 
-    /// A command was executed where its client waits.
+    /// Completes a write that was applied on the store where its client waits.
     pub(super) fn written(&mut self, id: EntryId, outcome: Outcome) {
         let at = self.tick();
         let Some((place, _)) = self.writes.remove(&id) else { return };
@@ -97,12 +97,12 @@ impl Clients {
         self.history[place].completion = Some(Completion { at, output });
     }
 
-    /// A command was certainly not executed, and will not be.
+    /// Queues a retry of a command whose attempt can never be executed.
     pub(super) fn retry(&mut self, id: EntryId) {
         self.retries.push(id);
     }
 
-    /// A read may be served from `machine` now.
+    /// Completes a read from the current state of `machine`.
     pub(super) fn read(&mut self, context: u64, machine: &Machine) {
         let Some(Read { call, key, .. }) = self.reads.remove(&context) else { return };
         let (at, client) = (self.tick(), self.client());
@@ -112,20 +112,20 @@ impl Clients {
         self.history.push(Operation::answered(client, call, input, at, output));
     }
 
-    /// A read must be asked again; who asked does not.
+    /// Drops a failed read. Clients do not retry reads.
     pub(super) fn read_failed(&mut self, context: u64) {
         self.reads.remove(&context);
     }
 
-    /// A store died, and its readers with it. What its writers asked for may still happen.
+    /// Drops the pending reads of a crashed store. Its pending writes may still take effect.
     pub(super) fn died(&mut self, store: StoreId) {
         self.reads.retain(|_, read| read.store != store);
     }
 
-    /// Whether what the clients saw can be explained; `machine` has all that was ever executed.
+    /// Checks that the history is linearizable. `machine` must contain every executed command.
     pub(super) fn check(&self, group: GroupId, machine: &Machine) -> Result<(), Violation> {
         let executed: BTreeSet<EntryId> = machine.executed.iter().copied().collect();
-        // Where nobody knows the outcome but the command was not executed, nothing happened.
+        // Drop the writes without a response that were never executed, because they had no effect.
         let void: BTreeSet<usize> = self
             .writes
             .iter()

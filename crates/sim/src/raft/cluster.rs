@@ -1,4 +1,4 @@
-//! The stores, the groups on them, the network between them, and the queue of what happens when.
+//! The simulated cluster: stores, groups, the network and the event queue.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -14,59 +14,59 @@ use super::rng::Rng;
 use super::store::Store;
 use super::trace::Trace;
 
-/// More than this within one millisecond is a loop: the busiest groups here need some hundreds.
+/// More events than this within one millisecond indicate a livelock. The busiest groups need a few hundred.
 pub(super) const EVENTS_AT_ONCE_MAX: u64 = 20_000;
 
-/// More than this in a run is a storm of messages that feed each other. Usual runs have some ten thousand; the worst that is
-/// still bounded sends a window of 256 one-entry appends to each follower again at every heartbeat (seed 2016411).
+/// More events than this in one run indicate a message storm. A typical run has tens of thousands. The worst legitimate
+/// run resends a window of 256 one-entry appends to each follower on every heartbeat (seed 2016411).
 const EVENTS_MAX: u64 = 1_500_000;
 
-/// How often a store looks after its connections: a part of the election timer.
+/// The interval at which a store checks its connections; a fraction of the election timeout.
 const LINKS_EVERY_MS: u64 = 300;
 
-/// Groups whose leader a store that has started seeks then.
+/// The maximum number of suspended replicas (`Group::rest`) that a store resumes per connection check.
 const SOUGHT_AT_ONCE: usize = 30;
 
-/// What each further group may add to both: many groups are as busy as few, each at its time.
+/// The increase per group of `EVENTS_AT_ONCE_MAX` and `EVENTS_MAX`, because each group adds its own load.
 const EVENTS_PER_GROUP: (u64, u64) = (500, 100_000);
 
-/// Something that happens at a time.
+/// A scheduled event.
 #[derive(Clone, Debug)]
 pub(super) enum Event {
-    /// A replica's deadline, and for which time of the store's clock it was scheduled.
+    /// A replica's timer fires. Carries the deadline on the store's clock.
     Tick(StoreId, GroupId, u64),
-    /// The host asks a replica what to do.
+    /// The host processes a replica's `Ready`.
     Flush(StoreId, GroupId, u64),
-    /// The disk has written a round.
+    /// The disk completes a group commit.
     Synced(StoreId, u64),
-    /// A queued append becomes a frame: the entries are read now.
+    /// A queued append is encoded, which reads its entries from the log.
     Frame(u64, GroupId, Message),
     /// A message arrives.
     Arrive(GroupId, Message),
-    /// A snapshot arrives whole.
+    /// A complete snapshot arrives.
     Snapshot(u64, GroupId, Message, Box<Machine>),
-    /// The sender hears how its snapshot went.
+    /// The sender learns the result of its snapshot transfer.
     SnapshotSent(StoreId, u64, GroupId, StoreId, bool),
-    /// A store sees that another one died.
+    /// The first store detects that the second has died.
     LinkDown(StoreId, StoreId),
-    /// A store looks after its connections, in a given life.
+    /// A store checks its connections, if it is still in the given incarnation.
     Links(StoreId, u64),
-    /// A store comes back.
+    /// A store starts or restarts.
     Restart(StoreId),
-    /// A link goes down and up, so many times more.
+    /// A link toggles between up and down. Carries the remaining number of toggles.
     Flap(StoreId, StoreId, u64),
     /// Clients write and read.
     Request,
-    /// Something goes wrong.
+    /// A random fault is injected.
     Fault,
 }
 
-/// One group, over all its replicas.
+/// The state of one group across all its replicas.
 #[derive(Debug, Default)]
 pub(super) struct GroupState {
     pub(super) invariants: Invariants,
     pub(super) clients: Clients,
-    /// The stores that have a replica, member or not.
+    /// The stores that have a replica of the group, whether or not it is a member.
     pub(super) stores: Vec<StoreId>,
 }
 
@@ -79,27 +79,27 @@ pub struct Cluster {
     pub(super) network: Network,
     pub(super) stores: BTreeMap<StoreId, Store>,
     pub(super) groups: BTreeMap<GroupId, GroupState>,
-    /// What happened.
+    /// The record of the run.
     pub trace: Trace,
-    /// Milliseconds since the start.
+    /// The simulated time, in milliseconds since the start.
     pub now: u64,
-    /// Events so far.
+    /// The number of events so far.
     pub events: u64,
-    /// Events within this millisecond.
+    /// The number of events within the current millisecond.
     calm: u64,
     queue: BinaryHeap<Reverse<(u64, u64)>>,
-    /// The events in the queue, by their number.
+    /// The queued events, by sequence number.
     scheduled: BTreeMap<u64, Event>,
     numbers: u64,
 }
 
-/// Every group's replica on a store.
+/// The replica id that every group uses on `store`.
 pub(super) fn replica(store: StoreId) -> ReplicaId {
     ReplicaId { store, number: 1 }
 }
 
 impl Cluster {
-    /// Fresh groups, all stores up.
+    /// Creates the cluster for `seed`, with new groups and all stores scheduled to start.
     pub fn new(seed: u64, keep_trace: bool) -> Self {
         let mut rng = Rng::new(seed);
         let profile = Profile::draw(seed, &mut rng);
@@ -114,7 +114,7 @@ impl Cluster {
         for n in 0..profile.groups {
             let group = GroupId(n + 1);
             let mut places: Vec<StoreId> = ids.clone();
-            // Replicas are spread: each group begins at another store.
+            // Spread the replicas by starting each group at a different store.
             let turn = usize::try_from(n).expect("small") % places.len();
             places.rotate_left(turn);
             places.truncate(usize::try_from(profile.voters + profile.spares).expect("small"));
@@ -122,7 +122,7 @@ impl Cluster {
             let configuration = Configuration::of_voters(places[..voters].iter().copied().map(replica));
             let known = SnapshotMeta { configuration, ..SnapshotMeta::default() };
             for (place, store) in places.iter().enumerate() {
-                // A replica that is to join knows nobody.
+                // A spare replica starts with an empty configuration.
                 let snapshot = if place < voters { known.clone() } else { SnapshotMeta::default() };
                 stores.get_mut(store).expect("it is one of them").add(group, snapshot, profile.doubts);
             }
@@ -173,7 +173,7 @@ impl Cluster {
         self.stores[&store].life
     }
 
-    /// Lets the next event happen. Returns whether there was one before `until`.
+    /// Runs the next event if it is due by `until`. Returns whether there was one.
     pub(super) fn step(&mut self, until: u64) -> Result<bool, Violation> {
         let Some(Reverse((at, number))) = self.queue.peek().copied() else { return Ok(false) };
         if at > until {
@@ -200,13 +200,13 @@ impl Cluster {
         Ok(true)
     }
 
-    /// When a paused store wakes, everything that came meanwhile happens.
+    /// If the event's store is paused, reschedules the event for the end of the pause and returns `true`.
     fn postponed(&mut self, event: &Event) -> bool {
         let subject = match event {
             Event::Tick(id, ..) | Event::Flush(id, ..) | Event::LinkDown(id, _) | Event::Links(id, _) => *id,
             Event::Arrive(_, message) | Event::Snapshot(_, _, message, _) => message.to.store,
             Event::SnapshotSent(id, ..) => *id,
-            // The disk does not pause, but its word is heard late.
+            // The disk keeps running, but the paused store sees the completion late.
             Event::Synced(id, _) => *id,
             Event::Frame(..) | Event::Restart(_) | Event::Flap(..) | Event::Request | Event::Fault => {
                 return false;
@@ -230,7 +230,7 @@ impl Cluster {
             Event::Tick(id, group, at) => {
                 let linked = self.profile.links.then(|| self.store(id).linked.clone());
                 self.act(id, group, None, |replica, now| {
-                    // Another one was scheduled since, or another life began.
+                    // Skip a tick that was superseded by a new deadline or a restart.
                     if replica.tick_at != Some(at) {
                         return;
                     }
@@ -257,7 +257,7 @@ impl Cluster {
                 self.act(message.to.store, group, None, |replica, now| {
                     if let Some(group) = &mut replica.group {
                         let before = group.term();
-                        // Refusals are part of the weather.
+                        // Rejected messages are expected under faults.
                         let _ = group.step(now, message.clone());
                         terms = Some((before, group.term()));
                     }
@@ -301,7 +301,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Replicas that have just started rest until they are needed; here some of them are each time.
+    /// Resumes a batch of the replicas whose election timers were suspended at startup.
     fn seek_leaders(&mut self, id: StoreId, life: u64) -> Result<(), Violation> {
         let replicas = self.store(id).replicas.iter();
         let resting = replicas.filter(|(_, host)| host.group.as_ref().is_some_and(Group::rests));
@@ -316,8 +316,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Connections break with the process at their other end, or when nothing comes through for a while, and are made again as soon as
-    /// that is possible: each change is heard, if late.
+    /// Updates a store's connections and reports each change to its replicas, with the delay of the polling interval. A
+    /// connection breaks when the peer dies or a direction is cut, and is re-established as soon as possible.
     fn look_at_links(&mut self, id: StoreId, life: u64) -> Result<(), Violation> {
         if self.life(id) != life {
             return Ok(());
@@ -354,7 +354,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The power fails on one store.
+    /// Simulates a power failure on one store.
     pub(super) fn crash(&mut self, id: StoreId) -> Result<(), Violation> {
         if !self.store(id).up {
             return Ok(());
@@ -378,7 +378,7 @@ impl Cluster {
         }
         let others: Vec<_> = self.stores.keys().copied().filter(|other| *other != id).collect();
         for other in others {
-            // The others see their connections break, sooner or later.
+            // Each peer detects the broken connection after a random delay.
             let delay =
                 if self.rng.chance(700) { self.rng.between(1, 50) } else { self.rng.between(500, 3_000) };
             self.after(delay, Event::LinkDown(other, id));
@@ -386,8 +386,9 @@ impl Cluster {
         Ok(())
     }
 
-    /// Sometimes the last acknowledged record turns out to be damaged: as long as fewer than a quorum of a group's voters suffer
-    /// that at once, nothing may be lost. (Where members change that is not counted so easily; there, records are only torn.)
+    /// Randomly corrupts the last acknowledged record. No committed entry may be lost as long as fewer than a quorum of
+    /// a group's voters are affected at once. Runs with membership changes only get torn records, because that quorum
+    /// is harder to count there.
     fn maybe_lose_last_record(&mut self, id: StoreId) {
         if self.profile.membership || !self.rng.chance(300) {
             return;
@@ -412,7 +413,7 @@ impl Cluster {
 
     pub(super) fn restart(&mut self, id: StoreId) -> Result<(), Violation> {
         if self.store(id).disk.failed {
-            // Whoever starts it again ends it first.
+            // A store with a failed disk is still running, so kill it first.
             self.crash(id)?;
         }
         if self.store(id).up {

@@ -1,6 +1,8 @@
-//! A simulated disk: what is written can be read at once and is durable only after its sync; a crash loses the rest.
-//! [`Volume`] is one replica's part of it. The simulation shares it between the host and the core ([`Disk`]); the
-//! explorer gives each core its own, which is cloned with it ([`OwnDisk`]).
+//! A simulated disk. Writes are readable immediately but durable only after a sync, and a crash loses unsynced writes.
+//! A *round* is one group commit, which is stored as one atomic record.
+//!
+//! [`Volume`] is one replica's part of a disk. The simulation shares it between the host and the core ([`Disk`]). The
+//! model checker gives each core its own volume, which is cloned with the core ([`OwnDisk`]).
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -15,39 +17,39 @@ use pontoon_raft_core::{
 
 use super::machine::Machine;
 
-/// Entries that can no longer be denied: they are durable, or others have seen them.
+/// Entries that the Log Matching check covers, because they are durable or were sent to a peer.
 #[derive(Clone, Debug, Hash)]
 pub struct Written {
-    /// The term of the entry before them.
+    /// The term of the preceding entry.
     pub prev_term: Term,
     /// The entries.
     pub entries: Vec<Entry>,
 }
 
 impl Written {
-    /// These entries, after one of `prev_term`.
+    /// Records `entries`, which follow an entry of `prev_term`.
     pub fn new(prev_term: Term, entries: &[Entry]) -> Self {
         Self { prev_term, entries: entries.to_vec() }
     }
 }
 
-/// What a disk can contain.
+/// The contents of a volume.
 #[derive(Clone, Debug, Default, Hash)]
 pub struct Content {
     /// Term and vote.
     pub hard_state: HardState,
-    /// The commit note.
+    /// The recorded commit index.
     pub commit: LogIndex,
-    /// What the log begins after.
+    /// The snapshot after which the log begins.
     pub snapshot: SnapshotMeta,
-    /// A state of the machine at or above the snapshot.
+    /// The saved state machine, at or above the snapshot's index.
     pub machine: Machine,
     /// The log.
     pub entries: VecDeque<Entry>,
 }
 
 impl Content {
-    /// The last entry.
+    /// The last index.
     pub fn last(&self) -> LogIndex {
         self.snapshot.index + self.entries.len() as u64
     }
@@ -58,7 +60,7 @@ impl Content {
         self.entries.get(usize::try_from(offset).ok()?)
     }
 
-    /// The term of what `write` appends to.
+    /// Applies `write`, and returns the entries that it appended, if any.
     fn applied(&mut self, write: &Write) -> Option<Written> {
         self.apply(write);
         let Write::Persist(persist, _) = write else { return None };
@@ -102,56 +104,55 @@ impl Content {
 
 #[derive(Clone, Debug)]
 enum Write {
-    /// A batch of the core, and the state that its snapshot brings.
+    /// A batch from the core, with the state machine's data if it installs a snapshot.
     Persist(Persist, Option<Machine>),
-    /// The log's begin moves; the state of the machine is saved.
+    /// Compacts the log and saves the state machine.
     Compact(SnapshotMeta, Machine),
 }
 
 /// One replica's part of a disk.
 #[derive(Clone, Debug, Default)]
 pub struct Volume {
-    /// What survives a crash.
+    /// The contents that survive a crash.
     durable: Content,
-    /// What can be read.
+    /// The contents that reads see, including unsynced writes.
     cached: Content,
-    /// What leads from one to the other, oldest first.
-    /// Each with the round of the disk that it belongs to.
+    /// The unsynced writes, oldest first, each with its round.
     pending: VecDeque<(u64, Write)>,
-    /// What the last record brought, if the disk may lose it.
+    /// Undo data for the last durable record, if the disk may lose it.
     last: Option<Last>,
 }
 
-/// The newest durable record, so that it can be taken back.
+/// The last durable record, kept so that it can be rolled back.
 #[derive(Clone, Debug, Default)]
 struct Last {
-    /// What was durable before it.
+    /// The durable contents before this record.
     before: Content,
-    /// Its round; 0: there was none.
+    /// The record's round, or 0 if there is no record.
     round: u64,
     writes: Vec<Write>,
 }
 
 impl Volume {
-    /// A volume that contains a fresh replica.
+    /// Creates the volume of a new replica.
     pub fn new(snapshot: SnapshotMeta) -> Self {
         let content = Content { snapshot, ..Content::default() };
         Self { durable: content.clone(), cached: content, pending: VecDeque::new(), last: None }
     }
 
-    /// The same, on a disk that may lose its last record.
+    /// Enables the loss of the last durable record (`lose_last`).
     #[must_use]
     pub fn forgetful(mut self) -> Self {
         self.last = Some(Last { before: self.durable.clone(), ..Last::default() });
         self
     }
 
-    /// What survives a crash.
+    /// The contents that survive a crash.
     pub fn durable(&self) -> &Content {
         &self.durable
     }
 
-    /// What can be read.
+    /// The contents that reads see, including unsynced writes.
     pub fn cached(&self) -> &Content {
         &self.cached
     }
@@ -161,17 +162,18 @@ impl Volume {
         self.pending.push_back((round, write));
     }
 
-    /// Takes a batch of the core over, and the state that its snapshot brings; the disk will write it in `round`.
+    /// Writes a batch from the core as part of `round`. `restored` is the state machine's data if the batch installs a
+    /// snapshot.
     pub fn persist(&mut self, round: u64, persist: Persist, restored: Option<Machine>) {
         self.write(round, Write::Persist(persist, restored));
     }
 
-    /// Moves the log's begin and saves the machine.
+    /// Compacts the log and saves the state machine, as part of `round`.
     pub fn compact(&mut self, round: u64, snapshot: SnapshotMeta, machine: Machine) {
         self.write(round, Write::Compact(snapshot, machine));
     }
 
-    /// The oldest batch of the core that is not durable, and its round.
+    /// The round and the ticket of the oldest unsynced batch from the core.
     pub fn oldest_pending(&self) -> Option<(u64, Ticket)> {
         self.pending.iter().find_map(|(round, write)| match write {
             Write::Persist(persist, _) => Some((*round, persist.ticket)),
@@ -179,12 +181,12 @@ impl Volume {
         })
     }
 
-    /// The round of the newest write that is not durable; 0 if there is none.
+    /// The round of the newest unsynced write, or 0 if there is none.
     pub fn newest_round(&self) -> u64 {
         self.pending.back().map_or(0, |(round, _)| *round)
     }
 
-    /// What belongs to `round` and to those before it is durable now. Returns the entries among it.
+    /// Makes all writes up to and including `round` durable. Returns the entries among them.
     pub fn synced(&mut self, round: u64) -> Vec<Written> {
         let (mut written, mut record) = (Vec::new(), Vec::new());
         while self.pending.front().is_some_and(|(of, _)| *of <= round) {
@@ -197,7 +199,7 @@ impl Volume {
         written
     }
 
-    /// `writes` are a record that is durable now.
+    /// Remembers `writes` as the last durable record.
     fn recorded(&mut self, round: u64, writes: Vec<Write>) {
         let Some(last) = &mut self.last else { return };
         if writes.is_empty() {
@@ -209,12 +211,12 @@ impl Volume {
         last.round = round;
     }
 
-    /// The round of the last durable record; 0: there was none, or it cannot be lost.
+    /// The round of the last durable record; 0 if there is none or the volume cannot lose it.
     pub fn last_round(&self) -> u64 {
         self.last.as_ref().map_or(0, |last| last.round)
     }
 
-    /// The last durable record is damaged, and cut off. Called between a crash and the next start.
+    /// Discards the last durable record as if it were corrupt. Call it between a crash and the next start.
     pub fn lose_last(&mut self) {
         let Some(last) = &mut self.last else { return };
         last.writes.clear();
@@ -223,8 +225,8 @@ impl Volume {
         self.cached = self.durable.clone();
     }
 
-    /// The power fails: of what was not synced, only rounds before `end` have reached the disk.
-    /// Returns the entries that did.
+    /// Simulates a power failure, in which only the unsynced writes of rounds before `end` survive. Returns the entries
+    /// among them.
     pub fn crash(&mut self, end: u64) -> Vec<Written> {
         let (mut written, mut record) = (Vec::new(), Vec::new());
         for (round, write) in std::mem::take(&mut self.pending) {
@@ -273,7 +275,7 @@ impl Volume {
         index
     }
 
-    /// Everything that can make a difference later; tickets only by their order.
+    /// Hashes all state that can affect future behaviour. Tickets count only by their order.
     fn hash_meaning(&self, hasher: &mut impl Hasher) {
         self.durable.hash(hasher);
         if let Some(last) = &self.last {
@@ -298,7 +300,7 @@ impl Volume {
 pub struct Disk(Rc<RefCell<Volume>>);
 
 impl Disk {
-    /// A disk that contains a fresh replica; `forgetful`: it may lose its last record.
+    /// Creates the disk of a new replica. If `forgetful` is set, it may lose its last durable record.
     pub fn new(snapshot: SnapshotMeta, forgetful: bool) -> Self {
         let volume = Volume::new(snapshot);
         Self(Rc::new(RefCell::new(if forgetful { volume.forgetful() } else { volume })))
@@ -334,12 +336,12 @@ impl Disk {
         self.0.borrow_mut().lose_last();
     }
 
-    /// Looks at what is durable.
+    /// Calls `look` with the durable contents.
     pub fn durable<T>(&self, look: impl FnOnce(&Content) -> T) -> T {
         look(self.0.borrow().durable())
     }
 
-    /// Looks at what can be read.
+    /// Calls `look` with the readable contents, including unsynced writes.
     pub fn cached<T>(&self, look: impl FnOnce(&Content) -> T) -> T {
         look(self.0.borrow().cached())
     }
@@ -355,7 +357,8 @@ impl LogView for Disk {
     }
 }
 
-/// A volume that belongs to one core and is cloned with it. Its `Debug` is a digest of what it means, for the explorer.
+/// A volume that one core owns and that is cloned with it. Its `Debug` output is a digest of its contents, for the
+/// model checker.
 #[derive(Clone, Default)]
 pub struct OwnDisk(RefCell<Volume>);
 
@@ -365,12 +368,12 @@ impl OwnDisk {
         Self(RefCell::new(volume))
     }
 
-    /// Looks at it.
+    /// Calls `look` with a shared reference to the volume.
     pub fn look<T>(&self, look: impl FnOnce(&Volume) -> T) -> T {
         look(&self.0.borrow())
     }
 
-    /// Changes it.
+    /// Calls `change` with a mutable reference to the volume.
     pub fn change<T>(&self, change: impl FnOnce(&mut Volume) -> T) -> T {
         change(&mut self.0.borrow_mut())
     }

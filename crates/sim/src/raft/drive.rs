@@ -1,4 +1,4 @@
-//! How a store drives its replicas: every call into the core, and everything that the core asks for.
+//! The simulated host loop: calls into the core and processes each `Ready`.
 
 use pontoon_raft_core::{
     AppendEntries, Body, Entries, Entry, Group, GroupId, LogIndex, LogView, Message, Payload, Ready, StoreId,
@@ -11,8 +11,8 @@ use super::machine::Machine;
 use super::store::Replica;
 
 impl Cluster {
-    /// Lets a replica do something, in a given life of its store if that matters, and its host everything that follows.
-    /// `act` is told the time of the store's own clock.
+    /// Runs `act` on a replica with the store's local time, then processes the resulting work. Does nothing if the
+    /// store is down, or if `life` is set and the store has restarted since that incarnation.
     pub(super) fn act(
         &mut self,
         id: StoreId,
@@ -31,7 +31,7 @@ impl Cluster {
         let Some(core) = &host.group else { return Ok(()) };
         let state = self.groups.get_mut(&group).expect("every group is there");
         state.invariants.stepped(replica(id), core)?;
-        // Sometimes a host gathers several inputs before it acts.
+        // Sometimes delay the flush, so that the core batches several inputs.
         if self.rng.chance(150) {
             let delay = self.rng.below(5);
             self.after(delay, Event::Flush(id, group, this));
@@ -40,9 +40,9 @@ impl Cluster {
         self.flush(id, group)
     }
 
-    /// Carries out what a replica asks for.
+    /// Processes a replica's pending work.
     pub(super) fn flush(&mut self, id: StoreId, group: GroupId) -> Result<(), Violation> {
-        // What is done here may give the replica more to do (reads of a single voter, for example).
+        // Processing a `Ready` may produce more work, for example the reads of a single voter.
         for round in 0.. {
             let host = self.stores.get_mut(&id).and_then(|store| store.replicas.get_mut(&group));
             let Some(core) = host.and_then(|host| host.group.as_mut()) else { return Ok(()) };
@@ -66,7 +66,7 @@ impl Cluster {
         let state = self.groups.get_mut(&group).expect("every group is there");
         let Some(core) = &mut host.group else { return Ok(()) };
         let (who, invariants) = (replica(id), &mut state.invariants);
-        // A look at every replica of the store, so only when it matters.
+        // `note_settled` scans all replicas of the store, so call it only when needed.
         let settled = store.doubt && !core.in_doubt();
         invariants.stepped(who, core)?;
         host.disk.cached(|disk| invariants.ready(who, core, ready.persist.as_ref(), disk))?;
@@ -100,7 +100,7 @@ impl Cluster {
             }
         }
         for dropped in ready.dropped {
-            // Not what was tried again since.
+            // Match the term too, so that a later attempt under the same id is not retried.
             if host.waiting.get(&dropped.id) == Some(&dropped.term) {
                 host.waiting.remove(&dropped.id);
                 self.trace.count("commands retried");
@@ -138,7 +138,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Lets the disk begin its next round, if it is idle.
+    /// Starts the disk's next group commit if the disk is idle.
     pub(super) fn write_round(&mut self, id: StoreId) {
         let slowest = if self.network.healed { 5 } else { self.profile.sync_ms_max };
         let (now, store) = (self.now, self.stores.get_mut(&id).expect("every store is there"));
@@ -149,7 +149,7 @@ impl Cluster {
         }
     }
 
-    /// A round of all groups is on the disk.
+    /// Completes a group commit and notifies each replica in it.
     pub(super) fn synced(&mut self, id: StoreId, life: u64) -> Result<(), Violation> {
         let store = self.stores.get_mut(&id).expect("every store is there");
         if store.life != life {
@@ -176,7 +176,7 @@ impl Cluster {
         let Some(host) = store.replicas.get_mut(&group) else { return };
         let Some(deadline) = host.group.as_ref().and_then(Group::next_deadline) else { return };
         let at = deadline.max(local);
-        // A tick that comes too early is harmless, so a later deadline needs no other.
+        // An early tick is harmless, so keep an earlier scheduled tick.
         if host.tick_at.is_none_or(|scheduled| scheduled > at) {
             host.tick_at = Some(at);
             let delay = store.until(now, at);
@@ -184,7 +184,7 @@ impl Cluster {
         }
     }
 
-    /// Drops the log's begin when it is long enough.
+    /// Randomly compacts the log once it has enough applied entries.
     fn compact(&mut self, id: StoreId, group: GroupId) {
         if !self.profile.compaction || !self.rng.chance(100) {
             return;
@@ -203,12 +203,12 @@ impl Cluster {
         }
     }
 
-    /// Gives a message to the network.
+    /// Sends a message from the core.
     fn post(&mut self, group: GroupId, message: Message) -> Result<(), Violation> {
         let life = self.life(message.from.store);
         match &message.body {
             Body::AppendEntries(AppendEntries { entries: Entries::Interval { .. }, .. }) => {
-                // Appends wait as intervals in the link's queue.
+                // Appends wait in the link's queue as index ranges.
                 let wait = if !self.network.healed && self.rng.chance(200) { self.rng.below(50) } else { 0 };
                 if wait == 0 {
                     return self.frame(life, group, message);
@@ -221,7 +221,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Reads the entries of an interval, unless it is void by now.
+    /// Reads an append's entries and transmits it. Drops it if the entries were compacted or overwritten in the
+    /// meantime.
     pub(super) fn frame(&mut self, life: u64, group: GroupId, mut message: Message) -> Result<(), Violation> {
         let store = self.store(message.from.store);
         if store.life != life {
@@ -261,7 +262,7 @@ impl Cluster {
         }
     }
 
-    /// Streams the sender's newest state.
+    /// Streams a snapshot of the sender's current state machine.
     fn stream_snapshot(&mut self, life: u64, group: GroupId, wanted: LogIndex, message: &Message) {
         let (from, to) = (message.from.store, message.to.store);
         let host = &self.stores[&from].replicas[&group];

@@ -1,11 +1,11 @@
-//! Faults, and operators' work in the midst of them.
+//! Fault injection, mixed with operator actions such as leader transfers and membership changes.
 
 use pontoon_raft_core::{ConfigurationChange, EntryId, GroupId, MemberChange, ReplicaId, StoreId};
 
 use super::cluster::{Cluster, Event, replica};
 use super::invariants::Violation;
 
-/// The shortest disturbance of a disk that costs a leader its place with the shortest timers.
+/// The minimum duration of a disk hang: just enough to depose a leader with the shortest election timeout.
 const HANG_MS_MIN: u64 = 100;
 
 impl Cluster {
@@ -25,7 +25,7 @@ impl Cluster {
         match self.rng.below(12) {
             0 | 1 if self.profile.crashes => self.power_cut(id, 4_000)?,
             2 if self.profile.crashes => {
-                // Everybody at once, as when the building goes dark.
+                // A cluster-wide power failure.
                 for id in ids {
                     self.power_cut(id, 2_000)?;
                 }
@@ -42,7 +42,7 @@ impl Cluster {
             9 => return self.disturb(id, group),
             10 if self.profile.disk_faults => return self.disk_fault(id),
             11 if self.profile.partitions => {
-                // A bad contact: up and down, until somebody mends it.
+                // A flapping link.
                 if let Some(other) = self.rng.pick(&ids) {
                     self.trace.count("flapping links");
                     let times = self.rng.between(2, 20);
@@ -61,7 +61,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The disk hangs for a while, or a write fails, which is final until the store starts again.
+    /// Hangs the disk for a while, or fails it until the store restarts.
     fn disk_fault(&mut self, id: StoreId) -> Result<(), Violation> {
         if self.rng.chance(600) {
             let until = self.now + self.rng.between(HANG_MS_MIN, 6_000);
@@ -84,13 +84,13 @@ impl Cluster {
                 }
             })?;
         }
-        // Somebody notices, and replaces the cable.
+        // An operator notices the failure and restarts the store.
         let noticed = self.rng.between(10, 5_000);
         self.after(noticed, Event::Restart(id));
         Ok(())
     }
 
-    /// One direction or both of a link change, and will again.
+    /// Toggles a link, in one or both directions, and schedules the next toggle.
     pub(super) fn flap(&mut self, a: StoreId, b: StoreId, times: u64) {
         if self.network.healed || times == 0 {
             return;
@@ -108,7 +108,8 @@ impl Cluster {
         self.after(next, Event::Flap(a, b, times - 1));
     }
 
-    /// The leader falls, or is cut off from some; soon another one stands, whom only some can hear.
+    /// Forces leader churn: writes at the leader and may crash it, isolates random stores, and makes a random replica
+    /// campaign.
     fn usurp(&mut self, group: GroupId) -> Result<(), Violation> {
         if let Some(leader) = self.leader(group) {
             self.write(leader.store, group, 1)?;
@@ -136,7 +137,7 @@ impl Cluster {
     fn partition(&mut self, ids: &[StoreId], group: GroupId) {
         self.trace.count("partitions");
         match self.rng.below(3) {
-            // Two halves.
+            // Split the stores into two sides.
             0 => {
                 let half: Vec<_> = ids.iter().copied().filter(|_| self.rng.chance(500)).collect();
                 for a in ids {
@@ -147,7 +148,7 @@ impl Cluster {
                     }
                 }
             }
-            // Some links, in one direction.
+            // Cut random links in one direction.
             1 => {
                 for a in ids {
                     for b in ids {
@@ -157,7 +158,7 @@ impl Cluster {
                     }
                 }
             }
-            // One store, deaf or dumb or both; often one that leads.
+            // Cut one store's incoming links, outgoing links or both. Prefer the leader.
             _ => {
                 let leader = self.leader(group).map(|leader| leader.store);
                 let Some(one) = leader.filter(|_| self.rng.chance(600)).or_else(|| self.rng.pick(ids)) else {
@@ -176,7 +177,7 @@ impl Cluster {
         }
     }
 
-    /// Whoever leads the newest term, as far as anybody believes.
+    /// The replica with the highest term among those that consider themselves the leader.
     pub(super) fn leader(&self, group: GroupId) -> Option<ReplicaId> {
         let stores = self.groups[&group].stores.iter();
         let cores = stores.filter_map(|store| self.stores[store].replicas[&group].group.as_ref());

@@ -1,43 +1,43 @@
-//! A tiny replicated state machine: a few registers, and the memory of which commands it has executed, in order.
+//! A minimal replicated state machine: a few registers, and the ordered list of executed commands.
 
 use std::collections::BTreeMap;
 
 use pontoon_raft_core::{Entry, EntryId, LogIndex, Payload};
 
-/// What a command does. Values are never written twice, so that a read tells which write it saw.
+/// A command. Each value is written only once, so a read identifies the write that it observed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Command {
     /// Writes a register.
     Put {
-        /// Which one.
+        /// The register.
         key: u8,
-        /// What.
+        /// The new value.
         value: u64,
     },
     /// Writes a register if it holds `expected`.
     Swap {
-        /// Which one.
+        /// The register.
         key: u8,
-        /// What it must hold.
+        /// The required current value.
         expected: u64,
-        /// What.
+        /// The new value.
         value: u64,
     },
 }
 
-/// What a command found in its register before, and whether it wrote.
+/// The result of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outcome {
-    /// What was there.
+    /// The register's previous value.
     pub before: Option<u64>,
     /// Whether the command wrote.
     pub wrote: bool,
-    /// The state's revision after it.
+    /// The revision after the command.
     pub revision: u64,
 }
 
 impl Command {
-    /// As bytes, with `padding` more of them.
+    /// Encodes the command, followed by `padding` zero bytes.
     pub fn encode(self, padding: usize) -> Vec<u8> {
         let (kind, key, expected, value) = match self {
             Self::Put { key, value } => (0, key, 0, value),
@@ -57,21 +57,21 @@ impl Command {
     }
 }
 
-/// The state. It refuses nothing and forgets nothing, so that every double and every gap shows.
+/// The state machine. It neither deduplicates nor discards commands, so every duplicate and every gap is detectable.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Machine {
-    /// The last entry it contains.
+    /// The index of the last applied entry.
     pub applied: LogIndex,
     /// The commands, in the order of execution.
     pub executed: Vec<EntryId>,
     /// The registers.
     pub registers: BTreeMap<u8, u64>,
-    /// Counts what was written, as etcd does.
+    /// The number of writes, like etcd's revision.
     pub revision: u64,
 }
 
 impl Machine {
-    /// Executes an entry. Returns the command's id and outcome, if it is one.
+    /// Applies an entry. Returns its id and outcome if it is a command.
     pub fn apply(&mut self, entry: &Entry) -> Option<(EntryId, Outcome)> {
         self.applied = entry.index;
         let Payload::Command(data) = &entry.payload else { return None };

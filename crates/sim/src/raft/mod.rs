@@ -1,13 +1,18 @@
-//! Many groups on a few stores in one thread, under bad weather that comes from one seed.
+//! A deterministic, single-threaded simulation of many groups on a few stores, with faults derived from one seed.
 //!
-//! Each run draws a [`Profile`] from its seed: one group on three to nine stores, or hundreds of them on three to seven.
-//! Groups share their stores' disks, clocks and links. Clients write and read while stores lose power and what was not
-//! synced (a torn record is cut), disks are slow, hang or fail for good, messages are lost, doubled, delayed and reordered,
-//! links are cut in one or both directions or flap, stores pause, clocks run at different speeds, members come and go,
-//! leadership is handed around, election timers change and logs are compacted; [`invariants`] are checked after every step.
-//! Then everything heals: every group must commit on every member, and what its clients saw must be linearizable.
+//! Each run generates a fault [`Profile`] from its seed: one group on three to nine stores, or up to hundreds of groups
+//! on three to seven. Groups share their stores' disks, clocks and links. Clients write and read while the simulation
+//! injects:
 //!
-//! The code is the real core's; shards, transport and storage are not in it.
+//! - power failures that lose unsynced writes or tear a record, and slow, hung or failed disks;
+//! - lost, duplicated, delayed and reordered messages, and links that flap or are cut in one or both directions;
+//! - process pauses and clock drift;
+//! - membership changes, leader transfers, election timeout changes and log compaction.
+//!
+//! The [`invariants`] are checked after every step. Finally all faults are healed: every group must commit on every
+//! member, and its clients' history must be linearizable.
+//!
+//! The simulation runs the real core, but not the real shards, transport or storage.
 //!
 //! ```
 //! let report = pontoon_sim::raft::run(7, false).unwrap();

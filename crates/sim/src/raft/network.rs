@@ -1,4 +1,5 @@
-//! A simulated network: loses, delays, doubles, reorders, and cuts links one way or both. All groups share its links.
+//! A simulated network that loses, delays, duplicates and reorders messages, and cuts links in one or both directions.
+//! All groups share its links.
 
 use std::collections::BTreeSet;
 
@@ -7,17 +8,17 @@ use pontoon_raft_core::StoreId;
 use super::profile::Profile;
 use super::rng::Rng;
 
-/// Which links are cut, and how bad the rest is.
+/// The state of the links between stores.
 #[derive(Debug, Default)]
 pub struct Network {
-    /// Cut links, by direction.
+    /// The (from, to) directions that are cut.
     cut: BTreeSet<(StoreId, StoreId)>,
-    /// The weather is over.
+    /// Whether fault injection has ended.
     pub healed: bool,
 }
 
 impl Network {
-    /// Whether anything from `from` reaches `to`.
+    /// Whether messages from `from` can reach `to`.
     pub fn connected(&self, from: StoreId, to: StoreId) -> bool {
         !self.cut.contains(&(from, to))
     }
@@ -29,20 +30,21 @@ impl Network {
         }
     }
 
-    /// Mends one direction.
+    /// Restores one direction.
     pub fn join(&mut self, from: StoreId, to: StoreId) {
         self.cut.remove(&(from, to));
     }
 
-    /// Mends every link.
+    /// Restores every link.
     pub fn mend(&mut self) {
         self.cut.clear();
     }
 
-    /// The delays after which copies of a message arrive; none: it is lost.
+    /// The delay of each delivered copy of a message; empty if the message is lost.
     pub fn arrivals(&self, rng: &mut Rng, profile: &Profile, from: StoreId, to: StoreId) -> Vec<u64> {
         if self.healed {
-            // In order, as on a good stream: small windows catch up only so.
+            // Deliver in order, like a healthy TCP stream. Followers with small in-flight windows need that to catch
+            // up.
             return vec![2];
         }
         if !self.connected(from, to) || rng.chance(profile.loss) {

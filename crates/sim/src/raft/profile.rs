@@ -1,51 +1,51 @@
-//! The weather of a seed. Each run draws its own, so that rare mixtures come up too.
+//! The fault profile of a run. Each seed generates its own, so that rare combinations occur too.
 
 use super::rng::Rng;
 
 /// The parameters of one run. Rates are per thousand.
 #[derive(Clone, Debug)]
 pub struct Profile {
-    /// Stores: each one process with one disk and one clock.
+    /// The number of stores, each a process with one disk and one clock.
     pub stores: u64,
-    /// Groups that share them.
+    /// The number of groups.
     pub groups: u64,
-    /// Replicas of each group that vote from the start.
+    /// The number of initial voters per group.
     pub voters: u64,
-    /// Replicas of each group that may be added.
+    /// The number of spare replicas per group, which may be added later.
     pub spares: u64,
-    /// Messages lost.
+    /// The rate of message loss.
     pub loss: u64,
-    /// Messages delivered twice.
+    /// The rate of message duplication.
     pub duplication: u64,
-    /// Messages that take much longer, and so arrive out of order.
+    /// The rate of messages with a much longer delay, which arrive out of order.
     pub straggling: u64,
-    /// The usual delay, at most.
+    /// The maximum normal message delay.
     pub delay_ms_max: u64,
-    /// A disk sync, at most.
+    /// The maximum duration of a disk sync.
     pub sync_ms_max: u64,
-    /// Milliseconds between two faults, at most.
+    /// The maximum interval between faults.
     pub fault_every_ms: u64,
-    /// Milliseconds between two requests of clients, at most.
+    /// The maximum interval between client requests.
     pub request_every_ms: u64,
-    /// How long the bad weather lasts.
+    /// The duration of fault injection.
     pub duration_ms: u64,
-    /// A group may fall silent after this long.
+    /// The idle time after which a group quiesces; `None` disables quiescence.
     pub quiesce_after_ms: Option<u64>,
-    /// Hosts know to which stores they have connections, and nobody stays awake for the others.
+    /// Whether hosts track their connections, so that a leader can quiesce despite disconnected followers.
     pub links: bool,
-    /// Whether heartbeats of all groups leave together.
+    /// Whether the heartbeats of all groups are aligned (`Config::align_heartbeats`).
     pub align_heartbeats: bool,
-    /// How many heartbeats there are within an election timer.
+    /// The number of heartbeats per election timeout.
     pub heartbeats_per_timer: u64,
-    /// Whether replicas ask before an election.
+    /// Whether pre-vote is enabled.
     pub pre_vote: bool,
-    /// Bytes per append.
+    /// The maximum bytes per append.
     pub append_bytes_max: u64,
-    /// Appends in flight.
+    /// The maximum number of appends in flight per follower.
     pub inflight_messages_max: usize,
-    /// The most entries that a compaction leaves.
+    /// The number of applied entries in the log above which it may be compacted.
     pub log_entries_max: u64,
-    /// Whether the members change.
+    /// Whether the membership changes.
     pub membership: bool,
     /// Whether logs are compacted, so that snapshots are needed.
     pub compaction: bool,
@@ -55,38 +55,40 @@ pub struct Profile {
     pub partitions: bool,
     /// Whether stores pause.
     pub pauses: bool,
-    /// Whether disks hang for seconds, or fail for good.
+    /// Whether disks hang for seconds or fail.
     pub disk_faults: bool,
-    /// Milliseconds that each store's clock counts in a second: the slowest and the fastest.
+    /// The range of clock rates, in local milliseconds per simulated second.
     pub clocks: (u64, u64),
-    /// Reads are answered under leases, with this margin for what the clocks disagree.
+    /// The clock-drift margin for leader leases; `None` disables these leases.
     pub lease_margin_ms: Option<u64>,
-    /// Reads are answered under leases that are so short that no clock here can break them.
+    /// Whether short leader leases (`Group::promise_briefly`) are enabled. They tolerate all simulated clock rates.
     pub brief_leases: bool,
-    /// Who reaches all leads instead of who does not.
+    /// Whether leadership moves around partial partitions (`Config::stand_in`).
     pub stand_in: bool,
-    /// Servers are added and removed with their phases, instead of by bare changes of the configuration.
+    /// Whether membership changes use `add_server` and `remove_server` instead of raw configuration changes.
     pub server_changes: bool,
-    /// The transport takes more and less for whom, at random.
+    /// Whether flow-control credits (`Group::send_credit`) change at random.
     pub credits: bool,
-    /// A torn record leaves the store in doubt, and sometimes the last record that was acknowledged is lost.
+    /// Whether a torn record makes the store restart in doubt (`InitialState::doubt`), and a crash sometimes loses the
+    /// last acknowledged record.
     pub doubts: bool,
-    /// Leaders fall in quick succession, each with entries that few others have (figure 3.7 of the thesis).
+    /// Whether leaders are deposed in quick succession, each with entries that few other replicas have (thesis figure
+    /// 3.7).
     pub usurpers: bool,
 }
 
-/// Every so many-th seed has hundreds of groups.
+/// One in this many seeds has hundreds of groups.
 pub const CROWD_EVERY: u64 = 20;
 
 impl Profile {
-    /// Draws the weather of a seed.
+    /// Generates the profile for `seed`.
     pub fn draw(seed: u64, rng: &mut Rng) -> Self {
         let crowd = seed % CROWD_EVERY == CROWD_EVERY - 1;
         let several = !crowd && seed % 5 == 2;
         let calm = rng.chance(150);
         let rate = |rng: &mut Rng, max| if calm || rng.chance(300) { 0 } else { rng.below(max) };
         let append_bytes_max = rng.pick(&[1, 200, 1_000, 256 << 10]).unwrap_or(1_000);
-        // One entry per round trip is a slow pace; clients who write faster only build a backlog.
+        // One entry per round trip gives low throughput, so faster clients would only build a backlog.
         let request_ms_min = if append_bytes_max < 1_000 { 100 } else { 5 };
         let groups = match (crowd, several) {
             (true, _) => rng.between(100, 300),
@@ -133,7 +135,8 @@ impl Profile {
             clocks: if rng.chance(400) { (1_000, 1_000) } else { (750, 1_300) },
             lease_margin_ms: None,
             brief_leases: false,
-            // By the seed and not by the generator, so that the other seeds keep their stories.
+            // Derived from the seed instead of the generator, so that these options do not shift the random sequence of
+            // existing seeds.
             links: seed % 3 != 1,
             align_heartbeats: seed % 3 == 2,
             heartbeats_per_timer: if seed % 4 == 3 { 5 } else { 10 },
@@ -143,7 +146,8 @@ impl Profile {
             doubts: [1, 7, 9, 11].contains(&(seed % 13)),
             usurpers: seed.is_multiple_of(5),
         };
-        // Clocks that run at 750 and 1,300 ‰ would need a margin of nearly half the timer.
+        // Full-length leases need equal clock rates: rates of 750 and 1,300 ‰ would need a margin of nearly half the
+        // election timeout.
         if [5, 7].contains(&(seed % 11)) && profile.clocks == (1_000, 1_000) {
             profile.lease_margin_ms = Some(20);
         } else {

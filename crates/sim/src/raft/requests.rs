@@ -1,23 +1,23 @@
-//! The requests of a run's clients.
+//! Generates client requests.
 
 use pontoon_raft_core::{Group, GroupId, Proposal, StoreId};
 
 use super::cluster::{Cluster, Event, replica};
 use super::invariants::Violation;
 
-/// Registers per group: few, so that operations meet.
+/// The number of registers per group. It is small so that operations contend.
 const KEYS: u64 = 3;
 
 impl Cluster {
     pub(super) fn request(&mut self) -> Result<(), Violation> {
         let next = self.rng.between(1, self.profile.request_every_ms);
         self.after(next, Event::Request);
-        // With many groups many are spoken to at once.
+        // Scale the request rate with the number of groups.
         for _ in 0..self.profile.groups.div_ceil(10) {
             let group = self.any_group();
             let stores = &self.groups[&group].stores;
             let Some(any) = self.rng.pick(stores) else { continue };
-            // A client asks some store, which knows the leader or not. The wish to write to a deposed one is of interest.
+            // Write to the leader that a random store knows of. It may be deposed, which is a case worth testing.
             let core = self.stores[&any].replicas[&group].group.as_ref();
             if let Some(target) = core.and_then(Group::leader) {
                 let batch = self.rng.between(1, 6);
@@ -34,7 +34,7 @@ impl Cluster {
         GroupId(self.rng.between(1, self.profile.groups))
     }
 
-    /// Proposes commands on `target`; its clients wait there.
+    /// Proposes `batch` commands at `target`, where their clients then wait.
     pub(super) fn write(&mut self, target: StoreId, group: GroupId, batch: u64) -> Result<(), Violation> {
         let padding = usize::try_from(self.rng.below(280)).expect("small");
         let mut proposals = Vec::new();
@@ -64,7 +64,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Asks `target` for a read.
+    /// Starts a linearizable read at `target`.
     pub(super) fn read(&mut self, target: StoreId, group: GroupId) -> Result<(), Violation> {
         let key = u8::try_from(self.rng.below(KEYS)).expect("few");
         let state = self.group_mut(group);

@@ -1,11 +1,11 @@
-//! The one source of chance of a run: SplitMix64.
+//! SplitMix64, the simulation's only source of randomness.
 
-/// A stream of numbers that depends on the seed alone.
+/// A random number generator whose output depends only on its seed.
 #[derive(Clone, Debug)]
 pub struct Rng(u64);
 
 impl Rng {
-    /// The stream of `seed`.
+    /// Creates a generator from `seed`.
     pub fn new(seed: u64) -> Self {
         Self(seed)
     }
@@ -29,12 +29,12 @@ impl Rng {
         low + self.below(high - low + 1)
     }
 
-    /// True in `permille` of 1000 cases.
+    /// Returns `true` with a probability of `permille` in 1000.
     pub fn chance(&mut self, permille: u64) -> bool {
         self.below(1000) < permille
     }
 
-    /// One of `items`.
+    /// A random element of `items`, or `None` if it is empty.
     pub fn pick<T: Copy>(&mut self, items: &[T]) -> Option<T> {
         let n = items.len() as u64;
         (n > 0).then(|| items[usize::try_from(self.below(n)).expect("an offset fits")])

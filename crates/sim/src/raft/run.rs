@@ -1,4 +1,4 @@
-//! One run: bad weather, then everything heals and the group must show that it lives.
+//! One run: a phase of fault injection, then a healing phase that checks liveness.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,34 +8,34 @@ use pontoon_raft_core::{GroupId, ReplicaId, StoreId};
 use super::cluster::{Cluster, Event};
 use super::invariants::{Violation, violated};
 
-/// After the weather the group must commit within this time: a few of the longest election timers that the weather can
-/// set (2.5 s), and the disk's and the network's delays.
+/// The time within which every group must commit after healing. It covers several of the longest election timeouts that
+/// a run can set (2.5 s), plus disk and network delays.
 const HEALING_MS: u64 = 60_000;
 
-/// What a run did.
+/// The statistics of a successful run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
     /// The seed.
     pub seed: u64,
-    /// Equal for equal runs.
+    /// A hash of the run's events; equal for identical runs.
     pub fingerprint: u64,
-    /// Groups that took part.
+    /// The number of groups.
     pub groups: u64,
-    /// Events that happened.
+    /// The number of events.
     pub events: u64,
-    /// Commands that clients were told are done.
+    /// The number of commands acknowledged to clients.
     pub acknowledged: usize,
-    /// Reads that were served.
+    /// The number of reads served.
     pub reads: u64,
-    /// Terms that passed, in the group with most of them.
+    /// The highest term in any group.
     pub terms: u64,
-    /// How often each kind of fault and of rare event happened.
+    /// The number of faults and rare events, by kind.
     pub counts: BTreeMap<&'static str, u64>,
-    /// What happened, if the trace was kept.
+    /// The event log, if it was kept.
     pub trace: Vec<String>,
 }
 
-/// What many runs did.
+/// The summed statistics of many runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
     seeds: u64,
@@ -48,7 +48,7 @@ pub struct Totals {
 }
 
 impl Totals {
-    /// One more.
+    /// Adds one run's statistics.
     pub fn add(&mut self, report: &Report) {
         self.seeds += 1;
         self.groups += report.groups;
@@ -74,16 +74,16 @@ impl fmt::Display for Totals {
     }
 }
 
-/// A run that broke a property.
+/// A run that violated an invariant.
 #[derive(Clone, Debug)]
 pub struct Failure {
     /// The seed.
     pub seed: u64,
-    /// Simulated milliseconds.
+    /// The simulated time of the violation, in milliseconds.
     pub at_ms: u64,
-    /// What broke.
+    /// The violated invariant.
     pub violation: Violation,
-    /// What happened, if the trace was kept.
+    /// The event log, if it was kept.
     pub trace: Vec<String>,
 }
 
@@ -99,10 +99,10 @@ impl fmt::Display for Failure {
     }
 }
 
-/// Runs one seed. `keep_trace` keeps the events for people.
+/// Runs one seed. If `keep_trace` is set, the result includes a readable event log.
 ///
 /// # Errors
-/// A property was broken.
+/// An invariant was violated.
 pub fn run(seed: u64, keep_trace: bool) -> Result<Report, Box<Failure>> {
     let mut cluster = Cluster::new(seed, keep_trace);
     match weather(&mut cluster).and_then(|()| healing(&mut cluster)) {
@@ -135,11 +135,11 @@ fn weather(cluster: &mut Cluster) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Everything comes back: soon the newest leaders' members must all have what was written last, in every group.
+/// Heals all faults, and checks that the members of every group catch up with their leader within `HEALING_MS`.
 fn healing(cluster: &mut Cluster) -> Result<(), Violation> {
     cluster.network.healed = true;
     cluster.network.mend();
-    // Slow enough that every window catches up.
+    // Lower the request rate, so that followers catch up even with the smallest in-flight window.
     cluster.profile.request_every_ms = cluster.profile.request_every_ms.max(600);
     let ids: Vec<StoreId> = cluster.stores.keys().copied().collect();
     for id in &ids {
@@ -149,7 +149,7 @@ fn healing(cluster: &mut Cluster) -> Result<(), Violation> {
         store.disk.hangs_until = 0;
         let local = store.local(now);
         for core in store.replicas.values_mut().filter_map(|replica| replica.group.as_mut()) {
-            // The transport takes everything again.
+            // Remove all flow-control limits.
             for peer in core.configuration().members() {
                 core.send_credit(local, peer, None);
             }
@@ -178,7 +178,8 @@ fn healing(cluster: &mut Cluster) -> Result<(), Violation> {
     violated("liveness", detail)
 }
 
-/// Whether all members have executed an entry of the leader's term, and nearly everything it had.
+/// Whether the leader has committed in its term, and all members follow it and have applied nearly up to its commit
+/// index.
 fn agreed(cluster: &Cluster, group: GroupId, leader: ReplicaId) -> bool {
     let host = |id: &ReplicaId| &cluster.stores[&id.store].replicas[&group];
     let Some(leading) = host(&leader).group.as_ref() else { return false };
@@ -192,11 +193,11 @@ fn agreed(cluster: &Cluster, group: GroupId, leader: ReplicaId) -> bool {
         })
 }
 
-/// The last words: a write that everybody executes; no reader is left waiting; and everything that clients were told makes
-/// sense.
+/// The final checks: every member applies a last write, no read is left pending, and the clients' history is
+/// linearizable.
 fn finish(cluster: &mut Cluster) -> Result<(), Violation> {
     cluster.profile.request_every_ms = 1 << 40;
-    // Requests that are on their way, and reads.
+    // Let in-flight writes and reads complete.
     let settled = cluster.now + 15_000;
     while cluster.step(settled)? {}
     let groups: Vec<GroupId> = cluster.groups.keys().copied().collect();

@@ -11,57 +11,57 @@ use super::machine::Machine;
 use super::profile::Profile;
 use super::rng::Rng;
 
-/// A replica and what its host keeps for it.
+/// A replica, with the state that its host keeps for it.
 #[derive(Debug)]
 pub struct Replica {
-    /// Its part of the store's disk.
+    /// The replica's part of the store's disk.
     pub disk: Disk,
-    /// The replica, while the store lives.
+    /// The core; `None` while the store is down.
     pub group: Option<Group<Disk>>,
-    /// The state.
+    /// The state machine.
     pub machine: Machine,
-    /// The next tick that is scheduled, in the store's own time.
+    /// The next scheduled tick, on the store's clock.
     pub tick_at: Option<u64>,
-    /// Commands whose clients wait here.
+    /// The commands with a client waiting here, each with the term of its proposal.
     pub waiting: BTreeMap<EntryId, Term>,
-    /// Reads whose index is known and not applied yet.
+    /// The reads that wait for their read index to be applied.
     pub reads: BTreeSet<(LogIndex, u64)>,
-    /// Snapshots that arrived and were not installed.
+    /// The received snapshots that are not installed yet.
     pub arrived: BTreeMap<LogIndex, Machine>,
-    /// It has lost its last record, and that is not settled.
+    /// Whether the replica lost its last acknowledged record and has not recovered yet.
     pub lost: bool,
 }
 
-/// The one disk of a store: it writes the batches of all groups in rounds, one after the other. A round is one record: it
-/// is there as a whole or, torn, not at all.
+/// A store's disk. It writes the batches of all groups in sequential group commits, called rounds. A round is one
+/// atomic record: a torn record is discarded entirely.
 #[derive(Debug, Default)]
 pub struct StoreDisk {
-    /// The round that gathers.
+    /// The number of the round that accepts new batches.
     open: u64,
-    /// Its batches.
+    /// The latest ticket of each group in that round.
     gathered: BTreeMap<GroupId, Ticket>,
     /// The round that is being written, and its batches.
     writing: Option<(u64, BTreeMap<GroupId, Ticket>)>,
-    /// Nothing is written before this time.
+    /// The disk hangs until this time.
     pub hangs_until: u64,
-    /// A write failed. That is final for this life of the store.
+    /// Whether a write has failed. The disk stays failed until the store restarts.
     pub failed: bool,
-    /// The last round that is durable; 0: none.
+    /// The last durable round, or 0 if there is none.
     durable: u64,
 }
 
 impl StoreDisk {
-    /// The number of the round that a write joins.
+    /// The number of the round that a new write joins.
     pub fn round(&self) -> u64 {
         self.open
     }
 
-    /// A batch joins the round that gathers.
+    /// Adds a batch to the open round.
     pub fn gather(&mut self, group: GroupId, ticket: Ticket) {
         self.gathered.insert(group, ticket);
     }
 
-    /// Begins to write what has gathered, if it is idle. Returns whether it begins.
+    /// Starts writing the open round if it has batches and the disk is idle. Returns whether it started.
     pub fn begin(&mut self) -> bool {
         if self.failed || self.writing.is_some() || self.gathered.is_empty() {
             return false;
@@ -71,7 +71,7 @@ impl StoreDisk {
         true
     }
 
-    /// The round is written. Returns its number and its batches.
+    /// Completes the round that is being written. Returns its number and its batches.
     pub fn end(&mut self) -> Option<(u64, BTreeMap<GroupId, Ticket>)> {
         let written = if self.failed { None } else { self.writing.take() };
         if let Some((round, _)) = &written {
@@ -80,7 +80,7 @@ impl StoreDisk {
         written
     }
 
-    /// The power fails. Returns the last round that survives, and whether the one after it is torn.
+    /// Simulates a power failure. Returns the first round that is lost, and whether its record is torn.
     fn crash(&mut self, rng: &mut Rng) -> (u64, bool) {
         let writing = self.writing.take();
         let before = writing.as_ref().map_or(self.open, |(round, _)| *round);
@@ -93,30 +93,31 @@ impl StoreDisk {
     }
 }
 
-/// A store.
+/// A simulated store.
 #[derive(Debug)]
 pub struct Store {
-    /// Which one.
+    /// The store's id.
     pub id: StoreId,
-    /// Whether it runs.
+    /// Whether the store is running.
     pub up: bool,
-    /// Grows with each start and each death: what was under way for an earlier life is void.
+    /// The incarnation number, incremented at each start and crash. Events for an earlier incarnation are dropped.
     pub life: u64,
-    /// Does nothing before this time.
+    /// The store is paused until this time.
     pub paused_until: u64,
-    /// Milliseconds that its clock counts in a second.
+    /// The clock rate, in local milliseconds per simulated second.
     clock_permille: u64,
-    /// What its clock shows at the beginning.
+    /// The clock's value at the start of the simulation.
     clock_origin: u64,
-    /// The stores to which it has connections, and which life of theirs that is.
+    /// The connected peers, each with its incarnation number.
     pub linked: BTreeMap<StoreId, u64>,
-    /// Its disk.
+    /// The store's disk.
     pub disk: StoreDisk,
-    /// The last crash left a torn record: what it held, nobody can know.
+    /// Whether the last crash left a torn record, whose contents are unknown.
     pub torn: bool,
-    /// The last record was torn, or lost though it was acknowledged, and that is not settled: the replicas start in doubt.
+    /// Whether replicas start in doubt (`InitialState::doubt`): the last record was torn or lost, and recovery is not
+    /// complete.
     pub doubt: bool,
-    /// Its replicas.
+    /// The store's replicas, by group.
     pub replicas: BTreeMap<GroupId, Replica>,
 }
 
@@ -138,7 +139,7 @@ impl Store {
         }
     }
 
-    /// Adds a fresh replica.
+    /// Adds a new replica. If `forgetful` is set, it may lose its last durable record.
     pub fn add(&mut self, group: GroupId, snapshot: SnapshotMeta, forgetful: bool) {
         let replica = Replica {
             disk: Disk::new(snapshot, forgetful),
@@ -153,18 +154,18 @@ impl Store {
         self.replicas.insert(group, replica);
     }
 
-    /// What the store's clock shows at `now`.
+    /// The store's local time at the simulated time `now`.
     pub fn local(&self, now: u64) -> u64 {
         self.clock_origin + now * self.clock_permille / 1_000
     }
 
-    /// How long it takes from `now` until the store's clock shows `local`.
+    /// The simulated time from `now` until the store's clock reaches `local`.
     pub fn until(&self, now: u64, local: u64) -> u64 {
         let at = (local.saturating_sub(self.clock_origin) * 1_000).div_ceil(self.clock_permille);
         at.saturating_sub(now)
     }
 
-    /// Starts all replicas from what the disk remembers.
+    /// Starts all replicas from their durable state.
     pub fn start(&mut self, profile: &Profile, seed: u64, now: u64) {
         self.life += 1;
         self.up = true;
@@ -175,7 +176,7 @@ impl Store {
             replica.tick_at = None;
             let initial = replica.disk.durable(|content| {
                 replica.machine = content.machine.clone();
-                // A state from the log's begin: what is between comes from the log again.
+                // Start from the saved state machine; later entries are applied again from the log.
                 InitialState {
                     hard_state: content.hard_state,
                     commit: content.commit.min(content.last()),
@@ -211,8 +212,8 @@ impl Store {
         }
     }
 
-    /// The power fails: what was not written is lost. Returns the entries that turn out to be durable.
-    /// `doubts`: a torn record leaves the store in doubt.
+    /// Simulates a power failure, which loses unsynced writes. Returns the in-flight entries that survived. If `doubts`
+    /// is set, a torn record makes the replicas restart in doubt.
     pub fn crash(&mut self, rng: &mut Rng, doubts: bool) -> BTreeMap<GroupId, Vec<Written>> {
         self.up = false;
         self.life += 1;
@@ -230,7 +231,7 @@ impl Store {
         survived
     }
 
-    /// The groups that the last durable record is about, if there is one.
+    /// The groups with writes in the last durable record.
     pub fn last_record(&self) -> Vec<GroupId> {
         let round = self.disk.durable;
         let of = |(group, replica): (&GroupId, &Replica)| {
@@ -239,7 +240,7 @@ impl Store {
         self.replicas.iter().filter_map(of).collect()
     }
 
-    /// The last durable record is damaged, and nobody can tell it from a torn one. Called after a crash.
+    /// Corrupts the last durable record, which then looks like a torn one. Call it after a crash.
     pub fn lose_last_record(&mut self) {
         for group in self.last_record() {
             if let Some(replica) = self.replicas.get_mut(&group) {
@@ -251,7 +252,7 @@ impl Store {
         self.disk.durable = 0;
     }
 
-    /// Notes which replicas are in doubt no more. Returns whether that ended the store's doubt.
+    /// Records which replicas have finished recovering. Returns `true` if this completes the whole store's recovery.
     pub fn note_settled(&mut self) -> bool {
         let mut settled = self.doubt && self.up;
         for replica in self.replicas.values_mut() {

@@ -1,42 +1,42 @@
-//! A fingerprint of everything that happened: one seed gives one fingerprint, or something is not deterministic.
+//! A fingerprint of a run's events. Two different fingerprints for one seed reveal nondeterminism.
 
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 
-/// FNV-1a over the events of a run, and the events themselves if they are wanted.
+/// An FNV-1a hash over the events of a run, with an optional event log.
 #[derive(Debug)]
 pub struct Trace {
     hash: u64,
-    /// Lines for people; kept only when asked for.
+    /// The readable event log; kept only on request.
     lines: Option<Vec<String>>,
-    /// How often each kind of thing happened, to see that the weather was as bad as it should be.
+    /// The number of events by kind, so that tests can check that each fault occurred.
     counts: BTreeMap<&'static str, u64>,
 }
 
 impl Trace {
-    /// An empty trace; `keep` also keeps the lines.
+    /// Creates an empty trace. If `keep` is set, it also keeps the event log.
     pub fn new(keep: bool) -> Self {
         Self { hash: 0xcbf2_9ce4_8422_2325, lines: keep.then(Vec::new), counts: BTreeMap::new() }
     }
 
-    /// Notes a value.
+    /// Adds a value to the fingerprint.
     pub fn note(&mut self, value: &impl Hash) {
         value.hash(self);
     }
 
-    /// Notes a line for people.
+    /// Appends a line to the event log, if it is kept.
     pub fn line(&mut self, line: impl FnOnce() -> String) {
         if let Some(lines) = &mut self.lines {
             lines.push(line());
         }
     }
 
-    /// One more of its kind.
+    /// Counts one event of `kind`.
     pub fn count(&mut self, kind: &'static str) {
         *self.counts.entry(kind).or_default() += 1;
     }
 
-    /// How often each kind of thing happened.
+    /// The number of events by kind.
     pub fn counts(&self) -> &BTreeMap<&'static str, u64> {
         &self.counts
     }
@@ -46,7 +46,7 @@ impl Trace {
         self.hash
     }
 
-    /// The lines, if they were kept.
+    /// The event log; empty unless it was kept.
     pub fn lines(&self) -> &[String] {
         self.lines.as_deref().unwrap_or_default()
     }

@@ -1,5 +1,5 @@
-//! No acknowledged command is lost, and none is executed twice, even though clients retry what they were told was
-//! overwritten.
+//! No acknowledged command is lost, and none is executed twice, even though clients retry commands that were reported
+//! as overwritten.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,21 +8,21 @@ use pontoon_raft_core::{EntryId, ReplicaId};
 use super::{Violation, violated};
 use crate::raft::machine::Machine;
 
-/// What clients were told.
+/// The commands that were acknowledged to clients.
 #[derive(Clone, Debug, Default, Hash)]
 pub struct Acknowledged {
     acknowledged: BTreeSet<EntryId>,
-    /// The place at which each command was first executed, counted in commands.
+    /// Each command's position in the execution order, as first observed.
     places: BTreeMap<EntryId, usize>,
 }
 
 impl Acknowledged {
-    /// A client was told that its command is done.
+    /// Records that a client received a success response.
     pub fn acknowledge(&mut self, id: EntryId) {
         self.acknowledged.insert(id);
     }
 
-    /// How many were acknowledged.
+    /// The number of acknowledged commands.
     pub fn len(&self) -> usize {
         self.acknowledged.len()
     }
@@ -32,7 +32,7 @@ impl Acknowledged {
         self.acknowledged.is_empty()
     }
 
-    /// A replica executes a command as its `place`-th: it has the same place everywhere, and only that one.
+    /// Checks that a replica executes command `id` at the same position, `place`, as every earlier execution of it.
     pub fn executes(&mut self, replica: ReplicaId, id: EntryId, place: usize) -> Result<(), Violation> {
         let first = *self.places.entry(id).or_insert(place);
         if first != place {
@@ -42,7 +42,7 @@ impl Acknowledged {
         Ok(())
     }
 
-    /// A replica that has everything must have executed all of it, once.
+    /// Checks that a fully caught-up state machine has executed every acknowledged command, and no command twice.
     pub fn check(&self, machine: &Machine) -> Result<(), Violation> {
         let mut executed = BTreeSet::new();
         for id in &machine.executed {

@@ -1,4 +1,5 @@
-//! Commit monotonicity: a replica's commit index never falls while it lives, and its order of tickets never breaks.
+//! Commit monotonicity: between restarts, a replica's term and commit index never decrease, and its tickets are
+//! consecutive.
 
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
@@ -13,7 +14,7 @@ pub(super) struct CommitMonotonicity {
     tickets: BTreeMap<ReplicaId, Ticket>,
 }
 
-/// Nothing here outlives a replica's life, so it says nothing that the replicas' own states do not say.
+/// Hashes nothing: this state is reset at each restart and only mirrors the replicas' own state.
 impl Hash for CommitMonotonicity {
     fn hash<H: Hasher>(&self, _: &mut H) {}
 }

@@ -1,13 +1,13 @@
-//! Configuration safety (thesis 4.1, 4.3): along any log each configuration follows legally from the one before it, and a
-//! leader appends one only when the one before it is committed and it knows so, which takes a commit of its own term (the
-//! erratum of 2015).
+//! Configuration safety (thesis 4.1, 4.3): in every log, each configuration is a legal successor of the previous one. A
+//! leader appends one only when it knows that the previous one is committed, which requires a commit in its own term
+//! (the 2015 erratum).
 
 use pontoon_raft_core::{Configuration, Group, LogIndex, LogView, Payload, Persist, ReplicaId};
 
 use super::{Violation, violated};
 use crate::raft::disk::Content;
 
-/// `disk` is what can be read before this batch.
+/// Checks the configuration entries of a batch. `disk` holds the readable contents before the batch.
 pub(super) fn persists<L: LogView>(
     id: ReplicaId,
     group: &Group<L>,
@@ -25,7 +25,8 @@ pub(super) fn persists<L: LogView>(
             let detail = format!("{id} writes {configuration:?} at {index}, after {before:?}");
             return violated("configuration safety", detail);
         }
-        // Whoever leads now wrote the entries of its term; what followers write was judged when its leader wrote it.
+        // Check timing only for the current leader's own entries. A follower's were checked when their leader wrote
+        // them.
         if group.is_leader() && group.term() == term {
             let commit = group.commit_index();
             if before_index > commit {
@@ -43,7 +44,7 @@ pub(super) fn persists<L: LogView>(
     Ok(())
 }
 
-/// The configuration in force before the entries of `persist`, and where it was written.
+/// The latest configuration before the entries of `persist`, and its index.
 fn before<'a>(persist: &'a Persist, disk: &'a Content) -> (LogIndex, &'a Configuration) {
     if let Some(snapshot) = &persist.snapshot {
         return (snapshot.index, &snapshot.configuration);
@@ -59,7 +60,7 @@ fn before<'a>(persist: &'a Persist, disk: &'a Content) -> (LogIndex, &'a Configu
 
 fn follows(old: &Configuration, new: &Configuration) -> bool {
     if old.members().is_empty() {
-        // A replica that joins knows no members until the log tells it.
+        // A joining replica has an empty configuration until it receives one.
         return true;
     }
     if new.voters.is_empty() {

@@ -1,5 +1,4 @@
-//! Every claim of a message is on the disk before anybody hears it: the term it is said in, and the entries that it
-//! acknowledges (thesis 3.8, 10.2.1).
+//! A message is sent only after its term, and any entries that it acknowledges, are durable (thesis 3.8, 10.2.1).
 
 use pontoon_raft_core::{AppendReply, Body, Group, LogView, Message};
 
@@ -13,7 +12,7 @@ pub(super) fn sends<L: LogView>(
 ) -> Result<(), Violation> {
     let Message { from, term, body, .. } = message;
     let stored = disk.hard_state;
-    // A pre-vote speaks of a term that does not exist yet.
+    // A pre-vote carries a term that has not started yet.
     let hypothetical = matches!(body, Body::PreVote(_) | Body::PreVoteReply { granted: true });
     if !hypothetical && stored.term < *term {
         return violated(
@@ -26,7 +25,7 @@ pub(super) fn sends<L: LogView>(
         let detail = format!("{from} acknowledges {match_index} in {term}, the disk ends at {}", disk.last());
         return violated("entry durability", detail);
     }
-    // Within a term the log it speaks of is the one it has now. (Of what is compacted nothing is known.)
+    // Within one term, the acknowledgement refers to the replica's current log. Compacted entries cannot be checked.
     if let (Some(stored), Some(meant)) = (disk.entry(match_index), group.entry_term(match_index))
         && group.term() == *term
         && stored.term != meant

@@ -1,5 +1,5 @@
-//! What a follower has acknowledged in a term it keeps in that term: the leader counts on it, and a leader's log only grows
-//! (thesis 3.5). Crashes are no excuse, unless the disk has lost what was synced.
+//! A follower keeps the entries that it acknowledged in a term for the rest of that term, because the leader relies on
+//! them and its own log only grows (thesis 3.5). This also holds across crashes, unless the disk loses synced data.
 
 use std::collections::BTreeMap;
 

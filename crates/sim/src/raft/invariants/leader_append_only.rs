@@ -8,9 +8,9 @@ use super::{Violation, violated};
 
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct LeaderAppendOnly {
-    /// How long the log of each leader was.
+    /// Each leader's term and last index at its previous step.
     lengths: BTreeMap<ReplicaId, (Term, LogIndex)>,
-    /// Who led when its host last asked what to do.
+    /// The replicas that were leaders at their previous `Ready`, with their terms.
     led: BTreeMap<ReplicaId, Term>,
 }
 

@@ -1,5 +1,5 @@
-//! Leader completeness (thesis figure 3.2): whoever leads has every entry that was committed in an earlier term. It does
-//! not matter which is seen first, the election or the commit.
+//! Leader completeness (thesis figure 3.2): a leader has every entry that was committed in an earlier term. The check
+//! works whether the election or the commit is observed first.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -12,10 +12,10 @@ use super::{Commit, Violation, violated};
 #[derive(Clone, Debug, Hash)]
 struct Elected {
     leader: ReplicaId,
-    /// Nobody else voted, so nobody else knows of it.
+    /// Whether the leader was the only voter, so that no other replica knows of the election.
     alone: bool,
     last: LogIndex,
-    /// The begin and the term of each run of entries of one term. What lies before is compacted.
+    /// The first index and the term of each run of entries. Earlier entries are compacted.
     runs: Vec<(LogIndex, Term)>,
 }
 
@@ -38,7 +38,7 @@ impl Elected {
     fn check(&self, term: Term, index: LogIndex, commit: Commit) -> Result<(), Violation> {
         let after = self.runs.partition_point(|(begin, _)| *begin <= index);
         if after == 0 {
-            // Compacted, and so committed; that it was this entry, the state machines show.
+            // The entry is compacted and therefore committed. The state machine safety check covers its content.
             return Ok(());
         }
         let found = (index <= self.last).then(|| self.runs[after - 1].1);
@@ -68,10 +68,9 @@ impl LeaderCompleteness {
         }
         let elected = Elected::new(group);
         for (index, commit) in committed.range(group.first_index()..) {
-            // What a newer leader has committed meanwhile, an older one that is elected late may lack: it was not committed
-            // when its voters gave their votes. (Seeds 511216 and 1009619, whose story is in `tests/raft_seeds.rs`: elected in term 3 by a
-            // vote that was long under way, after the leader of term 4 had committed entries of term 1. Model
-            // `late-leader`.)
+            // A leader that is elected late may lack entries committed in a later term, because they were uncommitted
+            // when its voters voted. For example, a delayed vote elects a leader in term 3 after the leader of term 4
+            // has committed entries of term 1 (seeds 511216 and 1009619 in `tests/raft_seeds.rs`; model `late-leader`).
             if commit.committed_in < term {
                 elected.check(term, *index, *commit)?;
             }
@@ -80,7 +79,8 @@ impl LeaderCompleteness {
         Ok(())
     }
 
-    /// An entry is committed, maybe by a leader that does not know that others were elected since.
+    /// Checks a newly committed entry against the leaders of later terms, which may have been elected before the
+    /// commit.
     pub(super) fn commits(&self, index: LogIndex, commit: Commit) -> Result<(), Violation> {
         let later = self.0.range((Bound::Excluded(commit.committed_in), Bound::Unbounded));
         for (term, elected) in later {
@@ -89,8 +89,8 @@ impl LeaderCompleteness {
         Ok(())
     }
 
-    /// A lone voter that lost power before its disk knew of the election never led: it may lead the same term again, and
-    /// earlier ones, with another log (seed 3015085).
+    /// Discards the elections of a restarted sole voter. If it crashed before its vote was durable, it may lead the
+    /// same term, or an earlier one, again with a different log (seed 3015085).
     pub(super) fn restarted(&mut self, id: ReplicaId) {
         self.0.retain(|_, elected| !(elected.alone && elected.leader == id));
     }

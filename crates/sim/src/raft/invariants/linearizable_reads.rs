@@ -1,5 +1,5 @@
-//! Linearizable reads (thesis 6.4): a read's index is not below what anybody knew to be committed when it was asked for;
-//! and each question has exactly one answer.
+//! Linearizable reads (thesis 6.4): a read index is at least the highest index that any replica knew to be committed
+//! when the read was requested. Each request gets exactly one response.
 
 use std::collections::BTreeMap;
 
@@ -7,25 +7,25 @@ use pontoon_raft_core::{LogIndex, ReadOutcome, ReplicaId};
 
 use super::{Violation, violated};
 
-/// The reads that wait.
+/// Tracks the pending reads.
 #[derive(Clone, Debug, Default, Hash)]
 pub struct LinearizableReads {
-    /// Who asked, and the highest committed index then.
+    /// Per context: the replica that received the request, and the highest commit index at that time.
     waiting: BTreeMap<u64, (ReplicaId, LogIndex)>,
     asked: u64,
-    /// How many were answered with an index.
+    /// The number of reads that received an index.
     pub served: u64,
 }
 
 impl LinearizableReads {
-    /// A replica is asked. Returns the read's context.
+    /// Records a read request at replica `id`. Returns the read's context.
     pub fn ask(&mut self, id: ReplicaId, committed: LogIndex) -> u64 {
         self.asked += 1;
         self.waiting.insert(self.asked, (id, committed));
         self.asked
     }
 
-    /// A read ends.
+    /// Checks the outcome of a read.
     pub fn ends(&mut self, id: ReplicaId, outcome: ReadOutcome) -> Result<(), Violation> {
         let Some((asked, floor)) = self.waiting.remove(&outcome.context) else {
             return violated("one answer per read", format!("{id} answers {} again", outcome.context));
@@ -43,12 +43,12 @@ impl LinearizableReads {
         Ok(())
     }
 
-    /// A replica died, and its readers with it.
+    /// Drops the pending reads of a crashed replica.
     pub fn died(&mut self, id: ReplicaId) {
         self.waiting.retain(|_, (asked, _)| *asked != id);
     }
 
-    /// Reads without an answer.
+    /// The number of pending reads.
     pub fn waiting(&self) -> usize {
         self.waiting.len()
     }

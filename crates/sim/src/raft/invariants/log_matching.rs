@@ -1,6 +1,6 @@
-//! Log matching (thesis figure 3.2), in its inductive form: an entry of one index and one term has one content and one
-//! predecessor's term, on whichever replica. Entries that a lone voter loses in a crash, unseen by anybody, do not count:
-//! it may lead the same term again, since its vote was lost with them.
+//! Log matching (thesis figure 3.2), in inductive form: on all replicas, entries with the same index and term have the
+//! same content and the same preceding term. Unsynced, unsent entries that a sole voter loses in a crash are exempt:
+//! its vote is lost with them, so it may lead the same term again.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};

@@ -1,4 +1,4 @@
-//! The invariants, checked after every step: one file per property. Each keeps what it must remember of the whole run.
+//! The safety invariants, one per file, checked after every step. Each keeps the history that it needs.
 
 mod acknowledged;
 mod commit_monotonicity;
@@ -22,12 +22,12 @@ use super::disk::{Content, Written};
 pub use acknowledged::Acknowledged;
 pub use linearizable_reads::LinearizableReads;
 
-/// A broken property.
+/// An invariant violation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// Which one.
+    /// The invariant's name.
     pub invariant: &'static str,
-    /// What was seen.
+    /// A description of the violation.
     pub detail: String,
 }
 
@@ -40,11 +40,11 @@ pub(crate) fn violated<T>(invariant: &'static str, detail: String) -> Result<T, 
 struct Commit {
     /// The entry's term.
     term: Term,
-    /// The term of the leader who committed it.
+    /// The term of the leader that committed the entry.
     committed_in: Term,
 }
 
-/// All properties of one run.
+/// The invariant checkers for one group.
 #[derive(Clone, Debug, Default, Hash)]
 pub struct Invariants {
     election_safety: election_safety::ElectionSafety,
@@ -56,9 +56,9 @@ pub struct Invariants {
     pre_vote: pre_vote::PreVote,
     kept_acknowledgements: kept_acknowledgements::KeptAcknowledgements,
     commit_monotonicity: commit_monotonicity::CommitMonotonicity,
-    /// What clients were told.
+    /// The commands that were acknowledged to clients.
     pub acknowledged: Acknowledged,
-    /// What readers were told.
+    /// The pending and served reads.
     pub reads: LinearizableReads,
     /// Every entry that any replica knew to be committed.
     committed: BTreeMap<LogIndex, Commit>,
@@ -70,7 +70,7 @@ impl Invariants {
         self.committed.last_key_value().map_or(LogIndex::ZERO, |(index, _)| *index)
     }
 
-    /// A replica did something.
+    /// Checks a replica's state after a call into the core.
     pub fn stepped<L: LogView>(&mut self, id: ReplicaId, group: &Group<L>) -> Result<(), Violation> {
         self.commit_monotonicity.stepped(id, group)?;
         self.pre_vote.stepped(id, group)?;
@@ -82,7 +82,7 @@ impl Invariants {
         let mut index = known.next();
         while index <= group.commit_index() {
             if let Some(term) = group.entry_term(index) {
-                // A leader knows it first, and commits in its own term.
+                // The leader is the first to observe a commit, and commits in its own term.
                 let commit = Commit { term, committed_in: group.term() };
                 self.leader_completeness.commits(index, commit)?;
                 self.committed.insert(index, commit);
@@ -92,12 +92,12 @@ impl Invariants {
         Ok(())
     }
 
-    /// A message took its receiver from one term to another.
+    /// Checks the term change from `before` to `after` that `message` caused at its receiver.
     pub fn received(&self, message: &Message, before: Term, after: Term) -> Result<(), Violation> {
         pre_vote::received(message, before, after)
     }
 
-    /// A host asks its replica what to do, and may have to write; `disk` is what can be read before.
+    /// Checks a replica's `Ready`. `disk` holds the readable contents before `persist` is written.
     pub fn ready<L: LogView>(
         &mut self,
         id: ReplicaId,
@@ -111,12 +111,12 @@ impl Invariants {
         self.commit_monotonicity.persists(id, persist)
     }
 
-    /// A replica has entries that it cannot deny any more.
+    /// Checks Log Matching for entries that a replica has synced or sent.
     pub fn written(&mut self, id: ReplicaId, written: &[Written]) -> Result<(), Violation> {
         written.iter().try_for_each(|written| self.log_matching.written(id, written))
     }
 
-    /// A replica lets a message go; `disk` is what is durable there.
+    /// Checks an outgoing message against `disk`, the sender's durable contents.
     pub fn sends<L: LogView>(
         &mut self,
         message: &Message,
@@ -128,7 +128,7 @@ impl Invariants {
         self.vote_durability.sends(message, disk)
     }
 
-    /// A replica executes an entry; `disk` is what is durable there.
+    /// Checks an entry that a replica applies against `disk`, its durable contents, and against the other replicas.
     pub fn applies(&mut self, id: ReplicaId, entry: &Entry, disk: &Content) -> Result<(), Violation> {
         if disk.last() < entry.index {
             return violated(
@@ -147,14 +147,14 @@ impl Invariants {
         self.state_machine_safety.applies(id, entry)
     }
 
-    /// A replica has lost its last record, though it was acknowledged; `disk` is what is left. What it said before does not bind
-    /// it any more: whether that harms anybody, the other properties show.
+    /// Records that a replica lost its last record after acknowledging it; `disk` holds the remaining contents. Its
+    /// lost acknowledgements and votes are no longer checked. The other invariants detect any resulting harm.
     pub fn lost(&mut self, id: ReplicaId, disk: &Content) {
         self.kept_acknowledgements.lost(id);
         self.vote_durability.lost(id, disk);
     }
 
-    /// A replica starts anew.
+    /// Resets the per-incarnation state of a restarted replica.
     pub fn restarted(&mut self, id: ReplicaId) {
         self.commit_monotonicity.restarted(id);
         self.pre_vote.restarted(id);

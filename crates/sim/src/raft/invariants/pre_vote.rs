@@ -1,5 +1,4 @@
-//! Pre-vote (thesis 9.6): asking whether an election could be won changes nobody's term, neither the asker's nor that of
-//! whoever is asked.
+//! Pre-vote (thesis 9.6): a pre-vote request changes neither the sender's term nor the receiver's.
 
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
@@ -13,7 +12,7 @@ pub(super) struct PreVote {
     seen: BTreeMap<ReplicaId, Term>,
 }
 
-/// It repeats what the replicas' own states say.
+/// Hashes nothing: this state only mirrors the replicas' own terms.
 impl Hash for PreVote {
     fn hash<H: Hasher>(&self, _: &mut H) {}
 }
@@ -35,11 +34,11 @@ impl PreVote {
     }
 }
 
-/// `message` took its receiver from one term to another.
+/// Checks the term change from `before` to `after` that `message` caused at its receiver.
 pub(super) fn received(message: &Message, before: Term, after: Term) -> Result<(), Violation> {
     let allowed = match message.body {
         Body::PreVote(_) => before,
-        // Whoever has asked becomes a candidate when enough have said yes.
+        // A pre-candidate becomes a candidate once a quorum has granted its pre-vote.
         Body::PreVoteReply { granted: true } => before.next(),
         _ => return Ok(()),
     };

@@ -1,5 +1,5 @@
-//! Vote durability (thesis 3.8): a vote is on the disk before anybody hears of it, and one voter gives one vote per term,
-//! crashes or not.
+//! Vote durability (thesis 3.8): a vote is durable before it is sent, and a voter grants at most one vote per term,
+//! even across crashes.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ pub(super) struct VoteDurability {
 }
 
 impl VoteDurability {
-    /// The voter has forgotten its newest votes.
+    /// Discards the votes that replica `id` lost with its last record.
     pub(super) fn lost(&mut self, id: ReplicaId, disk: &Content) {
         let stored = disk.hard_state;
         self.votes.retain(|(term, voter), candidate| {
@@ -28,7 +28,7 @@ impl VoteDurability {
         let Message { from, to, term, body, .. } = message;
         let candidate = match body {
             Body::RequestVoteReply { granted: true } => *to,
-            // Who asks has voted for itself.
+            // A candidate votes for itself.
             Body::RequestVote(_) => *from,
             _ => return Ok(()),
         };
