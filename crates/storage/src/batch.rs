@@ -1,59 +1,61 @@
-//! Batches that callers write, and the answers to them.
+//! Write batches, and the per-group state that they produce.
 
 use pontoon_raft_core::types::{Entry, GroupId, HardState, LogIndex, ReplicaId, SnapshotMeta, Term};
 
-/// The number of a batch, in submit order, without gaps, over all openings of the store.
+/// Sequence number of a batch. Numbers follow submission order without gaps and continue across restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BatchSeq(pub u64);
 
-/// Changes to any number of groups that become durable together or not at all.
+/// An atomic write to any number of groups: either all changes become durable or none does.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
-    /// The changes; several for one group are carried out in order.
+    /// The per-group changes. Several writes to the same group are applied in order.
     pub groups: Vec<GroupWrite>,
 }
 
-/// Changes to one group, carried out in the order of the fields.
+/// Changes to one group, applied in field order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupWrite {
-    /// Which group.
+    /// The group to change.
     pub group: GroupId,
-    /// The group begins to exist here, as this replica. Nothing happens if it does already as the same replica.
+    /// Creates the group on this store as this replica. No-op if the group already exists as the same replica.
     pub create: Option<ReplicaId>,
-    /// The new term and vote. Terms never go down.
+    /// The new term and vote. The term must not decrease.
     pub hard_state: Option<HardState>,
-    /// Replaces the whole log, which now begins after this snapshot.
+    /// Discards the entire log, which then starts after this snapshot.
     pub snapshot: Option<SnapshotMeta>,
-    /// Entries at and after this index are void.
+    /// Truncates the log: removes the entries at and after this index.
     pub truncate_from: Option<LogIndex>,
     /// New entries, contiguous with each other and with the log.
     pub entries: Vec<Entry>,
-    /// The commit index, as a note: it never goes down, and never past the last entry.
+    /// The commit index to record. The stored value never decreases and is capped at the last index of the log.
     pub commit: Option<LogIndex>,
-    /// The replica leads this term: a note for those who check the records of several stores (`pontoon check-cluster`).
-    /// It is kept as long as the journal keeps its record, and changes nothing.
+    /// Records that the replica is the leader of this term, for the offline checker
+    /// (`pontoon check-cluster`). It does not change the group's state and is retained only as long as its
+    /// journal record.
     pub leads: Option<Term>,
-    /// The log now begins after this: entries at and before its index are dropped, later ones stay. An older one than
-    /// the log's present begin changes nothing.
+    /// Compacts the log: removes the entries up to and including this snapshot's index and keeps later ones.
+    /// No-op if the log is already compacted that far.
     pub compact: Option<SnapshotMeta>,
-    /// The group is gone, with all its entries. Its id and its replica stay known, see `LogStore::tombstone`; later
-    /// writes to it are ignored until a replica with a higher number is created.
+    /// Deletes the group and all its entries, leaving a tombstone with the group and replica ids (see
+    /// `LogStore::tombstone`). Later writes to the group are ignored until a replica with a higher number is
+    /// created.
     pub destroy: bool,
 }
 
-/// A group as the store has it: everything submitted, durable or not yet.
+/// The state of a group after all submitted batches, including those that are not yet durable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupState {
     /// The replica that this store hosts.
     pub replica: ReplicaId,
     /// Term and vote.
     pub hard_state: HardState,
-    /// The commit index as last noted.
+    /// The last recorded commit index.
     pub commit: LogIndex,
-    /// The entry before the log's first one.
+    /// Metadata of the snapshot that the log starts after.
     pub snapshot: SnapshotMeta,
-    /// The first entry of the log, if there is one: `snapshot.index + 1`.
+    /// Index of the first entry, if the log has one. Always `snapshot.index + 1`.
     pub first_index: LogIndex,
-    /// The last entry; `snapshot.index` if the log is empty.
+    /// Index of the last entry, or `snapshot.index` if the log is empty.
     pub last_index: LogIndex,
 }

@@ -1,10 +1,12 @@
-//! Whether the records of several stores keep Raft's guarantees. Pure: it judges what [`records`](crate::records) read.
+//! Offline checker for Raft's safety properties across several stores. It does no I/O: its input is read by
+//! [`records`](crate::records).
 //!
-//! Each store's history of a group is walked through once (`walk`): that finds what one store alone can break, and what
-//! it knows: who led, what was committed, which entries there were. Then the stores are compared (`across`).
+//! For each group, `walk` first replays each store's history. That finds the violations visible within one
+//! store and collects facts: the terms that the replica led, its committed entries, and every entry it
+//! appended. Then `across` compares these facts between stores.
 //!
-//! The records reach back as far as the journals do. What was before is known only as the state that it led to, so an old
-//! violation may have left no trace; what is reported did happen.
+//! A history goes back only as far as the journal does; of earlier events, only the resulting state is known.
+//! The checker can therefore miss an old violation, but it reports no false positives.
 
 use std::fmt;
 
@@ -15,7 +17,7 @@ use crate::records::StoreRecords;
 mod across;
 mod walk;
 
-/// A guarantee. The names are those of the Raft thesis, figure 3.2, where it has one.
+/// A safety property. Names follow figure 3.2 of the Raft thesis for the properties listed there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum Rule {
@@ -23,25 +25,26 @@ pub enum Rule {
     ElectionSafety,
     /// A replica votes for at most one candidate in a term.
     OneVotePerTerm,
-    /// A replica's term never decreases, nor do the terms of the entries in a log; no entry is of a later term than its
-    /// replica.
+    /// A replica's term never decreases, entry terms never decrease along a log, and no entry has a higher
+    /// term than the replica that holds it.
     TermsNeverDecrease,
-    /// Entries with the same index and term are the same, and so are all before them.
+    /// If two logs have an entry with the same index and term, they are identical up to and including that entry.
     LogMatching,
-    /// A replica's commit index never moves back.
+    /// A replica's commit index never decreases.
     CommitNeverMovesBack,
     /// Entries that a replica knows to be committed are in its log and stay there.
     CommittedIsInLog,
-    /// The same entry is committed at an index everywhere.
+    /// All replicas commit the same entry at a given index.
     StateMachineSafety,
     /// Committed entries are in the log of each leader of a later term.
     LeaderCompleteness,
-    /// Each configuration follows from the one before by one allowed step, and a snapshot carries the one in force.
+    /// Each configuration follows from the previous one by one valid membership change, and a snapshot
+    /// carries the configuration in effect at its index.
     ConfigurationChain,
 }
 
 impl Rule {
-    /// The rule's name for programs. Names never change.
+    /// Returns the rule's stable, machine-readable name.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -64,39 +67,40 @@ impl fmt::Display for Rule {
     }
 }
 
-/// A guarantee that was broken, and where.
+/// A violation of a safety property, and its location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// Which one.
+    /// The violated property.
     pub rule: Rule,
-    /// The store whose records show it: its place in what was checked.
+    /// The store whose records show the violation, as an index into the slice passed to `check`.
     pub store: usize,
-    /// The store whose records it was compared with, if it takes two.
+    /// The second store, if the violation was found by comparing two stores.
     pub other: Option<usize>,
     /// The group.
     pub group: GroupId,
-    /// Where in the log, if it is about an entry.
+    /// The log index, if the violation concerns an entry.
     pub index: Option<LogIndex>,
-    /// The term that it is about.
+    /// The term that the violation concerns, if any.
     pub term: Option<Term>,
-    /// The finding, in words that do not name the stores.
+    /// A human-readable description. It does not name the stores.
     pub what: String,
 }
 
-/// Counts of what was looked at, and the faults.
+/// The result of a check: the amount of data examined, and the violations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Findings {
-    /// Groups of which there are records.
+    /// Number of groups with records on at least one store.
     pub groups: usize,
-    /// Events of all histories.
+    /// Number of events in all histories.
     pub events: u64,
-    /// Entries that were compared, each as often as a store has it.
+    /// Number of entries compared, counting each store's copy separately.
     pub entries: u64,
-    /// Every violation, by group, rule and store. Of what repeats from entry to entry, the first is named.
+    /// All violations, sorted by group, rule and store. A violation that repeats over consecutive entries is
+    /// reported only for the first.
     pub violations: Vec<Violation>,
 }
 
-/// Judges the records of several stores of one cluster.
+/// Checks the records of several stores of one cluster for safety violations.
 #[must_use]
 pub fn check(stores: &[StoreRecords]) -> Findings {
     let mut groups: Vec<_> = stores.iter().flat_map(|store| store.groups.keys().copied()).collect();
@@ -155,8 +159,9 @@ mod tests {
         Event::HardState(HardState { term: Term(term), voted_for: None })
     }
 
-    /// A journal that begins in the midst of a replica's life does not say in which term it was. What was committed then
-    /// binds no leader that may have been earlier.
+    /// A journal that starts partway through a replica's history may not record the replica's term. Entries
+    /// committed in an unknown term cannot be required of any leader, because that leader's term may be
+    /// earlier.
     #[test]
     fn what_was_committed_in_an_unknown_term_binds_nobody() {
         let later = || {
@@ -176,7 +181,7 @@ mod tests {
         assert!(found.contains(&(Rule::LeaderCompleteness, 1, Some(LogIndex(11)))), "{found:?}");
     }
 
-    /// A replica that was destroyed takes its votes and its log with it; the next one has another number.
+    /// Destroying a replica discards its votes and its log. Its successor has a different replica number.
     #[test]
     fn a_new_replica_begins_anew() {
         let vote = |n| Event::HardState(HardState { term: Term(4), voted_for: Some(replica(n)) });
@@ -187,7 +192,7 @@ mod tests {
             append(1, &[4, 4]),
             Event::Commit(LogIndex(2)),
             Event::Destroyed,
-            // Late, and ignored.
+            // A late write, which is ignored.
             Event::Commit(LogIndex(1)),
             Event::Created(second),
             term(3),
@@ -224,7 +229,7 @@ mod tests {
         breaks(vec![voters(&[4, 5, 6])], 1);
         breaks(vec![Configuration::default()], 1);
         breaks(vec![Configuration { learners: [replica(2)].into(), ..voters(&[1, 2, 3]) }], 1);
-        // A joint configuration is left for its own target, and keeps who may decide until then.
+        // A joint configuration must be followed by its own target, and must keep the previous voters as outgoing.
         breaks(vec![joint.clone(), voters(&[2, 4, 5])], 2);
         breaks(vec![Configuration { outgoing_voters: voters(&[1, 2]).voters, ..joint }, left], 1);
     }

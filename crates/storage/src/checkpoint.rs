@@ -1,8 +1,8 @@
-//! A background thread that moves what is still needed of the oldest segment to the cold tier, and gives the segment
-//! free. Only this thread writes to the cold tier.
+//! The checkpoint thread. A checkpoint copies the live data of the oldest journal segment to the cold tier
+//! and then frees the segment. After recovery, only this thread writes to the cold tier.
 //!
-//! The order is what makes a crash at any point harmless: copy (as of a batch that is durable), make the cold tier
-//! durable, move the journal's begin in `MARKER`, and only then let go of the segment.
+//! The order of the steps makes a crash at any point safe: copy the state as of a durable batch, sync the
+//! cold tier, advance the journal's start in `MARKER`, and only then release the segment.
 
 use std::mem;
 use std::ops::Range;
@@ -24,21 +24,22 @@ mod rewrite;
 
 use choice::{Choice, Oldest};
 
-/// Bytes that are copied and applied at a time; the pace is kept between these pieces.
+/// Bytes copied and applied per chunk. The rate limit is enforced between chunks.
 const CHUNK_BYTES: usize = 256 << 10;
-/// How many keys are removed at a time: their old values are looked at, so it is about as much work as a piece of copies.
+/// Keys removed per chunk. A removal reads the old value, so this is about as much work as one chunk of copies.
 const CHUNK_KEYS: usize = 1024;
-/// So many times as quick a checkpoint goes for each segment that the journal has grown past its bound.
+/// Factor by which the checkpoint rate limit rises for each further segment that the journal is over its limit.
 const HURRY: u32 = 4;
 /// The thread's nice value.
 const NICE: i32 = 10;
 
-/// The store failed or is being closed.
+/// The store has failed or is closing.
 struct Stopped;
 
 /// Runs until the store is closed or has failed.
 pub(crate) fn run(shared: &Shared) {
-    // It has time, and what it takes of a processor clients would wait for. Without the right to say so it goes on as it is.
+    // Checkpoints are not urgent and should not take CPU from client requests. If the process may not change
+    // its priority, the thread keeps the default.
     let _ = rustix::process::setpriority_process(None, NICE);
     let mut choice = Choice::default();
     while let Some(oldest) = choice.wait(shared) {
@@ -72,22 +73,22 @@ fn io(action: &'static str) -> impl Fn(std::io::Error) -> Failure {
 struct Checkpoint<'a> {
     shared: &'a Shared,
     oldest: Arc<Segment>,
-    /// The batches in it.
+    /// Sequence numbers of the batches in `oldest`.
     batches: Range<u64>,
     changes: Changes,
-    /// `changes` describe the store as of this batch or earlier; they are applied when it is durable.
+    /// `changes` reflects batches up to this one, and may be applied only once this batch is durable.
     as_of: u64,
-    /// The entries that are in the cold tier once this checkpoint is done, each group's together.
+    /// The entries that this checkpoint copies to the cold tier, contiguous by group.
     moved: Vec<(GroupId, LogIndex, Place)>,
     wrote: bool,
     pace: Pace,
 }
 
-/// When the next piece may be written.
+/// Rate limiter for writes to the cold tier.
 struct Pace {
-    /// The last one was.
+    /// Time of the last write.
     since: Instant,
-    /// How long the work rests after it, while the journal is within its bound.
+    /// Delay from the last write to the next one, while the journal is within its size limit.
     rest: Duration,
 }
 
@@ -112,15 +113,18 @@ impl<'a> Checkpoint<'a> {
             self.copy_group(group)?;
         }
         self.flush()?;
-        // After the groups: one that was destroyed meanwhile has left its news in its tombstone.
+        // Tombstones go after the groups: a group destroyed in the meantime has passed its dirty mark to its
+        // tombstone.
         self.copy_tombstones()?;
         self.copy_notes();
         self.flush()?;
         self.finish()
     }
 
-    /// The groups with something in the oldest segment that the cold tier lacks, and those of which it counts entries that are
-    /// gone: recovery must find every entry that is counted, and some of them may have been in this segment.
+    /// Returns the groups that this checkpoint must write: those with data in the oldest segment that the
+    /// cold tier lacks, and those whose cold metadata still covers entries that have since been dropped.
+    /// Recovery requires every entry that the metadata covers, and some of the dropped ones may have been in
+    /// this segment.
     fn groups(&self) -> Vec<GroupId> {
         let state = self.shared.lock();
         let mut ids: Vec<_> = state
@@ -177,7 +181,7 @@ impl<'a> Checkpoint<'a> {
     fn copy_entry(&mut self, id: GroupId, index: LogIndex, place: Place, at: u64) -> Result<(), Failure> {
         let mut bytes = vec![0; place.shape.encoded_len()];
         self.oldest.file.read_at(at, &mut bytes).map_err(io("reading the journal"))?;
-        // A damaged entry must not be carried over as if nothing were.
+        // Verify the checksum, so that a corrupt entry is not silently copied.
         codec::checked_entry(&bytes, id, index).map_err(|e| {
             Failure::Io(format!("{}, offset {at}, group {id}, entry {index}: {e}", self.oldest.name))
         })?;
@@ -220,19 +224,19 @@ impl<'a> Checkpoint<'a> {
         }
     }
 
-    /// Applies what was gathered, and removes what nobody needs any more.
+    /// Deletes obsolete entries from the cold tier and applies the buffered changes.
     fn flush(&mut self) -> Result<(), Failure> {
         let mut first = Changes::default();
         let garbage = {
             let mut guard = self.shared.lock();
             let state = &mut *guard;
-            // Dropped by batches to this one: an entry may only go when its dropping is durable.
+            // The garbage was dropped by batches up to this one, and may be deleted only once they are durable.
             self.as_of = state.next_batch - 1;
             let garbage = mem::take(&mut state.garbage);
             for part in garbage.chunk_by(|a, b| a.group == b.group) {
                 let id = part[0].group;
                 if let Some(group) = state.groups.get_mut(&id) {
-                    // In place of an older one among the copies, too.
+                    // Also replace any older metadata among the buffered changes.
                     put_meta(&mut self.changes, id, group, self.as_of);
                     put_meta(&mut first, id, group, self.as_of);
                 } else if let Some(tomb) = state.tombs.get(&id) {
@@ -246,11 +250,11 @@ impl<'a> Checkpoint<'a> {
         if !garbage.is_empty() {
             self.wait_durable()?;
         }
-        // Nothing is removed that is still counted: a crash in between must not look like a loss.
+        // Update the metadata before deleting entries, so that a crash in between does not look like data loss.
         if !first.is_empty() {
             self.apply(first)?;
         }
-        // Before the copies: an entry that is put now may have the index of one that is removed.
+        // Delete before copying: a copied entry may have the same index as a deleted one.
         for ColdGarbage { group, range } in garbage {
             self.remove(group, range)?;
         }
@@ -262,7 +266,7 @@ impl<'a> Checkpoint<'a> {
         self.apply(changes)
     }
 
-    /// Removes cold entries, in pieces: a backlog of any length may go at once.
+    /// Deletes a range of cold entries. Works in chunks, because the range can be an arbitrarily long backlog.
     fn remove(&mut self, group: GroupId, range: Range<u64>) -> Result<(), Failure> {
         let mut from = cold::entry_key(group, LogIndex(range.start), 0);
         let to = cold::entry_key(group, LogIndex(range.end), 0);
@@ -309,8 +313,8 @@ impl<'a> Checkpoint<'a> {
             shared.cold.sync().map_err(io("syncing the cold tier"))?;
             tracing::debug!(segment, checkpoint, "checkpoint synced");
         }
-        // What was not copied because a later batch dropped it may go with the segment only when that batch is durable,
-        // also if there was nothing to write because of it.
+        // Data that a later batch dropped was not copied, so the segment may be freed only once that batch is
+        // durable. This holds even if the checkpoint wrote nothing as a result.
         self.as_of = shared.lock().next_batch - 1;
         self.wait_durable()?;
         let (start_segment, start_batch, durable) = {
@@ -325,7 +329,8 @@ impl<'a> Checkpoint<'a> {
                 m.start_segment = start_segment;
                 m.start_batch = start_batch;
                 m.checkpoint = checkpoint;
-                // `start_batch` itself is on its way when the writer has just gone there.
+                // Use `durable`: `start_batch` may still be in flight if the writer has just switched to that
+                // segment.
                 m.reached = m.reached.max(durable);
             })
             .map_err(io("writing MARKER"))?;
@@ -352,14 +357,14 @@ impl<'a> Checkpoint<'a> {
         drop(guard);
         Counters::add(&shared.counters.checkpoints, 1);
         Counters::add(&shared.counters.checkpoint_entries, entries);
-        // Only now may the last reader's hold be the only one.
+        // Drop this reference before notifying: the spares thread recycles only segments that are not referenced.
         drop(self.oldest);
         shared.spare_work.notify();
         Ok(())
     }
 }
 
-/// Says in `changes` how a group is, as of a batch.
+/// Adds the group's metadata as of batch `as_of` to `changes`, and marks the group clean.
 fn put_meta(changes: &mut Changes, id: GroupId, group: &mut GroupIndex, as_of: u64) {
     changes.put(cold::meta_key(id), Meta::of(group, as_of).encode());
     group.dirty = CLEAN;
@@ -371,8 +376,8 @@ impl Pace {
         Self { since: Instant::now(), rest: Duration::ZERO }
     }
 
-    /// Waits so long that background work stays within its pace, which is the quicker the further the journal has grown past
-    /// its bound meanwhile.
+    /// Sleeps as needed to enforce the checkpoint rate limit, then charges `bytes`. The limit rises the
+    /// further the journal is over its size limit, which is re-evaluated during the sleep.
     fn keep(&mut self, shared: &Shared, bytes: usize) -> Result<(), Stopped> {
         let options = &shared.options;
         loop {

@@ -1,6 +1,6 @@
-//! Bytes of entries and of group changes. All numbers are little-endian; see `docs/src/journal-format.md`.
+//! Binary encoding of entries and group changes. All integers are little-endian; see `docs/src/journal-format.md`.
 //!
-//! Decoding never trusts a length: it is compared with what is left before anything is allocated.
+//! The decoder checks every length against the remaining input before it allocates.
 
 use std::borrow::Cow;
 
@@ -29,8 +29,8 @@ const HAS_COMMIT: u8 = 1 << 5;
 const HAS_COMPACT: u8 = 1 << 6;
 const IS_DESTROY: u8 = 1 << 7;
 
-/// A group's changes without the entries' contents: all that the index needs. Borrowed from what is submitted, or owned
-/// by what was decoded.
+/// A group's changes without the entry payloads, which the index does not need. Borrows from a submitted
+/// batch, or owns its data when decoded from the journal.
 #[derive(Clone, Debug)]
 pub(crate) struct Change<'a> {
     pub(crate) group: GroupId,
@@ -38,7 +38,7 @@ pub(crate) struct Change<'a> {
     pub(crate) hard_state: Option<HardState>,
     pub(crate) snapshot: Option<Cow<'a, SnapshotMeta>>,
     pub(crate) truncate_from: Option<LogIndex>,
-    /// Index of the first of `slots`.
+    /// Log index of the first entry in `slots`.
     pub(crate) first: LogIndex,
     pub(crate) slots: Cow<'a, [Slot]>,
     pub(crate) commit: Option<LogIndex>,
@@ -47,7 +47,7 @@ pub(crate) struct Change<'a> {
 }
 
 impl<'a> Change<'a> {
-    /// The write itself; its entries lie in `slots`.
+    /// Borrows the changes of `write`. `slots` locates its encoded entries.
     pub(crate) fn of(write: &'a GroupWrite, slots: &'a [Slot]) -> Self {
         Self {
             group: write.group,
@@ -71,26 +71,26 @@ impl<'a> Change<'a> {
     reason = "lives for one turn of a loop, and the large one is the usual one"
 )]
 pub(crate) enum Item {
-    /// A batch begins.
+    /// Marks the start of a batch.
     Batch,
     Group(Change<'static>),
     Note {
         key: String,
         value: Bytes,
     },
-    /// The group's replica here leads this term.
+    /// The local replica of `group` is the leader of `term`.
     Leads {
         group: GroupId,
         term: Term,
     },
 }
 
-/// Begins a batch in a record's body.
+/// Appends a start-of-batch marker to a record's body.
 pub(crate) fn encode_batch_begin(out: &mut Vec<u8>) {
     out.push(TAG_BATCH);
 }
 
-/// Appends a group's changes to a batch, and to `slots` where in it the entries lie.
+/// Appends a group's changes to the batch in `out`, and the position of each encoded entry to `slots`.
 pub(crate) fn encode_group(out: &mut Vec<u8>, slots: &mut Vec<Slot>, write: &GroupWrite) {
     out.push(TAG_GROUP);
     put_u64(out, write.group.0);
@@ -171,7 +171,7 @@ impl Decoder<'_> {
         Ok(slots)
     }
 
-    /// The next item of a record's body.
+    /// Decodes the next item of a record's body.
     pub(crate) fn item(&mut self) -> Result<Item, DecodeError> {
         match self.u8()? {
             TAG_BATCH => Ok(Item::Batch),
@@ -284,7 +284,7 @@ mod tests {
         }
     }
 
-    /// Data directories in the world hold these bytes: a change here is a new format version.
+    /// Existing data directories contain these bytes. Changing them requires a new format version.
     #[test]
     fn the_bytes_are_those_of_format_1() {
         let mut bytes = Vec::new();

@@ -1,5 +1,5 @@
-//! The cold tier: what outlives its segment. A small ordered map with real durability, of which there are two: sled,
-//! and a plain log of batches on a [`Disk`] that power cuts are simulated with.
+//! The cold tier: a small, durable, ordered map for data that outlives its journal segment. There are two
+//! implementations: sled, and a plain log of batches on a [`Disk`] for simulating power failures.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,8 +15,9 @@ pub(crate) mod plain;
 pub(crate) mod sled;
 pub(crate) mod tier;
 
-/// Values are at most this long; larger entries are cut into pieces. sled keeps up to 16 values in one leaf, and puts a
-/// leaf over a quarter of its segment size into a file that it never syncs: 16 x 32 KiB stay far below that.
+/// Maximum value size; larger entries are split into chunks. sled keeps up to 16 values in a leaf, and moves
+/// a leaf larger than a quarter of its segment size to a blob file that it never syncs. 16 x 32 KiB is far
+/// below that.
 pub(crate) const VALUE_BYTES_MAX: usize = 32 << 10;
 
 const TAG_META: u8 = b'm';
@@ -27,7 +28,7 @@ const TAG_CHECKPOINT: u8 = b'c';
 const TAG_JOURNAL: u8 = b'j';
 const TAG_CONTENTS: u8 = b's';
 
-/// Changes that are carried out together.
+/// An atomic write batch for the cold tier.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
     /// `None`: the key is removed.
@@ -40,12 +41,12 @@ impl Changes {
     pub(crate) fn is_empty(&self) -> bool {
         self.map.is_empty()
     }
-    /// The last value counts.
+    /// Sets `key`. The last put wins.
     pub(crate) fn put(&mut self, key: Vec<u8>, value: Vec<u8>) {
         self.bytes += key.len() + value.len();
         self.map.insert(key, Some(value));
     }
-    /// A value that is put under the same key, before or after, stays: what is removed is always older.
+    /// Removes `key`, unless this batch also puts it, before or after: a removal always refers to an older value.
     pub(crate) fn remove(&mut self, key: Vec<u8>) {
         self.bytes += key.len();
         self.map.entry(key).or_insert(None);
@@ -63,18 +64,19 @@ pub(crate) type Visit<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<(), Decode
 
 /// An ordered map on disk.
 pub(crate) trait Cold: Send + Sync + fmt::Debug {
-    /// Carries out all of `changes` or, after a crash, none.
+    /// Applies `changes` atomically: after a crash, either all or none are present.
     fn apply(&self, changes: Changes) -> io::Result<()>;
-    /// Makes everything applied durable: it survives a power cut.
+    /// Makes all applied changes durable, even against a power failure.
     fn sync(&self) -> io::Result<()>;
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>>;
-    /// The first keys, at most `max`, from `from` to `to` (half-open).
+    /// Returns the first `max` keys in `from..to`.
     fn keys(&self, from: &[u8], to: &[u8], max: usize) -> io::Result<Vec<Vec<u8>>>;
-    /// The first keys behind `after` and their values, until they have `bytes_max`; at least one if there is one.
+    /// Returns the key-value pairs that follow `after`, up to `bytes_max` in total, but at least one if any
+    /// exists.
     fn page(&self, after: &[u8], bytes_max: usize) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>>;
     /// Visits all keys in order.
     fn scan(&self, visit: Visit<'_>) -> io::Result<()>;
-    /// How much room it takes.
+    /// Returns the size on disk.
     fn disk_bytes(&self) -> io::Result<u64>;
 }
 
@@ -92,7 +94,8 @@ pub(crate) fn meta_key(group: GroupId) -> Vec<u8> {
 pub(crate) fn tombstone_key(group: GroupId) -> Vec<u8> {
     group_key(TAG_TOMBSTONE, group)
 }
-/// The first piece has the bare key, later ones a number behind it, so that pieces lie together and in order.
+/// Returns the key of chunk `piece` of an entry. Chunk 0 has no suffix and later chunks append their number,
+/// so the chunks of an entry are adjacent and sorted.
 pub(crate) fn entry_key(group: GroupId, index: LogIndex, piece: u32) -> Vec<u8> {
     let mut key = group_key(TAG_ENTRY, group);
     key.extend_from_slice(&index.0.to_be_bytes());
@@ -117,7 +120,7 @@ pub(crate) fn contents_key() -> Vec<u8> {
     vec![TAG_CONTENTS]
 }
 
-/// The subject of a key.
+/// A decoded key.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Key {
     Meta(GroupId),
@@ -160,10 +163,10 @@ pub(crate) fn parse_key(key: &[u8]) -> Result<Key, DecodeError> {
 
 // ---- values ----
 
-/// A group as of one batch.
+/// A group's metadata as of one batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Meta {
-    /// Everything up to this batch is in it.
+    /// The last batch that this metadata reflects.
     pub(crate) as_of: u64,
     pub(crate) replica: ReplicaId,
     pub(crate) hard_state: HardState,
@@ -239,7 +242,8 @@ pub(crate) fn decode_number(value: &[u8]) -> Result<u64, DecodeError> {
     Decoder::new(codec::unsealed(value)?).u64()
 }
 
-/// Puts an encoded entry, in pieces if it is long. Each first piece begins with the length of the whole.
+/// Adds an encoded entry to `changes`, split into chunks if it is large. The first chunk starts with the
+/// total length.
 pub(crate) fn put_entry(changes: &mut Changes, group: GroupId, index: LogIndex, bytes: &[u8]) {
     let first = bytes.len().min(VALUE_BYTES_MAX);
     let mut value = Vec::with_capacity(4 + first);
@@ -251,12 +255,12 @@ pub(crate) fn put_entry(changes: &mut Changes, group: GroupId, index: LogIndex, 
     }
 }
 
-/// How many pieces an entry of this encoded length has.
+/// Returns the number of chunks for an entry of this encoded length.
 pub(crate) fn pieces(encoded_len: usize) -> u32 {
     encoded_len.div_ceil(VALUE_BYTES_MAX).max(1) as u32
 }
 
-/// Reads an encoded entry, if it is there and whole.
+/// Reads and reassembles an encoded entry. Returns `None` if it is absent, and an error if it is incomplete.
 pub(crate) fn get_entry(cold: &dyn Cold, group: GroupId, index: LogIndex) -> io::Result<Option<Vec<u8>>> {
     let Some(first) = cold.get(&entry_key(group, index, 0))? else {
         return Ok(None);

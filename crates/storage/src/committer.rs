@@ -1,7 +1,8 @@
-//! Makes rounds durable: each is one record, one write and one sync.
+//! Group commit. A *round* makes one or more batches durable with one journal record, one write and one sync.
 //!
-//! One thread at a time does it. Usually that is the writer thread, which takes all batches that wait; a caller that
-//! would only wait for its own batch does it itself while nothing else is under way, and saves two changes of threads.
+//! One thread commits at a time. Usually that is the writer thread, which takes the queued batches. As a fast
+//! path, a blocking caller commits its own batch if no other is queued or in flight, which saves two context
+//! switches.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -21,22 +22,24 @@ use crate::recent::Recent;
 use crate::state::{LiveSegment, Pending, Shared};
 use crate::stats::Counters;
 
-/// The memory that is kept from one round to the next; usual rounds are smaller, see `Options::round_bytes_max`.
+/// Maximum size of the write buffer kept between rounds. Typical rounds are smaller; see
+/// `Options::round_bytes_max`.
 const BUFFER_BYTES_MAX: usize = 16 << 20;
 
-/// A round is held back so long at most while the journal has just outgrown its bound: nobody shall notice more than that it
-/// takes a little longer.
+/// Maximum backpressure delay per round when the journal is just over its size limit. Clients should see only
+/// slightly higher latency.
 const HELD_BACK_MAX: Duration = Duration::from_millis(20);
 
-/// How often that may double, once for each further segment: small rounds would outrun checkpoints on a very slow disk else. It
-/// stays well below an election timeout.
+/// Maximum number of times that `HELD_BACK_MAX` doubles, once per further excess segment. Without doubling,
+/// small rounds would outrun checkpoints on a very slow disk. The longest delay stays well below an election
+/// timeout.
 const HELD_BACK_DOUBLINGS: u32 = 4;
 
-/// What is durable stays in memory for at least so long, if there is room: whoever follows closely has read it by then. After twice that
-/// it is given up.
+/// Minimum time that a durable batch stays cached, space permitting. Up-to-date readers have read it by then.
+/// It is evicted after twice this time.
 const KEPT: Duration = Duration::from_secs(5);
 
-/// The writer thread: runs until the store is closed and everything submitted is answered.
+/// The writer thread. Runs until the store is closed and the callbacks of all submitted batches have been called.
 pub(crate) fn run(shared: &Shared, committer: &Mutex<Committer>) {
     let (mut round, mut aging) = (Vec::new(), Aging { looked_at: Instant::now(), upto: 0 });
     while take_round(shared, &mut round, &mut aging) {
@@ -51,15 +54,16 @@ pub(crate) fn run(shared: &Shared, committer: &Mutex<Committer>) {
     shared.wake_all();
 }
 
-/// Which of the recent batches are old.
+/// Age-based eviction for the cache of recent batches.
 struct Aging {
     looked_at: Instant,
-    /// They were durable then.
+    /// The last batch that was durable at `looked_at`.
     upto: u64,
 }
 
 impl Aging {
-    /// Gives up what was old at the last look already; to be freed outside the store's lock.
+    /// Once per `KEPT`, evicts the batches that were already durable at the previous check. Returns them, so
+    /// that the caller can free them outside the store's lock.
     fn look(&mut self, recent: &mut Recent, durable: u64, now: Instant) -> Vec<Bytes> {
         if now < self.looked_at + KEPT {
             return Vec::new();
@@ -70,7 +74,7 @@ impl Aging {
     }
 }
 
-/// Waits for batches and takes as many as a round may hold. `false`: there will be no more.
+/// Waits for batches and moves as many as fit into `round`. Returns `false` once the store is closing and drained.
 fn take_round(shared: &Shared, round: &mut Vec<Pending>, aging: &mut Aging) -> bool {
     let mut state = shared.lock();
     while state.queue.is_empty() || state.committing {
@@ -101,13 +105,13 @@ fn take_round(shared: &Shared, round: &mut Vec<Pending>, aging: &mut Aging) -> b
     true
 }
 
-/// Makes a round durable, or says why it will never be. The caller has set `State::committing` when it took the round
-/// from the others, and does not have it any more afterwards.
+/// Makes a round durable or returns the fatal error. The caller must have set `State::committing` when it
+/// took the batches; this function clears the flag.
 pub(crate) fn commit(committer: &Mutex<Committer>, round: &[Pending]) -> Result<(), StoreFailed> {
     let mut committer = committer.lock().unwrap_or_else(PoisonError::into_inner);
     let outcome = catch_unwind(AssertUnwindSafe(|| committer.commit(round)));
     outcome.unwrap_or_else(|_| {
-        // The panic's own words are on standard error. Whoever waits has to hear of it.
+        // The panic message is already on standard error. Fail the store, so that all waiters get an error.
         let failed = committer.shared.fail("writing the journal panicked");
         committer.shared.counters.round_began.store(0, Relaxed);
         committer.shared.lock().committing = false;
@@ -116,9 +120,9 @@ pub(crate) fn commit(committer: &Mutex<Committer>, round: &[Pending]) -> Result<
     })
 }
 
-/// How long a round is held back because checkpoints are late. The journal would grow without end under a load that outruns
-/// them for long, so from two segments beyond its bound on, rounds come at the checkpoints' pace, and at a quarter of it
-/// with each further segment.
+/// Backpressure: returns the delay for a round when checkpoints have fallen behind. Without it, sustained
+/// load above the checkpoint rate would grow the journal without bound. At two segments over the limit,
+/// writes are throttled to the checkpoint rate, and each further segment divides that rate by four.
 fn held_back(options: &Options, segments_too_many: usize, round: &[Pending]) -> Option<Duration> {
     let late = segments_too_many.checked_sub(2)?;
     let bytes: usize = round.iter().map(|pending| pending.bytes.len()).sum();
@@ -128,21 +132,21 @@ fn held_back(options: &Options, segments_too_many: usize, round: &[Pending]) -> 
     Some(Duration::from_secs_f64(bytes as f64 / pace).min(longest))
 }
 
-/// State of the writing thread alone.
+/// The journal's write position and buffer, used only by the thread that is committing.
 #[derive(Debug)]
 pub(crate) struct Committer {
     shared: Arc<Shared>,
     segment: Arc<Segment>,
-    /// Where the next record begins.
+    /// Offset of the next record in `segment`.
     offset: u64,
     blocks: Blocks,
 }
 
 impl Committer {
-    /// The next record goes to `offset` of `segment`.
+    /// Creates a committer that writes its next record at `offset` of `segment`.
     ///
     /// # Errors
-    /// The block that it begins in cannot be read.
+    /// Fails if the block that contains `offset` cannot be read.
     pub(crate) fn new(shared: Arc<Shared>, segment: Arc<Segment>, offset: u64) -> io::Result<Self> {
         let mut tail = vec![0; offset as usize % BLOCK];
         segment.file.read_at(offset - tail.len() as u64, &mut tail)?;
@@ -155,7 +159,7 @@ impl Committer {
             let state = shared.lock();
             (state.failed.clone(), state.segments_too_many(&shared.options))
         };
-        // Before the round begins by the clock: it is not the disk that is slow.
+        // Sleep before starting the round's timer, so that throttling is not mistaken for a slow disk.
         if let Some(rest) = held_back(&shared.options, too_many, round) {
             thread::sleep(rest);
         }
@@ -172,7 +176,7 @@ impl Committer {
         outcome
     }
 
-    /// Writes and syncs one record, then says where its batches are.
+    /// Writes and syncs one record, then publishes the locations of its batches.
     fn write(&mut self, round: &[Pending]) -> Result<(), StoreFailed> {
         let shared = Arc::clone(&self.shared);
         let body_len: usize = round.iter().map(|pending| pending.bytes.len()).sum();
@@ -224,7 +228,7 @@ impl Committer {
         Ok(())
     }
 
-    /// Puts the record together.
+    /// Assembles the record in the write buffer.
     fn encode(&mut self, round: &[Pending], first_batch: u64, body_len: usize) {
         let blocks = &mut self.blocks;
         blocks.begin(record::stride(body_len) + HEAD_BYTES);
@@ -240,11 +244,11 @@ impl Committer {
             body_crc: crc32c::crc32c(body),
         };
         head.copy_from_slice(&said.encode());
-        // The padding, and the zero bytes that say "no record yet" to whoever scans this later.
+        // Padding, then an all-zero header that marks the end of the journal for recovery.
         blocks.push(&[0; HEAD_BYTES + 8][..record::stride(body_len) - body_len]);
     }
 
-    /// Goes on in the next segment, which usually lies ready.
+    /// Switches to the next segment. A spare is usually ready; otherwise this waits for one.
     fn next_segment(&mut self, bytes: u64, first_batch: u64) -> Result<(), StoreFailed> {
         let shared = Arc::clone(&self.shared);
         let mut state = shared.lock();
@@ -257,7 +261,7 @@ impl Committer {
             }
             let waiting = state.spare_wanted == Some(bytes);
             match state.spare_error.take() {
-                // The one that was made for this very wait.
+                // Only the failure of an attempt made for this wait is fatal.
                 Some(error) if waiting && error.urgent => {
                     drop(state);
                     let what = error.what;
@@ -301,8 +305,8 @@ mod tests {
         assert_eq!(recent.bytes(), 0);
     }
 
-    /// How far the journal outgrows its bound, in segments, when rounds of 64 KiB take no time, and moving a segment takes
-    /// `seconds_per_segment`.
+    /// Simulates instantaneous rounds of 64 KiB and checkpoints that take `seconds_per_segment`. Returns the
+    /// peak number of segments by which the journal exceeds its limit.
     fn most_too_many(seconds_per_segment: f64) -> usize {
         let options =
             Options { segment_bytes: 256 << 10, checkpoint_bytes_per_second: 8 << 20, ..Options::default() };
@@ -324,8 +328,8 @@ mod tests {
         most
     }
 
-    /// On a machine that was busy with other things, checkpoints moved less than small rounds of 20 ms brought, and the journal
-    /// grew as long as that lasted.
+    /// On an overloaded machine, checkpoints can be slower than small rounds that are delayed by only 20 ms
+    /// each. The journal must stay bounded even then.
     #[test]
     fn the_journal_keeps_to_its_bound_however_slow_checkpoints_are() {
         assert!(most_too_many(0.03) <= 4);

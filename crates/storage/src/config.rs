@@ -1,41 +1,58 @@
-//! The knobs of a store.
+//! Configuration of a log store.
 
-/// How a [`LogStore`](crate::LogStore) uses its disk and its memory. The defaults suit a server.
+/// Disk and memory settings of a [`LogStore`](crate::LogStore). The defaults suit a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Options {
-    /// Size of a journal segment file, in bytes; 16 MiB. At least 16 KiB, at most 1 GiB. Smaller means more frequent
-    /// checkpoints, larger means that more has to be read when the store is opened. May change between openings.
+    /// Size of a journal segment file in bytes, from 16 KiB to 1 GiB. Default: 16 MiB.
+    ///
+    /// Smaller segments cause more frequent checkpoints; larger ones mean more data to read when the store is
+    /// opened. The size may change between restarts.
     pub segment_bytes: u64,
-    /// How many segments may be live before the oldest is moved to sled and recycled; 6, at least 2. The journal's
-    /// size on disk is about this plus two, times `segment_bytes`. Fewer means that entries which would soon have been
-    /// compacted are written twice.
+    /// Number of live segments above which the oldest is checkpointed to sled and recycled. Default: 6,
+    /// minimum: 2.
+    ///
+    /// The journal takes about `(live_segments_max + 2) * segment_bytes` on disk. With a low value, entries
+    /// that would soon have been compacted are written twice.
     pub live_segments_max: usize,
-    /// How many segments may be live while groups that go on being written to need much of the oldest, as they do when a leader
-    /// keeps its log for a follower that is away; 128. Keeping such a segment costs nothing but its room, and moving it to sled
-    /// costs many times what writing it did. Fewer than [`live_segments_max`](Self::live_segments_max): none is kept. Too many,
-    /// and opening the store takes long: about a second for each 64.
+    /// Limit on live segments while active groups still need much of the oldest one, as when a leader retains
+    /// its log for an unavailable follower. Default: 128.
+    ///
+    /// Retaining such a segment costs only disk space, whereas moving it to sled costs many times the
+    /// original write. A value below [`live_segments_max`](Self::live_segments_max) disables retention. A
+    /// high value slows down opening the store, by about one second per 64 segments.
     pub kept_segments_max: usize,
-    /// How many bytes of recent batches the store keeps in memory for readers, over all groups; 16 MiB. Too small, and
-    /// followers that are slightly behind are served from the disk. What is not durable yet stays in any case; the rest goes
-    /// after some seconds, if the store is not too busy for that.
+    /// Size in bytes of the cache of recent batches, shared by all groups. Default: 16 MiB.
+    ///
+    /// If it is too small, slightly lagging followers are served from disk. Batches that are not yet durable
+    /// are never evicted. Durable ones expire after a few seconds, unless the writer is too busy to expire
+    /// them.
     pub cache_bytes: u64,
-    /// How many bytes a round may hold before the batches behind it wait for the next one; 8 MiB. A single larger batch
-    /// is still one round. Too large makes the slowest answer of a round slow.
+    /// Maximum bytes per group commit (round); further batches wait for the next round. Default: 8 MiB.
+    ///
+    /// A single larger batch is still written in one round. A high value increases the worst-case write
+    /// latency.
     pub round_bytes_max: u64,
-    /// sled's page cache, in bytes as they are on disk; 4 MiB. Only cold entries and metadata live there, and small ones take
-    /// several times as much in memory.
+    /// Size of sled's page cache, measured in on-disk bytes. Default: 4 MiB.
+    ///
+    /// It holds only cold entries and metadata. Small values take several times their on-disk size in memory.
     pub cold_cache_bytes: u64,
-    /// How large sled's file may be, in bytes, beyond eight times what is in it, before it is written anew; 64 MiB. Too
-    /// small, and it is written anew often; too large, and a disk holds that much of nothing.
+    /// The cold tier is rewritten when sled's file exceeds eight times its live data plus this many bytes.
+    /// Default: 64 MiB.
+    ///
+    /// A low value causes frequent rewrites; a high value wastes up to that much disk space.
     pub cold_slack_bytes: u64,
-    /// The pace of background checkpoints, in bytes a second; 32 MiB. Four times as quick for each segment that has filled
-    /// while one was under way, beyond the first; from the second on, rounds are held back to this pace, and to a quarter of
-    /// it for each further one: the journal keeps to its bound under any load.
+    /// Rate limit of background checkpoints, in bytes per second. Default: 32 MiB/s.
+    ///
+    /// The limit quadruples for each segment beyond the first by which the journal exceeds its size limit. At
+    /// two excess segments, writes are also throttled to this rate, and each further segment divides their
+    /// rate by four. This backpressure bounds the journal under any load.
     pub checkpoint_bytes_per_second: u64,
-    /// The room that stays free on the file system, in bytes; 64 MiB. With less than this (and a segment) left, the
-    /// store makes no new segment and reports it ([`LogStore::space`](crate::LogStore::space)), while what is there goes
-    /// on working. Too small, and a disk that fills fast leaves no time to refuse writes.
+    /// Bytes to keep free on the file system. Default: 64 MiB.
+    ///
+    /// With less than this plus one segment free, the store stops preallocating segments and reports low
+    /// space ([`LogStore::space`](crate::LogStore::space)), but keeps working with the segments it has. If
+    /// the reserve is too small, a disk that fills quickly leaves no time to reject writes.
     pub space_reserve_bytes: u64,
 }
 
@@ -56,15 +73,16 @@ impl Default for Options {
 }
 
 impl Options {
-    /// The smallest segment: a header page, and room for a few records.
+    /// Minimum segment size: a header page and space for a few records.
     pub(crate) const SEGMENT_BYTES_MIN: u64 = 16 << 10;
-    /// The largest segment: offsets are 32 bits wide, and one round may need a segment beyond the usual size.
+    /// Maximum segment size. Offsets are 32 bits wide, and a large round may need an oversized segment.
     pub(crate) const SEGMENT_BYTES_MAX: u64 = 1 << 30;
 
-    /// These options with every field inside its bounds.
+    /// Returns these options with every field clamped to its valid range.
     pub(crate) fn bounded(&self) -> Self {
         let mut o = self.clone();
-        // Whole pages, so that the zero-fill and the last record never share a page beyond the file's end.
+        // Round up to whole pages, so that neither the zero fill nor the last record uses a page past the
+        // file's end.
         o.segment_bytes =
             o.segment_bytes.clamp(Self::SEGMENT_BYTES_MIN, Self::SEGMENT_BYTES_MAX).next_multiple_of(4096);
         o.live_segments_max = o.live_segments_max.max(2);

@@ -1,5 +1,6 @@
-//! The seam under the journal and the small files: one flat directory of files. [`RealDisk`] is a directory of the
-//! operating system; [`memory::MemoryDisk`] forgets what was not synced and fails on demand.
+//! The file system abstraction used by the journal and the metadata files: one flat directory. [`RealDisk`]
+//! is backed by a real directory. [`memory::MemoryDisk`] simulates the loss of unsynced data and injects
+//! faults.
 
 use std::fmt;
 use std::fs::{self, File, OpenOptions};
@@ -14,81 +15,81 @@ use crate::journal::blocks::BLOCK;
 
 pub mod memory;
 
-/// A directory of files. Names are plain, without separators.
+/// A flat directory of files. File names contain no path separators.
 pub trait Disk: Send + Sync + fmt::Debug {
-    /// Opens a file that exists.
+    /// Opens an existing file.
     ///
     /// # Errors
-    /// It does not, or cannot be opened.
+    /// Fails if the file does not exist or cannot be opened.
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
-    /// Creates an empty file, or empties one that exists.
+    /// Creates an empty file, truncating any existing one.
     ///
     /// # Errors
-    /// The file system's.
+    /// Returns any file system error.
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
     /// Renames a file, replacing another one of that name. Durable after the next [`sync_names`](Self::sync_names).
     ///
     /// # Errors
-    /// The file system's.
+    /// Returns any file system error.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     /// Removes a file.
     ///
     /// # Errors
-    /// The file system's.
+    /// Returns any file system error.
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// The names of the files, in no order.
+    /// Lists the file names in unspecified order.
     ///
     /// # Errors
-    /// The file system's.
+    /// Returns any file system error.
     fn list(&self) -> io::Result<Vec<String>>;
-    /// Makes creations, renamings and removals durable.
+    /// Syncs the directory, which makes file creations, renames and removals durable.
     ///
     /// # Errors
-    /// The sync failed; nothing may be concluded about what is durable.
+    /// If the sync fails, it is unknown which changes are durable.
     fn sync_names(&self) -> io::Result<()>;
-    /// The room that is left, in bytes; 0 also where no more files can be made, or none may be.
+    /// Returns the free space in bytes, or 0 if no more files can be created or the directory is not writable.
     ///
     /// # Errors
-    /// The file system's.
+    /// Returns any file system error.
     fn free_bytes(&self) -> io::Result<u64>;
-    /// The directory, or a word for it, for messages.
+    /// Returns the directory's path, or a label for it, for use in messages.
     fn place(&self) -> String;
-    /// The operating system's directory with these files in it, if there is one: the cold tier is a sled database in
-    /// it then, and a simple file of this disk otherwise.
+    /// Returns the real directory that backs this disk, if any. If there is one, the cold tier is a sled
+    /// database inside it; otherwise the cold tier is a plain file on this disk.
     fn directory(&self) -> Option<&Path> {
         None
     }
-    /// The directory `name` inside this one, made if it is not there. Asked for only where
-    /// [`directory`](Self::directory) is.
+    /// Opens the subdirectory `name`, creating it if needed. Called only if [`directory`](Self::directory)
+    /// returns `Some`.
     ///
     /// # Errors
-    /// The file system's; `Unsupported` on a disk without directories.
+    /// Returns any file system error, or `Unsupported` on a disk without directories.
     fn subdirectory(&self, name: &str) -> io::Result<Arc<dyn Disk>> {
         let _ = name;
         Err(io::ErrorKind::Unsupported.into())
     }
 }
 
-/// One file. Positions are given with each call, so readers and the writer share a handle.
+/// An open file. All I/O is positional, so readers and the writer can share one handle.
 pub trait DiskFile: Send + Sync + fmt::Debug {
-    /// Reads exactly as many bytes as `out` has.
+    /// Fills `out` with the bytes at `offset`.
     ///
     /// # Errors
-    /// The file ends before, or cannot be read.
+    /// Fails if the file is too short or cannot be read.
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()>;
-    /// These bytes are about to be read: the system may fetch them meanwhile. Does not wait, and promises nothing.
+    /// Hints that this range will be read soon, so that the OS can prefetch it. Non-blocking and best effort.
     fn will_read(&self, offset: u64, len: u64) {
         let _ = (offset, len);
     }
-    /// Writes the begin of `bytes`, as much as the system takes at a time, and says how much that was.
+    /// Writes a prefix of `bytes` at `offset` and returns its length, like `pwrite`.
     ///
     /// # Errors
-    /// Nothing of it was written, as far as is known.
+    /// On error, no bytes are known to have been written.
     fn write_some_at(&self, offset: u64, bytes: &[u8]) -> io::Result<usize>;
-    /// Writes all of `bytes`, in as many pieces as it takes.
+    /// Writes all of `bytes` at `offset`, continuing after short writes.
     ///
     /// # Errors
-    /// Any part of it failed; the parts before may have been written.
+    /// Fails if any write fails. A prefix of `bytes` may have been written.
     fn write_at(&self, mut offset: u64, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
             match self.write_some_at(offset, bytes) {
@@ -103,38 +104,38 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
         }
         Ok(())
     }
-    /// Makes what was written durable: it survives a power cut.
+    /// Makes all written data durable, even against a power failure.
     ///
     /// # Errors
-    /// The sync failed; nothing may be concluded about what is durable.
+    /// If the sync fails, it is unknown which data is durable.
     fn sync(&self) -> io::Result<()>;
-    /// Makes sure that what is read from now on is what the disk has. A failed sync leaves written data in memory that
-    /// the disk lacks, and the system takes them for written: later syncs do not try again. To be called before anything
-    /// is written to the file.
+    /// Evicts the file from the page cache, so that later reads return the data that is really on disk. After
+    /// a failed sync, the OS keeps the unwritten pages but marks them clean, so later syncs do not retry
+    /// them. Call this before writing to the file.
     ///
     /// # Errors
-    /// The file system's.
+    /// Returns any file system error.
     fn read_from_disk(&self) -> io::Result<()> {
         Ok(())
     }
     /// The file's length.
     ///
     /// # Errors
-    /// The file system's.
+    /// Returns any file system error.
     fn len(&self) -> io::Result<u64>;
     /// Whether the file is empty.
     ///
     /// # Errors
-    /// The file system's.
+    /// Returns any file system error.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
 }
 
-/// Reads a whole file, at most `bytes_max` of it; `None` if there is no such file.
+/// Reads an entire file of at most `bytes_max`. Returns `None` if the file does not exist.
 ///
 /// # Errors
-/// The file system's; `InvalidData` if the file is longer.
+/// Returns any file system error, or `InvalidData` if the file is larger than `bytes_max`.
 pub(crate) fn read_small(disk: &dyn Disk, name: &str, bytes_max: u64) -> io::Result<Option<Vec<u8>>> {
     let file = match disk.open(name) {
         Ok(file) => file,
@@ -150,10 +151,10 @@ pub(crate) fn read_small(disk: &dyn Disk, name: &str, bytes_max: u64) -> io::Res
     Ok(Some(bytes))
 }
 
-/// Replaces a small file as a whole: after a crash there is the old one or the new one.
+/// Replaces a small file atomically: a crash leaves either the old or the new contents.
 ///
 /// # Errors
-/// The file system's; the old file may or may not have been replaced.
+/// Returns any file system error. The old file may or may not have been replaced.
 pub(crate) fn replace_small(disk: &dyn Disk, name: &str, bytes: &[u8]) -> io::Result<()> {
     let tmp = format!("{name}.tmp");
     let file = disk.create(&tmp)?;
@@ -163,12 +164,12 @@ pub(crate) fn replace_small(disk: &dyn Disk, name: &str, bytes: &[u8]) -> io::Re
     disk.sync_names()
 }
 
-/// Makes the directory `dir`, and those above it that are missing, so that all their names survive a power cut: POSIX promises
-/// that of a name only when the directory that it is in was synced. Also where `dir` is there already, because whoever made it may
-/// have died before the sync.
+/// Creates `dir` and any missing ancestors durably. POSIX guarantees that a directory entry survives a power
+/// failure only once its parent is synced, so this syncs every parent. It does so even if `dir` exists,
+/// because the process that created it may have died before the sync.
 ///
 /// # Errors
-/// The file system's.
+/// Returns any file system error.
 pub fn make_directory(dir: &Path) -> io::Result<()> {
     let path = std::path::absolute(dir)?;
     let above: Vec<_> = path.ancestors().collect();
@@ -176,15 +177,15 @@ pub fn make_directory(dir: &Path) -> io::Result<()> {
         let [inner, outer] = pair else { continue };
         let is_new = !inner.is_dir();
         if is_new && let Err(e) = fs::create_dir(inner) {
-            // Somebody else made it in the same moment.
+            // Ignore the error if the directory was created concurrently.
             if !inner.is_dir() {
                 return Err(e);
             }
         }
         match File::open(outer).and_then(|outer| outer.sync_all()) {
-            // Directories that others have made need not be ours to read, nor on a file system that knows such a sync.
+            // The parent of an existing directory may be unreadable, or on a file system without directory sync.
             Err(_) if !is_new => {}
-            // One may be allowed to make a name in a directory that one may not read.
+            // The parent can be writable but not readable. Fall back to a global sync.
             Err(e) if e.kind() == io::ErrorKind::PermissionDenied => rustix::fs::sync(),
             outcome => outcome?,
         }
@@ -192,24 +193,24 @@ pub fn make_directory(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// With fewer new files left (inodes), a file system counts as full: segments, markers and the engines' tables are made all the
-/// time, and what cannot be made is worth as much as what cannot be written.
+/// A file system with fewer free inodes than this counts as full. Segments, markers and storage-engine tables
+/// are created constantly, and failing to create a file is as bad as failing to write one.
 const FILES_MIN: u64 = 64;
 
-/// The room on a file system, in bytes.
+/// Returns the free space of a file system in bytes, or 0 if it is nearly out of inodes.
 fn room(stat: &rustix::fs::StatVfs) -> u64 {
-    // File systems without a fixed number of files say 0 for it.
+    // File systems without a fixed number of inodes report `f_files` as 0.
     let has_files = stat.f_files == 0 || stat.f_favail >= FILES_MIN;
     if has_files { stat.f_bavail.saturating_mul(stat.f_frsize) } else { 0 }
 }
 
-/// The rest before a file is opened again for which there was no descriptor.
+/// Delay before retrying an open that failed for lack of file descriptors.
 const DESCRIPTOR_PAUSE: Duration = Duration::from_millis(20);
-/// How often it is said that this lasts.
+/// Minimum interval between warnings about the lack of file descriptors.
 const DESCRIPTOR_NEWS: Duration = Duration::from_secs(60);
 
-/// Opens a file, and waits while the process or the system has no descriptor for it: that passes as soon as somebody closes
-/// one. To the callers it is a disk that hangs, which they can bear; an error would be the end of the store.
+/// Calls `open`, retrying while the process or the system is out of file descriptors, which is usually
+/// transient. Callers see a stalled disk, which they tolerate, whereas an error would be fatal to the store.
 fn patiently(open: impl Fn() -> io::Result<File>) -> io::Result<File> {
     let mut told: Option<Instant> = None;
     loop {
@@ -228,34 +229,34 @@ fn patiently(open: impl Fn() -> io::Result<File>) -> io::Result<File> {
     }
 }
 
-/// A directory of the operating system.
+/// A `Disk` backed by a directory of the real file system.
 #[derive(Debug)]
 pub struct RealDisk {
     dir: PathBuf,
-    /// Held open to sync names with.
+    /// The directory itself, kept open for `sync_names`.
     handle: File,
     read_only: bool,
 }
 
 impl RealDisk {
-    /// The directory `dir`, created if it is not there, together with the parents that are missing.
+    /// Opens the directory `dir`, creating it and any missing parents.
     ///
     /// # Errors
-    /// The file system's.
+    /// Returns any file system error.
     pub fn new(dir: &Path) -> io::Result<Self> {
         make_directory(dir)?;
         Ok(Self { dir: dir.to_owned(), handle: File::open(dir)?, read_only: false })
     }
 
-    /// The directory `dir`, in which nothing can be changed.
+    /// Opens the directory `dir` read-only.
     ///
     /// # Errors
-    /// The file system's.
+    /// Returns any file system error.
     pub(crate) fn read_only(dir: &Path) -> io::Result<Self> {
         Ok(Self { dir: dir.to_owned(), handle: File::open(dir)?, read_only: true })
     }
 
-    /// Where a file that is about to be changed is.
+    /// Returns the path of a file that is about to be modified, or an error if the disk is read-only.
     fn to_change(&self, name: &str) -> io::Result<PathBuf> {
         if self.read_only { Err(io::ErrorKind::ReadOnlyFilesystem.into()) } else { Ok(self.dir.join(name)) }
     }
@@ -314,21 +315,22 @@ impl Disk for RealDisk {
 #[derive(Debug)]
 struct RealFile {
     file: File,
-    /// Where it was opened; it may have been renamed since.
+    /// The path at the time of opening. The file may have been renamed since.
     path: PathBuf,
-    /// The same file once more, for writes past the page cache; `None` where the file system has no such thing.
+    /// A second handle to the file, opened with `O_DIRECT`. `None` if direct I/O is unavailable.
     direct: OnceLock<Option<File>>,
 }
 
 impl RealFile {
-    /// Whole blocks can be written past the page cache: one copy less, and the sync finds nothing left to write and only
-    /// has the disk's own cache flushed. Readers go through the page cache, which the system keeps true to such writes.
+    /// Returns the handle for direct I/O of aligned blocks. Bypassing the page cache saves a copy, and the
+    /// sync only has to flush the device cache. Reads still use the page cache, which the OS keeps coherent
+    /// with direct writes.
     fn direct(&self) -> Option<&File> {
         let open = || {
             let flags = i32::try_from(rustix::fs::OFlags::DIRECT.bits()).ok()?;
             let open = || OpenOptions::new().write(true).custom_flags(flags).open(&self.path);
             let file = patiently(open).ok()?;
-            // The name may belong to another file by now.
+            // The path may refer to a different file by now.
             let same = rustix::fs::fstat(&file).ok()?;
             let own = rustix::fs::fstat(&self.file).ok()?;
             ((same.st_dev, same.st_ino) == (own.st_dev, own.st_ino)).then_some(file)
@@ -342,7 +344,7 @@ impl DiskFile for RealFile {
         self.file.read_exact_at(out, offset)
     }
     fn will_read(&self, offset: u64, len: u64) {
-        // A system that cannot reads it when it is asked for.
+        // Ignore errors: without prefetching, the data is read on demand.
         let _ = rustix::fs::fadvise(&self.file, offset, NonZeroU64::new(len), rustix::fs::Advice::WillNeed);
     }
     fn write_some_at(&self, offset: u64, bytes: &[u8]) -> io::Result<usize> {
@@ -351,7 +353,8 @@ impl DiskFile for RealFile {
             && bytes.as_ptr().align_offset(BLOCK) == 0;
         if is_in_blocks && let Some(direct) = self.direct() {
             match direct.write_at(bytes, offset) {
-                // Some file systems know the flag and not the deed, and some disks have larger blocks.
+                // Fall back to buffered I/O: some file systems accept `O_DIRECT` but do not implement it, and
+                // some disks have larger blocks.
                 Err(e) if e.kind() == io::ErrorKind::InvalidInput => {}
                 outcome => return outcome,
             }
@@ -362,7 +365,7 @@ impl DiskFile for RealFile {
         self.file.sync_data()
     }
     fn read_from_disk(&self) -> io::Result<()> {
-        // Only what is written can leave the page cache.
+        // Sync first, because only clean pages can be evicted.
         self.file.sync_all()?;
         Ok(rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::DontNeed)?)
     }
@@ -376,7 +379,8 @@ mod tests {
     use super::*;
     use crate::journal::blocks::Blocks;
 
-    /// Blocks go past the page cache, odd bytes through it, and readers see the last of both.
+    /// Aligned writes use direct I/O and unaligned writes use the page cache. Readers see the latest write of
+    /// either kind.
     #[test]
     fn blocks_and_odd_bytes_meet_in_one_file() {
         let dir = tempfile::tempdir().unwrap();
@@ -408,12 +412,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let disk = RealDisk::new(dir.path()).unwrap();
         let file = disk.create("a").unwrap();
-        // Odd bytes go through the page cache.
+        // An unaligned write goes through the page cache.
         file.write_at(0, &[7; BLOCK + 1]).unwrap();
         let reader = File::open(dir.path().join("a")).unwrap();
         let from_memory =
             || preadv2(&reader, &mut [io::IoSliceMut::new(&mut [0])], 0, ReadWriteFlags::NOWAIT);
-        // Not every file system can tell.
+        // Not every file system supports `RWF_NOWAIT`.
         if from_memory() == Ok(1) {
             file.read_from_disk().unwrap();
             assert_eq!(from_memory(), Err(Errno::AGAIN));
@@ -433,7 +437,8 @@ mod tests {
         }
     }
 
-    /// A file is opened once more by its name for writes past the page cache; never another one that has the name now.
+    /// The direct I/O handle is opened by path. After a rename, it must not refer to another file with the
+    /// old name.
     #[test]
     fn blocks_go_to_the_own_file_whoever_has_its_name() {
         let dir = tempfile::tempdir().unwrap();
@@ -462,7 +467,7 @@ mod tests {
         assert_eq!(room(&stat), 4 << 30, "it has as many as it likes");
     }
 
-    /// No descriptor is left for a moment: whoever opens a file waits, and gets it.
+    /// During a temporary shortage of file descriptors, opening a file waits and then succeeds.
     #[test]
     fn a_file_is_opened_when_there_is_a_descriptor_again() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,9 +1,9 @@
-//! Errors, in words an operator can act on.
+//! Error types. Their messages tell an operator what to do.
 
 use std::io;
 use std::sync::Arc;
 
-/// Advice for a directory that cannot be trusted any more.
+/// Remedy for a data directory that can no longer be trusted.
 pub(crate) const REJOIN: &str =
     "do not start this store with it: wipe this data directory and rejoin as a learner";
 
@@ -11,7 +11,7 @@ pub(crate) const REJOIN: &str =
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// Another process has the directory.
+    /// Another process holds the directory's lock.
     #[error(
         "{dir} is in use by another process (its LOCK file is held): a data directory belongs to one process; stop the other one or choose another directory"
     )]
@@ -19,7 +19,7 @@ pub enum OpenError {
         /// The directory.
         dir: String,
     },
-    /// There is no store in a directory that was to be read.
+    /// The directory to be read contains no store.
     #[error(
         "{dir} holds no log store: there is no MARKER in it, and nothing else of a store; give the data directory of a store that has been started"
     )]
@@ -27,14 +27,14 @@ pub enum OpenError {
         /// The directory.
         dir: String,
     },
-    /// The file system said no.
+    /// A file system operation failed.
     #[error("cannot {action} {path}: {source}; check that the directory exists, is writable and has room")]
     Io {
-        /// The step that failed.
+        /// The operation that failed.
         action: &'static str,
-        /// To what.
+        /// The file or directory that it was applied to.
         path: String,
-        /// Why not.
+        /// The underlying error.
         source: io::Error,
     },
     /// A newer version of this software wrote the directory.
@@ -44,93 +44,93 @@ pub enum OpenError {
     NewerFormat {
         /// The file.
         file: String,
-        /// Its version.
+        /// The file's format version.
         found: u32,
-        /// The highest version that this program knows.
+        /// The highest version that this program supports.
         known: u32,
     },
-    /// A file of another store lies in the directory.
+    /// The directory contains a file of another store.
     #[error(
         "{file} belongs to another store (journal {found:016x}, expected {expected:016x}): files of two stores are mixed; {REJOIN}"
     )]
     Foreign {
         /// The file.
         file: String,
-        /// The identity it carries.
+        /// The journal id in the file.
         found: u64,
-        /// The identity of this directory.
+        /// The journal id of this directory.
         expected: u64,
     },
-    /// A file that must be there is not.
+    /// A required file is missing.
     #[error("{file} is missing: {rule}; {REJOIN}")]
     MissingFile {
         /// The file or segment.
         file: String,
-        /// Why it must be there.
+        /// The reason why the file is required.
         rule: &'static str,
     },
-    /// Bytes that were durable are not what they were.
+    /// Durable data is corrupt.
     #[error(
         "{file}, offset {offset}: {what}; this is damage and no torn write, because {evidence}; {REJOIN}"
     )]
     Damaged {
         /// The file.
         file: String,
-        /// Where in it.
+        /// Byte offset in the file.
         offset: u64,
-        /// The rule that it breaks.
+        /// The check that failed.
         what: String,
-        /// Why it can be no torn write.
+        /// The reason why this cannot be a torn write.
         evidence: String,
     },
-    /// A number is missing in the sequence of batches.
+    /// The batch sequence numbers have a gap.
     #[error(
         "{file}, offset {offset}: expected batch {expected}, found batch {found}: batches are missing; {REJOIN}"
     )]
     SequenceGap {
         /// The file.
         file: String,
-        /// Where in it.
+        /// Byte offset in the file.
         offset: u64,
-        /// The batch that should begin here.
+        /// The batch number expected at this offset.
         expected: u64,
-        /// The batch that does.
+        /// The batch number found there.
         found: u64,
     },
-    /// The journal ends before what is known to have been durable.
+    /// The journal ends before a batch that `MARKER` records as durable.
     #[error(
         "the journal ends at batch {found}, but batch {reached} was durable when MARKER was written: acknowledged writes are lost; {REJOIN}"
     )]
     ShorterThanMarker {
         /// The last batch found.
         found: u64,
-        /// The last batch that must be there.
+        /// The last batch known to have been durable.
         reached: u64,
     },
-    /// sled came back older than it must be.
+    /// The cold tier is at an older checkpoint than `MARKER` records.
     #[error(
         "the cold tier is at checkpoint {found}, but MARKER says that checkpoint {expected} is in it: it lost acknowledged writes; {REJOIN}"
     )]
     ColdBehindMarker {
-        /// The checkpoint that sled is at.
+        /// The checkpoint number in the cold tier.
         found: u64,
-        /// The checkpoint that it must be at.
+        /// The checkpoint number in `MARKER`.
         expected: u64,
     },
-    /// sled does not hold what was written to it.
+    /// The cold tier's contents do not match its stored digest.
     #[error(
         "the cold tier {path} has {found_keys} keys with {found_bytes} bytes, and its own sum says {expected_keys} keys with {expected_bytes} bytes: something in it was lost or changed; {REJOIN}"
     )]
     ColdIncomplete {
-        /// Where.
+        /// Path of the cold tier.
         path: String,
-        /// Keys that are there.
+        /// Number of keys found.
         found_keys: u64,
-        /// Bytes of these and of their values.
+        /// Bytes of keys and values found.
         found_bytes: u64,
-        /// Keys that must be there.
+        /// Number of keys according to the digest.
         expected_keys: u64,
-        /// Bytes that must be there.
+        /// Bytes of keys and values according to the digest.
         expected_bytes: u64,
     },
     /// The cold tier cannot be opened or read.
@@ -138,17 +138,17 @@ pub enum OpenError {
         "the cold tier {path} cannot be used: {reason}; if its files are intact, moving snap.* aside lets it rebuild itself, else {REJOIN}"
     )]
     Cold {
-        /// Where.
+        /// Path of the cold tier.
         path: String,
-        /// In sled's words, panics included.
+        /// sled's error or panic message.
         reason: String,
     },
-    /// A group's log or state does not add up.
+    /// A group's log or state is inconsistent.
     #[error("group {group}: {what}; {REJOIN}")]
     Group {
         /// The group.
         group: u64,
-        /// The broken rule.
+        /// The violated invariant.
         what: String,
     },
 }
@@ -160,8 +160,8 @@ impl OpenError {
     }
 }
 
-/// The store takes no writes any more in this process. Final: a disk that failed a write or a sync has told nobody what
-/// it kept, so only a restart, which reads the disk again, can recover.
+/// The store has failed and accepts no more writes in this process. After a failed write or sync the state of
+/// the disk is unknown, so only a restart, which reads the disk again, can recover.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the store takes no more writes: {reason}; restart the process when the cause is removed")]
 pub struct StoreFailed {
@@ -179,43 +179,43 @@ impl StoreFailed {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum InitializeError {
-    /// The directory is somebody else's.
+    /// The directory belongs to another cluster or store.
     #[error(
         "this directory belongs to cluster {found_cluster:016x}, store {found_store:016x}, not to cluster {cluster:016x}, store {store:016x}: use the right directory, or an empty one"
     )]
     Foreign {
-        /// Cluster that was asked for.
+        /// The requested cluster id.
         cluster: u64,
-        /// Store that was asked for.
+        /// The requested store id.
         store: u64,
-        /// Cluster in the header.
+        /// The cluster id in the existing header.
         found_cluster: u64,
-        /// Store in the header.
+        /// The store id in the existing header.
         found_store: u64,
     },
     /// A field is too long.
     #[error("header field {field} has {len} bytes, at most {max} are allowed: shorten it")]
     TooLong {
-        /// Its name.
+        /// The field's name.
         field: &'static str,
-        /// Its length.
+        /// The field's length in bytes.
         len: usize,
         /// The limit.
         max: usize,
     },
-    /// The disk said no.
+    /// Writing the file failed.
     #[error("cannot write the store's header: {0}")]
     Io(#[from] io::Error),
-    /// The store takes no writes.
+    /// The store has failed and accepts no writes.
     #[error(transparent)]
     Failed(#[from] StoreFailed),
 }
 
-/// A note could not be kept.
+/// A note (a small metadata record) could not be stored.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NoteError {
-    /// Notes are small.
+    /// The key or the value exceeds its size limit.
     #[error(
         "a note's key may have {key_max} bytes and its value {value_max}, this one has {key} and {value}: keep larger things in files"
     )]
@@ -224,12 +224,12 @@ pub enum NoteError {
         key: usize,
         /// Length of the value.
         value: usize,
-        /// Limit of keys.
+        /// Maximum key length.
         key_max: usize,
-        /// Limit of values.
+        /// Maximum value length.
         value_max: usize,
     },
-    /// The store takes no writes.
+    /// The store has failed and accepts no writes.
     #[error(transparent)]
     Failed(#[from] StoreFailed),
 }

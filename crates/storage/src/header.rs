@@ -1,4 +1,4 @@
-//! `HEADER`: whose data this is.
+//! The `HEADER` file, which identifies the cluster and store that own the data directory.
 
 use pontoon_raft_core::types::StoreId;
 
@@ -8,25 +8,25 @@ use crate::error::{InitializeError, OpenError};
 
 pub(crate) const FILE: &str = "HEADER";
 const MAGIC: &[u8; 8] = b"PTNHEAD\0";
-/// The version of the whole data directory; a newer one is refused at opening.
+/// Format version of the data directory as a whole. Opening rejects a newer version.
 pub(crate) const FORMAT: u32 = 1;
-/// Names and addresses are at most this long.
+/// Maximum length of the name and of each address.
 const TEXT_BYTES_MAX: usize = 1024;
 const FILE_BYTES_MAX: u64 = 16 << 10;
 
-/// The store that a data directory belongs to. `cluster` and `store` are fixed for ever by the first `initialize`; the name and
-/// the addresses may be replaced by a later one.
+/// Identity of the store that owns a data directory. The first `initialize` fixes `cluster` and `store`
+/// permanently; later calls may replace the name and the addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Header {
     /// The cluster's id.
     pub cluster: u64,
     /// The store's id.
     pub store: StoreId,
-    /// The store's name, for people.
+    /// The store's human-readable name.
     pub name: String,
-    /// Where other stores reach it.
+    /// The address that other stores connect to.
     pub peer_address: String,
-    /// Where clients reach it.
+    /// The address that clients connect to.
     pub client_address: String,
 }
 

@@ -1,4 +1,4 @@
-//! The index: the state of each group, and where its entries are.
+//! The in-memory index: each group's state and the locations of its entries.
 
 use std::collections::{HashSet, VecDeque};
 use std::ops::Range;
@@ -9,30 +9,30 @@ use pontoon_raft_core::types::{GroupId, HardState, LogIndex, ReplicaId, Snapshot
 use crate::batch::GroupState;
 use crate::codec::{self, Change, Decoder, Shape};
 
-/// The journal holds no changes of the group, the tombstone or the note that sled lacks.
+/// Value of a `dirty` field when the cold tier has all journal changes to that group, tombstone or note.
 pub(crate) const CLEAN: u64 = u64::MAX;
 
-/// Where an entry lies: 12 bytes. It is known from the moment of submission on: where in the journal a batch lies is
-/// looked up when the entry is read, see `State::location`.
+/// The location of an entry, in 12 bytes. It is relative to the entry's batch, so it is known at submission.
+/// The batch's position in the journal is resolved on read; see `State::location`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Place {
-    /// The low half of the number of the batch that brought it. Live batches are far fewer than it can tell apart.
+    /// Low 32 bits of the batch's sequence number. That is unambiguous, because far fewer batches are live.
     batch: u32,
-    /// Where it begins in its batch; or one of the two below.
+    /// Byte offset within the batch, or `COLD` or `NOWHERE`.
     offset: u32,
     pub(crate) shape: Shape,
 }
 
-/// The offset of an entry that lies in sled.
+/// Sentinel offset: the entry is in the cold tier.
 const COLD: u32 = u32::MAX;
-/// The offset of an entry that was not found yet.
+/// Sentinel offset: recovery has not found the entry yet.
 const NOWHERE: u32 = u32::MAX - 1;
 
 impl Place {
-    /// Stands for an entry that was not found yet.
+    /// Placeholder for an entry that recovery has not found yet.
     pub(crate) const MISSING: Self = Self { batch: 0, offset: NOWHERE, shape: Shape::MISSING };
 
-    /// In the journal, at an offset in a batch. A batch is far shorter than 4 GiB, see `BATCH_BYTES_MAX`.
+    /// A location in the journal, at `offset` within `batch`. Batches are far below 4 GiB; see `BATCH_BYTES_MAX`.
     pub(crate) fn in_batch(batch: u64, offset: u32, shape: Shape) -> Self {
         Self { batch: batch as u32, offset, shape }
     }
@@ -49,42 +49,44 @@ impl Place {
         self.offset == NOWHERE
     }
 
-    /// How many batches after `batch` its own was submitted. It was not submitted before that one.
+    /// Returns the distance from `batch` to this entry's batch, which must not be older than `batch`.
     fn batches_after(self, batch: u64) -> u64 {
         u64::from(self.batch.wrapping_sub(batch as u32))
     }
 
-    /// The number of its batch and its offset there. `next` is the number of the next batch to be submitted.
+    /// Returns the full batch number and the offset in the batch. `next` is the number of the next batch to
+    /// be submitted.
     pub(crate) fn batch_and_offset(self, next: u64) -> (u64, usize) {
         let ago = (next as u32).wrapping_sub(self.batch);
         (next.wrapping_sub(u64::from(ago)), self.offset as usize)
     }
 }
 
-/// Entries of sled that nobody needs any more.
+/// A range of obsolete entries to delete from the cold tier.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ColdGarbage {
     pub(crate) group: GroupId,
     pub(crate) range: Range<u64>,
 }
 
-/// One group. Small when idle: the configuration is kept encoded, and nothing else is allocated beyond the places.
+/// The index of one group. An idle group stays small: its configuration is kept encoded, and little is
+/// allocated besides the entry locations.
 #[derive(Debug)]
 pub(crate) struct GroupIndex {
     pub(crate) replica: ReplicaId,
     pub(crate) hard_state: HardState,
     pub(crate) commit: LogIndex,
-    /// The entry before the log's first one: index, term, and the whole `SnapshotMeta` encoded.
+    /// The snapshot that the log starts after: its index, its term, and the encoded `SnapshotMeta`.
     base_index: LogIndex,
     base_term: Term,
     base: Arc<[u8]>,
-    /// One for each entry; the first is at `base_index + 1`.
+    /// The location of each entry, starting at index `base_index + 1`.
     places: VecDeque<Place>,
-    /// Where each term begins. Runs wholly at or before `base_index` are dropped.
+    /// The first index of each term. Terms with no entry after `base_index` are dropped.
     terms: Vec<(LogIndex, Term)>,
-    /// The first batch with a change to this group that sled does not have; `CLEAN` if there is none.
+    /// The first batch that changed this group and is not reflected in the cold tier, or `CLEAN`.
     pub(crate) dirty: u64,
-    /// The log begins later than sled knows: what sled says of the group counts entries that are gone.
+    /// The log's start has moved since the last checkpoint, so the cold metadata still covers dropped entries.
     pub(crate) begins_later: bool,
 }
 
@@ -110,7 +112,7 @@ impl GroupIndex {
         }
     }
 
-    /// A group as recovery found it.
+    /// Builds the index of a group from recovered state.
     pub(crate) fn recovered(
         replica: ReplicaId,
         hard_state: HardState,
@@ -129,7 +131,7 @@ impl GroupIndex {
         group
     }
 
-    /// A copy that takes no more memory than it needs. Many logs begin alike: `bases` has those that were seen.
+    /// Returns a copy without spare capacity. Many groups have identical snapshot metadata, which `bases` interns.
     pub(crate) fn packed(&self, bases: &mut HashSet<Arc<[u8]>>) -> Self {
         let base = bases.get(&self.base).cloned().unwrap_or_else(|| {
             bases.insert(Arc::clone(&self.base));
@@ -190,7 +192,7 @@ impl GroupIndex {
         at
     }
 
-    /// What the entries of `range` take that are there, as `Entry::size_bytes` counts.
+    /// Returns the total `Entry::size_bytes` of the entries in `range` that are in the log.
     pub(crate) fn size_bytes(&self, range: &Range<LogIndex>) -> u64 {
         let at =
             |index: LogIndex| (index.0.saturating_sub(self.first_index().0) as usize).min(self.places.len());
@@ -198,7 +200,7 @@ impl GroupIndex {
         self.places.range(start..end.max(start)).map(|place| place.shape.size_bytes()).sum()
     }
 
-    /// What the entries of `range` take in the journal, as far as it is below `enough`; more than that is not counted.
+    /// Returns the total encoded size of the entries in `range`. Stops counting once it reaches `enough`.
     pub(crate) fn encoded_bytes(&self, range: &Range<LogIndex>, enough: u64) -> u64 {
         let (mut at, mut bytes) = (range.start, 0);
         while at < range.end && bytes < enough {
@@ -215,14 +217,14 @@ impl GroupIndex {
     }
 
     fn push_place(&mut self, place: Place) {
-        // By half of what there is: a table that doubles would take twice what it needs.
+        // Grow by half: doubling could use twice the memory needed.
         if self.places.len() == self.places.capacity() && self.places.len() >= 64 {
             self.places.reserve_exact(self.places.len() / 2);
         }
         self.places.push_back(place);
     }
 
-    /// The rule that `change` would break, if there is one.
+    /// Validates `change` against the log's invariants. The error describes the violated invariant.
     pub(crate) fn check(&self, change: &Change<'_>) -> Result<(), String> {
         if let Some(replica) = change.create
             && replica != self.replica
@@ -299,8 +301,8 @@ impl GroupIndex {
         Ok(())
     }
 
-    /// Carries out a change that [`check`](Self::check) let pass, and that is in `batch`. Slots' offsets count from
-    /// `batch_at`.
+    /// Applies a change from `batch` that passed [`check`](Self::check). `batch_at` is the offset of the
+    /// batch in the buffer that the slot offsets refer to.
     pub(crate) fn apply(
         &mut self,
         change: &Change<'_>,
@@ -373,7 +375,7 @@ impl GroupIndex {
         }
         self.note_garbage(group, self.first_index()..meta.index.next(), garbage);
         self.places.drain(..(meta.index.0 - self.base_index.0) as usize);
-        // A busy group that was compacted keeps room for what it had. More than two places for an entry is too much.
+        // Compaction leaves the old capacity allocated. Shrink it if less than half is in use.
         if self.places.capacity() > 64 && self.places.len() < self.places.capacity() / 2 {
             self.places.shrink_to(self.places.len() + self.places.len() / 4);
         }
@@ -388,7 +390,7 @@ impl GroupIndex {
         }
     }
 
-    /// How many entries at the front are in sled.
+    /// Returns the number of entries in the cold tier. They always form a prefix of the log.
     fn cold_len(&self) -> u64 {
         self.places.partition_point(|p| p.is_cold()) as u64
     }
@@ -401,7 +403,8 @@ impl GroupIndex {
         }
     }
 
-    /// The indexes of the entries that came with `batches`, before which there is nothing of this group in the journal.
+    /// Returns the log indexes of the entries written by `batches`. The group must have no journal entries
+    /// from earlier batches.
     pub(crate) fn entries_of(&self, batches: &Range<u64>) -> Range<LogIndex> {
         let many = batches.end - batches.start;
         let start = self.cold_len();
@@ -410,7 +413,7 @@ impl GroupIndex {
         self.first_index() + start..self.first_index() + end
     }
 
-    /// The entry lies in sled from now on, if it is still the one at `place`.
+    /// Marks the entry at `index` as cold, provided it is still at `place`. Returns whether it was.
     pub(crate) fn moved_to_cold(&mut self, index: LogIndex, place: Place) -> bool {
         let at = index.0.checked_sub(self.base_index.0 + 1);
         match at.and_then(|at| self.places.get_mut(at as usize)) {
@@ -422,7 +425,7 @@ impl GroupIndex {
         }
     }
 
-    /// Gives back the room that a group has beyond what it needs, once it is so idle that its entries are cold.
+    /// Releases spare capacity if all entries are cold, which means that the group is idle.
     pub(crate) fn shrink(&mut self) {
         if self.cold_len() == self.places.len() as u64 {
             self.places.shrink_to_fit();
@@ -430,14 +433,14 @@ impl GroupIndex {
         }
     }
 
-    /// The group's memory beyond `size_of::<Self>()`, without the cached entries.
+    /// Returns the group's heap usage in addition to `size_of::<Self>()`, excluding cached entries.
     pub(crate) fn heap_bytes(&self) -> usize {
         self.base.len()
             + self.places.capacity() * size_of::<Place>()
             + self.terms.capacity() * size_of::<(LogIndex, Term)>()
     }
 
-    /// The first entry that has no place.
+    /// Returns the index of the first entry that recovery did not find.
     pub(crate) fn first_missing(&self) -> Option<LogIndex> {
         let at = self.places.iter().position(|p| p.is_missing())?;
         Some(self.first_index() + at as u64)
@@ -450,7 +453,7 @@ mod tests {
 
     use super::*;
 
-    /// A place keeps half of its batch's number.
+    /// A `Place` stores only the low 32 bits of its batch number, which wrap around.
     #[test]
     fn batches_are_told_apart_where_the_low_half_of_their_numbers_begins_again() {
         let start = (1 << 32) - 2;
@@ -482,7 +485,7 @@ mod tests {
         let meta = SnapshotMeta { configuration, ..SnapshotMeta::default() };
         let entries = (0..3).map(|_| (Place::cold(Shape::MISSING), Term(1)));
         let group = GroupIndex::recovered(replica(1), HardState::default(), LogIndex(3), &meta, entries);
-        // The table of groups has room for up to 16 where 7 are in it, for a number and a pointer each.
+        // The group map has up to 16 buckets per 7 groups, each holding an id and a pointer.
         let table = (size_of::<(GroupId, Box<GroupIndex>)>() + 1) * 16 / 7;
         let bytes = table + size_of::<GroupIndex>() + group.heap_bytes();
         assert!(bytes <= 500, "{bytes} bytes");

@@ -1,10 +1,10 @@
-//! A durable log store for many Raft groups: a journal in front of sled, one disk sync for all.
+//! A durable log store for many Raft groups: a shared write-ahead journal in front of sled, with group commit.
 //!
-//! **The promise: durable means survives a power cut.** When a batch's `done` is called with `Ok`, the batch is on the
-//! disk as far as the disk can be made to say so (`fdatasync` of the journal, which sends a cache flush), whole, and in
-//! submit order. A batch that was not acknowledged is there afterwards as a whole or not at all. What came back shorter
-//! or different from what was acknowledged is noticed when the store is opened, and refused: a store never votes with
-//! less than it promised.
+//! **Durability guarantee: an acknowledged batch survives a power failure.** When a batch's `done` callback
+//! is called with `Ok`, the entire batch is on disk, in submission order, as far as the disk can confirm
+//! (`fdatasync` of the journal, which flushes the device cache). After a crash, an unacknowledged batch is
+//! either complete or absent. Opening the store detects lost or altered acknowledged data and refuses it, so
+//! a replica never votes with less than it has acknowledged.
 //!
 //! ```
 //! use pontoon_raft_core::types::{Entry, EntryId, GroupId, HardState, LogIndex, Payload, ReplicaId, StoreId, Term};
@@ -33,7 +33,7 @@
 //! };
 //! let (sender, receiver) = std::sync::mpsc::channel();
 //! store.submit(Batch { groups: vec![write] }, Box::new(move |outcome| sender.send(outcome).unwrap()));
-//! // Readable at once: followers get it while our own disk is still busy with it.
+//! // Readable immediately, so the leader can replicate the entry while its own write is in flight.
 //! assert_eq!(store.entries(GroupId(7), LogIndex(1)..LogIndex(2), u64::MAX)?, [entry]);
 //! receiver.recv()??; // durable
 //! # Ok(())
@@ -44,44 +44,59 @@
 //!
 //! ```text
 //!   submit ──> encoded once ──> index + recent batches (in memory, one short lock) ──> queue
-//!                                 ▲        ▲                                             │ all that waits
-//!                     readers ────┘        │ where the batches lie            log-writer ▼
+//!                                 ▲        ▲                                             │ queued batches
+//!                     readers ────┘        │ batch locations                  log-writer ▼
 //!                                          └────────────  one record: one write, one fdatasync ──> done, in order
 //!                                                                                        │
 //!   journal segments  [oldest ...................... newest][spare]   <── log-spares
-//!                        │ leftovers, paced
+//!                        │ live data, rate-limited
 //!        log-checkpoint  ▼
-//!                      sled (synced by us), then MARKER, then the segment is used again
+//!                      sync sled, then update MARKER, then recycle the segment
 //! ```
 //!
-//! - **Journal.** Zero-filled, preallocated, recycled files. One checksummed record per round holds the changes of all
-//!   groups, and is written in whole blocks, past the page cache where the file system lets it; see
-//!   `docs/src/journal-format.md` for every byte.
-//! - **Why two tiers.** In sled, a key for each entry costs several times what one sequential record costs. A journal
-//!   alone would be kept for ever by the few entries of idle groups. So the journal takes the hot rounds, and sled what
-//!   outlives its segment.
-//! - **Two ways to write.** [`LogStore::submit`] never waits, and shares rounds with all others. [`LogStore::commit`] is for
-//!   a thread that has nothing else to do: it writes by itself while nobody else does.
-//! - **Cold tier.** What outlives its segment: metadata, notes, the few entries of idle groups, the backlog of slow
-//!   followers. sled's traps are listed, and handled, in `cold/sled.rs`.
-//! - **Failure.** The first failed write or sync is final: everything later gets [`StoreFailed`], until the process is
-//!   restarted and reads the disk again. A full disk is met by a reserve and a spare: [`LogStore::space`]
-//!   says so while there is still a segment to write to, and what the caller does not submit then is not lost.
-//! - **Recovery.** A torn last record is cut and reported ([`RecoveryReport::torn_tail`]); since damage of the last
-//!   acknowledged record can look the same, [`RecoveryReport::doubt`] stays set until it is settled. Everything else
-//!   that does not add up is an [`OpenError`] that names the file, the rule and the way back.
+//! - **Journal.** A sequence of *segments*: zero-filled, preallocated, recycled files. Each group commit,
+//!   called a *round*, writes the changes of all groups as one checksummed record. Writes are block-aligned
+//!   and use direct I/O where the file system supports it. `docs/src/journal-format.md` specifies the format.
+//! - **Cold tier.** A sled database for data that outlives its segment: group metadata, *notes* (small
+//!   key-value records of the caller), the few entries of idle groups, and the backlog of slow followers. A
+//!   *checkpoint* moves this data out of the oldest segment. `cold/sled.rs` lists sled's pitfalls and their
+//!   workarounds.
+//! - **Why two tiers.** One sled key per entry costs several times as much as one sequential record. With a
+//!   journal alone, the few entries of idle groups would pin old segments forever.
+//! - **Two ways to write.** [`LogStore::submit`] does not wait for the disk, and its batch shares a round
+//!   with other batches. [`LogStore::commit`] blocks, and writes on the calling thread if no other write is
+//!   queued or in flight.
+//! - **Failure.** The first failed write or sync is fatal: all later writes get [`StoreFailed`] until the
+//!   process restarts and reads the disk again. A space reserve and a spare segment guard against a full
+//!   disk: [`LogStore::space`] reports low space while a segment is still available, so the caller can stop
+//!   submitting before a write fails.
+//! - **Recovery.** A torn last record is truncated and reported ([`RecoveryReport::torn_tail`]). Corruption
+//!   of the last acknowledged record can look the same, so [`RecoveryReport::doubt`] flags a possibly lost
+//!   log tail until the caller clears it. Any other inconsistency is an [`OpenError`] that names the file,
+//!   the failed check and the remedy.
 //!
-//! # Where to look
+//! # Modules
 //!
-//! `log_store` the handle · `committer` rounds, one at a time · `index` (group, index) → place · `recent` the last batches · `state` what threads share ·
-//! `journal` segments and records · `spares`, `checkpoint` the background threads · `cold` the cold tier · `marker`,
-//! `header` the small files · `recovery` opening · [`records`] what a stopped store tells, [`check`] whether several stores'
-//! records keep Raft's guarantees · `codec` bytes · [`disk`] the seam to files, with a disk that fails.
+//! - `log_store`: the public handle.
+//! - `committer`: group commit.
+//! - `index`: maps a group and a log index to the entry's location.
+//! - `recent`: the cache of recent batches.
+//! - `state`: state shared between threads.
+//! - `journal`: segments and records.
+//! - `spares`, `checkpoint`: the background threads.
+//! - `cold`: the cold tier.
+//! - `marker`, `header`: the metadata files.
+//! - `recovery`: opening a store.
+//! - [`records`]: read-only access to a stopped store.
+//! - [`check`]: checks the records of several stores against Raft's safety properties.
+//! - `codec`: the binary encoding.
+//! - [`disk`]: the file system abstraction, including a fault-injecting disk.
 //!
-//! # What it does not do
+//! # Non-goals
 //!
-//! It does not bound what is submitted (the caller does, see [`Stats::pending_bytes`]), keep state machines or their
-//! snapshots, or repair damage: a replica that lost what it promised is rebuilt from its peers.
+//! The store does not limit submitted bytes; the caller must apply backpressure (see
+//! [`Stats::pending_bytes`]). It does not store state machines or their snapshots. It does not repair
+//! corruption: a replica that lost acknowledged data is rebuilt from its peers.
 
 mod batch;
 pub mod check;

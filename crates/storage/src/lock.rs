@@ -8,25 +8,25 @@ use std::time::{Duration, Instant};
 use crate::error::OpenError;
 
 const FILE: &str = "LOCK";
-/// A process that was killed a moment ago may still be closing its files.
+/// Timeout for acquiring the lock. A process that was just killed may still be closing its files.
 const WAIT: Duration = Duration::from_millis(500);
 
-/// Held as long as the store is open; the operating system lets go of it when the process ends, however it ends.
+/// The directory lock, held while the store is open. The OS releases it when the process exits for any reason.
 #[derive(Debug)]
 pub(crate) struct Lock {
     _file: File,
 }
 
 impl Lock {
-    /// Of a store that is about to be opened.
+    /// Locks a directory for opening the store, creating the lock file if needed.
     pub(crate) fn acquire(dir: &Path) -> Result<Self, OpenError> {
         let path = dir.join(FILE);
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);
         Self::hold(file.map_err(OpenError::io("open", path.display().to_string()))?, dir)
     }
 
-    /// Of a directory that is only read: nothing is made in it. Without the file (in a copy, for example) there is
-    /// nobody to keep away.
+    /// Locks a directory for read-only access, without creating anything. Returns `None` if there is no lock
+    /// file (in a copy, for example), since no process can have the store open then.
     pub(crate) fn acquire_existing(dir: &Path) -> Result<Option<Self>, OpenError> {
         let path = dir.join(FILE);
         match File::open(&path) {

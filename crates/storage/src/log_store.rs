@@ -33,17 +33,17 @@ use crate::spares;
 use crate::state::{Done, Note, Pending, Shared, State};
 use crate::stats::Stats;
 
-/// Notes' keys are at most this long.
+/// Maximum size of a note's key.
 const NOTE_KEY_BYTES_MAX: usize = 256;
-/// Notes' values are at most this long: one value of the cold tier.
+/// Maximum size of a note's value, so that it fits in one cold tier value.
 const NOTE_VALUE_BYTES_MAX: usize = cold::VALUE_BYTES_MAX;
-/// A record's body is at most this long, whatever a batch holds.
+/// Maximum encoded size of a batch, which also bounds the body of a record.
 const BATCH_BYTES_MAX: usize = 512 << 20;
 
-/// A durable log for many Raft groups. Clones are handles to the same store; when the last one is dropped, the store is
-/// closed in order.
+/// A durable log for many Raft groups. Clones are handles to the same store, and dropping the last one closes
+/// the store cleanly.
 ///
-/// See the crate's documentation for what it promises.
+/// See the crate documentation for the durability guarantee.
 #[derive(Clone)]
 pub struct LogStore {
     inner: Arc<Inner>,
@@ -53,8 +53,9 @@ struct Inner {
     shared: Arc<Shared>,
     committer: Arc<Mutex<Committer>>,
     threads: Mutex<Threads>,
-    /// Makes `initialize` one at a time; `None` after closing.
+    /// The directory lock. `None` for a store opened with `open_on`.
     _lock: Option<Lock>,
+    /// Serializes calls to `initialize`.
     initialize: Mutex<()>,
 }
 
@@ -71,12 +72,12 @@ impl fmt::Debug for LogStore {
 }
 
 impl LogStore {
-    /// Opens the store in directory `dir`, which belongs to this process until the store is closed. A directory that is
-    /// empty or not there becomes a new store.
+    /// Opens the store in `dir` and locks the directory until the store is closed. Creates a new store if the
+    /// directory is empty or missing.
     ///
     /// # Errors
-    /// Another process has the directory, or what is in it does not add up. Nothing can be read or written then: see
-    /// [`OpenError`] for what to do.
+    /// Fails if another process has locked the directory or its contents are inconsistent. See [`OpenError`]
+    /// for the remedies.
     pub fn open(dir: &Path, options: Options) -> Result<(Self, RecoveryReport), OpenError> {
         let place = dir.display().to_string();
         let disk = RealDisk::new(dir).map_err(OpenError::io("open directory", place))?;
@@ -84,8 +85,8 @@ impl LogStore {
         Self::start(Arc::new(disk), options, Some(lock))
     }
 
-    /// Opens a store on another [`Disk`]; there is no lock. On one that is no directory of the operating system, a simple
-    /// cold tier takes the place of sled. For tests and simulations.
+    /// Opens a store on any [`Disk`], without locking. For tests and simulations. If the disk is not backed
+    /// by a real directory, a simple file-based cold tier replaces sled.
     ///
     /// # Errors
     /// As [`open`](Self::open).
@@ -128,15 +129,15 @@ impl LogStore {
         Ok((Self { inner: Arc::new(inner) }, recovered.report))
     }
 
-    /// Hands a batch to the writer. Never waits for the disk. What the batch says is readable from now on; it is
-    /// durable when `done` is called with `Ok`. `done` runs on the writer's thread, in submit order, and must not block
-    /// there.
+    /// Queues a batch for the writer thread, without waiting for the disk. The batch's changes are readable
+    /// immediately, and durable once `done` is called with `Ok`. Callbacks run on the writer thread in
+    /// submission order and must not block.
     ///
-    /// The store does not bound what is waiting (see [`Stats::pending_bytes`]): whoever submits bounds its own input.
+    /// The queue is unbounded, so the caller must apply backpressure (see [`Stats::pending_bytes`]).
     ///
-    /// A batch that breaks a rule of the log (a gap, a term that goes down, a vote that changes, a group that is not
-    /// there) can only come from an error in the program. The store fails then, as it does when the disk fails, and
-    /// says which rule it was.
+    /// A batch that violates a log invariant (an index gap, a decreasing term, a changed vote, an unknown
+    /// group) is a bug in the caller. The store then fails as it does on a disk error, and the error names
+    /// the invariant.
     pub fn submit(&self, batch: Batch, done: Done) -> BatchSeq {
         let shared = &self.inner.shared;
         let encoded = Encoded::of(&batch);
@@ -146,14 +147,15 @@ impl LogStore {
         BatchSeq(number)
     }
 
-    /// Makes a batch durable, and returns when it is: [`submit`](Self::submit) for who has nothing else to do meanwhile.
-    /// While no other batch is under way, the calling thread writes to the disk itself, without waking another one;
-    /// batches that come from several threads at once share rounds.
+    /// Blocking version of [`submit`](Self::submit): returns once the batch is durable. If no other batch is
+    /// queued or in flight, the calling thread does the write itself and avoids waking the writer thread.
+    /// Concurrent callers share group commits.
     ///
-    /// It waits for the disk, so it must not be called from a `done`, nor where a thread serves other tasks.
+    /// This blocks on the disk. Do not call it from a `done` callback or on a thread that runs async tasks.
     ///
     /// # Errors
-    /// The store has failed, or fails now, or was closed: whether the batch is durable is not known.
+    /// Fails if the store was closed, had already failed, or fails during this write. The batch may or may
+    /// not be durable.
     pub fn commit(&self, batch: Batch) -> Result<BatchSeq, StoreFailed> {
         let shared = &self.inner.shared;
         let encoded = Encoded::of(&batch);
@@ -175,10 +177,10 @@ impl LogStore {
         Ok(BatchSeq(number))
     }
 
-    /// Gives a batch to the writer thread; answers it at once if there is none any more.
+    /// Queues a batch for the writer thread, or fails it immediately if that thread has exited.
     fn enqueue(&self, mut state: MutexGuard<'_, State>, pending: Pending) {
         if state.writer_gone {
-            // Nobody is left to answer in order.
+            // No earlier callbacks are outstanding, so calling this one here preserves their order.
             drop(state);
             (pending.done)(Err(closed_error()));
         } else {
@@ -188,14 +190,14 @@ impl LogStore {
         }
     }
 
-    /// Reads entries of `range` in order, until their `size_bytes` would pass `bytes_max`; always at least one if the
-    /// range is not empty. Never waits for the writer.
+    /// Reads the entries of `range` in order, stopping before their total `size_bytes` exceeds `bytes_max`.
+    /// Returns at least one entry if the range is not empty. Never waits for the writer.
     ///
-    /// Their data are slices of what they were read from, a whole batch at most or a mebibyte: whoever keeps a small part
-    /// for long copies it.
+    /// Payloads are slices of a shared buffer, which can be as large as a batch or a 1 MiB disk read. Copy a
+    /// small payload before keeping it for long, or it pins the entire buffer.
     ///
     /// # Errors
-    /// An entry of the range is not there, or cannot be read.
+    /// Fails if an entry of the range is not in the log or cannot be read.
     pub fn entries(
         &self,
         group: GroupId,
@@ -205,10 +207,10 @@ impl LogStore {
         reader::entries(&self.inner.shared, group, range, bytes_max)
     }
 
-    /// The same without waiting for a disk: `None` if some of them are only there.
+    /// Like `entries`, but never reads from disk. Returns `None` if any of the entries is not cached.
     ///
     /// # Errors
-    /// An entry of the range is not there, or is damaged.
+    /// Fails if an entry of the range is not in the log or is corrupt.
     pub fn cached_entries(
         &self,
         group: GroupId,
@@ -218,54 +220,58 @@ impl LogStore {
         reader::cached_entries(&self.inner.shared, group, range, bytes_max)
     }
 
-    /// The end (half-open) of the longest run of entries that starts at `range.start`, stays within `range` and the log,
-    /// and holds at most `bytes_max`; at least one entry if there is one. Reads no entry.
+    /// Returns the exclusive end of the longest prefix of `range` that is in the log and holds at most
+    /// `bytes_max`. The prefix includes at least one entry if there is one. Uses only the in-memory index.
     pub fn extent(&self, group: GroupId, range: Range<LogIndex>, bytes_max: u64) -> LogIndex {
         self.inner.shared.lock().groups.get(&group).map_or(range.start, |g| g.extent(&range, bytes_max))
     }
 
-    /// The size of the entries of `range` together, as [`Entry::size_bytes`] counts. Reads no entry.
+    /// Returns the total [`Entry::size_bytes`] of the entries in `range`. Uses only the in-memory index.
     pub fn size_bytes(&self, group: GroupId, range: Range<LogIndex>) -> u64 {
         self.inner.shared.lock().groups.get(&group).map_or(0, |g| g.size_bytes(&range))
     }
 
-    /// The term of the entry at `index`, or of what the log begins after.
+    /// Returns the term of the entry at `index`. Also works for the index of the snapshot that the log starts
+    /// after.
     pub fn term(&self, group: GroupId, index: LogIndex) -> Option<Term> {
         self.inner.shared.lock().groups.get(&group)?.term(index)
     }
 
-    /// The state of a group, as submitted.
+    /// Returns the state of a group, including submitted changes that are not yet durable.
     pub fn group(&self, group: GroupId) -> Option<GroupState> {
         Some(self.inner.shared.lock().groups.get(&group)?.state())
     }
 
-    /// The replica of a group that lives here: much less work than its whole [state](Self::group).
+    /// Returns the id of the group's local replica. Much cheaper than reading the group's full
+    /// [state](Self::group).
     pub fn replica(&self, group: GroupId) -> Option<ReplicaId> {
         Some(self.inner.shared.lock().groups.get(&group)?.replica)
     }
 
-    /// Which segment of the journal is written to. Grows each time the journal goes on in the next one.
+    /// Returns the id of the journal segment being written. It increases with each segment rollover.
     pub fn segment(&self) -> u32 {
         self.inner.shared.segment.load(Relaxed)
     }
 
-    /// The groups with entries of at least `bytes_min` in the journal's oldest segments, and the last of those entries of
-    /// each. What is still needed of these segments is copied to sled soon, at many times the cost of the first write: a
-    /// host that cuts the logs up to there spares itself that. Looks at every group, so it is to be asked when
-    /// [`segment`](Self::segment) has changed.
+    /// Returns the groups that have at least `bytes_min` of entries in the oldest journal segments, each with
+    /// the index of its last such entry.
+    ///
+    /// A checkpoint will soon copy these entries to sled, at many times the cost of the original write. The
+    /// caller can avoid that by compacting each log up to the returned index. This scans all groups, so call
+    /// it only when [`segment`](Self::segment) has changed.
     pub fn expiring(&self, bytes_min: u64) -> Vec<(GroupId, LogIndex)> {
         let shared = &self.inner.shared;
         shared.lock().expiring(shared.options.live_segments_max, bytes_min)
     }
 
-    /// The groups that exist, in order.
+    /// Returns the ids of all existing groups, sorted.
     pub fn groups(&self) -> Vec<GroupId> {
         let mut groups: Vec<_> = self.inner.shared.lock().groups.keys().copied().collect();
         groups.sort_unstable();
         groups
     }
 
-    /// The replica of `group` that was destroyed here last, if the group does not live here again.
+    /// Returns the most recently destroyed local replica of `group`, unless the group has been re-created.
     pub fn tombstone(&self, group: GroupId) -> Option<ReplicaId> {
         let state = self.inner.shared.lock();
         if state.groups.contains_key(&group) {
@@ -274,17 +280,17 @@ impl LogStore {
         Some(state.tombs.get(&group)?.replica)
     }
 
-    /// Whether `group` was destroyed here and does not live here again.
+    /// Returns whether `group` was destroyed on this store and has not been re-created.
     pub fn is_tombstoned(&self, group: GroupId) -> bool {
         self.tombstone(group).is_some()
     }
 
-    /// The store that the data belong to; `None` until [`initialize`](Self::initialize).
+    /// Returns the identity of the store that owns the data, or `None` before [`initialize`](Self::initialize).
     pub fn header(&self) -> Option<Header> {
         self.inner.shared.lock().header.clone()
     }
 
-    /// Says whose data this is, durably. The name and the addresses of an earlier header are replaced.
+    /// Durably records the store's identity. Replaces the name and the addresses of an existing header.
     ///
     /// # Errors
     /// The directory belongs to another cluster or store, or cannot be written.
@@ -306,10 +312,11 @@ impl LogStore {
         Ok(())
     }
 
-    /// Keeps a small value under a name, durably. Waits for the disk, so it must not be called from a `done`.
+    /// Durably stores a *note*: a small metadata value under `key`. Blocks on the disk, so do not call it
+    /// from a `done` callback.
     ///
     /// # Errors
-    /// Key or value are too long, or the store has failed.
+    /// Fails if the key or the value is too long, or if the store has failed.
     pub fn put_note(&self, key: &str, value: &[u8]) -> Result<(), NoteError> {
         if key.len() > NOTE_KEY_BYTES_MAX || value.len() > NOTE_VALUE_BYTES_MAX {
             return Err(NoteError::TooLong {
@@ -346,22 +353,22 @@ impl LogStore {
         Ok(receiver.recv().unwrap_or_else(|_| Err(closed_error()))?)
     }
 
-    /// The last batch that is durable. Grows over all openings of the store; right after opening it is what was found on
-    /// the disk.
+    /// Returns the last durable batch. The number keeps increasing across restarts; right after opening, it
+    /// is the last batch recovered from disk.
     pub fn durable_batch(&self) -> BatchSeq {
         BatchSeq(self.inner.shared.lock().durable)
     }
 
-    /// The value kept under a name.
+    /// Returns the value that `put_note` stored under `key`.
     pub fn note(&self, key: &str) -> Option<Bytes> {
         Some(self.inner.shared.lock().notes.get(key)?.value.clone())
     }
 
-    /// Says that what [`RecoveryReport::doubt`] warned of is settled: every replica here has caught up with a leader
-    /// that was elected without it. Durable when it returns.
+    /// Durably clears [`RecoveryReport::doubt`], the flag for a possibly lost log tail. Call this once every
+    /// local replica has caught up with a leader that was elected without its vote.
     ///
     /// # Errors
-    /// The store has failed, or fails now.
+    /// Fails if `MARKER` cannot be written, which also fails the store.
     pub fn settle_doubt(&self) -> Result<(), StoreFailed> {
         let shared = &self.inner.shared;
         shared
@@ -370,12 +377,13 @@ impl LogStore {
             .map_err(|e| shared.fail(&format!("writing MARKER failed: {e}")))
     }
 
-    /// Whether the last record was torn or damaged at some opening, and this has not been settled.
+    /// Returns whether the log tail may have been lost: recovery found a torn or corrupt last record, in this
+    /// or an earlier run, and `settle_doubt` has not been called since.
     pub fn in_doubt(&self) -> bool {
         self.inner.shared.marker.get().doubt
     }
 
-    /// Counters, and how the store is.
+    /// Returns the store's counters and current status.
     pub fn stats(&self) -> Stats {
         let shared = &self.inner.shared;
         let mut stats = Stats { recovery_seconds: shared.recovery_seconds, ..Stats::default() };
@@ -392,7 +400,7 @@ impl LogStore {
         stats
     }
 
-    /// How long the writes and syncs of rounds have taken, since the store was opened.
+    /// Returns the latency distribution of group commits (write plus sync) since the store was opened.
     pub fn sync_times(&self) -> Times {
         self.inner.shared.counters.sync_times.times()
     }
@@ -402,9 +410,9 @@ impl LogStore {
         self.inner.shared.options.space_reserve_bytes
     }
 
-    /// Memory of the index, in bytes: for each group its state, and where its entries are; and where
-    /// the journal's batches are. Without the recent batches themselves, see [`Stats::cached_bytes`]. Looks at every group,
-    /// so it is for reports and not for each second.
+    /// Returns the index's memory usage in bytes: group states, entry locations and batch offsets. Excludes
+    /// cached batches; see [`Stats::cached_bytes`]. This scans all groups, so use it for reports and do not
+    /// poll it every second.
     pub fn index_bytes(&self) -> u64 {
         let state = self.inner.shared.lock();
         let table = state.groups.capacity() * (size_of::<(GroupId, Box<GroupIndex>)>() + 1) * 8 / 7;
@@ -412,24 +420,25 @@ impl LogStore {
         (table + groups + state.batch_table_bytes()) as u64
     }
 
-    /// How much room the disk had when it was last looked at, at most a second or so ago. Takes no lock.
+    /// Returns the free-space status, which is refreshed about once a second. Lock-free.
     pub fn space(&self) -> Space {
         self.inner.shared.space.get()
     }
 
-    /// Why writes should be refused, if that is so: [`space`](Self::space) in words.
+    /// Returns an error to reject writes with, if [`space`](Self::space) reports a shortage.
     pub fn no_space(&self) -> Option<NoSpace> {
         let shared = &self.inner.shared;
         let reserve_mib = shared.options.space_reserve_bytes >> 20;
         (self.space() != Space::Enough).then(|| NoSpace { dir: shared.disk.place(), reserve_mib })
     }
 
-    /// Why the store takes no writes any more, if that is so.
+    /// Returns the fatal error, if the store has failed.
     pub fn failed(&self) -> Option<StoreFailed> {
         self.inner.shared.lock().failed.clone()
     }
 
-    /// For how many microseconds the round that is being written has been at it; 0 while none is. Takes no lock.
+    /// Returns how long the current group commit has been in flight, in microseconds, or 0 if there is none.
+    /// Lock-free.
     pub fn sync_pending_micros(&self) -> u64 {
         match self.inner.shared.counters.round_began.load(Relaxed) {
             0 => 0,
@@ -437,30 +446,30 @@ impl LogStore {
         }
     }
 
-    /// One group's log, as the core reads it.
+    /// Returns a view of one group's log for `raft-core`.
     pub fn reader(&self, group: GroupId) -> GroupLog {
         GroupLog { store: self.clone(), group }
     }
 
-    /// Writes what is waiting and closes the store. Later submissions through other handles are refused.
+    /// Writes all queued batches and closes the store. Later submissions through other handles fail.
     pub fn close(self) {
         self.inner.close();
     }
 }
 
 thread_local! {
-    /// Where batches are put together.
+    /// Buffer for encoding batches.
     static SCRATCH: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
-/// A thread keeps at most so much of it; usual batches are smaller.
+/// Maximum capacity of `SCRATCH` that a thread retains. Typical batches are smaller.
 const SCRATCH_BYTES_MAX: usize = 256 << 10;
 
-/// A batch as it goes to the disk: all that can be done before the store's lock is taken.
+/// An encoded batch. Encoding happens before the store's lock is taken.
 struct Encoded {
     bytes: Bytes,
-    /// Where in `bytes` the entries lie.
+    /// The positions of the entries in `bytes`.
     slots: Vec<Slot>,
-    /// The rule that the batch breaks by itself, if it does.
+    /// An invariant violation that can be detected from the batch alone, if any.
     broken: Option<String>,
 }
 
@@ -468,8 +477,9 @@ impl Encoded {
     fn of(batch: &Batch) -> Self {
         let mut slots = Vec::with_capacity(batch.groups.len());
         let mut broken = None;
-        // The bytes stay in memory for readers, so there shall be no more of them than needed; and memory that was used
-        // just before is written much faster than what they get.
+        // Encode into the scratch buffer, then copy. The result stays cached for readers, so it should have
+        // no spare capacity, and writing to recently used memory is much faster than writing to a fresh
+        // allocation.
         let bytes = SCRATCH.with_borrow_mut(|scratch| {
             scratch.clear();
             codec::encode_batch_begin(scratch);
@@ -489,8 +499,8 @@ impl Encoded {
         Self { bytes, slots, broken }
     }
 
-    /// Gives the batch its number and carries it out in the index, if the store takes writes. A rule that it breaks fails
-    /// the store.
+    /// Assigns the batch its sequence number and, if the store accepts writes, applies it to the index. An
+    /// invariant violation fails the store.
     fn apply(&self, batch: &Batch, state: &mut State) -> u64 {
         let number = state.number(&self.bytes);
         if !state.takes_writes() {
@@ -518,7 +528,8 @@ impl Encoded {
     }
 }
 
-/// The rule that the entries break among each other, if they do: only the first is compared with the log.
+/// Returns an error message if the write's entries are not contiguous. The index checks only the first
+/// entry's index.
 fn gap_within(write: &GroupWrite) -> Option<String> {
     let pair = write.entries.windows(2).find(|pair| pair[1].index != pair[0].index.next())?;
     let [before, after] = [pair[0].index, pair[1].index];
@@ -535,8 +546,8 @@ impl Inner {
         let Some(writer) = threads.writer.take() else { return };
         self.shared.lock().stopping = true;
         self.shared.wake_all();
-        // A `done` that drops the last handle runs on the writer's own thread, which cannot wait for itself. The
-        // journal is whole without an orderly end, too.
+        // If a `done` callback drops the last handle, this runs on the writer thread, which cannot join
+        // itself. The journal is consistent even without a clean shutdown.
         if writer.thread().id() == thread::current().id() {
             return;
         }
@@ -566,7 +577,7 @@ impl Drop for Inner {
     }
 }
 
-/// One group's log: what `raft-core` reads through.
+/// One group's log, as the `LogView` that `raft-core` reads from.
 #[derive(Clone, Debug)]
 pub struct GroupLog {
     store: LogStore,

@@ -1,5 +1,5 @@
-//! `MARKER`: where the journal begins, and what must be there. It is written after that is durable, so whatever falls
-//! short of it was lost.
+//! The `MARKER` file records where the journal starts and which data must exist. It is written only after
+//! that data is durable, so if recovery finds less, data was lost.
 
 use std::io;
 use std::sync::{Mutex, PoisonError};
@@ -10,35 +10,37 @@ use crate::journal::segment;
 
 pub(crate) const FILE: &str = "MARKER";
 const MAGIC: &[u8; 8] = b"PTNMARK\0";
-/// 2: with the cold tier's generation, and the sum of its contents in the cold tier. 3: the journal may say who led.
+/// Format version. Version 2 adds the cold tier's generation here and the contents digest in the cold tier.
+/// Version 3 allows leadership items in the journal.
 pub(crate) const FORMAT: u32 = 3;
 
-/// The content of the file.
+/// The contents of the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Marker {
-    /// The random identity of this journal; segments and sled carry it too.
+    /// The journal's random id. Segments and the cold tier store it too.
     pub(crate) journal: u64,
     /// The first segment that is still needed.
     pub(crate) start_segment: u32,
-    /// The batch that the first record of that segment begins with.
+    /// The first batch in `start_segment`.
     pub(crate) start_batch: u64,
-    /// The checkpoint that sled must contain.
+    /// The checkpoint number that the cold tier must have reached.
     pub(crate) checkpoint: u64,
     /// A batch that was durable when the marker was written.
     pub(crate) reached: u64,
-    /// Whether the store was closed in order, with `reached` as its last batch: a torn tail is damage then.
+    /// Whether the store was shut down cleanly, with `reached` as its last batch. If so, a torn tail is
+    /// corruption.
     pub(crate) clean: bool,
-    /// Whether an earlier opening found a last record that was torn or damaged, and nobody has settled it since.
+    /// Whether recovery has found a torn or corrupt last record, and `settle_doubt` has not been called since.
     pub(crate) doubt: bool,
-    /// Which generation of the cold tier is in use.
+    /// The cold tier's current generation.
     pub(crate) cold_generation: u64,
-    /// Whether the cold tier has the sum of its contents: format 1 had not. Not in the file.
+    /// Whether the cold tier has a contents digest, which format 1 lacks. Derived from the version, not stored.
     pub(crate) cold_is_summed: bool,
-    /// The format that was read; what is written is always of the newest.
+    /// The format version that was read. Writes always use the newest version.
     pub(crate) format: u32,
 }
 
-/// Why there is no marker.
+/// The reason why `MARKER` could not be read.
 #[derive(Debug)]
 pub(crate) enum Unreadable {
     Io(io::Error),
@@ -72,8 +74,8 @@ impl Marker {
         if format > FORMAT {
             return Err(Unreadable::Newer(format));
         }
-        // Numbers that grow by one have room to grow: a store that writes a million batches a second reaches this in
-        // 146,000 years.
+        // Counters need headroom to increment. At a million batches per second, a store reaches this limit
+        // after 146,000 years.
         let number = |n: u64| {
             if n <= codec::INDEX_MAX { Ok(n) } else { Err(codec::DecodeError("a number is too large")) }
         };
@@ -114,7 +116,7 @@ impl Marker {
     }
 }
 
-/// The marker of an open store; several threads move different fields of it.
+/// The marker of an open store. Several threads update different fields of it.
 #[derive(Debug)]
 pub(crate) struct MarkerFile(Mutex<Marker>);
 
@@ -123,7 +125,7 @@ impl MarkerFile {
         Self(Mutex::new(marker))
     }
 
-    /// Changes the marker, durably.
+    /// Applies `change` and durably writes the marker if it changed.
     pub(crate) fn update(&self, disk: &dyn Disk, change: impl FnOnce(&mut Marker)) -> io::Result<()> {
         let mut marker = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let mut next = marker.clone();

@@ -1,4 +1,4 @@
-//! Reading entries: from memory, the journal or sled, never waiting for the writer.
+//! Reads entries from the cache, the journal or the cold tier, without waiting for the writer.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -13,16 +13,16 @@ use crate::journal::segment::Segment;
 use crate::state::{Shared, State};
 use crate::stats::Counters;
 
-/// How often a read starts again because the checkpoint moved what it was about to read.
+/// Maximum attempts per read. A read can fail because a concurrent checkpoint moved its entries.
 const TRIES: usize = 8;
-/// Entries that lie behind one another are read together, up to this many bytes.
+/// Adjacent entries are coalesced into one disk read of up to this many bytes.
 const READ_BYTES_MAX: usize = 1 << 20;
 
-/// Where an entry was found.
+/// The location to read an entry from.
 enum Source {
     /// Encoded, in memory.
     Memory(Bytes),
-    /// In a segment, at an offset, with an encoded length.
+    /// In the journal: segment, offset and encoded length.
     Journal(Arc<Segment>, u64, usize),
     Cold,
 }
@@ -150,7 +150,8 @@ fn read(
     Ok(entries)
 }
 
-/// The lengths of the entries that lie behind one another, the first at `at` of `segment`.
+/// Returns the lengths of the adjacent entries, starting at offset `at` of `segment`, that one disk read can
+/// fetch.
 fn run(sources: &[Source], segment: &Arc<Segment>, mut at: u64) -> Vec<usize> {
     let (mut lens, mut bytes) = (Vec::new(), 0);
     for source in sources {

@@ -1,31 +1,31 @@
-//! The last batches, in memory as they were encoded: what the writer has not made durable yet, and behind that what
-//! readers will ask for soon.
+//! A FIFO cache of encoded batches. It holds all batches that are not yet durable, plus recent durable ones
+//! that readers are likely to need.
 //!
-//! Batches come and go as a whole, in order, so that neither end costs anything for the groups and entries in them.
+//! Entire batches are inserted and evicted in order, so neither operation does per-group or per-entry work.
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-/// A batch's memory beyond its bytes: its place in the list, and what the allocator and the shared bytes keep.
+/// Memory overhead per batch: its queue slot, plus the bookkeeping of the allocator and of `Bytes`.
 const BATCH_OVERHEAD_BYTES: u64 = 96;
 
-/// The last batches, by number.
+/// The most recent batches, indexed by sequence number.
 #[derive(Debug)]
 pub(crate) struct Recent {
-    /// The number of the first that is here.
+    /// Sequence number of the oldest cached batch.
     first: u64,
     batches: VecDeque<Bytes>,
     bytes: u64,
 }
 
 impl Recent {
-    /// None yet; `next` is the number of the first to come.
+    /// Creates an empty cache whose first batch will have the number `next`.
     pub(crate) fn new(next: u64) -> Self {
         Self { first: next, batches: VecDeque::new(), bytes: 0 }
     }
 
-    /// Takes the next batch.
+    /// Appends the next batch.
     pub(crate) fn push(&mut self, batch: Bytes) {
         self.bytes += batch.len() as u64 + BATCH_OVERHEAD_BYTES;
         self.batches.push_back(batch);
@@ -35,13 +35,14 @@ impl Recent {
         self.batches.get(usize::try_from(number.checked_sub(self.first)?).ok()?)
     }
 
-    /// Their memory.
+    /// Returns the cache's memory usage.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Gives up the oldest until the rest takes at most `bytes_max`, but none after `durable`: the journal may not
-    /// have those. Returns what is given up, to be freed outside the store's lock.
+    /// Evicts the oldest batches until at most `bytes_max` remain, but none after `durable`, which may not be
+    /// in the journal yet. Returns the evicted batches, so that the caller can free them outside the store's
+    /// lock.
     pub(crate) fn evict(&mut self, durable: u64, bytes_max: u64) -> Vec<Bytes> {
         let mut gone = Vec::new();
         while self.bytes > bytes_max && self.first <= durable {

@@ -1,8 +1,8 @@
-//! The records of a store that nobody has open, for those who inspect and check it. Nothing in its directory is changed.
+//! Read-only access to a stopped store, for inspection and checking. The data directory is never modified.
 //!
-//! A store keeps more than its present state: the journal tells what was written in which order, as far back as it
-//! reaches, and the cold tier what was before. From both comes the history of each group, which [`check`](crate::check)
-//! judges.
+//! A store holds more than its current state: the journal has the recent writes in order, and the cold tier
+//! summarizes the earlier ones. This module combines both into a history per group, which
+//! [`check`](crate::check) verifies.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -31,25 +31,26 @@ use crate::recovery::replay::Replay;
 use crate::recovery::scan::{self, Files, Replayed, ReplayedItem};
 use crate::recovery::{self, TornTail};
 
-/// Records of one store's directory.
+/// The records read from one store's data directory.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct StoreRecords {
-    /// The store that the data belong to; `None` if the store was never initialised.
+    /// The identity of the store that owns the data, or `None` if the store was never initialised.
     pub header: Option<Header>,
-    /// The version of the format that the directory has.
+    /// The directory's format version.
     pub format: u32,
-    /// The groups that live or lived here, as far back as the records reach.
+    /// All groups in the records, including destroyed ones.
     pub groups: BTreeMap<GroupId, GroupRecords>,
-    /// Segments of the journal that hold something.
+    /// Number of live journal segments.
     pub segments: usize,
     /// The number of the last batch.
     pub last_batch: u64,
-    /// The last record is not whole; opening the store would cut it off.
+    /// Set if the last record is incomplete. Opening the store would truncate it.
     pub torn_tail: Option<TornTail>,
-    /// The doubt that an earlier opening left; see `RecoveryReport::doubt`.
+    /// Whether an earlier recovery flagged a possibly lost log tail; see `RecoveryReport::doubt`.
     pub doubt: bool,
-    /// Why the store would not open, although each of its files is whole: a rule of one group's log is broken.
+    /// The error that opening the store would return if its files are intact but a group's log violates an
+    /// invariant.
     pub refused: Option<OpenError>,
 }
 
@@ -57,90 +58,91 @@ pub struct StoreRecords {
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct GroupRecords {
-    /// Events in their order.
+    /// The group's events, oldest first.
     pub history: Vec<Recorded>,
-    /// How opening the store would find the group; `None` if the group does not live here any more, or the store would
-    /// not open.
+    /// The state that recovery would produce. `None` if the group was destroyed or the store would fail to open.
     pub state: Option<GroupState>,
-    /// The replica that was destroyed here last, if the group does not live here again.
+    /// The most recently destroyed local replica, unless the group has been re-created.
     pub tombstone: Option<ReplicaId>,
-    /// The entries of the log, if they were asked for.
+    /// The log entries, if the caller listed this group in `whole`.
     pub entries: Vec<Entry>,
 }
 
 /// One event of a history.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Recorded {
-    /// The batch that says so.
+    /// The batch that recorded the event.
     pub batch: u64,
     /// The event.
     pub event: Event,
 }
 
-/// Events of a group.
+/// An event in a group's history.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
-    /// It began to exist, as this replica.
+    /// The group was created as this replica.
     Created(ReplicaId),
-    /// Everything before is summed up: this is the state of which the cold tier tells.
+    /// The state stored in the cold tier, which summarizes all earlier events.
     AsOf(Box<Base>),
     /// Term and vote.
     HardState(HardState),
-    /// The whole log was replaced.
+    /// A snapshot replaced the entire log.
     Snapshot(Box<SnapshotMeta>),
-    /// Entries at and after this index are void.
+    /// The entries at and after this index were removed.
     Truncate(LogIndex),
     /// Entries were appended.
     Append {
-        /// The index of the first.
+        /// The index of the first entry.
         first: LogIndex,
-        /// One for each.
+        /// A digest of each entry.
         entries: Vec<EntryMark>,
     },
-    /// The commit index was noted.
+    /// The commit index was recorded.
     Commit(LogIndex),
     /// The replica leads this term.
     Leads(Term),
-    /// The log begins after this.
+    /// The log was compacted up to and including this snapshot's index.
     Compact(Box<SnapshotMeta>),
     /// The group was destroyed here.
     Destroyed,
 }
 
-/// A group as of one batch.
+/// A group's state as of one batch.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Base {
     /// The replica.
     pub replica: ReplicaId,
     /// Term and vote.
     pub hard_state: HardState,
-    /// The commit index as last noted.
+    /// The last recorded commit index.
     pub commit: LogIndex,
-    /// The entry before the log's first one.
+    /// Metadata of the snapshot that the log starts after.
     pub snapshot: SnapshotMeta,
-    /// The log's entries, from `snapshot.index + 1` on; `None` for one that is nowhere.
+    /// Digests of the entries from `snapshot.index + 1` on. `None` for an entry found in neither tier.
     pub entries: Vec<Option<EntryMark>>,
 }
 
-/// A digest that tells entries apart without their contents.
+/// A digest of an entry, for comparing entries without their payloads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EntryMark {
-    /// Its term.
+    /// The entry's term.
     pub term: Term,
     /// The checksum over the group, the index and everything in the entry.
     pub crc: u32,
-    /// The configuration that it is, if it is one.
+    /// The configuration, if this is a configuration entry.
     pub configuration: Option<Arc<Configuration>>,
 }
 
 impl StoreRecords {
-    /// Reads the directory of a stopped store. The entries of the groups `whole` are kept, of the others only marks.
+    /// Reads the directory of a stopped store. Loads full entries for the groups in `whole`, and only digests
+    /// for the others.
     ///
-    /// sled changes what it opens, so its files are copied to the directory for temporary files first, and need that
-    /// much room there.
+    /// sled modifies any database that it opens, so its files are first copied to the system's temporary
+    /// directory, which must have enough free space.
     ///
     /// # Errors
-    /// Another process has the directory, it holds no store, or it is damaged: what opening it would say.
+    /// Fails if another process has locked the directory, it contains no store, or it is corrupt. Corruption
+    /// gives the same error as opening the store.
     pub fn read(dir: &Path, whole: &[GroupId]) -> Result<Self, OpenError> {
         let place = || dir.display().to_string();
         let _lock = Lock::acquire_existing(dir)?;
@@ -151,7 +153,7 @@ impl StoreRecords {
         records
     }
 
-    /// The same for a store on another [`Disk`], which is only read.
+    /// Like `read`, for a store on any [`Disk`]. The disk is not modified.
     ///
     /// # Errors
     /// As [`read`](Self::read).
@@ -180,7 +182,7 @@ impl StoreRecords {
         let mut refused = None;
         let scanned = scan::run(&files, &marker, |found| {
             let damaged = gathered.add(&found).err();
-            // What recovery would refuse is for `check` to name; the rest of the history is read all the same.
+            // Keep reading after an error that would fail recovery, so that `check` can name the violation.
             if refused.is_none() {
                 refused = replay.apply(found).err().or(damaged);
             }
@@ -225,7 +227,8 @@ fn temp_place() -> String {
     std::env::temp_dir().display().to_string()
 }
 
-/// Threads of sled may hold its files for a moment longer than its handle.
+/// Removes the temporary copy, with retries: sled's threads may hold its files briefly after its handle is
+/// dropped.
 fn remove(copies: tempfile::TempDir) {
     const TRIES: u32 = 100;
     let path = copies.path().to_owned();
@@ -238,7 +241,7 @@ fn remove(copies: tempfile::TempDir) {
     tracing::warn!(path = %path.display(), "a temporary directory stays behind");
 }
 
-/// Without `MARKER` there never was a store, or it is damaged.
+/// Returns the error for a missing `MARKER`: either the directory never held a store, or the store is damaged.
 fn no_marker(disk: &dyn Disk, has_header: bool) -> OpenError {
     let missing = |rule| OpenError::MissingFile { file: marker::FILE.to_owned(), rule };
     if has_header {
@@ -253,7 +256,7 @@ fn no_marker(disk: &dyn Disk, has_header: bool) -> OpenError {
     }
 }
 
-/// The histories as they are read.
+/// Accumulates the group histories during reading.
 #[derive(Default)]
 struct Gathered<'a> {
     whole: &'a [GroupId],
@@ -265,7 +268,8 @@ struct Gathered<'a> {
 }
 
 impl Gathered<'_> {
-    /// The cold tier was checked before: an entry that cannot be read is garbage, or found to be missing later.
+    /// Loads the cold tier, which has already been verified. Skips unreadable entries: they are either
+    /// garbage or reported as missing later.
     fn read_cold(&mut self, cold: &dyn Cold) -> io::Result<()> {
         let mut found = Vec::new();
         cold.scan(&mut |key, value| {
@@ -287,7 +291,7 @@ impl Gathered<'_> {
         Ok(())
     }
 
-    /// What tells this entry from another; keeps it if it is of a group that is kept whole.
+    /// Returns the entry's digest. Also stores the entry if its group is in `whole`.
     fn mark(
         &mut self,
         bytes: &[u8],
@@ -326,7 +330,7 @@ impl Gathered<'_> {
         self.histories.entry(group).or_default().push(Recorded { batch, event });
     }
 
-    /// In the order in which a batch is carried out.
+    /// Records the events of `change` in the order in which the store applies them.
     fn add_change(&mut self, found: &Replayed<'_>, change: &Change<'_>) -> Result<(), OpenError> {
         let (group, batch) = (change.group, found.batch);
         let mut damaged = Ok(());
@@ -362,7 +366,7 @@ impl Gathered<'_> {
         damaged
     }
 
-    /// Puts what the cold tier says where it belongs: behind everything that it has in it.
+    /// Inserts each group's cold tier state into its history, after the last event that the state reflects.
     fn finish(mut self) -> BTreeMap<GroupId, GroupRecords> {
         let mut groups: BTreeMap<GroupId, GroupRecords> = BTreeMap::new();
         for (id, tombstone) in &self.tombstones {
@@ -388,16 +392,16 @@ impl Gathered<'_> {
     }
 }
 
-/// Behind all events to this batch.
+/// Inserts `event` after all events of batches up to and including `as_of`.
 fn insert(history: &mut Vec<Recorded>, as_of: u64, event: Event) {
     let at = history.partition_point(|recorded| recorded.batch <= as_of);
     history.insert(at, Recorded { batch: as_of, event });
 }
 
-/// The state that the cold tier tells of. Its entries lie there or, if they were appended since the journal's begin, in
-/// the journal.
+/// Builds the state that the cold metadata describes. Its entries come from the cold tier or, if they were
+/// appended after the journal's start, from the journal.
 fn base(meta: &Meta, cold: Vec<(LogIndex, EntryMark)>, history: &[Recorded]) -> Base {
-    // Recovery has compared the length with what there is room for.
+    // `Replay::load_cold` has checked this length against the size of the store, so it is safe to allocate.
     let len = meta.last_index.0.saturating_sub(meta.snapshot.index.0) as usize;
     let mut entries = vec![None; len];
     let mut set = |index: LogIndex, mark: &EntryMark| {

@@ -1,8 +1,8 @@
-//! Opening a store: what is checked, what is repaired, what is refused.
+//! Crash recovery: validates the data directory and rebuilds the in-memory state when a store is opened.
 //!
-//! The one thing that is repaired is the last record, if it was torn: at most one round is on its way to the disk at a
-//! time, so only the last record may be incomplete. Everything else that does not add up is told, and nothing is
-//! changed.
+//! The only repair is truncating a torn last record. At most one record is in flight at a time, so only the
+//! last one can be incomplete. Any other inconsistency is returned as an error, and the data is left
+//! unchanged.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -26,55 +26,57 @@ pub(crate) mod scan;
 use replay::Replay;
 use scan::{Files, Scanned};
 
-/// The first segment of a new store is at most this large, so that many stores can be made quickly.
+/// Maximum size of a new store's first segment, which keeps store creation fast.
 const FIRST_SEGMENT_BYTES_MAX: u64 = 4 << 20;
 
-/// sled keeps a little of each page that it has read, scattered over all the memory that the reading took. After more keys than this it
-/// is opened anew, which gives that back.
+/// sled retains small allocations for each page that it reads, which fragments the heap. After scanning more
+/// keys than this, recovery reopens sled to release that memory.
 const READ_KEYS_KEPT_MAX: u64 = 10_000;
 
-/// The findings of opening.
+/// A summary of the recovery that ran when the store was opened.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct RecoveryReport {
-    /// The directory was empty and is a store now.
+    /// The directory was empty, and a new store was created.
     pub created: bool,
-    /// Groups that exist.
+    /// Number of groups.
     pub groups: usize,
-    /// Entries in their logs.
+    /// Number of entries in all logs.
     pub entries: u64,
     /// The number of the last batch.
     pub last_batch: u64,
-    /// Segments that were read.
+    /// Number of journal segments read.
     pub segments: usize,
-    /// The last record was not whole; it was cut off.
+    /// Set if the last record was incomplete and has been truncated.
     pub torn_tail: Option<TornTail>,
-    /// A last record that is not whole was usually never acknowledged: the process or the machine stopped while it was
-    /// written. But damage of the last acknowledged record looks the same. While this is set, no replica of this store
-    /// should vote, or count for a commit, until it has caught up with a leader that was elected without it. It stays
-    /// set over restarts until `LogStore::settle_doubt`.
+    /// The log tail may have been lost: recovery found an incomplete last record.
+    ///
+    /// Usually such a record was never acknowledged, because the process or the machine stopped during the
+    /// write. But corruption of the last acknowledged record looks the same. While this flag is set, no
+    /// replica on this store should vote or count towards a commit quorum until it has caught up with a
+    /// leader elected without it. The flag persists across restarts until `LogStore::settle_doubt` is called.
     pub doubt: bool,
-    /// How long it took.
+    /// Duration of the recovery.
     pub seconds: f64,
 }
 
-/// Where a torn record was cut off.
+/// The location of a torn record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornTail {
     /// The segment file.
     pub file: String,
-    /// Where the record begins.
+    /// Byte offset of the record in the file.
     pub offset: u64,
     /// The first batch it would have held.
     pub batch: u64,
-    /// The rule that it breaks.
+    /// The check that the record failed.
     pub reason: String,
 }
 
-/// An open store, before its threads run.
+/// A recovered store whose threads have not started yet.
 pub(crate) struct Recovered {
     pub(crate) shared: Shared,
-    /// Where the writer goes on.
+    /// The segment in which the writer resumes, at `offset`.
     pub(crate) segment: Arc<Segment>,
     pub(crate) offset: u64,
     /// The number of the next segment file.
@@ -108,9 +110,12 @@ pub(crate) fn open(disk: Arc<dyn Disk>, options: Options) -> Result<Recovered, O
     finish(disk, tier, options, marker, header, replay, files, scanned, created, opened)
 }
 
-/// The process before may have ended because a sync failed. What the disk lacks is still in memory then, and a later sync
-/// does not write it: it would be taken for durable, acknowledged, and gone after a power cut. Costs little where the journal is
-/// written past the page cache. (The small files are replaced as a whole, after a sync that succeeded.)
+/// Evicts the journal and the cold tier from the page cache. The previous process may have exited because a
+/// sync failed. The unwritten data is then still cached, and no later sync writes it, so it would be treated
+/// as durable, acknowledged, and lost in a power failure.
+///
+/// This is cheap if the journal is written with direct I/O. The metadata files need no eviction, because they
+/// are replaced atomically and only after a successful sync.
 fn read_from_disk(disk: &dyn Disk, place: &Place, cold_generation: u64) -> Result<(), OpenError> {
     for name in disk.list().map_err(OpenError::io("list", disk.place()))? {
         if segment::file_number(&name).is_some() {
@@ -122,7 +127,7 @@ fn read_from_disk(disk: &dyn Disk, place: &Place, cold_generation: u64) -> Resul
     read.map_err(OpenError::io("read from the disk", place.name(cold_generation)))
 }
 
-/// `MARKER`, if there is one.
+/// Reads `MARKER`, if it exists.
 pub(crate) fn read_marker(disk: &dyn Disk) -> Result<Option<Marker>, OpenError> {
     let file = marker::FILE.to_owned();
     Marker::read(disk).map_err(|unreadable| match unreadable {
@@ -153,10 +158,10 @@ fn finish(
     let name = scanned.active.name.clone();
     let last_batch = scanned.next_batch - 1;
 
-    // What is accepted here may be in the operating system's memory only, left there by a process that was killed.
+    // If the previous process was killed, the replayed records may be only in the page cache.
     scanned.active.file.sync().map_err(OpenError::io("sync", &name))?;
     if !marker.cold_is_summed {
-        // Before the marker of the new format says that the sum is there.
+        // Write the contents digest before a marker in the new format claims that it exists.
         let path = || tier.place.name(marker.cold_generation);
         let reason = |e: std::io::Error| OpenError::Cold { path: path(), reason: e.to_string() };
         tier.apply(Changes::default()).map_err(reason)?;
@@ -164,8 +169,8 @@ fn finish(
         marker.cold_is_summed = true;
     }
     if replayed.checkpoint > marker.checkpoint {
-        // Of a checkpoint that did not come to its end. Its number is used up: if the next one had it too, nobody could
-        // tell whether that one's changes are there.
+        // An interrupted checkpoint wrote this number. Do not reuse it: the number would then no longer prove
+        // that the next checkpoint's changes are present.
         let reason = |e: std::io::Error| OpenError::Cold {
             path: tier.place.name(marker.cold_generation),
             reason: e.to_string(),
@@ -173,7 +178,7 @@ fn finish(
         tier.sync().map_err(reason)?;
         marker.checkpoint = replayed.checkpoint;
     }
-    // The doubt is written down before its cause is removed.
+    // Persist the `doubt` flag before erasing the torn record that is the evidence for it.
     marker.clean = false;
     marker.doubt |= scanned.torn.is_some();
     marker.reached = marker.reached.max(last_batch);
@@ -225,7 +230,7 @@ fn finish(
         pending_bytes: 0,
         next_batch: scanned.next_batch,
         durable: last_batch,
-        // What should not be kept goes one after the other, and holds nobody back.
+        // Count all excess segments as retained, so that they do not throttle writes while checkpoints free them.
         kept_segments: segments.len().saturating_sub(options.live_segments_max),
         segments,
         spares: scanned.spares.into(),
@@ -243,7 +248,7 @@ fn finish(
     Ok(Recovered { shared, segment: scanned.active, offset: scanned.offset, next_file, report })
 }
 
-/// Overwrites the rest of a segment with zeroes, so that nothing of a torn record is ever looked at again.
+/// Zeroes the rest of a segment, so that no part of a torn record is ever parsed again.
 fn erase(segment: &Segment, from: u64) -> std::io::Result<()> {
     let zeroes = vec![0; 1 << 20];
     let mut at = from;
@@ -255,7 +260,7 @@ fn erase(segment: &Segment, from: u64) -> std::io::Result<()> {
     segment.file.sync()
 }
 
-/// Opens the cold tier; `must_be_there`, or it is made.
+/// Opens the cold tier. A missing tier is an error if `must_be_there`, and is created otherwise.
 fn open_cold(place: &Place, generation: u64, must_be_there: bool) -> Result<Arc<dyn Cold>, OpenError> {
     let name = place.name(generation);
     if must_be_there && !place.has(generation).map_err(OpenError::io("look for", &name))? {
@@ -267,7 +272,7 @@ fn open_cold(place: &Place, generation: u64, must_be_there: bool) -> Result<Arc<
     place.open(generation).map_err(|e| OpenError::Cold { path: name, reason: e.to_string() })
 }
 
-/// Makes a new store. `MARKER` is written last: until it is there, nothing was ever acknowledged.
+/// Creates a new store. `MARKER` is written last, so no write can have been acknowledged before it exists.
 fn create(disk: &dyn Disk, place: &Place, options: &Options, has_header: bool) -> Result<Marker, OpenError> {
     let missing = |rule| OpenError::MissingFile { file: marker::FILE.to_owned(), rule };
     if has_header {
@@ -300,7 +305,7 @@ fn create(disk: &dyn Disk, place: &Place, options: &Options, has_header: bool) -
     let journal = random();
     let mut changes = Changes::default();
     changes.put(cold::journal_key(), cold::encode_number(journal));
-    // An earlier try may have left its own journal id.
+    // An interrupted earlier attempt may have left its own journal id.
     let mut contents = Contents::default();
     if let Some(old) = cold.get(&cold::journal_key()).map_err(reason)? {
         contents.add(&cold::journal_key(), &old);
@@ -327,7 +332,7 @@ fn create(disk: &dyn Disk, place: &Place, options: &Options, has_header: bool) -
     Ok(marker)
 }
 
-/// A number that no other store has: the standard library's hash keys are random.
+/// Generates a unique journal id from the standard library's random hash keys.
 fn random() -> u64 {
     use std::hash::{BuildHasher, Hasher, RandomState};
     let mut hasher = RandomState::new().build_hasher();

@@ -1,20 +1,21 @@
-//! How much room the disk has, as the background thread last saw it. Whoever asks reads one number.
+//! Free disk space status. The spares thread updates it, and reading it is one atomic load.
 
 use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 
-/// The room on the store's file system, measured by [`Options::space_reserve_bytes`](crate::Options).
+/// Free space on the store's file system, relative to [`Options::space_reserve_bytes`](crate::Options).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum Space {
-    /// The reserve is there, and a segment lies ready.
+    /// The reserve is free, and a spare segment is available.
     #[default]
     Enough,
-    /// The reserve is being used, or no segment could be made ready: time to refuse proposals, and to let others lead.
+    /// Less than the reserve is free, or no spare segment could be created. The caller should reject
+    /// proposals and transfer leadership to other stores.
     Low,
-    /// Half of the reserve is gone: time to take nothing any more that can wait.
+    /// Less than half of the reserve is free. The caller should stop all writes that can be deferred.
     AlmostNone,
 }
 
-/// Why a store should not take writes.
+/// The error for writes that are rejected because disk space is low.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "no space on the file system of {dir}: less than the reserve of {reserve_mib} MiB and room for a journal segment is free, so writes are refused; free some room there or give it a larger disk, and they are taken again"
@@ -22,11 +23,11 @@ pub enum Space {
 pub struct NoSpace {
     /// The directory of the log store.
     pub dir: String,
-    /// The reserve.
+    /// The configured reserve, in MiB.
     pub reserve_mib: u64,
 }
 
-/// The last look.
+/// The most recently observed `Space`, stored atomically.
 #[derive(Debug, Default)]
 pub(crate) struct SpaceSeen(AtomicU8);
 
@@ -43,20 +44,21 @@ impl SpaceSeen {
         self.0.store(space as u8, Relaxed);
     }
 
-    /// Something could not be written for lack of room.
+    /// Degrades the status to at least `Low`, after a write was prevented by a lack of space.
     pub(crate) fn at_best_low(&self) {
         self.0.fetch_max(Space::Low as u8, Relaxed);
     }
 }
 
-/// `ready`: a spare segment is there; `refused`: making one failed.
+/// Computes the new status from the previous one, `was`. `ready` means that a spare segment exists, and
+/// `refused` that creating one failed.
 pub(crate) fn judge(was: Space, free: u64, reserve: u64, segment: u64, ready: bool, refused: bool) -> Space {
     if free < reserve / 2 {
         Space::AlmostNone
     } else if free < reserve || refused {
         Space::Low
     } else if was != Space::Enough && (free < reserve.saturating_add(segment) || !ready) {
-        // The way back asks for more than the way there, so that a store at the border does not go to and fro.
+        // Hysteresis: returning to `Enough` needs more space than leaving it, so that the status does not flap.
         Space::Low
     } else {
         Space::Enough

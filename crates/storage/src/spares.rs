@@ -1,5 +1,6 @@
-//! A background thread that keeps one segment ready, so that the writer never fills a file with zeroes itself, and that
-//! a full disk is met while there is still room to write. It looks at the room now and then, too: others fill disks.
+//! The spares thread keeps one preallocated segment ready. The writer thus never zero-fills a file, and a
+//! full disk is detected while there is still space to write. The thread also polls free space, because other
+//! processes can fill the disk.
 
 use std::io;
 use std::mem;
@@ -10,17 +11,18 @@ use crate::journal::segment::{self, Segment};
 use crate::space::{self, Space};
 use crate::state::{Shared, SpareError, State};
 
-/// How many segments lie ready.
+/// Number of spare segments to keep ready.
 const SPARES: usize = 1;
-/// How often the room on the disk is looked at, and a spare that could not be made is tried again. What fills a disk of
-/// its own accord takes seconds for the reserve.
+/// Interval for polling free space and for retrying a failed spare. Another process that fills the disk needs
+/// several seconds to use up the reserve.
 const LOOK: Duration = Duration::from_secs(1);
-/// The rest after each portion of zeroes of a new segment: about 32 MiB/s, several times what a busy store writes.
+/// Pause after each chunk of zero fill. It limits the fill to about 32 MiB/s, several times a busy store's
+/// write rate.
 const FILL_REST: Duration = Duration::from_millis(30);
-/// How many files without content are kept to be used again; more are removed.
+/// Maximum number of retired segment files kept for reuse. Others are deleted.
 const RETIRED_MAX: usize = 2;
 
-/// Runs until the writer has ended: it may still need a segment while the store is being closed.
+/// Runs until the writer has exited, because the writer may still need a segment during shutdown.
 pub(crate) fn run(shared: &Shared, mut next_file: u64) {
     let mut newest = 0;
     loop {
@@ -28,7 +30,7 @@ pub(crate) fn run(shared: &Shared, mut next_file: u64) {
         if let Some(reached) = job.reached
             && let Err(e) = shared.marker.update(&*shared.disk, |m| m.reached = m.reached.max(reached))
         {
-            // Without room the old marker stays, which asks for less and is as true as before.
+            // On a full or unwritable disk, keep the old marker. Its `reached` is lower but still valid.
             use io::ErrorKind::{PermissionDenied, QuotaExceeded, ReadOnlyFilesystem, StorageFull};
             if !matches!(e.kind(), StorageFull | QuotaExceeded | PermissionDenied | ReadOnlyFilesystem) {
                 shared.fail(&format!("writing MARKER failed: {e}"));
@@ -48,10 +50,10 @@ pub(crate) fn run(shared: &Shared, mut next_file: u64) {
 
 struct Job {
     make: bool,
-    /// A batch known to be durable, when the writer has gone to another segment since the last time.
+    /// A durable batch to record in `MARKER`. Set if the writer has switched segments since the previous job.
     reached: Option<u64>,
     bytes: u64,
-    /// The writer stands and waits.
+    /// The writer is blocked until this segment exists.
     urgent: bool,
 }
 
@@ -86,7 +88,7 @@ fn wait_for_work(shared: &Shared, newest: &mut u32) -> Option<Job> {
     }
 }
 
-/// A file of the right size that nobody reads any more.
+/// Takes a retired segment of the given size that no reader references.
 fn take_retired(state: &mut State, bytes: u64) -> Option<Arc<Segment>> {
     let at = state.retired.iter().position(|s| s.bytes == bytes && Arc::strong_count(s) == 1)?;
     Some(state.retired.swap_remove(at))
@@ -95,12 +97,12 @@ fn take_retired(state: &mut State, bytes: u64) -> Option<Arc<Segment>> {
 fn make_one(shared: &Shared, job: &Job, next_file: &mut u64) {
     let (small, retired): (Vec<Arc<Segment>>, _) = {
         let mut state = shared.lock();
-        // A spare that is too small for a giant round goes; its id is given to the one that is made now.
+        // Discard a spare that is too small for an oversized round. The new segment reuses its id.
         let small = if job.urgent { mem::take(&mut state.spares).into() } else { Vec::new() };
         (small, take_retired(&mut state, job.bytes))
     };
     let made = (|| {
-        // The newest first: a gap in the ids would look like a segment that was lost.
+        // Remove the newest first: after a crash, a gap in the ids would look like a lost segment.
         for small in small.iter().rev() {
             shared.disk.remove(&small.name)?;
             shared.disk.sync_names()?;
@@ -127,7 +129,7 @@ fn make_one(shared: &Shared, job: &Job, next_file: &mut u64) {
 }
 
 fn make_new(shared: &Shared, job: &Job, id: u32, next_file: &mut u64) -> io::Result<Segment> {
-    // With the writer waiting, the reserve is there to be used.
+    // If the writer is blocked, the segment may use the reserve.
     let reserve = if job.urgent { 0 } else { shared.options.space_reserve_bytes };
     let free = shared.disk.free_bytes()?;
     if free < job.bytes + reserve {
@@ -136,11 +138,11 @@ fn make_new(shared: &Shared, job: &Job, id: u32, next_file: &mut u64) -> io::Res
     }
     let name = segment::file_name(*next_file);
     *next_file += 1;
-    // Zeroes compete with the syncs that clients wait for; until the writer needs the segment there is time.
+    // Throttle the zero fill until the writer needs the segment: it competes with the syncs that clients wait for.
     let rest = || {
         let state = shared.lock();
         if !job.urgent && state.spare_wanted.is_none() && !state.stopping {
-            // A wait, not a sleep: who closes the store or needs the segment wakes it.
+            // Wait on the signal, so that a shutdown or a blocked writer can end the pause early.
             drop(shared.spare_work.wait_for(state, FILL_REST));
         }
     };
@@ -165,7 +167,7 @@ fn drop_surplus(shared: &Shared) -> io::Result<()> {
     if surplus.is_empty() { Ok(()) } else { shared.disk.sync_names() }
 }
 
-/// Looks at the file system, about once a second.
+/// Polls the free disk space and updates the status. Called about once a second.
 fn look_at_space(shared: &Shared) {
     let free = match shared.disk.free_bytes() {
         Ok(free) => free,

@@ -25,20 +25,20 @@ use crate::recent::Recent;
 use crate::space::SpaceSeen;
 use crate::stats::Counters;
 
-/// Called when a batch is durable, or will never be.
+/// Callback for a submitted batch. Called with `Ok` once the batch is durable, or with the store's fatal error.
 pub(crate) type Done = Box<dyn FnOnce(Result<(), StoreFailed>) + Send>;
 
-/// A batch on its way to the disk.
+/// A submitted batch that is not yet durable.
 pub(crate) struct Pending {
     pub(crate) number: u64,
-    /// Its part of a record's body.
+    /// The encoded batch, as it appears in a record's body.
     pub(crate) bytes: Bytes,
-    /// How many entries are in it.
+    /// Number of log entries in the batch.
     pub(crate) entries: u64,
     pub(crate) done: Done,
 }
 
-/// A group that was destroyed.
+/// The tombstone of a destroyed group.
 #[derive(Debug)]
 pub(crate) struct Tomb {
     pub(crate) replica: ReplicaId,
@@ -51,13 +51,13 @@ pub(crate) struct Note {
     pub(crate) dirty: u64,
 }
 
-/// A segment that is needed, and what is in it.
+/// A segment that is part of the journal, and the offsets of its batches.
 #[derive(Debug)]
 pub(crate) struct LiveSegment {
     pub(crate) segment: Arc<Segment>,
-    /// The batch that its first record begins, or will begin, with.
+    /// The number of the segment's first batch, which may not have been written yet.
     pub(crate) first_batch: u64,
-    /// Where each batch begins in it.
+    /// The offset of each batch in the segment.
     batches: Vec<u32>,
 }
 
@@ -66,56 +66,57 @@ impl LiveSegment {
         Self { segment, first_batch, batches: Vec::new() }
     }
 
-    /// The next batch begins here.
+    /// Records the offset of the next batch.
     pub(crate) fn push_batch(&mut self, offset: u32) {
-        // By a quarter of what there is: a table that doubles would take twice what it needs.
+        // Grow by a quarter: doubling could use twice the memory needed.
         if self.batches.len() == self.batches.capacity() {
             self.batches.reserve_exact((self.batches.len() / 4).max(64));
         }
         self.batches.push(offset);
     }
 
-    /// Where a batch begins that was written to it.
+    /// Returns the segment and offset of `batch`, if it was written to this segment.
     pub(crate) fn location(&self, batch: u64) -> Option<(&Arc<Segment>, u64)> {
         let at = self.batches.get(usize::try_from(batch.checked_sub(self.first_batch)?).ok()?)?;
         Some((&self.segment, u64::from(*at)))
     }
 }
 
-/// Why a spare segment could not be made.
+/// A failure to create a spare segment.
 #[derive(Debug)]
 pub(crate) struct SpareError {
     pub(crate) what: String,
-    /// The writer was waiting for it: the reserve was to be used, too.
+    /// The writer was blocked on this segment, so the attempt was allowed to use the space reserve.
     pub(crate) urgent: bool,
 }
 
-/// Everything behind the store's one lock. It is held for short times only, never during I/O.
+/// All state protected by the store's single lock. The lock is held only briefly, and never during I/O.
 pub(crate) struct State {
-    /// Boxed: the table has room for more groups than there are.
+    /// Boxed, so that the map's empty buckets stay small.
     pub(crate) groups: GroupMap<Box<GroupIndex>>,
     pub(crate) tombs: GroupMap<Tomb>,
     pub(crate) notes: BTreeMap<String, Note>,
     pub(crate) header: Option<Header>,
     pub(crate) queue: VecDeque<Pending>,
-    /// A thread has taken a round and makes it durable. The next one is begun after that, so rounds are in order.
+    /// A thread is committing a round. The next round starts only after it finishes, which keeps rounds in order.
     pub(crate) committing: bool,
     /// Bytes of submitted batches that are not durable.
     pub(crate) pending_bytes: u64,
     /// The number of the next batch.
     pub(crate) next_batch: u64,
-    /// All batches to this one are durable.
+    /// All batches up to and including this one are durable.
     pub(crate) durable: u64,
     pub(crate) segments: BTreeMap<u32, LiveSegment>,
-    /// Segments beyond `Options::live_segments_max` that are kept because much of them is needed.
+    /// Number of segments beyond `Options::live_segments_max` that are retained because much of their data is
+    /// live.
     pub(crate) kept_segments: usize,
-    /// Ready to be written, in the order of their ids, which follow the newest live segment's.
+    /// Empty segments ready for writing, in id order. Their ids follow that of the newest live segment.
     pub(crate) spares: VecDeque<Arc<Segment>>,
     /// The writer needs a segment of at least this size.
     pub(crate) spare_wanted: Option<u64>,
-    /// Why the last spare could not be made.
+    /// The error of the last attempt to create a spare, if it failed.
     pub(crate) spare_error: Option<SpareError>,
-    /// Not needed any more; their files can be used again when no reader has them.
+    /// Segments without live data. Their files can be recycled once no reader references them.
     pub(crate) retired: Vec<Arc<Segment>>,
     pub(crate) recent: Recent,
     pub(crate) garbage: Vec<ColdGarbage>,
@@ -133,16 +134,17 @@ impl fmt::Debug for State {
     }
 }
 
-/// Something that threads wait for, beside the store's lock. Waking nobody costs no call of the system.
+/// A condition variable for the store's lock. Notifying makes no system call if no thread is waiting.
 #[derive(Debug, Default)]
 pub(crate) struct Signal {
     condvar: Condvar,
-    /// Changed under the store's lock only, so whoever changes what is waited for under the lock sees who waits for it.
+    /// Number of waiters. It changes only under the store's lock, so a thread that changes the awaited
+    /// condition under the lock sees every waiter.
     waiting: AtomicUsize,
 }
 
 impl Signal {
-    /// Gives up the lock until somebody notifies, or for no reason.
+    /// Releases the lock and waits for a notification. May wake spuriously.
     pub(crate) fn wait<'a>(&self, state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
         self.waiting.fetch_add(1, Relaxed);
         let state = self.condvar.wait(state).unwrap_or_else(PoisonError::into_inner);
@@ -150,7 +152,7 @@ impl Signal {
         state
     }
 
-    /// The same for at most `time`; `true`: it has passed.
+    /// Like `wait`, with a timeout. The flag is `true` if the timeout elapsed.
     pub(crate) fn wait_for<'a>(
         &self,
         state: MutexGuard<'a, State>,
@@ -162,7 +164,7 @@ impl Signal {
         (state, waited.timed_out())
     }
 
-    /// Wakes all who wait. What they wait for was changed under the lock.
+    /// Wakes all waiters. The caller must have changed the awaited condition under the lock.
     pub(crate) fn notify(&self) {
         if self.waiting.load(Relaxed) > 0 {
             self.condvar.notify_all();
@@ -185,11 +187,11 @@ pub(crate) struct Shared {
     /// The id of the newest live segment.
     pub(crate) segment: AtomicU32,
     state: Mutex<State>,
-    /// There is a batch to write, or the end has come.
+    /// Wakes the writer thread: a batch is queued, or the store is closing.
     pub(crate) work: Signal,
-    /// There may be a spare to make.
+    /// Wakes the spares thread: a spare segment may be needed.
     pub(crate) spare_work: Signal,
-    /// There may be a segment to checkpoint.
+    /// Wakes the checkpoint thread: a segment may be due for a checkpoint.
     pub(crate) checkpoint_work: Signal,
     /// `durable`, `spares` or `failed` changed.
     pub(crate) progress: Signal,
@@ -227,11 +229,12 @@ impl Shared {
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, State> {
-        // No caller's code runs under the lock, so a poisoned one holds no half-done change of theirs.
+        // Ignore poisoning: no caller-supplied code runs under the lock, so its panics cannot leave a partial
+        // update.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// From now on the store takes no writes. The first reason stays.
+    /// Puts the store into the failed state, in which it rejects all writes. The first reason is kept.
     pub(crate) fn fail(&self, reason: &str) -> StoreFailed {
         let mut state = self.lock();
         let failed = state.failed.get_or_insert_with(|| StoreFailed::new(reason)).clone();
@@ -252,7 +255,7 @@ impl Shared {
         self.opened.elapsed().as_micros() as u64
     }
 
-    /// For how long the running round has been at it.
+    /// Returns how long the current round has been in flight, or 0 if there is none.
     pub(crate) fn round_micros(&self) -> u64 {
         match self.counters.round_began.load(Relaxed) {
             0 => 0,
@@ -262,11 +265,12 @@ impl Shared {
 }
 
 impl State {
-    /// Checks a change of batch `batch` against the rules, and carries it out in the index. On an error nothing is changed
-    /// for the group at fault, but groups before it are; the store fails as a whole then.
+    /// Validates a change from `batch` and applies it to the index. On error, this group is unchanged, but
+    /// earlier changes of the batch remain applied; the caller then fails the entire store.
     pub(crate) fn apply(&mut self, batch: u64, change: &Change<'_>) -> Result<(), String> {
         let id = change.group;
-        // Also when the group lives again: until sled has its newer state, it must not lose the older news.
+        // Mark the tombstone dirty even if the group was re-created: the cold tier must keep the record of
+        // the destruction until it has the group's newer state.
         let destroyed = self.tombs.get_mut(&id).map(|tomb| {
             tomb.dirty = tomb.dirty.min(batch);
             tomb.replica
@@ -279,7 +283,7 @@ impl State {
                 ));
             }
             (Vacant(room), Some(replica), _) => room.insert(Box::new(GroupIndex::new(replica))),
-            // A late write of somebody who has not heard yet.
+            // Ignore a late write from a caller that does not yet know that the group was destroyed.
             (Vacant(_), None, Some(_)) => return Ok(()),
             (Vacant(_), None, None) => {
                 return Err(format!("group {id} does not exist here: create it in its first write"));
@@ -297,16 +301,16 @@ impl State {
         Ok(())
     }
 
-    /// Whether what is submitted may become durable.
+    /// Returns whether newly submitted batches can still become durable.
     pub(crate) fn takes_writes(&self) -> bool {
         self.failed.is_none() && !self.writer_gone
     }
 
-    /// Gives the next number to a batch, and keeps its bytes for readers.
+    /// Assigns the next sequence number to a batch and caches its bytes for readers.
     pub(crate) fn number(&mut self, bytes: &Bytes) -> u64 {
         let number = self.next_batch;
         self.next_batch += 1;
-        // Later ones of a store that has failed are answered, and forgotten.
+        // After a failure, batches only get an error and are not cached.
         if self.takes_writes() {
             self.pending_bytes += bytes.len() as u64;
             self.recent.push(bytes.clone());
@@ -314,13 +318,14 @@ impl State {
         number
     }
 
-    /// Where a batch begins that was written: its segment, and the offset there.
+    /// Returns the segment and offset of a batch that has been written.
     pub(crate) fn location(&self, batch: u64) -> Option<(&Arc<Segment>, u64)> {
         self.segments.values().rev().find(|live| live.first_batch <= batch)?.location(batch)
     }
 
-    /// See [`LogStore::expiring`](crate::LogStore::expiring). The newest segments but two of those that may be live do not
-    /// count: a host has the time in which one of them fills.
+    /// See [`LogStore::expiring`](crate::LogStore::expiring). The newest `live_segments_max - 2` segments (at
+    /// least one) are excluded. That gives the caller the time it takes to fill one segment before a
+    /// checkpoint starts.
     pub(crate) fn expiring(&self, live_segments_max: usize, bytes_min: u64) -> Vec<(GroupId, LogIndex)> {
         let kept = live_segments_max.saturating_sub(2).max(1);
         let oldest = self.segments.values().next().map(|live| live.first_batch);
@@ -339,14 +344,14 @@ impl State {
         expiring
     }
 
-    /// By how many segments the journal is longer than it should be.
+    /// Returns the number of segments by which the journal exceeds its limit, not counting retained ones.
     pub(crate) fn segments_too_many(&self, options: &Options) -> usize {
         self.segments.len().saturating_sub(options.live_segments_max + self.kept_segments)
     }
 
-    /// How much of the oldest of the live segments, which has these batches, groups need that have been written to since then, in
-    /// bytes, as far as it is below `enough`. Of those that have not been, all that they need lies there, and once moved to sled it
-    /// may stay.
+    /// Returns the live bytes in the oldest segment, which holds `batches`. Stops counting once it reaches
+    /// `enough`. Only groups with newer entries count: an idle group has all its remaining entries in this
+    /// segment, and they can stay in sled once they are moved.
     pub(crate) fn needed_bytes(&self, batches: &Range<u64>, enough: usize) -> usize {
         let mut bytes = 0;
         for group in self.groups.values() {
@@ -358,7 +363,7 @@ impl State {
         bytes
     }
 
-    /// Memory of the tables of the journal's batches, in bytes.
+    /// Returns the memory used by the segments' batch offset tables, in bytes.
     pub(crate) fn batch_table_bytes(&self) -> usize {
         self.segments.values().map(|live| live.batches.capacity() * size_of::<u32>()).sum()
     }

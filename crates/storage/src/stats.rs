@@ -8,28 +8,28 @@ use pontoon_measure::Histogram;
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Stats {
-    /// Disk syncs of the journal: one per round, and those for new segments.
+    /// Journal syncs, one per round. Syncs that prepare new segments are not counted.
     pub syncs: u64,
-    /// Rounds written: one record, one sync each.
+    /// Group commits (rounds). Each is one record and one sync.
     pub rounds: u64,
     /// Batches written.
     pub batches: u64,
     /// Entries written.
     pub entries: u64,
-    /// Bytes of records written to the journal. What is written again of the block that a record begins in, and the
-    /// zeroes to the end of its last block, do not count.
+    /// Bytes of records written to the journal. Excludes the overhead of block alignment: the rewritten start
+    /// of a record's first block and the zero padding of its last block.
     pub bytes_written: u64,
     /// Bytes of batches that were submitted and are not durable yet.
     pub pending_bytes: u64,
-    /// Bytes of recent batches in memory for readers, those that are not durable yet among them.
+    /// Bytes in the cache of recent batches, including batches that are not yet durable.
     pub cached_bytes: u64,
-    /// Groups that exist.
+    /// Number of groups.
     pub groups: u64,
-    /// Segments with something live in them, the one being written included.
+    /// Segments with live data, including the one being written.
     pub live_segments: u64,
     /// Segments ready to be written.
     pub spare_segments: u64,
-    /// Segments that were given free by checkpoints.
+    /// Checkpoints completed. Each frees one segment.
     pub checkpoints: u64,
     /// Entries that checkpoints moved to sled.
     pub checkpoint_entries: u64,
@@ -39,26 +39,27 @@ pub struct Stats {
     pub cold_live_bytes: u64,
     /// Bytes of sled's file, as of the last checkpoint.
     pub cold_disk_bytes: u64,
-    /// How often sled was written anew because its file had grown too far beyond its contents.
+    /// Rewrites of the sled database, triggered when its file is much larger than its contents.
     pub cold_rewrites: u64,
-    /// Reads that had to go to the journal or to sled.
+    /// Reads that missed the cache and went to the journal or to sled.
     pub disk_reads: u64,
-    /// How long the newest sync took, in microseconds.
+    /// Duration of the most recent sync, in microseconds.
     pub last_sync_micros: u64,
-    /// How long the longest sync took, in microseconds.
+    /// Duration of the longest sync, in microseconds.
     pub sync_micros_max: u64,
-    /// For how long the round that is being written has been at it, in microseconds; 0 while none is. It tells of a
-    /// disk that hangs.
+    /// Time that the current round has been in flight, in microseconds, or 0 if there is none. A growing
+    /// value indicates a stalled disk.
     pub sync_pending_micros: u64,
-    /// How long opening took, in seconds.
+    /// Duration of recovery when the store was opened, in seconds.
     pub recovery_seconds: f64,
-    /// The disk has less room than the reserve, or no spare segment could be made; the store works on with what it has.
+    /// Free space is below the reserve, or no spare segment could be created. The store keeps writing to its
+    /// existing segments.
     pub space_low: bool,
-    /// The first failure, if there was one: the store takes no writes any more.
+    /// The first fatal error, if any. A failed store accepts no more writes.
     pub failed: Option<String>,
 }
 
-/// The counters that threads add to without the store's lock.
+/// Atomic counters, updated without the store's lock.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     pub(crate) syncs: AtomicU64,
@@ -76,7 +77,8 @@ pub(crate) struct Counters {
     pub(crate) last_sync_micros: AtomicU64,
     pub(crate) sync_micros_max: AtomicU64,
     pub(crate) sync_times: Histogram,
-    /// Microseconds since the store was opened at which the running round began, plus one; 0: none runs.
+    /// Start time of the current round in microseconds since the store was opened, plus one. 0 if no round is
+    /// in flight.
     pub(crate) round_began: AtomicU64,
 }
 

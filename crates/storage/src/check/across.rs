@@ -1,4 +1,4 @@
-//! Violations that only the records of two stores show.
+//! Checks that compare the histories of two stores.
 
 use std::collections::HashMap;
 
@@ -7,7 +7,7 @@ use pontoon_raft_core::types::{Configuration, GroupId, LogIndex, SnapshotMeta, T
 use crate::check::walk::{Committed, Facts, Run, Terms};
 use crate::check::{Rule, Violation};
 
-/// Compares what the stores know of a group.
+/// Compares the stores' facts about one group and appends the violations to `found`.
 pub(super) fn compare(group: GroupId, facts: &[Facts], found: &mut Vec<Violation>) {
     let mut across = Across { group, facts, found };
     across.leaders();
@@ -32,7 +32,7 @@ struct Across<'a> {
     found: &'a mut Vec<Violation>,
 }
 
-/// The lowest entry about which two logs differ, as far as both are known: its index, and the two terms.
+/// Returns the lowest index at which the known parts of two logs differ, and the term of each log there.
 fn first_difference(a: &[Run], b: &[Run]) -> Option<(LogIndex, Term, Term)> {
     let (mut i, mut j) = (0, 0);
     while let (Some(x), Some(y)) = (a.get(i), b.get(j)) {
@@ -67,7 +67,7 @@ fn last_agreement(a: &[Run], b: &[Run]) -> Option<LogIndex> {
     agreed
 }
 
-/// Where a term begins in a log, if the entry before is known to be of an earlier one.
+/// Returns the first index of `term` in a log, provided the preceding entry is known to have an earlier term.
 fn beginning(runs: &[Run], term: Term) -> Option<LogIndex> {
     runs.windows(2)
         .find(|pair| pair[1].term == term && pair[0].term < term && pair[0].last.next() == pair[1].first)
@@ -92,7 +92,7 @@ impl Across<'_> {
             .any(|v| v.rule == rule && v.group == self.group && pair.contains(&(v.store, v.other)))
     }
 
-    /// Two stores that say of themselves that they led the same term.
+    /// Election safety: no two stores may record that they led the same term.
     fn leaders(&mut self) {
         let mut leaders: HashMap<Term, usize> = HashMap::new();
         for facts in self.facts {
@@ -107,7 +107,8 @@ impl Across<'_> {
         }
     }
 
-    /// Entries with the same index and term, whenever and wherever they were appended.
+    /// Log matching: entries with the same index and term must have the same checksum, on all stores and at
+    /// all times.
     fn same_entries(&mut self) {
         let mut entries: HashMap<(LogIndex, Term), (u32, usize)> = HashMap::new();
         for facts in self.facts {
@@ -126,7 +127,7 @@ impl Across<'_> {
         }
     }
 
-    /// Before an entry that both logs have, they are the same.
+    /// Log matching: two logs must agree on all entries before an entry that they share.
     fn prefixes(&mut self, a: &Facts, b: &Facts) {
         if self.has(Rule::LogMatching, a.store, b.store) {
             return;
@@ -143,7 +144,7 @@ impl Across<'_> {
             let stores = (a.store, Some(b.store));
             return self.violated(Rule::LogMatching, stores, (Some(index), Some(one)), what);
         }
-        // The entries of a term begin where its one leader's log ended.
+        // A term has one leader, so its entries start at the same index in every log.
         for run in x {
             if let (Some(here), Some(there)) = (beginning(x, run.term), beginning(y, run.term))
                 && here != there
@@ -172,14 +173,16 @@ impl Across<'_> {
         }
     }
 
-    /// Each log of a leader, and each log that ends with an entry of a leader, has what was committed in earlier terms.
+    /// Leader completeness: a leader's log must contain all entries committed in earlier terms. So must any
+    /// log that ends with an entry from that leader.
     fn completeness(&mut self, leader: &Facts) {
         for led in &leader.led {
             if self.complete(leader, led.term, &led.log) {
                 return;
             }
         }
-        // Its last entry's leader had everything, and so must whoever has that entry.
+        // The leader that created the last entry had all earlier committed entries, so this log must have
+        // them too.
         if let Some(run) = leader.log.runs.last()
             && leader.log.last == Some(run.last)
         {
@@ -187,7 +190,7 @@ impl Across<'_> {
         }
     }
 
-    /// Whether something is missing.
+    /// Checks that `log` has all entries committed before `term`. Returns `true` if it reported a violation.
     fn complete(&mut self, leader: &Facts, term: Term, log: &Terms) -> bool {
         for other in self.facts {
             if other.store != leader.store && self.has(Rule::StateMachineSafety, leader.store, other.store) {
@@ -210,17 +213,17 @@ impl Across<'_> {
         false
     }
 
-    /// A snapshot carries the configuration that the other store's log has in force there.
+    /// Checks that each snapshot of `a` carries the configuration that `b`'s log has in effect at that index.
     fn snapshots(&mut self, a: &Facts, b: &Facts) {
         let Some(first) = b.configurations.first().map(|(index, _)| *index) else { return };
         let end = b.commit.min(b.log.last.unwrap_or_default());
-        // A replica that joined a running group begins without members, and hears who they are from the log: that says
-        // nothing, and contradicts nobody.
+        // A replica that joins a running group starts with an empty configuration and learns the members from
+        // the log. An empty configuration therefore conflicts with no other.
         let known = |configuration: &Configuration| !configuration.members().is_empty();
         let of_b = |meta: &&SnapshotMeta| first <= meta.index && meta.index <= end;
         for meta in a.snapshots.iter().filter(of_b).filter(|meta| known(&meta.configuration)) {
             let there = b.configurations.iter().rev().find(|(from, _)| *from <= meta.index);
-            // By one store's own log already, or by another pair of stores.
+            // Skip a violation already reported for one store's own log or for another pair of stores.
             let is_told = self.found.iter().any(|v| {
                 v.rule == Rule::ConfigurationChain
                     && v.index == Some(meta.index)
@@ -236,7 +239,7 @@ impl Across<'_> {
     }
 }
 
-/// The lowest of these committed entries that a log lacks, and what it has instead.
+/// Returns the lowest index in `committed` that `log` lacks, and the term that `log` has there, if any.
 fn lacks(log: &Terms, committed: &Committed) -> Option<(LogIndex, Option<Term>)> {
     let run = committed.run;
     if let Some((index, _, found)) = first_difference(&[run], &log.runs) {

@@ -1,4 +1,4 @@
-//! One store's history of one group: what it breaks by itself, and what it knows.
+//! Replays one store's history of one group, reports local violations, and collects facts for cross-store checks.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use pontoon_raft_core::types::{Configuration, GroupId, HardState, LogIndex, Repl
 use crate::check::{Rule, Violation};
 use crate::records::{Base, EntryMark, Event, Recorded};
 
-/// Entries that follow one another with the same term.
+/// Consecutive entries with the same term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Run {
     pub(super) first: LogIndex,
@@ -17,20 +17,20 @@ pub(super) struct Run {
     pub(super) term: Term,
 }
 
-/// Entries that are committed, as a replica knew in some term.
+/// A run of entries that a replica knew to be committed.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Committed {
     pub(super) run: Run,
-    /// The replica's term when it knew: whoever leads in a later one has these entries.
+    /// The replica's term when it learned of the commit. Every leader of a later term must have these entries.
     pub(super) known_in: Term,
 }
 
-/// The terms of a log, as far as they are known.
+/// The known entry terms of a log.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Terms {
-    /// In order. The first one ends with what the log begins after, if that is known.
+    /// In index order. The first run includes the snapshot entry that the log starts after, if that is known.
     pub(super) runs: Vec<Run>,
-    /// The last entry, also if its term is not known; `None` if nothing is known of the log.
+    /// The last index, even if its term is unknown. `None` if nothing is known about the log.
     pub(super) last: Option<LogIndex>,
 }
 
@@ -41,7 +41,7 @@ pub(super) struct Led {
     pub(super) log: Terms,
 }
 
-/// An entry that was in the log once.
+/// An entry that was in the log at some point.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Seen {
     pub(super) index: LogIndex,
@@ -49,25 +49,25 @@ pub(super) struct Seen {
     pub(super) crc: u32,
 }
 
-/// One store's knowledge of a group.
+/// Facts about one group, collected from one store's history.
 #[derive(Debug)]
 pub(super) struct Facts {
     pub(super) store: usize,
     pub(super) led: Vec<Led>,
     pub(super) committed: Vec<Committed>,
-    /// Entries that were overwritten or compacted since included.
+    /// All appended entries, including those later overwritten or compacted.
     pub(super) appended: Vec<Seen>,
-    /// The log in the end.
+    /// The log at the end of the history.
     pub(super) log: Terms,
-    /// The committed entries in the end.
+    /// The commit index at the end of the history.
     pub(super) commit: LogIndex,
-    /// The configurations of the log in the end, each from its index on.
+    /// The configurations in the final log, each with the index at which it takes effect.
     pub(super) configurations: Vec<(LogIndex, Arc<Configuration>)>,
-    /// The snapshots that the log began after at some time.
+    /// Every snapshot that the log has started after.
     pub(super) snapshots: Vec<SnapshotMeta>,
 }
 
-/// Walks through a history. Violations go to `found`.
+/// Replays `history`, appends violations to `found`, and returns the collected facts.
 pub(super) fn walk(store: usize, group: GroupId, history: &[Recorded], found: &mut Vec<Violation>) -> Facts {
     let mut walk = Walk {
         group,
@@ -96,11 +96,11 @@ pub(super) fn walk(store: usize, group: GroupId, history: &[Recorded], found: &m
     facts
 }
 
-/// A replica, from its creation to its end. One that is older than the records begins with nothing known.
+/// The state of one replica from creation to destruction. A replica that predates the records starts as unknown.
 #[derive(Debug, Default)]
 struct Life {
     replica: Option<ReplicaId>,
-    /// The highest so far; `None` while the records have not told any.
+    /// The highest term so far, or `None` until the records contain one.
     term: Option<Term>,
     votes: BTreeMap<Term, ReplicaId>,
     commit: LogIndex,
@@ -108,7 +108,7 @@ struct Life {
 }
 
 impl Life {
-    /// The term in which something is known. Without one, it obliges no later leader.
+    /// The term to attribute a commit to. An unknown term counts as the maximum, so that it constrains no leader.
     fn known_in(&self) -> Term {
         self.term.unwrap_or(Term(u64::MAX))
     }
@@ -117,7 +117,7 @@ impl Life {
 /// The entries that are known to be in the log.
 #[derive(Debug, Default)]
 struct Log {
-    /// The entry before the log's first one, if that is known.
+    /// Index and term of the entry before the first one, if known.
     base: Option<(LogIndex, Term)>,
     /// The index of the first of `entries`.
     first: LogIndex,
@@ -156,7 +156,7 @@ impl Log {
         self.term(self.last()?)
     }
 
-    /// The configuration in force at an index; `None` where nothing is known.
+    /// Returns the configuration in effect at `index`, or `None` if it is unknown.
     fn configuration(&self, index: LogIndex) -> Option<&Arc<Configuration>> {
         self.configurations.iter().rev().find(|(from, _)| *from <= index).map(|(_, c)| c)
     }
@@ -164,7 +164,7 @@ impl Log {
     fn truncate(&mut self, from: LogIndex) {
         let keep = from.0.saturating_sub(self.first.0);
         self.entries.truncate(usize::try_from(keep).unwrap_or(usize::MAX));
-        // What an index of the base and before says is not the log's to take back.
+        // Truncation cannot remove a configuration at or before the snapshot index.
         let base = self.base.map_or(LogIndex::ZERO, |(index, _)| index);
         self.configurations.retain(|(index, _)| *index < from || *index <= base);
     }
@@ -224,7 +224,7 @@ impl Walk<'_> {
                 }
                 if let Some(life) = self.life.as_mut().filter(|life| life.replica.is_none()) {
                     life.replica = Some(*replica);
-                    // It is new, unless the records began before: then the log is known already.
+                    // The replica starts empty, unless earlier records have already described its log or term.
                     if life.log.last().is_none() && life.term.is_none() {
                         life.term = Some(Term::ZERO);
                         life.log = Log::after(&SnapshotMeta::default());
@@ -290,7 +290,7 @@ impl Walk<'_> {
         self.begins_after(life, meta);
     }
 
-    /// The entry before a log's first one is committed.
+    /// Records that the log starts after the snapshot `meta`, which implies that its index is committed.
     fn begins_after(&mut self, life: &mut Life, meta: &SnapshotMeta) {
         if meta.index > LogIndex::ZERO {
             let run = Run { first: meta.index, last: meta.index, term: meta.term };
@@ -310,7 +310,7 @@ impl Walk<'_> {
     }
 
     fn append(&mut self, life: &mut Life, first: LogIndex, entries: &[EntryMark]) {
-        // A gap, which recovery refuses, or the first that is known of this log.
+        // The last arm covers a gap, which recovery rejects, and the first known entries of this log.
         match life.log.last() {
             Some(last) if first == last.next() => {}
             Some(last) if first <= last => life.log.truncate(first),
@@ -328,7 +328,8 @@ impl Walk<'_> {
             let what = format!("the entry is of term {}, and its replica only in term {term}", mark.term);
             let index = first + n as u64;
             self.violated(Rule::TermsNeverDecrease, Some(index), Some(mark.term), what);
-            // Told once, and nothing that is known from here on is put into too early a term.
+            // Raise the term, so that this is reported once and later commits are not attributed to too early
+            // a term.
             life.term = Some(mark.term);
         }
     }
@@ -369,7 +370,7 @@ impl Walk<'_> {
         self.advance(life, reached);
     }
 
-    /// Entries to `commit` are committed now, as far as they are known.
+    /// Advances the commit index to `commit` and records the newly committed entries whose terms are known.
     fn advance(&mut self, life: &mut Life, commit: LogIndex) {
         if let Some(last) = life.log.last() {
             let from = life.commit.next().max(life.log.first);
@@ -384,7 +385,7 @@ impl Walk<'_> {
 
     fn know_committed(&mut self, run: Run, known_in: Term) {
         match self.facts.committed.last_mut() {
-            // What a log begins after was committed before, in most cases.
+            // Already covered: a snapshot's index is usually known to be committed beforehand.
             Some(c)
                 if c.run.term == run.term
                     && c.run.first <= run.first
@@ -414,13 +415,14 @@ impl Walk<'_> {
             let what = "the snapshot carries another configuration than the one in force there".to_owned();
             self.violated(Rule::ConfigurationChain, Some(meta.index), Some(meta.term), what);
         }
-        // Only what is committed is compacted, whether it was noted or not.
+        // Only committed entries are compacted, even if the commit index was not recorded.
         self.advance(life, meta.index);
         life.log.compact(meta);
         self.begins_after(life, meta);
     }
 
-    /// The cold tier sums up what was before. It is compared with what the journal told of that time, and replaces it.
+    /// Applies the cold tier's summary of all earlier events: checks it against the state replayed from the
+    /// journal so far, then replaces that state.
     fn as_of(&mut self, base: &Base) {
         let mut life = self.life.take().unwrap_or_default();
         if life.replica.is_some_and(|replica| replica != base.replica) {
@@ -432,7 +434,8 @@ impl Walk<'_> {
             let what = format!("the commit index moves back from {} to {}", life.commit, base.commit);
             self.violated(Rule::CommitNeverMovesBack, Some(base.commit), None, what);
         }
-        // What the journal told already was judged then; entries of before the journal are new.
+        // Entries seen in the journal were already checked. Only entries that predate the journal are checked
+        // here.
         let before = std::mem::replace(&mut life.log, Log::after(&base.snapshot));
         self.begins_after(&mut life, &base.snapshot);
         for (n, mark) in base.entries.iter().enumerate() {
@@ -455,14 +458,14 @@ impl Walk<'_> {
             let what = format!("the entry is of term {term}, and its replica only in term {own}");
             self.violated(Rule::TermsNeverDecrease, life.log.last(), Some(term), what);
         }
-        // All of it anew: before, the term in which it was known was not, perhaps.
+        // Record all commits again, because the replica's term may have been unknown the first time.
         life.commit = base.snapshot.index.min(base.commit);
         self.commit(&mut life, base.commit);
         self.life = Some(life);
     }
 }
 
-/// Whether one configuration may stand behind the other in a log.
+/// Checks that configuration `new` may directly follow `old` in a log.
 fn follows(old: &Configuration, new: &Configuration) -> Result<(), &'static str> {
     if new.voters.is_empty() {
         return Err("the configuration has no voter");
@@ -471,7 +474,7 @@ fn follows(old: &Configuration, new: &Configuration) -> Result<(), &'static str>
         return Err("the configuration has a replica as voter and as learner");
     }
     if old.members().is_empty() {
-        // A replica that joined a running group: who was there before is not in its log.
+        // The replica joined a running group, so its log does not have the previous members.
         return Ok(());
     }
     if old.is_joint() {

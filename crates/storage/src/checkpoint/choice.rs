@@ -1,8 +1,8 @@
-//! Which segment a checkpoint gives free, and when it is better to wait: what is still needed of a segment is copied, and much
-//! of that may be gone a little later, when a follower that was away has got it.
+//! Decides when to checkpoint the oldest segment. A checkpoint copies the segment's live entries, so waiting
+//! can be cheaper: many of them may be compacted soon, once a lagging follower has caught up.
 //!
-//! A leader that keeps its log for a follower needs most of each segment. Such segments are kept as they are, up to
-//! `Options::kept_segments_max`.
+//! A leader that retains its log for a follower keeps most of each segment live. Such segments stay in the
+//! journal, up to `Options::kept_segments_max`.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,26 +11,28 @@ use std::time::{Duration, Instant};
 use crate::journal::segment::Segment;
 use crate::state::Shared;
 
-/// How often a checkpoint that has no room on the disk is tried again.
+/// Retry interval for a checkpoint that is blocked by a full disk.
 const RETRY: Duration = Duration::from_secs(1);
-/// How often a segment of which less and less is needed is looked at. By then it has to be an eighth less, or it is copied.
+/// Interval for re-checking a segment whose live data is shrinking. The segment is checkpointed unless its
+/// live bytes fell by at least an eighth during the interval.
 const SHRINK: Duration = Duration::from_secs(10);
 
-/// The oldest segment, which a checkpoint gives free, and the batches in it.
+/// The oldest segment, which the next checkpoint frees, and the range of batches in it.
 pub(super) struct Oldest {
     pub(super) segment: Arc<Segment>,
     pub(super) batches: Range<u64>,
 }
 
-/// See the module.
+/// State of the checkpoint scheduler.
 #[derive(Default)]
 pub(super) struct Choice {
-    /// The segment that was looked at last, how many bytes of it were needed, and when that was.
+    /// The last sample taken by `shrinks`: segment id, live bytes, and time.
     last: Option<(u32, usize, Instant)>,
 }
 
 impl Choice {
-    /// Waits until there are too many live segments, and returns the oldest. `None`: the store is closed or has failed.
+    /// Blocks until a checkpoint is due and returns the oldest segment, or `None` if the store is closing or
+    /// has failed.
     pub(super) fn wait(&mut self, shared: &Shared) -> Option<Oldest> {
         let mut state = shared.lock();
         loop {
@@ -52,7 +54,7 @@ impl Choice {
             drop(state);
             let free = shared.disk.free_bytes().unwrap_or(u64::MAX);
             state = shared.lock();
-            // Whoever closes the store meanwhile wakes only those who wait.
+            // Check again: a close while the lock was released wakes only threads that were already waiting.
             if state.stopping || state.failed.is_some() {
                 return None;
             }
@@ -62,7 +64,7 @@ impl Choice {
                 let much = options.segment_bytes as usize / 4;
                 let needed = state.needed_bytes(&oldest.batches, much);
                 let is_kept = needed >= much;
-                // Only behind a backlog that was kept: in any other case nothing is about to go.
+                // Wait for shrinking only after a retained backlog. Otherwise no large compaction is imminent.
                 if is_kept || (state.kept_segments > 0 && self.shrinks(oldest.segment.id, needed, much)) {
                     state.kept_segments = state.segments.len() - options.live_segments_max;
                     tracing::debug!(beyond, needed, "segments are kept");
@@ -74,10 +76,12 @@ impl Choice {
                     continue;
                 }
             }
-            // Those that were kept behind it are looked at one after the other, and nobody has to wait for that.
+            // The remaining retained segments are processed one by one. Keep counting them as retained, so
+            // that they do not throttle writes.
             state.kept_segments = state.kept_segments.min(beyond - 1);
             drop(state);
-            // The cold tier grows a little. An error of it would be final, so it is not even tried on a full disk.
+            // A checkpoint grows the cold tier, and a write error there is fatal, so do not start one on a
+            // full disk.
             if free >= options.space_reserve_bytes / 4 {
                 return Some(oldest);
             }
@@ -88,7 +92,8 @@ impl Choice {
         }
     }
 
-    /// Whether `needed` bytes of a segment are worth waiting for, of which `much` would be kept in any case.
+    /// Returns whether the segment's `needed` live bytes are shrinking fast enough to postpone its
+    /// checkpoint. `much` is the threshold at which a segment is retained regardless.
     fn shrinks(&mut self, segment: u32, needed: usize, much: usize) -> bool {
         if needed <= much / 16 {
             return false;

@@ -1,8 +1,9 @@
-//! Writing the cold tier anew when its file has grown far beyond what is in it: sled uses room again, but gives none
-//! back.
+//! Rewrites the cold tier when its file is much larger than its contents. sled reuses free space but never
+//! returns it to the file system.
 //!
-//! The new generation is filled beside the old one and synced; then `MARKER` names it, and from there on it is the one
-//! that counts. Before, a crash leaves an unused generation, which the next opening removes; after, the old one is that.
+//! The contents are copied into a new database (a *generation*), which is then synced. Updating `MARKER`
+//! switches to it atomically. A crash before the switch leaves the new generation unused, and a crash after
+//! it the old one. The next open removes the unused generation.
 
 use std::io;
 use std::sync::Arc;
@@ -15,10 +16,10 @@ use crate::cold::{self, Changes, Cold, tier};
 use crate::state::Shared;
 use crate::stats::Counters;
 
-/// How many bytes of the file there may be for each byte of contents, beyond `Options::cold_slack_bytes`. About four is
-/// usual for sled, and rewriting what is usual would go on for ever.
+/// Maximum ratio of file size to live bytes, on top of `Options::cold_slack_bytes`. About four is normal for
+/// sled, so a limit that low would cause endless rewrites.
 const AMPLIFICATION_MAX: u64 = 8;
-/// How long to wait for readers of the old generation. Whoever is not done then leaves it to the next opening.
+/// Timeout for readers to release the old generation. After it, the removal is left to the next open.
 const READERS_WAIT: Duration = Duration::from_secs(10);
 
 /// Rewrites the cold tier if its space amplification has passed the bound.
@@ -29,7 +30,7 @@ pub(super) fn if_bloated(shared: &Shared) -> Result<(), Failure> {
     if disk_bytes <= AMPLIFICATION_MAX * live_bytes + shared.options.cold_slack_bytes {
         return Ok(());
     }
-    // For the time of the copying there are both.
+    // Both generations occupy disk space during the copy.
     let free = shared.disk.free_bytes().unwrap_or(0);
     if free < 2 * live_bytes + shared.options.space_reserve_bytes {
         tracing::warn!(free, disk_bytes, live_bytes, "no room to rewrite the cold tier; will try again");
@@ -38,7 +39,7 @@ pub(super) fn if_bloated(shared: &Shared) -> Result<(), Failure> {
     let generation = shared.cold.generation() + 1;
     tracing::info!(disk_bytes, live_bytes, generation, "rewriting the cold tier");
     match rewrite(shared, generation) {
-        // Nothing depends on the new generation yet.
+        // Out of disk space. This is not fatal, because nothing depends on the new generation yet.
         Err(Failure::Io(what))
             if shared.disk.free_bytes().unwrap_or(0) < shared.options.space_reserve_bytes =>
         {
@@ -57,7 +58,8 @@ fn rewrite(shared: &Shared, generation: u64) -> Result<(), Failure> {
     }
     let new = place.open(generation).map_err(io("making a new cold tier"))?;
     let contents = copy(shared, &*new)?;
-    // The last thing, as in a checkpoint: who finds this number in the tier has everything that was written before it.
+    // Write the checkpoint number last, as a checkpoint does: its presence implies that all earlier writes
+    // are present.
     let checkpoint = shared.marker.get().checkpoint + 1;
     let mut changes = Changes::default();
     changes.put(cold::checkpoint_key(), cold::encode_number(checkpoint));
@@ -78,7 +80,7 @@ fn rewrite(shared: &Shared, generation: u64) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Copies everything, and checks on the way that it is what it should be: damage must not be carried over.
+/// Copies all keys to `new` and verifies the contents digest, so that corruption is not carried over.
 fn copy(shared: &Shared, new: &dyn Cold) -> Result<Contents, Failure> {
     let old = shared.cold.current();
     let mut pace = Pace::new();
@@ -111,7 +113,7 @@ fn copy(shared: &Shared, new: &dyn Cold) -> Result<Contents, Failure> {
     Ok(contents)
 }
 
-/// Waits until nobody else reads the replaced generation.
+/// Waits until `old` is the last reference to the replaced generation. Returns `false` on timeout.
 fn is_last(old: &Arc<dyn Cold>) -> bool {
     let began = Instant::now();
     while Arc::strong_count(old) > 1 {

@@ -1,13 +1,13 @@
-//! One log entry as bytes, and where it lies.
+//! Binary encoding of a log entry, and its position within a batch.
 
 use bytes::{Buf, Bytes};
 use pontoon_raft_core::types::{ENTRY_OVERHEAD_BYTES, Entry, EntryId, GroupId, LogIndex, Payload, Term};
 
 use super::primitive::{DecodeError, Decoder, put_configuration, put_u64};
 
-/// Bytes of an encoded entry before its data: crc u32, data length u32, term u64, id u128, kind u8.
+/// Size of an entry's header: crc u32, data length u32, term u64, id u128, kind u8.
 pub(crate) const ENTRY_HEAD: usize = 33;
-/// Encoded entries are shorter than this: the index keeps 30 bits of length.
+/// Exclusive limit on an entry's encoded size. The index stores the length in 30 bits.
 pub(crate) const ENTRY_BYTES_MAX: usize = 1 << 30;
 
 /// The kind of an entry, in two bits.
@@ -36,7 +36,7 @@ impl Kind {
 pub(crate) struct Shape(u32);
 
 impl Shape {
-    /// Of an entry that nothing is known of.
+    /// Placeholder for an entry that has not been located.
     pub(crate) const MISSING: Self = Self((ENTRY_HEAD as u32) << 2);
 
     pub(crate) fn new(encoded_len: usize, kind: Kind) -> Self {
@@ -52,7 +52,7 @@ impl Shape {
         self.0 & 3 == Kind::Configuration as u32
     }
 
-    /// The same as [`Entry::size_bytes`] of the entry.
+    /// Returns the [`Entry::size_bytes`] of the entry without decoding it.
     pub(crate) fn size_bytes(self) -> u64 {
         let data = (self.encoded_len() - ENTRY_HEAD) as u64;
         ENTRY_OVERHEAD_BYTES
@@ -65,7 +65,7 @@ impl Shape {
     }
 }
 
-/// Where an encoded entry lies within the bytes it was written with.
+/// Term, offset and shape of an encoded entry within the buffer that contains it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Slot {
     pub(crate) term: Term,
@@ -73,15 +73,15 @@ pub(crate) struct Slot {
     pub(crate) shape: Shape,
 }
 
-/// The checksum of an encoded entry covers the group and the index it belongs to, so that a stale place can never
-/// yield another entry's bytes.
+/// Computes an entry's checksum. It also covers the group and the log index, so that a read from a stale
+/// location can never return a different entry.
 fn entry_crc(group: GroupId, index: LogIndex, after_crc: &[u8]) -> u32 {
     let mut place = [0; PLACE];
     put_place(&mut place, group, index);
     crc32c::crc32c_append(crc32c::crc32c(&place), after_crc)
 }
 
-/// Bytes of a group and an index, as the checksum covers them.
+/// Size of the group id and log index that prefix the checksum's input.
 const PLACE: usize = 16;
 
 fn put_place(out: &mut [u8; PLACE], group: GroupId, index: LogIndex) {
@@ -104,7 +104,7 @@ pub(crate) fn encode_entry(out: &mut Vec<u8>, group: GroupId, entry: &Entry) -> 
             (Kind::ElectionTimer, &small)
         }
     };
-    // The head is put together beside, behind what only the checksum covers: this is where a busy store spends its time.
+    // Hot path. Build the header on the stack, after the group and index, which are checksummed but not stored.
     let mut head = [0; PLACE + ENTRY_HEAD - 4];
     let (place, fields) = head.split_first_chunk_mut::<PLACE>().expect("it is longer");
     put_place(place, group, entry.index);
@@ -119,7 +119,7 @@ pub(crate) fn encode_entry(out: &mut Vec<u8>, group: GroupId, entry: &Entry) -> 
     Shape::new(ENTRY_HEAD + data.len(), kind)
 }
 
-/// The checksum of an encoded entry, if the bytes are the entry of that group at that index.
+/// Verifies an encoded entry against its checksum, `group` and `index`, and returns the checksum.
 pub(crate) fn checked_entry(bytes: &[u8], group: GroupId, index: LogIndex) -> Result<u32, DecodeError> {
     let crc = Decoder::new(bytes).u32()?;
     if crc == entry_crc(group, index, &bytes[4..]) {
@@ -129,13 +129,13 @@ pub(crate) fn checked_entry(bytes: &[u8], group: GroupId, index: LogIndex) -> Re
     }
 }
 
-/// Decodes an entry that lies alone in `bytes`, and checks that it is the entry of that group at that index.
+/// Verifies and decodes `bytes`, which must hold exactly the entry of `group` at `index`.
 pub(crate) fn decode_entry(bytes: Bytes, group: GroupId, index: LogIndex) -> Result<Entry, DecodeError> {
     checked_entry(&bytes, group, index)?;
     parse_entry(bytes, index)
 }
 
-/// The same without the check, for bytes that never left this process's memory.
+/// Like `decode_entry`, but skips the checksum. For bytes that never left this process's memory.
 pub(crate) fn parse_entry(mut bytes: Bytes, index: LogIndex) -> Result<Entry, DecodeError> {
     let mut d = Decoder::new(&bytes);
     d.take(4)?;
@@ -161,7 +161,7 @@ pub(crate) fn parse_entry(mut bytes: Bytes, index: LogIndex) -> Result<Entry, De
     Ok(Entry { index, term, id, payload })
 }
 
-/// Term and shape of an encoded entry, without its contents.
+/// Reads the term and shape of an encoded entry without decoding its payload.
 pub(crate) fn entry_slot(bytes: &[u8]) -> Result<Slot, DecodeError> {
     if bytes.len() < ENTRY_HEAD || bytes.len() >= ENTRY_BYTES_MAX {
         return Err(DecodeError("the entry is too short or too long"));

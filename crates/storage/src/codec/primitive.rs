@@ -1,13 +1,14 @@
-//! Numbers, ids and configurations as bytes, and back.
+//! Binary encoding of integers, ids and configurations.
 
 use std::collections::BTreeSet;
 
 use pontoon_raft_core::types::{Configuration, HardState, LogIndex, ReplicaId, SnapshotMeta, StoreId, Term};
 
-/// The largest index that a store takes or believes, so that what is counted from one never overflows.
+/// The largest log index accepted from a caller or from disk. It leaves headroom, so index arithmetic cannot
+/// overflow.
 pub(crate) const INDEX_MAX: u64 = 1 << 62;
 
-/// Bytes that do not mean anything.
+/// Malformed input.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct DecodeError(pub(crate) &'static str);
@@ -50,7 +51,7 @@ pub(crate) fn put_snapshot(out: &mut Vec<u8>, v: &SnapshotMeta) {
     put_configuration(out, &v.configuration);
 }
 
-/// Reads numbers off the front of bytes.
+/// A cursor that decodes values from a byte slice.
 #[derive(Debug)]
 pub(crate) struct Decoder<'a> {
     all: &'a [u8],
@@ -64,11 +65,11 @@ impl<'a> Decoder<'a> {
     pub(crate) fn is_empty(&self) -> bool {
         self.pos == self.all.len()
     }
-    /// How many bytes were read.
+    /// Number of bytes consumed.
     pub(crate) fn pos(&self) -> usize {
         self.pos
     }
-    /// How many bytes are left.
+    /// Number of bytes remaining.
     pub(crate) fn left(&self) -> usize {
         self.all.len() - self.pos
     }
@@ -110,7 +111,7 @@ impl<'a> Decoder<'a> {
             _ => Err(DecodeError("a yes-or-no byte is neither 0 nor 1")),
         }
     }
-    /// A log index, which other indexes can be counted from.
+    /// Decodes a log index and rejects values above `INDEX_MAX`.
     pub(crate) fn index(&mut self) -> Result<LogIndex, DecodeError> {
         match self.u64()? {
             index if index <= INDEX_MAX => Ok(LogIndex(index)),
@@ -147,7 +148,7 @@ impl<'a> Decoder<'a> {
     }
 }
 
-/// `bytes` with its checksum before it, as small files and sled values are kept.
+/// Returns `bytes` prefixed with its CRC32C. Small files and sled values are stored in this form.
 pub(crate) fn sealed(bytes: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(bytes.len() + 4);
     put_u32(&mut out, crc32c::crc32c(bytes));
@@ -155,7 +156,7 @@ pub(crate) fn sealed(bytes: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The inside of [`sealed`] bytes, if the checksum holds.
+/// Verifies and strips the checksum that [`sealed`] added.
 pub(crate) fn unsealed(bytes: &[u8]) -> Result<&[u8], DecodeError> {
     let (crc, rest) = bytes.split_at_checked(4).ok_or(DecodeError("too short for a checksum"))?;
     if crc != crc32c::crc32c(rest).to_le_bytes() {

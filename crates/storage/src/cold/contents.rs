@@ -1,14 +1,15 @@
-//! A sum over the contents of the cold tier: kept in the tier itself, in the same batch as each change, and compared with
-//! a full count when the store is opened.
+//! A digest of the cold tier's contents. It is stored in the tier, updated atomically with each change, and
+//! verified by a full scan when the store is opened.
 //!
-//! sled checks its records one by one. It does not notice a whole record that went missing, and on a disk that reorders
-//! what was not synced it may reuse the place of a record whose successor never arrived. With the sum, a group that
-//! vanished or went back in time is damage that is named, not a store that knows less than it promised.
+//! sled checksums individual records, so it does not notice when an entire record is lost. On a disk that
+//! reorders unsynced writes, it may also overwrite a record whose replacement never reached the disk. With
+//! the digest, a group that vanished or rolled back is reported as corruption, instead of silently losing
+//! acknowledged writes.
 
 use crate::codec::{self, DecodeError, Decoder};
 
-/// A sum over all keys and values but the one it is kept under. The order does not matter, so it follows each change
-/// without a look at the rest.
+/// A sum of hashes over all key-value pairs except the digest's own. It is order-independent, so each change
+/// can update it incrementally.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Contents {
     hash: u64,
@@ -17,7 +18,8 @@ pub(crate) struct Contents {
     pub(crate) bytes: u64,
 }
 
-/// Of one key and its value; part of the format. It has to notice accidents, not enemies.
+/// Hashes one key-value pair. Part of the on-disk format. It detects accidental corruption and is not
+/// cryptographic.
 fn hash(key: &[u8], value: &[u8]) -> u64 {
     let mut h = key.len() as u64;
     let mut mix = |word: u64| {
@@ -45,7 +47,7 @@ impl Contents {
 
     pub(crate) fn remove(&mut self, key: &[u8], value: &[u8]) {
         self.hash = self.hash.wrapping_sub(hash(key, value));
-        // Only what was added is removed. If that were ever broken, the next opening has to say so, not a panic here.
+        // Only added pairs are removed. If a bug breaks that, wrap instead of panicking: the next open reports it.
         self.keys = self.keys.wrapping_sub(1);
         self.bytes = self.bytes.wrapping_sub((key.len() + value.len()) as u64);
     }
@@ -79,7 +81,7 @@ mod tests {
         b.add(b"other", b"");
         assert_eq!(a, b);
         assert_eq!(Contents::decode(&a.encode()), Ok(a));
-        // The same bytes, cut elsewhere, under another key, or with zeroes behind them.
+        // The same bytes with another key-value boundary, swapped, or with trailing zeroes.
         for (key, value) in
             [(&b"k2"[..], &b""[..]), (b"", b"k2"), (b"k", b"2\0"), (b"k\0", b"2"), (b"2", b"k")]
         {
@@ -87,7 +89,7 @@ mod tests {
         }
     }
 
-    /// The number is kept on disk.
+    /// The hash is stored on disk, so it must not change.
     #[test]
     fn the_hash_is_that_of_the_format() {
         assert_eq!(hash(b"e\0\0\0\0\0\0\0\x01", b"value"), GOLDEN);

@@ -1,5 +1,5 @@
-//! A cold tier for tests and simulation: batches in one growing file of a [`Disk`], everything in memory besides. It
-//! loses a torn tail without a word, as sled does; it is for the marker to notice.
+//! A cold tier for tests and simulation: an append-only file of batches on a [`Disk`], plus a full copy in
+//! memory. Like sled, it silently drops a torn tail; recovery detects that through `MARKER`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,7 +10,7 @@ use crate::codec::{self, Decoder};
 use crate::cold::{Changes, Cold, Visit};
 use crate::disk::{Disk, DiskFile};
 
-/// The file's name, of its first generation.
+/// File name of generation 0.
 pub(crate) const FILE: &str = "COLD";
 
 #[derive(Debug)]
@@ -23,8 +23,9 @@ pub(crate) struct PlainCold {
 struct State {
     map: BTreeMap<Vec<u8>, Vec<u8>>,
     end: u64,
-    /// Bytes that lie behind the end: what an earlier life wrote after a batch that was lost. A new batch as long as that one
-    /// would bring them back, so they are wiped out first.
+    /// Number of stale bytes after `end`, which an earlier process wrote after a batch that was lost. A new
+    /// batch of the same length as the lost one would make them readable again, so they are zeroed before the
+    /// next write.
     left_over: usize,
 }
 
@@ -50,7 +51,8 @@ impl PlainCold {
     }
 }
 
-/// Reads one batch: length, checksum, then kind, key and value of each change.
+/// Applies one batch to `map` and returns its size. Layout: length, checksum, then kind, key and value of
+/// each change.
 fn replay(bytes: &[u8], map: &mut BTreeMap<Vec<u8>, Vec<u8>>) -> Option<usize> {
     let mut d = Decoder::new(bytes);
     let sealed = d.bytes().ok().filter(|b| !b.is_empty())?;

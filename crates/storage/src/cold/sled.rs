@@ -1,20 +1,24 @@
-//! sled as the cold tier, with its traps handled one by one.
+//! The sled-backed cold tier. It works around these pitfalls of sled:
 //!
-//! - `flush` is no fsync on Linux: after it, the database file is synced through a handle of our own.
-//! - It reuses the place of a record as soon as the record's successor was *written*. On a disk that reorders, a power
-//!   cut could take both. A place is free for use at the earliest when a whole sled segment was written behind the
-//!   successor, so its file is synced several times in each segment, not only at the end of a checkpoint.
-//! - Its `conf` and the directory are never synced by it: done here, at each opening.
-//! - Garbage is collected only by its flusher: `flush_every_ms` stays on.
-//! - It takes a snapshot of its own that was not written to its end, because the process was killed, for a damaged one, and
-//!   refuses to open: such a file is removed before.
-//! - It panics on damage: caught here, and told as an error.
-//! - Its file lock may outlive a dropped handle for a moment: opening is tried again for ten seconds, for that error only.
-//! - A flipped bit near its end silently drops its last writes: see `marker`; and `contents` for whatever else may go.
-//! - It never syncs its blob files. Values are kept small (`VALUE_BYTES_MAX`), so it does not use them; if it did, they
-//!   would be synced here.
-//! - Its file grows and does not shrink: see `rewrite`.
-//! - No `flush_async`, no transactions, one tree.
+//! - `flush` does not fsync on Linux. After each flush, this module syncs the database file through its own
+//!   handle.
+//! - sled reuses a record's space as soon as its replacement is *written*. If the disk reorders writes, a
+//!   power failure could lose both. Space is reused only after a full sled segment has been written past the
+//!   replacement, so this module syncs the file several times per sled segment, not only at the end of a
+//!   checkpoint.
+//! - sled never syncs its `conf` file or its directory. This module does so on every open.
+//! - Only sled's flusher thread collects garbage, so `flush_every_ms` stays enabled.
+//! - If the process is killed while sled writes its internal snapshot, sled treats the partial file as
+//!   corrupt and refuses to open. This module removes such files first.
+//! - sled panics on corruption. Panics are caught and returned as errors.
+//! - sled's file lock can briefly outlive a dropped handle. Opening is retried for ten seconds on that error
+//!   only.
+//! - A bit flip near the end of the file silently drops the last writes. `marker` detects that, and
+//!   `contents` detects other losses.
+//! - sled never syncs its blob files. Values are small enough (`VALUE_BYTES_MAX`) that it creates none; if it
+//!   did, this module would sync them.
+//! - The database file never shrinks; see `rewrite`.
+//! - This module uses one tree, and neither `flush_async` nor transactions.
 
 use std::io;
 use std::ops::Bound;
@@ -28,32 +32,34 @@ use std::time::{Duration, Instant};
 use crate::cold::{Changes, Cold, Visit};
 use crate::disk::{Disk, DiskFile};
 
-/// sled refuses to open a database with another segment size, so this is part of the format. Leaves over a quarter of it
-/// become blob files: with 16 values of 32 KiB in a leaf, that never happens.
+/// sled's segment size. It is part of the on-disk format, because sled refuses to open a database with a
+/// different one. Leaves over a quarter of this size become blob files, which 16 values of 32 KiB never
+/// reach.
 const SEGMENT_BYTES: usize = 8 << 20;
-/// How often sled's flusher runs; it is the only one that collects its garbage, for up to half of this time. It syncs the file each
-/// time, though nothing was written: at its default that is a third of what an idle store does.
+/// Interval of sled's flusher. Only the flusher collects garbage, for up to half of each interval. It also
+/// syncs the file on every run, even without writes; at sled's default interval that is a third of an idle
+/// store's work.
 const FLUSH_EVERY_MS: u64 = 2000;
-/// After so many bytes of keys and values the file is synced. sled writes up to six times as much to its log
-/// (measured), which stays below its segment's size.
+/// The file is synced after this many bytes of keys and values. sled's measured write amplification is up to
+/// six, so the unsynced data stays below one sled segment.
 const UNSYNCED_BYTES_MAX: usize = 512 << 10;
-/// Where it would put what is too long for a segment.
+/// The directory in which sled stores data that is too large for a segment.
 const BLOBS: &str = "blobs";
-/// How long an opening waits for sled's own threads to let go of the file.
+/// Timeout for the background threads of a dropped sled instance to release the file lock.
 const LOCK_WAIT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(crate) struct SledCold {
     db: sled::Db,
-    /// The directory, to sync what is in it.
+    /// The database directory, for syncing.
     files: Arc<dyn Disk>,
-    /// The database file, to sync it.
+    /// The database file, for syncing.
     file: Arc<dyn DiskFile>,
     /// Bytes applied since the last sync.
     unsynced: AtomicUsize,
 }
 
-/// Runs `f`; a panic in it becomes an error with the panic's words.
+/// Runs `f` and converts a panic into an error that contains the panic message.
 fn guarded<T>(f: impl FnOnce() -> Result<T, sled::Error>) -> io::Result<T> {
     match catch_unwind(AssertUnwindSafe(f)) {
         Ok(Ok(value)) => Ok(value),
@@ -74,8 +80,8 @@ fn is_lock_race(e: &io::Error) -> bool {
     e.kind() == io::ErrorKind::WouldBlock || e.to_string().contains("could not acquire lock")
 }
 
-/// Removes snapshots that sled was writing when its process ended. It writes them under this name and renames them when they are
-/// whole and synced; the one before is removed after that, so nothing is lost.
+/// Removes partial snapshots that sled was writing when the process died. No data is lost: sled renames a
+/// snapshot only once it is complete and synced, and removes the previous one after that.
 fn remove_unfinished(dir: &Path) -> io::Result<()> {
     let files = match std::fs::read_dir(dir) {
         Ok(files) => files,
@@ -93,7 +99,7 @@ fn remove_unfinished(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Sees to it that the database in the directory `files` is read from the disk.
+/// Evicts the database in the directory `files` from the page cache, so that later reads come from the disk.
 pub(crate) fn read_from_disk(files: &dyn Disk) -> io::Result<()> {
     for name in files.list()? {
         files.open(&name)?.read_from_disk()?;
@@ -108,7 +114,7 @@ pub(crate) fn read_from_disk(files: &dyn Disk) -> io::Result<()> {
 }
 
 impl SledCold {
-    /// Opens or makes the database in `dir`, which is the directory `name` on `disk`.
+    /// Opens or creates the database in `dir`, which is the subdirectory `name` of `disk`.
     pub(crate) fn open(disk: &dyn Disk, name: &str, dir: &Path, cache_bytes: u64) -> io::Result<Self> {
         let config = sled::Config::new()
             .path(dir)
@@ -219,7 +225,7 @@ mod tests {
     use super::*;
     use crate::disk::RealDisk;
 
-    /// sled keeps the sizes it was made with: they are part of the format of a data directory.
+    /// sled records the segment size at creation, which makes it part of the data directory's format.
     #[test]
     fn the_segment_size_is_recorded_and_another_one_is_refused() {
         let dir = tempfile::tempdir().unwrap();
@@ -241,8 +247,8 @@ mod tests {
         drop(SledCold::open(&disk, "cold", &cold, 1 << 20).unwrap());
     }
 
-    /// The process was killed while sled wrote a snapshot. (Found by `a_first_start_that_is_killed_again_and_again_ends_well`, about
-    /// one run in dozens: the store never started again.)
+    /// A kill while sled writes its snapshot must not prevent the store from starting again.
+    /// `a_first_start_that_is_killed_again_and_again_ends_well` hits this case only once in dozens of runs.
     #[test]
     fn an_unfinished_snapshot_of_sled_is_no_damage() {
         let dir = tempfile::tempdir().unwrap();
@@ -255,7 +261,7 @@ mod tests {
             cold.apply(changes).unwrap();
             cold.sync().unwrap();
             drop(cold);
-            // Its name is the last of all, so sled would choose it.
+            // This name sorts last, so sled would choose it.
             std::fs::write(path.join("snap.FFFFFFFFFFFFFFFF.generating"), unfinished).unwrap();
             let cold = SledCold::open(&disk, "cold", &path, 1 << 20).unwrap();
             assert_eq!(cold.get(b"key").unwrap().as_deref(), Some(&b"value"[..]));

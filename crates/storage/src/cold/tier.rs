@@ -1,4 +1,5 @@
-//! The cold tier of an open store: which generation of it is in use, what it must hold, and when it is written anew.
+//! The cold tier of an open store: its current generation and its contents digest. Each rewrite of the tier
+//! creates a new generation, which is a separate database.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,11 +11,11 @@ use crate::cold::sled::{self, SledCold};
 use crate::cold::{self, Changes, Cold};
 use crate::disk::{Disk, RealDisk};
 
-/// The directory of generation 0; later ones have their number behind it.
+/// Directory name of generation 0. Later generations append their number.
 const SLED_DIR: &str = "cold";
 
-/// Where the generations of a cold tier are. There is one that `MARKER` names; another one is either being written, or a
-/// leftover.
+/// The location of the cold tier's generations. `MARKER` names the current one; any other is either being
+/// written or left over.
 #[derive(Clone, Debug)]
 pub(crate) struct Place {
     disk: Arc<dyn Disk>,
@@ -41,12 +42,12 @@ impl Place {
         Some(self.disk.directory()?.join(self.file_name(generation)))
     }
 
-    /// The name of a generation in messages.
+    /// Returns a generation's name for use in messages.
     pub(crate) fn name(&self, generation: u64) -> String {
         self.path(generation).map_or_else(|| self.file_name(generation), |path| path.display().to_string())
     }
 
-    /// Whether a generation is there.
+    /// Returns whether a generation exists.
     pub(crate) fn has(&self, generation: u64) -> io::Result<bool> {
         match self.path(generation) {
             Some(dir) => Ok(dir.join("db").exists()),
@@ -54,7 +55,7 @@ impl Place {
         }
     }
 
-    /// The generations that are there, whole or not.
+    /// Lists the generations on disk, including incomplete ones.
     pub(crate) fn generations(&self) -> io::Result<Vec<u64>> {
         let names = match self.disk.directory() {
             Some(dir) => std::fs::read_dir(dir)?
@@ -66,13 +67,14 @@ impl Place {
             let rest = name.strip_prefix(self.base())?;
             let n =
                 if rest.is_empty() { 0 } else { u64::from_str_radix(rest.strip_prefix('-')?, 16).ok()? };
-            // Exactly as it is written here: `cold-bad` is somebody's copy, and none of our business.
+            // Match only names that `file_name` produces: `cold-bad` could be an operator's copy and must be
+            // left alone.
             (self.file_name(n) == *name).then_some(n)
         };
         Ok(names.iter().filter_map(number).collect())
     }
 
-    /// Sees to it that a generation, which nobody has open, is read from the disk; see [`DiskFile::read_from_disk`].
+    /// Evicts a generation from the page cache; see [`DiskFile::read_from_disk`]. The generation must not be open.
     ///
     /// [`DiskFile::read_from_disk`]: crate::disk::DiskFile::read_from_disk
     pub(crate) fn read_from_disk(&self, generation: u64) -> io::Result<()> {
@@ -87,7 +89,7 @@ impl Place {
         }
     }
 
-    /// Opens a generation, or makes an empty one.
+    /// Opens a generation, or creates an empty one.
     pub(crate) fn open(&self, generation: u64) -> io::Result<Arc<dyn Cold>> {
         match self.path(generation) {
             Some(dir) => {
@@ -98,8 +100,8 @@ impl Place {
         }
     }
 
-    /// Opens a copy of a generation, which is made in the directory `to`: sled changes what it opens. What is no
-    /// directory of the operating system is opened where it is, and only read.
+    /// Copies a generation into the directory `to` and opens the copy, because sled modifies any database
+    /// that it opens. On a disk without a real directory, the generation is opened in place and only read.
     pub(crate) fn open_copy(&self, generation: u64, to: &Path) -> io::Result<Arc<dyn Cold>> {
         let Some(from) = self.path(generation) else { return self.open(generation) };
         copy_files(&from, &to.join(SLED_DIR))?;
@@ -107,7 +109,7 @@ impl Place {
         Self::new(disk, self.cache_bytes).open(0)
     }
 
-    /// Removes a generation that nobody has open.
+    /// Removes a generation, which must not be open.
     pub(crate) fn remove(&self, generation: u64) -> io::Result<()> {
         match self.path(generation) {
             Some(dir) => std::fs::remove_dir_all(dir)?,
@@ -117,7 +119,7 @@ impl Place {
     }
 }
 
-/// Copies the files of a directory, and those of the directories in it.
+/// Copies a directory recursively.
 fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
     std::fs::create_dir_all(to)?;
     for entry in std::fs::read_dir(from)? {
@@ -132,7 +134,7 @@ fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The cold tier in use. Readers come from everywhere; only recovery and then the checkpoint thread write.
+/// The current cold tier. Any thread may read it; only recovery and then the checkpoint thread write to it.
 #[derive(Debug)]
 pub(crate) struct ColdTier {
     pub(crate) place: Place,
@@ -145,7 +147,8 @@ impl ColdTier {
         Self { place, current: RwLock::new((generation, cold)), contents: Mutex::new(contents) }
     }
 
-    /// The generation in use. Hold it for one operation only: a replaced one is removed when the last reader lets go.
+    /// Returns the current generation. Hold it for one operation only: a replaced generation cannot be
+    /// removed until its last reader releases it.
     pub(crate) fn current(&self) -> Arc<dyn Cold> {
         Arc::clone(&self.current.read().unwrap_or_else(PoisonError::into_inner).1)
     }
@@ -154,12 +157,12 @@ impl ColdTier {
         self.current.read().unwrap_or_else(PoisonError::into_inner).0
     }
 
-    /// Its content.
+    /// Returns the digest of the current contents.
     pub(crate) fn contents(&self) -> Contents {
         *self.contents.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Carries out all of `changes` or, after a crash, none; the sum of the contents changes with them.
+    /// Applies `changes` and updates the contents digest in one atomic write.
     pub(crate) fn apply(&self, changes: Changes) -> io::Result<()> {
         let cold = self.current();
         let mut contents = self.contents.lock().unwrap_or_else(PoisonError::into_inner);
@@ -168,12 +171,12 @@ impl ColdTier {
         Ok(())
     }
 
-    /// Makes everything applied durable.
+    /// Makes all applied changes durable.
     pub(crate) fn sync(&self) -> io::Result<()> {
         self.current().sync()
     }
 
-    /// Uses another generation, which holds `contents`, from now on. Returns the one before.
+    /// Switches to another generation, whose digest is `contents`, and returns the previous one.
     pub(crate) fn replace(
         &self,
         generation: u64,
@@ -186,7 +189,7 @@ impl ColdTier {
     }
 }
 
-/// Applies `changes` to a tier that holds `contents`, and says what it holds then.
+/// Applies `changes` to a tier whose digest is `contents`, and returns the new digest.
 pub(crate) fn apply_to(cold: &dyn Cold, contents: Contents, mut changes: Changes) -> io::Result<Contents> {
     let mut next = contents;
     for (key, value) in changes.iter() {

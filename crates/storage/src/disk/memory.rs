@@ -1,8 +1,8 @@
-//! A disk in memory that can lose power and fail on demand.
+//! An in-memory disk that simulates power failures and injects faults.
 //!
-//! It records every write, sync and renaming. [`MemoryDisk::after_power_cut`] builds the disk as it may be found when
-//! the power goes at any point of that record: what was synced is there, of the rest any sectors may be there, in any
-//! order.
+//! It can record a trace of every write, sync and rename. [`MemoryDisk::after_power_cut`] builds a disk state
+//! that a power failure at any point of the trace could leave: all synced data, plus an arbitrary subset of
+//! the unsynced sectors, regardless of write order.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -10,12 +10,12 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 use crate::disk::{Disk, DiskFile};
 
-/// The unit that a disk writes as a whole or not at all.
+/// The unit of atomic writes, in bytes.
 const SECTOR: usize = 512;
 
 type FileId = u64;
 
-/// One thing that happened to the disk.
+/// One operation in the trace.
 #[derive(Clone, Debug)]
 enum Op {
     Create { name: String, file: FileId },
@@ -68,21 +68,21 @@ struct Faults {
     syncs_until_failure: Option<u64>,
     capacity: Option<u64>,
     unsynced: Vec<String>,
-    /// Syncs of files whose names begin like this do not return.
+    /// Syncs block for files whose names have this prefix.
     hung: Option<String>,
-    /// Writes take at most so many bytes at a time.
+    /// Maximum bytes accepted per write call, to simulate short writes.
     write_bytes_max: Option<usize>,
 }
 
-/// Data below written data: an offset, and the bytes that were there.
+/// Undo records for writes: each is an offset and the bytes that were overwritten there.
 type Covered = Vec<(usize, Vec<u8>)>;
 
-/// Data of a file that the disk lacks.
+/// The writes to a file that are only in the simulated page cache.
 #[derive(Debug, Default)]
 struct InMemory {
     /// To be written by the next sync.
     dirty: Covered,
-    /// A sync of them has failed: they count as written, and are not.
+    /// Writes whose sync failed. They are marked clean but never reached the disk.
     lost: Covered,
 }
 
@@ -102,13 +102,13 @@ struct Shared {
     unhung: Condvar,
 }
 
-/// A directory in memory. Clones are handles to the same one.
+/// An in-memory directory. Clones share the same contents.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryDisk {
     shared: Arc<Shared>,
 }
 
-/// A small generator of random numbers (SplitMix64), so that a seed always means the same.
+/// A SplitMix64 random number generator, implemented here so that a seed always yields the same sequence.
 #[derive(Clone, Debug)]
 struct Random(u64);
 
@@ -126,13 +126,13 @@ impl Random {
 }
 
 impl MemoryDisk {
-    /// An empty disk that does not record.
+    /// Creates an empty disk that does not record a trace.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// An empty disk that records what happens to it.
+    /// Creates an empty disk that records a trace of its operations.
     #[must_use]
     pub fn recording() -> Self {
         let disk = Self::default();
@@ -144,26 +144,27 @@ impl MemoryDisk {
         self.shared.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records from now on; what is there now counts as durable.
+    /// Starts a new trace. The current contents count as durable.
     pub fn record(&self) {
         let mut inner = self.lock();
         inner.start = inner.now.clone();
         inner.record = Some(Vec::new());
     }
 
-    /// Writes a number into the record: something that happened outside, such as an acknowledgement.
+    /// Adds the marker `n` to the trace, to record an external event such as an acknowledgement.
     pub fn mark(&self, n: u64) {
         self.lock().note(|| Op::Mark(n));
     }
 
-    /// How many things were recorded.
+    /// Returns the number of operations in the trace.
     #[must_use]
     pub fn recorded(&self) -> usize {
         self.lock().record.as_ref().map_or(0, Vec::len)
     }
 
-    /// The disk after a power cut behind the first `at` things that were recorded, and the largest mark among them.
-    /// `seed` decides which unsynced sectors and names survive.
+    /// Simulates a power failure after the first `at` operations of the trace. Returns the resulting disk and
+    /// the largest marker among those operations. `seed` decides which unsynced sectors and directory changes
+    /// survive.
     #[must_use]
     pub fn after_power_cut(&self, at: usize, seed: u64) -> (Self, Option<u64>) {
         let inner = self.lock();
@@ -183,14 +184,15 @@ impl MemoryDisk {
                         durable.write(*file, offset, bytes);
                     }
                 }
-                // No later sync brings it to the disk.
+                // No later sync writes this data.
                 Op::FailedSync { file } => drop(unsynced.remove(file)),
                 Op::Create { .. } | Op::Rename { .. } | Op::Remove { .. } => unsynced_names.push(op),
                 Op::SyncNames => unsynced_names.drain(..).for_each(|op| durable.rename(op)),
                 Op::Mark(n) => mark = mark.max(Some(*n)),
             }
         }
-        // File systems keep the order of names; of data any sector may have reached the disk.
+        // File systems preserve the order of directory changes, but any subset of data sectors may have
+        // reached the disk.
         let names = random.below(unsynced_names.len() as u64 + 1) as usize;
         unsynced_names[..names].iter().for_each(|op| durable.rename(op));
         let chance = random.below(5);
@@ -210,7 +212,7 @@ impl MemoryDisk {
         (Self::with(durable, inner.next_file), mark)
     }
 
-    /// A copy as of now, with nothing recorded and no faults; what is in memory only is durable there.
+    /// Returns a copy of the current contents, without trace or faults. Unsynced data is durable in the copy.
     #[must_use]
     pub fn copy(&self) -> Self {
         let inner = self.lock();
@@ -222,14 +224,14 @@ impl MemoryDisk {
         Self { shared: Arc::new(Shared { inner: Mutex::new(inner), unhung: Condvar::new() }) }
     }
 
-    /// The bytes of a file.
+    /// Returns the contents of a file.
     #[must_use]
     pub fn read(&self, name: &str) -> Option<Vec<u8>> {
         let inner = self.lock();
         inner.now.names.get(name).and_then(|file| inner.now.files.get(file)).cloned()
     }
 
-    /// Lays a file on the disk, durable as it is: what was there before the disk's life in this process began.
+    /// Adds a durable file, as if it had existed before the trace started.
     pub fn put(&self, name: &str, bytes: Vec<u8>) {
         let mut inner = self.lock();
         inner.next_file += 1;
@@ -241,7 +243,7 @@ impl MemoryDisk {
         }
     }
 
-    /// Replaces a file's bytes, as damage does: nothing is recorded.
+    /// Corrupts a file by applying `change` to its bytes. The change is not recorded in the trace.
     pub fn damage(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
         let mut inner = self.lock();
         if let Some(file) = inner.now.names.get(name).copied() {
@@ -249,39 +251,40 @@ impl MemoryDisk {
         }
     }
 
-    /// The write after `n` more fails half-way, and all later ones.
+    /// Lets `n` more writes succeed. Every later write stores half of its bytes and fails.
     pub fn fail_writes_after(&self, n: u64) {
         self.lock().faults.writes_until_failure = Some(n);
     }
 
-    /// The sync after `n` more fails, and all later ones. As on Linux, what it was to write stays in memory, is read from
-    /// there, and counts as written: only [`DiskFile::read_from_disk`] shows that the disk lacks it.
+    /// Lets `n` more syncs succeed and fails all later ones. As on Linux, the data of a failed sync stays
+    /// readable in the page cache and is marked clean; only [`DiskFile::read_from_disk`] reveals that the
+    /// disk lacks it.
     pub fn fail_syncs_after(&self, n: u64) {
         self.lock().faults.syncs_until_failure = Some(n);
     }
 
-    /// Each write takes at most so many bytes, as the system is free to do: the caller has to come again with the rest.
+    /// Simulates short writes: each write call accepts at most `bytes`, and the caller must write the rest.
     pub fn set_write_bytes_max(&self, bytes: Option<usize>) {
         self.lock().faults.write_bytes_max = bytes;
     }
 
-    /// The disk holds at most so many bytes.
+    /// Limits the total size of all files to `bytes`.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.lock().faults.capacity = bytes;
     }
 
-    /// Syncs of files whose names begin like this are answered and not carried out: a disk that lies, or a program that
-    /// forgot to sync.
+    /// Makes syncs of files whose names start with `prefix` succeed without effect. Simulates a disk that
+    /// ignores flushes, or a missing sync in the program.
     pub fn ignore_syncs_of(&self, prefix: &str) {
         self.lock().faults.unsynced.push(prefix.to_owned());
     }
 
-    /// While set, syncs do not return.
+    /// Blocks all file syncs while `hung` is set.
     pub fn hang(&self, hung: bool) {
         self.hang_syncs_of(hung.then_some(""));
     }
 
-    /// While set, syncs of files whose names begin like this do not return.
+    /// Blocks syncs of files whose names start with `prefix`. `None` unblocks them.
     pub fn hang_syncs_of(&self, prefix: Option<&str>) {
         self.lock().faults.hung = prefix.map(str::to_owned);
         self.shared.unhung.notify_all();
@@ -300,13 +303,13 @@ impl Inner {
         self.note(|| op);
     }
 
-    /// Notes what a write is about to cover.
+    /// Saves the bytes that a write is about to overwrite.
     fn cover(&mut self, file: FileId, offset: usize, len: usize) {
         let bytes = self.now.files.get(&file).map_or(&[][..], Vec::as_slice);
         let mut covered = bytes.get(offset..(offset + len).min(bytes.len())).unwrap_or_default().to_vec();
         covered.resize(len, 0);
         let in_memory = self.in_memory.entry(file).or_default();
-        // Written again, and so by the next sync.
+        // Lost data that is written again becomes dirty, so the next sync persists it.
         in_memory.lost.retain(|(at, bytes)| *at < offset || at + bytes.len() > offset + len);
         in_memory.dirty.push((offset, covered));
     }
@@ -320,7 +323,7 @@ fn failure() -> io::Error {
     io::Error::other("injected I/O error")
 }
 
-/// Counts down; `true` from the end of the count on.
+/// Decrements `count`. Returns `true` on every call made after it has reached zero.
 fn is_due(count: &mut Option<u64>) -> bool {
     match count {
         None => false,

@@ -1,31 +1,31 @@
-//! Records on their way to the disk, in whole blocks.
+//! A block-aligned write buffer for journal records.
 
-/// What journals are written in. A multiple of every usual disk's and file system's own block, so that such a write may
-/// pass by the page cache; see [`RealDisk`](crate::disk::RealDisk).
+/// Size and alignment of journal writes. It is a multiple of all common disk and file system block sizes, so
+/// writes can use direct I/O; see [`RealDisk`](crate::disk::RealDisk).
 pub(crate) const BLOCK: usize = 4096;
 
-/// Memory for what is written at once: the block in which the last record ended, up to its end; the new record; zeroes
-/// to the end of its last block. It begins at an address that is a multiple of [`BLOCK`].
+/// The buffer for one journal write, aligned in memory to [`BLOCK`]. It holds the used part of the block in
+/// which the previous record ended, then the new record, then zeroes up to the next block boundary.
 ///
-/// The begin of the first block is written again as it is on the disk: a disk that writes sectors whole or not at all
+/// The used part of the first block is rewritten with identical bytes, so a disk with atomic sector writes
 /// cannot lose it.
 #[derive(Debug, Default)]
 pub(crate) struct Blocks {
     bytes: Vec<u8>,
-    /// Where in `bytes` the first block begins.
+    /// Offset of the first aligned block in `bytes`.
     start: usize,
-    /// The bytes on the disk of the block that the next record begins in.
+    /// The bytes already on disk in the block where the next record starts.
     tail: Vec<u8>,
 }
 
 impl Blocks {
-    /// The next record begins behind `tail`, the used part of a block.
+    /// Creates a buffer whose next record follows `tail`, the used part of a block.
     pub(crate) fn after(tail: Vec<u8>) -> Self {
         debug_assert!(tail.len() < BLOCK);
         Self { tail, ..Self::default() }
     }
 
-    /// Begins a write, with room for `len` bytes more.
+    /// Starts a write and reserves space for `len` new bytes.
     pub(crate) fn begin(&mut self, len: usize) {
         self.bytes.clear();
         self.bytes.reserve(BLOCK + (self.tail.len() + len).next_multiple_of(BLOCK));
@@ -34,26 +34,26 @@ impl Blocks {
         self.bytes.extend_from_slice(&self.tail);
     }
 
-    /// Appends to what is written.
+    /// Appends `bytes` to the current write.
     pub(crate) fn push(&mut self, bytes: &[u8]) {
         debug_assert!(bytes.len() <= self.bytes.capacity() - self.bytes.len(), "`begin` was told less");
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// All that was pushed.
+    /// Returns the bytes pushed since `begin`.
     pub(crate) fn pushed(&mut self) -> &mut [u8] {
         &mut self.bytes[self.start + self.tail.len()..]
     }
 
-    /// The bytes to write, and how many of them come before the new record.
+    /// Pads to a block boundary. Returns the bytes to write and the offset of the new record within them.
     pub(crate) fn whole(&mut self) -> (&[u8], usize) {
         let len = (self.bytes.len() - self.start).next_multiple_of(BLOCK);
         self.bytes.resize(self.start + len, 0);
         (&self.bytes[self.start..], self.tail.len())
     }
 
-    /// It was written, and the next record begins `stride` bytes behind this one's begin. Memory beyond `keep` bytes is
-    /// given back.
+    /// Finishes a write. The next record starts `stride` bytes after the start of this one. Frees the buffer
+    /// if its capacity exceeds `keep`.
     pub(crate) fn written(&mut self, stride: usize, keep: usize) {
         let next = self.tail.len() + stride;
         let from = self.start + next / BLOCK * BLOCK;
@@ -64,7 +64,7 @@ impl Blocks {
         }
     }
 
-    /// The next record begins at the begin of a block.
+    /// Makes the next record start at a block boundary.
     pub(crate) fn at_begin_of_block(&mut self) {
         self.tail.clear();
     }
@@ -77,7 +77,8 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// What is written block by block is what was pushed, at its place, and zeroes after it; always aligned.
+        /// Every write is aligned, and the file holds each record at its offset, with only zeroes after the
+        /// last one.
         #[test]
         fn a_file_written_in_blocks_holds_the_records(
             strides in proptest::collection::vec(1usize..3 * BLOCK, 1..20),
@@ -91,7 +92,7 @@ mod tests {
             for (n, stride) in strides.into_iter().enumerate() {
                 let record = vec![n as u8 + 1; stride];
                 wanted.extend_from_slice(&record);
-                // As the journal does: something behind the record that the next one replaces.
+                // Like the journal, push an end marker that the next record overwrites.
                 blocks.begin(stride + 8);
                 blocks.push(&record);
                 blocks.push(&[0; 8]);

@@ -1,21 +1,21 @@
-//! One record: what one round made durable.
+//! Journal records. Each record holds the batches of one group commit.
 //!
 //! ```text
 //!  0  magic        u32
 //!  4  body length  u32
 //!  8  first batch  u64
-//! 16  segment      u64   the id of the segment it was written to: stale records of an earlier use do not match
+//! 16  segment      u64   id of the segment at write time; identifies stale records in a recycled file
 //! 24  body crc32c  u32
-//! 28  head crc32c  u32   of the 28 bytes before
+//! 28  head crc32c  u32   of the preceding 28 bytes
 //! 32  body
 //! ```
-//! The next record begins at the next multiple of eight. Until it is written, 32 zero bytes stand there.
+//! The next record starts at the next multiple of eight. Until it is written, 32 zero bytes there mark the end.
 
-/// Bytes before a record's body, and zero bytes that stand after the last record.
+/// Size of a record header, and of the all-zero end marker after the last record.
 pub(crate) const HEAD_BYTES: usize = 32;
 const MAGIC: u32 = u32::from_le_bytes(*b"PTJ1");
 
-/// The head of a record.
+/// A record header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Head {
     pub(crate) body_len: u32,
@@ -24,14 +24,14 @@ pub(crate) struct Head {
     pub(crate) body_crc: u32,
 }
 
-/// The finding at a place where a record may begin.
+/// The result of parsing at an offset where a record may start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Found {
-    /// A whole record with good checksums, of the right segment.
+    /// A complete record with valid checksums and the expected segment id.
     Record(Head),
-    /// The zero bytes after the last record, or the end of the segment.
+    /// The end marker, or the end of the segment.
     End,
-    /// Neither.
+    /// A torn, corrupt or stale record, with the reason.
     Bad(&'static str),
 }
 
@@ -55,7 +55,7 @@ impl Head {
         out
     }
 
-    /// A head with the right magic and a good checksum, of any segment.
+    /// Decodes a header if its magic and checksum are valid. Does not check the segment id.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         if bytes.len() < HEAD_BYTES
             || u32_at(bytes, 0) != MAGIC
@@ -71,18 +71,18 @@ impl Head {
         })
     }
 
-    /// The bytes from this record's begin to the next one's.
+    /// Returns the distance in bytes from the start of this record to the start of the next.
     pub(crate) fn stride(&self) -> usize {
         stride(self.body_len as usize)
     }
 }
 
-/// The bytes from the begin of a record with such a body to the begin of the next.
+/// Returns the size of a record with a body of `body_len` bytes, including header and padding.
 pub(crate) fn stride(body_len: usize) -> usize {
     (HEAD_BYTES + body_len).next_multiple_of(8)
 }
 
-/// Looks at the record that begins at `offset` of a segment's bytes.
+/// Parses and verifies the record at `offset` of a segment's bytes.
 pub(crate) fn look(segment_bytes: &[u8], offset: usize, segment: u64) -> Found {
     let Some(rest) = segment_bytes.get(offset..).filter(|rest| rest.len() >= HEAD_BYTES) else {
         return Found::End;
@@ -105,7 +105,7 @@ pub(crate) fn look(segment_bytes: &[u8], offset: usize, segment: u64) -> Found {
     Found::Record(head)
 }
 
-/// The first whole record of `segment` that begins after `offset`, at any multiple of eight.
+/// Finds the first valid record of `segment` that starts after `offset`, trying every multiple of eight.
 pub(crate) fn find_after(segment_bytes: &[u8], offset: usize, segment: u64) -> Option<(usize, Head)> {
     let mut at = (offset + 8).next_multiple_of(8);
     while at + HEAD_BYTES <= segment_bytes.len() {

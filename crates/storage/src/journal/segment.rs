@@ -1,4 +1,4 @@
-//! Segment files: made zero-filled, given a new id at each use.
+//! Segment files. They are preallocated with zeroes and get a new id each time they are recycled.
 
 use std::fmt;
 use std::io;
@@ -9,32 +9,34 @@ use crate::codec::{self, Decoder};
 use crate::disk::{Disk, DiskFile};
 use crate::journal::record::HEAD_BYTES;
 
-/// Records begin here; the page before holds the segment's header.
+/// Offset of the first record. The page before it holds the segment header.
 pub(crate) const RECORDS_AT: u64 = 4096;
-/// The format of segments and records.
+/// Format version of segments and records.
 pub(crate) const FORMAT: u32 = 1;
 const MAGIC: &[u8; 8] = b"PTNJRNL\0";
-/// crc, magic, format, journal, id, bytes.
+/// Size of the segment header: crc, magic, format, journal id, segment id, file size.
 const HEADER_BYTES: usize = 4 + 8 + 4 + 8 + 8 + 8;
-/// Zeroes are written in pieces of this size, each synced, so that the log's own syncs never wait for 64 MiB of them.
+/// A new segment is zero-filled and synced in chunks of this size, so that journal syncs never queue behind
+/// an entire segment of zeroes.
 const FILL_BYTES: usize = 1 << 20;
 
-/// So many reads of single entries take about as long as reading all of a segment of the usual size.
+/// Number of reads after which read-ahead starts. This many single-entry reads take about as long as reading
+/// an entire segment of the default size.
 const FEW_READS: u32 = 128;
-/// Bytes that are fetched around an entry then.
+/// Size of a read-ahead window.
 const WINDOW_BYTES: u64 = 256 << 10;
 
 /// A segment in use. When a file is recycled, a new `Segment` with a new id replaces the old one.
 pub(crate) struct Segment {
-    /// Grows by one from segment to segment.
+    /// Consecutive segments have consecutive ids.
     pub(crate) id: u32,
     pub(crate) name: String,
     pub(crate) file: Arc<dyn DiskFile>,
     /// The file's size.
     pub(crate) bytes: u64,
-    /// How often entries were read from it.
+    /// Number of `read_at` calls so far.
     reads: AtomicU32,
-    /// The windows that were fetched, a bit for each; those of a very large segment share them.
+    /// Bitmap of the prefetched windows. In a segment with more than 64 windows, several windows share a bit.
     fetched: AtomicU64,
 }
 
@@ -43,11 +45,12 @@ impl Segment {
         Self { id, name, file, bytes, reads: AtomicU32::new(0), fetched: AtomicU64::new(0) }
     }
 
-    /// Reads entries. What a follower lacks lies among the entries of all groups, and if it lacks much, so do the followers of those: a
-    /// segment that is read from again and again is fetched window by window, and most reads find theirs in memory.
+    /// Reads entries, with read-ahead once the segment has been read often. A lagging follower's entries are
+    /// interleaved with those of all other groups, whose followers probably lag too. Prefetching the
+    /// surrounding window therefore lets most reads hit the page cache.
     ///
     /// # Errors
-    /// The file's.
+    /// Returns any read error of the file.
     pub(crate) fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         if self.reads.fetch_add(1, Ordering::Relaxed) >= FEW_READS {
             let window = offset / WINDOW_BYTES;
@@ -74,8 +77,8 @@ pub(crate) enum Header {
     Bad,
 }
 
-/// A segment's id as it stands in a file, if it may be one: later ones are counted from it. At 16 MiB each it would take
-/// 32 PiB to use them up.
+/// Validates a segment id read from disk, leaving headroom for later ids. With 16 MiB segments, exhausting
+/// the ids would take 32 PiB of writes.
 pub(crate) fn id(number: u64) -> Option<u32> {
     u32::try_from(number).ok().filter(|id| (1..=u32::MAX / 2).contains(id))
 }
@@ -84,7 +87,7 @@ pub(crate) fn file_name(number: u64) -> String {
     format!("journal-{number:08x}.seg")
 }
 
-/// The number in a segment file's name, if it is written exactly as this software writes it.
+/// Parses the number in a segment's file name. Accepts only names that `file_name` produces.
 pub(crate) fn file_number(name: &str) -> Option<u64> {
     let number = u64::from_str_radix(name.strip_prefix("journal-")?.strip_suffix(".seg")?, 16).ok()?;
     (number < u64::MAX && file_name(number) == name).then_some(number)
@@ -121,10 +124,11 @@ fn parse_header(bytes: &[u8]) -> Result<Header, codec::DecodeError> {
     Ok(Header::Good { journal: d.u64()?, id: d.u64()?, bytes: d.u64()? })
 }
 
-/// Makes a file of zeroes and begins to use it as segment `id`. The name appears only when the file is whole.
+/// Creates a zero-filled file as segment `id`, calling `rest` after each chunk. The file gets its final name
+/// only once it is complete.
 ///
 /// # Errors
-/// The file system's, "no space left" above all; no file of that name is there then.
+/// Returns any file system error, most likely a full disk. No incomplete file is left under `name`.
 pub(crate) fn make(
     disk: &dyn Disk,
     name: &str,
@@ -153,24 +157,24 @@ pub(crate) fn make(
     let file = match filled {
         Ok(file) => file,
         Err(e) => {
-            let _ = disk.remove(&tmp); // gives the room back; a left-over is removed at the next opening
+            let _ = disk.remove(&tmp); // frees the space; the next open removes the file if this fails
             return Err(e);
         }
     };
     disk.rename(&tmp, name)?;
     disk.sync_names()?;
-    // By its own name now, see `RealFile::direct`.
+    // Reopen under the final name, because `RealFile::direct` opens the file by path.
     drop(file);
     Ok(Segment::new(id, name.to_owned(), disk.open(name)?, bytes))
 }
 
-/// Uses the file of a segment that holds nothing any more as segment `id`.
+/// Recycles the file of a retired segment as segment `id`.
 ///
 /// # Errors
-/// The file system's.
+/// Returns any file system error.
 pub(crate) fn reuse(old: &Segment, journal: u64, id: u32) -> io::Result<Segment> {
-    // The zero bytes say "no record yet". They come first: with a new header over them, the first record of the
-    // earlier use would look like a torn one.
+    // Write and sync the end marker first. Otherwise, under the new header, the first record from the file's
+    // previous use would look like a torn write.
     old.file.write_at(RECORDS_AT, &[0; HEAD_BYTES])?;
     old.file.sync()?;
     tracing::debug!(name = old.name, id, "segment is being used again");

@@ -1,7 +1,8 @@
-//! Building the index again: what the cold tier says, then what the journal says since.
+//! Rebuilds the index by loading the cold tier and replaying the journal on top of it.
 //!
-//! The cold tier knows each group as of some batch, and the journal usually begins before that one. Up to that batch the
-//! journal only tells where entries lie; after it, every rule of the log is checked as it is when a batch is submitted.
+//! The cold tier has each group's state as of some batch, and the journal usually starts before that batch.
+//! Up to it, replay takes only entry locations from the journal. After it, replay checks the same invariants
+//! as `submit`.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -18,7 +19,7 @@ use crate::marker::Marker;
 use crate::recovery::scan::{Replayed, ReplayedItem};
 use crate::state::{Note, Tomb};
 
-/// A group as of the cold tier, while the journal has not come so far.
+/// A group's state from the cold tier, used until replay passes `meta.as_of`.
 #[derive(Debug)]
 struct Base {
     meta: Meta,
@@ -38,7 +39,8 @@ impl Base {
         let meta = self.meta;
         let mut term = meta.snapshot.term;
         let last = self.entries.len();
-        // An entry that is missing now may be cut or compacted by what follows; until then it needs some term.
+        // Later batches may truncate or compact an entry that is missing now. Until then it needs a
+        // placeholder term.
         let entries = self.entries.into_iter().enumerate().map(|(at, (place, found))| {
             term = found.unwrap_or(if at + 1 == last { meta.last_term } else { term });
             (place, term)
@@ -59,7 +61,7 @@ struct DeadGroup {
     tomb: Tomb,
 }
 
-/// The state of an opening.
+/// The state of a replay in progress.
 #[derive(Debug, Default)]
 pub(crate) struct Replay {
     groups: GroupMap<Group>,
@@ -67,10 +69,10 @@ pub(crate) struct Replay {
     notes: BTreeMap<String, Note>,
     /// Every entry that the cold tier holds.
     cold_entries: Vec<(GroupId, LogIndex)>,
-    /// Entries of the cold tier that cannot be read, and why: an error only if they are needed.
+    /// Unreadable cold entries, with the reason. They are an error only if a log still needs them.
     unreadable: HashMap<(GroupId, LogIndex), &'static str>,
     garbage: Vec<ColdGarbage>,
-    /// The last checkpoint that the cold tier has.
+    /// The number of the last checkpoint in the cold tier.
     checkpoint: u64,
 }
 
@@ -85,7 +87,7 @@ pub(crate) struct Outcome {
     pub(crate) checkpoint: u64,
 }
 
-/// An entry of the cold tier whose pieces are being gathered.
+/// A cold entry that is being reassembled from its chunks.
 struct Pieces {
     group: GroupId,
     index: LogIndex,
@@ -94,8 +96,8 @@ struct Pieces {
 }
 
 impl Replay {
-    /// Reads the whole cold tier, checking every value, and their sum. The journal has at most `journal_entries_max`
-    /// entries.
+    /// Loads the entire cold tier, verifying each value and the contents digest. `journal_entries_max` is an
+    /// upper bound on the number of entries in the journal.
     pub(crate) fn load_cold(
         &mut self,
         cold: &dyn Cold,
@@ -128,7 +130,7 @@ impl Replay {
                 }
                 Key::Checkpoint => {
                     checkpoint = cold::decode_number(value)?;
-                    // The next one has the next number.
+                    // The next checkpoint increments this number, which must not overflow.
                     if checkpoint > codec::INDEX_MAX {
                         return Err(codec::DecodeError("the checkpoint's number is too large"));
                     }
@@ -140,7 +142,7 @@ impl Replay {
                     pieces = Some(Pieces { group, index, len, bytes: value[4..].to_vec() });
                 }
                 Key::Entry(group, index, _) => {
-                    // A longer entry at this index once had more pieces than the present one.
+                    // Ignore surplus chunks left by a longer entry that was previously stored at this index.
                     if let Some(p) = pieces.as_mut().filter(|p| (p.group, p.index) == (group, index))
                         && p.bytes.len() < p.len
                     {
@@ -203,7 +205,7 @@ impl Replay {
     ) -> Result<(), OpenError> {
         let entries_max = journal_entries_max + self.cold_entries.len() as u64;
         for (id, meta) in metas {
-            // The younger of the two knows whether the group lives; both are written when it does.
+            // The newer of metadata and tombstone decides whether the group exists. A re-created group has both.
             if tombstones.get(&id).is_some_and(|tombstone| tombstone.as_of > meta.as_of) {
                 continue;
             }
@@ -211,7 +213,7 @@ impl Replay {
                 let what = "the cold tier's metadata say that the log ends before it begins".to_owned();
                 return Err(OpenError::Group { group: id.0, what });
             };
-            // Before memory is taken for them: a number, even with a good checksum, may claim anything.
+            // Check the length before allocating: a valid checksum does not make it plausible.
             if len > entries_max {
                 let what = format!(
                     "the cold tier's metadata say that the log has {len} entries, and there is room for at most {entries_max} in the store"
@@ -233,11 +235,11 @@ impl Replay {
         Ok(())
     }
 
-    /// Carries out what the journal says.
+    /// Applies one item from the journal.
     pub(crate) fn apply(&mut self, found: Replayed<'_>) -> Result<(), OpenError> {
         let Replayed { batch, batch_at, file, item, .. } = found;
         match item {
-            // For those who check several stores; see `records`.
+            // Only the offline checker uses these; see `records`.
             ReplayedItem::Leads(..) => Ok(()),
             ReplayedItem::Note(key, value) => {
                 let note = self.notes.entry(key).or_insert(Note { value: Bytes::new(), dirty: CLEAN });
@@ -299,7 +301,7 @@ impl Replay {
         Ok(())
     }
 
-    /// Checks that every log is whole.
+    /// Checks that every log is complete and returns the recovered state.
     pub(crate) fn finish(self) -> Result<Outcome, OpenError> {
         let mut groups = GroupMap::with_capacity_and_hasher(self.groups.len(), Default::default());
         let (mut entries, mut bases) = (0, HashSet::new());

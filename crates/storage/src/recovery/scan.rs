@@ -1,4 +1,4 @@
-//! Reading the journal: which segments there are, and every record from the journal's begin to its end.
+//! Scans the journal: finds the segment files and reads all records in order.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,14 +14,14 @@ use crate::marker::Marker;
 use crate::recovery::TornTail;
 use crate::state::LiveSegment;
 
-/// How much of a file is looked at together where nothing is known of it; a multiple of eight.
+/// Window size for scanning a file with an unreadable header. Must be a multiple of eight.
 const NAMELESS_WINDOW_BYTES: usize = 1 << 20;
 
 /// The segment files of a store.
 #[derive(Debug)]
 pub(crate) struct Files {
     by_id: BTreeMap<u32, Arc<Segment>>,
-    /// Files whose header is unreadable: spares that were being made, or damage.
+    /// Files with an unreadable header: either partially prepared spares or corrupt segments.
     nameless: Vec<Arc<Segment>>,
     unfinished: Vec<String>,
     highest_number: u64,
@@ -32,7 +32,7 @@ impl Files {
         let mut files =
             Self { by_id: BTreeMap::new(), nameless: Vec::new(), unfinished: Vec::new(), highest_number: 0 };
         for name in disk.list().map_err(OpenError::io("list", disk.place()))? {
-            // Small files are replaced under a fixed name; only a segment's unfinished file would stay for ever.
+            // Temporary metadata files have fixed names and get overwritten. Only temporary segments need cleanup.
             if name.strip_suffix(".tmp").is_some_and(|of| segment::file_number(of).is_some()) {
                 files.unfinished.push(name);
                 continue;
@@ -93,7 +93,7 @@ impl Files {
         self.highest_number + 1
     }
 
-    /// There are no more entries than this in all segments together.
+    /// Returns an upper bound on the number of entries in all segments.
     pub(crate) fn entries_max(&self) -> u64 {
         self.by_id.values().map(|segment| segment.bytes / ENTRY_HEAD as u64).sum()
     }
@@ -103,11 +103,11 @@ impl Files {
     }
 }
 
-/// The content of the journal.
+/// The result of scanning the journal.
 #[derive(Debug)]
 pub(crate) struct Scanned {
     pub(crate) live: BTreeMap<u32, LiveSegment>,
-    /// The segment to go on in, and where.
+    /// The segment in which writing resumes, at `offset`.
     pub(crate) active: Arc<Segment>,
     pub(crate) offset: u64,
     pub(crate) next_batch: u64,
@@ -116,16 +116,16 @@ pub(crate) struct Scanned {
     pub(crate) retired: Vec<Arc<Segment>>,
 }
 
-/// One change of a group or a note, and where it was found.
+/// One journal item and its location.
 #[derive(Debug)]
 pub(crate) struct Replayed<'a> {
     pub(crate) batch: u64,
-    /// Where the batch begins in the record's body.
+    /// Offset of the batch in the record's body.
     pub(crate) batch_at: u32,
-    /// Where the record's body begins in the segment.
+    /// Offset of the record's body in the segment.
     pub(crate) body_at: u32,
     pub(crate) file: &'a str,
-    /// The record's body: places of entries count from its begin.
+    /// The record's body. Entry offsets are relative to its start.
     pub(crate) body: &'a [u8],
     pub(crate) item: ReplayedItem,
 }
@@ -138,13 +138,13 @@ pub(crate) enum ReplayedItem {
     Leads(GroupId, Term),
 }
 
-/// How a segment's records ended.
+/// The offset at which a segment's valid records end, and the reason if an invalid record follows.
 struct End {
     offset: usize,
     bad: Option<&'static str>,
 }
 
-/// Reads the journal and hands each change to `apply`.
+/// Reads the journal and passes each item to `apply`.
 pub(crate) fn run(
     files: &Files,
     marker: &Marker,
@@ -241,7 +241,7 @@ fn read_whole(segment: &Segment, bytes: &mut Vec<u8>) -> Result<(), OpenError> {
     segment.file.read_at(0, bytes).map_err(OpenError::io("read", &segment.name))
 }
 
-/// Looks at the place of a segment's first record, and reads as much as needed to judge it.
+/// Parses a segment's first record without reading the rest of the file.
 fn first_record(segment: &Segment) -> Result<Found, OpenError> {
     let mut head_bytes = [0; HEAD_BYTES];
     segment.file.read_at(RECORDS_AT, &mut head_bytes).map_err(OpenError::io("read", &segment.name))?;
@@ -326,7 +326,7 @@ fn replay_record(
 
 /// Files with an unreadable header are harmless only if they hold no record that is needed.
 fn check_nameless(files: &Files, marker: &Marker) -> Result<(), OpenError> {
-    // Such a file may have any length, so it is read in parts; a head may lie across two of them.
+    // Such a file can have any size, so read it in windows. They overlap, because a header may span a boundary.
     let mut window = vec![0; NAMELESS_WINDOW_BYTES];
     for segment in &files.nameless {
         let mut at = 0;
@@ -353,18 +353,19 @@ fn check_nameless(files: &Files, marker: &Marker) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Whatever looks like the head of a record.
+/// Returns everything in `bytes` that decodes as a record header, with its offset.
 fn heads(bytes: &[u8]) -> impl Iterator<Item = (usize, Head)> {
     (0..bytes.len()).step_by(8).filter_map(|at| Some((at, Head::decode(&bytes[at..])?)))
 }
 
-/// Segments that hold nothing needed.
+/// Segments without live data.
 struct Others {
     spares: Vec<Arc<Segment>>,
     retired: Vec<Arc<Segment>>,
 }
 
-/// Sorts the segments that hold nothing needed: spares follow the active one without a gap and have no record.
+/// Classifies the segments without live data. Spares must be empty and have consecutive ids after the active
+/// segment.
 fn others(files: &Files, marker: &Marker, active: &Segment, next_batch: u64) -> Result<Others, OpenError> {
     let mut spares: Vec<Arc<Segment>> = Vec::new();
     let mut retired = files.nameless.clone();
