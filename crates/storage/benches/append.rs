@@ -1,16 +1,18 @@
-//! Durable appends beside the limit of the disk (a zero-filled file, one write and one sync per batch, of as many bytes
-//! as the log writes) and beside sled alone (a key per entry, and a sync of its file), in turn and in the same run;
-//! medians over the turns.
+//! Benchmarks durable appends against two baselines: the raw disk ("limit": a zero-filled file with one write
+//! and one sync per batch, of the same size as the log's writes) and plain sled (one key per entry, plus a
+//! sync of its file). The three engines alternate within one run. Results are medians over the repetitions
+//! ("turns").
 //!
-//! In most cases one thread commits a round when the one before it is durable. In those "ahead" the next round is submitted
-//! while the disk is busy with this one, as hosts of many groups do; what is timed there is from one durable round to the
-//! next, the making of the entries included.
+//! In most cases, one thread commits each batch after the previous one is durable. The "ahead" cases are
+//! pipelined, as on a store with many groups: the next batch is submitted while the disk is still busy. They
+//! measure the time from one durable batch to the next, including the creation of the entries.
 //!
-//! Each of the three is a process of its own, so that none pays for another's background threads or for the state in
-//! which another leaves the allocator.
+//! Each engine runs in its own process, so that it is not affected by another engine's background threads or
+//! allocator state.
 //!
-//! `PONTOON_BENCH_DIR` says where (the temporary directory); a RAM disk proves nothing. An argument chooses cases by a
-//! part of their name: `cargo bench -p pontoon-storage -- idle`. `PONTOON_BENCH_TURNS` says how many turns (15).
+//! `PONTOON_BENCH_DIR` sets the directory (default: the temporary directory); results on a RAM disk are
+//! meaningless. `PONTOON_BENCH_TURNS` sets the number of repetitions (default: 15). An argument selects cases
+//! by substring: `cargo bench -p pontoon-storage -- idle`.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -25,18 +27,18 @@ use pontoon_raft_core::types::*;
 use pontoon_storage::{Batch, GroupWrite, LogStore, Options, StoreFailed};
 use tempfile::TempDir;
 
-/// The allocator that the server has, too.
+/// The same allocator as the server uses.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const PAYLOAD: usize = 256;
 const GROUPS: u64 = 100;
-/// Durable appends in each turn.
+/// Durable appends per repetition.
 const APPENDS: usize = 120;
-/// Rounds of each log before the first turn.
+/// Batches written to the log before the first repetition.
 const WARM_UP_ROUNDS: usize = 4000;
 
-/// How many groups, how many entries for each, and how many rounds are under way when one is waited for.
+/// The cases: number of groups, entries per group and batch, and batches in flight.
 const CASES: [(&str, Load); 6] = [
     ("1", Load { groups: 1, entries: 1, under_way: 1 }),
     ("8", Load { groups: 1, entries: 8, under_way: 1 }),
@@ -58,10 +60,10 @@ fn directory() -> TempDir {
     tempfile::tempdir_in(base).expect("a directory")
 }
 
-/// What is measured: something that makes a round of entries durable.
+/// An engine under test, which makes batches of entries durable.
 trait Engine {
     fn prepare(&mut self, groups: u64, entries: u64);
-    /// Begins a round. Returns when fewer than `under_way` are.
+    /// Submits the prepared batch. Returns once fewer than `under_way` batches are in flight.
     fn commit(&mut self, under_way: usize);
     /// Bytes written so far.
     fn written(&self) -> u64 {
@@ -73,7 +75,7 @@ trait Engine {
 struct Log {
     store: LogStore,
     next: Vec<u64>,
-    /// A group's log is compacted after so many entries.
+    /// Number of entries after which a group's log is compacted.
     live: u64,
     payload: bytes::Bytes,
     batch: Batch,
@@ -106,7 +108,7 @@ impl Log {
         log
     }
 
-    /// Goes once around the journal, so that from here on its segments are used again and not made.
+    /// Cycles through the journal once, so that the measurement recycles segments instead of creating them.
     fn warm_up(&mut self) {
         let options = Options::default();
         let bytes = options.segment_bytes * (options.live_segments_max as u64 + 3);
@@ -168,7 +170,7 @@ impl Engine for Log {
     }
 }
 
-/// The limit: a zero-filled file that is written over and synced.
+/// The raw disk baseline: a zero-filled file that is overwritten and synced.
 struct Limit {
     file: File,
     at: u64,
@@ -180,7 +182,7 @@ struct Limit {
 const LIMIT_BYTES: u64 = 64 << 20;
 
 impl Limit {
-    /// `bytes` a round.
+    /// Creates a baseline that writes `bytes` per batch.
     fn new(bytes: usize) -> Self {
         let dir = directory();
         let path = dir.path().join("f");
@@ -212,7 +214,8 @@ impl Engine for Limit {
     }
 }
 
-/// sled as a log: a key per entry; its flush, and then a sync of its file, since the flush is none.
+/// sled as a log, with one key per entry. Each flush is followed by a file sync, because sled's flush does
+/// not fsync.
 struct Sled {
     db: sled::Db,
     file: File,
@@ -250,11 +253,11 @@ impl Engine for Sled {
     }
 }
 
-/// The time that the threads of this process have had on a processor.
+/// Returns the total CPU time of this process's threads.
 fn cpu() -> Duration {
     let tasks = std::fs::read_dir("/proc/self/task").expect("Linux");
     let nanos = tasks.filter_map(|task| {
-        // A thread may end meanwhile.
+        // The thread may have exited in the meantime.
         let stat = std::fs::read_to_string(task.ok()?.path().join("schedstat")).ok()?;
         stat.split(' ').next()?.parse::<u64>().ok()
     });
@@ -272,14 +275,15 @@ fn percentile(times: &[Duration], percent: usize) -> f64 {
     times[(times.len() - 1) * percent / 100].as_secs_f64() * 1e6
 }
 
-/// One engine in a process of its own: makes a turn for each line that it reads, and says how long each append took,
-/// how long its threads had a processor, and how much it has written so far.
+/// The main loop of an engine's process. For each input line it runs one repetition and prints the CPU time,
+/// the bytes written, and the latency of each append.
 fn serve(which: &str, Load { groups, entries, under_way }: Load, round_bytes: usize) {
     let mut engine: Box<dyn Engine> = match which {
         "log" => {
             let mut log = Log::open(groups);
             log.warm_up();
-            // The recent batches stay in memory: until as many of this size were there as fit, each takes fresh memory.
+            // Fill the cache of recent batches with batches of this size. Until it is full, each batch uses
+            // fresh memory.
             for _ in 0..WARM_UP_ROUNDS {
                 log.prepare(groups, entries);
                 log.commit(1);
@@ -295,7 +299,7 @@ fn serve(which: &str, Load { groups, entries, under_way }: Load, round_bytes: us
         times.clear();
         let (cpu_before, written) = (cpu(), engine.written());
         if under_way > 1 {
-            // The first of a turn only fills the line.
+            // The first batch of a repetition only fills the pipeline.
             engine.prepare(groups, entries);
             engine.commit(under_way);
         }
@@ -315,7 +319,7 @@ fn serve(which: &str, Load { groups, entries, under_way }: Load, round_bytes: us
     }
 }
 
-/// An engine's process, and what it told.
+/// An engine's process and the results that it has reported.
 struct Measured {
     name: &'static str,
     child: Child,
@@ -351,7 +355,7 @@ impl Measured {
         self.turns.push(numbers.map(Duration::from_nanos).collect());
     }
 
-    /// Forgets what it told.
+    /// Discards the results so far.
     fn reset(&mut self) {
         (self.turns, self.cpu, self.written) = (Vec::new(), Duration::ZERO, 0);
     }
@@ -369,7 +373,7 @@ impl Drop for Measured {
     }
 }
 
-/// The three in turn, so that the noise of the machine meets all.
+/// Runs one case. The three engines alternate, so that machine noise affects them equally.
 fn appends(name: &str, load: Load) {
     let turns: usize = std::env::var("PONTOON_BENCH_TURNS").map_or(15, |n| n.parse().expect("a number"));
     let mut log = Measured::start("log", load, 0);
@@ -378,14 +382,14 @@ fn appends(name: &str, load: Load) {
     let round_bytes = log.written / rounds as u64;
     let [limit, sled] = ["limit", "sled"].map(|name| Measured::start(name, load, round_bytes));
     let mut measured = [log, limit, sled];
-    // The first turn of each warms it up.
+    // Each engine's first repetition is a warm-up.
     for m in &mut measured {
         m.turn();
         m.reset();
     }
     for turn in 0..turns {
         for n in 0..3 {
-            // Each comes first, second and third as often.
+            // Rotate the order, so that each engine runs first, second and third equally often.
             measured[(turn + n) % 3].turn();
         }
     }
@@ -412,7 +416,7 @@ fn appends(name: &str, load: Load) {
     eprintln!("{name:>14}   log: {written:.2} bytes written per payload byte, {round_bytes} bytes a round");
 }
 
-/// Fills a log with a million entries, opens it again, and drops the first half.
+/// Fills a log with a million entries, reopens it, and compacts the first half.
 fn reopen_and_compact() {
     const ENTRIES: u64 = 1_000_000;
     let mut log = Log::open(1);
@@ -458,7 +462,8 @@ fn reopen_and_compact() {
     );
 }
 
-/// 10,000 groups with three live entries each beside one busy group; the limit in turn, for the pauses of the disk.
+/// One busy group alongside 10,000 idle groups with three live entries each. Interleaved writes to the raw
+/// disk baseline show which stalls come from the disk itself.
 fn idle_groups() {
     const IDLE: u64 = 10_000;
     const BUSY: u64 = 1_000_000;
@@ -511,7 +516,7 @@ fn main() {
         let load = Load { groups: number(groups), entries: number(entries), under_way };
         return serve(which, load, number(round_bytes) as usize);
     }
-    // `cargo test --benches` only wants to know that it runs.
+    // `cargo test --benches` only checks that the benchmark starts.
     if std::env::args().any(|arg| arg == "--test") {
         return;
     }

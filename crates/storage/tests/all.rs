@@ -1,4 +1,5 @@
-//! The log store from outside. One program for all of them: each further one would be compiled and linked with everything again.
+//! Integration tests of the log store. They share one binary, because each extra binary adds compile and link
+//! time.
 
 mod check;
 mod checkpoint;

@@ -1,4 +1,5 @@
-//! Every guarantee, broken in the records of one store of a good cluster, with good checksums, and found by its name.
+//! Tests of the offline checker. Each violates one safety property in the records of a healthy cluster,
+//! keeping the checksums valid, and expects the checker to report that property.
 
 use crate::common;
 
@@ -15,14 +16,14 @@ use pontoon_storage::{GroupWrite, Header, LogStore, OpenError};
 
 const G: u64 = 1;
 const SEGMENT: &str = "journal-00000001.seg";
-/// Where records begin in a segment.
+/// Offset of the first record in a segment.
 const RECORDS_AT: usize = 4096;
-/// Where the flags of a batch's first group are in a record's body, and the fields behind them.
+/// Offset in a record's body of the flags of the batch's first group. The fields follow the flags.
 const FLAGS_AT: usize = 10;
 const HAS_HARD_STATE: u8 = 2;
 const HAS_TRUNCATE: u8 = 8;
 
-// The batches of the good history, by what they are for.
+// Batch numbers in `history`, named after their contents.
 const TERM_2: u64 = 6;
 const COMMIT_8: u64 = 9;
 const ENTRIES_9: u64 = 11;
@@ -42,8 +43,8 @@ fn configuration_entry(index: u64, term: u64, learner: u64) -> Entry {
     Entry { payload: Payload::Configuration(configuration), ..entry(G, index, term, 0) }
 }
 
-/// What one of three stores writes, one batch each: three terms with their leaders, commits, a new learner, a compaction.
-/// Store 3 has not received the last entry.
+/// The writes of one of three stores, one batch each: three terms with their leaders, commits, a new learner
+/// and a compaction. Store 3 has not received the last entry.
 fn history(store: u64) -> Vec<GroupWrite> {
     let leads = |term: u64, leader: u64| (store == leader).then_some(Term(term));
     let commit = |index: u64| Some(LogIndex(index));
@@ -74,7 +75,7 @@ fn header(store: u64) -> Header {
     Header { cluster: 7, store: StoreId(store), name, ..Header::default() }
 }
 
-/// The closed stores of a cluster in which nothing went wrong.
+/// Returns the disks of a healthy, stopped cluster.
 fn good_cluster() -> [MemoryDisk; 3] {
     [1, 2, 3].map(|number| {
         let disk = MemoryDisk::new();
@@ -96,7 +97,7 @@ fn judge(disks: &[MemoryDisk]) -> Findings {
     check(&disks.iter().map(read).collect::<Vec<_>>())
 }
 
-/// Changes the body of the record with a batch, and makes its checksums good again.
+/// Modifies the body of the record that starts with `batch`, and recomputes the record's checksums.
 fn rewrite(disk: &MemoryDisk, batch: u64, change: impl FnOnce(&mut Vec<u8>)) {
     let bytes = disk.read(SEGMENT).unwrap();
     let number = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap());
@@ -120,7 +121,7 @@ fn rewrite(disk: &MemoryDisk, batch: u64, change: impl FnOnce(&mut Vec<u8>)) {
     disk.put(SEGMENT, out);
 }
 
-/// Replaces bytes that occur once.
+/// Replaces `from`, which must occur exactly once, with `to`.
 fn replace(body: &mut Vec<u8>, from: &[u8], to: &[u8]) {
     let mut places = (0..body.len()).filter(|at| body[*at..].starts_with(from));
     let at = places.next().expect("the bytes occur");
@@ -128,7 +129,7 @@ fn replace(body: &mut Vec<u8>, from: &[u8], to: &[u8]) {
     body.splice(at..at + from.len(), to.iter().copied());
 }
 
-/// Says one more thing in front of the others.
+/// Sets `flag` for the batch's first group and inserts the field's `bytes` before the other fields.
 fn add_field(body: &mut Vec<u8>, flag: u8, bytes: &[u8]) {
     assert_eq!(body[FLAGS_AT] & flag, 0);
     body[FLAGS_AT] |= flag;
@@ -143,7 +144,7 @@ fn hard_state_bytes(term: u64, vote: u64) -> Vec<u8> {
     out
 }
 
-/// The entry as it is encoded, with its own checksum.
+/// Encodes `entry` with the given term and data, and a valid checksum.
 fn entry_bytes(entry: &Entry, term: u64, data: &[u8]) -> Vec<u8> {
     let mut rest = (data.len() as u32).to_le_bytes().to_vec();
     rest.extend(term.to_le_bytes());
@@ -158,7 +159,7 @@ fn entry_bytes(entry: &Entry, term: u64, data: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Gives the entry that the history has at `index` in `term` another term or other data.
+/// Changes the term or the data of the history's entry at `index` and `term`.
 fn change_entry(body: &mut Vec<u8>, index: u64, term: u64, new_term: u64, new_data: Option<&[u8]>) {
     let good = entry(G, index, term, 20);
     let Payload::Command(data) = &good.payload else { unreachable!("a command") };
@@ -173,7 +174,7 @@ fn leads_bytes(term: u64) -> Vec<u8> {
     out
 }
 
-/// Corrupts a good cluster; exactly this must be found.
+/// Corrupts a healthy cluster and asserts that the checker reports exactly the given violation.
 #[track_caller]
 fn finds(
     corrupt: impl FnOnce(&[MemoryDisk; 3]),
@@ -245,7 +246,7 @@ fn two_leaders_in_a_term() {
     finds(corrupt, Rule::ElectionSafety, (1, Some(2)), None, "both stores led term 2");
 }
 
-/// The records do not say who led, but its entries do: they begin at two places.
+/// No leadership record reveals the second leader, but the term's entries start at two different indexes.
 #[test]
 fn a_term_that_begins_twice() {
     let corrupt = |disks: &[MemoryDisk; 3]| {
@@ -253,7 +254,7 @@ fn a_term_that_begins_twice() {
         rewrite(&disks[2], ENTRIES_9, |body| change_entry(body, 9, 3, 4, None));
         rewrite(&disks[2], COMMIT_9, |body| replace(body, &9u64.to_le_bytes(), &8u64.to_le_bytes()));
     };
-    // Both stores that have it from its other leader say so.
+    // The violation is reported against both stores that have the term's entries from the other leader.
     let disks = good_cluster();
     corrupt(&disks);
     let found = judge(&disks).violations;
@@ -265,12 +266,12 @@ fn a_term_that_begins_twice() {
 
 #[test]
 fn two_votes_in_a_term() {
-    // Behind a vote for store 1 in term 1.
+    // A second vote, after the vote for store 1 in term 1.
     let corrupt = |disks: &[MemoryDisk; 3]| {
         rewrite(&disks[2], 4, |body| add_field(body, HAS_HARD_STATE, &hard_state_bytes(1, 2)));
     };
     finds(corrupt, Rule::OneVotePerTerm, (2, None), None, "in term 1");
-    // The vote is taken back.
+    // The vote is retracted.
     let corrupt = |disks: &[MemoryDisk; 3]| {
         let mut nobody = 1u64.to_le_bytes().to_vec();
         nobody.extend([0; 17]);
@@ -294,12 +295,12 @@ fn a_term_that_goes_down() {
 
 #[test]
 fn logs_that_do_not_match() {
-    // The same index and term, and another entry.
+    // A different entry with the same index and term.
     let corrupt = |disks: &[MemoryDisk; 3]| {
         rewrite(&disks[2], 4, |body| change_entry(body, 4, 1, 1, Some(&[7; 20])));
     };
     finds(corrupt, Rule::LogMatching, (2, Some(0)), Some(4), "two different entries");
-    // The same entry, and another one before it.
+    // The logs share an entry but differ before it.
     let corrupt = |disks: &[MemoryDisk; 3]| {
         rewrite(&disks[1], ENTRIES_9, |body| change_entry(body, 9, 3, 2, None));
         rewrite(&disks[1], COMMIT_9, |body| replace(body, &9u64.to_le_bytes(), &8u64.to_le_bytes()));
@@ -332,7 +333,7 @@ fn two_entries_that_are_committed_at_one_index() {
     let corrupt = |disks: &[MemoryDisk; 3]| {
         rewrite(&disks[2], ENTRIES_9, |body| change_entry(body, 9, 3, 2, None));
     };
-    // Both stores that have the other one say so.
+    // The violation is reported against both stores that committed the other entry.
     let disks = good_cluster();
     corrupt(&disks);
     let found = judge(&disks).violations;
@@ -343,7 +344,7 @@ fn two_entries_that_are_committed_at_one_index() {
 
 #[test]
 fn a_leader_that_lacks_what_was_committed() {
-    // It says that it led term 3 before it had the entry that was committed in term 2.
+    // Store 3 claims to lead term 3 before it has an entry that was committed in term 2.
     let corrupt = |disks: &[MemoryDisk; 3]| {
         rewrite(&disks[2], TERM_2, |body| body.extend(leads_bytes(3)));
     };
@@ -352,7 +353,7 @@ fn a_leader_that_lacks_what_was_committed() {
 
 #[test]
 fn configurations_that_do_not_follow() {
-    // The snapshot has another voter than the log.
+    // The snapshot's voters differ from the log's.
     let corrupt = |disks: &[MemoryDisk; 3]| {
         rewrite(&disks[2], COMPACT, |body| {
             let mut from = 3u64.to_le_bytes().to_vec();
@@ -365,10 +366,11 @@ fn configurations_that_do_not_follow() {
     finds(corrupt, Rule::ConfigurationChain, (2, None), Some(2), "another configuration");
 }
 
-/// Two voters change at once: an entry that all stores have, so all of them tell.
+/// Two voters change at once. All stores have the entry, so each gets a violation.
 #[test]
 fn a_configuration_that_jumps() {
-    // Disks of their own: a file of another life, such as a spare segment, would not fit these histories.
+    // Use fresh disks: a leftover file from another store, such as a spare segment, would not match these
+    // histories.
     let disks = [1, 2, 3].map(|store| {
         let jump = Configuration::of_voters([replica(1), replica(5), replica(6)]);
         let jump = Entry { payload: Payload::Configuration(jump), ..entry(G, 8, 2, 0) };
@@ -393,7 +395,7 @@ fn a_configuration_that_jumps() {
     }
 }
 
-/// The journal begins late, and most of what is known comes from the cold tier.
+/// The start of the journal has been checkpointed, so most of the history comes from the cold tier.
 #[test]
 fn what_is_in_the_cold_tier_is_judged_too() {
     let write_all = |vote_of_4: u64, change: u64| {
@@ -461,7 +463,7 @@ fn a_directory_is_read_without_a_change_and_not_while_it_is_in_use() {
     assert_eq!(store.group(GroupId(G)), Some(state));
 }
 
-/// Whatever is in the files of a directory, reading it ends, and changes nothing.
+/// Whatever the files contain, reading the directory terminates and modifies nothing.
 #[test]
 fn garbage_in_any_file_is_refused_or_read() {
     let dir = tempfile::tempdir().unwrap();
@@ -491,7 +493,7 @@ fn garbage_in_any_file_is_refused_or_read() {
     assert_eq!(check(&[StoreRecords::read(dir.path(), &[]).unwrap()]).violations, []);
 }
 
-/// Every file below a directory, and what is in it.
+/// Returns the path and contents of every file under `dir`.
 fn contents(dir: &std::path::Path) -> Vec<(String, Vec<u8>)> {
     let mut found = Vec::new();
     for file in std::fs::read_dir(dir).unwrap() {
@@ -508,7 +510,7 @@ fn contents(dir: &std::path::Path) -> Vec<(String, Vec<u8>)> {
     found
 }
 
-/// What opening a damaged store says is what reading it says.
+/// Reading a corrupt store gives the same error as opening it.
 #[test]
 fn damage_is_told_as_opening_tells_it() {
     let [good, ..] = good_cluster();
@@ -528,7 +530,7 @@ fn damage_is_told_as_opening_tells_it() {
     let read = StoreRecords::read_on(Arc::new(disk.clone()), &[]).unwrap_err();
     assert!(matches!(&read, OpenError::MissingFile { file, .. } if file == "MARKER"), "{read}");
 
-    // Whole files, and a log that does not add up: a gap has no rule of Raft's, so it is told as it is.
+    // Intact files with an inconsistent log. No Raft property covers a gap, so recovery's error is reported.
     let disk = good.copy();
     rewrite(&disk, 4, |body| change_first(body, 4, 5));
     let records = self::read(&disk);
@@ -537,7 +539,7 @@ fn damage_is_told_as_opening_tells_it() {
     assert!(told.contains("gap") || told.contains("checksum"), "{told}");
 }
 
-/// Another index for the first of the entries.
+/// Changes the index of the record's first entry.
 fn change_first(body: &mut Vec<u8>, from: u64, to: u64) {
     let mut before = from.to_le_bytes().to_vec();
     before.extend(2u32.to_le_bytes());

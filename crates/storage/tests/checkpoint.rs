@@ -1,4 +1,4 @@
-//! From journal to cold tier, and space given back.
+//! Tests of checkpoints: moving data from the journal to the cold tier, and reclaiming space.
 
 use crate::common;
 
@@ -48,13 +48,13 @@ fn idle_groups_do_not_hold_segments() {
     assert_eq!(report.groups, 61);
     for g in 100..160 {
         assert_eq!(all_entries(&store, g).len(), 3);
-        // An idle group wakes up: its log goes on in the journal.
+        // An idle group becomes active again, and its log continues in the journal.
         put(&store, vec![append(g, 4, 1, 2, 50)]).unwrap();
         assert_eq!(all_entries(&store, g).len(), 4);
     }
 }
 
-/// After so many keys sled is opened a second time, to give back what the reading took.
+/// With this many keys, recovery reopens sled to release the memory used by the scan.
 #[test]
 fn thousands_of_idle_groups_come_back_from_the_cold_tier_and_take_little_memory() {
     const GROUPS: u64 = 6000;
@@ -91,14 +91,14 @@ fn thousands_of_idle_groups_come_back_from_the_cold_tier_and_take_little_memory(
     }
 }
 
-/// How many entries each round of the next test appends.
+/// Entries appended per iteration of `ten_times_append_and_compact_stays_bounded_on_disk`.
 fn entries_per_round() -> u64 {
     std::env::var("PONTOON_SPACE_ENTRIES").map_or(20_000, |n| n.parse().unwrap())
 }
 
-/// A long log lies in the cold tier, and is compacted; wherever the checkpoints are by then, the store opens again. (Its
-/// entries were removed while the cold tier still counted them, and the next opening took that for a claim that cannot be:
-/// found by the ten rounds below at their full size.)
+/// After a long log in the cold tier is compacted, the store must reopen however far the checkpoints have
+/// got. If the entries were deleted while the cold metadata still covered them, recovery would reject the
+/// log's length as impossible.
 #[test]
 fn a_long_log_that_was_compacted_opens_again_at_any_time() {
     let dir = tempfile::tempdir().unwrap();
@@ -131,14 +131,14 @@ fn a_long_log_that_was_compacted_opens_again_at_any_time() {
         store = LogStore::open(dir.path(), options.clone()).expect("it was closed in order").0;
         let kept = all_entries(&store, 1).len() as u64;
         assert_eq!(kept, 10 + 200 * rounds_after, "after {rounds_after} rounds");
-        // The next turn begins without a backlog.
+        // Start the next iteration without a backlog.
         let last = fill(&store, 0);
         compact_to(&store, 1, last);
     }
     assert!(entries > 10_000, "most of it went through sled: {entries}");
 }
 
-/// Small segments, of which so many may be kept for a follower that is away.
+/// Options with small segments, of which up to `kept_segments_max` may be retained for an unavailable follower.
 fn keeping(kept_segments_max: usize) -> Options {
     let mut options = Options::default();
     options.segment_bytes = 64 << 10;
@@ -149,15 +149,15 @@ fn keeping(kept_segments_max: usize) -> Options {
     options
 }
 
-/// A leader keeps its log for a follower that is away, and goes on writing: that stays in the journal, up to a bound, and is given
-/// free when the log is cut. What idle groups need does not hold a segment.
+/// A leader retains its log for an unavailable follower and keeps writing. The backlog stays in the journal,
+/// up to a limit, and is freed when the log is compacted. Entries of idle groups do not pin a segment.
 #[test]
 fn a_backlog_is_kept_in_the_journal_and_idle_groups_are_moved() {
     let dir = tempfile::tempdir().unwrap();
     let options = keeping(20);
     let (store, _) = LogStore::open(dir.path(), options.clone()).unwrap();
     let settles = |store: &LogStore, most| until_stats(store, |stats| stats.live_segments <= most);
-    // Most of a segment: what idle groups need.
+    // Fill most of a segment with entries of idle groups.
     put(&store, (1..=15).map(create).collect()).unwrap();
     (2..=15).for_each(|group| put(&store, vec![append(group, 1, 3, 1, 1000)]).unwrap());
     let mut last = 0;
@@ -175,12 +175,12 @@ fn a_backlog_is_kept_in_the_journal_and_idle_groups_are_moved() {
     assert!(stats.live_segments >= 9, "it is kept: {stats:?}");
     assert!((42..100).contains(&stats.checkpoint_entries), "the idle groups' entries are moved: {stats:?}");
     assert_eq!(store.expiring(1).iter().map(|(group, _)| group.0).collect::<Vec<_>>(), [1]);
-    // The bound.
+    // Exceed the retention limit.
     let last = write(&store, 160);
     settles(&store, 22);
     assert!(store.stats().checkpoint_entries > 300, "{:?}", store.stats());
     assert_eq!(all_entries(&store, 1).len() as u64, last);
-    // The follower is back.
+    // The follower has caught up.
     compact_to(&store, 1, last);
     write(&store, 16);
     settles(&store, 4);
@@ -189,15 +189,16 @@ fn a_backlog_is_kept_in_the_journal_and_idle_groups_are_moved() {
     assert_eq!((all_entries(&store, 1).len(), all_entries(&store, 9).len()), (128, 3), "{report:?}");
 }
 
-/// A follower catches up, group by group. The last quarter of each segment went through sled, moments before it was not needed
-/// any more: for a backlog of a gibibyte that took as much of the disk as everything else.
+/// A follower catches up group by group. Checkpoints must not copy the last quarter of each segment to sled
+/// just before it is compacted: for a 1 GiB backlog, that uses as much of the disk as all other work
+/// together.
 #[test]
 fn what_a_follower_is_about_to_get_is_not_moved() {
     const GROUPS: u64 = 16;
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = LogStore::open(dir.path(), keeping(60)).unwrap();
     put(&store, (1..=GROUPS + 1).map(create).collect()).unwrap();
-    // Twenty segments, of which each holds something of every group.
+    // Twenty segments, each with entries of every group.
     for n in 0..80 {
         put(&store, (1..=GROUPS).map(|group| append(group, n + 1, 1, 1, 1000)).collect()).unwrap();
     }
@@ -220,8 +221,8 @@ fn what_a_follower_is_about_to_get_is_not_moved() {
     assert!(store.stats().checkpoint_entries < 40, "{:?}", store.stats());
 }
 
-/// Nothing is ever compacted, and more is written than checkpoints are to move: rounds are held back, and the journal keeps to
-/// its bound. (It grew as long as the load lasted.)
+/// Nothing is compacted, and the write rate exceeds the checkpoint rate limit. Backpressure must keep the
+/// journal bounded for as long as the load lasts.
 #[test]
 fn who_writes_more_than_checkpoints_move_is_held_back_and_the_journal_stays_bounded() {
     let dir = tempfile::tempdir().unwrap();
@@ -234,7 +235,7 @@ fn who_writes_more_than_checkpoints_move_is_held_back_and_the_journal_stays_boun
     let (store, _) = LogStore::open(dir.path(), options).unwrap();
     put(&store, vec![create(1)]).unwrap();
     let (mut most, mut beyond) = (0, 0);
-    // 24 MiB, which are 96 segments.
+    // 24 MiB, or 96 segments.
     for n in 0..384 {
         put(&store, vec![append(1, n * 64 + 1, 64, 1, 1024)]).unwrap();
         let live = store.stats().live_segments;
@@ -245,17 +246,17 @@ fn who_writes_more_than_checkpoints_move_is_held_back_and_the_journal_stays_boun
         most >= bound,
         "it was not written to fast enough to show anything: at most {most} live segments"
     );
-    // A checkpoint may be held up by the disk: then rounds are held back further, not at once.
+    // Allow some overshoot: a slow disk can delay a checkpoint, and backpressure rises only gradually.
     assert!(most <= 3 * bound, "at most {most} live segments, {beyond} times beyond {bound}");
     assert_eq!(all_entries(&store, 1).len(), 64 * 384);
 }
 
-/// `PONTOON_SPACE_ENTRIES=100000 cargo test --release` makes it a million in all.
+/// `PONTOON_SPACE_ENTRIES=100000 cargo test --release` runs this with a million entries in total.
 #[test]
 fn ten_times_append_and_compact_stays_bounded_on_disk() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = Options::default();
-    // A small journal, so that nearly all goes through sled before it is compacted.
+    // A small journal, so that nearly all entries pass through sled before they are compacted.
     options.segment_bytes = 256 << 10;
     options.live_segments_max = 2;
     options.kept_segments_max = 0;
@@ -265,7 +266,7 @@ fn ten_times_append_and_compact_stays_bounded_on_disk() {
     put(&store, vec![create(1), create(2), append(2, 1, 3, 1, 100)]).unwrap();
     let mut sizes = Vec::new();
     let (mut first, per_round) = (1, entries_per_round());
-    // However slow the disk is: what is compacted too early does not go through sled.
+    // Wait for checkpoints, however slow the disk is: entries that are compacted too early never reach sled.
     let wait_for_checkpoints = || {
         let began = std::time::Instant::now();
         while store.stats().live_segments > 4 {
@@ -279,12 +280,12 @@ fn ten_times_append_and_compact_stays_bounded_on_disk() {
             first += 200;
             wait_for_checkpoints();
         }
-        // A few stay, as for a follower that lags.
+        // Keep a few entries, as for a lagging follower.
         compact_to(&store, 1, first - 1 - 10);
         sizes.push(disk_bytes(dir.path()) >> 20);
     }
-    // Garbage is removed, and sled rewritten, by the checkpoints that follow. What is left fits the bound of
-    // amplification, with the slack.
+    // Later checkpoints delete the garbage and rewrite sled. The file then fits the space amplification limit
+    // plus the slack.
     let given_back = |stats: &pontoon_storage::Stats| {
         stats.cold_rewrites > 0
             && stats.cold_live_bytes <= 4 << 20
@@ -304,9 +305,9 @@ fn ten_times_append_and_compact_stays_bounded_on_disk() {
         "MiB on disk after each round of {per_round}: {sizes:?}; {} rewrites, {} entries went through sled",
         stats.cold_rewrites, stats.checkpoint_entries
     );
-    // Most of it went that way, and it is gone.
+    // Most entries passed through sled, and have been deleted from it.
     assert!(stats.checkpoint_entries > 5 * per_round, "{stats:?}");
-    // Not more in the end than in the middle, plus two segments of sled.
+    // Disk usage at the end is about that at the midpoint, plus at most two sled segments.
     assert!(sizes[9] <= sizes[4] * 3 / 2 + 16 && sizes[10] <= sizes[4] + 16, "{sizes:?}");
     assert_eq!(all_entries(&store, 1).len(), 10);
     assert_eq!(all_entries(&store, 2).len(), 3);
@@ -314,7 +315,7 @@ fn ten_times_append_and_compact_stays_bounded_on_disk() {
     let (store, report) = LogStore::open(dir.path(), Options::default()).unwrap();
     assert_eq!((report.groups, report.entries), (2, 13));
     assert_eq!(all_entries(&store, 1).len(), 10);
-    // One generation of sled is there, and it is not the first.
+    // Exactly one generation of sled remains, and it is not the first.
     let generations =
         std::fs::read_dir(dir.path()).unwrap().map(|f| f.unwrap().file_name().into_string().unwrap());
     let generations: Vec<_> = generations.filter(|name| name.starts_with("cold")).collect();
@@ -333,7 +334,7 @@ fn a_rewrite_keeps_everything_and_readers_do_not_notice() {
         let writer = scope.spawn(|| {
             let began = std::time::Instant::now();
             let mut n = 0;
-            // How often it is rewritten meanwhile is up to the checkpoint thread; a few times it must be.
+            // The checkpoint thread decides when to rewrite, so keep writing until it has done so several times.
             while n < 300 || store.stats().cold_rewrites <= 3 {
                 assert!(began.elapsed() < std::time::Duration::from_secs(60), "{:?}", store.stats());
                 put(&store, vec![append(1, n * 8 + 1, 8, 1, 500)]).unwrap();
@@ -369,7 +370,7 @@ fn the_index_is_small_for_busy_and_for_idle_groups() {
         let bytes = (store.index_bytes() - empty) as f64 / live as f64;
         assert!(bytes <= 24.0, "{bytes} bytes for each of {live} entries");
     };
-    // At every size on the way, since a table that doubles is at its worst just behind a power of two.
+    // Check at every size, because a table that doubles wastes the most just past a power of two.
     for n in 0..700 {
         put(&store, vec![append(1, n * 100 + 1, 100, 1, 0)]).unwrap();
         if n >= 2 {
@@ -386,7 +387,7 @@ fn the_index_is_small_for_busy_and_for_idle_groups() {
     let (store, _) = open_memory(&disk, options.clone()).unwrap();
     const IDLE: u64 = 5_000;
     for g in 0..IDLE {
-        // Also those that were busy once.
+        // Include groups that were busy before they became idle.
         let count = if g % 10 == 0 { 60 } else { 3 };
         let keep = GroupWrite { compact: (count > 3).then(|| meta(count - 3, 1)), ..write(g + 10) };
         put(&store, vec![create(g + 10), append(g + 10, 1, count, 1, 20), keep]).unwrap();
@@ -418,7 +419,7 @@ fn a_backlog_that_is_never_compacted_moves_to_the_cold_tier_and_is_read_from_the
     let expected: Vec<_> = (1..=300).map(|i| entry(1, i, 1, 700)).collect();
     assert_eq!(all_entries(&store, 1), expected);
     until_stats(&store, |stats| stats.checkpoint_entries > 100);
-    // Cut deep into the cold part, and grow again with other entries.
+    // Truncate deep into the cold entries, then append different ones.
     let cut = GroupWrite { truncate_from: Some(LogIndex(50)), ..append(1, 50, 5, 2, 700) };
     put(&store, vec![cut]).unwrap();
     for n in 55..300 {

@@ -1,4 +1,4 @@
-//! The store's promises, on a real directory with sled and on the disk in memory.
+//! Tests of the store's API contract, on a real directory with sled and on the in-memory disk.
 
 use crate::common;
 
@@ -10,7 +10,7 @@ use pontoon_raft_core::types::*;
 use pontoon_storage::disk::memory::MemoryDisk;
 use pontoon_storage::*;
 
-/// Runs a test on both kinds of store; the function given opens the store again and again.
+/// Runs `test` on both kinds of disk. Each call of the function passed to `test` opens the same store again.
 fn on_both(test: impl Fn(&mut dyn FnMut() -> (LogStore, RecoveryReport))) {
     let disk = MemoryDisk::new();
     test(&mut || open_memory(&disk, small()).unwrap());
@@ -77,7 +77,7 @@ fn threads_that_commit_at_once_share_rounds_and_each_waits_for_its_own() {
                     let mut before = BatchSeq(0);
                     for i in 1..=EACH {
                         let batch = of(vec![append(group, i, 1, 1, 20)]);
-                        // One thread only hands its batches over, so that the writer thread has a part in it.
+                        // One thread uses `submit`, so that the writer thread takes part too.
                         let number = if group == 1 {
                             store.submit(batch, Box::new(|outcome| outcome.unwrap()))
                         } else {
@@ -91,7 +91,7 @@ fn threads_that_commit_at_once_share_rounds_and_each_waits_for_its_own() {
                 });
             }
         });
-        // Closing answers what was only handed over.
+        // Closing completes the batches that are still queued.
         let other = store.clone();
         store.close();
         let stats = other.stats();

@@ -1,5 +1,5 @@
-//! A real process that writes is killed with kill -9, at random moments and in the midst of checkpoints, changes of the
-//! segment and rewrites of sled; what it acknowledged is there afterwards, and nothing by half.
+//! Kills a real writer process with SIGKILL, at random times and during checkpoints, segment rollovers and
+//! sled rewrites. Afterwards every acknowledged batch must be present, and no batch may be partially applied.
 //!
 //! `PONTOON_CRASH_ROUNDS` sets the number of kills.
 
@@ -22,9 +22,9 @@ const GROUPS: u64 = 6;
 const SEED: u64 = 77;
 const CHILD: &str = "PONTOON_CRASH_CHILD";
 const MOMENT: &str = "PONTOON_CRASH_MOMENT";
-/// Batches that are submitted and not acknowledged yet, so that rounds hold several.
+/// Number of unacknowledged batches to keep in flight, so that group commits hold several.
 const IN_FLIGHT: u64 = 8;
-/// What the store says of itself when it comes to the places where a kill is worth most.
+/// Log messages that the store emits at the most interesting crash points.
 const MOMENTS: [&str; 9] = [
     "checkpoint begins",
     "checkpoint copied",
@@ -37,20 +37,20 @@ const MOMENTS: [&str; 9] = [
     "rewrite marked",
 ];
 
-/// Batch `n` follows from the model and the number alone, so parent and child agree on it.
+/// Generates batch `n` from only the model and `n`, so that parent and child agree on it.
 fn batch(model: &mut Model, n: u64) -> Vec<pontoon_storage::GroupWrite> {
     model.random_batch(&mut Random(SEED.wrapping_add(n)), GROUPS)
 }
 
-/// Every other round sled is written anew after each checkpoint.
+/// In every other test round, sled is rewritten after each checkpoint.
 fn options(round: u64) -> Options {
     let mut options = if round.is_multiple_of(2) { small() } else { small_sled() };
-    // Now and then segments are kept for what is needed of them.
+    // Some rounds also retain segments with much live data.
     options.kept_segments_max = if round.is_multiple_of(3) { 8 } else { 0 };
     options
 }
 
-/// Kills its own process when the store has said `moment` so many times.
+/// A tracing subscriber that kills its own process once the store has logged `moment` `left` times.
 struct KillAt {
     moment: String,
     left: AtomicU64,
@@ -93,7 +93,7 @@ impl tracing::Subscriber for KillAt {
         if self.micros == 0 {
             kill_self();
         }
-        // The thread goes on with what comes next, and the kill finds it there.
+        // Delay the kill, so that it hits the logging thread during its next steps.
         let wait = Duration::from_micros(self.micros);
         thread::spawn(move || {
             thread::sleep(wait);
@@ -102,7 +102,7 @@ impl tracing::Subscriber for KillAt {
     }
 }
 
-/// The writer: not a test by itself, but run by the test below in a process of its own.
+/// The writer process. Not a real test: the test below runs it as a child process.
 #[test]
 fn child() {
     let Ok(dir) = std::env::var(CHILD) else { return };
@@ -124,7 +124,7 @@ fn child() {
     for n in report.last_batch + 1.. {
         let sender = sender.clone();
         let batch = of(batch(&mut model, n));
-        // Now and then this thread writes itself, if the writer has nothing to do just then.
+        // Use `commit` sometimes, which writes on this thread if the writer thread is idle.
         if n % 5 == 0 {
             store.commit(batch).unwrap();
             let _ = acknowledge(n);
@@ -143,7 +143,7 @@ fn child() {
     }
 }
 
-/// Waits until the child has killed itself, or kills it.
+/// Waits up to `within` for the child to kill itself, and kills it otherwise.
 fn end(child: &mut Child, within: Duration) {
     let began = Instant::now();
     while began.elapsed() < within {
@@ -165,7 +165,7 @@ fn killed_at_random_moments_and_on_purpose() {
     let mut last = 0;
     let (mut reached, mut torn) = (BTreeMap::new(), 0);
     for round in 0..rounds {
-        // Two of three kills are at a named place.
+        // Two out of three kills happen at one of the `MOMENTS`.
         let moment = (round % 3 > 0).then(|| MOMENTS[(round - round / 3 - 1) as usize % MOMENTS.len()]);
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["crash::child", "--exact", "--nocapture"]).env(CHILD, dir.path());
@@ -219,7 +219,8 @@ fn killed_at_random_moments_and_on_purpose() {
     eprintln!("{rounds} kills, {last} batches, {torn} torn tails; on purpose: {reached:?}");
     assert!(last > 100, "only {last} batches in {rounds} rounds");
     if rounds >= 24 {
-        // The rewrites come only with a sled that is large enough, in half of the rounds.
+        // The two rewrite crash points may be missed: sled is large enough for a rewrite in only half of the
+        // rounds.
         assert!(reached.len() >= MOMENTS.len() - 2, "{reached:?}");
     }
 }

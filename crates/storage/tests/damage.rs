@@ -1,4 +1,4 @@
-//! Torn records are cut and told; damage is refused; neither ever gives a wrong answer.
+//! Torn records are truncated and reported, corruption is rejected, and neither ever yields wrong data.
 
 use crate::common;
 
@@ -14,7 +14,8 @@ fn one_segment() -> Options {
     options
 }
 
-/// The first workload of `batches` that fits one segment.
+/// Calls `killed_after` with successive seeds. For up to 100 batches, it picks a workload that fits in one
+/// segment.
 fn killed(batches: u64, options: &Options) -> (MemoryDisk, MemoryDisk, Vec<Model>) {
     (11..)
         .map(|seed| killed_after(batches, options, seed))
@@ -22,7 +23,7 @@ fn killed(batches: u64, options: &Options) -> (MemoryDisk, MemoryDisk, Vec<Model
         .unwrap()
 }
 
-/// A store that was killed: its disk before the last batch and after it, and the models after each.
+/// Simulates a killed store. Returns its disk before and after the last batch, and the model after each batch.
 fn killed_after(batches: u64, options: &Options, seed: u64) -> (MemoryDisk, MemoryDisk, Vec<Model>) {
     let disk = MemoryDisk::new();
     let (store, _) = open_memory(&disk, options.clone()).unwrap();
@@ -36,7 +37,7 @@ fn killed_after(batches: u64, options: &Options, seed: u64) -> (MemoryDisk, Memo
         models.push(model.clone());
         put(&store, batch).unwrap();
     }
-    // Until the next segment lies ready, nothing tells of the newest one but itself.
+    // Wait for a spare: until it exists, no other file shows that the newest segment should exist.
     while store.stats().spare_segments == 0 {
         std::thread::sleep(std::time::Duration::from_millis(1));
     }
@@ -50,7 +51,7 @@ fn a_last_record_torn_at_any_byte_is_cut_and_told() {
     let start = (0..new.len()).find(|i| old[*i] != new[*i]).unwrap() & !7;
     let end = (0..new.len()).rfind(|i| old[*i] != new[*i]).unwrap() + 1;
     for cut in start..=end {
-        // Also the other way round: the first part lost, the rest there.
+        // Also test the reverse: the start of the record is lost and the rest survives.
         for front_lost in [false, true] {
             let disk = after.copy();
             disk.damage(SEGMENT, |bytes| {
@@ -96,7 +97,8 @@ fn a_torn_record_after_an_orderly_end_is_damage() {
     assert!(text.contains("wipe this data directory and rejoin as a learner"), "{text}");
 }
 
-/// Opens a damaged store: refused, or right.
+/// Opens a corrupted store, which must either be rejected or have the correct contents. Returns whether it
+/// was rejected.
 fn refused_or_right(disk: &MemoryDisk, options: &Options, models: &[Model], what: &str) -> bool {
     let Ok((store, report)) = open_memory(disk, options.clone()) else { return true };
     let last = models.len() as u64 - 1;
@@ -148,7 +150,7 @@ fn a_missing_file_is_named() {
         pontoon_storage::disk::Disk::remove(&disk, &name).unwrap();
         match open_memory(&disk, small()) {
             Ok((store, report)) => {
-                // A spare.
+                // The removed file was a spare segment.
                 assert_eq!(report.last_batch as usize, models.len() - 1, "{name}");
                 models.last().unwrap().check(&store);
             }
@@ -175,7 +177,7 @@ fn files_of_another_store_and_newer_formats_are_refused() {
     for file in ["MARKER", SEGMENT] {
         let disk = disk.copy();
         disk.damage(file, |bytes| {
-            // The format follows the checksum and the magic.
+            // The format version follows the checksum and the magic.
             bytes[12] = 99;
             let end = if file == SEGMENT { 40 } else { bytes.len() };
             let crc = crc32c::crc32c(&bytes[4..end]);
@@ -186,12 +188,12 @@ fn files_of_another_store_and_newer_formats_are_refused() {
     }
 }
 
-/// How many places of each kind of file; `just damage-storage` takes 1,000 of each.
+/// Number of bit flips per kind of file. `just damage-storage` uses 1,000.
 fn flips(usual: u64) -> u64 {
     std::env::var("PONTOON_FLIPS").map_or(usual, |n| n.parse().unwrap())
 }
 
-/// What came of an opening, in a word. What is refused must say what to do.
+/// Returns a label for the result of opening a store. Asserts that every error message includes the remedy.
 fn outcome<T>(opened: &Result<T, OpenError>) -> &'static str {
     let Err(error) = opened else { return "right" };
     let text = error.to_string();
@@ -218,7 +220,7 @@ fn a_flipped_bit_in_any_kind_of_file_is_never_believed() {
     let header = pontoon_storage::Header { cluster: 1, ..Default::default() };
     store.initialize(header).unwrap();
     drop(store);
-    // As it is after a kill, so that a torn tail is one of the outcomes.
+    // Clear the clean-shutdown flag, as after a kill, so that a torn tail is a possible outcome.
     disk.damage("MARKER", |bytes| {
         bytes[56] = 0;
         let crc = crc32c::crc32c(&bytes[4..]);
@@ -232,7 +234,7 @@ fn a_flipped_bit_in_any_kind_of_file_is_never_believed() {
         for n in 0..flips(250) {
             let name = files[random.between(0, files.len() as u64 - 1) as usize];
             let used = disk.read(name).unwrap().iter().rposition(|b| *b != 0).unwrap_or(0) as u64;
-            // The small files are gone through from end to end; the others as far as they are used, and a bit further.
+            // Sweep small files sequentially. In the others, flip a random bit in or just past the used part.
             let bit = if used < 200 { n % ((used + 1) * 8) } else { random.between(0, used * 8 + 4000) };
             let disk = disk.copy();
             disk.damage(name, |bytes| {
@@ -254,8 +256,8 @@ fn a_flipped_bit_in_any_kind_of_file_is_never_believed() {
     }
 }
 
-/// sled panics on damage, takes a damaged database for a new one, and loses its last writes without a word when the
-/// damage is near its end.
+/// On corruption, sled may panic, mistake the database for a new one, or, if the corruption is near the end
+/// of the file, silently lose its last writes.
 #[test]
 fn a_flipped_bit_in_sleds_files_is_never_believed() {
     let dir = memory_dir();
@@ -280,7 +282,7 @@ fn a_flipped_bit_in_sleds_files_is_never_believed() {
         let used = good.iter().rposition(|b| *b != 0).unwrap() as u64;
         let mut outcomes = std::collections::BTreeMap::new();
         for n in 0..flips(20) {
-            // A small file from end to end; the large one anywhere it is used.
+            // Sweep a small file sequentially. In a large one, flip a random bit in the used part.
             let bit = if used < 200 { n * 7 % ((used + 1) * 8) } else { random.between(0, used * 8 + 7) };
             let copy = memory_dir();
             copy_dir(dir.path(), copy.path());

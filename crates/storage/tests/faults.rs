@@ -27,21 +27,21 @@ fn a_failing_sync_is_final() {
         let first = put(&store, vec![append(1, 4, 1, 1, 50)]).unwrap_err();
         assert!(first.reason.contains("injected") && first.reason.contains("journal"), "{first}");
         assert!(store.stats().failed.is_some());
-        fail(&disk, u64::MAX); // well again, and still not believed
+        fail(&disk, u64::MAX); // the disk recovers, but the store stays failed
         assert_eq!(put(&store, vec![append(1, 5, 1, 1, 50)]), Err(first.clone()));
         assert!(store.put_note("a", b"b").is_err());
         assert_eq!(store.failed(), Some(first));
         assert_eq!(store.stats().rounds, 1, "no second try");
         drop(store);
-        // Entry 4 was never acknowledged: it may be there or not.
+        // Entry 4 was never acknowledged, so it may or may not be present.
         let (store, _) = open_memory(&disk, small()).unwrap();
         assert!(matches!(store.group(GroupId(1)).unwrap().last_index.0, 3 | 4));
         put(&store, vec![GroupWrite { truncate_from: Some(LogIndex(4)), ..append(1, 4, 1, 2, 50) }]).unwrap();
     }
 }
 
-/// (The system keeps what a failed sync was to write, and takes it for written. A store that started again believed it, told the
-/// others that it has it, and lost it with the power.)
+/// After a failed sync, the OS keeps the data cached and marks it clean. A restarted store must not trust
+/// that data: it would report the entries to its peers and then lose them in a power failure.
 #[test]
 fn what_a_failed_sync_left_in_memory_alone_is_not_believed_after_a_restart() {
     let disk = MemoryDisk::recording();
@@ -106,14 +106,14 @@ fn a_full_disk_is_told_before_the_log_is_in_danger_and_recovers() {
     assert!(
         store.no_space().is_some_and(|told| told.to_string().starts_with("no space on the file system of"))
     );
-    append_some(2); // the segment that lay ready still takes writes
+    append_some(2); // the spare segment still accepts writes
     disk.set_capacity(None);
     until("room again", || store.space() == Space::Enough);
     append_some(60);
     assert_eq!(store.stats().failed, None);
 }
 
-/// Others fill disks, too: nobody writes to the store, and it notices all the same.
+/// Other processes can fill the disk too. The store must notice that even while it is idle.
 #[test]
 fn a_disk_that_others_fill_is_noticed() {
     let mut options = small();
@@ -126,7 +126,7 @@ fn a_disk_that_others_fill_is_noticed() {
     assert!(store.stats().space_low);
     disk.set_capacity(Some(used + (20 << 10)));
     until("half of the reserve is gone", || store.space() == Space::AlmostNone);
-    // As much as the reserve is not enough for the way back.
+    // Hysteresis: freeing just the reserve is not enough to return to `Enough`.
     disk.set_capacity(Some(used + (70 << 10)));
     until("a little more room", || store.space() == Space::Low);
     disk.set_capacity(Some(used + (90 << 10)));
@@ -174,7 +174,7 @@ fn readers_and_submitters_do_not_wait_for_a_hanging_disk() {
     until("the round is over", || store.sync_pending_micros() == 0);
 }
 
-/// The system may take any part of a write; the rest has to follow.
+/// The OS may accept only part of a write. The store must then write the rest.
 #[test]
 fn short_writes_are_continued() {
     for bytes_max in [61, 512, 4096] {
@@ -212,8 +212,8 @@ fn a_sync_that_hangs_ten_seconds_is_told_and_outlived() {
     assert!(store.stats().sync_micros_max >= 9_000_000);
 }
 
-/// Whatever is left on the disk when it fills up: the store goes on, or says what has failed; all that it acknowledged
-/// is there when there is room again.
+/// Whenever the disk fills up, the store either continues or reports the failure. All acknowledged batches
+/// are present once there is space again.
 #[test]
 fn a_disk_that_fills_at_any_point_loses_nothing() {
     let mut outcomes = std::collections::BTreeMap::new();
@@ -246,7 +246,7 @@ fn a_disk_that_fills_at_any_point_loses_nothing() {
         }
         *outcomes.entry(outcome).or_insert(0) += 1;
         disk.set_capacity(None);
-        // A look at the room takes up to a second, so not in every round.
+        // Noticing free space takes up to a second, so check it only in some iterations.
         if store.failed().is_none() && n % 4 == 0 {
             until("room again", || store.space() == Space::Enough);
         }
@@ -259,7 +259,7 @@ fn a_disk_that_fills_at_any_point_loses_nothing() {
     assert!(outcomes.len() > 1, "{outcomes:?}");
 }
 
-/// Run by `just small-disk`, which mounts a real file system of 128 MiB: sled meets a full disk as well there.
+/// Run by `just small-disk`, which mounts a real 128 MiB file system, so that sled also hits a full disk.
 #[test]
 #[ignore = "needs PONTOON_SMALL_DISK, a directory on a small file system"]
 fn on_a_small_real_file_system() {
@@ -283,7 +283,7 @@ fn on_a_small_real_file_system() {
     };
     append_some(&store, 3000).unwrap();
     until("a checkpoint", || store.stats().checkpoint_entries > 0);
-    // Somebody else fills the disk up to the reserve: told in time, writes and reads go on.
+    // Another writer fills the disk into the reserve. The store reports it in time and keeps working.
     let ballast = std::path::Path::new(&base).join("ballast");
     let fill = |leave: u64| {
         use std::io::Write;
@@ -299,7 +299,7 @@ fn on_a_small_real_file_system() {
     std::fs::remove_file(&ballast).unwrap();
     until("room again, by itself", || store.space() == Space::Enough);
     append_some(&store, 2000).unwrap();
-    // Nothing at all is left.
+    // Fill the disk completely.
     fill(0);
     let failed = loop {
         if let Err(failed) = append_some(&store, 1) {

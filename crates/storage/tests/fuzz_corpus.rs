@@ -1,5 +1,5 @@
-//! The corpus of the fuzz target (`fuzz/`), replayed, and each of its inputs changed at random a number of times. In a
-//! process of its own, whose memory tells whether a length was believed.
+//! Replays the corpus of the fuzz target (`fuzz/`), along with random mutations of each input. This is a
+//! separate test binary, so that its peak memory shows whether an unverified length caused an allocation.
 
 mod common;
 
@@ -22,14 +22,14 @@ fn inputs() -> Vec<(String, Vec<u8>)> {
     found
 }
 
-/// The most memory this process has had, in bytes.
+/// Returns the peak resident memory of this process, in bytes.
 fn memory_max() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find(|line| line.starts_with("VmHWM:")).unwrap();
     line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() << 10
 }
 
-/// Good inputs of each kind, for the fuzzer to begin with.
+/// Writes seed inputs of each kind for the fuzzer.
 #[test]
 #[ignore = "writes the first inputs of the corpus"]
 fn write_seeds() {
@@ -72,7 +72,7 @@ fn write_seeds() {
     }
 }
 
-/// A batch that replaces, compacts and destroys: with snapshots and their configurations.
+/// Encodes a batch that installs a snapshot, compacts and destroys a group. The snapshots include configurations.
 fn snapshots(out: &mut Vec<u8>) {
     let snapshot = |out: &mut Vec<u8>, index: u64| {
         out.extend(index.to_le_bytes());
@@ -102,13 +102,13 @@ fn no_input_panics_or_takes_memory_that_it_claims() {
     let before = memory_max();
     let mut random = Random(1);
     let (mut opened, mut runs) = (0, 0);
-    // As many in all, however large the corpus gets.
+    // Keep the total number of mutations constant as the corpus grows.
     let changes = (1500 / inputs.len()).max(1);
     for (name, bytes) in &inputs {
         for n in 0..=changes {
             let mut bytes = bytes.clone();
             for _ in 0..if n == 0 { 0 } else { random.between(1, 4) } {
-                // The first byte chooses the kind; it is worth keeping.
+                // Keep the first byte, which selects the input kind.
                 let Some(last) = bytes.len().checked_sub(2) else { break };
                 let at = 1 + random.between(0, last as u64) as usize;
                 match random.between(0, 4) {
@@ -116,13 +116,13 @@ fn no_input_panics_or_takes_memory_that_it_claims() {
                     1 => bytes[at] = [0, 1, 0x7f, 0x80, 0xff][random.between(0, 4) as usize],
                     2 => bytes.truncate(at),
                     3 => bytes.insert(at, random.next() as u8),
-                    // A length that claims everything.
+                    // Simulate a length field with the maximum value.
                     _ => bytes[at..].iter_mut().take(4).for_each(|b| *b = 0xff),
                 }
             }
             runs += 1;
             opened += u64::from(hostile::exercise(&bytes));
-            // A claimed length is up to 4 GiB.
+            // Trusting a length field would allocate up to 4 GiB.
             let grown = memory_max() - before;
             assert!(grown < 256 << 20, "{name}: {grown} bytes of memory were taken");
         }

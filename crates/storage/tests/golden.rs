@@ -1,7 +1,8 @@
-//! Data directories as earlier versions wrote them: this version must read them, to the last entry.
+//! Compatibility tests: this version must read every entry of the data directories that earlier versions wrote.
 //!
-//! `tests/golden/<name>/` holds one directory each, with `contents.txt`, which says what is in it. A new format version
-//! gets a new directory, the old ones stay: `PONTOON_GOLDEN=v2 cargo test -p pontoon-storage --test all golden -- --ignored`.
+//! Each `tests/golden/<name>/` is a data directory plus a `contents.txt` that lists its expected contents.
+//! For a new format version, keep the old directories and add one:
+//! `PONTOON_GOLDEN=v2 cargo test -p pontoon-storage --test all golden -- --ignored`.
 
 use crate::common;
 
@@ -14,14 +15,14 @@ use pontoon_storage::disk::Disk;
 use pontoon_storage::disk::memory::MemoryDisk;
 use pontoon_storage::{GroupWrite, Header, LogStore};
 
-/// sled's file grows by this much at a time, and is full of zeroes: they are not kept in the repository.
+/// sled's file grows in steps of this size. Its trailing zeroes are stripped in the repository.
 const SLED_SEGMENT_BYTES: usize = 8 << 20;
 
 fn golden() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden")
 }
 
-/// Every kind of thing that a store keeps, in the journal and in the cold tier.
+/// Writes every kind of data that a store holds, to both the journal and the cold tier.
 fn fill(store: &LogStore) {
     let header = Header {
         cluster: 0x1234,
@@ -60,7 +61,7 @@ fn fill(store: &LogStore) {
     while store.stats().checkpoint_entries < 7 {
         std::thread::sleep(std::time::Duration::from_millis(2));
     }
-    // Across the border: the first entries are cold, these are not.
+    // A log that spans both tiers: its first entries are cold, and these are in the journal.
     let commit = GroupWrite { commit: Some(LogIndex(4)), leads: Some(Term(3)), ..append(2, 4, 2, 3, 60) };
     put(store, vec![commit, create(6), append(6, 1, 1, 1, 0)]).unwrap();
     let cut = GroupWrite { truncate_from: Some(LogIndex(5)), ..append(2, 5, 1, 4, 30) };
@@ -70,7 +71,7 @@ fn fill(store: &LogStore) {
     store.put_note("late", b"in the journal").unwrap();
 }
 
-/// Everything that can be read from a store.
+/// Renders everything that can be read from a store as text.
 fn contents(store: &LogStore) -> String {
     let mut out = String::new();
     writeln!(out, "{:?}", store.header()).unwrap();
@@ -91,7 +92,7 @@ fn contents(store: &LogStore) -> String {
     out
 }
 
-/// Writes this version's directories.
+/// Writes the golden directories for the current format version.
 #[test]
 #[ignore = "only after a change of the format"]
 fn write_this_version() {
@@ -132,7 +133,7 @@ fn files_below(dir: &Path) -> Vec<PathBuf> {
     paths.flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path] }).collect()
 }
 
-/// The directories that are kept, and their contents in words.
+/// Returns the golden directories of one kind, each with its expected contents.
 fn versions(kind: &str) -> Vec<(PathBuf, String)> {
     let mut found: Vec<_> = std::fs::read_dir(golden())
         .unwrap()

@@ -1,4 +1,4 @@
-//! The store against a naive second version, reopened at random points.
+//! Model-based test: compares the store with a simple reference model, and reopens it at random points.
 
 use crate::common;
 

@@ -1,4 +1,5 @@
-//! Power cuts at every point of a recorded run: what was acknowledged is there, nothing is half there.
+//! Simulates power failures throughout a recorded run. Acknowledged batches must survive, and batches must be
+//! atomic.
 
 use crate::common;
 
@@ -33,7 +34,7 @@ fn record(seed: u64, batches: u64, disk: &MemoryDisk) -> Vec<Model> {
     models
 }
 
-/// What a cut at `at` left: an error text, or `None` if all is well.
+/// Checks recovery from a power failure after `at` disk operations. Returns a description of the failure, if any.
 fn judge(
     disk: &MemoryDisk,
     models: &[Model],
@@ -51,7 +52,7 @@ fn judge(
         return Some(format!("cut {at}: {acknowledged} was acknowledged, {} is there", report.last_batch));
     }
     models[report.last_batch as usize].check(&store);
-    // It goes on from here, and comes back.
+    // The recovered store must accept writes and reopen.
     put(&store, vec![create(99), append(99, 1, 3, 1, 700)]).unwrap();
     drop(store);
     let (store, again) = open_memory(&cut, small()).unwrap();
@@ -61,7 +62,8 @@ fn judge(
     None
 }
 
-/// Marks are the numbers of workload steps; `numbers` turns them into batch numbers.
+/// Returns the failures from `cuts` power failures. Trace markers are workload steps; `numbers` maps them to
+/// batches.
 fn run(seed: u64, batches: u64, unsynced: Option<&str>, cuts: usize) -> Vec<String> {
     let disk = MemoryDisk::recording();
     if let Some(prefix) = unsynced {
@@ -69,7 +71,7 @@ fn run(seed: u64, batches: u64, unsynced: Option<&str>, cuts: usize) -> Vec<Stri
     }
     let mut random = Random(seed);
     let mut model = Model::default();
-    // The same random numbers as in `record` tell which batch numbers the steps got.
+    // Replay the random sequence of `record` to find the batch number of each step.
     let mut numbers = vec![0];
     let mut next = 0;
     for _ in 0..batches {
@@ -109,13 +111,13 @@ fn the_test_notices_a_cold_tier_that_is_not_synced() {
     assert!(failures.iter().any(|f| f.contains("cold tier")), "{failures:#?}");
 }
 
-/// Batch `n` of a life follows from the model before it and from the number alone.
+/// Generates batch `n` deterministically from the model, the seed `life` and `n`.
 fn batch(model: &mut Model, life: u64, n: u64) -> Vec<GroupWrite> {
     model.random_batch(&mut Random(life.wrapping_mul(1 << 32).wrapping_add(n)), GROUPS + 1)
 }
 
-/// A store whose power is cut again and again: each life begins with what the last one left, in the midst of whatever it
-/// was doing.
+/// Cuts the power repeatedly at arbitrary points. Each run ("life") starts from the disk that the previous
+/// one left.
 fn many_lives(seed: u64, lives: u64) -> u64 {
     let mut random = Random(seed);
     let mut disk = MemoryDisk::new();
@@ -144,7 +146,7 @@ fn many_lives(seed: u64, lives: u64) -> u64 {
             });
             store.submit(of(batch), done);
             if n % 8 == 0 || n == end {
-                // Rounds of several batches, and time for the background.
+                // Drain the queue. Group commits get several batches, and the background threads get time to run.
                 while store.stats().pending_bytes > 0 {
                     assert_eq!(store.failed(), None, "seed {seed}, life {life}");
                     std::thread::yield_now();
@@ -166,8 +168,9 @@ fn many_lives(seed: u64, lives: u64) -> u64 {
     models.len() as u64
 }
 
-/// Found by kill -9 (`crash.rs`, after some 400 kills): a checkpoint with nothing to copy did not wait for the batch that
-/// had dropped the last entry of its segment. With that batch lost, the entry was in nobody's hands.
+/// A checkpoint with nothing to copy must still wait for the batch that dropped the last live entry of its
+/// segment. If a crash loses that batch after the segment is freed, the entry is in neither tier. `crash.rs`
+/// hits this case only about once in 400 kills.
 #[test]
 fn a_segment_is_kept_until_the_batch_that_dropped_its_last_entry_is_durable() {
     let disk = MemoryDisk::recording();
@@ -175,7 +178,7 @@ fn a_segment_is_kept_until_the_batch_that_dropped_its_last_entry_is_durable() {
     options.live_segments_max = 2;
     options.kept_segments_max = 0;
     let (store, _) = open_memory(&disk, options.clone()).unwrap();
-    // So long that each fills a segment, and always dropped by the next one.
+    // Each filler entry takes up a segment, and the next filler compacts it away.
     let filler = |n: u64| GroupWrite { compact: (n > 1).then(|| meta(n - 1, 1)), ..append(1, n, 1, 1, 9000) };
     put(&store, vec![create(1), create(6), append(6, 1, 1, 1, 10), filler(1)]).unwrap();
     put(&store, vec![append(6, 2, 1, 1, 10), filler(2)]).unwrap();
@@ -185,8 +188,9 @@ fn a_segment_is_kept_until_the_batch_that_dropped_its_last_entry_is_durable() {
         assert!(began.elapsed().as_secs() < 60, "{:?}", store.stats());
         std::thread::yield_now();
     }
-    // The second segment has nothing but group 6's entry 2, and sled knows the group as it is now. The batch that drops
-    // the entry begins the fourth segment, so that the second is to be emptied, and hangs.
+    // The only live data in the second segment is entry 2 of group 6, whose cold metadata is current. The
+    // batch that drops this entry starts the fourth segment, which triggers a checkpoint of the second, and
+    // its sync hangs.
     disk.hang_syncs_of(Some("journal"));
     let drops = GroupWrite { truncate_from: Some(LogIndex(2)), ..write(6) };
     store.submit(of(vec![drops, filler(4)]), Box::new(|_| ()));
@@ -202,7 +206,7 @@ fn a_segment_is_kept_until_the_batch_that_dropped_its_last_entry_is_durable() {
         assert_eq!(all_entries(&store, 6).len(), last, "seed {seed}: {report:?}");
     }
     disk.hang_syncs_of(None);
-    // It goes on as soon as the batch is durable.
+    // The checkpoint completes as soon as the batch is durable.
     let began = std::time::Instant::now();
     while store.stats().checkpoints < 2 {
         assert!(began.elapsed().as_secs() < 60, "{:?}", store.stats());

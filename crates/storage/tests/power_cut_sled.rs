@@ -1,4 +1,4 @@
-//! Power cuts under the real sled: a layer over a real directory drops, at any moment, any part of what was not synced.
+//! Simulates power failures with the real sled. A layer over a real directory drops arbitrary unsynced data.
 
 use crate::common;
 
@@ -13,14 +13,14 @@ use tempfile::TempDir;
 
 const GROUPS: u64 = 5;
 
-/// A directory as a power cut left it.
+/// The directory left by a simulated power failure.
 struct Cut {
     dir: TempDir,
     acknowledged: u64,
 }
 
-/// Writes `batches` batches while the power is cut again and again, each time in a copy. Syncs of `left_out` are not
-/// carried out once the store is open.
+/// Writes `batches` batches and simulates up to `cuts` power failures along the way, each into a copy of the
+/// directory. Once the store is open, syncs of files with the prefix `left_out` have no effect.
 fn record(
     seed: u64,
     batches: u64,
@@ -46,7 +46,7 @@ fn record(
             let mut found = Vec::new();
             let mut next = disk.syncs();
             while !over.load(Ordering::SeqCst) && (found.len() as u64) < cuts {
-                // Counted in syncs and not in time, so that a busy machine has its cuts as well.
+                // Space the failures by sync count instead of time, so that a loaded machine gets just as many.
                 if disk.syncs() < next {
                     std::thread::yield_now();
                     continue;
@@ -83,12 +83,12 @@ fn record(
     (models, found)
 }
 
-/// A few batches may be on their way.
+/// Backpressure for the test's writer: allows only a few batches in flight.
 fn acknowledged_is_behind(store: &LogStore) -> bool {
     store.stats().pending_bytes > 20_000
 }
 
-/// What is wrong with it, if something is.
+/// Checks recovery from `cut`. Returns a description of the failure, if any.
 fn judge(cut: &Cut, models: &[Model], options: &Options) -> Option<String> {
     let told = |e: OpenError| format!("{} acknowledged, refused: {e}", cut.acknowledged);
     let (store, report) = match LogStore::open(cut.dir.path(), options.clone()) {
@@ -127,7 +127,7 @@ fn seeds() -> u64 {
 fn nothing_acknowledged_is_lost_with_sled_underneath() {
     let (cuts, failures) = run(0..seeds(), None, &small_sled());
     assert!(failures.is_empty(), "{} of {cuts}: {failures:#?}", failures.len());
-    // The same while sled is written anew after each checkpoint.
+    // Repeat with sled being rewritten after each checkpoint.
     let (more, failures) = run(100..101 + seeds() / 2, None, &small());
     assert!(failures.is_empty(), "{} of {more}: {failures:#?}", failures.len());
     eprintln!("{} power cuts", cuts + more);

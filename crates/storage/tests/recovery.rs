@@ -1,5 +1,5 @@
-//! Directories that are refused at opening, with the name and words of each refusal. Each directory is good but for one
-//! thing; the first test shows that without that thing it opens.
+//! Directories that recovery must reject, with the expected error variant and message. Each is a valid
+//! directory with one defect. The first test shows that the directory opens without a defect.
 
 use crate::common;
 
@@ -20,7 +20,7 @@ struct Dir {
     /// Records of segments 1 and 2.
     records: [Vec<u8>; 2],
     cold: Pairs,
-    /// Without its sum, it is made good.
+    /// Raw contents of the cold tier file. If `None`, the file is built from `cold` with a valid digest.
     cold_file: Option<Vec<u8>>,
     files: Vec<(&'static str, Vec<u8>)>,
     missing: Vec<&'static str>,
@@ -81,7 +81,7 @@ fn files(disk: &MemoryDisk) -> Vec<(String, Option<Vec<u8>>)> {
     Disk::list(disk).unwrap().into_iter().map(|name| (name.clone(), disk.read(&name))).collect()
 }
 
-/// Opens it, which must be refused with these words, and must not change anything.
+/// Asserts that opening `dir` fails with a message that contains `words`, and modifies no file.
 fn refused(dir: &Dir, words: &[&str]) -> OpenError {
     let disk = dir.disk();
     let before = files(&disk);
@@ -112,7 +112,7 @@ fn the_good_directory_opens() {
     assert_eq!(store.header().unwrap().name, "name");
     assert_eq!(all_entries(&store, 1).len(), 5);
     assert_eq!(all_entries(&store, 2).iter().map(|e| e.term.0).collect::<Vec<_>>(), [2, 3]);
-    // Its last record may be torn: then it is cut, and told.
+    // A torn last record is truncated and reported.
     let mut dir = Dir::good();
     let at = dir.records[1].len() - 20;
     dir.records[1][at] ^= 1;
@@ -124,23 +124,23 @@ fn the_good_directory_opens() {
 
 #[test]
 fn a_bad_checksum_is_damage_and_no_torn_write_when_more_follows() {
-    // Behind it in the same segment.
+    // A valid record follows in the same segment.
     let mut dir = Dir::good();
     dir.records[0][40] ^= 1;
     let error = refused(&dir, &["journal-00000001.seg", "offset 4096", "checksum", "batch 2"]);
     assert_named!(error, OpenError::Damaged { .. });
-    // In the next segment.
+    // A valid record follows in the next segment.
     let mut dir = Dir::good();
     let second = format::record(1, 1, &first()).len();
     dir.records[0][second + 40] ^= 1;
     let error = refused(&dir, &["journal-00000001.seg", &format!("offset {}", 4096 + second), "batch 3"]);
     assert_named!(error, OpenError::Damaged { .. });
-    // The last one, of a store that was closed in order.
+    // The last record is corrupt, but the store was shut down cleanly.
     let mut dir = Dir::good();
     dir.marker = Some(Marker { clean: true, reached: 2, checkpoint: 4, ..Marker::new(JOURNAL) });
     dir.records[1][40] ^= 1;
     assert_named!(refused(&dir, &["journal-00000002.seg", "closed in order"]), OpenError::Damaged { .. });
-    // Of the small files.
+    // A metadata file is corrupt.
     for file in ["HEADER", "MARKER"] {
         let dir = Dir::good();
         let mut bytes = dir.disk().read(file).unwrap();
@@ -148,7 +148,7 @@ fn a_bad_checksum_is_damage_and_no_torn_write_when_more_follows() {
         let dir = Dir { files: vec![(file, bytes)], ..dir };
         assert_named!(refused(&dir, &[file, "checksum"]), OpenError::Damaged { .. });
     }
-    // Of an entry, and of other values in the cold tier.
+    // An entry or another value in the cold tier is corrupt.
     let mut dir = Dir::good();
     dir.cold[4].1[40] ^= 1;
     assert_named!(refused(&dir, &["group 2", "entry 6", "damaged"]), OpenError::Group { group: 2, .. });
@@ -159,7 +159,7 @@ fn a_bad_checksum_is_damage_and_no_torn_write_when_more_follows() {
 
 #[test]
 fn a_gap_is_named() {
-    // Of batches, within a segment, between two, and by a missing file.
+    // Gaps in the batch numbers: within a segment, between two segments, and from a missing file.
     let mut dir = Dir::good();
     dir.records[0] = format::record(1, 1, &first());
     dir.records[0].extend(format::record(1, 3, &format::batch(&[more(3, &[1])])));
@@ -180,7 +180,7 @@ fn a_gap_is_named() {
         refused(&dir, &["journal-00000003.seg"]),
         OpenError::SequenceGap { expected: 3, found: 4, .. }
     );
-    // Of entries.
+    // Gaps in a group's entries.
     let mut dir = Dir::good();
     dir.records[1] = format::record(2, 3, &format::batch(&[more(5, &[1])]));
     assert_named!(refused(&dir, &["group 1", "batch 3", "gap"]), OpenError::Group { group: 1, .. });
@@ -216,7 +216,7 @@ fn a_hard_state_that_is_older_than_the_log_is_named() {
     dir.cold[2].1 = format::cold_meta(0, (2, None), (4, 2), (6, 3));
     let error = refused(&dir, &["group 2", "the log is of term 3, the hard state only of 2"]);
     assert_named!(error, OpenError::Group { group: 2, .. });
-    // A term that goes down, a vote that changes, a committed entry that is cut.
+    // A decreasing term, a changed vote, a truncated committed entry, and an unknown group.
     let voted = |term, store| Group { id: 1, hard_state: Some((term, Some((store, 1)))), ..Group::default() };
     let cut = Group { commit: Some(4), ..more(4, &[1]) };
     let cases = [
@@ -243,7 +243,7 @@ fn a_missing_file_is_named() {
         let name = if file.starts_with("journal") { "journal segment 1" } else { file };
         assert_named!(refused(&dir, &[name, "is missing", words]), OpenError::MissingFile { .. });
     }
-    // Without the header, there are still the records, and a cold tier that a checkpoint wrote.
+    // Even without the header, journal records or a checkpointed cold tier show that a store existed.
     let dir = Dir { header: None, missing: vec!["MARKER"], ..Dir::good() };
     assert_named!(refused(&dir, &["MARKER", "with records"]), OpenError::MissingFile { .. });
     let missing = vec!["MARKER", "journal-00000001.seg", "journal-00000002.seg"];
@@ -253,11 +253,11 @@ fn a_missing_file_is_named() {
     dir.missing.push("COLD");
     dir.files.push(("COLD-00000001", format::cold_tier(dir.cold.clone())));
     assert_named!(refused(&dir, &["MARKER", "rewritten"]), OpenError::MissingFile { .. });
-    // The last segment, which had what the marker knows of.
+    // The last segment is missing, and held a batch that the marker records as durable.
     let mut dir = Dir { missing: vec!["journal-00000002.seg"], ..Dir::good() };
     dir.marker.as_mut().unwrap().reached = 3;
     assert_named!(refused(&dir, &["ends at batch 2"]), OpenError::ShorterThanMarker { .. });
-    // The generation that the marker names.
+    // The cold tier generation that the marker names is missing.
     let mut dir = Dir::good();
     dir.marker.as_mut().unwrap().cold_generation = 3;
     assert_named!(refused(&dir, &["COLD-00000003", "is missing"]), OpenError::MissingFile { .. });
@@ -272,11 +272,11 @@ fn files_of_another_store_are_named() {
     let mut dir = Dir::good();
     dir.cold[0] = format::cold_base(JOURNAL + 1, 4).remove(0);
     assert_named!(refused(&dir, &["COLD", "another store"]), OpenError::Foreign { .. });
-    // Two files that say they are the same segment.
+    // Two files have the same segment id.
     let mut dir = Dir::good();
     dir.files.push(("journal-00000009.seg", format::segment(1, JOURNAL, 2, &dir.records[1])));
     assert_named!(refused(&dir, &["segment 2", "an id is given once"]), OpenError::Damaged { .. });
-    // A header of another store: `initialize` refuses it, see the contract tests.
+    // The header belongs to another store. `initialize` rejects it; see also the contract tests.
     let (store, _) = open_memory(&Dir::good().disk(), options()).unwrap();
     let other = pontoon_storage::Header { cluster: 1, store: StoreId(3), ..Default::default() };
     let refused = store.initialize(other).unwrap_err().to_string();
@@ -298,7 +298,7 @@ fn a_newer_format_is_named() {
     assert_named!(error, OpenError::NewerFormat { found: 2, known: 1, .. });
 }
 
-/// sled's own checks see neither of these: every record that is there is good.
+/// sled's own checks detect none of these losses, because every remaining record is valid.
 #[test]
 fn a_cold_tier_that_lost_something_in_its_middle_is_named() {
     let with_sum_of = |all: &Pairs, kept: Pairs| {
@@ -311,14 +311,14 @@ fn a_cold_tier_that_lost_something_in_its_middle_is_named() {
     let dir = with_sum_of(&all, all[..2].to_vec());
     let error = refused(&dir, &["COLD", "2 keys", "5 keys", "lost or changed"]);
     assert_named!(error, OpenError::ColdIncomplete { found_keys: 2, expected_keys: 5, .. });
-    // It went back in time: an older term, whose vote would be given again.
+    // The metadata rolled back to an older hard state, which would let the replica vote twice.
     let mut old = all.clone();
     old[2].1 = format::cold_meta(0, (3, Some((9, 1))), (4, 2), (6, 3));
     assert_named!(refused(&with_sum_of(&all, old), &["lost or changed"]), OpenError::ColdIncomplete { .. });
-    // The sum itself is gone.
+    // The digest itself is missing.
     let dir = Dir { cold_file: Some(format::cold_file(&all)), ..Dir::good() };
     assert_named!(refused(&dir, &["lost or changed"]), OpenError::ColdIncomplete { expected_keys: 0, .. });
-    // Format 1 had none.
+    // Format 1 has no digest, so the same directory opens.
     let mut dir = dir;
     dir.marker.as_mut().unwrap().format = 1;
     let disk = dir.disk();
@@ -334,7 +334,7 @@ fn a_number_that_claims_too_much_is_refused_before_memory_is_taken() {
     dir.cold[2].1 = format::cold_meta(0, (3, None), (4, 2), (1 << 60, 3));
     let error = refused(&dir, &["group 2", "there is room for at most"]);
     assert_named!(error, OpenError::Group { group: 2, .. });
-    // More entries in a batch than bytes, an entry longer than its record, a note longer than all.
+    // An entry count, an entry length and a note length that each exceed the size of the record.
     let count =
         [&[0, 1][..], &1u64.to_le_bytes(), &[0x10], &4u64.to_le_bytes(), &u32::MAX.to_le_bytes()].concat();
     let mut long = format::batch(&[more(4, &[1])]);
@@ -347,14 +347,14 @@ fn a_number_that_claims_too_much_is_refused_before_memory_is_taken() {
         let error = refused(&dir, &["journal-00000002.seg", "offset 4096"]);
         assert_named!(error, OpenError::Damaged { .. });
     }
-    // A record longer than its segment cannot be told from a torn head: it is the last.
+    // A last record that is longer than its segment is indistinguishable from a torn write.
     let mut dir = Dir::good();
     dir.records[1] = format::record_claiming(2, 3, b"x", u32::MAX);
     let (_, report) = open_memory(&dir.disk(), options()).unwrap();
     assert!(report.torn_tail.unwrap().reason.contains("longer than its segment"));
 }
 
-/// Numbers from which others are counted, each with good checksums around it: nothing may overflow.
+/// Counters and indexes at the limit of their range, with valid checksums, must not cause an overflow.
 #[test]
 fn a_number_at_the_end_of_its_range_is_refused() {
     const MAX: u64 = u64::MAX;
@@ -380,7 +380,7 @@ fn a_number_at_the_end_of_its_range_is_refused() {
         dir.files = vec![("journal-00000009.seg", format::segment(1, JOURNAL, id, &[]))];
         assert_named!(refused(&dir, &["journal-00000009.seg", "segment"]), OpenError::Damaged { .. });
     }
-    // Indexes, in the journal: a log that begins after the last one there is, entries, and what is cut.
+    // Indexes in the journal: of a snapshot, a compaction, a truncation, a commit and an entry.
     let snapshot = |flag: u8| {
         let mut body = [&[0, 1][..], &1u64.to_le_bytes(), &[flag], &MAX.to_le_bytes()].concat();
         body.extend([0; 16 + 1 + 8]);
@@ -394,7 +394,7 @@ fn a_number_at_the_end_of_its_range_is_refused() {
         let error = refused(&dir, &["journal-00000002.seg", "an index is too large"]);
         assert_named!(error, OpenError::Damaged { .. });
     }
-    // And in the cold tier.
+    // Indexes in the cold tier.
     let meta = (format::cold_key(b'm', &[3]), format::cold_meta(0, (3, None), (MAX, 2), (MAX, 3)));
     let entry = (format::cold_key(b'e', &[2, MAX]), format::cold_entry(&format::entry(2, MAX, 2, b"cold")));
     for pair in [meta, entry] {
@@ -405,19 +405,19 @@ fn a_number_at_the_end_of_its_range_is_refused() {
     let mut dir = Dir::good();
     dir.cold.splice(.., format::cold_base(JOURNAL, MAX));
     assert_named!(refused(&dir, &["COLD", "number is too large"]), OpenError::Cold { .. });
-    // Names that nobody here would give are nobody's here.
+    // Files with names that the store would never generate are ignored.
     let mut dir = Dir::good();
     dir.files = vec![("journal-ffffffffffffffff.seg", vec![]), ("journal-+0000003.seg", vec![7; 9000])];
     assert_eq!(open_memory(&dir.disk(), options()).unwrap().1.last_batch, 3);
 }
 
-/// A file without a readable header may be anything, of any length; it counts if it holds records that are needed.
+/// A file with an unreadable header can have any contents and size. It is an error only if it holds live records.
 #[test]
 fn a_segment_whose_header_is_damaged_is_named_by_what_it_holds() {
     let mut dir = Dir::good();
     let mut bytes = dir.disk().read("journal-00000002.seg").unwrap();
     bytes[5] ^= 1;
-    // The record lies across two of the parts in which such files are read.
+    // In the long file, the record spans the boundary between two scan windows.
     let mut far = vec![0; (1 << 20) - 16];
     far.extend(&dir.records[1]);
     let mut long = bytes[..10].to_vec();

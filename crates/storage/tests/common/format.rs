@@ -1,5 +1,5 @@
-//! The bytes of a data directory, written a second time from `docs/src/journal-format.md`: to make directories that the
-//! store itself would never write, and to notice when the two part.
+//! An independent encoder of the on-disk format, written from `docs/src/journal-format.md`. It builds
+//! directories that the store would never write, and detects when the store and the specification diverge.
 
 /// The smallest segment.
 pub(crate) const SEGMENT_BYTES: usize = 16 << 10;
@@ -27,7 +27,7 @@ pub(crate) fn header(format: u32, cluster: u64, store: u64) -> Vec<u8> {
     sealed(&out)
 }
 
-/// What `MARKER` says.
+/// The fields of `MARKER`.
 #[derive(Clone, Debug)]
 pub(crate) struct Marker {
     pub(crate) format: u32,
@@ -70,7 +70,7 @@ impl Marker {
     }
 }
 
-/// A record, padded to a multiple of eight. `body_len` is what it claims.
+/// Encodes a record, padded to a multiple of eight. Its header states `body_len`, whatever the real length is.
 pub(crate) fn record_claiming(segment: u64, first_batch: u64, body: &[u8], body_len: u32) -> Vec<u8> {
     let mut out = b"PTJ1".to_vec();
     out.extend(body_len.to_le_bytes());
@@ -87,7 +87,7 @@ pub(crate) fn record(segment: u64, first_batch: u64, body: &[u8]) -> Vec<u8> {
     record_claiming(segment, first_batch, body, body.len() as u32)
 }
 
-/// A segment file with these records, or whatever the bytes are.
+/// Encodes a segment file. `records` can be valid records or arbitrary bytes.
 pub(crate) fn segment(format: u32, journal: u64, id: u64, records: &[u8]) -> Vec<u8> {
     let bytes = (RECORDS_AT + records.len() + 32).max(SEGMENT_BYTES).next_multiple_of(4096);
     let mut head = b"PTNJRNL\0".to_vec();
@@ -107,7 +107,7 @@ fn replica(out: &mut Vec<u8>, (store, number): (u64, u64)) {
     out.extend(number.to_le_bytes());
 }
 
-/// Term, and who was voted for.
+/// The term, and the vote as store id and replica number.
 pub(crate) type HardState = (u64, Option<(u64, u64)>);
 
 fn hard_state(out: &mut Vec<u8>, (term, voted_for): HardState) {
@@ -116,7 +116,7 @@ fn hard_state(out: &mut Vec<u8>, (term, voted_for): HardState) {
     replica(out, voted_for.unwrap_or_default());
 }
 
-/// Index and term, and nothing else.
+/// Encodes snapshot metadata with an index and a term. All other fields are zero.
 fn snapshot(out: &mut Vec<u8>, (index, term): (u64, u64)) {
     out.extend(index.to_le_bytes());
     out.extend(term.to_le_bytes());
@@ -197,7 +197,7 @@ pub(crate) fn cold_key(tag: u8, numbers: &[u64]) -> Vec<u8> {
     key
 }
 
-/// What the cold tier knows of a group.
+/// Encodes a group's cold tier metadata.
 pub(crate) fn cold_meta(as_of: u64, state: HardState, base: (u64, u64), last: (u64, u64)) -> Vec<u8> {
     let mut out = as_of.to_le_bytes().to_vec();
     replica(&mut out, (1, 1));
@@ -233,7 +233,7 @@ fn hash(key: &[u8], value: &[u8]) -> u64 {
     h
 }
 
-/// Keys and values, without their sum.
+/// Cold tier keys and values, without the contents digest.
 pub(crate) type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// The pairs that every cold tier has.
@@ -241,7 +241,7 @@ pub(crate) fn cold_base(journal: u64, checkpoint: u64) -> Pairs {
     vec![(b"j".to_vec(), sealed(&journal.to_le_bytes())), (b"c".to_vec(), sealed(&checkpoint.to_le_bytes()))]
 }
 
-/// The sum of the contents.
+/// Returns the key and value of the contents digest for `pairs`.
 pub(crate) fn cold_sum(pairs: &Pairs) -> (Vec<u8>, Vec<u8>) {
     let sum = pairs.iter().fold(0u64, |sum, (key, value)| sum.wrapping_add(hash(key, value)));
     let bytes: usize = pairs.iter().map(|(key, value)| key.len() + value.len()).sum();
@@ -251,7 +251,7 @@ pub(crate) fn cold_sum(pairs: &Pairs) -> (Vec<u8>, Vec<u8>) {
     (b"s".to_vec(), sealed(&out))
 }
 
-/// The simple cold tier's file with one batch.
+/// Encodes a plain cold tier file with one batch.
 pub(crate) fn cold_file(pairs: &Pairs) -> Vec<u8> {
     let mut inside = Vec::new();
     for (key, value) in pairs {
@@ -264,7 +264,7 @@ pub(crate) fn cold_file(pairs: &Pairs) -> Vec<u8> {
     out
 }
 
-/// A whole file of the simple cold tier, sum included.
+/// Encodes a complete plain cold tier file, including the contents digest.
 pub(crate) fn cold_tier(mut pairs: Pairs) -> Vec<u8> {
     let sum = cold_sum(&pairs);
     pairs.push(sum);

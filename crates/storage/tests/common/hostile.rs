@@ -1,6 +1,6 @@
-//! A directory made of bytes that somebody else chose, and everything that can be asked of it: what the fuzz target and
-//! the replay of its corpus do. Nothing may panic, and nothing may take memory in proportion to a length that the bytes
-//! merely claim.
+//! Builds a data directory from untrusted bytes and exercises all read operations on it. Shared by the fuzz
+//! target and the corpus replay test. No input may cause a panic, or an allocation proportional to an
+//! unverified length field.
 
 use std::sync::Arc;
 
@@ -14,7 +14,8 @@ use super::format::{self, Group, Marker};
 
 const JOURNAL: u64 = 7;
 
-/// What the rest of the bytes is used as. Checksums around it are made good, so that what is behind them is reached.
+/// Number of input kinds. The kind selects the part of the directory that the remaining bytes replace.
+/// Enclosing checksums are made valid, so that the input reaches the decoders behind them.
 pub(crate) const KINDS: u8 = 9;
 
 fn put_pair(pairs: &mut format::Pairs, key: Vec<u8>, value: Vec<u8>) {
@@ -23,7 +24,7 @@ fn put_pair(pairs: &mut format::Pairs, key: Vec<u8>, value: Vec<u8>) {
     pairs.sort();
 }
 
-/// The directory that `data` stands for: its first byte says which file the rest is.
+/// Builds the directory for `data`, whose first byte selects the input kind.
 pub(crate) fn disk_of(data: &[u8]) -> MemoryDisk {
     let (kind, rest) = data.split_first().map_or((0, data), |(kind, rest)| (kind % KINDS, rest));
     let good = format::batch(&[Group {
@@ -65,7 +66,8 @@ pub(crate) fn disk_of(data: &[u8]) -> MemoryDisk {
     disk
 }
 
-/// Opens it and reads everything, and judges it as `pontoon check-cluster` does. `true`: it opened.
+/// Checks the directory as `pontoon check-cluster` does, then opens it and reads everything. Returns whether
+/// it opened.
 pub(crate) fn exercise(data: &[u8]) -> bool {
     let disk = disk_of(data);
     let records = StoreRecords::read_on(Arc::new(disk.clone()), &[GroupId(1)]);

@@ -18,7 +18,7 @@ pub(crate) fn replica(n: u64) -> ReplicaId {
     ReplicaId { store: StoreId(n), number: 1 }
 }
 
-/// An entry whose contents follow from where it is, so that any reader can check them.
+/// Returns an entry whose payload is derived from its group, index and term, so that any reader can verify it.
 pub(crate) fn entry(group: u64, index: u64, term: u64, len: usize) -> Entry {
     Entry {
         index: LogIndex(index),
@@ -73,7 +73,7 @@ pub(crate) fn of(groups: Vec<GroupWrite>) -> Batch {
     Batch { groups }
 }
 
-/// Submits and waits until it is durable.
+/// Commits a batch and waits until it is durable.
 pub(crate) fn put(store: &LogStore, groups: Vec<GroupWrite>) -> Result<(), StoreFailed> {
     store.commit(of(groups)).map(drop)
 }
@@ -96,7 +96,7 @@ pub(crate) fn all_entries(store: &LogStore, group: u64) -> Vec<Entry> {
     out
 }
 
-/// Small segments, so that a test meets many of them.
+/// Options with small segments, so that a test goes through many of them.
 pub(crate) fn small() -> Options {
     let mut options = Options::default();
     options.segment_bytes = 16 << 10;
@@ -106,12 +106,13 @@ pub(crate) fn small() -> Options {
     options.space_reserve_bytes = 0;
     options.checkpoint_bytes_per_second = 1 << 30;
     options.cold_cache_bytes = 1 << 20;
-    // The simple cold tier is rewritten often; sled, whose smallest file is 8 MiB, after every checkpoint.
+    // The plain cold tier is rewritten often. sled, whose file is at least 8 MiB, is rewritten after every
+    // checkpoint.
     options.cold_slack_bytes = 32 << 10;
     options
 }
 
-/// The same for sled, which is rewritten when it needs a second segment of its own.
+/// Like `small`, but sled is rewritten only when its file grows to a second sled segment.
 pub(crate) fn small_sled() -> Options {
     let mut options = small();
     options.cold_slack_bytes = 12 << 20;
@@ -138,12 +139,12 @@ pub(crate) fn copy_dir(from: &Path, to: &Path) {
     }
 }
 
-/// A directory for tests that ask nothing of the disk: in memory if there is such a place.
+/// Returns a temporary directory for tests that need no real disk, in `/dev/shm` if possible.
 pub(crate) fn memory_dir() -> tempfile::TempDir {
     tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap()
 }
 
-/// A group as a naive second version keeps it.
+/// A group in the reference model.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ModelGroup {
     pub(crate) hard_state: HardState,
@@ -161,7 +162,7 @@ impl ModelGroup {
     }
 }
 
-/// All groups, and the numbers of replicas that are gone.
+/// A simple reference model of the store: all groups, and the ids of destroyed replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Model {
     pub(crate) groups: BTreeMap<u64, ModelGroup>,
@@ -232,7 +233,7 @@ impl Model {
     }
 }
 
-/// SplitMix64: the same numbers for the same seed, everywhere.
+/// A SplitMix64 generator. A seed yields the same sequence on every platform.
 #[derive(Clone, Debug)]
 pub(crate) struct Random(pub(crate) u64);
 
@@ -244,14 +245,14 @@ impl Random {
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         z ^ (z >> 31)
     }
-    /// From `from` to `to`, both included.
+    /// Returns a number in `from..=to`.
     pub(crate) fn between(&mut self, from: u64, to: u64) -> u64 {
         from + self.next() % (to - from + 1)
     }
 }
 
 impl Model {
-    /// The model that a store's contents stand for.
+    /// Builds a model from a store's contents.
     pub(crate) fn of_store(store: &LogStore, groups_max: u64) -> Self {
         let mut model = Self::default();
         for id in 1..=groups_max {
@@ -273,7 +274,7 @@ impl Model {
         model
     }
 
-    /// A legal batch, which is carried out in the model too.
+    /// Generates a valid random batch and applies it to the model.
     pub(crate) fn random_batch(&mut self, random: &mut Random, groups_max: u64) -> Vec<GroupWrite> {
         let mut batch = Vec::new();
         for _ in 0..random.between(1, 3) {
@@ -337,7 +338,7 @@ impl Model {
     }
 }
 
-/// Waits for something that another thread of the store does without being asked again.
+/// Polls until `is` returns `true`, for conditions that a background thread brings about. Panics after 60 seconds.
 pub(crate) fn until(what: &str, mut is: impl FnMut() -> bool) {
     let began = std::time::Instant::now();
     while !is() {
@@ -346,7 +347,7 @@ pub(crate) fn until(what: &str, mut is: impl FnMut() -> bool) {
     }
 }
 
-/// Waits until the store's threads have come so far.
+/// Polls until the store's statistics satisfy `reached`.
 pub(crate) fn until_stats(store: &LogStore, reached: impl Fn(&pontoon_storage::Stats) -> bool) {
     until("of the store's counters", || reached(&store.stats()));
 }

@@ -1,9 +1,9 @@
-//! A layer over a real directory that knows what was synced. Asked at any moment, it makes the directory that a power
-//! cut would leave: what was synced is there; of everything else, sled's own writes included, any sectors may be there,
-//! and files' names may be those of before.
+//! Simulates power failures on a real directory by tracking syncs. At any time it can produce a directory
+//! that a power failure could leave: all synced data, an arbitrary subset of the unsynced sectors (including
+//! sled's), and possibly without the latest unsynced directory changes.
 //!
-//! sled writes its files itself, so the layer does not see these writes. It does not have to: it compares the file as it
-//! was at its last sync with the file as it is now. What sled syncs on its own account does not count.
+//! sled writes its files directly, so this layer does not see those writes. Instead it compares each file's
+//! current contents with those at its last sync. Syncs that sled issues itself are not counted.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
@@ -19,7 +19,7 @@ use super::Random;
 const SECTOR: usize = 512;
 
 type FileId = u64;
-/// Relative to the data directory.
+/// A path relative to the data directory.
 type Name = String;
 
 #[derive(Debug)]
@@ -34,15 +34,15 @@ struct Layer {
     handles: HashMap<FileId, File>,
     names: BTreeMap<Name, FileId>,
     durable_names: BTreeMap<Name, FileId>,
-    /// In the order they were made.
+    /// Directory changes that have not been synced, oldest first.
     unsynced_names: Vec<NameChange>,
     durable: HashMap<FileId, Vec<u8>>,
-    /// Syncs of these are answered and not carried out.
+    /// File name prefixes for which syncs succeed without effect.
     ignored: Vec<String>,
     syncs: u64,
 }
 
-/// The data directory, or one inside it.
+/// The data directory or one of its subdirectories.
 #[derive(Clone, Debug)]
 pub(crate) struct PowerDisk {
     root: PathBuf,
@@ -72,7 +72,7 @@ impl Layer {
     fn contents(&self, id: FileId) -> Vec<u8> {
         let file = &self.handles[&id];
         let mut bytes = vec![0; file.metadata().unwrap().len() as usize];
-        // sled may cut the file meanwhile.
+        // sled may truncate the file concurrently.
         let mut at = 0;
         while let Ok(n) = file.read_at(&mut bytes[at..], at as u64) {
             at += n;
@@ -95,17 +95,18 @@ impl PowerDisk {
         self.layer.lock().unwrap()
     }
 
-    /// From now on, syncs of files whose names begin like this are left out.
+    /// Makes later syncs of files whose names start with `prefix` succeed without effect.
     pub(crate) fn ignore_syncs_of(&self, prefix: &str) {
         self.lock().ignored.push(prefix.to_owned());
     }
 
-    /// How many syncs there were.
+    /// Returns the number of syncs so far.
     pub(crate) fn syncs(&self) -> u64 {
         self.lock().syncs
     }
 
-    /// Makes in `to` what is left after a power cut now. `acknowledged` is asked while nothing can become durable.
+    /// Writes to `to` the directory that a power failure now could leave. Calls `acknowledged` while syncs
+    /// are blocked, and returns its result.
     pub(crate) fn cut(&self, to: &Path, seed: u64, acknowledged: impl FnOnce() -> u64) -> u64 {
         let layer = self.lock();
         let acknowledged = acknowledged();
@@ -118,7 +119,7 @@ impl PowerDisk {
                 None => names.remove(&change.name),
             };
         }
-        // From nothing that was not synced to nearly all of it.
+        // Each unsynced sector survives with probability `chance / 4`.
         let chance = random.between(0, 4);
         for (name, id) in names {
             let (mut bytes, now) = (layer.durable.get(&id).cloned().unwrap_or_default(), layer.contents(id));
@@ -155,7 +156,7 @@ impl Disk for PowerDisk {
         let mut layer = self.lock();
         let id = match layer.names.get(&full) {
             Some(id) => *id,
-            // Made by sled.
+            // The file was created by sled.
             None => {
                 layer.next += 1;
                 let id = layer.next;
@@ -169,7 +170,7 @@ impl Disk for PowerDisk {
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        // Another file, not the old one made empty: that one may still be what a power cut brings back.
+        // Create a new file instead of truncating the old one, which a power failure may still bring back.
         let full = self.full(name);
         let _ = std::fs::remove_file(self.root.join(&full));
         let real = self.real.create(name)?;
@@ -218,7 +219,7 @@ impl Disk for PowerDisk {
                 None => layer.durable_names.remove(&name),
             };
         }
-        // A directory that was removed with all that was in it.
+        // Drop the files of subdirectories that were removed recursively.
         layer.durable_names.retain(|name, _| !name.contains('/') || self.root.join(name).exists());
         Ok(())
     }
