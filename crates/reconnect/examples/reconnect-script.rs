@@ -1,7 +1,7 @@
-//! Drives one connection state machine with the commands of a script on standard input and writes its state after each
-//! command to standard output, one JSON object a line. See `script/mod.rs` for the language.
+//! Drives one connection state machine from a script on standard input. After each command it writes the
+//! machine's state to standard output as one line of JSON. `script/mod.rs` describes the script language.
 //!
-//! Exit status: 0 at the end of the input, 2 at a malformed line, 1 when standard input or output fails.
+//! Exit status: 0 at the end of the input, 2 on a malformed line, 1 on an I/O error.
 
 mod script;
 

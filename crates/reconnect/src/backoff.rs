@@ -1,15 +1,15 @@
-//! How long to wait after a failure: pure arithmetic.
+//! Exponential back-off calculations.
 
-/// The least back-off, least probe interval and least patience for an attempt that can be configured.
+/// Lower limit for the back-off, the probe interval and the connect timeout.
 ///
-/// A second, because a shorter one turns a list of dead remotes into a flood, and a healthy remote that is loaded
-/// needs about that long to answer.
+/// With less than a second, a list of dead remotes causes a reconnect storm, and a healthy remote under load
+/// may not respond in time.
 pub const FLOOR_MS: u64 = 1000;
 
-/// The default upper limit of the back-off: a remote that comes back is found within 8 s.
+/// The default maximum back-off. A remote that recovers is found within 8 s.
 pub const DEFAULT_MAX_BACKOFF_MS: u64 = 8000;
 
-/// The two limits between which the back-off doubles.
+/// The minimum and maximum of the exponential back-off.
 ///
 /// Invariant: `FLOOR_MS <= min_ms <= max_ms`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -25,8 +25,8 @@ impl Default for BackoffLimits {
 }
 
 impl BackoffLimits {
-    /// Makes limits of any two numbers: both are raised to a second, a maximum of 0 means the default of 8 s, and a
-    /// maximum below the minimum is raised to it.
+    /// Creates valid limits from any two values. A maximum of 0 means the default of 8 s. Otherwise both
+    /// values are raised to at least one second. A maximum below the minimum is raised to the minimum.
     #[must_use]
     pub fn new(min_ms: u64, max_ms: u64) -> Self {
         let min_ms = min_ms.max(FLOOR_MS);
@@ -40,40 +40,41 @@ impl BackoffLimits {
         self.min_ms
     }
 
-    /// The back-off that is never exceeded.
+    /// The maximum back-off.
     #[must_use]
     pub const fn max_ms(self) -> u64 {
         self.max_ms
     }
 
-    /// The back-off that follows `backoff_ms` after one more failure.
+    /// Returns the back-off that follows `backoff_ms` after another failure.
     ///
-    /// From half of the maximum (rounded down) on, the next value is the maximum itself.
+    /// The back-off doubles. Once it has reached half of the maximum (rounded down), the next value is the
+    /// maximum.
     #[must_use]
     pub const fn grow(self, backoff_ms: u64) -> u64 {
         if backoff_ms < self.min_ms {
             self.min_ms
         } else if backoff_ms < self.max_ms / 2 {
-            // Below half of a u64, so doubling cannot overflow.
+            // The value is below `u64::MAX / 2`, so doubling cannot overflow.
             2 * backoff_ms
         } else {
             self.max_ms
         }
     }
 
-    /// How many attempts a machine can start within `window_ms` of being enabled when every attempt fails at once,
-    /// with `free_tries` tries without back-off.
+    /// Returns how many attempts a machine can start within `window_ms` of being enabled, if every attempt
+    /// fails immediately and the first `free_tries` attempts have no back-off.
     ///
-    /// This is the bound against which a client that reaches nobody is measured.
+    /// Use it as the upper bound when measuring a client that cannot reach any remote.
     #[must_use]
     pub fn attempts_within(self, window_ms: u64, free_tries: u64) -> u64 {
-        // The first attempt is immediate; 0 and 1 free tries are the same.
+        // The first attempt is always immediate, so 0 and 1 free tries are equivalent.
         let mut attempts = free_tries.max(1);
         let (mut elapsed_ms, mut backoff_ms) = (0u64, 0u64);
         loop {
             backoff_ms = self.grow(backoff_ms);
             if backoff_ms == self.max_ms {
-                // From here on the pace is constant.
+                // From here on the interval is constant.
                 return attempts.saturating_add(window_ms.saturating_sub(elapsed_ms) / self.max_ms);
             }
             elapsed_ms = elapsed_ms.saturating_add(backoff_ms);
@@ -85,7 +86,7 @@ impl BackoffLimits {
     }
 }
 
-/// How long one attempt may take: as long as the present back-off, but at least a second.
+/// Returns the timeout of a connection attempt: the current back-off, but at least one second.
 #[must_use]
 pub const fn attempt_patience_ms(backoff_ms: u64) -> u64 {
     if backoff_ms > FLOOR_MS { backoff_ms } else { FLOOR_MS }

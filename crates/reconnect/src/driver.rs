@@ -1,8 +1,8 @@
-//! The loop that drives a machine on a tokio runtime (feature `tokio`).
+//! An event loop that runs the reconnect state machine on tokio (feature `tokio`).
 //!
-//! The [`Driver`] owns *when* to connect, probe and drop; a [`Connector`] and its [`Connection`]s know *how*. The
-//! driver keeps at most one connection or attempt; it drops the old one before it starts the next. Time is tokio's, so
-//! a test with paused time decides how fast it passes.
+//! The [`Driver`] decides *when* to connect, probe and disconnect; a [`Connector`] and its [`Connection`]s
+//! implement *how*. The driver holds at most one connection or attempt, and drops it before starting the
+//! next. It uses tokio's clock, so tests can run it with paused time.
 //!
 //! ```text
 //!             +-- Driver::run -----------------------------+
@@ -15,7 +15,7 @@
 //! use std::convert::Infallible;
 //! use pontoon_reconnect::driver::{Connection, Driver, Event};
 //!
-//! /// Says something once, then breaks.
+//! /// Receives data once, then closes.
 //! struct Wire(bool);
 //! impl Connection for Wire {
 //!     async fn event(&mut self) -> Event {
@@ -46,18 +46,18 @@ use crate::machine::Reconnect;
 use crate::state::{Action, State};
 use crate::stats::Stats;
 
-/// An attempt in progress; dropping it abandons the attempt.
+/// A connection attempt in progress. Dropping it cancels the attempt.
 pub type Attempt<C, E> = Pin<Box<dyn Future<Output = Result<C, E>> + Send>>;
 
-/// Makes connections. A closure that returns a future is one.
+/// Opens connections. Implemented for closures that return a future.
 pub trait Connector: Send {
-    /// The connection that an attempt makes.
+    /// The connection that a successful attempt returns.
     type Connection: Connection;
-    /// Why an attempt failed; shown in [`Handle::last_error`].
+    /// The error of a failed attempt, reported by [`Handle::last_error`].
     type Error: fmt::Display + Send;
 
-    /// Starts an attempt. Called once for each, so this is where the next of several remotes is chosen. The driver
-    /// limits the time it takes.
+    /// Starts an attempt. This is called once per attempt, so choose the next remote here if there are
+    /// several. The driver enforces the connect timeout.
     fn connect(&mut self) -> Attempt<Self::Connection, Self::Error>;
 }
 
@@ -76,51 +76,57 @@ where
     }
 }
 
-/// One connection, as far as its life is concerned. It is closed by being dropped.
+/// The driver's view of a connection: liveness and closure. Dropping the value must close the connection.
 pub trait Connection: Send {
-    /// Waits for the next sign of life or of its end. It must read what the peer sends, or learn at once from whoever
-    /// does: a probe is only held against a peer after `event` had its chance to report.
+    /// Waits until the peer sends data or the connection ends. The implementation must either read from the
+    /// peer itself or be notified immediately by the task that does. The driver times out a probe only after
+    /// polling `event`.
     ///
     /// # Cancel safety
-    /// Must be cancel safe: the driver drops the future and calls again whenever something else happens.
+    /// Must be cancel safe. Whenever anything else wakes the driver, it drops the future and calls `event`
+    /// again.
     fn event(&mut self) -> impl Future<Output = Event> + Send;
 
-    /// Sends something that the peer must answer, without waiting; the answer is an [`Event::Activity`].
+    /// Sends a keep-alive request without blocking. Report the peer's response as an [`Event::Activity`].
     fn probe(&mut self);
 }
 
-/// Events of a connection.
+/// An event on a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// Something arrived from the peer.
+    /// Data arrived from the peer.
     Activity,
-    /// The connection is no more, and why.
+    /// The connection was closed, for the given reason.
     Closed(String),
-    /// It works, and its peer is healthy but no longer the right one: drop it, and let this many remotes be tried
-    /// without waiting. Only for a connection that had suited.
+    /// The peer is healthy but no longer the right one, for example because it lost leadership. The driver
+    /// disconnects and makes up to `remotes` attempts without back-off. Use this only if the peer was
+    /// suitable before.
     Unsuitable {
-        /// How many remotes there are.
+        /// The number of remotes.
         remotes: u64,
     },
-    /// The peer talks nonsense or refuses: drop it and wait as after a failure; and why.
+    /// The peer violates the protocol or refuses service, for the given reason. The driver disconnects and
+    /// backs off as after a failure.
     Sick(String),
 }
 
-/// Spreads clients that lost their connections at the same moment: each wait becomes longer by a random part of it.
+/// Back-off jitter. Adds a random delay to each back-off, so that clients that lost their connections at the
+/// same time do not reconnect at the same time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Jitter {
-    /// The largest part, in percent of the back-off. 0 is none; above 100 clients wait longer than they say.
+    /// Maximum added delay, in percent of the back-off. 0 disables jitter. Above 100, the added delay can
+    /// exceed the back-off that the statistics report.
     pub percent: u32,
-    /// Different for each client.
+    /// Seed of the random number generator. Use a different one for each client.
     pub seed: u64,
 }
 
-/// The loop; see the [module documentation](self).
+/// The event loop; see the [module documentation](self).
 pub struct Driver<C: Connector> {
     connector: C,
     shared: Arc<Shared>,
     jitter: Option<Jitter>,
-    /// The jitter's answer: no attempt before this moment, in milliseconds since the origin.
+    /// Earliest time of the next attempt, including jitter, in milliseconds since `Shared::origin`.
     not_before: u64,
 }
 
@@ -130,7 +136,8 @@ impl<C: Connector> fmt::Debug for Driver<C> {
     }
 }
 
-/// Steers a driver and looks at it, from any thread. It does not keep the driver alive, nor end it when dropped.
+/// Controls and inspects a driver from any thread. A handle does not keep the driver alive, and dropping it
+/// does not stop the driver.
 #[derive(Clone)]
 pub struct Handle {
     shared: Arc<Shared>,
@@ -149,7 +156,7 @@ impl fmt::Debug for Handle {
 struct Shared {
     origin: Instant,
     inner: Mutex<Inner>,
-    /// Tells the loop that a handle changed something.
+    /// Wakes the event loop after a handle has changed the machine.
     changed: Notify,
     state: watch::Sender<State>,
 }
@@ -171,7 +178,8 @@ enum Happened<C: Connector> {
 }
 
 impl<C: Connector> Phase<C> {
-    /// Cancel safe: an attempt goes on where it was, an event is not lost.
+    /// Waits for the attempt's result or a connection event. Cancel safe: the attempt resumes and no event is
+    /// lost.
     async fn next(&mut self) -> Happened<C> {
         match self {
             Self::Closed => pending().await,
@@ -187,7 +195,7 @@ impl Shared {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        // A panic elsewhere cannot leave the machine in a state that is none.
+        // Ignore poisoning: a panic elsewhere cannot leave the machine in an invalid state.
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -212,12 +220,12 @@ impl Shared {
 }
 
 impl Handle {
-    /// Starts a disabled machine again.
+    /// Re-enables a disabled machine.
     pub fn enable(&self) {
         self.shared.update(|inner, now| inner.machine.enable(now));
     }
 
-    /// Drops what is open and stays quiet until [`enable`](Self::enable).
+    /// Closes any connection or attempt, and makes no new one until [`enable`](Self::enable).
     pub fn disable(&self) {
         self.shared.update(|inner, now| inner.machine.disable(now));
     }
@@ -265,19 +273,19 @@ impl Handle {
         self.shared.update(|inner, _| inner.machine.set_probe_for_joining());
     }
 
-    /// The machine's statistics at this moment.
+    /// Returns a snapshot of the machine's statistics.
     #[must_use]
     pub fn stats(&self) -> Stats {
         self.shared.stats()
     }
 
-    /// Why the latest attempt or connection ended; kept while later ones succeed.
+    /// Returns the reason why the last attempt or connection ended. A later success does not clear it.
     #[must_use]
     pub fn last_error(&self) -> Option<Arc<str>> {
         self.shared.lock().last_error.clone()
     }
 
-    /// The present state, and its changes. Short states may be missed.
+    /// Subscribes to the machine's state. The receiver may miss short-lived states.
     #[must_use]
     pub fn states(&self) -> watch::Receiver<State> {
         self.shared.state.subscribe()
@@ -285,10 +293,10 @@ impl Handle {
 }
 
 impl<C: Connector> Driver<C> {
-    /// Makes a driver, and the handle by which it is set up and steered. Nothing happens before it is run.
+    /// Creates a driver and a handle for configuring and controlling it. The driver does nothing until it is run.
     ///
     /// # Panics
-    /// Outside of a tokio runtime with time.
+    /// Panics outside a tokio runtime that has the time driver enabled.
     pub fn new(connector: C) -> (Self, Handle) {
         let shared = Arc::new(Shared {
             origin: Instant::now(),
@@ -300,17 +308,17 @@ impl<C: Connector> Driver<C> {
         (Self { connector, shared, jitter: None, not_before: 0 }, handle)
     }
 
-    /// Adds a random part to each wait. Without it there is none.
+    /// Adds jitter to each back-off. The default is no jitter.
     #[must_use]
     pub fn with_jitter(mut self, jitter: Jitter) -> Self {
         self.jitter = Some(jitter);
         self
     }
 
-    /// Enables the machine and drives it for ever.
+    /// Enables the machine and drives it forever.
     ///
     /// # Cancel safety
-    /// Dropping the future drops the connection or the attempt, and that is the end.
+    /// Dropping the future closes the connection or attempt and stops the driver permanently.
     pub async fn run(mut self) {
         self.shared.update(|inner, now| inner.machine.enable(now));
         let mut phase = Phase::Closed;
@@ -319,7 +327,8 @@ impl<C: Connector> Driver<C> {
         }
     }
 
-    /// As [`run`](Self::run), until the machine is disabled: by [`Handle::disable`], or because no tries are left.
+    /// Like [`run`](Self::run), but returns once the machine is disabled, either by [`Handle::disable`] or
+    /// because no tries are left.
     ///
     /// # Cancel safety
     /// As for [`run`](Self::run).
@@ -331,12 +340,12 @@ impl<C: Connector> Driver<C> {
         }
     }
 
-    /// One round: ask, obey, wait, report.
+    /// One loop iteration: performs the due actions, waits for an event or the deadline, and reports the result.
     async fn turn(&mut self, phase: &mut Phase<C>) {
         let deadline = self.obey(phase);
         let sleep = async {
             match deadline {
-                // What is too far away for a timer is never.
+                // A deadline too distant to represent never fires.
                 Some(at) => match self.shared.origin.checked_add(Duration::from_millis(at)) {
                     Some(at) => sleep_until(at).await,
                     None => pending().await,
@@ -349,7 +358,7 @@ impl<C: Connector> Driver<C> {
         let happened = {
             let mut next = pin!(phase.next());
             let next = poll_fn(|context| {
-                // Taken before it is tried: an answer that comes while we are held up must not count as late.
+                // Read the clock before polling: a response that arrives while this task is delayed is not late.
                 received_at = Some(shared.now());
                 next.as_mut().poll(context)
             });
@@ -367,7 +376,7 @@ impl<C: Connector> Driver<C> {
         let state = shared.lock().machine.state();
         match happened {
             None => {}
-            // A handle was faster and disabled the machine: what came too late is dropped.
+            // A handle disabled the machine in the meantime, so discard the stale result.
             Some(Happened::Attempted(_)) if state != State::Connecting => *phase = Phase::Closed,
             Some(Happened::Event(_)) if !state.is_connected() => {}
             Some(Happened::Attempted(Ok(connection))) => {
@@ -394,13 +403,13 @@ impl<C: Connector> Driver<C> {
         }
     }
 
-    /// Asks the machine until it has nothing more to say, and does it; returns when to ask again.
+    /// Performs the machine's actions until none is due. Returns the next deadline.
     fn obey(&mut self, phase: &mut Phase<C>) -> Option<u64> {
         loop {
             let shared = Arc::clone(&self.shared);
             let now = shared.now();
             let mut inner = shared.lock();
-            // A handle may have disabled the machine, and enabled it again, behind our back.
+            // A handle may have disabled the machine, and possibly re-enabled it, since the last iteration.
             if matches!(inner.machine.state(), State::Void | State::Backoff) {
                 *phase = Phase::Closed;
             }
@@ -413,7 +422,7 @@ impl<C: Connector> Driver<C> {
             match inner.machine.run(now) {
                 None => {
                     let deadline = inner.machine.next_deadline(now);
-                    // Running may have changed nothing but the machine's idea of the time.
+                    // `run` may have only advanced the machine's clock.
                     shared.publish(&inner);
                     return deadline;
                 }
@@ -428,7 +437,7 @@ impl<C: Connector> Driver<C> {
                     let reason = match stats.state {
                         State::Connecting => Some(format!("no connection within {} ms", stats.state_ms)),
                         State::Idle => Some(format!("no answer to a probe within {} ms", stats.state_ms)),
-                        // Whoever asked has said why.
+                        // The code that requested the disconnect has already recorded the reason.
                         _ => None,
                     };
                     drop(inner);
@@ -446,7 +455,7 @@ impl<C: Connector> Driver<C> {
         }
     }
 
-    /// Tells the machine, keeps the reason, and draws the jitter of the wait that may have begun.
+    /// Reports `fact` to the machine and records `reason`. If that starts a back-off, also computes its jitter.
     fn report(&mut self, now: u64, reason: Option<String>, fact: impl FnOnce(&mut Reconnect, u64)) {
         let mut inner = self.shared.lock();
         let waited = inner.machine.state() == State::Backoff;
@@ -463,7 +472,7 @@ impl<C: Connector> Driver<C> {
 }
 
 impl Jitter {
-    /// A random part of `backoff_ms`; SplitMix64, of which the seed is the state.
+    /// Returns a random delay of up to `percent` of `backoff_ms`. Uses SplitMix64 with `seed` as its state.
     fn draw(&mut self, backoff_ms: u64) -> u64 {
         self.seed = self.seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.seed;
@@ -471,7 +480,7 @@ impl Jitter {
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         z ^= z >> 31;
         let most = u128::from(backoff_ms) * u128::from(self.percent) / 100;
-        // Multiplying and taking the upper half spreads evenly over [0, most].
+        // Multiply and take the upper 64 bits to map `z` uniformly onto `0..=most`.
         u64::try_from((u128::from(z) * (most.min(u128::from(u64::MAX)) + 1)) >> 64).unwrap_or(u64::MAX)
     }
 }

@@ -1,25 +1,27 @@
-//! When to connect, probe and drop one connection: the whole policy, and nothing else.
+//! A sans-I/O state machine that decides when to connect, probe and disconnect one connection.
 //!
-//! [`Reconnect`] behaves like the reconnect library of Open vSwitch. It does no I/O, reads no clock, has no
-//! randomness and depends on nothing: it is told what happened and what time it is, and says what to do next. So it
-//! can serve a link between two stores, a client's channel, or a listener, on any runtime, and the same inputs always
-//! give the same outputs.
+//! [`Reconnect`] behaves like the reconnect library of Open vSwitch. It has no I/O, clock, randomness or
+//! dependencies: the caller reports events and the current time, and the machine returns the next action. It
+//! is deterministic, and can manage a link between two stores, a client channel or a listener on any runtime.
+//! A *probe* is a keep-alive request, and a *remote* is one of the addresses that the caller can connect to.
 //!
-//! # What it promises
-//! - A remote that *fails* is tried again after a wait that doubles from 1 s to 8 s (both can be set), so that a peer
-//!   that is down or overloaded is not stormed. An attempt may take as long as the present wait, at least a second.
-//! - A remote that is healthy and merely *no longer suits* (it stopped leading) costs no wait:
-//!   [`graceful_reconnect`](Reconnect::graceful_reconnect) lets every remote be tried once, and only then the waits
-//!   begin, from the shortest. [`force_reconnect`](Reconnect::force_reconnect) is for a peer that is sick: the wait
-//!   grows.
-//! - A peer that is silent for the probe interval is probed, and dropped after the same time again. Neither happens
-//!   before the caller has tried to receive after the timer ran out, so a busy caller drops no healthy peer.
-//! - No decision uses times of an earlier connection.
-//! - At most one thing is asked at a time, and [`next_deadline`](Reconnect::next_deadline) says when to ask again. It
-//!   is at or before `now` exactly when [`run`](Reconnect::run) has something to say.
-//! - No input panics, with any number up to `u64::MAX`.
+//! # Guarantees
+//! - A remote that *fails* is retried with exponential back-off from 1 s to 8 s (both configurable), so that
+//!   a peer that is down or overloaded sees no reconnect storm. The connect timeout equals the current
+//!   back-off, but is at least one second.
+//! - Leaving a healthy remote that is *no longer suitable* (a former leader, for example) causes no back-off.
+//!   After [`graceful_reconnect`](Reconnect::graceful_reconnect), each remote can be tried once before the
+//!   back-off starts at its minimum. Use [`force_reconnect`](Reconnect::force_reconnect) for an unhealthy
+//!   peer; it increases the back-off.
+//! - A peer that sends nothing for the probe interval is probed, and disconnected after a second interval.
+//!   Neither happens until the caller has tried to receive after the timer expired, so a busy caller does not
+//!   disconnect a healthy peer.
+//! - No decision depends on timestamps from an earlier connection.
+//! - At most one action is due at a time, and [`next_deadline`](Reconnect::next_deadline) returns when. That
+//!   deadline is at or before `now` if and only if [`run`](Reconnect::run) would return an action.
+//! - No input causes a panic, including values up to `u64::MAX`.
 //!
-//! # The states
+//! # States
 //! ```text
 //!   Void --enable--> Backoff --connecting--> Connecting --connected--> Active <--activity-- Idle
 //!                       ^                        |                       |   --run: Probe-->  |
@@ -31,22 +33,23 @@
 //! ```
 //! [`State`] has the complete diagram.
 //!
-//! # The loop that drives it
-//! One round: report what happened, [`run`](Reconnect::run), obey, report that; sleep until
-//! [`next_deadline`](Reconnect::next_deadline) or the next event. *Report before you drop*: the machine must know that
-//! a connection is gone before the next `run`, or it asks again.
+//! # Driving the machine
+//! In each iteration, report new events, call [`run`](Reconnect::run), perform the action and report its
+//! result. Then sleep until [`next_deadline`](Reconnect::next_deadline) or the next event. *Report a
+//! disconnect before closing the connection*: unless the machine knows of it by the next `run`, it requests
+//! the disconnect again.
 //!
 //! ```
 //! use pontoon_reconnect::{Action, Reconnect, State};
 //!
-//! // A peer that refuses twice, then accepts and never says a word.
+//! // A peer that refuses twice, then accepts and never sends data.
 //! let (mut now, mut refusals, mut log) = (0, 2, Vec::new());
 //! let mut link = Reconnect::new(now);
 //! link.enable(now);
 //! while now < 20_000 {
 //!     match link.run(now) {
 //!         Some(Action::Connect) => {
-//!             link.connecting(now); // a real attempt would go on in the background
+//!             link.connecting(now); // a real attempt would continue in the background
 //!             if refusals > 0 {
 //!                 refusals -= 1;
 //!                 link.connect_failed(now);
@@ -63,33 +66,33 @@
 //!         }
 //!         None => {}
 //!     }
-//!     // A real loop waits for the socket as well, reports `activity` when bytes came, and in any case:
+//!     // A real loop also waits on the socket and reports `activity` when data arrives.
 //!     now = link.next_deadline(now).expect("an enabled active machine always has a next step");
 //!     link.receive_attempted(now);
 //! }
 //! assert_eq!(log[..3], [(0, "refused"), (1_000, "refused"), (3_000, "connected")]);
 //! assert_eq!(log[3..5], [(8_000, "probe"), (13_000, "dropped")]);
-//! assert_eq!(log[5..], [(17_000, "connected")]); // silence is no merit: the wait has grown
+//! assert_eq!(log[5..], [(17_000, "connected")]); // the connection had no activity, so the back-off grew
 //! assert_eq!(link.state(), State::Active);
 //! ```
 //!
 //! # With tokio
-//! With the feature `tokio`, `driver::Driver` is that loop, for anything that can be connected, probed and dropped.
+//! With the `tokio` feature, `driver::Driver` implements this loop for any connection type.
 //!
-//! # Where things are
-//! | file | what |
+//! # Source layout
+//! | File | Contents |
 //! |---|---|
-//! | `state.rs` | the states, the diagram, the three things that can be asked |
+//! | `state.rs` | the states, their diagram, and the three actions |
 //! | `machine.rs` | [`Reconnect`]: inputs, deadlines, decisions |
-//! | `backoff.rs` | [`BackoffLimits`]: the arithmetic of waiting |
-//! | `stats.rs` | [`Stats`]: a machine's picture of itself |
-//! | `driver.rs` | the loop for tokio (feature `tokio`) |
-//! | `examples/reconnect-script.rs` | a program that drives a machine by a script, for comparing implementations |
+//! | `backoff.rs` | [`BackoffLimits`]: back-off calculations |
+//! | `stats.rs` | [`Stats`]: a snapshot of a machine's state and counters |
+//! | `driver.rs` | the event loop for tokio (feature `tokio`) |
+//! | `examples/reconnect-script.rs` | drives a machine from a script, for comparing implementations |
 //!
-//! # What it does not do
-//! It opens, reads and closes nothing, resolves no names, and does not choose between remotes: the caller goes to the
-//! next one at every `Connect`. It adds no jitter (the driver can). It logs nothing and keeps no errors. It knows one
-//! connection; a caller with several has several machines.
+//! # Non-goals
+//! The machine does not open, read or close connections, resolve names, or choose between remotes; the caller
+//! moves to the next remote on each `Connect`. It adds no jitter (the driver can), logs nothing and stores no
+//! errors. One machine manages one connection, so use several machines for several connections.
 
 mod backoff;
 #[cfg(feature = "tokio")]

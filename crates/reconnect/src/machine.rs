@@ -4,49 +4,51 @@ use crate::backoff::{BackoffLimits, FLOOR_MS, attempt_patience_ms};
 use crate::state::{Action, State};
 use crate::stats::Stats;
 
-/// The default probe interval: a silent peer is probed after 5 s and dropped after 10 s.
+/// The default probe interval. An unresponsive peer is probed after 5 s and disconnected after 10 s.
 pub const DEFAULT_PROBE_INTERVAL_MS: u64 = 5000;
 
-/// Added to the election timer to get the probe interval of a link between Raft replicas, because an election starts
-/// up to this much after the timer: a probe never runs out before the election that would make it needless.
+/// Added to the election timer to get the probe interval of a link between Raft replicas. An election can
+/// start up to this long after the timer, so a probe never times out before the election that would make it
+/// unnecessary.
 pub const ELECTION_RANGE_MS: u64 = 1000;
 
-/// The probe interval of a replica that joins a group: its election timer is not known yet and the first snapshot may
-/// take long, so the longest timer there can be (10 minutes) is assumed.
+/// The probe interval of a replica that is joining a group. It does not know the election timer yet, and its
+/// first snapshot may take long, so this assumes the maximum timer of 10 minutes.
 pub const JOINING_PROBE_INTERVAL_MS: u64 = 600_000 + ELECTION_RANGE_MS;
 
-/// When somebody last tried to receive on the connection.
+/// The time at which the caller last tried to receive on the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LastReceive {
     At(u64),
-    /// The caller cannot tell, so no probe timer waits for it.
+    /// The caller does not report receive attempts, so probe timers do not wait for one.
     Always,
 }
 
-/// When to connect, probe and drop one connection.
+/// A state machine that decides when to connect, probe and disconnect one connection.
 ///
-/// Every call that depends on time is told `now`, in milliseconds since an origin of the caller's choice. A `now` that
-/// is earlier than one already seen counts as the latest one seen: time may stand still, but not go back.
+/// Every time-dependent method takes `now`, in milliseconds since an origin of the caller's choice. The
+/// machine keeps time monotonic: a `now` earlier than one it has already seen is replaced by the latest one.
 ///
-/// After each batch of inputs, call [`run`](Self::run) and obey; then sleep until
+/// After each batch of inputs, call [`run`](Self::run) and perform the action. Then sleep until
 /// [`next_deadline`](Self::next_deadline) or the next event. The [crate documentation](crate) shows the loop.
 #[derive(Clone, Debug)]
 pub struct Reconnect {
-    /// The latest time ever told. Only grows.
+    /// The highest `now` seen so far.
     clock: u64,
     state: State,
-    /// When `state` was entered; `enter` sets both.
+    /// The time at which `state` was entered. `enter` sets both.
     entered: u64,
-    /// The present back-off. Never above `limits.max_ms()` in `Backoff`; may be below the minimum when it is 0 or
-    /// when the minimum was raised after it was set.
+    /// The current back-off. In `Backoff` it never exceeds `limits.max_ms()`. It can be below the minimum if
+    /// it is 0 or if the minimum was raised later.
     backoff_ms: u64,
     limits: BackoffLimits,
-    /// 0: probes are off.
+    /// 0 disables probes.
     probe_interval_ms: u64,
     passive: bool,
-    /// Tries left; `None` is unlimited. Taken by `enable`, by each drop, and by going active while listening.
+    /// Remaining tries; `None` is unlimited. `enable`, each disconnect, and leaving passive mode while
+    /// listening each consume one.
     max_tries: Option<u64>,
-    /// Each drop takes one while it is above 1, and then costs no back-off.
+    /// While this is above 1, each disconnect decrements it and skips the back-off.
     free_tries: u64,
     last_receive: LastReceive,
     last_activity: u64,
@@ -56,12 +58,12 @@ pub struct Reconnect {
     seqno: u64,
     attempts: u64,
     successes: u64,
-    /// Of the connections that have ended.
+    /// Total duration of the connections that have ended.
     connected_total_ms: u64,
 }
 
 impl Reconnect {
-    /// Makes a disabled machine with back-off 1 s to 8 s, probes after 5 s, and unlimited tries.
+    /// Creates a disabled machine with a back-off of 1 s to 8 s, a probe interval of 5 s, and unlimited tries.
     #[must_use]
     pub fn new(now: u64) -> Self {
         Self {
@@ -86,9 +88,10 @@ impl Reconnect {
         }
     }
 
-    // ---- What the caller decides.
+    // ---- Commands from the caller.
 
-    /// Starts a disabled machine: the first attempt is due at once. Takes a try; without one left, nothing happens.
+    /// Enables a disabled machine, making the first attempt due immediately. Consumes one try; no-op if none
+    /// is left.
     pub fn enable(&mut self, now: u64) {
         let now = self.observe(now);
         if self.state == State::Void && self.take_try() {
@@ -97,7 +100,7 @@ impl Reconnect {
         }
     }
 
-    /// Stops the machine. The caller closes what is open without being asked to.
+    /// Disables the machine. It requests no `Disconnect`, so the caller must close any open connection itself.
     pub fn disable(&mut self, now: u64) {
         let now = self.observe(now);
         if self.state != State::Void {
@@ -105,8 +108,8 @@ impl Reconnect {
         }
     }
 
-    /// Asks for the connection or attempt to be dropped because the *peer is sick*: the back-off grows, however long
-    /// and busy the connection was. Without a connection or attempt nothing happens.
+    /// Requests a disconnect because the *peer is unhealthy*. The back-off grows, however long and active the
+    /// connection was. No-op if there is no connection or attempt.
     pub fn force_reconnect(&mut self, now: u64) {
         let now = self.observe(now);
         if matches!(self.state, State::Connecting | State::Active | State::Idle) {
@@ -114,25 +117,26 @@ impl Reconnect {
         }
     }
 
-    /// Asks for the connection to be dropped although the peer is healthy (it merely no longer leads, say): each of
-    /// `remotes` remotes can then be tried once without waiting, and only then the back-off begins at its minimum.
+    /// Requests a disconnect from a healthy peer, for example one that is no longer the leader. The caller
+    /// can then try each of its `remotes` remotes once without delay, before the back-off starts at its
+    /// minimum.
     ///
-    /// Use it only for a connection that *had* suited. Where no remote ever suits, free tries at each of them would
-    /// make a flood; there [`force_reconnect`](Self::force_reconnect) is right.
+    /// Use this only for a peer that *was* suitable. If no remote is ever suitable, repeatedly skipping the
+    /// back-off causes a reconnect storm; use [`force_reconnect`](Self::force_reconnect) in that case.
     pub fn graceful_reconnect(&mut self, now: u64, remotes: u64) {
         self.reset_backoff(remotes);
         self.force_reconnect(now);
     }
 
-    /// Allows `remotes` attempts in a row without waiting; while connected one more, which pays for the loss of the
-    /// present connection.
+    /// Allows `remotes` consecutive attempts without back-off. While connected, it grants one more free try,
+    /// which the loss of the current connection consumes.
     pub fn reset_backoff(&mut self, remotes: u64) {
         self.free_tries = remotes.saturating_add(u64::from(self.state.is_connected()));
     }
 
-    // ---- What the caller reports.
+    // ---- Events that the caller reports.
 
-    /// An attempt is in progress.
+    /// Reports that a connection attempt has started.
     pub fn connecting(&mut self, now: u64) {
         let now = self.observe(now);
         if self.state != State::Connecting {
@@ -140,24 +144,25 @@ impl Reconnect {
         }
     }
 
-    /// There is a connection: an attempt succeeded, or a peer was accepted.
+    /// Reports that an attempt succeeded or an incoming connection was accepted.
     pub fn connected(&mut self, now: u64) {
         let now = self.observe(now);
         if !self.state.is_connected() {
-            // Through Connecting, so that it counts as an attempt whatever came before.
+            // Pass through `Connecting`, so that this counts as an attempt whatever the previous state was.
             self.connecting(now);
             self.enter(now, State::Active);
             self.last_connected = Some(now);
         }
     }
 
-    /// An attempt failed; it counts as one even if `connecting` was never reported.
+    /// Reports a failed attempt. It counts as an attempt even if `connecting` was never reported.
     pub fn connect_failed(&mut self, now: u64) {
         self.connecting(now);
         self.disconnected(now);
     }
 
-    /// The connection, the attempt or the listening ended, by itself or because [`run`](Self::run) asked.
+    /// Reports that the connection, attempt or listener has ended, by itself or as requested by
+    /// [`run`](Self::run).
     pub fn disconnected(&mut self, now: u64) {
         let now = self.observe(now);
         if matches!(self.state, State::Backoff | State::Void) {
@@ -181,7 +186,7 @@ impl Reconnect {
         self.enter(now, State::Backoff);
     }
 
-    /// Something arrived from the peer, be it one byte.
+    /// Reports that data arrived from the peer. A single byte counts.
     pub fn activity(&mut self, now: u64) {
         let now = self.observe(now);
         if self.state == State::Idle {
@@ -190,19 +195,20 @@ impl Reconnect {
         self.last_activity = now;
     }
 
-    /// Somebody tried to receive, with or without result. A probe timer does not run out before such an attempt was
-    /// made at or after its end: a caller that was busy for long does not drop a healthy peer.
+    /// Reports that the caller tried to receive, whether or not data arrived. A probe timer fires only after
+    /// such an attempt at or after its expiry, so a caller that was stalled does not disconnect a healthy
+    /// peer.
     pub fn receive_attempted(&mut self, now: u64) {
         self.last_receive = LastReceive::At(self.observe(now));
     }
 
-    /// Somebody tries to receive all the time: probe timers wait for nothing until the next
-    /// [`receive_attempted`](Self::receive_attempted).
+    /// Reports that the caller receives continuously. Probe timers then fire without waiting for a receive
+    /// attempt, until the next call of [`receive_attempted`](Self::receive_attempted).
     pub fn receive_always(&mut self) {
         self.last_receive = LastReceive::Always;
     }
 
-    /// The caller waits for a peer to connect.
+    /// Reports that the caller is listening for an incoming connection.
     pub fn listening(&mut self, now: u64) {
         let now = self.observe(now);
         if self.state != State::Listening {
@@ -210,7 +216,7 @@ impl Reconnect {
         }
     }
 
-    /// Accepting failed. Ignored while not listening.
+    /// Reports that accepting a connection failed. Ignored unless the machine is listening.
     pub fn listen_error(&mut self, now: u64) {
         let now = self.observe(now);
         if self.state == State::Listening {
@@ -220,8 +226,8 @@ impl Reconnect {
 
     // ---- Settings.
 
-    /// Limits the back-off; see [`BackoffLimits::new`] for what becomes of odd values. A running back-off above the
-    /// new maximum is shortened; one below the new minimum stays until the next drop.
+    /// Sets the back-off limits, normalized as in [`BackoffLimits::new`]. A running back-off above the new
+    /// maximum is shortened; one below the new minimum is kept until the next disconnect.
     pub fn set_backoff(&mut self, min_ms: u64, max_ms: u64) {
         self.limits = BackoffLimits::new(min_ms, max_ms);
         if self.state == State::Backoff {
@@ -229,25 +235,26 @@ impl Reconnect {
         }
     }
 
-    /// Sets the number of attempts that follow each other without back-off; 0 and 1 are the same. It is used up and
-    /// never refills by itself.
+    /// Sets the number of consecutive attempts without back-off ("free tries"). 0 and 1 are equivalent. Free
+    /// tries are never replenished automatically.
     pub fn set_free_tries(&mut self, free_tries: u64) {
         self.free_tries = free_tries;
     }
 
-    /// Limits the tries that are left; `None` is unlimited. When none is left, the next drop disables the machine.
+    /// Sets the number of remaining tries; `None` is unlimited. With none left, the next disconnect disables
+    /// the machine.
     pub fn set_max_tries(&mut self, max_tries: Option<u64>) {
         self.max_tries = max_tries;
     }
 
-    /// Sets after how long a silence a probe is sent, and after how long another one the connection is dropped. 0
-    /// turns probes off, other values are raised to a second: too short drops healthy but slow peers, too long leaves
-    /// dead connections open. Acts at once.
+    /// Sets the idle time after which the peer is probed, which is also the timeout for its response. Takes
+    /// effect immediately. 0 disables probes; other values are raised to at least one second. Too short an
+    /// interval disconnects healthy but slow peers, and too long a one leaves dead connections open.
     pub fn set_probe_interval(&mut self, interval_ms: u64) {
         self.probe_interval_ms = if interval_ms == 0 { 0 } else { interval_ms.max(FLOOR_MS) };
     }
 
-    /// Derives the probe interval from a Raft group's election timer. To be called when a connection is made and
+    /// Derives the probe interval from a Raft group's election timer. Call it on each new connection and
     /// whenever the timer changes.
     pub fn set_probe_for_election_timer(&mut self, election_timer_ms: u64) {
         self.probe_interval_ms = election_timer_ms.saturating_add(ELECTION_RANGE_MS);
@@ -258,9 +265,10 @@ impl Reconnect {
         self.probe_interval_ms = JOINING_PROBE_INTERVAL_MS;
     }
 
-    /// Chooses between connecting to the peer and waiting for it to connect.
+    /// Selects passive mode (listen for the peer) or active mode (connect to the peer).
     ///
-    /// Going passive during an attempt returns to `Backoff` without asking for a drop: the caller closes what it has.
+    /// Switching to passive during an attempt returns to `Backoff` without requesting a `Disconnect`, so the
+    /// caller must cancel the attempt itself.
     pub fn set_passive(&mut self, now: u64, passive: bool) {
         let now = self.observe(now);
         if self.passive == passive {
@@ -278,11 +286,13 @@ impl Reconnect {
         }
     }
 
-    // ---- What the machine decides.
+    // ---- Outputs.
 
-    /// Says what is due now, at most one thing. `None`: nothing before [`next_deadline`](Self::next_deadline).
+    /// Returns the action that is due now. `None` means that none is due before
+    /// [`next_deadline`](Self::next_deadline).
     ///
-    /// Only a probe changes the state; `Connect` and `Disconnect` are said again until the caller reports.
+    /// Only `Probe` changes the state. `Connect` and `Disconnect` are returned again until the caller reports
+    /// the result.
     #[must_use = "the machine relies on being obeyed"]
     pub fn run(&mut self, now: u64) -> Option<Action> {
         let now = self.observe(now);
@@ -300,9 +310,10 @@ impl Reconnect {
         }
     }
 
-    /// When [`run`](Self::run) has something to say, seen from `now`; `None`: never, unless something else happens.
+    /// Returns the time at which [`run`](Self::run) next has an action, or `None` if that requires another
+    /// input first.
     ///
-    /// The answer is at or before `now` exactly when `run(now)` would ask for something.
+    /// The result is at or before `now` if and only if `run(now)` would return an action.
     #[must_use]
     pub fn next_deadline(&self, now: u64) -> Option<u64> {
         let now = now.max(self.clock);
@@ -334,19 +345,19 @@ impl Reconnect {
         self.state != State::Void
     }
 
-    /// The present back-off.
+    /// The current back-off.
     #[must_use]
     pub const fn backoff_ms(&self) -> u64 {
         self.backoff_ms
     }
 
-    /// Odd while connected; see [`Stats::seqno`]. Tells one connection from the next.
+    /// A counter that distinguishes successive connections and is odd while connected; see [`Stats::seqno`].
     #[must_use]
     pub const fn seqno(&self) -> u64 {
         self.seqno
     }
 
-    /// Everything the machine knows about itself.
+    /// Returns a snapshot of the machine's state, settings and counters.
     #[must_use]
     pub fn stats(&self, now: u64) -> Stats {
         let now = now.max(self.clock);
@@ -375,14 +386,14 @@ impl Reconnect {
         }
     }
 
-    // ---- The rules they share.
+    // ---- Shared helpers.
 
     fn observe(&mut self, now: u64) -> u64 {
         self.clock = self.clock.max(now);
         self.clock
     }
 
-    /// The only way to change the state; counts what the change means.
+    /// Changes the state and updates the counters. All state transitions go through this method.
     fn enter(&mut self, now: u64, to: State) {
         if self.state == State::Connecting {
             self.attempts = self.attempts.saturating_add(1);
@@ -412,17 +423,18 @@ impl Reconnect {
         }
     }
 
-    /// Whether the present connection was used for at least as long as the back-off that preceded it. It is about
-    /// activity, not life: an hour without a byte is no sign of health. Only asked while connected, so both times are
-    /// of this connection, or the activity is older and the answer is no.
+    /// Returns whether the current connection had activity at least one back-off period after it was
+    /// established. Uptime alone does not count: an hour without data is no evidence of health. Called only
+    /// while connected; activity on an earlier connection predates `last_connected` and so gives `false`.
     fn was_busy(&self) -> bool {
         self.last_connected
             .and_then(|at| at.checked_add(self.backoff_ms))
             .is_some_and(|busy_at| self.last_activity >= busy_at)
     }
 
-    /// When the probe timer that started at `since` runs out: once it has, only an attempt to receive made since
-    /// then lets it count; before that, the caller is asked to come back soon and to have tried.
+    /// Returns the deadline of the probe timer that started at `since`. An expired timer fires only once the
+    /// caller has tried to receive since the expiry. Until then the deadline is `now + 1`, so that the caller
+    /// tries and calls again.
     fn probe_deadline(&self, now: u64, since: u64) -> Option<u64> {
         if self.probe_interval_ms == 0 {
             return None;
@@ -432,7 +444,7 @@ impl Reconnect {
             LastReceive::Always => true,
             LastReceive::At(at) => at >= end,
         };
-        // At the very end of time there is no "soon".
+        // At `u64::MAX` there is no later time, so there is no deadline.
         if now < end || tried { Some(end) } else { now.checked_add(1) }
     }
 }

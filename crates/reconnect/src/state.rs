@@ -1,4 +1,4 @@
-//! The states of the machine and what it may ask of its caller.
+//! The states of the machine and the actions that it requests.
 
 use std::fmt;
 
@@ -23,23 +23,25 @@ use std::fmt;
 ///                  +-----------+   Connecting, so that it counts as an attempt) or by `listen_error`
 /// ```
 ///
-/// [`Active`](Self::Active) and [`Idle`](Self::Idle) are the two *connected* states. `connecting`, `connected`,
-/// `connect_failed` and `listening` report facts and so are obeyed in every state, also in [`Void`](Self::Void).
+/// [`Active`](Self::Active) and [`Idle`](Self::Idle) are the two *connected* states. `connecting`,
+/// `connected`, `connect_failed` and `listening` report facts, so they take effect in every state, including
+/// [`Void`](Self::Void).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum State {
-    /// Disabled: nothing is asked until `enable`. The first state.
+    /// Disabled: no action is requested until `enable`. This is the initial state.
     Void,
-    /// Waiting for the back-off to pass; then [`Action::Connect`].
+    /// Waiting for the back-off to elapse, then requests [`Action::Connect`].
     Backoff,
-    /// An attempt is in progress; [`Action::Disconnect`] when it takes longer than the back-off (at least a second).
+    /// An attempt is in progress. Requests [`Action::Disconnect`] if it takes longer than the back-off (at
+    /// least 1 s).
     Connecting,
-    /// Connected, and heard from recently; [`Action::Probe`] after the probe interval without activity.
+    /// Connected, with recent activity. Requests [`Action::Probe`] after one probe interval without activity.
     Active,
-    /// Connected, a probe is unanswered; [`Action::Disconnect`] after another probe interval.
+    /// Connected, with a probe outstanding. Requests [`Action::Disconnect`] after another probe interval.
     Idle,
-    /// The caller was told to drop the connection or the attempt and has not yet reported that it did.
+    /// A reconnect was requested, and the caller has not yet reported that it closed the connection or attempt.
     Reconnect,
-    /// Passive: waiting for a peer to connect, for as long as it takes.
+    /// Passive mode: waiting for an incoming connection, without a timeout.
     Listening,
 }
 
@@ -61,7 +63,7 @@ impl State {
         matches!(self, Self::Active | Self::Idle)
     }
 
-    /// The name in capitals, as Open vSwitch writes it.
+    /// The name in upper case, as in Open vSwitch.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -82,22 +84,23 @@ impl fmt::Display for State {
     }
 }
 
-/// The caller's next step; the answer of [`Reconnect::run`](crate::Reconnect::run).
+/// An action for the caller to perform, returned by [`Reconnect::run`](crate::Reconnect::run).
 ///
-/// `Connect` and `Disconnect` are repeated by every `run` until the caller reports what it did; `Probe` is said once.
+/// Every `run` repeats `Connect` or `Disconnect` until the caller reports the result. `Probe` is returned
+/// only once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Action {
-    /// Start an attempt and report `connecting` (or at once `connected` or `connect_failed`). In passive mode:
-    /// start to listen, and report `listening`.
+    /// Start an attempt and report `connecting`, or report `connected` or `connect_failed` directly. In
+    /// passive mode, start listening and report `listening`.
     Connect,
     /// Report `disconnected` (or `connect_failed`), then drop the connection or the attempt.
     Disconnect,
-    /// Send something that the peer must answer, on this very connection.
+    /// Send a keep-alive request on the current connection. The peer must respond to it.
     Probe,
 }
 
 impl Action {
-    /// The name in small letters: `connect`, `disconnect` or `probe`.
+    /// The name in lower case: `connect`, `disconnect` or `probe`.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {

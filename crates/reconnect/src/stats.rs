@@ -2,53 +2,53 @@
 
 use crate::state::State;
 
-/// A picture of one machine at one moment; made by [`Reconnect::stats`](crate::Reconnect::stats).
+/// A snapshot of a machine's state and counters, returned by [`Reconnect::stats`](crate::Reconnect::stats).
 ///
 /// All times are milliseconds of the caller's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stats {
     /// The state.
     pub state: State,
-    /// How long the machine has been in `state`. `Active` begins anew when a probe is answered.
+    /// Time spent in `state`. For `Active`, it restarts when the peer responds to a probe.
     pub state_ms: u64,
-    /// The present back-off: the wait before the next attempt, and the patience for it.
+    /// The current back-off: the delay before the next attempt, and also that attempt's timeout.
     pub backoff_ms: u64,
-    /// Changes by one at each change between connected and not connected, so it is odd exactly while connected.
+    /// Incremented on every connect and disconnect, so it is odd if and only if the machine is connected.
     pub seqno: u64,
-    /// Attempts that ended, however they ended.
+    /// Completed connection attempts, successful or not.
     pub attempts: u64,
-    /// Of these, the ones that led to a connection.
+    /// Successful connection attempts.
     pub successes: u64,
-    /// For how long there was a connection, all connections together, the present one included.
+    /// Total time connected, including the current connection.
     pub connected_ms: u64,
-    /// Since when the present or latest connection was made; `None`: there never was one.
+    /// Time since the current or last connection was established. `None` if there has been none.
     pub since_connect_ms: Option<u64>,
-    /// Since the latest loss of a live connection; `None`: none was lost. A forced drop does not count.
+    /// Time since a connection was last lost. `None` if none has been. Forced reconnects do not count.
     pub since_disconnect_ms: Option<u64>,
-    /// When the machine was made.
+    /// The time at which the machine was created.
     pub created: u64,
-    /// When the peer was last heard, in whatever state; `created` if never.
+    /// The time at which data last arrived from the peer, in any state. Initially equal to `created`.
     pub last_activity: u64,
-    /// When the present or latest connection was made.
+    /// The time at which the current or last connection was established.
     pub last_connected: Option<u64>,
-    /// When a live connection was last reported lost.
+    /// The time at which an established connection was last reported lost.
     pub last_disconnected: Option<u64>,
-    /// Tries that are left; `None`: unlimited.
+    /// Remaining tries. `None` is unlimited.
     pub max_tries: Option<u64>,
-    /// Failures that will not be followed by a wait, plus one; 0 and 1 are the same.
+    /// One more than the number of upcoming failures that skip the back-off. 0 and 1 are equivalent.
     pub free_tries: u64,
-    /// Whether the machine waits for its peer to connect.
+    /// Whether the machine is in passive mode, in which it waits for the peer to connect.
     pub passive: bool,
     /// The lower limit of the back-off.
     pub min_backoff_ms: u64,
     /// The upper limit of the back-off.
     pub max_backoff_ms: u64,
-    /// After how long a silence a probe is sent; 0: never.
+    /// Idle time after which a probe is sent. 0 means that probes are disabled.
     pub probe_interval_ms: u64,
 }
 
 impl Stats {
-    /// Whether there was a connection at that moment.
+    /// Whether the machine was connected when the snapshot was taken.
     #[must_use]
     pub const fn is_connected(&self) -> bool {
         self.state.is_connected()

@@ -1,18 +1,18 @@
-//! The reconnect script language: the examples of its definition, and the form of lines, numbers and output.
+//! Tests of the reconnect script language: the examples from its specification, its syntax, and the output format.
 
 #[path = "../examples/script/mod.rs"]
 mod script;
 
 use std::io::{self, Read};
 
-/// Runs a script in memory; returns the exit status, what it printed and what it complained of.
+/// Runs a script in memory. Returns the exit status, standard output and standard error.
 fn run(input: &[u8]) -> (u8, String, String) {
     let (mut out, mut errors) = (Vec::new(), Vec::new());
     let status = script::execute(&mut &*input, &mut out, &mut errors);
     (status, String::from_utf8(out).unwrap(), String::from_utf8(errors).unwrap())
 }
 
-/// The lines after the first, which reports `create 1000`.
+/// Runs a script that must succeed. Returns its output without the first line, which reports `create 1000`.
 fn run_well(input: &str) -> Vec<serde_json::Value> {
     let (status, out, errors) = run(input.as_bytes());
     assert_eq!((status, errors.as_str()), (0, ""), "{input:?}");
@@ -101,7 +101,7 @@ fn malformed_lines_end_the_run_with_status_2() {
         );
     }
     assert_eq!(run(b"enable\n\xff\n").0, 2);
-    // A carriage return means nothing before a line feed only.
+    // A carriage return is ignored only before a line feed.
     assert_eq!(run(b"enable\r").0, 2);
 }
 
@@ -117,7 +117,7 @@ fn numbers_and_words_are_shown_as_written() {
     assert_eq!(lines[0]["now"], 1007);
     assert_eq!(lines[1]["now"], 2_147_484_654u64);
     assert_eq!(lines[3]["probe_interval_ms"], 601_000);
-    // The clock goes back and everything else is new.
+    // `create` sets the clock back and resets all other state.
     assert_eq!(
         (&lines[4]["now"], &lines[4]["advanced_ms"], &lines[4]["created"]),
         (&5.into(), &0.into(), &5.into())
@@ -134,39 +134,39 @@ fn times_outgrow_32_bits() {
     assert_eq!(last["timeout_ms"], serde_json::Value::Null);
 }
 
-/// Not in the examples of the definition: the corners where implementations go apart.
+/// Edge cases where implementations tend to differ, and which the specification's examples do not cover.
 #[test]
 fn corners() {
-    // Reset counts the loss of the present connection; the largest number plus one is kept.
+    // A reset adds one free try for the current connection, even if the sum exceeds the script's number limit.
     let lines = run_well("connected\nreset-backoff 2147483647\n");
     assert_eq!(lines[1]["free_tries"], 2_147_483_648u64);
-    // A running back-off is cut to the new maximum, one below the new minimum stays.
+    // A running back-off is capped at the new maximum, but not raised to the new minimum.
     let lines = run_well("enable\nconnect-failed\nconnect-failed\nset-backoff 0 1500\nset-backoff 3000 0\n");
     assert_eq!(lines[2]["backoff_ms"], 2000);
     assert_eq!(lines[3]["backoff_ms"], 1500);
     assert_eq!((&lines[4]["backoff_ms"], &lines[4]["max_backoff_ms"]), (&1500.into(), &8000.into()));
-    // Activity in other states than IDLE changes no state; last_activity may be before last_connected.
+    // Activity changes the state only in IDLE. `last_activity` may be earlier than `last_connected`.
     let lines = run_well("activity\nenable\nconnect-failed\nadvance 500\nconnected\ndisconnected\n");
     assert_eq!(lines[0]["state"], "VOID");
     assert_eq!(lines[5]["backoff_ms"], 2000);
-    // The last try: the drop is noted, the back-off and the free tries stay.
+    // On the last try, the disconnect is recorded, and the back-off and the free tries are unchanged.
     let lines =
         run_well("set-max-tries 1\nenable\nset-backoff-free-tries 5\nconnected\ndisconnected\nenable\n");
     assert_eq!(lines[4]["state"], "VOID");
     assert_eq!((&lines[4]["last_disconnected"], &lines[4]["free_tries"]), (&1000.into(), &5.into()));
     assert_eq!(lines[5]["state"], "VOID");
-    // A connection left by `connecting` is no loss, but its time counts.
+    // Leaving a connection through `connecting` is not a disconnect, but its duration counts.
     let lines = run_well("connected\nadvance 10\nconnecting\n");
     assert_eq!((&lines[2]["connected_ms"], &lines[2]["seqno"]), (&10.into(), &2.into()));
     assert_eq!(lines[2]["last_disconnected"], serde_json::Value::Null);
-    // Passive drops an attempt without being asked; an accepted connection that is lost leaves no wait.
+    // Passive mode abandons an attempt without a `Disconnect`. Losing an accepted connection causes no back-off.
     let lines =
         run_well("connecting\npassive\nlistening\nconnected\ndisconnected\nlistening\nlisten-error ENOMEM\n");
     assert_eq!((&lines[1]["state"], &lines[1]["n_attempted"]), (&"BACKOFF".into(), &1.into()));
     assert_eq!((&lines[4]["backoff_ms"], &lines[6]["backoff_ms"]), (&0.into(), &1000.into()));
 }
 
-/// Answers must not wait in a buffer for the end of the input.
+/// Output must be flushed before the next read, not buffered until the end of the input.
 #[test]
 fn answers_before_it_asks_for_more() {
     struct Dialogue<'a>(std::slice::Iter<'a, &'a str>, &'a std::cell::RefCell<Vec<u8>>, usize);

@@ -1,8 +1,9 @@
-//! The machine against an independent one: the module `ovs.reconnect` of the PyPI package `ovs`, over random scripts.
+//! Differential test: runs random scripts on this machine and on `ovs.reconnect` from the PyPI package `ovs`.
 //!
-//! Needs Python 3 with `pip install ovs`; `PONTOON_PYTHON` names another interpreter. Without them the test passes and
-//! says so on standard error; with `PONTOON_DIFFERENTIAL=required` (as in CI) it fails. `PONTOON_SEED` and
-//! `PONTOON_SCRIPTS` choose other scripts: a failure prints the command that repeats it.
+//! Requires Python 3 with `pip install ovs`; `PONTOON_PYTHON` selects another interpreter. Without them, the
+//! test is skipped with a message on standard error, or fails if `PONTOON_DIFFERENTIAL=required` (as in CI).
+//! `PONTOON_SEED` and `PONTOON_SCRIPTS` set the seed and the number of scripts. A failure prints the command
+//! that reproduces it.
 
 #[path = "../examples/script/mod.rs"]
 mod script;
@@ -13,7 +14,7 @@ use std::io::{self, Write};
 use std::process::{Command, Output, Stdio};
 use std::thread;
 
-/// Scripts per run of the test, and the commands of each.
+/// Number of scripts per test run, and of commands per script.
 const SCRIPTS: u64 = 24_000;
 const COMMANDS: std::ops::Range<u64> = 10..60;
 
@@ -50,7 +51,8 @@ fn random_scripts_against_ovs() {
     report(&format!("{scripts} scripts, {commands} commands, no difference (seed {seed})"));
 }
 
-/// Runs the adapter on all scripts in one process. `None`: it cannot be run here, which has been said.
+/// Runs all scripts through the Python adapter in one process. Returns `None`, after reporting it, if that is
+/// unavailable.
 fn run_python(input: &str) -> Option<Vec<u8>> {
     let python = env::var("PONTOON_PYTHON").unwrap_or_else(|_| "python3".to_owned());
     let adapter = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/differential.py");
@@ -66,7 +68,8 @@ fn run_python(input: &str) -> Option<Vec<u8>> {
     };
     let mut stdin = child.stdin.take().expect("standard input is piped");
     let Output { status, stdout, stderr } = thread::scope(|scope| {
-        // On its own thread: both pipes are too small for everything. When the adapter ended early, its status tells.
+        // Write on a separate thread, because the data exceeds both pipe buffers. Ignore write errors: the
+        // exit status shows if the adapter ended early.
         scope.spawn(move || drop(stdin.write_all(input.as_bytes())));
         child.wait_with_output().expect("the adapter can be waited for")
     });
@@ -84,7 +87,7 @@ fn skip(reason: &str) -> Option<Vec<u8>> {
     None
 }
 
-/// Past the test harness, which swallows what is printed by macros in tests that pass.
+/// Writes directly to standard error, because the test harness hides `eprintln!` output of passing tests.
 fn report(message: &str) {
     let _ = writeln!(io::stderr(), "differential test against ovs.reconnect: {message}");
 }
@@ -93,8 +96,8 @@ fn variable(name: &str) -> Option<u64> {
     env::var(name).ok().map(|value| value.parse().unwrap_or_else(|_| panic!("{name} is no number: {value}")))
 }
 
-/// Writes one script. Each begins anew, some at time 0; three flavours: a client that does what it is told, one that
-/// also decides for itself, and noise.
+/// Generates one script. Each creates a new machine, some at time 0. There are three kinds: a mostly
+/// well-behaved caller, one that issues more commands of its own, and random commands only.
 fn write_script(out: &mut String, random: &mut Random, number: u64) {
     let start = if number.is_multiple_of(5) { 0 } else { random.number(100_000) };
     writeln!(out, "create {start}").expect("a string takes everything");
@@ -116,7 +119,7 @@ fn write_script(out: &mut String, random: &mut Random, number: u64) {
     }
 }
 
-/// What a good client does: wait, try to receive, ask, and report something plausible.
+/// Generates one step of a well-behaved caller: wait, try to receive, call `run`, and report a plausible event.
 fn obedient(out: &mut String, random: &mut Random) {
     out.push_str(random.choose(&[
         "timeout\n",
@@ -148,7 +151,7 @@ fn settings(out: &mut String, random: &mut Random) {
         0 => format!("set-backoff-free-tries {}", random.number(5)),
         1 => format!("set-max-tries {}", random.number(5)),
         2 => "set-max-tries unlimited".to_owned(),
-        // Odd and even maxima, some just above twice a power of the minimum.
+        // Odd and even maxima, some just above the minimum times a power of two.
         3 => format!("set-backoff {} {}", random.number(3000), random.number(12_000)),
         4 => format!("set-backoff {number} {}", random.interesting()),
         5 => format!("set-backoff 1000 {}", 2000 * (1 << random.number(3)) + random.number(2)),
@@ -186,7 +189,7 @@ fn any_command(out: &mut String, random: &mut Random) {
     writeln!(out, "{line}").expect("a string takes everything");
 }
 
-/// SplitMix64: small, and the same stream everywhere.
+/// A SplitMix64 generator: small, and gives the same sequence on every platform.
 struct Random(u64);
 
 impl Random {
@@ -214,7 +217,7 @@ impl Random {
         from[usize::try_from(self.number(from.len() as u64)).expect("an index")]
     }
 
-    /// Durations at and around the limits, mostly; seldom the ends of the range.
+    /// Returns a duration, usually near the configured limits and occasionally at an end of the range.
     fn interesting(&mut self) -> u64 {
         match self.number(12) {
             0 => 0,

@@ -1,4 +1,4 @@
-//! The driver against scripted connections, in paused time: not a millisecond of it is waited for.
+//! Tests of the driver against scripted connections. They use tokio's paused clock to avoid real waiting.
 
 use std::collections::VecDeque;
 use std::future::pending;
@@ -10,7 +10,7 @@ use pontoon_reconnect::{BackoffLimits, State};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-/// What happened and when, in milliseconds since the start.
+/// An event log with timestamps in milliseconds since the start.
 #[derive(Clone)]
 struct Log(Instant, Arc<Mutex<Vec<(u64, &'static str)>>>);
 
@@ -32,7 +32,7 @@ impl Log {
 /// A connection whose peer is the test.
 struct Wire {
     events: mpsc::UnboundedReceiver<Event>,
-    /// Answers probes after so long; `None`: never.
+    /// Used to respond to probes after 40 ms. `None` if the peer never responds.
     answers: Option<mpsc::UnboundedSender<Event>>,
     log: Log,
 }
@@ -62,7 +62,7 @@ impl Drop for Wire {
     }
 }
 
-/// How the peer treats one attempt.
+/// The peer's behaviour for one connection attempt.
 #[derive(Clone, Copy)]
 enum Peer {
     Refuses,
@@ -84,7 +84,7 @@ impl Set {
     }
 }
 
-/// Starts a driver whose attempts meet `script`, and the last entry for ever.
+/// Starts a driver whose successive attempts get the behaviours in `script`. The last one repeats forever.
 fn start(script: &[Peer], jitter: Option<Jitter>, set_up: impl FnOnce(&Handle)) -> Set {
     let (log, peers) = (Log::new(), Arc::new(Mutex::new(Vec::new())));
     let mut script: VecDeque<_> = script.iter().copied().collect();
@@ -137,7 +137,7 @@ async fn attempts_follow_the_back_off_rule() {
 async fn an_attempt_that_hangs_is_abandoned() {
     let set = start(&[Peer::Hangs], None, |_| {});
     pass(10_500).await;
-    // Patience 1 s, wait 1 s; patience 1 s, wait 2 s; patience 2 s, wait 4 s.
+    // Timeout 1 s, back-off 1 s; timeout 1 s, back-off 2 s; timeout 2 s, back-off 4 s.
     let times: Vec<_> = set.log.take().into_iter().map(|(at, _)| at).collect();
     assert_eq!(times, [0, 2000, 5000]);
     assert_eq!(set.handle.last_error().as_deref(), Some("no connection within 2000 ms"));
@@ -149,11 +149,11 @@ async fn a_silent_peer_is_probed_then_dropped() {
     pass(4001).await;
     assert_eq!(set.log.take(), [(0, "attempt"), (2000, "probe"), (4000, "closed")]);
     assert_eq!(set.handle.last_error().as_deref(), Some("no answer to a probe within 2000 ms"));
-    // The next one answers its probes and stays; each answer starts the timer anew.
+    // The next peer responds to probes and stays connected. Each response restarts the timer.
     pass(7000).await;
     assert_eq!(set.log.take(), [(5000, "attempt"), (7000, "probe"), (9040, "probe")]);
     assert_eq!(set.handle.stats().seqno, 3);
-    // A longer election timer is followed at once: the last answer came at 9080.
+    // A longer election timer takes effect immediately. The last response arrived at 9080.
     set.handle.set_probe_for_election_timer(4000);
     pass(3100).await;
     assert_eq!(set.log.take(), [(14_080, "probe")]);
@@ -164,18 +164,18 @@ async fn graceful_costs_no_wait_and_forced_does() {
     let set = start(&[Peer::Answers, Peer::Refuses, Peer::Answers, Peer::Answers], None, |_| {});
     pass(500).await;
     set.log.take();
-    // Two remotes: the drop and one failure are free.
+    // With two remotes, the disconnect and one failure cause no back-off.
     set.say(Event::Unsuitable { remotes: 2 });
     pass(100).await;
     assert_eq!(set.log.take(), [(500, "closed"), (500, "attempt"), (500, "attempt")]);
     assert!(set.handle.stats().is_connected());
-    // A sick peer costs a wait, however well it worked.
+    // An unhealthy peer causes a back-off, however well the connection worked before.
     pass(400).await;
     set.say(Event::Sick("nonsense".into()));
     pass(1500).await;
     assert_eq!(set.log.take(), [(1000, "closed"), (2000, "attempt")]);
     assert_eq!(set.handle.last_error().as_deref(), Some("nonsense"));
-    // And by the handle.
+    // The same two kinds of reconnect, requested through the handle.
     set.handle.graceful_reconnect(2);
     pass(1).await;
     assert_eq!(set.log.take(), [(2500, "closed"), (2500, "attempt")]);
@@ -211,7 +211,7 @@ async fn disabling_closes_and_enabling_begins_anew() {
     set.handle.enable();
     pass(10).await;
     assert_eq!(set.log.take(), [(10_010, "attempt")]);
-    // At once after another, before the driver could see the first.
+    // Disable and enable back to back, before the driver can observe the disable.
     set.handle.disable();
     set.handle.enable();
     pass(10).await;
@@ -237,13 +237,13 @@ async fn jitter_only_lengthens_the_waits() {
     assert_ne!(seen[0], seen[2]);
 }
 
-/// A driver that is held up (here: its thread sleeps) past both probe timers does not drop a peer whose answer waits to
-/// be read.
+/// A driver that stalls past both probe timers (here its thread sleeps) must not disconnect a peer whose
+/// response is waiting to be read.
 #[tokio::test]
 async fn a_busy_process_drops_no_healthy_peer() {
     let set = start(&[Peer::Answers], None, |handle| handle.set_probe_interval(1000));
     pass(1010).await;
-    // The probe is out and its answer comes in 40 ms; nobody looks for it for longer than the probe interval.
+    // The probe has been sent and its response is due in 40 ms. Stall for longer than the probe interval.
     std::thread::sleep(Duration::from_millis(1200));
     pass(100).await;
     assert!(set.handle.stats().is_connected());

@@ -1,4 +1,5 @@
-//! Properties of every sequence of inputs, with numbers up to `u64::MAX` and a clock that may jump either way.
+//! Property tests over arbitrary input sequences, with values up to `u64::MAX` and a clock that can jump both
+//! ways.
 
 use pontoon_reconnect::{Action, BackoffLimits, Reconnect, State};
 use proptest::prelude::*;
@@ -32,7 +33,7 @@ enum Input {
     Passive(bool),
 }
 
-/// Small, near the configured times, and near the ends of the range.
+/// Generates numbers that are small, near the configured durations, or near the ends of the range.
 fn number() -> impl Strategy<Value = u64> {
     prop_oneof![
         4 => 0..12_000u64,
@@ -74,7 +75,7 @@ fn input() -> impl Strategy<Value = Input> {
     ]
 }
 
-/// Applies one input; the answer is what `run` said if it was `Run`.
+/// Applies one input. Returns the result of `run` if the input is `Run`.
 fn apply(machine: &mut Reconnect, now: &mut u64, input: &Input) -> Option<Action> {
     match *input {
         Input::Time(at) => *now = at,
@@ -106,7 +107,7 @@ fn apply(machine: &mut Reconnect, now: &mut u64, input: &Input) -> Option<Action
     None
 }
 
-/// Whether the machine learns from this input what time it is.
+/// Returns whether this input passes the current time to the machine.
 fn tells_the_time(input: &Input) -> bool {
     !matches!(
         input,
@@ -127,8 +128,8 @@ fn tells_the_time(input: &Input) -> bool {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// No panic; the back-off is 0 or was within the limits when it was set; one thing asked at a time; asked exactly
-    /// when the deadline has come; statistics agree with each other.
+    /// No input panics. The back-off is 0 or was within the limits when it was set. `run` returns at most one
+    /// action, and does so exactly when the deadline has passed. The statistics are consistent.
     #[test]
     fn any_sequence_of_inputs(start in number(), inputs in prop::collection::vec(input(), 0..120)) {
         let (mut now, mut machine, mut latest) = (start, Reconnect::new(start), start);
@@ -167,8 +168,8 @@ proptest! {
         }
     }
 
-    /// A caller that obeys always gets on: after it did what was asked and the time of the deadline has come, it is
-    /// asked again; a deadline is in the past at most once per thing done.
+    /// Liveness: a caller that performs each action gets the next one at the deadline, and a deadline is
+    /// already due at most once per action.
     #[test]
     fn deadlines_lead_on(
         start in 0..1_000_000u64,
@@ -179,7 +180,7 @@ proptest! {
         for input in inputs.iter().filter(|input| !matches!(input, Input::Time(_) | Input::Advance(9001..))) {
             apply(&mut machine, &mut now, input);
         }
-        // However it came here, from now on the caller behaves; a finite number of free tries are without wait.
+        // From here on the caller is well-behaved, and only a finite number of tries skip the back-off.
         machine.set_free_tries(2);
         let mut waived = 0;
         for (outcome, late_ms) in outcomes {
@@ -204,12 +205,13 @@ proptest! {
                         machine.activity(now);
                     }
                 }
-                // Only the receive gate may wake the caller for nothing, and it cannot when receiving was tried.
+                // Only a timer that awaits a receive attempt causes an idle wake-up, and an attempt was just
+                // reported.
                 None => prop_assert!(now == u64::MAX, "woken at {} for nothing: {:?}", now, machine),
             }
             let in_the_past = machine.next_deadline(now).is_some_and(|deadline| deadline <= now);
             if in_the_past && now != u64::MAX {
-                // Only a waived back-off is due at once, and a forced drop.
+                // Only a skipped back-off or a forced reconnect is due immediately.
                 prop_assert_eq!(machine.state(), State::Backoff);
                 prop_assert_eq!(machine.backoff_ms(), 0);
                 prop_assert!(seqno % 2 == 1 || machine.seqno() == seqno);
@@ -219,8 +221,8 @@ proptest! {
         }
     }
 
-    /// What happened on earlier connections has no influence on the back-off after a later one: a machine with a past
-    /// and one without it, brought to the same back-off, go on alike.
+    /// Earlier connections do not affect the back-off after a later one. A machine with a history and a new
+    /// one behave identically once they have the same back-off.
     #[test]
     fn earlier_connections_do_not_count(
         past in prop::collection::vec((0..20_000u64, 0..20_000u64), 1..6),
@@ -240,7 +242,7 @@ proptest! {
             now += silent_ms;
             old.disconnected(now);
         }
-        // Both fail until the back-off is at the maximum, the young one without ever having connected.
+        // Both fail until the back-off is at the maximum. `young` has never connected.
         let mut young = Reconnect::new(now);
         young.set_probe_interval(0);
         young.enable(now);
@@ -252,7 +254,7 @@ proptest! {
         for machine in [&mut old, &mut young] {
             machine.connecting(now);
             if half_made {
-                // A forced end of a half-made connection.
+                // Force a reconnect while the attempt is still in progress.
                 machine.force_reconnect(now + lives);
             } else {
                 machine.connected(now);
@@ -269,7 +271,7 @@ proptest! {
         }
     }
 
-    /// The attempts of a machine that reaches nobody are exactly what the rule allows, under any limits.
+    /// A machine whose attempts all fail makes exactly as many as `attempts_within` predicts, for any limits.
     #[test]
     fn attempts_are_what_the_rule_allows(
         min in 0..5000u64, max in 0..20_000u64, free in 0..6u64, window in 0..200_000u64,
@@ -288,7 +290,7 @@ proptest! {
     }
 }
 
-/// A clock that goes back counts as one that stands still.
+/// If the clock goes backwards, the machine treats it as standing still.
 #[test]
 fn time_does_not_go_back() {
     let mut machine = Reconnect::new(10_000);

@@ -1,4 +1,4 @@
-//! Lines to commands: everything that can be malformed is found here.
+//! Parses script lines into commands. All syntax errors are detected here.
 
 use std::fmt;
 
@@ -8,10 +8,10 @@ const NUMBER_MAX: u64 = 2_147_483_647;
 /// The election timers a Raft group can have: 100 ms to 10 minutes.
 const ELECTION_TIMER_MS: std::ops::RangeInclusive<u64> = 100..=600_000;
 
-/// The names an error can have; a number will do as well.
+/// The accepted error names. An error can also be given as a number.
 const ERRORS: [&str; 6] = ["EOF", "ECONNREFUSED", "ETIMEDOUT", "ECONNRESET", "EPIPE", "ENOMEM"];
 
-/// One checked command. Errors are checked for form and dropped: they have no influence.
+/// A parsed command. Error arguments are validated and then discarded, because they do not affect the machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Command {
     Create(u64),
@@ -37,12 +37,12 @@ pub(crate) enum Command {
     SetMaxTries(Option<u64>),
     SetBackoff(u64, u64),
     SetProbeInterval(u64),
-    /// `None`: joining.
+    /// The election timer, or `None` for a replica that is joining.
     SetRaftProbe(Option<u64>),
     Passive(bool),
 }
 
-/// Why a line is no command. Words are shown with everything escaped that is not printable ASCII.
+/// A syntax error. In its message, all characters other than printable ASCII are escaped.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Malformed {
     NotAscii(u8),
@@ -81,9 +81,9 @@ impl fmt::Display for Malformed {
     }
 }
 
-/// Splits a line into words; none if it is empty or a comment.
+/// Splits a line into words. Returns no words for an empty line or a comment.
 ///
-/// One CR before the LF means nothing; any other is part of a word, as is every control character but the tab.
+/// A single CR before the LF is ignored. Any other CR is part of a word, as is every control character except tab.
 pub(crate) fn words(line: &[u8]) -> Result<Vec<&str>, Malformed> {
     let line = match line {
         [line @ .., b'\r', b'\n'] | [line @ .., b'\n'] => line,
@@ -104,7 +104,7 @@ pub(crate) fn words(line: &[u8]) -> Result<Vec<&str>, Malformed> {
 }
 
 impl Command {
-    /// Reads a command from a line's words, of which there is at least one.
+    /// Parses a command from the words of a non-empty line.
     pub(crate) fn parse(words: &[&str]) -> Result<Self, Malformed> {
         Ok(match *words {
             ["create", at] => Self::Create(number(at)?),
@@ -156,7 +156,7 @@ impl Command {
     }
 }
 
-/// All names, to tell a wrong name from wrong arguments.
+/// All command names, used to distinguish an unknown command from wrong arguments.
 const NAMES: [&str; 24] = [
     "active",
     "activity",
@@ -184,13 +184,13 @@ const NAMES: [&str; 24] = [
     "timeout",
 ];
 
-/// Digits only, so no sign; any number of leading zeros.
+/// Parses a decimal number. Leading zeros are allowed, but a sign is not.
 fn number(word: &str) -> Result<u64, Malformed> {
     if !word.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err(Malformed::NotANumber(word.into()));
     }
     word.bytes()
-        // Stops at the first digit too many, so that a thousand digits do not overflow.
+        // Stop as soon as the value is too large, so that a very long number cannot overflow.
         .try_fold(0, |value: u64, digit| {
             let value = value * 10 + u64::from(digit - b'0');
             (value <= NUMBER_MAX).then_some(value)

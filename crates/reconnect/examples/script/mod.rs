@@ -1,10 +1,10 @@
-//! The reconnect script language: commands in, states out.
+//! Interpreter for the reconnect script language. It reads commands and prints the resulting states.
 //!
 //! ```text
 //! bytes --lines--> words --parse--> Command --Session::execute--> Reconnect --output::write_line--> JSON
 //! ```
-//! One command a line, words separated by spaces and tabs, `#` begins a comment line; time passes only by `advance`,
-//! `run MS` and `timeout`. Before the first line, `create 1000` is executed.
+//! Each line holds one command, with words separated by spaces or tabs. `#` starts a comment line. Only
+//! `advance`, `run MS` and `timeout` advance the clock. An implicit `create 1000` runs before the first line.
 
 mod command;
 mod output;
@@ -15,34 +15,34 @@ use pontoon_reconnect::{Action, Reconnect};
 
 use command::{Command, Malformed};
 
-/// The input that is read at once, and the output that is gathered before it is written: large enough that system
-/// calls do not count, small enough that a reader at the other end of a pipe sees progress.
+/// Size of the input and output buffers: large enough to amortize system calls, and small enough that the
+/// reader of a pipe sees progress.
 const BUFFER_BYTES: usize = 64 * 1024;
 
-/// What a script runs against: the machine and the clock.
+/// The state of a running script: the machine and its simulated clock.
 struct Session {
     now: u64,
     machine: Reconnect,
 }
 
-/// What one command did that the machine's state does not show.
+/// The effects of one command that are not visible in the machine's state.
 #[derive(Default)]
 struct Outcome {
     advanced_ms: u64,
     action: Option<Action>,
 }
 
-/// Runs the whole script; returns the exit status: 0, 2 after a malformed line, 1 when reading or writing fails.
+/// Runs a script and returns the exit status: 0 on success, 2 on a malformed line, 1 on an I/O error.
 pub(crate) fn execute(input: &mut dyn Read, output: &mut dyn Write, errors: &mut dyn Write) -> u8 {
     let mut lines = 0;
     let (status, message) = match run(input, output, &mut lines) {
         Ok(None) => return 0,
         Ok(Some(malformed)) => (2, format!("line {lines}: {malformed}")),
-        // Whoever reads us has seen enough; there is nobody to tell.
+        // The reader closed the pipe on purpose, so exit without a message.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return 1,
         Err(error) => (1, format!("after line {lines}: {error}")),
     };
-    // When standard error fails too, the status is all that is left.
+    // If standard error fails too, only the exit status reports the problem.
     let _ = writeln!(errors, "reconnect-script: {message}");
     status
 }
@@ -54,7 +54,7 @@ fn run(input: &mut dyn Read, output: &mut dyn Write, lines: &mut u64) -> io::Res
     let mut session = Session::new(1000);
     output::write_line(&mut out, "create 1000", session.now, &Outcome::default(), &session.machine);
     loop {
-        // Whoever types the commands waits for the answers: write them before a read that may block.
+        // Flush before a read that may block, because an interactive user is waiting for the output.
         if out.len() >= BUFFER_BYTES || !input.buffer().contains(&b'\n') {
             output.write_all(&out)?;
             output.flush()?;

@@ -1,11 +1,11 @@
-//! A machine's state as one line of JSON, written by hand: no allocation, no formatting machinery.
+//! Serializes a machine's state as one line of JSON. Written directly, to avoid allocations and `std::fmt`.
 
 use pontoon_reconnect::Reconnect;
 
 use super::Outcome;
 
-/// Appends the line for one command. `command` is its words joined by one space: every word of a well-formed command
-/// is a name, a number or a keyword, so there is nothing to escape.
+/// Appends the output line for one command. `command` is the command's words joined by single spaces. It
+/// needs no escaping, because every word of a valid command is a name, a number or a keyword.
 pub(crate) fn write_line(out: &mut Vec<u8>, command: &str, now: u64, outcome: &Outcome, machine: &Reconnect) {
     let stats = machine.stats(now);
     let timeout_ms = machine.next_deadline(now).map(|deadline| deadline.saturating_sub(now));
