@@ -1,11 +1,12 @@
-//! Two figures of the client's connection policy, measured against real stores.
+//! Two measurements of the client's connection policy: following a moving leader, and backing off from dead
+//! stores.
 //!
 //! ```text
 //! figures moves 127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379 [SECONDS [LEADER_CHECK_MS]]
-//!     moves the leadership of `default` every 300 ms and writes all the while through a leader-only client:
-//!     how long it is without a connection, and without the right one, for each move
+//!     transfers the leadership of `default` every 300 ms while a leader-only client writes continuously;
+//!     reports, per transfer, the time without any connection and without one to the new leader
 //! figures down [SECONDS [REMOTES]]
-//!     all remotes refuse: the attempts that are made in each second, and what the back-off rule allows
+//!     all remotes refuse connections; reports the attempts per second and the total that the back-off allows
 //! ```
 //! `pontoon dev` starts a cluster with the three addresses above.
 #![allow(clippy::print_stdout, reason = "a command line program reports on standard output")]
@@ -22,7 +23,7 @@ use pontoon_client::{Client, Config, Keyspace};
 use pontoon_reconnect::BackoffLimits;
 use tonic::transport::{Channel, Endpoint};
 
-/// From move to move.
+/// Interval between leadership transfers.
 const EVERY: Duration = Duration::from_millis(300);
 
 #[tokio::main]
@@ -42,14 +43,14 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
 }
 
-/// What a watcher has seen of the session.
+/// The watcher task's observations of the session.
 #[derive(Default)]
 struct Seen {
-    /// Who leads, by the cluster's own word, and since when.
+    /// The leader after the last transfer, and the time at which the cluster confirmed it.
     leader: Option<(String, Instant)>,
-    /// For each move: from the cluster's word until the session was with the new leader.
+    /// For each transfer, the time from its confirmation until the session was connected to the new leader.
     with_another: Vec<Duration>,
-    /// For each time the session had no connection at all: how long.
+    /// The duration of each period without any connection.
     without_any: Vec<Duration>,
     backoff_max_ms: u64,
 }
@@ -96,7 +97,7 @@ async fn moves(remotes: Vec<String>, length: Duration, check: Duration) -> Resul
     Ok(())
 }
 
-/// Lets the leader hand over to the next store; returns its address.
+/// Transfers leadership to another store and returns that store's address.
 async fn move_leader(
     stores: &HashMap<u64, (String, Channel)>,
     round: usize,
@@ -111,7 +112,7 @@ async fn move_leader(
     Ok(stores[&target_id].0.clone())
 }
 
-/// Looks at the session every half millisecond.
+/// Polls the session status every 500 µs.
 async fn watch(keyspace: Keyspace, seen: Arc<Mutex<Seen>>, end: Instant) {
     let mut without_since = None;
     while Instant::now() < end {
@@ -168,7 +169,7 @@ fn figures(times: &[Duration], moves: usize) -> String {
 }
 
 async fn down(seconds: u64, remotes: u64) -> Result<(), Box<dyn Error>> {
-    // Ports that were just free: connections are refused at once, which is what tempts a client most.
+    // Use ports that were just released. Immediate refusals are the worst case for a reconnect storm.
     let held =
         (0..remotes).map(|_| std::net::TcpListener::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>()?;
     let addresses =

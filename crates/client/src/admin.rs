@@ -1,4 +1,4 @@
-//! Pontoon's admin calls.
+//! Client for Pontoon's admin API.
 
 use std::time::Duration;
 
@@ -14,20 +14,20 @@ use crate::call::{Caller, Kind};
 use crate::error::CallError;
 use crate::session::SessionStatus;
 
-/// Administration; made by [`Client::admin`](crate::Client::admin). Cheap to clone.
+/// A handle to the admin API, returned by [`Client::admin`](crate::Client::admin). Cheap to clone.
 ///
-/// Calls that tell something answer for the store the session happens to be with
-/// ([`session`](Self::session) says which). To ask a certain store, make a client with only that remote.
+/// Queries return the view of the store that the session is currently connected to, which
+/// [`session`](Self::session) reports. To query a specific store, create a client with only that remote.
 ///
 /// # Deadlines and cancel safety
-/// As for [`Keyspace`](crate::Keyspace). Calls that wait for an outcome (a new keyspace, a new leader) may want a
-/// longer [`with_timeout`](Self::with_timeout).
+/// The same as for [`Keyspace`](crate::Keyspace). Calls that wait for a result, such as a new keyspace or a
+/// new leader, may need a longer [`with_timeout`](Self::with_timeout).
 #[derive(Clone, Debug)]
 pub struct Admin {
     caller: Caller,
 }
 
-/// Makes a client of the generated service for one attempt.
+/// Expands to a closure that sends one attempt through the generated admin client.
 macro_rules! admin {
     ($self:ident, $method:ident) => {{
         let limit = $self.caller.response_bytes_max;
@@ -42,20 +42,20 @@ impl Admin {
         Self { caller }
     }
 
-    /// The same, with another timeout for each call.
+    /// Returns this handle with a different per-call timeout.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.caller.timeout = timeout;
         self
     }
 
-    /// How the session behind it is doing.
+    /// Returns the status of the underlying session.
     #[must_use]
     pub fn session(&self) -> SessionStatus {
         self.caller.session.status()
     }
 
-    /// Identity of the store that answers.
+    /// Returns the identity of the connected store.
     ///
     /// # Errors
     /// [`CallError`].
@@ -63,16 +63,16 @@ impl Admin {
         self.caller.call(Kind::Repeatable, IdentityRequest {}, admin!(self, identity)).await
     }
 
-    /// The cluster, or one group, as the asked store sees it.
+    /// Returns the connected store's view of the cluster, or of one group.
     ///
     /// # Errors
-    /// [`CallError`]; refused with `NotFound` when the store knows no such group.
+    /// [`CallError`]; refused with `NotFound` if the store does not know the group.
     pub async fn status(&self, group: Option<&str>) -> Result<StatusResponse, CallError> {
         let request = StatusRequest { group: group.unwrap_or_default().to_owned() };
         self.caller.call(Kind::Repeatable, request, admin!(self, status)).await
     }
 
-    /// The stores of the cluster.
+    /// Lists the stores of the cluster.
     ///
     /// # Errors
     /// [`CallError`].
@@ -80,7 +80,7 @@ impl Admin {
         self.caller.call(Kind::Repeatable, ListStoresRequest {}, admin!(self, list_stores)).await
     }
 
-    /// Makes a keyspace and waits until it takes writes; with 0 replicas, as many as the cluster's default.
+    /// Creates a keyspace and waits until it accepts writes. If `replicas` is 0, the cluster's default applies.
     ///
     /// # Errors
     /// [`CallError`]; refused with `AlreadyExists` or `InvalidArgument`.
@@ -89,7 +89,7 @@ impl Admin {
         Ok(self.caller.call(Kind::Write, request, admin!(self, create_keyspace)).await?.keyspace)
     }
 
-    /// All keyspaces, sorted by name.
+    /// Lists all keyspaces, sorted by name.
     ///
     /// # Errors
     /// [`CallError`].
@@ -98,7 +98,7 @@ impl Admin {
         Ok(self.caller.call(Kind::Repeatable, request, admin!(self, list_keyspaces)).await?.keyspaces)
     }
 
-    /// One keyspace with its replicas and figures.
+    /// Returns a keyspace's details, including its replicas and statistics.
     ///
     /// # Errors
     /// [`CallError`]; refused with `NotFound`.
@@ -107,18 +107,18 @@ impl Admin {
         self.caller.call(Kind::Repeatable, request, admin!(self, describe_keyspace)).await
     }
 
-    /// Deletes a keyspace with all its data, if `id` is what the name stands for now.
+    /// Deletes a keyspace and all its data, provided that `name` still refers to the keyspace with this `id`.
     ///
     /// # Errors
-    /// [`CallError`]; refused with `FailedPrecondition` when the id is another's.
+    /// [`CallError`]; refused with `FailedPrecondition` if `id` does not match.
     pub async fn delete_keyspace(&self, name: &str, id: u64) -> Result<(), CallError> {
         let request = DeleteKeyspaceRequest { name: name.to_owned(), id };
         self.caller.call(Kind::Write, request, admin!(self, delete_keyspace)).await?;
         Ok(())
     }
 
-    /// Asks a group's leader to hand over, to a store given by name, address or prefix of its id, or to one of the
-    /// leader's choice.
+    /// Asks a group's leader to transfer leadership. `store` is the target's name, address or id prefix; with
+    /// `None`, the leader chooses the target.
     ///
     /// # Errors
     /// [`CallError`].
@@ -132,7 +132,7 @@ impl Admin {
         self.caller.call(Kind::Write, request, admin!(self, transfer_leadership)).await
     }
 
-    /// Makes the asked store campaign for a group.
+    /// Makes the connected store campaign for leadership of a group.
     ///
     /// # Errors
     /// [`CallError`].
@@ -141,7 +141,7 @@ impl Admin {
         self.caller.call(Kind::Write, request, admin!(self, take_leadership)).await
     }
 
-    /// Memory of the asked store, by purpose.
+    /// Returns the connected store's memory usage by category.
     ///
     /// # Errors
     /// [`CallError`].

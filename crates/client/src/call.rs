@@ -1,4 +1,5 @@
-//! One call: find a connection, send, judge what comes back, and try again where that is safe.
+//! The retry loop of a call: wait for a connection, send the request, classify any error, and retry if that
+//! is safe.
 
 use std::error::Error as _;
 use std::future::Future;
@@ -17,27 +18,27 @@ use crate::names::{Name, Names};
 use crate::session::{Link, Session, Spent};
 use crate::trace::Trace;
 
-/// The pauses between attempts at the same connection: short enough for a leader that is just being elected, doubled
-/// so that an overloaded store is left in peace.
+/// Initial delay between attempts on the same connection. It is short, so that a call succeeds soon after an
+/// election, and doubles up to `PAUSE_MAX` to relieve an overloaded store.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// A server that asks for more is not believed.
+/// Cap on the retry delay that a server can request.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(5);
 
-/// The effect of repeating a call.
+/// Whether a call is idempotent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// Nothing: it only reads, or its repetition is known to be harmless.
+    /// The call is read-only or otherwise safe to repeat.
     Repeatable,
-    /// A second effect.
+    /// Repeating the call could apply it twice.
     Write,
 }
 
-/// One caller's wishes: which session, which keyspace, how long.
+/// The session and settings for calls made through one handle.
 #[derive(Clone, Debug)]
 pub(crate) struct Caller {
     pub(crate) session: Arc<Session>,
-    /// Of the keyspace's writes.
+    /// Source of idempotency keys for the keyspace's writes.
     pub(crate) names: Arc<Names>,
     pub(crate) keyspace: Option<AsciiMetadataValue>,
     pub(crate) timeout: Duration,
@@ -45,22 +46,23 @@ pub(crate) struct Caller {
     pub(crate) response_bytes_max: usize,
 }
 
-/// Tells from a failed attempt what became of the call.
+/// The classification of a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
-    /// Certainly no effect; worth another try.
+    /// The attempt had no effect, and a retry may succeed.
     NotExecuted,
-    /// As `NotExecuted`, and this store is the wrong one.
+    /// Like `NotExecuted`, and this store is not the leader.
     NotLeader,
-    /// This attempt certainly had no effect, and none with this name will. What became of earlier ones is not known.
+    /// The idempotency key has expired: neither this attempt nor a later one with that key has an effect. The
+    /// outcome of earlier attempts is unknown.
     Expired,
-    /// An earlier attempt had its effect; its answer is lost.
+    /// An earlier attempt was executed, but its response is lost.
     Executed,
-    /// Perhaps an effect.
+    /// The attempt may have had an effect.
     Unknown,
-    /// No effect, and none the next time.
+    /// The attempt was rejected, and a retry would be rejected too.
     Refused,
-    /// As `Refused`, and it is what became of all attempts with this name.
+    /// Like `Refused`, and the server confirms that this is the result of all attempts with this idempotency key.
     Settled,
 }
 
@@ -75,7 +77,7 @@ fn judge(status: &Status) -> Verdict {
         Some(b"refused") => return Verdict::Settled,
         _ => {}
     }
-    // The messages are part of etcd's protocol: its codes alone do not tell these cases apart.
+    // Match on the messages, which are part of etcd's protocol. The status codes alone are ambiguous.
     match (status.code(), status.message()) {
         (Code::FailedPrecondition | Code::Unavailable, "etcdserver: not leader") => Verdict::NotLeader,
         (Code::Unavailable, "etcdserver: no leader") => Verdict::NotExecuted,
@@ -87,7 +89,7 @@ fn judge(status: &Status) -> Verdict {
     }
 }
 
-/// How long the server asks its clients to wait, within reason.
+/// Returns the retry delay that the server requested, capped at `RETRY_AFTER_MAX`.
 fn retry_after(status: &Status) -> Option<Duration> {
     let millis = status.metadata().get(RETRY_AFTER)?.to_str().ok()?.parse().ok()?;
     Some(Duration::from_millis(millis).min(RETRY_AFTER_MAX))
@@ -107,7 +109,7 @@ pub(crate) fn is_unsent(mut cause: &(dyn std::error::Error + 'static)) -> bool {
 }
 
 impl Caller {
-    /// Makes a call, again and again where that is safe, until the deadline.
+    /// Sends a call, and retries it until the deadline as long as that is safe.
     pub(crate) async fn call<M, A, S, F>(&self, kind: Kind, message: M, mut send: S) -> Result<A, CallError>
     where
         M: Clone,
@@ -120,8 +122,8 @@ impl Caller {
         let mut renewed = false;
         let mut current = self.session.current();
         let (mut attempts, mut pause) = (0, PAUSE_MIN);
-        // What is known of the attempts so far. One of unknown outcome is not forgotten by later ones that certainly
-        // had no effect.
+        // `latest` is the last error of an attempt that had no effect. `doubtful` is that of a write with an
+        // unknown outcome; it is kept separately, so that later errors do not overwrite it.
         let (mut latest, mut doubtful): (Option<Status>, Option<Status>) = (None, None);
         loop {
             let Some(link) = connected(&mut current, deadline).await else { break };
@@ -137,7 +139,7 @@ impl Caller {
             };
             let current_name = match current_name {
                 Ok(made) => name.insert(made).clone(),
-                // Only a question was sent.
+                // Only the request for the log position was sent, not the write itself.
                 Err(status) => {
                     latest = Some(status);
                     if !rest(&mut current, &mut pause, deadline).await {
@@ -172,7 +174,7 @@ impl Caller {
             let asked = retry_after(&status);
             match judge(&status) {
                 Verdict::Refused if doubtful.is_none() => return Err(CallError::Refused(Box::new(status))),
-                // A refusal may itself be the effect of an earlier attempt (a key that now exists).
+                // An earlier attempt may have caused the refusal, for example by creating the key.
                 Verdict::Refused => break,
                 Verdict::NotLeader => {
                     link.doubt();
@@ -186,8 +188,8 @@ impl Caller {
                     if doubtful.is_some() {
                         break;
                     }
-                    // Nothing was executed under the old name, so that another one is safe. The first time at once:
-                    // it happens to whoever was idle for long.
+                    // Nothing was executed under the old idempotency key, so a new one is safe. The first
+                    // such retry is immediate, because expiry is normal for a client that has been idle.
                     (name, latest) = (None, Some(status));
                     if !std::mem::replace(&mut renewed, true) {
                         continue;
@@ -227,7 +229,7 @@ impl Caller {
     }
 }
 
-/// Waits for an answer as long as one can come.
+/// Awaits `answer`, but fails as soon as the link is declared dead.
 async fn unless_dead<T>(link: &Link, answer: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     tokio::select! {
         biased;
@@ -236,13 +238,13 @@ async fn unless_dead<T>(link: &Link, answer: impl Future<Output = Result<T, Stat
     }
 }
 
-/// Waits before the next attempt; false when the deadline has passed.
+/// Backs off before the next attempt. Returns `false` if the deadline has passed.
 async fn rest(
     current: &mut watch::Receiver<Option<Arc<Link>>>,
     pause: &mut Duration,
     deadline: Instant,
 ) -> bool {
-    // A new connection is reason enough to try at once.
+    // Retry immediately if the connection changes.
     tokio::select! {
         _ = current.changed() => {}
         () = sleep(*pause) => *pause = PAUSE_MAX.min(*pause * 2),
@@ -256,7 +258,7 @@ async fn connected(current: &mut watch::Receiver<Option<Arc<Link>>>, deadline: I
     link.clone()
 }
 
-/// A status for what happened on this side; judged as an unknown outcome.
+/// Returns a status for a client-side failure. `judge` classifies it as an unknown outcome.
 fn lost(what: &str) -> Status {
     Status::deadline_exceeded(what)
 }
@@ -287,7 +289,7 @@ mod tests {
             (Status::unavailable("etcdserver: no leader"), Verdict::NotExecuted),
             (Status::resource_exhausted("etcdserver: too many requests"), Verdict::NotExecuted),
             (Status::resource_exhausted("etcdserver: mvcc: database space exceeded"), Verdict::Refused),
-            // etcd says this to writes that it had already proposed.
+            // etcd also returns this for writes that it has already proposed.
             (Status::unavailable("etcdserver: leader changed"), Verdict::Unknown),
             (Status::unavailable("etcdserver: request timed out"), Verdict::Unknown),
             (Status::deadline_exceeded("context deadline exceeded"), Verdict::Unknown),

@@ -1,4 +1,4 @@
-//! The client: sessions, and who shares them.
+//! The client, which creates sessions and shares them between handles.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
@@ -13,13 +13,13 @@ use crate::keyspace::Keyspace;
 use crate::names::Names;
 use crate::session::Session;
 
-/// Beyond this number of keyspaces, those that nobody holds a [`Keyspace`] of are forgotten. That costs one small call
-/// when they are written to again.
+/// At this number of keyspaces, the idempotency-key state of those without a live [`Keyspace`] handle is
+/// evicted. The next write to an evicted keyspace costs one small extra call.
 const KEYSPACES_KNOWN_MAX: usize = 1024;
 
-/// A list of stores and the sessions with them. Cheap to clone.
+/// A client for one cluster. It holds the list of stores and the sessions to them. Cheap to clone.
 ///
-/// A session ends when neither the client nor a [`Keyspace`] or [`Admin`] made by it uses it any more.
+/// A session is closed once neither the client nor any [`Keyspace`] or [`Admin`] handle uses it.
 #[derive(Clone, Debug)]
 pub struct Client {
     inner: Arc<Inner>,
@@ -28,21 +28,23 @@ pub struct Client {
 #[derive(Debug)]
 struct Inner {
     config: Config,
-    /// The remotes, checked.
+    /// The validated remotes.
     endpoints: Vec<Endpoint>,
-    /// With any store, for admin calls and, unless leaders are insisted on, for all keyspaces. Begun when first used.
+    /// A session to any store, started on first use. It serves admin calls and, unless `leader_only` is set,
+    /// all keyspaces.
     any: OnceLock<Arc<Session>>,
-    /// With the leaders of keyspaces, by name; empty: the keyspace the remotes' host names mean.
+    /// Sessions to keyspace leaders, by keyspace name. The empty name is the remotes' default keyspace.
     leaders: Mutex<HashMap<String, Weak<Session>>>,
-    /// State of each keyspace by name, for the names of writes.
+    /// Idempotency-key state, by keyspace name.
     names: Mutex<HashMap<String, Arc<Names>>>,
 }
 
 impl Client {
-    /// Makes a client. It begins to connect when it is first asked for a keyspace or for the admin calls.
+    /// Creates a client. It starts connecting when the first keyspace or admin handle is requested.
     ///
     /// # Errors
-    /// [`ConfigError`] when the configuration makes no sense; that a store cannot be reached is told by the calls.
+    /// [`ConfigError`] if the configuration is invalid. Unreachable stores are reported by the calls, not
+    /// here.
     pub fn new(config: Config) -> Result<Self, ConfigError> {
         let endpoints = config.endpoints()?;
         let inner = Inner {
@@ -55,31 +57,33 @@ impl Client {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// A keyspace by name.
+    /// Returns a handle to the keyspace `name`.
     ///
     /// # Errors
-    /// [`ConfigError::Keyspace`] when no keyspace can have that name; whether there is one is told by the calls.
+    /// [`ConfigError::Keyspace`] if `name` is not a valid keyspace name. Only the calls check that the
+    /// keyspace exists.
     ///
     /// # Panics
-    /// Outside of a tokio runtime.
+    /// Panics outside a tokio runtime.
     pub fn keyspace(&self, name: &str) -> Result<Keyspace, ConfigError> {
         check_keyspace(name)?;
         Ok(self.open(Some(name)))
     }
 
-    /// The keyspace that the remotes' host names or listeners mean: `default` for addresses and for `localhost`.
+    /// Returns a handle to the keyspace that the remotes' host names or listeners select. For IP addresses
+    /// and `localhost`, that is `default`.
     ///
     /// # Panics
-    /// Outside of a tokio runtime.
+    /// Panics outside a tokio runtime.
     #[must_use]
     pub fn default_keyspace(&self) -> Keyspace {
         self.open(None)
     }
 
-    /// The admin calls.
+    /// Returns a handle to the admin API.
     ///
     /// # Panics
-    /// Outside of a tokio runtime.
+    /// Panics outside a tokio runtime.
     #[must_use]
     pub fn admin(&self) -> Admin {
         Admin::new(self.caller(self.any(), Arc::new(Names::nameless()), None))
@@ -101,7 +105,7 @@ impl Client {
         }
     }
 
-    /// State of one keyspace.
+    /// Returns the keyspace's idempotency-key state, creating it if needed.
     fn names(&self, keyspace: Option<&str>) -> Arc<Names> {
         let mut names = self.inner.names.lock().unwrap_or_else(PoisonError::into_inner);
         if names.len() >= KEYSPACES_KNOWN_MAX {
@@ -110,7 +114,7 @@ impl Client {
         Arc::clone(names.entry(keyspace.unwrap_or_default().to_owned()).or_default())
     }
 
-    /// The session with any store.
+    /// Returns the shared session that accepts any store, starting it if needed.
     fn any(&self) -> Arc<Session> {
         let start = || {
             let config = Config { leader_only: false, ..self.inner.config.clone() };
@@ -119,7 +123,7 @@ impl Client {
         Arc::clone(self.inner.any.get_or_init(start))
     }
 
-    /// The session with a keyspace's leader: the one that is in use, or a new one.
+    /// Returns the session to a keyspace's leader, starting one if none is in use.
     fn leader(&self, name: Option<&str>) -> Arc<Session> {
         let mut leaders = self.inner.leaders.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(session) = leaders.get(name.unwrap_or_default()).and_then(Weak::upgrade) {

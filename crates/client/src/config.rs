@@ -7,50 +7,54 @@ use tonic::transport::{ClientTlsConfig, Endpoint};
 
 use crate::error::ConfigError;
 
-/// The most channels to one store that make sense: beyond that the store's handshakes and memory cost more than the
-/// parallelism brings.
+/// Maximum channels per store. Beyond this, the store's cost in handshakes and memory outweighs the added
+/// parallelism.
 const CHANNELS_MAX: usize = 64;
 
-/// How a [`Client`](crate::Client) finds its stores and how long it is patient. Start from [`Config::new`].
+/// Remotes, timeouts and retry settings of a [`Client`](crate::Client). Start from [`Config::new`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Config {
     /// The stores' client addresses: `HOST:PORT`, or an `http` or `https` URI. At least one.
     pub remotes: Vec<String>,
-    /// Insist on the leader: each keyspace gets a session of its own, with the store that leads it. Saves the way over
-    /// a follower at the price of connections per keyspace. Default: off, for every store serves every call.
+    /// Connect only to leaders: each keyspace gets its own session to the store that leads it. This saves the
+    /// hop through a follower, but needs separate connections per keyspace. Default: off, because any store
+    /// can serve any call.
     pub leader_only: bool,
-    /// HTTP/2 connections of a session, 1 to 64. One is a bottleneck for many calls at once. Default: 2.
+    /// HTTP/2 connections per session, 1 to 64. A single connection is a bottleneck under high concurrency.
+    /// Default: 2.
     pub channels_per_store: usize,
-    /// How long a call may take, waiting for a connection and retries included. Default: 5 s.
+    /// Timeout of a call, including retries and the wait for a connection. Default: 5 s.
     pub call_timeout: Duration,
-    /// How long a connection may be silent before the store is asked for a sign of life; after the same time again
-    /// the session is dropped. Zero turns this off, other values are raised to a second. Default: 5 s.
+    /// Idle time after which a connection is probed with a keep-alive request. If no response arrives within
+    /// a second interval, the session reconnects. Zero disables probes; other values are raised to at least 1
+    /// s. Default: 5 s.
     pub probe_interval: Duration,
-    /// How often a leader-only session asks whether its store still leads. Shorter finds a moved leader sooner, and
-    /// costs one small call each time. Default: 500 ms.
+    /// Interval at which a leader-only session checks that its store is still the leader. Each check is one
+    /// small call, and a shorter interval detects leader changes sooner. Default: 500 ms.
     pub leader_check_interval: Duration,
-    /// The first wait after a failure; at least a second. Default: 1 s.
+    /// Initial reconnect back-off, at least one second. Default: 1 s.
     pub backoff_min: Duration,
-    /// The longest wait. Default: 8 s.
+    /// Maximum reconnect back-off. Default: 8 s.
     pub backoff_max: Duration,
-    /// Makes each wait longer by a random part, so that many clients do not come back at once. Default: none.
+    /// Random delay added to each back-off, so that many clients do not reconnect at once. Default: none.
     pub jitter: Option<Jitter>,
-    /// Try the remotes in a random order, so that many clients do not all meet at the first. Default: on.
+    /// Try the remotes in random order, so that clients do not all connect to the first one. Default: on.
     pub shuffle: bool,
-    /// Repeat a write to a keyspace when the outcome of an earlier attempt is unknown. Every write carries a name
-    /// (metadata `pontoon-eid`) that stays the same over its attempts, and a keyspace executes a name once. Not done with
-    /// stores that do not tell that they know names (etcd), nor for admin calls. Turned off, the first unknown outcome
-    /// ends the call. Default: on.
+    /// Retry a keyspace write even if the outcome of an earlier attempt is unknown. Default: on.
+    ///
+    /// This is safe because all attempts carry the same idempotency key (metadata `pontoon-eid`), and a
+    /// keyspace executes each key at most once. It does not apply to admin calls, or to servers that do not
+    /// advertise support for idempotency keys (etcd). If it is off, the first unknown outcome ends the call.
     pub retry_unknown_writes: bool,
-    /// The largest answer that is accepted. Default: 64 MiB.
+    /// Maximum size of a response. Default: 64 MiB.
     pub response_bytes_max: usize,
-    /// How to speak TLS with remotes whose URI begins with `https`. Default: none.
+    /// TLS settings for remotes with an `https` URI. Default: none.
     pub tls: Option<ClientTlsConfig>,
 }
 
 impl Config {
-    /// The defaults, with these remotes.
+    /// Returns the default configuration with the given remotes.
     #[must_use]
     pub fn new<R: Into<String>>(remotes: impl IntoIterator<Item = R>) -> Self {
         Self {
@@ -70,7 +74,7 @@ impl Config {
         }
     }
 
-    /// Checks everything and turns the remotes into endpoints.
+    /// Validates the configuration and converts the remotes to endpoints.
     pub(crate) fn endpoints(&self) -> Result<Vec<Endpoint>, ConfigError> {
         if self.remotes.is_empty() {
             return Err(ConfigError::NoRemotes);
@@ -91,13 +95,13 @@ impl Config {
         if let Some(tls) = &self.tls {
             endpoint = endpoint.tls_config(tls.clone()).map_err(bad)?;
         }
-        // Windows of some MiB: with the 64 KiB of the HTTP/2 default one large answer waits for a round trip each
-        // 64 KiB, and holds up the others of its connection.
+        // Use flow-control windows of several MiB. With the HTTP/2 default of 64 KiB, a large response needs
+        // a round trip per 64 KiB and blocks the other responses on its connection.
         Ok(endpoint.initial_stream_window_size(2 << 20).initial_connection_window_size(8 << 20))
     }
 }
 
-/// A keyspace's name is a DNS label.
+/// Validates a keyspace name, which must be a DNS label.
 pub(crate) fn check_keyspace(name: &str) -> Result<(), ConfigError> {
     let inner = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     let fits = (1..=63).contains(&name.len())

@@ -1,114 +1,115 @@
-//! Errors, sorted by who can act.
+//! Error types for invalid configurations and failed calls.
 
 use tonic::Status;
 
 use crate::trace::name_of;
 
-/// Why a client cannot be made: fix the configuration.
+/// An invalid client configuration or keyspace name.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
     /// The list of remotes is empty.
     #[error("no remotes: name at least one store as HOST:PORT")]
     NoRemotes,
-    /// A remote is no address.
+    /// A remote is not a valid address.
     #[error("remote {remote:?} is neither HOST:PORT nor an http or https URI")]
     Remote {
-        /// As it was given.
+        /// The remote as configured.
         remote: String,
-        /// The rule that it breaks.
+        /// The underlying error.
         #[source]
         source: tonic::transport::Error,
     },
     /// A remote has no port.
     #[error("remote {remote:?} names no port: write HOST:PORT")]
     Port {
-        /// As it was given.
+        /// The remote as configured.
         remote: String,
     },
     /// The number of channels is out of bounds.
     #[error("{channels} channels per store: the number must be from 1 to {max}")]
     Channels {
-        /// As it was given.
+        /// The configured number.
         channels: usize,
         /// The upper bound.
         max: usize,
     },
-    /// A name that no keyspace can have.
+    /// A keyspace name is invalid.
     #[error("{name:?} is no keyspace name: use 1 to 63 lower-case letters, digits and inner hyphens")]
     Keyspace {
-        /// As it was given.
+        /// The rejected name.
         name: String,
     },
 }
 
-/// The certain part of a failed call's outcome.
+/// The known effect of a failed call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It had no effect and may be made again, unchanged.
+    /// The call had no effect and can be retried unchanged.
     NotExecuted,
-    /// It may have had its effect, or may still have it. Reads have no effect; a write must be checked before it is
-    /// made again.
+    /// The call may have taken effect, or may still do so. Check whether a write was applied before retrying
+    /// it. Reads have no effect.
     Unknown,
-    /// It had no effect, and will have none if it is made again unchanged.
+    /// The call was rejected without effect, and an unchanged retry would be rejected too.
     Refused,
-    /// It had its effect, once; only its answer is lost.
+    /// The call took effect exactly once, but its response was lost.
     Executed,
 }
 
-/// Why a call has no answer.
+/// The error of a failed call.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallError {
     /// No connection to a suitable store was found before the deadline.
     #[error("no suitable store among {remotes} remotes before the deadline ({reason}); nothing was sent")]
     NotConnected {
-        /// How many remotes there are.
+        /// The number of configured remotes.
         remotes: usize,
-        /// Why the latest attempt failed.
+        /// The error of the last connection attempt.
         reason: String,
     },
-    /// Stores were reached, but none executed it before the deadline.
+    /// The call reached a store, but no store executed it before the deadline.
     #[error("not executed after {attempts} attempts: {}; it can be tried again{}", status.message(), named(status))]
     NotExecuted {
-        /// How often it was sent.
+        /// The number of times that the call was sent.
         attempts: u32,
-        /// The latest answer.
+        /// The last error.
         #[source]
         status: Box<Status>,
     },
-    /// It was sent, and what became of it is not known.
+    /// The call was sent, and its outcome is unknown.
     #[error(
         "outcome unknown after {attempts} attempts: {}; a write may have been applied{}", status.message(), named(status)
     )]
     OutcomeUnknown {
-        /// How often it was sent.
+        /// The number of times that the call was sent.
         attempts: u32,
         /// The last failure.
         #[source]
         status: Box<Status>,
     },
-    /// A write was executed, once, by an attempt whose answer was lost; the keyspace does not keep answers of that size.
+    /// The write was executed exactly once, but the response was lost, and it was too large for the keyspace
+    /// to retain for a retry.
     #[error("executed, but its answer is lost: {}{}", .0.message(), named(.0))]
     Executed(#[source] Box<Status>),
-    /// The store says no.
+    /// The store rejected the call.
     #[error("refused: {}", .0.message())]
     Refused(#[source] Box<Status>),
 }
 
-/// By what the log of a store can be searched.
+/// Formats the request id for an error message, so that the user can search the store's log for it.
 fn named(status: &Status) -> String {
     name_of(status).map_or_else(String::new, |name| format!(" (request {name})"))
 }
 
 impl CallError {
-    /// The id that the lines about this call have in the logs of the stores, as `trace=`; `None`: nothing was sent.
+    /// Returns the id that identifies this call in the stores' logs (as `trace=`), or `None` if nothing was sent.
     #[must_use]
     pub fn request_id(&self) -> Option<&str> {
         name_of(self.status()?)
     }
 
-    /// Tells what became of the call, as far as that is certain.
+    /// Returns the known effect of the call.
     #[must_use]
     pub fn outcome(&self) -> Outcome {
         match self {
@@ -119,13 +120,13 @@ impl CallError {
         }
     }
 
-    /// Whether the same call can be made again without a second thought.
+    /// Returns whether the call had no effect and can safely be retried unchanged.
     #[must_use]
     pub fn is_retriable(&self) -> bool {
         self.outcome() == Outcome::NotExecuted
     }
 
-    /// The latest answer, if there was one.
+    /// Returns the last gRPC status, if there was one.
     #[must_use]
     pub fn status(&self) -> Option<&Status> {
         match self {

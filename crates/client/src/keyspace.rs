@@ -1,4 +1,4 @@
-//! The etcd calls on one keyspace.
+//! The etcd KV API of one keyspace.
 
 use std::time::Duration;
 
@@ -14,21 +14,21 @@ use crate::call::{Caller, Kind};
 use crate::error::CallError;
 use crate::session::SessionStatus;
 
-/// One keyspace; made by [`Client::keyspace`](crate::Client::keyspace). Cheap to clone.
+/// A handle to one keyspace, returned by [`Client::keyspace`](crate::Client::keyspace). Cheap to clone.
 ///
 /// # Deadlines
-/// Every call ends before its timeout, which covers the wait for a connection and all attempts.
+/// Every call returns within its timeout, which covers the wait for a connection and all attempts.
 ///
 /// # Cancel safety
-/// Dropping the future of a *read* is always safe. Dropping that of a *write* leaves its outcome unknown: it may be
-/// applied, also later, or not; its name is gone with it, so that making the call again is another write. Nothing else
-/// is disturbed: other calls on the same connection go on.
+/// Dropping the future of a *read* is always safe. Dropping the future of a *write* leaves its outcome
+/// unknown: the write may be applied, possibly later, or not at all. Its idempotency key is dropped too, so
+/// repeating the call is a separate write. Other calls on the same connection are not affected.
 #[derive(Clone, Debug)]
 pub struct Keyspace {
     caller: Caller,
 }
 
-/// Makes a client of a generated service for one attempt.
+/// Expands to a closure that sends one attempt through the generated KV client.
 macro_rules! kv {
     ($self:ident, $method:ident) => {{
         let limit = $self.caller.response_bytes_max;
@@ -43,32 +43,32 @@ impl Keyspace {
         Self { caller }
     }
 
-    /// The same keyspace, with another timeout for each call.
+    /// Returns this handle with a different per-call timeout.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.caller.timeout = timeout;
         self
     }
 
-    /// How the session behind it is doing.
+    /// Returns the status of the underlying session.
     #[must_use]
     pub fn session(&self) -> SessionStatus {
         self.caller.session.status()
     }
 
-    /// Reads one key; `None`: it is not there.
+    /// Reads one key. Returns `None` if it does not exist.
     ///
     /// # Errors
-    /// [`CallError`]; reads are repeated until the timeout.
+    /// [`CallError`]. Reads are retried until the timeout.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<KeyValue>, CallError> {
         let request = RangeRequest { key: key.into(), limit: 1, ..RangeRequest::default() };
         Ok(self.range(request).await?.kvs.into_iter().next())
     }
 
-    /// Reads keys.
+    /// Reads a range of keys.
     ///
     /// # Errors
-    /// [`CallError`]; reads are repeated until the timeout.
+    /// [`CallError`]. Reads are retried until the timeout.
     pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse, CallError> {
         self.caller.call(Kind::Repeatable, request, kv!(self, range)).await
     }
@@ -76,7 +76,7 @@ impl Keyspace {
     /// Writes one key.
     ///
     /// # Errors
-    /// [`CallError`]; repeated until the timeout, and executed once.
+    /// [`CallError`]. Writes are retried until the timeout, and executed at most once.
     pub async fn put(
         &self,
         key: impl Into<Bytes>,
@@ -86,7 +86,7 @@ impl Keyspace {
         self.put_with(request).await
     }
 
-    /// Writes one key, with all that can be asked beside.
+    /// Writes one key, with all options of a `PutRequest`.
     ///
     /// # Errors
     /// As [`put`](Self::put).
@@ -94,7 +94,7 @@ impl Keyspace {
         self.caller.call(Kind::Write, request, kv!(self, put)).await
     }
 
-    /// Deletes one key; returns whether it was there.
+    /// Deletes one key and returns whether it existed.
     ///
     /// # Errors
     /// As [`put`](Self::put).
@@ -103,7 +103,7 @@ impl Keyspace {
         Ok(self.delete_range(request).await?.deleted > 0)
     }
 
-    /// Deletes keys.
+    /// Deletes a range of keys.
     ///
     /// # Errors
     /// As [`put`](Self::put).
@@ -111,7 +111,7 @@ impl Keyspace {
         self.caller.call(Kind::Write, request, kv!(self, delete_range)).await
     }
 
-    /// Compares, then does one thing or the other, atomically. One that only reads is treated as a read.
+    /// Executes an etcd transaction atomically. A read-only transaction is retried like a read.
     ///
     /// # Errors
     /// As [`put`](Self::put).
@@ -120,7 +120,7 @@ impl Keyspace {
         self.caller.call(kind, request, kv!(self, txn)).await
     }
 
-    /// Forgets the history before a revision.
+    /// Compacts the keyspace's history before a revision.
     ///
     /// # Errors
     /// As [`put`](Self::put).

@@ -8,9 +8,9 @@
 //! let tenant = client.keyspace("tenant-a")?;
 //! if let Err(error) = tenant.put("greeting", "hello").await {
 //!     match error.outcome() {
-//!         Outcome::NotExecuted => {} // nothing happened; try again whenever you like
-//!         Outcome::Executed => {}    // it happened, once; only the answer is lost
-//!         Outcome::Unknown => {}     // read the key before you write again
+//!         Outcome::NotExecuted => {} // no effect; safe to retry
+//!         Outcome::Executed => {}    // applied once, but the response was lost
+//!         Outcome::Unknown => {}     // read the key before retrying
 //!         Outcome::Refused => return Err(error.into()),
 //!     }
 //! }
@@ -20,59 +20,66 @@
 //! # }
 //! ```
 //!
-//! # What it promises
-//! - One list of remotes; a *session* is with one of them at a time, over several HTTP/2 connections that calls take in
-//!   turn. With [`leader_only`](Config::leader_only) it is with the store that leads the keyspace.
-//! - When to connect, probe and drop is decided by one machine per session (`pontoon-reconnect`). Each attempt makes
-//!   fresh connections; a connection that broke is never repaired behind the machine's back.
-//! - A store that is healthy but does not lead costs no wait: after a session that worked every remote is tried once
-//!   at once, the one that was named as the leader first. When none suits, waits from 1 s to 8 s limit the flood.
-//! - A silent store is found: any byte on a connection is a sign of life, each connection of a session needs its own,
-//!   and without one the store is asked, and dropped when it does not answer.
-//! - Every call has a deadline. It is repeated while that is safe: reads always, and writes to keyspaces too, because each
-//!   has a name by which the keyspace executes it once (below). [`CallError::outcome`] says what is certain about a call
-//!   that failed.
-//! - Dropping a call's future disturbs no other call; see [`Keyspace`] about what becomes of the write.
+//! # Guarantees
+//! - The client has one list of *remotes* (store addresses). A *session* is connected to one of them at a
+//!   time, over several HTTP/2 connections that calls use round-robin. With
+//!   [`leader_only`](Config::leader_only), the session connects to the store that leads the keyspace.
+//! - One `pontoon-reconnect` state machine per session decides when to connect, probe and disconnect. Each
+//!   attempt opens new connections; a broken connection is never re-established implicitly.
+//! - Leaving a healthy store that is not the leader causes no back-off. After a working session, each remote
+//!   is tried once without delay, starting with the reported leader. If none is suitable, a back-off of 1 s
+//!   to 8 s applies.
+//! - Unresponsive stores are detected. Every connection of a session must receive data regularly, and any
+//!   byte counts. Otherwise the client probes the store, and disconnects if there is no response.
+//! - Every call has a deadline, and is retried as long as that is safe. Reads are always retried. So are
+//!   keyspace writes, because they carry an idempotency key (see below). [`CallError::outcome`] reports the
+//!   known effect of a failed call.
+//! - Dropping a call's future does not affect other calls. See [`Keyspace`] for the effect on a write.
 //!
-//! # The way of a call
+//! # Path of a call
 //! ```text
 //! Keyspace::put -> Caller::call --wait for--> Link <--published-- Session <--driven-- reconnect::Driver
-//!                     |  one attempt: a channel of the link, deadline, keyspace, entry id      |
+//!                     |  one attempt: a channel of the link, deadline, keyspace, write's name  |
 //!                     |  verdict: answered | refused | not executed: again | unknown           v
 //!                     +--"not leader"----------------------------------------------> graceful reconnect
 //! ```
 //!
-//! # Writes that are sent again
-//! When an answer is lost, nobody can tell whether the write was executed. So each write to a keyspace has a *name* (metadata
-//! `pontoon-eid`), the same in all attempts. The keyspace remembers the names and answers of its last writes, as part of
-//! its replicated state: an attempt that comes after a successful one gets the first one's answer, and has no effect. At
-//! least the last 131,072 named writes are remembered (fewer when their answers are large: 16 MiB of them), so for some
-//! seconds at the highest rates and for days at low ones. A name that may be forgotten is refused, never executed
-//! twice: the call then ends with an unknown outcome. Before the first write to a keyspace the client asks once for the
-//! position that names begin with; with servers that tell none (etcd) writes have no names, and the first unknown
-//! outcome ends the call.
+//! # Idempotent writes
+//! If a response is lost, the client cannot know whether the write was executed. Each keyspace write
+//! therefore carries an *idempotency key* (metadata `pontoon-eid`, called its *name* in the code), which is
+//! the same in all attempts. The keyspace keeps the idempotency keys and responses of recent writes in its
+//! replicated state. A retry of an executed write has no effect and gets the original response.
 //!
-//! # Finding a call in the log of a store
-//! Each call has an id, the same in all attempts. The lines of a store's log that are about it have it as `trace=`; so have our
-//! own, which tell of failed attempts at the level `debug`, and [`CallError`] ([`request_id`](CallError::request_id)).
+//! At least the last 131,072 such writes are kept, or fewer if their responses exceed 16 MiB in total. That
+//! covers a few seconds at the highest write rates and days at low ones. An idempotency key that may have
+//! been evicted is rejected, never executed twice; the call then ends with an unknown outcome.
 //!
-//! # Where things are
-//! | file | what |
+//! Idempotency keys start with a log position, which the client requests once before its first write to a
+//! keyspace. If the server reports none (etcd), writes have no idempotency key, and the first unknown outcome
+//! ends the call.
+//!
+//! # Finding a call in a store's log
+//! Each call has a trace id, which is the same in all attempts. It appears as `trace=` in the store's log
+//! lines about the call and in the client's `debug` lines about failed attempts. [`CallError`] has it too
+//! ([`request_id`](CallError::request_id)).
+//!
+//! # Source layout
+//! | File | Contents |
 //! |---|---|
-//! | `client.rs` | [`Client`]: sessions, and who shares them |
-//! | `keyspace.rs`, `admin.rs` | the calls |
-//! | `call.rs` | one call: attempts, verdicts, deadline |
-//! | `names.rs` | names of writes |
-//! | `trace.rs` | ids of calls, for logs |
-//! | `session.rs` | the connections to one store; leadership |
-//! | `tap.rs` | signs of life |
-//! | `remotes.rs` | which store to try next |
-//! | `config.rs`, `error.rs` | what can be set, what can go wrong |
+//! | `client.rs` | [`Client`]: creates and shares sessions |
+//! | `keyspace.rs`, `admin.rs` | the KV and admin calls |
+//! | `call.rs` | the retry loop: attempts, error classification, deadline |
+//! | `names.rs` | idempotency keys |
+//! | `trace.rs` | trace ids |
+//! | `session.rs` | the connections to one store; leader checks |
+//! | `tap.rs` | connection liveness |
+//! | `remotes.rs` | choice of the next store |
+//! | `config.rs`, `error.rs` | configuration and errors |
 //!
-//! # What it does not do
-//! It caches nothing, balances no load between stores, and makes no watches or leases: use any etcd client for those.
-//! It does not learn new remotes from the cluster. A leader-only client has connections for each keyspace it uses, so
-//! it is not for thousands of them.
+//! # Non-goals
+//! The client does not cache, balance load between stores, or discover new remotes from the cluster. It has
+//! no watches or leases; use any etcd client for those. A leader-only client opens connections per keyspace,
+//! so it is unsuitable for thousands of keyspaces.
 
 mod admin;
 mod call;

@@ -1,9 +1,10 @@
-//! The names of writes: what makes it safe to send one again.
+//! Idempotency keys ("names"), which make it safe to retry a write.
 //!
-//! A name (metadata `pontoon-eid`, 32 hex digits) is the same in all attempts at one write. Its first half is a *position* in the
-//! keyspace's log that a store has told before the first attempt, its second half is random. A keyspace
-//! remembers the names of its last writes and executes each once; by the position it tells a name that it may have
-//! forgotten, and refuses it. A store that tells no positions (etcd) knows nothing of names, and gets none.
+//! A name (metadata `pontoon-eid`, 32 hex digits) is the same in all attempts of one write. Its first half is
+//! a *position* in the keyspace's log that a store reported before the first attempt; its second half is
+//! random. A keyspace keeps the names of its recent writes and executes each at most once. It uses the
+//! position to recognize a name that it may have evicted, and rejects that name. A server that reports no
+//! position (etcd) does not support names and is sent none.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,32 +17,32 @@ use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-/// Names of writes to one keyspace; shared by all calls to it.
+/// Generates the idempotency keys for one keyspace. Shared by all calls to that keyspace.
 #[derive(Debug, Default)]
 pub(crate) struct Names(Mutex<Known>);
 
 #[derive(Clone, Copy, Debug, Default)]
 enum Known {
-    /// No store has been asked.
+    /// No store has been asked for the position yet.
     #[default]
     Nothing,
-    /// The keyspace is applied so far at least.
+    /// The keyspace has applied its log at least up to this position.
     Position(u64),
-    /// It does not know names.
+    /// The server does not support idempotency keys.
     Nameless,
 }
 
-/// Metadata of a write.
+/// The idempotency key of a write.
 #[derive(Clone, Debug)]
 pub(crate) enum Name {
-    /// This, in every attempt.
+    /// The value to send with every attempt.
     Given(AsciiMetadataValue),
-    /// Nothing: the store would not understand it.
+    /// No idempotency key is sent, because the call needs none or the server does not support them.
     None,
 }
 
 impl Names {
-    /// For calls to services that know no names.
+    /// Returns a generator for services without idempotency keys.
     pub(crate) fn nameless() -> Self {
         Self(Mutex::new(Known::Nameless))
     }
@@ -50,7 +51,7 @@ impl Names {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A name for a new write. Asks the store if nothing is known of the keyspace yet.
+    /// Returns the idempotency key for a new write. First requests the keyspace's position if it is not known yet.
     pub(crate) async fn make(
         &self,
         channel: impl FnOnce() -> Channel,
@@ -72,7 +73,7 @@ impl Names {
         })
     }
 
-    /// An answer came: later names begin further on, so that they stay good for longer.
+    /// Advances the position from a response's metadata, so that later idempotency keys stay valid for longer.
     pub(crate) fn learn(&self, answer: &MetadataMap) {
         if let Some(position) = position(answer) {
             let mut known = self.lock();
@@ -83,7 +84,8 @@ impl Names {
         }
     }
 
-    /// The keyspace cannot judge our names: begin with what it says now, even if that is less than before.
+    /// Resets the position after an idempotency key was rejected as expired, even if the reported position is
+    /// lower.
     pub(crate) fn begin_anew(&self, refusal: &MetadataMap) {
         *self.lock() = position(refusal).map_or(Known::Nothing, Known::Position);
     }
@@ -93,15 +95,16 @@ fn position(metadata: &MetadataMap) -> Option<u64> {
     metadata.get(POSITION)?.to_str().ok()?.parse().ok()
 }
 
-/// A number that nobody else has.
+/// Returns a random 64-bit number that is unique with high probability.
 pub(crate) fn number() -> u64 {
-    /// Keyed with random numbers once a process; hashing a counter with it gives numbers nobody else has.
+    /// A hasher with a random per-process key. Hashing a counter with it gives numbers that differ across
+    /// processes.
     static KEY: LazyLock<RandomState> = LazyLock::new(RandomState::new);
     static COUNTER: AtomicU64 = AtomicU64::new(0);
     KEY.hash_one(COUNTER.fetch_add(1, Ordering::Relaxed))
 }
 
-/// A name that no other write has.
+/// Generates a unique idempotency key that starts with `position`.
 fn name(position: u64) -> AsciiMetadataValue {
     format!("{position:016x}{:016x}", number()).parse().expect("hex digits are ASCII")
 }

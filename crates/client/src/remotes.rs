@@ -1,30 +1,30 @@
-//! Which store to try next.
+//! Chooses the store for the next connection attempt.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 
 use tonic::transport::Endpoint;
 
-/// The list of stores a session goes through: round-robin, unless a store said who leads.
+/// The stores that a session can connect to. They are tried round-robin, unless a store has given a leader hint.
 #[derive(Debug)]
 pub(crate) struct Remotes {
     endpoints: Vec<Endpoint>,
-    /// The next of the round.
+    /// The next index in round-robin order.
     next: usize,
-    /// The store that was named as the leader; tried once.
+    /// The store that was reported as the leader. It is tried once.
     hint: Option<usize>,
-    /// The latest choice followed a hint. The one after it never does, so that two stores that point at each other
-    /// cannot hide a third.
+    /// Whether the last choice followed a hint. Hints are never followed twice in a row, so that two stores
+    /// that point at each other cannot starve a third.
     followed: bool,
-    /// Which remote a member id answered at.
+    /// Maps a member id to the index of the remote that responded with it.
     members: HashMap<u64, usize>,
 }
 
 impl Remotes {
-    /// Takes at least one endpoint.
+    /// `endpoints` must not be empty.
     pub(crate) fn new(mut endpoints: Vec<Endpoint>, shuffle: bool) -> Self {
         if shuffle {
-            // Each new state has other keys, so the hash of anything is a random number.
+            // Fisher-Yates shuffle. Each `RandomState` has new keys, so its hashes serve as random numbers.
             let random = RandomState::new();
             for i in (1..endpoints.len()).rev() {
                 let j = usize::try_from(random.hash_one(i) % (i as u64 + 1)).expect("it is at most i");
@@ -38,7 +38,7 @@ impl Remotes {
         self.endpoints.len()
     }
 
-    /// The remote for the next attempt.
+    /// Returns the remote for the next attempt, and its index.
     pub(crate) fn choose(&mut self) -> (usize, Endpoint) {
         let remote = match self.hint.take().filter(|_| !self.followed) {
             Some(hint) => {
@@ -55,19 +55,19 @@ impl Remotes {
         (remote, self.endpoints[remote].clone())
     }
 
-    /// A member answered at a remote.
+    /// Records that `member` responded at `remote`.
     pub(crate) fn learn(&mut self, remote: usize, member: u64) {
-        // Not more members than remotes: a store that makes up a new id for each answer fills no memory.
+        // Keep one member per remote, so that a store that reports a new id each time cannot exhaust memory.
         self.members.retain(|_, at| *at != remote);
         self.members.insert(member, remote);
     }
 
-    /// A remote that does not lead says who does; ignored when that member has not been met.
+    /// Records the leader hint from remote `from`. Ignored if the leader's address is not known yet.
     pub(crate) fn suggest(&mut self, from: usize, leader: u64) {
         self.hint = self.members.get(&leader).copied().filter(|&remote| remote != from);
     }
 
-    /// A remote suits; the next hint may be followed.
+    /// Resets the hint state after a suitable remote was found, so that the next hint can be followed.
     pub(crate) fn settle(&mut self) {
         self.hint = None;
         self.followed = false;

@@ -1,7 +1,7 @@
-//! A session: a few connections to one store at a time, kept by a reconnect machine.
+//! A session holds a few connections to one store at a time, managed by a reconnect state machine.
 //!
-//! The machine owns *when* to connect, probe and drop; each attempt makes fresh channels, and a channel that lost its
-//! connection never makes another. So there is one owner of reconnecting.
+//! Only the state machine decides *when* to connect, probe and disconnect. Each attempt creates new channels,
+//! and a channel that has lost its connection never reconnects by itself.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -25,23 +25,23 @@ use crate::config::Config;
 use crate::remotes::Remotes;
 use crate::tap::{Life, Tap};
 
-/// How long an attempt waits for a store that knows of no leader to hear of one: less than an attempt may take.
+/// How long a connection attempt waits for a store without a leader to learn of one. Below the connect timeout.
 const ELECTION_PATIENCE: Duration = Duration::from_millis(250);
-/// Between two such questions.
+/// Polling interval during that wait.
 const ELECTION_PAUSE: Duration = Duration::from_millis(20);
 
-/// How a session is doing; for `status` pages and metrics.
+/// The status of a session, for status pages and metrics.
 #[derive(Clone, Debug)]
 pub struct SessionStatus {
-    /// The store it is connected to, as the remote was given; `None` while there is none.
+    /// The address of the connected store, or `None` while disconnected.
     pub remote: Option<String>,
-    /// Attempts, successes, back-off and times.
+    /// Connection attempts, successes, back-off and timestamps.
     pub stats: Stats,
-    /// Why the latest attempt or connection ended.
+    /// The reason why the last attempt or connection ended.
     pub last_error: Option<String>,
 }
 
-/// Keeps connections to one suitable store. Ends when it is dropped.
+/// Maintains connections to one suitable store. Dropping the session stops its background task.
 pub(crate) struct Session {
     current: watch::Receiver<Option<Arc<Link>>>,
     handle: Handle,
@@ -62,11 +62,11 @@ impl Drop for Session {
 }
 
 impl Session {
-    /// Starts to connect in the background. With a `keyspace`, calls of the session's own (the question who leads) are
-    /// about that one.
+    /// Starts connecting in the background. The session's own status requests, such as leader checks, refer
+    /// to `keyspace` if one is given.
     ///
     /// # Panics
-    /// Outside of a tokio runtime.
+    /// Panics outside a tokio runtime.
     pub(crate) fn start(config: &Config, endpoints: Vec<Endpoint>, keyspace: Option<&str>) -> Self {
         let remotes = Remotes::new(endpoints, config.shuffle);
         let (count, (publish, current)) = (remotes.len(), watch::channel(None));
@@ -91,7 +91,7 @@ impl Session {
         Self { current, handle, remotes: count, task }
     }
 
-    /// The present link, if there is one, and its changes.
+    /// Subscribes to the current link, which is `None` while disconnected.
     pub(crate) fn current(&self) -> watch::Receiver<Option<Arc<Link>>> {
         self.current.clone()
     }
@@ -113,40 +113,41 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The connections to one store. Calls hold it while they are made, so a graceful change of stores ends none of them.
+/// The connections to one store. In-flight calls hold a reference, so a graceful switch to another store does
+/// not abort them.
 #[derive(Debug)]
 pub(crate) struct Link {
     name: String,
     channels: Vec<Channel>,
     turn: AtomicUsize,
-    /// A call was answered.
+    /// Whether any call on this link has succeeded.
     worked: AtomicBool,
     life: Arc<Life>,
 }
 
 impl Link {
-    /// The channels take turns.
+    /// Returns the next channel in round-robin order.
     pub(crate) fn channel(&self) -> Channel {
         self.channels[self.turn.fetch_add(1, Ordering::Relaxed) % self.channels.len()].clone()
     }
 
-    /// Waits until an answer cannot come any more.
+    /// Waits until the link is declared dead, after which no response can arrive.
     pub(crate) async fn dead(&self) {
         self.life.dead().await;
     }
 
-    /// The store answered a call.
+    /// Records that a call on this link succeeded.
     pub(crate) fn mark_worked(&self) {
         self.worked.store(true, Ordering::Relaxed);
     }
 
-    /// The store answered a call that it does not lead.
+    /// Records that the store responded to a call with "not leader".
     pub(crate) fn doubt(&self) {
         self.life.doubt();
     }
 }
 
-/// A session's demands on its store.
+/// The settings that a session applies to each store it connects to.
 struct Terms {
     leader_only: bool,
     channels: usize,
@@ -161,7 +162,7 @@ struct Dialer {
     publish: watch::Sender<Option<Arc<Link>>>,
 }
 
-/// Why an attempt failed.
+/// The error of a connection attempt.
 #[derive(Debug, thiserror::Error)]
 enum AttemptError {
     #[error("{remote}: no connection: {reason}")]
@@ -189,7 +190,8 @@ impl Connector for Dialer {
                     AttemptError::Connect { remote: name.clone(), reason: reasons(&error) }
                 })?;
                 if connection == 0 {
-                    // One look before the others are opened: most stores do not lead.
+                    // Check the store before opening the other connections, because most stores are not the
+                    // leader.
                     examine(&channel, remote, &name, &remotes, &terms).await?;
                 }
                 channels.push(channel);
@@ -201,7 +203,7 @@ impl Connector for Dialer {
             publish.send_replace(Some(Arc::clone(&link)));
             let mut check = interval(terms.check_interval);
             check.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            // The first tick is immediate, and the store has just been looked at.
+            // Skip the immediate first tick, because the store has just been checked.
             check.reset();
             Ok(Held {
                 link,
@@ -218,9 +220,11 @@ impl Connector for Dialer {
     }
 }
 
-/// Asks a new connection's store how it is. Where the leader is wanted and the store knows of none, an election is
-/// under way: the others know no more, and would use up the tries without back-off in a moment. So it is asked again
-/// for a while, over the same connection.
+/// Checks with a status request whether a newly connected store is suitable.
+///
+/// If the session needs the leader and the store knows of none, an election is in progress. The other stores
+/// would not know either, and trying them would quickly use up the attempts that have no back-off. So this
+/// polls the same store for up to `ELECTION_PATIENCE`.
 async fn examine(
     channel: &Channel,
     remote: usize,
@@ -243,7 +247,7 @@ async fn examine(
                 lock(remotes).suggest(remote, standing.leader);
                 return Err(AttemptError::NotLeader { remote: name.to_owned() });
             }
-            // It answers, and does not know this call or this keyspace; that is the caller's affair.
+            // The store is responsive but does not know this RPC or keyspace. Let the actual calls report that.
             (Err(status), false) if !is_unwell(&status) => return Ok(()),
             (Err(status), _) => {
                 return Err(AttemptError::Unwell { remote: name.to_owned(), status: Box::new(status) });
@@ -252,12 +256,12 @@ async fn examine(
     }
 }
 
-/// Whether a store that answers so cannot serve anybody.
+/// Returns whether `status` means that the store cannot serve any request: a transport error or `Unavailable`.
 fn is_unwell(status: &Status) -> bool {
     std::error::Error::source(status).is_some() || status.code() == Code::Unavailable
 }
 
-/// A store's answer about itself and the leader.
+/// A store's own member id and the id of the leader that it knows, or 0 for no leader.
 struct Standing {
     member: u64,
     leader: u64,
@@ -278,7 +282,7 @@ async fn ask(channel: &Channel, terms: &Terms) -> Result<Standing, Status> {
     Ok(Standing { member: answer.header.map_or(0, |header| header.member_id), leader: answer.leader })
 }
 
-/// A channel of one TCP connection.
+/// Opens a channel that uses a single TCP connection and never reconnects.
 async fn open(
     endpoint: &Endpoint,
     life: &Arc<Life>,
@@ -294,7 +298,7 @@ async fn open(
             let host = uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']');
             let port = uri.port_u16().ok_or(Spent)?;
             let stream = TcpStream::connect((host, port)).await?;
-            // A request must not wait for the acknowledgement of the one before.
+            // Disable Nagle's algorithm, so that a request does not wait for the ACK of the previous one.
             stream.set_nodelay(true)?;
             Ok::<_, Box<dyn std::error::Error + Send + Sync>>(TokioIo::new(Tap::new(
                 stream, life, connection,
@@ -304,12 +308,12 @@ async fn open(
     endpoint.connect_with_connector(connector).await
 }
 
-/// A channel's one connection is gone. A call that meets this was not sent.
+/// The error of a channel whose only connection is closed. A call that gets this error was not sent.
 #[derive(Debug, thiserror::Error)]
 #[error("the connection is gone")]
 pub(crate) struct Spent;
 
-/// An error with its causes: the outer ones of a transport say little.
+/// Formats an error with its chain of causes, because outer transport errors have little detail.
 fn reasons(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
@@ -327,7 +331,7 @@ fn lock(remotes: &Mutex<Remotes>) -> MutexGuard<'_, Remotes> {
     remotes.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A link in the driver's hand: lives as long as the driver wants the session to be with this store.
+/// The driver's handle to a link. It lives as long as the driver keeps the session connected to this store.
 struct Held {
     link: Arc<Link>,
     remote: usize,
@@ -335,11 +339,11 @@ struct Held {
     terms: Arc<Terms>,
     publish: watch::Sender<Option<Arc<Link>>>,
     check: Interval,
-    /// The check that is under way, at most one; ends with the link.
+    /// The leader check in flight, at most one. Aborted on drop.
     checks: JoinSet<()>,
-    /// The probe that is under way, one call for each channel; ends with the link.
+    /// The probe in flight, with one request per channel. Aborted on drop.
     probes: JoinSet<()>,
-    /// The store is well: calls that wait for its answers go on.
+    /// The store is healthy, so in-flight calls may complete after the disconnect.
     graceful: bool,
 }
 
@@ -359,12 +363,13 @@ impl Connection for Held {
             }
             if life.take_doubt() {
                 if self.terms.leader_only {
-                    // Perhaps it led again before the answer was here, and otherwise it knows who does.
+                    // Check first: the store may be the leader again by now, and otherwise it can name the leader.
                     self.check_leader();
                 } else if self.link.worked.load(Ordering::Relaxed) {
                     life.mark_unsuitable();
                 } else {
-                    // It never suited: tries without waiting at such stores would not end.
+                    // No call has succeeded here. Back off, or the session would cycle through such stores
+                    // forever.
                     life.mark_sick("does not lead".to_owned());
                 }
                 continue;
@@ -380,7 +385,8 @@ impl Connection for Held {
     }
 
     fn probe(&mut self) {
-        // The bytes of the answers are what counts. A probe that is still open when the next is due is given up.
+        // The results are ignored, because any received byte counts. Abort a previous probe that is still in
+        // flight.
         self.probes.abort_all();
         while self.probes.try_join_next().is_some() {}
         for channel in self.link.channels.clone() {
@@ -391,7 +397,7 @@ impl Connection for Held {
 }
 
 impl Held {
-    /// Asks in the background whether the store still leads.
+    /// Starts a background check of whether the store is still the leader, unless one is already in flight.
     fn check_leader(&mut self) {
         while self.checks.try_join_next().is_some() {}
         if !self.checks.is_empty() {
@@ -401,7 +407,7 @@ impl Held {
             (self.link.channels[0].clone(), Arc::clone(&self.terms), Arc::clone(&self.link.life));
         let (remote, remotes) = (self.remote, Arc::clone(&self.remotes));
         self.checks.spawn(async move {
-            // A store that does not answer is the probes' affair; this only makes room for the next check.
+            // Probes detect an unresponsive store. This timeout only allows the next check to start.
             let patience = terms.check_interval.max(Duration::from_secs(1));
             match timeout(patience, ask(&channel, &terms)).await {
                 Ok(Ok(standing)) if !standing.leads() => {
@@ -436,7 +442,7 @@ mod tests {
     use super::*;
     use crate::call::is_unsent;
 
-    /// A channel never connects a second time, and a call that finds it so is known not to have been sent.
+    /// A channel never reconnects, and a call on a broken channel is known not to have been sent.
     #[tokio::test]
     async fn a_broken_channel_stays_broken() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -455,7 +461,7 @@ mod tests {
             keyspace: None,
             remotes: 1,
         };
-        // The first call may still meet the broken connection itself.
+        // The first call may still be attempted on the broken connection.
         let _ = ask(&channel, &terms).await;
         let status = ask(&channel, &terms).await.err().expect("the connection is gone");
         assert!(is_unsent(std::error::Error::source(&status).unwrap()), "{status:?}");

@@ -1,4 +1,4 @@
-//! Watches the bytes of a session's connections: the only honest sign of life.
+//! Tracks a session's liveness by observing the bytes on its TCP connections, the only reliable evidence of it.
 
 use std::io;
 use std::pin::Pin;
@@ -10,23 +10,23 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, watch};
 
-/// Signs of life of one session; shared by its connections, its calls and its driver.
+/// The liveness state of one link, shared by its connections, its calls and the driver.
 ///
-/// Each flag is set by many and taken by the one who waits on `changed`.
+/// Any task may set a flag. The single task that waits on `changed` consumes them.
 #[derive(Debug)]
 pub(crate) struct Life {
-    /// Per connection: bytes came since the last time all had been set.
+    /// For each connection, whether it has received data since `take_heard` last returned `true`.
     heard: Box<[AtomicBool]>,
-    /// Why the first of the connections ended.
+    /// The reason why the first connection closed.
     closed: OnceLock<String>,
-    /// Why the store is sick.
+    /// The reason why the store is considered unhealthy.
     sick: OnceLock<String>,
-    /// The store works, but is not the right one.
+    /// The store is healthy but no longer suitable, because it is not the leader.
     unsuitable: AtomicBool,
-    /// The store answered a call that it does not lead.
+    /// The store responded to a call with "not leader".
     doubted: AtomicBool,
     changed: Notify,
-    /// True once calls that wait for an answer wait in vain.
+    /// Set once in-flight calls can no longer get a response.
     dead: watch::Sender<bool>,
 }
 
@@ -44,14 +44,14 @@ impl Life {
     }
 
     fn hear(&self, connection: usize) {
-        // The flag is mostly set already: reading it is cheaper than waking somebody.
+        // Fast path: the flag is usually set already, and a load is cheaper than a swap and a wake-up.
         let heard = &self.heard[connection];
         if !heard.load(Ordering::Relaxed) && !heard.swap(true, Ordering::AcqRel) {
             self.changed.notify_one();
         }
     }
 
-    /// A connection ended. The first reason is kept: the others follow from it.
+    /// Records that a connection closed. Only the first reason is kept, because later ones are its consequences.
     fn close(&self, reason: String) {
         if self.closed.set(reason).is_ok() {
             self.changed.notify_one();
@@ -92,7 +92,8 @@ impl Life {
         self.unsuitable.load(Ordering::Acquire)
     }
 
-    /// Whether *every* connection was heard since this was last true: a session lives as long as all its parts do.
+    /// Returns whether *every* connection has received data, and if so clears the flags. A session is alive
+    /// only if all its connections are.
     pub(crate) fn take_heard(&self) -> bool {
         let all = self.heard.iter().all(|heard| heard.load(Ordering::Acquire));
         if all {
@@ -101,24 +102,24 @@ impl Life {
         all
     }
 
-    /// Waits for anything above to change.
+    /// Waits until a flag or a reason is set.
     pub(crate) async fn changed(&self) {
         self.changed.notified().await;
     }
 
-    /// Ends the calls that wait for an answer.
+    /// Declares the link dead, which fails all in-flight calls.
     pub(crate) fn condemn(&self) {
         self.dead.send_replace(true);
     }
 
-    /// Waits until the calls' waiting is in vain.
+    /// Waits until `condemn` has been called.
     pub(crate) async fn dead(&self) {
-        // The sender is `self`, so waiting cannot fail.
+        // `self` owns the sender, so the wait cannot fail.
         let _ = self.dead.subscribe().wait_for(|dead| *dead).await;
     }
 }
 
-/// A TCP connection that tells a [`Life`] what it sees.
+/// A TCP stream wrapper that reports received data, errors and closure to a [`Life`].
 #[derive(Debug)]
 pub(crate) struct Tap {
     stream: TcpStream,

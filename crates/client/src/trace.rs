@@ -1,5 +1,5 @@
-//! The names by which a call is found again: the client's log and errors have them, and the lines of the store's log that are about
-//! the call (`trace=`). They go along in the header `traceparent` of W3C's Trace Context.
+//! Trace ids, which correlate a call's errors and client log lines with the store's log lines (`trace=`). The
+//! id is sent in the W3C Trace Context header `traceparent`.
 
 use std::fmt;
 
@@ -8,18 +8,19 @@ use tonic::metadata::AsciiMetadataValue;
 
 use crate::names::number;
 
-/// The header.
+/// The header name.
 const PARENT: &str = "traceparent";
-/// The place of the name in it: `00-NAME-SPAN-FLAGS`.
+/// The position of the trace id in the header value, `00-TRACEID-SPANID-FLAGS`.
 const NAME: std::ops::Range<usize> = 3..35;
 
-/// The name of one call; all its attempts have the same.
+/// The `traceparent` value of one call, shared by all its attempts.
 #[derive(Clone, Debug)]
 pub(crate) struct Trace(AsciiMetadataValue);
 
 impl Trace {
     pub(crate) fn new() -> Self {
-        // No part may be zero. The last one says that a collector may hear of the call, if the store has one.
+        // Neither id may be zero. The flags `01` mean "sampled": the store may export the trace if it has a
+        // collector.
         let header = format!("00-{:016x}{:016x}-{:016x}-01", number() | 1, number(), number() | 1);
         Self(header.parse().expect("hex digits are ASCII"))
     }
@@ -28,7 +29,7 @@ impl Trace {
         request.metadata_mut().insert(PARENT, self.0.clone());
     }
 
-    /// Keeps the name with what became of the call.
+    /// Attaches the trace id to the call's error status.
     pub(crate) fn mark(&self, mut status: Status) -> Status {
         status.metadata_mut().insert(PARENT, self.0.clone());
         status
@@ -41,7 +42,7 @@ impl fmt::Display for Trace {
     }
 }
 
-/// The name of the call that ended so.
+/// Returns the trace id that `Trace::mark` attached to `status`.
 pub(crate) fn name_of(status: &Status) -> Option<&str> {
     status.metadata().get(PARENT)?.to_str().ok()?.get(NAME)
 }

@@ -1,4 +1,4 @@
-//! The client against fake stores: real gRPC over loopback, no replication.
+//! Tests of the client against fake stores, with real gRPC over loopback and no replication.
 
 mod fake;
 
@@ -16,7 +16,7 @@ fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-/// The remotes in order, so that tests know who is tried next.
+/// Returns a configuration without shuffling, so that tests know which remote is tried next.
 fn config(cluster: &Cluster) -> Config {
     let mut config = Config::new(cluster.remotes());
     config.shuffle = false;
@@ -30,7 +30,7 @@ fn leader_only(cluster: &Cluster) -> Config {
     config
 }
 
-/// Waits until a session has what is wanted of it.
+/// Polls until the session's status satisfies `wanted`.
 async fn until(keyspace: &Keyspace, wanted: impl Fn(&pontoon_client::SessionStatus) -> bool) {
     let start = Instant::now();
     while !wanted(&keyspace.session()) {
@@ -56,13 +56,13 @@ async fn calls_reach_the_keyspace_they_name() {
         cluster.shared.keyspaces.lock().unwrap().drain(..).all(|name| name.as_deref() == Some("tenant-a"))
     );
 
-    // A transaction that only reads carries no entry id.
+    // A read-only transaction carries no idempotency key.
     let read = RequestOp { request: Some(request_op::Request::RequestRange(range)) };
     let txn = TxnRequest { success: vec![read], ..TxnRequest::default() };
     assert!(!client.default_keyspace().txn(txn).await.unwrap().succeeded);
     assert_eq!(cluster.shared.keyspaces.lock().unwrap().drain(..).collect::<Vec<_>>(), [None]);
 
-    // A refusal is final.
+    // A rejected call is not retried.
     let error = tenant.get("").await.unwrap_err();
     assert_eq!((error.outcome(), error.status().unwrap().code()), (Outcome::Refused, Code::InvalidArgument));
     assert_eq!(cluster.shared.keyspaces.lock().unwrap().len(), 1);
@@ -125,7 +125,7 @@ async fn the_leader_is_found_without_waiting_and_hints_are_followed() {
     );
     assert_eq!(cluster.accepted(), [1, 1, 2], "one look at each, and two channels where it suits");
 
-    // All members are known now, so the one that is named is tried first: store 1 and not store 0.
+    // All member ids are known now, so the leader hint is followed: store 1 is tried before store 0.
     cluster.lead(1);
     keyspace.put("k", "2").await.unwrap();
     until(&keyspace, |session| session.remote.as_deref() == Some(&cluster.remotes()[1])).await;
@@ -142,7 +142,7 @@ async fn the_leader_is_found_without_waiting_and_hints_are_followed() {
     assert!(cluster.accepted().iter().sum::<usize>() > 6);
 }
 
-/// Between two leaders there is none for a moment: that must not use up the tries without back-off.
+/// The brief period without a leader during an election must not use up the attempts that have no back-off.
 #[tokio::test]
 async fn an_election_is_waited_for_without_back_off() {
     let cluster = Cluster::start(3);
@@ -160,7 +160,7 @@ async fn an_election_is_waited_for_without_back_off() {
     assert!(stats.attempts - before <= 4, "{} attempts", stats.attempts - before);
 }
 
-/// Issue 4: time without a connection per move. `PONTOON_LEADER_MOVES_S=60` makes it the long run.
+/// Measures the time without the right connection per leader change. `PONTOON_LEADER_MOVES_S=60` gives a long run.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_that_moves_every_300_ms() {
     let seconds = std::env::var("PONTOON_LEADER_MOVES_S").ok().map_or(4, |s| s.parse().unwrap());
@@ -169,7 +169,7 @@ async fn leadership_that_moves_every_300_ms() {
     let keyspace = Client::new(leader_only(&cluster)).unwrap().default_keyspace();
     keyspace.put("k", "first").await.unwrap();
 
-    // A steady writer beside, to which no move may cost more than a moment.
+    // A concurrent writer, which each leader change should delay only briefly.
     let writer = tokio::spawn({
         let keyspace = keyspace.clone();
         async move {
@@ -207,10 +207,10 @@ async fn leadership_that_moves_every_300_ms() {
     assert_eq!(keyspace.session().stats.backoff_ms, 0, "healthy stores cost no back-off");
 }
 
-/// Issue 4: all remotes down for a minute (of paused time): attempts made, against what the rule allows.
+/// With all remotes down for a minute of paused time, the number of attempts must match the back-off schedule.
 #[tokio::test(start_paused = true)]
 async fn all_remotes_down_for_a_minute() {
-    // Ports that were just free. Refusals come within the call that connects, so paused time does not run ahead.
+    // Use ports that were just released. `connect` fails synchronously, so the paused clock does not skip ahead.
     let listeners: Vec<_> = (0..3).map(|_| std::net::TcpListener::bind("127.0.0.1:0").unwrap()).collect();
     let remotes: Vec<_> =
         listeners.iter().map(|listener| listener.local_addr().unwrap().to_string()).collect();
@@ -235,11 +235,11 @@ async fn without_a_leader_the_back_off_limits_the_flood() {
     assert!(error.to_string().contains("does not lead"), "{error}");
     let (made, allowed) = (cluster.accepted().iter().sum::<usize>() as u64, 3 + 1);
     assert_eq!(BackoffLimits::default().attempts_within(2500, 3), allowed);
-    // On a busy machine the last one may come too late.
+    // On a busy machine, the last attempt may miss the deadline.
     assert!((3..=allowed).contains(&made), "three free tries, and one after a second: {made}");
 }
 
-/// Stores that are connected to and then refuse every call as not leading must not get tries without waiting for ever.
+/// If stores accept connections but reject every call with "not leader", the client must eventually back off.
 #[tokio::test]
 async fn stores_that_never_suit_are_not_flooded() {
     let cluster = Cluster::start(2);
@@ -274,12 +274,12 @@ async fn a_store_that_dies() {
     }
     cluster.shared.hang.store(false, SeqCst);
     cluster.stores[0].kill();
-    // Both go elsewhere: the write under its name, so that it does not matter what became of it here.
+    // Both calls fail over. The write keeps its idempotency key, so its outcome on the dead store does not matter.
     assert!(["v", "w"].contains(&str::from_utf8(&read.await.unwrap().unwrap().unwrap().value).unwrap()));
     write.await.unwrap().unwrap();
     assert_eq!(cluster.shared.keys.lock().unwrap()[&b"k"[..]].value, "w");
     assert_eq!(keyspace.session().remote.as_deref(), Some(&*cluster.remotes()[1]));
-    // With nobody left, nothing is sent.
+    // With no store left, nothing is sent.
     cluster.stores[1].kill();
     until(&keyspace, |session| session.remote.is_none()).await;
     let error = keyspace.clone().with_timeout(ms(100)).put("k", "x").await.unwrap_err();
@@ -297,14 +297,14 @@ async fn a_store_that_is_cut_off_is_found_by_probes() {
     keyspace.put("k", "v").await.unwrap();
     proxy.freeze();
     let start = Instant::now();
-    // The connections stay open and take bytes; only silence tells. The read is repeated at the other store.
+    // The connections stay open and accept data, so only a probe timeout detects this. The read fails over.
     assert_eq!(keyspace.get("k").await.unwrap().unwrap().value, "v");
     eprintln!("cut off: found after {:?}, two probe intervals are 2 s", start.elapsed());
     let error = keyspace.session().last_error.unwrap();
     assert!(error.contains("no answer to a probe within 10"), "{error}");
 }
 
-/// Of several connections each must show its own sign of life.
+/// Probes keep an idle session alive, which requires a response on each of its connections.
 #[tokio::test]
 async fn an_idle_session_stays() {
     let cluster = Cluster::start(1);
@@ -342,7 +342,7 @@ async fn writes_of_unknown_outcome_are_sent_again_under_their_name() {
     assert_eq!(cluster.shared.writes.load(SeqCst), 1, "applied once");
     assert_eq!(cluster.shared.entry_ids.lock().unwrap().values().max(), Some(&4), "sent four times");
     assert_eq!(cluster.shared.keys.lock().unwrap()[&b"k"[..]].version, 1);
-    // Each write has a name of its own.
+    // Each write has its own idempotency key.
     keyspace.put("k", "w").await.unwrap();
     assert_eq!(cluster.shared.entry_ids.lock().unwrap().len(), 2);
 }
@@ -368,12 +368,13 @@ async fn a_name_that_may_be_forgotten() {
     let cluster = Cluster::start(1);
     let keyspace = Client::new(config(&cluster)).unwrap().default_keyspace();
     keyspace.put("k", "1").await.unwrap();
-    // Others have written much since: the refused attempt is followed by one with another name.
+    // After many writes by other clients, the idempotency key is rejected as expired. The client retries with
+    // a new one.
     cluster.shared.writes.store(50, SeqCst);
     cluster.shared.floor.store(40, SeqCst);
     keyspace.put("k", "2").await.unwrap();
     assert_eq!(cluster.shared.writes.load(SeqCst), 51);
-    // But not when an earlier attempt may have been executed.
+    // It must not use a new idempotency key if an earlier attempt may have been executed.
     cluster.shared.lose_answers.store(1, SeqCst);
     let shared = std::sync::Arc::clone(&cluster.shared);
     let others = tokio::spawn(async move {
@@ -392,7 +393,7 @@ async fn a_name_that_may_be_forgotten() {
 async fn deadlines_and_cancellation() {
     let cluster = Cluster::start(1);
     let mut config = config(&cluster);
-    // A busy machine is not taken for a dead one.
+    // Use a long probe interval, so that a busy machine is not mistaken for a dead store.
     config.probe_interval = ms(60_000);
     let keyspace = Client::new(config).unwrap().default_keyspace();
     keyspace.put("k", "v").await.unwrap();
@@ -402,7 +403,7 @@ async fn deadlines_and_cancellation() {
     let error = keyspace.clone().with_timeout(ms(200)).put("k", "w").await.unwrap_err();
     assert_eq!(error.outcome(), Outcome::Unknown);
     assert!(start.elapsed() >= ms(190), "{:?}", start.elapsed());
-    // Many dropped calls do not disturb the others: they take turns on the same two connections.
+    // Cancelling many calls does not affect later ones, which use the same two connections.
     for _ in 0..200 {
         assert!(tokio::time::timeout(ms(1), keyspace.get("k")).await.is_err());
     }

@@ -1,4 +1,4 @@
-//! A cluster of fake stores on loopback ports: real gRPC, a map for a state machine, and every misbehaviour on demand.
+//! A cluster of fake stores on loopback ports, with real gRPC, a map as the state machine, and fault injection.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -19,30 +19,31 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
-/// No store leads.
+/// The value of `Shared::leader` when there is no leader.
 pub(crate) const NOBODY: usize = usize::MAX;
 
-/// What all stores share: there is no replication to go wrong.
+/// State shared by all stores, in place of replication.
 #[derive(Default)]
 pub(crate) struct Shared {
     pub(crate) leader: AtomicUsize,
-    /// Followers refuse calls instead of passing them on, and so does everybody without a leader.
+    /// Stores other than the leader reject calls instead of forwarding them. Without a leader, all stores
+    /// reject them.
     pub(crate) strict: AtomicBool,
-    /// The next so many writes are applied and then answered with a timeout.
+    /// Number of upcoming writes that are applied but get a timeout error as their response.
     pub(crate) lose_answers: AtomicUsize,
-    /// Calls never end.
+    /// Calls never complete.
     pub(crate) hang: AtomicBool,
     pub(crate) keys: Mutex<BTreeMap<Vec<u8>, KeyValue>>,
     pub(crate) writes: AtomicU64,
-    /// Entry ids that were applied, and how often each arrived.
+    /// The idempotency keys of applied writes, and how often each was received.
     pub(crate) entry_ids: Mutex<HashMap<String, usize>>,
-    /// The store is one that knows no names, as etcd: it executes whatever comes.
+    /// Behave like etcd: no idempotency keys, so every received write is executed.
     pub(crate) nameless: AtomicBool,
-    /// Names that begin with less than this are refused.
+    /// Idempotency keys with a lower position are rejected as expired.
     pub(crate) floor: AtomicU64,
-    /// The keyspaces that were named, in order.
+    /// The keyspace header of each KV call, in order.
     pub(crate) keyspaces: Mutex<Vec<Option<String>>>,
-    /// By what calls are found in logs, in order.
+    /// The `traceparent` header of each KV call, in order.
     pub(crate) traces: Mutex<Vec<String>>,
 }
 
@@ -54,7 +55,7 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    /// Kills it: its connections break and its port is closed.
+    /// Kills the store, which breaks its connections and closes its port.
     pub(crate) fn kill(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
@@ -94,7 +95,7 @@ impl Cluster {
     }
 }
 
-/// Each in a runtime of its own, so that it can be killed with all its connections.
+/// Starts a store in its own runtime, so that it can be killed together with all its connections.
 fn start(index: usize, shared: Arc<Shared>) -> Store {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -134,7 +135,7 @@ impl Service {
         Some(ResponseHeader { member_id: self.index as u64 + 1, revision, ..ResponseHeader::default() })
     }
 
-    /// As a store that knows names.
+    /// Adds the log position to a response, if the store supports idempotency keys.
     fn tell_position(&self, metadata: &mut MetadataMap) {
         if !self.shared.nameless.load(Ordering::SeqCst) {
             let position = self.shared.writes.load(Ordering::SeqCst);
@@ -142,7 +143,7 @@ impl Service {
         }
     }
 
-    /// What precedes every KV call.
+    /// Runs before every KV call: records its headers and injects the configured faults.
     async fn admit<T>(&self, request: &Request<T>) -> Result<(), Status> {
         let text = |name| request.metadata().get(name).map(|value| value.to_str().unwrap().to_owned());
         self.shared.keyspaces.lock().unwrap().push(text("pontoon-keyspace"));
@@ -158,7 +159,7 @@ impl Service {
         Ok(())
     }
 
-    /// Applies a write, once for each entry id, and perhaps loses the answer.
+    /// Applies a write at most once per idempotency key, and simulates a lost response if configured.
     fn write<T>(
         &self,
         request: &Request<T>,
@@ -240,7 +241,7 @@ impl Kv for Service {
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
         self.admit(&request).await?;
         let writes = request.metadata().get("pontoon-eid").is_some();
-        // Enough for the tests: whether the client took it for a write.
+        // `succeeded` tells the test whether the client treated the transaction as a write.
         Ok(Response::new(TxnResponse { header: self.header(), succeeded: writes, responses: Vec::new() }))
     }
 
@@ -490,7 +491,7 @@ impl Admin for Service {
     }
 }
 
-/// A proxy in front of a store that can stop passing bytes on while all connections stay open.
+/// A proxy in front of a store. It can stop forwarding data while all connections stay open.
 pub(crate) struct Proxy {
     pub(crate) address: SocketAddr,
     frozen: watch::Sender<bool>,
