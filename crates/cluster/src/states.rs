@@ -26,6 +26,10 @@ const PAGE_BYTES: u64 = 1 << 20;
 /// # Errors
 /// The engine cannot be opened, or has what is nowhere else.
 pub fn open(kv: &Path, options: &EngineOptions, log: &LogStore) -> anyhow::Result<Engine> {
+    open_or_set_aside(kv, options, log).inspect(|engine| engine.report_space_to(log.space_report()))
+}
+
+fn open_or_set_aside(kv: &Path, options: &EngineOptions, log: &LogStore) -> anyhow::Result<Engine> {
     let cannot = || format!("cannot open {}", kv.display());
     let damage = match Engine::open(kv, options) {
         Err(error) if error.is_damage() => error,
@@ -36,7 +40,7 @@ pub fn open(kv: &Path, options: &EngineOptions, log: &LogStore) -> anyhow::Resul
         // What is readable of it is better than nothing.
         if Engine::forgive(kv).with_context(cannot)? {
             tracing::error!(error = %damage, "the key-value engine is damaged, and nobody else has what is in it: it is used as it is");
-            return open(kv, options, log);
+            return open_or_set_aside(kv, options, log);
         }
         let groups: Vec<_> = only_here.iter().map(ToString::to_string).collect();
         return Err(UsageError::new(format!(

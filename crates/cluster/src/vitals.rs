@@ -17,20 +17,13 @@ use tokio_util::task::TaskTracker;
 /// How long the best followers may take to lead instead; without them elections decide.
 const LEAVE_MAX: Duration = Duration::from_secs(1);
 
-/// The engine's only worker has this name. Without it nothing is written to files any more, and the engine does not say so.
-const ENGINE_WORKER: &str = "fjall:worker";
-
 static PANICS: AtomicU64 = AtomicU64::new(0);
-static ENGINE_WORKER_GONE: Notify = Notify::const_new();
 
 /// Counts the panics of this process from now on. They are told on standard error as before.
 pub fn count_panics() {
     let tell = panic::take_hook();
     panic::set_hook(Box::new(move |info: &PanicHookInfo<'_>| {
         PANICS.fetch_add(1, Ordering::Relaxed);
-        if std::thread::current().name() == Some(ENGINE_WORKER) {
-            ENGINE_WORKER_GONE.notify_one();
-        }
         tell(info);
     }));
 }
@@ -95,7 +88,6 @@ pub async fn until_failed(node: &Node, engine: &Engine, tasks: &Tasks) -> String
         _ = stopped.wait_for(|stopped| stopped.contains(&META_GROUP)) => {
             "the registry's state machine has failed".to_owned()
         }
-        () = ENGINE_WORKER_GONE.notified() => engine_failed("its worker has panicked"),
         () = tasks.failed.notified() => "one of its tasks has panicked or ended".to_owned(),
     }
 }

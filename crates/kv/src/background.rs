@@ -5,45 +5,89 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use crate::db::{Batch, Table};
 use crate::error::StoreError;
 use crate::mvcc::{keys, slot};
 use crate::tables::{EngineOptions, Tables};
+use crate::usage;
 
-/// Something to do in steps.
+/// While clients write, a job pauses this many times as long as its last step took, unless it is behind.
+const PAUSE_FACTOR: u32 = 15;
+const PAUSE_MAX: Duration = Duration::from_millis(50);
+
+/// Dropping a range costs about this fraction of removing its records one by one.
+const RANGE_RECORDS_FACTOR: u64 = 64;
+
+/// A cleared slot starts a thorough cleaning if it took more than this fraction of the live bytes.
+const THOROUGH_CLEANING_DIVISOR: u64 = 1024;
+
+/// Work that is done in steps.
 pub(crate) trait Job: fmt::Debug + Send {
-    /// Does a step over so many records at most; `true` if there is more to do.
+    /// Does one step of at most `records_max` records. Returns `true` if there is more to do.
     fn step(&mut self, tables: &Tables, records_max: usize) -> Result<bool, StoreError>;
 
-    /// Whether somebody waits for the end. Then there is no rest between the steps.
+    /// Whether a client waits for the end. Then there is no pause between the steps.
     fn is_awaited(&self) -> bool {
+        false
+    }
+
+    /// Whether new work arrives before the old is done. Then the job gets the shortest pause.
+    fn is_behind(&self) -> bool {
         false
     }
 }
 
-/// Removes all records of a slot, its meta records last.
+/// Removes the first records in `from..end`, in one step. Returns `false` if there were none.
+pub(crate) fn remove_first(
+    tables: &Tables,
+    table: Table,
+    from: &[u8],
+    end: &[u8],
+    records_max: usize,
+) -> Result<bool, StoreError> {
+    let snapshot = tables.snapshot();
+    let records = snapshot.totals(table, from..end)?.records.min(records_max as u64 * RANGE_RECORDS_FACTOR);
+    let Some(skip) = records.checked_sub(1) else { return Ok(false) };
+    let Some(last) = snapshot.nth_key(table, from, skip)? else { return Ok(false) };
+    let mut batch = Batch::default();
+    batch.remove_range(table, from, &last);
+    tables.db.commit(&batch).map(|_| true)
+}
+
+/// Removes all records of a slot, its meta records last, and returns their space to the file system.
 #[derive(Debug)]
 pub(crate) struct Clear {
-    /// The slot.
-    pub(crate) slot: u64,
+    slot: u64,
+    /// The bytes of the slot's pages before the first step.
+    bytes: Option<u64>,
+}
+
+impl Clear {
+    pub(crate) fn new(slot: u64) -> Self {
+        Self { slot, bytes: None }
+    }
 }
 
 impl Job for Clear {
-    fn step(&mut self, t: &Tables, records_max: usize) -> Result<bool, StoreError> {
-        let mut batch = t.db.batch();
-        for table in [&t.current, &t.history, &t.index, &t.lease, &t.once, &t.control] {
-            for guard in table.prefix(keys::slot_prefix(self.slot)) {
-                batch.remove(table, guard.key()?);
-                if batch.len() >= records_max {
-                    t.commit(batch)?;
-                    return Ok(true);
-                }
+    fn step(&mut self, tables: &Tables, records_max: usize) -> Result<bool, StoreError> {
+        if self.bytes.is_none() {
+            self.bytes = Some(usage::page_bytes(&tables.snapshot(), self.slot)?);
+        }
+        let (from, end) = (keys::slot_prefix(self.slot), keys::slot_prefix(self.slot + 1));
+        for table in Table::BY_SLOT {
+            if remove_first(tables, table, &from, &end, records_max)? {
+                return Ok(true);
             }
         }
-        batch.remove(&t.meta, slot::cursor_key(self.slot));
-        batch.remove(&t.meta, slot::meta_key(self.slot));
-        t.commit(batch)?;
+        let mut batch = Batch::default();
+        batch.remove(Table::Meta, slot::cursor_key(self.slot));
+        batch.remove(Table::Meta, slot::meta_key(self.slot));
+        tables.db.commit(&batch)?;
+        if self.bytes > Some(tables.db.disk_usage().live_bytes / THOROUGH_CLEANING_DIVISOR) {
+            tables.db.reclaim(|_| ());
+        }
         Ok(false)
     }
 }
@@ -115,23 +159,29 @@ struct Worker {
 
 impl Worker {
     fn run(&self) {
+        let mut own_commit = 0;
         while let Some(mut job) = self.next() {
+            let (began, clients_write) = (Instant::now(), self.tables.db.last_commit() > own_commit);
             let step = AssertUnwindSafe(|| job.step(&self.tables, self.step));
             let unfinished =
                 catch_unwind(step).unwrap_or_else(|_| Err(StoreError::damaged("the work panicked")));
+            own_commit = self.tables.db.last_commit();
             match unfinished {
                 Ok(true) => {
                     let hurry = job.is_awaited();
+                    let mut pause = self.pause;
+                    if clients_write && !job.is_behind() {
+                        pause = pause.max((began.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX));
+                    }
                     let mut queue = self.shared.queue.lock().unwrap_or_else(PoisonError::into_inner);
                     queue.jobs.push_back(job);
                     if !hurry && !queue.stop {
-                        // A wake-up before the time is harmless.
-                        drop(self.shared.changed.wait_timeout(queue, self.pause));
+                        // A new job ends the pause early, so a growing queue speeds the work up.
+                        drop(self.shared.changed.wait_timeout(queue, pause));
                     }
                 }
                 Ok(false) => {}
                 Err(e) => {
-                    self.tables.failing.look();
                     self.tables.suspect(&e);
                     tracing::error!(error = %e, ?job, "background work failed; it is tried again at the next start");
                 }

@@ -1,80 +1,40 @@
-//! Changes on their way into the engine. Those of the keyspaces that are applied in one round become one batch.
+//! Group commit: the keyspaces that are applied in one round share one batch, and so one copy of each page they touch.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
-use fjall::{Database, Keyspace as Table, OwnedWriteBatch, Slice};
+use crate::db::Batch;
+use crate::error::StoreError;
 
-/// What a batch of the engine holds. Unlike one, it can be joined to others.
+/// The batch that keyspaces share. Each hands in all its changes or none.
 #[derive(Default)]
-pub(crate) struct Changes(Vec<(Table, Slice, Option<Slice>)>);
+pub(crate) struct Common(Mutex<(Batch, Ticket)>);
 
-impl Changes {
-    pub(crate) fn insert(&mut self, table: &Table, key: impl Into<Slice>, value: impl Into<Slice>) {
-        self.0.push((table.clone(), key.into(), Some(value.into())));
-    }
-
-    pub(crate) fn remove(&mut self, table: &Table, key: impl Into<Slice>) {
-        self.0.push((table.clone(), key.into(), None));
-    }
-
-    pub(crate) fn into_batch(self, db: &Database) -> OwnedWriteBatch {
-        let mut batch = OwnedWriteBatch::with_capacity(db.clone(), self.0.len());
-        for (table, key, value) in self.0 {
-            match value {
-                Some(value) => batch.insert(&table, key, value),
-                None => batch.remove(&table, key),
-            }
-        }
-        batch
-    }
-}
-
-/// The batch that keyspaces share. Each hands in all its changes or none, so one that fails costs the others nothing.
-#[derive(Default)]
-pub(crate) struct Common(Mutex<Open>);
-
-#[derive(Default)]
-struct Open {
-    changes: Changes,
-    /// All batches before this one are written ...
-    number: u64,
-    /// ... unless the engine has refused one. It takes nothing any more then.
-    has_failed: bool,
-}
+/// The outcome of a shared batch, once it has one: the number of its commit, or `None` if it failed.
+#[derive(Clone, Default)]
+pub(crate) struct Ticket(Arc<OnceLock<Option<u64>>>);
 
 impl Common {
-    fn lock(&self) -> MutexGuard<'_, Open> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn hand_in(&self, changes: Batch) -> Ticket {
+        let (batch, ticket) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        batch.append(changes);
+        ticket.clone()
     }
 
-    /// Returns the number of the batch that has them.
-    pub(crate) fn hand_in(&self, mut changes: Changes) -> u64 {
-        let mut open = self.lock();
-        if open.changes.0.is_empty() {
-            open.changes = changes;
-        } else {
-            open.changes.0.append(&mut changes.0);
-        }
-        open.number
-    }
-
-    /// Returns when the batch of this number is written: by `write`, unless somebody else has done it.
+    /// Commits the ticket's batch by `commit`, unless another keyspace has done so. Returns the number of the commit.
     pub(crate) fn settle(
         &self,
-        number: u64,
-        write: impl FnOnce(Changes) -> fjall::Result<()>,
-    ) -> fjall::Result<()> {
-        let mut open = self.lock();
-        if open.has_failed {
-            return Err(fjall::Error::Poisoned);
+        ticket: Ticket,
+        commit: impl FnOnce(&Batch) -> Result<u64, StoreError>,
+    ) -> Result<u64, StoreError> {
+        let mut open = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if Arc::ptr_eq(&open.1.0, &ticket.0) {
+            let committed = commit(&std::mem::take(&mut *open).0);
+            ticket.0.get_or_init(|| committed.as_ref().ok().copied());
+            return committed;
         }
-        if open.number == number {
-            // It stays so after an error, and after a panic.
-            open.has_failed = true;
-            write(std::mem::take(&mut open.changes))?;
-            (open.number, open.has_failed) = (number + 1, false);
-        }
-        Ok(())
+        let failed =
+            || std::io::Error::other("the batch that this keyspace shared with others has failed").into();
+        ticket.0.get().copied().flatten().ok_or_else(failed)
     }
 }
 
@@ -96,7 +56,7 @@ mod tests {
         for index in 1..=3 {
             let (id, command) = (EntryId::NONE, Some(Command::encode_put(&put)));
             let batch = [Committed { index: LogIndex(index), term: Term(1), id, command, wants_reply: true }];
-            let before = engine.tables().db.seqno();
+            let before = engine.tables().db.last_commit();
             for machine in &mut machines {
                 assert!(machine.prepare(&batch).unwrap().is_some_and(|replies| !replies[0].is_empty()));
             }
@@ -105,17 +65,19 @@ mod tests {
                 machine.publish().unwrap();
                 assert_eq!(machine.keyspace().revision(), index as i64 + 1);
             }
-            assert_eq!(engine.tables().db.seqno(), before + 1);
+            assert_eq!(engine.tables().db.last_commit(), before + 1);
         }
         drop(machines);
         assert_eq!(engine.open_keyspace(GroupId(3)).unwrap().applied(), LogIndex(3));
     }
 
     #[test]
-    fn everybody_hears_of_a_batch_that_was_not_written() {
+    fn a_failed_batch_fails_all_its_keyspaces_and_no_later_ones() {
         let common = Common::default();
-        let [one, other] = [(); 2].map(|()| common.hand_in(Changes::default()));
-        assert!(common.settle(one, |_| Err(fjall::Error::Poisoned)).is_err());
-        assert!(common.settle(other, |_| Ok(())).is_err());
+        let [one, other] = [(); 2].map(|()| common.hand_in(Batch::default()));
+        assert!(common.settle(one, |_| Err(StoreError::stopped())).is_err());
+        let later = common.hand_in(Batch::default());
+        assert!(common.settle(other, |_| Ok(1)).is_err());
+        assert_eq!(common.settle(later, |_| Ok(1)).unwrap(), 1);
     }
 }

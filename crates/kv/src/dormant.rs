@@ -1,13 +1,12 @@
 //! States that need not be opened after a start: nothing happens to them until a client asks.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
 use std::sync::Arc;
 
-use fjall::{Readable as _, Snapshot};
 use pontoon_raft_core::types::{GroupId, LogIndex};
 
 use crate::autocompact::Retention;
+use crate::db::{Snapshot, Table};
 use crate::engine::Engine;
 use crate::error::StoreError;
 use crate::mvcc::compare::{StateHash, hash_slowly};
@@ -18,12 +17,12 @@ use crate::mvcc::slot::{Cursor, SlotState};
 use crate::mvcc::{compaction, keys};
 
 /// The slots that have records in a table. Reads one record of each.
-fn slots_in(snapshot: &Snapshot, table: &fjall::Keyspace) -> Result<BTreeSet<u64>, StoreError> {
+fn slots_in(snapshot: &Snapshot, table: Table) -> Result<BTreeSet<u64>, StoreError> {
     let (mut slots, mut from) = (BTreeSet::new(), Some(0));
     while let Some(first) = from.map(keys::slot_prefix)
-        && let Some(record) = snapshot.range(table, (Bound::Included(first), Bound::Unbounded)).next()
+        && let Some(record) = snapshot.range(table, first..).next()
     {
-        let slot = keys::slot_of(&record.key()?)?;
+        let slot = keys::slot_of(&record?.0)?;
         slots.insert(slot);
         from = slot.checked_add(1);
     }
@@ -43,19 +42,17 @@ impl Engine {
     ) -> Result<(), StoreError> {
         let tables = self.tables();
         let snapshot = tables.snapshot();
-        let (leased, controlled) =
-            (slots_in(&snapshot, &tables.lease)?, slots_in(&snapshot, &tables.control)?);
+        let (leased, controlled) = (slots_in(&snapshot, Table::Lease)?, slots_in(&snapshot, Table::Control)?);
         for (slot, meta) in tables.slots()? {
             let compacted = meta.compact_revision;
             if meta.state != SlotState::Live
                 || leased.contains(&slot)
                 || keep.is_some_and(|keep| !keep.is_settled(meta.revision, compacted))
-                || (controlled.contains(&slot) && !Control::open(&snapshot, tables, slot)?.is_calm())
+                || (controlled.contains(&slot) && !Control::open(&snapshot, slot)?.is_calm())
             {
                 continue;
             }
-            let cursor =
-                if compacted > 0 { compaction::cursor(&snapshot, tables, slot)? } else { Cursor::default() };
+            let cursor = if compacted > 0 { compaction::cursor(&snapshot, slot)? } else { Cursor::default() };
             // The cursor rests before the revision that was compacted to.
             let is_removed = compaction::left(slot, cursor.revision, compacted - 1).is_none();
             if is_removed && stays_closed(meta.group, meta.applied) {

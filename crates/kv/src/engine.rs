@@ -7,19 +7,25 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::Path;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use pontoon_measure::works::Works;
-use pontoon_node::state_machine::MachineError;
+use pontoon_node::state_machine::{MachineError, SyncDone};
 use pontoon_raft_core::types::GroupId;
+use pontoon_storage::SpaceReport;
 
 use crate::background::{Background, Clear, Job};
+use crate::db::{Batch, DiskUsage, Table};
 use crate::error::StoreError;
 use crate::mvcc::slot::{self, SlotMeta, SlotState};
 use crate::mvcc::state::Keyspace;
 use crate::set_aside;
 use crate::tables::{EngineOptions, Tables};
+
+/// Wraps an error of the engine for the node.
+pub(crate) fn machine_error(group: GroupId, e: StoreError) -> MachineError {
+    MachineError::with_source(format!("state of group {group}"), e)
+}
 
 struct Inner {
     tables: Arc<Tables>,
@@ -74,8 +80,8 @@ impl Engine {
             if garbage {
                 // Clearing takes several steps: what is half cleared must never be used.
                 meta.state = SlotState::Dead;
-                tables.meta.insert(slot::meta_key(slot), meta.encode())?;
-                background.submit(Clear { slot });
+                tables.put_slot(slot, &meta)?;
+                background.submit(Clear::new(slot));
             } else if meta.state == SlotState::Staged {
                 images.insert((meta.group, slot));
             }
@@ -99,7 +105,7 @@ impl Engine {
     /// # Errors
     /// The disk refuses; may be tried again.
     pub fn set_aside(dir: &Path) -> Result<(), StoreError> {
-        Ok(set_aside::set_aside(dir).map_err(fjall::Error::Io)?)
+        Ok(set_aside::set_aside(dir)?)
     }
 
     /// Forgets that the engine in `dir` failed when it ran last, so that the next [`open`](Self::open) takes it as it is: for data that
@@ -108,20 +114,20 @@ impl Engine {
     /// # Errors
     /// The disk refuses.
     pub fn forgive(dir: &Path) -> Result<bool, StoreError> {
-        Ok(set_aside::forgive(dir).map_err(fjall::Error::Io)?)
+        Ok(set_aside::forgive(dir)?)
     }
 
     /// Whether the engine has failed since it was opened, in a way that damage may be the cause of. The next start looks, and has what is
     /// damaged replaced; until then it is no better.
     #[must_use]
     pub fn is_suspect(&self) -> bool {
-        self.tables().suspected.load(Ordering::Relaxed)
+        self.tables().db.health().is_suspect()
     }
 
     /// Takes nothing any more, as after an error of the database ([`failed`](Self::failed)): the next start of the store opens it anew,
     /// and checks it if it [is suspect](Self::is_suspect).
     pub fn renew(&self, reason: &str) {
-        self.tables().failing.fail(reason);
+        self.tables().db.health().fail(reason);
     }
 
     /// Whether files of a damaged engine are kept.
@@ -135,7 +141,7 @@ impl Engine {
     /// # Errors
     /// The disk refuses.
     pub fn forget_damaged(&self) -> Result<(), StoreError> {
-        Ok(set_aside::forget(&self.tables().dir).map_err(fjall::Error::Io)?)
+        Ok(set_aside::forget(&self.tables().dir)?)
     }
 
     /// Forgets a group's state, of whatever kind. Its machine must be closed.
@@ -146,7 +152,7 @@ impl Engine {
         self.destroy_keyspaces(&[group])
     }
 
-    /// Forgets the states of several groups at the price of one: all of them, or none if that fails.
+    /// Forgets the states of several groups atomically, with one checkpoint.
     ///
     /// # Errors
     /// As [`destroy_keyspace`](Self::destroy_keyspace).
@@ -154,37 +160,37 @@ impl Engine {
         let meant: BTreeSet<_> = groups.iter().copied().collect();
         let destroy = || {
             let tables = self.tables();
-            let mut batch = tables.db.batch();
+            let mut batch = Batch::default();
             let mut dead = Vec::new();
             for group in &meant {
                 self.dormant().remove(group);
                 for (slot, mut meta) in self.images_of(*group)?.into_iter().chain(tables.live_slot(*group)?) {
                     meta.state = SlotState::Dead;
-                    batch.insert(&tables.meta, slot::meta_key(slot), meta.encode());
+                    batch.insert(Table::Meta, slot::meta_key(slot), meta.encode());
                     dead.push(slot);
                 }
-                batch.remove(&tables.meta, slot::group_key(*group));
+                batch.remove(Table::Meta, slot::group_key(*group));
             }
-            tables.commit(batch)?;
-            tables.persist()?;
+            tables.db.commit(&batch)?;
+            // Before the checkpoint, which on a full disk may fit only without the dirty pages of these slots.
             for slot in dead {
-                self.submit(Clear { slot });
+                self.submit(Clear::new(slot));
             }
-            Ok::<_, StoreError>(())
+            tables.db.persist()
         };
-        destroy().map_err(|e| self.machine_error(groups.first().copied().unwrap_or_default(), e))
+        destroy().map_err(|e| machine_error(groups.first().copied().unwrap_or_default(), e))
     }
 
     /// Why no keyspace can go on, if the database has failed: after the first write that fails it takes no other. A new process may
     /// find it well again.
     #[must_use]
     pub fn failed(&self) -> Option<Arc<str>> {
-        self.tables().failing.subscribe().borrow().clone()
+        self.tables().db.health().subscribe().borrow().clone()
     }
 
     /// Returns when the database has failed, and why.
     pub async fn until_failed(&self) -> Arc<str> {
-        let mut failed = self.tables().failing.subscribe();
+        let mut failed = self.tables().db.health().subscribe();
         loop {
             if let Some(reason) = &*failed.borrow_and_update() {
                 return Arc::clone(reason);
@@ -210,19 +216,30 @@ impl Engine {
     /// # Errors
     /// The engine fails.
     pub fn disk_bytes(&self) -> Result<u64, StoreError> {
-        Ok(self.tables().db.disk_space()?)
+        Ok(self.disk_usage().physical_bytes)
+    }
+
+    /// The size of the engine's files, and the free space of their file system.
+    #[must_use]
+    pub fn disk_usage(&self) -> DiskUsage {
+        self.tables().db.disk_usage()
+    }
+
+    /// Makes the free space that the engine needs part of the log store's [`space`](pontoon_storage::LogStore::space).
+    pub fn report_space_to(&self, report: SpaceReport) {
+        self.tables().db.report_space_to(report);
     }
 
     /// Bytes written and not yet in files, which the engine holds in memory. They go up and down as buffers fill and are emptied.
     #[must_use]
     pub fn write_buffer_bytes(&self) -> u64 {
-        self.tables().db.write_buffer_size()
+        self.tables().db.dirty_bytes()
     }
 
-    /// Bytes of decompressed blocks kept for reads.
+    /// Bytes of memory in the page cache.
     #[must_use]
     pub fn cached_bytes(&self) -> u64 {
-        self.tables().db.cache_size()
+        self.tables().db.cached_bytes()
     }
 
     /// What goes on with keyspaces for longer than a moment: backups, saved ones.
@@ -239,10 +256,12 @@ impl Engine {
         self.0.background.submit(job);
     }
 
-    /// What a group's machine met, which may concern all groups.
-    pub(crate) fn machine_error(&self, group: GroupId, e: StoreError) -> MachineError {
-        self.tables().failing.look();
-        MachineError::with_source(format!("state of group {group}"), e)
+    /// Calls `done` with the applied index of `meta` when `commit` is durable.
+    pub(crate) fn start_sync(&self, meta: &SlotMeta, commit: u64, done: SyncDone) {
+        let (group, applied) = (meta.group, meta.applied);
+        self.tables().db.when_durable(commit, move |synced| {
+            done(synced.map(|()| applied).map_err(|e| machine_error(group, e)));
+        });
     }
 
     /// Notes whether a keyspace has leases that have to be looked after.

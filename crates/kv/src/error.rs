@@ -351,7 +351,7 @@ impl EtcdError {
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// The embedded database refuses: its disk failed or is full.
-    #[error("the key-value engine failed: {0}")]
+    #[error("the key-value engine failed: {}", describe(.0))]
     Engine(#[from] fjall::Error),
     /// A record does not decode.
     #[error("the data of the key-value engine are damaged: {what}")]
@@ -359,6 +359,22 @@ pub enum StoreError {
         /// Which record, and what is wrong with it.
         what: String,
     },
+}
+
+/// [`StoreError::Engine`] is public, so it keeps fjall's error type, whose own text is a debug dump.
+fn describe(error: &fjall::Error) -> String {
+    match error {
+        fjall::Error::Io(error) => error.to_string(),
+        fjall::Error::Locked => "another process has its directory locked".to_owned(),
+        fjall::Error::Poisoned => "it has stopped after an earlier error".to_owned(),
+        other => other.to_string(),
+    }
+}
+
+impl From<std::io::Error> for StoreError {
+    fn from(error: std::io::Error) -> Self {
+        Self::Engine(fjall::Error::Io(error))
+    }
 }
 
 /// See [`StoreError::withheld`].
@@ -369,7 +385,19 @@ struct Withheld;
 impl StoreError {
     /// A read of a state that was lost and is not back yet.
     pub(crate) fn withheld() -> Self {
-        fjall::Error::Io(std::io::Error::new(std::io::ErrorKind::ResourceBusy, Withheld)).into()
+        std::io::Error::new(std::io::ErrorKind::ResourceBusy, Withheld).into()
+    }
+
+    /// An I/O error with the path that it concerns.
+    pub(crate) fn at(path: &std::path::Path, error: &std::io::Error) -> Self {
+        let is_unreadable = error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error());
+        let kind = if is_unreadable { std::io::ErrorKind::InvalidData } else { error.kind() };
+        std::io::Error::new(kind, format!("{}: {error}", path.display())).into()
+    }
+
+    /// The database has failed, and rejects all commits.
+    pub(crate) fn stopped() -> Self {
+        Self::Engine(fjall::Error::Poisoned)
     }
 
     fn is_withheld(&self) -> bool {
@@ -398,7 +426,7 @@ impl StoreError {
                 is_wrong || e.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())
             }
             fjall::Error::Locked | fjall::Error::Poisoned | fjall::Error::KeyspaceDeleted => false,
-            // Versions too: `inventory.rs` has looked by whom it was written.
+            // That includes version errors: `format.rs` has already rejected newer formats.
             _ => true,
         }
     }
@@ -460,12 +488,6 @@ impl From<AnswerFault> for Fault {
 impl From<StoreError> for Fault {
     fn from(e: StoreError) -> Self {
         Self::Store(e)
-    }
-}
-
-impl From<fjall::Error> for Fault {
-    fn from(e: fjall::Error) -> Self {
-        Self::Store(StoreError::Engine(e))
     }
 }
 

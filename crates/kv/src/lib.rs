@@ -40,8 +40,8 @@
 //! - Hashes do not depend on how far the physical removal of compacted versions has come.
 //!
 //! # Map
-//! `command` what is in the log, and replies · `check` what is refused before · `engine`, `slots` the database and its slots · `log` plain replicated logs ·
-//! `changes` batches that keyspaces share · `heads` what was written lately · `inventory` what must be there · `set_aside` damaged files ·
+//! `command` what is in the log, and replies · `check` what is refused before · `db` the embedded database · `engine`, `slots` its slots · `log` plain replicated logs ·
+//! `changes` batches that keyspaces share · `format`, `migration` the directory's format and its upgrade · `usage` sizes · `set_aside` damaged files ·
 //! `dormant` states that stay closed · `background` slow work · `mvcc::records` how bytes look · `mvcc::writer` batches · `mvcc::apply` commands ·
 //! `write_id`, `mvcc::once` writes that come again · `mvcc::txn` · `leases` when they end · `expiry` the task that ends them · `autocompact` when the past is forgotten by itself ·
 //! `upkeep` the task that does it · `auth` users and roles · `mvcc::control` alarms, users, roles · `mvcc::frames` and
@@ -56,27 +56,23 @@ pub mod archive;
 mod auth;
 mod autocompact;
 mod background;
-mod buffers;
 mod changes;
 mod check;
 mod command;
-mod commits;
 pub mod consensus;
 mod creation;
+mod db;
 mod dormant;
 mod engine;
 mod error;
 mod etcd;
 mod expiry;
-mod failing;
-mod fresh_tables;
-mod heads;
-mod inventory;
-mod journal;
+mod format;
 pub mod keyspace;
 mod leases;
 pub mod log;
 mod low_priority;
+mod migration;
 mod mvcc;
 mod services;
 mod set_aside;
@@ -84,13 +80,15 @@ mod slots;
 mod staging;
 mod tables;
 mod upkeep;
+mod usage;
+mod varint;
 mod write_id;
-mod writeback;
 
 pub use answers::AnswerCharge;
 pub use autocompact::Retention;
 pub use check::Limits;
 pub use command::{BadReply, Command, decode_reply};
+pub use db::DiskUsage;
 pub use engine::Engine;
 pub use error::{EtcdError, StoreError, outcome};
 pub use etcd::{FromEtcdError, saved_from_etcd};
@@ -104,4 +102,5 @@ pub use pontoon_proto::metadata::{ENTRY_ID as ENTRY_ID_METADATA, POSITION as POS
 pub use services::{Answered, CertificateUser, Direct, ETCD_VERSION, EtcdServices, Lists, SmallCall};
 pub use tables::{EngineOptions, table_files_max};
 pub use upkeep::{UpkeepStats, look_after};
+pub use usage::KeyspaceUsage;
 pub use write_id::WriteId;

@@ -11,7 +11,6 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::Path;
 
-use fjall::Readable as _;
 use pontoon_storage::disk::make_directory;
 
 use crate::creation::{DAMAGED, sync};
@@ -89,7 +88,7 @@ pub(crate) fn suspect(dir: &Path, error: &StoreError) {
 pub(crate) fn marked(dir: &Path) -> Result<bool, StoreError> {
     match fs::read(dir.join(SUSPECT)) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(e) => Err(fjall::Error::Io(e).into()),
+        Err(e) => Err(e.into()),
         Ok(text) => match String::from_utf8_lossy(&text).split_once('\n') {
             Some(("damaged", what)) => Err(StoreError::damaged(what.trim_end())),
             // Also if it is not whole.
@@ -110,26 +109,6 @@ pub(crate) fn forgive(dir: &Path) -> io::Result<bool> {
     }
 }
 
-/// Reads every record of a suspicious engine, and takes the mark away if all are there.
-///
-/// # Errors
-/// A block is damaged, or cannot be read.
-pub(crate) fn read_all<'a>(
-    dir: &Path,
-    db: &fjall::Database,
-    tables: impl IntoIterator<Item = &'a fjall::Keyspace>,
-) -> Result<(), StoreError> {
-    tracing::info!("the key-value engine failed when it ran last: every record is read once");
-    let snapshot = db.snapshot();
-    for table in tables {
-        for guard in snapshot.iter(table) {
-            guard.into_inner()?;
-        }
-    }
-    fs::remove_file(dir.join(SUSPECT)).and_then(|()| sync(dir)).map_err(fjall::Error::Io)?;
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -145,13 +124,13 @@ mod tests {
         let read = |name: &str| fs::read_to_string(dir.path().join(DAMAGED).join(name)).unwrap();
         // Killed after the first one.
         write("damaged/version", "one");
-        write("keyspaces/1/current", "one");
+        write("segments/1.seg", "one");
         set_aside(dir.path()).unwrap();
-        assert_eq!((read("version"), read("keyspaces/1/current")), ("one".into(), "one".into()));
+        assert_eq!((read("version"), read("segments/1.seg")), ("one".into(), "one".into()));
         write("version", "two");
-        write("keyspaces/1/current", "two");
+        write("segments/1.seg", "two");
         set_aside(dir.path()).unwrap();
-        assert_eq!((read("version"), read("keyspaces/1/current")), ("one".into(), "one".into()));
+        assert_eq!((read("version"), read("segments/1.seg")), ("one".into(), "one".into()));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
         assert!(is_kept(dir.path()));
         forget(dir.path()).unwrap();
@@ -162,7 +141,7 @@ mod tests {
     fn a_mark_tells_what_is_certain_from_what_is_to_be_looked_at() {
         let dir = tempfile::tempdir().unwrap();
         assert!(!marked(dir.path()).unwrap());
-        suspect(dir.path(), &fjall::Error::Poisoned.into());
+        suspect(dir.path(), &StoreError::stopped());
         assert!(marked(dir.path()).unwrap());
         suspect(dir.path(), &StoreError::damaged("a record"));
         assert!(marked(dir.path()).unwrap_err().to_string().contains("a record"));

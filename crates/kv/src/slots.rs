@@ -4,6 +4,7 @@
 use pontoon_raft_core::types::{GroupId, LogIndex};
 
 use crate::background::Clear;
+use crate::db::{Batch, Table};
 use crate::engine::Engine;
 use crate::error::StoreError;
 use crate::mvcc::slot::{self, SlotMeta, SlotState};
@@ -17,10 +18,10 @@ pub(crate) fn live_or_new(engine: &Engine, group: GroupId) -> Result<(u64, SlotM
     }
     let slot = engine.take_slot();
     let meta = SlotMeta::new(group, SlotState::Live);
-    let mut batch = tables.db.batch();
-    batch.insert(&tables.meta, slot::meta_key(slot), meta.encode());
-    batch.insert(&tables.meta, slot::group_key(group), slot.to_be_bytes());
-    tables.commit(batch)?;
+    let mut batch = Batch::default();
+    batch.insert(Table::Meta, slot::meta_key(slot), meta.encode());
+    batch.insert(Table::Meta, slot::group_key(group), slot.to_be_bytes());
+    tables.db.commit(&batch)?;
     Ok((slot, meta))
 }
 
@@ -33,7 +34,7 @@ pub(crate) fn is_next(meta: &SlotMeta, index: LogIndex) -> Result<bool, StoreErr
     if index > next {
         // What is on the disk is as it should be, so this is no damage.
         let gap = format!("the log has a gap: expected entry {next}, got {index}");
-        return Err(fjall::Error::Io(std::io::Error::other(gap)).into());
+        return Err(std::io::Error::other(gap).into());
     }
     Ok(index == next)
 }
@@ -48,13 +49,13 @@ pub(crate) fn begin_anew(
     let slot = engine.take_slot();
     let meta = SlotMeta::new(old_meta.group, SlotState::Live);
     let dead = SlotMeta { state: SlotState::Dead, ..old_meta.clone() };
-    let mut batch = tables.db.batch();
-    batch.insert(&tables.meta, slot::meta_key(slot), meta.encode());
-    batch.insert(&tables.meta, slot::meta_key(old), dead.encode());
-    batch.insert(&tables.meta, slot::group_key(meta.group), slot.to_be_bytes());
-    tables.commit(batch)?;
-    tables.persist()?;
-    engine.submit(Clear { slot: old });
+    let mut batch = Batch::default();
+    batch.insert(Table::Meta, slot::meta_key(slot), meta.encode());
+    batch.insert(Table::Meta, slot::meta_key(old), dead.encode());
+    batch.insert(Table::Meta, slot::group_key(meta.group), slot.to_be_bytes());
+    tables.db.commit(&batch)?;
+    tables.db.persist()?;
+    engine.submit(Clear::new(old));
     Ok((slot, meta))
 }
 
@@ -70,8 +71,8 @@ pub(crate) fn discard_overtaken(
         // activated.
         if meta.state == SlotState::Staged && meta.applied <= applied {
             meta.state = SlotState::Dead;
-            tables.meta.insert(slot::meta_key(slot), meta.encode())?;
-            engine.submit(Clear { slot });
+            tables.put_slot(slot, &meta)?;
+            engine.submit(Clear::new(slot));
         }
     }
     Ok(())
@@ -88,7 +89,7 @@ impl Activated {
     /// Empties the slots of before. Call it when nobody reads them any more.
     pub(crate) fn clear_outdated(self, engine: &Engine) {
         for slot in self.outdated {
-            engine.submit(Clear { slot });
+            engine.submit(Clear::new(slot));
         }
     }
 }
@@ -112,19 +113,19 @@ pub(crate) fn activate(
     };
     meta.state = SlotState::Live;
     let dead = SlotMeta { state: SlotState::Dead, ..old_meta.clone() };
-    let mut batch = tables.db.batch();
-    batch.insert(&tables.meta, slot::meta_key(slot), meta.encode());
-    batch.insert(&tables.meta, slot::meta_key(old), dead.encode());
-    batch.insert(&tables.meta, slot::group_key(group), slot.to_be_bytes());
+    let mut batch = Batch::default();
+    batch.insert(Table::Meta, slot::meta_key(slot), meta.encode());
+    batch.insert(Table::Meta, slot::meta_key(old), dead.encode());
+    batch.insert(Table::Meta, slot::group_key(group), slot.to_be_bytes());
     let mut outdated = vec![old];
     for (other, mut meta) in engine.images_of(group)? {
         if meta.state == SlotState::Staged && meta.applied <= index && other != slot {
             meta.state = SlotState::Dead;
-            batch.insert(&tables.meta, slot::meta_key(other), meta.encode());
+            batch.insert(Table::Meta, slot::meta_key(other), meta.encode());
             outdated.push(other);
         }
     }
-    tables.commit(batch)?;
-    tables.persist()?;
+    tables.db.commit(&batch)?;
+    tables.db.persist()?;
     Ok(Some(Activated { slot, meta, outdated }))
 }

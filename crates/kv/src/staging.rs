@@ -9,6 +9,7 @@ use pontoon_node::state_machine::{SNAPSHOT_CHUNK_BYTES_MAX, SnapshotSink};
 use pontoon_raft_core::types::LogIndex;
 
 use crate::background::Clear;
+use crate::db::{Batch, Table};
 use crate::engine::Engine;
 use crate::error::StoreError;
 use crate::mvcc::frames::{Header, Parser, Records, Staged, bad};
@@ -60,13 +61,13 @@ impl<R: Records> ImageSink<R> {
             earlier.cancel();
         }
         slots::discard_overtaken(engine, live.group, live.applied)?;
-        let tables = engine.tables().clone();
+        let tables = engine.tables();
         let slot = engine.take_slot();
         let mut meta = SlotMeta::new(live.group, SlotState::Staging);
         meta.applied = index;
-        tables.meta.insert(slot::meta_key(slot), meta.encode())?;
+        tables.put_slot(slot, &meta)?;
         engine.note_image(live.group, slot);
-        let staged = Staged { slot, meta, batch: tables.db.batch(), tables };
+        let staged = Staged { slot, meta, batch: Batch::default() };
         Ok(Self {
             engine: engine.clone(),
             index,
@@ -92,8 +93,8 @@ impl<R: Records> ImageSink<R> {
     fn flush(&mut self) -> io::Result<()> {
         self.records.flush(&mut self.staged);
         self.batch_bytes = 0;
-        let batch = std::mem::replace(&mut self.staged.batch, self.staged.tables.db.batch());
-        self.staged.tables.commit(batch).map_err(io::Error::other)
+        let batch = std::mem::take(&mut self.staged.batch);
+        self.engine.tables().db.load(&batch).map(drop).map_err(io::Error::other)
     }
 }
 
@@ -127,11 +128,11 @@ impl<R: Records> SnapshotSink for ImageSink<R> {
         }
         self.flag.check()?;
         self.records.end(&mut self.staged)?;
-        let Staged { tables, slot, meta, batch } = &mut self.staged;
+        let Staged { slot, meta, batch } = &mut self.staged;
         meta.state = SlotState::Staged;
-        batch.insert(&tables.meta, slot::meta_key(*slot), meta.encode());
+        batch.insert(Table::Meta, slot::meta_key(*slot), meta.encode());
         self.flush()?;
-        self.staged.tables.persist().map_err(io::Error::other)?;
+        self.engine.tables().db.persist().map_err(io::Error::other)?;
         self.finished = true;
         Ok(())
     }
@@ -140,7 +141,7 @@ impl<R: Records> SnapshotSink for ImageSink<R> {
 impl<R> Drop for ImageSink<R> {
     fn drop(&mut self) {
         if !self.finished {
-            self.engine.submit(Clear { slot: self.staged.slot });
+            self.engine.submit(Clear::new(self.staged.slot));
         }
     }
 }

@@ -37,6 +37,6 @@ fn directories_of_each_version_open_with_all_they_had() {
         assert!(machine.applied().0 > 2, "{version}");
         let hash = machine.keyspace().hash_kv(0).unwrap();
         assert_eq!((hash.hash, hash.current_revision), (2_954_526_732, 3), "{version}");
-        assert!(dir.path().join("TABLES").is_file(), "{version}: it has its list from now on");
+        assert!(!dir.path().join("keyspaces").exists(), "{version}: the old files are gone");
     }
 }

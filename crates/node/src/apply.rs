@@ -55,7 +55,7 @@ pub(crate) struct Applier {
     pub(crate) shared: Arc<GroupShared>,
     pub(crate) machine: Box<dyn StateMachine>,
     /// Tells the group's shard.
-    pub(crate) report: Box<dyn Fn(Done) + Send>,
+    pub(crate) report: Arc<dyn Fn(Done) + Send + Sync>,
     /// Describes the state as of `shared.applied()`.
     pub(crate) meta: SnapshotMeta,
     pub(crate) weight: Weight,
@@ -295,14 +295,17 @@ impl Worker {
                 None => self.apply_some(group, range),
             },
             Work::Sync(group) => self.with(group, |_, applier| {
-                let index = applier.machine.sync().unwrap_or_else(|error| {
+                let report = Arc::clone(&applier.report);
+                applier.machine.start_sync(Box::new(move |synced| {
+                let index = synced.unwrap_or_else(|error| {
                     // The log keeps what is not durable. A machine that is broken says so when it is to apply something.
                     if UNSYNCED.tells() {
                         tracing::warn!(%group, error = &error as &dyn std::error::Error, "a state cannot be synced now");
                     }
                     LogIndex::ZERO
                 });
-                (applier.report)(Done::Synced { index });
+                report(Done::Synced { index });
+                }));
                 Ok(())
             }),
             Work::Snapshot(group, to) => self.with(group, |_, applier| {

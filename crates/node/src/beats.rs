@@ -23,7 +23,9 @@ impl Shard {
         };
         let disk = DiskHealth::of(&self.log);
         let asks_to_lead = matches!(message.body, Body::TimeoutNow);
-        if disk.declines(&host.core, &message.body) || (asks_to_lead && host.lost.is_some()) {
+        if disk.declines(&host.core, &host.hand_over.admission, &message.body)
+            || (asks_to_lead && host.lost.is_some())
+        {
             tracing::debug!(%group, message = %message.body, "the disk or the state here is not fit for this message");
             return;
         }

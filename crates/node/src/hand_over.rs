@@ -17,9 +17,10 @@
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use pontoon_raft_core::Group;
 use pontoon_raft_core::message::{Body, Entries};
-use pontoon_raft_core::types::{GroupId, ReplicaId, StoreId};
+use pontoon_raft_core::types::{Entry, GroupId, Payload, ReplicaId, StoreId};
 use pontoon_storage::{GroupLog, LogStore, Space};
 
 use crate::digest::LogDigest;
@@ -28,6 +29,43 @@ static REFUSED: LogDigest = LogDigest::new("this store should not lead further g
 
 /// With nobody found, the others are asked again after so many election timers: one of them may have room by now.
 const ASK_AGAIN_TIMERS: u64 = 10;
+
+/// On a full disk, a leader admits this many bytes of commands between two searches for another leader. They take space in
+/// the log too.
+const ADMITTED_BYTES_MAX: u32 = 1 << 20;
+
+/// The log's overhead for one command, roughly.
+const COMMAND_OVERHEAD_BYTES: usize = 64;
+
+/// Admission of the commands that free space, on a disk that is nearly full.
+#[derive(Debug)]
+pub(crate) struct Admission {
+    /// See [`StateMachine::admitted_on_full_disk`](crate::state_machine::StateMachine::admitted_on_full_disk).
+    pub(crate) test: fn(&Bytes) -> bool,
+    admitted_bytes: u32,
+}
+
+impl Default for Admission {
+    fn default() -> Self {
+        Self { test: |_| false, admitted_bytes: 0 }
+    }
+}
+
+impl Admission {
+    /// Whether a leader may propose `command`. Charges it to the budget if so.
+    pub(crate) fn admits(&mut self, command: &Bytes) -> bool {
+        let admits = self.admitted_bytes < ADMITTED_BYTES_MAX && (self.test)(command);
+        if admits {
+            let bytes = u32::try_from(command.len() + COMMAND_OVERHEAD_BYTES).unwrap_or(u32::MAX);
+            self.admitted_bytes = self.admitted_bytes.saturating_add(bytes);
+        }
+        admits
+    }
+
+    fn needs_space(&self, entry: &Entry) -> bool {
+        matches!(&entry.payload, Payload::Command(command) if !(self.test)(command))
+    }
+}
 
 /// How this store's disk is at this moment.
 #[derive(Clone, Copy, Debug, Default)]
@@ -49,14 +87,13 @@ impl DiskHealth {
     }
 
     /// Whether this replica should keep away from what `message` asks for.
-    pub(crate) fn declines(self, core: &Group<GroupLog>, body: &Body) -> bool {
+    pub(crate) fn declines(self, core: &Group<GroupLog>, admission: &Admission, body: &Body) -> bool {
         match body {
             Body::TimeoutNow => self.hangs(core) || self.space != Space::Enough,
-            // What little room is left is for what cannot wait: votes, and what is on its way already. The leader sees a
-            // follower that is behind, and sends again.
+            // The remaining space is for votes and for commands that free space. The leader sends the others again later.
             Body::AppendEntries(append) => {
                 self.space == Space::AlmostNone
-                    && matches!(&append.entries, Entries::Inline(entries) if !entries.is_empty())
+                    && matches!(&append.entries, Entries::Inline(entries) if entries.iter().any(|e| admission.needs_space(e)))
             }
             _ => false,
         }
@@ -70,7 +107,7 @@ pub(crate) enum Room {
     Enough,
     /// Somebody else is being asked to lead: commands wait for that.
     Asking,
-    /// Nobody else leads: commands are refused.
+    /// No other replica takes over: commands are rejected, except those that free space.
     Refused,
 }
 
@@ -78,6 +115,7 @@ pub(crate) enum Room {
 #[derive(Debug, Default)]
 pub(crate) struct HandOver {
     pub(crate) room: Room,
+    pub(crate) admission: Admission,
     /// How many were asked so far.
     asked: usize,
     /// When the next one is.
@@ -158,6 +196,7 @@ impl HandOver {
                 tracing::warn!(%group, why, "this store should not lead, and nobody else does");
             }
             self.room = Room::Refused;
+            self.admission.admitted_bytes = 0;
             self.asked = 0;
             self.next_at = now + ASK_AGAIN_TIMERS * timer;
             return;

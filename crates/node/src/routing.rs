@@ -6,7 +6,6 @@
 //! `relay.rs`.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 
 use pontoon_flow::{Class, LARGE_BYTES, Origin};
 use pontoon_raft_core::relay::Verdict;
@@ -34,10 +33,12 @@ pub(crate) fn route_commands(
     now: u64,
     no_space: Option<&NoSpace>,
 ) {
-    if let Some(no_space) = no_space
-        && host.core.is_leader()
-    {
-        return keep_off(host, transport, flow, now, no_space);
+    let no_space = no_space.filter(|_| host.core.is_leader());
+    if let Some(no_space) = no_space {
+        if host.hand_over.room != Room::Refused {
+            return wait_for_other_leader(host, transport, flow, now, no_space);
+        }
+        reject_unless_admitted(host, no_space);
     }
     host.flow.tell_commit(&mut host.core, now);
     if host.core.is_leader() && host.appending.is_some() {
@@ -45,7 +46,7 @@ pub(crate) fn route_commands(
         return;
     }
     let mut gate = Gate::at(host.core.commit_index());
-    take_relayed(host, transport, flow, &mut gate, now, None);
+    take_relayed(host, transport, flow, &mut gate, now, no_space);
     let mut turn = host.flow.look(Origin::Here);
     if host.arrived.is_empty() || host.retry_at.is_some_and(|at| at > now && !host.core.is_leader()) {
         return;
@@ -177,18 +178,29 @@ fn refuse_relay(waiters: &mut HashMap<EntryId, Waiter>, id: EntryId) {
     }
 }
 
-/// This replica leads, and its disk has no room: commands wait for a leader that has, or are refused.
-fn keep_off(host: &mut GroupHost, transport: &Transport, flow: &Flow, now: u64, no_space: &NoSpace) {
+/// This leader's disk is full, and it is asking other replicas to lead. Commands wait for the outcome.
+fn wait_for_other_leader(
+    host: &mut GroupHost,
+    transport: &Transport,
+    flow: &Flow,
+    now: u64,
+    no_space: &NoSpace,
+) {
     take_relayed(host, transport, flow, &mut Gate::default(), now, Some(no_space));
-    if host.hand_over.room != Room::Refused {
-        if !host.arrived.is_empty() || !host.held.is_empty() {
-            host.retry_at = Some(now + RETRY_MS);
-        }
-        return;
+    if !host.arrived.is_empty() || !host.held.is_empty() {
+        host.retry_at = Some(now + RETRY_MS);
     }
-    let what: Arc<str> = no_space.to_string().into();
-    for id in std::mem::take(&mut host.arrived) {
-        host.shared.waiters.finish(id, Err(ProposeError::NoSpace { what: Arc::clone(&what) }));
+}
+
+/// This leader's disk is full, and no other replica takes over. Rejects the local commands that do not free space.
+fn reject_unless_admitted(host: &mut GroupHost, no_space: &NoSpace) {
+    let waiters = host.shared.waiters.lock();
+    let admission = &mut host.hand_over.admission;
+    let is_rejected = |id: &mut _| !waiters.get(id).is_some_and(|waiter| admission.admits(&waiter.data));
+    let rejected: Vec<_> = host.arrived.extract_if(.., is_rejected).collect();
+    drop(waiters);
+    for id in rejected {
+        host.shared.waiters.finish(id, Err(ProposeError::NoSpace { what: no_space.to_string().into() }));
     }
 }
 
@@ -230,7 +242,7 @@ fn take_relayed(
     if no_space.is_some() && host.hand_over.room != Room::Refused {
         return;
     }
-    let (fit, late): (Vec<_>, Vec<_>) =
+    let (mut fit, late): (Vec<_>, Vec<_>) =
         std::mem::take(&mut host.held).into_iter().partition(|held| is_leader && held.command.term == term);
     let mut refuse = |refused: Vec<RelayedCommand>, why: &ProposalOutcome| {
         for RelayedCommand { from, command, .. } in refused {
@@ -239,11 +251,12 @@ fn take_relayed(
         }
     };
     refuse(late, &not_leader);
+    if let Some(no_space) = no_space {
+        let rejected = fit.extract_if(.., |held| !host.hand_over.admission.admits(&held.command.data));
+        refuse(rejected.collect(), &ProposalOutcome::NoSpace { what: no_space.to_string() });
+    }
     if fit.is_empty() {
         return;
-    }
-    if let Some(no_space) = no_space {
-        return refuse(fit, &ProposalOutcome::NoSpace { what: no_space.to_string() });
     }
     let (mut begin, mut waiting, mut refused) = (Vec::new(), Vec::new(), Vec::new());
     let mut look = Look::new(&flow.line, now);

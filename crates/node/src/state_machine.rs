@@ -23,6 +23,9 @@ pub struct Committed {
     pub wants_reply: bool,
 }
 
+/// Takes the result of [`StateMachine::start_sync`].
+pub type SyncDone = Box<dyn FnOnce(Result<LogIndex, MachineError>) + Send>;
+
 /// A replicated state machine. One apply worker owns it; reads go past it, through handles of its own.
 ///
 /// The log is durable before `apply` is called, so `apply` need not sync. After a crash the machine may come back at any
@@ -64,6 +67,19 @@ pub trait StateMachine: Send + 'static {
     /// # Errors
     /// The disk refuses; the log is kept.
     fn sync(&mut self) -> Result<LogIndex, MachineError>;
+
+    /// Starts a [`sync`](Self::sync), and passes its result to `done`, on any thread. The apply worker calls this one, so a
+    /// machine whose sync is slow can implement it to keep applying meanwhile. `done` must have been called before a later
+    /// [`give_up`](Self::give_up) returns.
+    fn start_sync(&mut self, done: SyncDone) {
+        done(self.sync());
+    }
+
+    /// Returns a test for the commands that the leader still accepts when its disk is nearly full: those that free space.
+    /// By default it accepts none.
+    fn admitted_on_full_disk(&self) -> fn(&Bytes) -> bool {
+        |_| false
+    }
 
     /// A consistent image of the state as of `applied()`; cheap to make, and read while later entries are applied.
     ///

@@ -128,5 +128,5 @@ pub use error::{InitializeError, NoteError, OpenError, StoreFailed};
 pub use header::Header;
 pub use log_store::{GroupLog, LogStore};
 pub use recovery::{RecoveryReport, TornTail};
-pub use space::{NoSpace, Space};
+pub use space::{NoSpace, Space, SpaceReport};
 pub use stats::Stats;

@@ -28,7 +28,7 @@ use crate::index::{CLEAN, GroupIndex};
 use crate::lock::Lock;
 use crate::reader;
 use crate::recovery::{self, RecoveryReport};
-use crate::space::{NoSpace, Space};
+use crate::space::{NoSpace, Space, SpaceReport};
 use crate::spares;
 use crate::state::{Done, Note, Pending, Shared, State};
 use crate::stats::Stats;
@@ -395,7 +395,7 @@ impl LogStore {
         stats.groups = state.groups.len() as u64;
         stats.live_segments = state.segments.len() as u64;
         stats.spare_segments = state.spares.len() as u64;
-        stats.space_low = shared.space.get() != Space::Enough;
+        stats.space_low = self.space() != Space::Enough;
         stats.failed = state.failed.as_ref().map(|failed| failed.reason.to_string());
         stats
     }
@@ -422,14 +422,21 @@ impl LogStore {
 
     /// Returns the free-space status, which is refreshed about once a second. Lock-free.
     pub fn space(&self) -> Space {
-        self.inner.shared.space.get()
+        self.inner.shared.space.get().max(self.inner.shared.state_space.space())
+    }
+
+    /// Returns the handle through which a state machine adds its own free space to [`space`](Self::space).
+    pub fn space_report(&self) -> SpaceReport {
+        self.inner.shared.state_space.clone()
     }
 
     /// Returns an error to reject writes with, if [`space`](Self::space) reports a shortage.
     pub fn no_space(&self) -> Option<NoSpace> {
         let shared = &self.inner.shared;
         let reserve_mib = shared.options.space_reserve_bytes >> 20;
-        (self.space() != Space::Enough).then(|| NoSpace { dir: shared.disk.place(), reserve_mib })
+        let own =
+            (shared.space.get() != Space::Enough).then(|| NoSpace { dir: shared.disk.place(), reserve_mib });
+        own.or_else(|| shared.state_space.no_space())
     }
 
     /// Returns the fatal error, if the store has failed.

@@ -1,6 +1,8 @@
 //! Free disk space status. The spares thread updates it, and reading it is one atomic load.
 
+use std::path::Path;
 use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, PoisonError};
 
 /// Free space on the store's file system, relative to [`Options::space_reserve_bytes`](crate::Options).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -21,7 +23,7 @@ pub enum Space {
     "no space on the file system of {dir}: less than the reserve of {reserve_mib} MiB and room for a journal segment is free, so writes are refused; free some room there or give it a larger disk, and they are taken again"
 )]
 pub struct NoSpace {
-    /// The directory of the log store.
+    /// The directory of the log store, or of the state machine that lacks space.
     pub dir: String,
     /// The configured reserve, in MiB.
     pub reserve_mib: u64,
@@ -47,6 +49,32 @@ impl SpaceSeen {
     /// Degrades the status to at least `Low`, after a write was prevented by a lack of space.
     pub(crate) fn at_best_low(&self) {
         self.0.fetch_max(Space::Low as u8, Relaxed);
+    }
+}
+
+/// A handle through which a state machine reports its own lack of space. The log store then reports the worse of the
+/// two, so that writes stop before either runs out. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub struct SpaceReport(Arc<(SpaceSeen, Mutex<Option<NoSpace>>)>);
+
+impl SpaceReport {
+    /// Reports the status of the file system of `dir`, relative to the reserve that the state machine needs there.
+    pub fn set(&self, space: Space, dir: &Path, reserve_bytes: u64) {
+        let shortage = (space != Space::Enough)
+            .then(|| NoSpace { dir: dir.display().to_string(), reserve_mib: reserve_bytes >> 20 });
+        *self.0.1.lock().unwrap_or_else(PoisonError::into_inner) = shortage;
+        self.0.0.set(space);
+    }
+
+    pub(crate) fn space(&self) -> Space {
+        self.0.0.get()
+    }
+
+    pub(crate) fn no_space(&self) -> Option<NoSpace> {
+        if self.space() == Space::Enough {
+            return None;
+        }
+        self.0.1.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 

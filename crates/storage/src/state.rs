@@ -22,7 +22,7 @@ use crate::index::{CLEAN, ColdGarbage, GroupIndex};
 use crate::journal::segment::Segment;
 use crate::marker::MarkerFile;
 use crate::recent::Recent;
-use crate::space::SpaceSeen;
+use crate::space::{SpaceReport, SpaceSeen};
 use crate::stats::Counters;
 
 /// Callback for a submitted batch. Called with `Ok` once the batch is durable, or with the store's fatal error.
@@ -182,6 +182,8 @@ pub(crate) struct Shared {
     pub(crate) journal: u64,
     pub(crate) counters: Counters,
     pub(crate) space: SpaceSeen,
+    /// The free space of the state machine.
+    pub(crate) state_space: SpaceReport,
     pub(crate) opened: Instant,
     pub(crate) recovery_seconds: f64,
     /// The id of the newest live segment.
@@ -217,6 +219,7 @@ impl Shared {
             journal,
             counters: Counters::default(),
             space: SpaceSeen::default(),
+            state_space: SpaceReport::default(),
             opened,
             recovery_seconds,
             segment: AtomicU32::new(state.newest_segment().segment.id),

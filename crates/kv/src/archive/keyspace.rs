@@ -4,11 +4,11 @@
 use std::vec::IntoIter;
 
 use bytes::Bytes;
-use fjall::{Iter, Readable as _};
 use pontoon_node::state_machine::SnapshotReader as _;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::Moment;
+use crate::db::{Iter, Table};
 use crate::error::StoreError;
 use crate::mvcc::compaction;
 use crate::mvcc::control::{Control, auth_records};
@@ -72,8 +72,8 @@ struct Records {
 
 impl Source for Records {
     fn next(&mut self, put: &mut Put<'_>) -> Result<bool, StoreError> {
-        if let Some(guard) = self.versions.next() {
-            let (key, value) = guard.into_inner()?;
+        if let Some(item) = self.versions.next() {
+            let (key, value) = item?;
             put(TAG_VERSION, keys::after_slot(&key), &value);
         } else if let Some((tag, key, value)) = self.others.next() {
             put(tag, &key, &value);
@@ -89,19 +89,19 @@ type Other = (u8, Vec<u8>, Vec<u8>);
 
 /// Leases, users and roles, in order. Which keys belong to a lease follows from the versions.
 fn others(picture: &Picture<'_>) -> Result<Vec<Other>, StoreError> {
-    let Picture { tables, snapshot, slot, .. } = picture;
+    let Picture { snapshot, slot, .. } = picture;
     let mut found = Vec::new();
     // Records of leases begin alike, before those of their keys.
     let (any, _) = lease_record(0, 0);
     let prefix = [&keys::slot_prefix(*slot)[..], &any[..1]].concat();
-    for guard in snapshot.prefix(&tables.lease, prefix) {
-        let (key, value) = guard.into_inner()?;
+    for item in snapshot.prefix(Table::Lease, prefix) {
+        let (key, value) = item?;
         let suffix = keys::after_slot(&key);
         if lease_of_record(suffix, &value).is_some() {
             found.push((TAG_LEASE, suffix.to_vec(), value.to_vec()));
         }
     }
-    let control = Control::open(snapshot, tables, *slot)?;
+    let control = Control::open(snapshot, *slot)?;
     found.extend(auth_records(&control.auth).into_iter().map(|(key, value)| (TAG_CONTROL, key, value)));
     Ok(found)
 }
@@ -133,7 +133,7 @@ impl Keyspace {
     pub fn shipment(&self, since: Option<&KeyspaceMark>) -> Result<Shipment, StoreError> {
         let picture = self.picture()?;
         let (meta, slot) = (&picture.meta, picture.slot);
-        let cursor = compaction::cursor(&picture.snapshot, picture.tables, slot)?.revision;
+        let cursor = compaction::cursor(&picture.snapshot, slot)?.revision;
         // What compactions have removed had happened before the mark, or a deletion may be missing.
         let since = since.filter(|mark| cursor.main <= mark.revision && mark.revision <= meta.revision);
         let others = others(&picture)?;
@@ -149,7 +149,7 @@ impl Keyspace {
         let first = Revision { main: since.map_or(0, |mark| mark.revision + 1), sub: 0 };
         let last = Revision { main: i64::MAX, sub: u32::MAX };
         let (first, last) = (keys::history_key(slot, first), keys::history_key(slot, last));
-        let versions = picture.snapshot.range(&picture.tables.history, &first[..]..=&last[..]);
+        let versions = picture.snapshot.range(Table::History, &first[..]..=&last[..]);
         let records = Records { versions, others: if is_complete { others } else { Vec::new() }.into_iter() };
         Ok(Shipment {
             mark: KeyspaceMark {

@@ -2,10 +2,10 @@
 
 use std::io;
 
-use fjall::{Iter, Readable as _};
 use pontoon_raft_core::types::{EntryId, LogIndex};
 
 use super::records::{entry_key, id_key, last_of, split_record};
+use crate::db::{Iter, Table};
 use crate::error::StoreError;
 use crate::mvcc::frames::{Frame, Header, ImageReader, Put, Records, Source, Staged, TAG_LOG_ENTRY, bad};
 use crate::mvcc::keys;
@@ -25,15 +25,15 @@ impl LogSource {
             compact_revision: meta.compact_revision,
             cursor: Revision::default(),
         };
-        let entries = snapshot.prefix(&tables.history, keys::slot_prefix(*slot));
+        let entries = snapshot.prefix(Table::History, keys::slot_prefix(*slot));
         ImageReader::new(tables, &header, Self(entries))
     }
 }
 
 impl Source for LogSource {
     fn next(&mut self, put: &mut Put<'_>) -> Result<bool, StoreError> {
-        let Some(guard) = self.0.next() else { return Ok(false) };
-        let (key, value) = guard.into_inner()?;
+        let Some(item) = self.0.next() else { return Ok(false) };
+        let (key, value) = item?;
         put(TAG_LOG_ENTRY, &keys::revision_of(&key)?.main.to_be_bytes(), &value);
         Ok(true)
     }
@@ -57,7 +57,7 @@ impl Records for LogRecords {
         if frame.tag != TAG_LOG_ENTRY {
             return Err(bad(format_args!("a record of kind {} in the image of a log", frame.tag)));
         }
-        let Staged { tables, slot, meta, batch } = staged;
+        let Staged { slot, meta, batch } = staged;
         let index = LogIndex(frame.key().try_into().map(u64::from_be_bytes).map_err(bad)?);
         if index <= self.last || index > meta.applied {
             return Err(bad("entries are not in order"));
@@ -67,8 +67,8 @@ impl Records for LogRecords {
             return Err(bad("an entry without an id"));
         }
         self.last = index;
-        batch.insert(&tables.history, &entry_key(*slot, index)[..], frame.value());
-        batch.insert(&tables.index, id_key(*slot, id), index.0.to_be_bytes());
+        batch.insert(Table::History, &entry_key(*slot, index)[..], frame.value());
+        batch.insert(Table::Index, id_key(*slot, id), index.0.to_be_bytes());
         meta.revision = index.0.cast_signed();
         meta.written_bytes += frame.value().len() as u64;
         Ok(())

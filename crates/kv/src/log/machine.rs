@@ -5,15 +5,17 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use pontoon_node::state_machine::{Committed, MachineError, SnapshotReader, SnapshotSink, StateMachine};
+use pontoon_node::state_machine::{
+    Committed, MachineError, SnapshotReader, SnapshotSink, StateMachine, SyncDone,
+};
 use pontoon_raft_core::types::{EntryId, GroupId, LogIndex};
 
 use super::command::{Append, AppendRefused, Appended, encode_reply};
 use super::image::LogRecords;
 use super::records::{encode_entry, entry_key, id_key, last_id, last_of, split_record};
 use super::state::LogState;
-use crate::commits::OwnCommits;
-use crate::engine::Engine;
+use crate::db::{Batch, Table};
+use crate::engine::{Engine, machine_error};
 use crate::error::StoreError;
 use crate::mvcc::slot::{self, SlotMeta};
 use crate::slots;
@@ -33,7 +35,8 @@ pub struct LogMachine {
     broken: bool,
     /// The image that is being received, if any.
     staging: Option<StagingFlag>,
-    commits: OwnCommits,
+    /// The commit of the database that holds all applied entries.
+    last_commit: u64,
 }
 
 impl fmt::Debug for LogMachine {
@@ -58,7 +61,7 @@ impl Engine {
     /// # Errors
     /// The engine fails.
     pub fn open_log(&self, group: GroupId) -> Result<LogMachine, MachineError> {
-        LogMachine::open(self, group).map_err(|e| self.machine_error(group, e))
+        LogMachine::open(self, group).map_err(|e| machine_error(group, e))
     }
 }
 
@@ -66,7 +69,7 @@ impl LogMachine {
     fn open(engine: &Engine, group: GroupId) -> Result<Self, StoreError> {
         let (slot, meta) = slots::live_or_new(engine, group)?;
         let tables = engine.tables();
-        let last = last_id(&tables.snapshot(), tables, slot, last_of(&meta))?;
+        let last = last_id(&tables.snapshot(), slot, last_of(&meta))?;
         let shared = LogState::new(engine.clone(), group, last_of(&meta));
         shared.applied(meta.applied);
         Ok(Self {
@@ -78,7 +81,7 @@ impl LogMachine {
             fresh: HashMap::new(),
             broken: false,
             staging: None,
-            commits: OwnCommits::default(),
+            last_commit: tables.db.last_commit(),
         })
     }
 
@@ -90,7 +93,7 @@ impl LogMachine {
 
     fn apply_batch(&mut self, batch: &[Committed]) -> Result<Vec<Bytes>, StoreError> {
         let mut replies = Vec::with_capacity(batch.len());
-        let mut writes = self.engine.tables().db.batch();
+        let mut writes = Batch::default();
         for entry in batch {
             if !slots::is_next(&self.meta, entry.index)? {
                 replies.push(Bytes::new());
@@ -108,9 +111,8 @@ impl LogMachine {
             self.meta.term = entry.term;
         }
         let tables = self.engine.tables();
-        writes.insert(&tables.meta, slot::meta_key(self.slot), self.meta.encode());
-        tables.commit(writes)?;
-        tables.committed(&mut self.commits, self.meta.applied);
+        writes.insert(Table::Meta, slot::meta_key(self.slot), self.meta.encode());
+        self.last_commit = tables.db.commit(&writes)?;
         self.fresh.clear();
         self.shared.applied(self.meta.applied);
         self.shared.publish(last_of(&self.meta));
@@ -121,7 +123,7 @@ impl LogMachine {
         &mut self,
         command: &Bytes,
         index: LogIndex,
-        writes: &mut fjall::OwnedWriteBatch,
+        writes: &mut Batch,
     ) -> Result<Result<Appended, AppendRefused>, StoreError> {
         let Some(append) = Append::decode(command) else { return Ok(Err(AppendRefused::Unknown)) };
         if let Some((index, same)) = self.find(&append)? {
@@ -135,12 +137,11 @@ impl LogMachine {
         if append.prerequisite.is_some_and(|wanted| wanted != self.last) {
             return Ok(Err(AppendRefused::BadPrerequisite { last: self.last }));
         }
-        let tables = self.engine.tables();
         let record = encode_entry(append.id, &append.data);
         self.meta.written_bytes += record.len() as u64;
         self.meta.revision = index.0.cast_signed();
-        writes.insert(&tables.history, &entry_key(self.slot, index)[..], record);
-        writes.insert(&tables.index, id_key(self.slot, append.id), index.0.to_be_bytes());
+        writes.insert(Table::History, &entry_key(self.slot, index)[..], record);
+        writes.insert(Table::Index, id_key(self.slot, append.id), index.0.to_be_bytes());
         self.last = append.id;
         self.fresh.insert(append.id, (index, append.data));
         Ok(Ok(Appended { index, repeated: false }))
@@ -152,11 +153,11 @@ impl LogMachine {
             return Ok(Some((*index, *data == append.data)));
         }
         let tables = self.engine.tables();
-        let Some(index) = tables.index.get(id_key(self.slot, append.id))? else { return Ok(None) };
+        let Some(index) = tables.get(Table::Index, id_key(self.slot, append.id))? else { return Ok(None) };
         let index = index.as_ref().try_into().map(u64::from_be_bytes);
         let index =
             LogIndex(index.map_err(|_| StoreError::damaged("index: a log's index has a wrong length"))?);
-        let record = tables.history.get(entry_key(self.slot, index))?;
+        let record = tables.get(Table::History, entry_key(self.slot, index))?;
         let record = record
             .ok_or_else(|| StoreError::damaged(format!("history: entry {index} of a log is missing")))?;
         Ok(Some((index, split_record(&record)?.1 == append.data)))
@@ -170,7 +171,7 @@ impl LogMachine {
         self.slot = activated.slot;
         self.meta = activated.meta.clone();
         let tables = self.engine.tables();
-        self.last = last_id(&tables.snapshot(), tables, self.slot, last_of(&self.meta))?;
+        self.last = last_id(&tables.snapshot(), self.slot, last_of(&self.meta))?;
         self.fresh.clear();
         self.shared.applied(self.meta.applied);
         self.shared.publish(last_of(&self.meta));
@@ -185,7 +186,6 @@ impl LogMachine {
         }
         (self.slot, self.meta) = slots::begin_anew(&self.engine, self.slot, &self.meta)?;
         self.last = EntryId::NONE;
-        self.commits = OwnCommits::default();
         self.fresh.clear();
         self.shared.applied(self.meta.applied);
         Ok(())
@@ -194,7 +194,7 @@ impl LogMachine {
     fn fail(&mut self, e: StoreError) -> MachineError {
         self.broken = true;
         self.engine.tables().suspect(&e);
-        self.engine.machine_error(self.meta.group, e)
+        machine_error(self.meta.group, e)
     }
 
     fn usable(&self) -> Result<(), MachineError> {
@@ -221,26 +221,36 @@ impl StateMachine for LogMachine {
     fn sync(&mut self) -> Result<LogIndex, MachineError> {
         self.usable()?;
         let applied = self.meta.applied;
-        self.engine.tables().sync(&mut self.commits, applied).map_err(|e| self.fail(e))
+        self.engine
+            .tables()
+            .db
+            .persist_through(self.last_commit)
+            .map_err(|e| machine_error(self.meta.group, e))?;
+        Ok(applied)
+    }
+
+    fn start_sync(&mut self, done: SyncDone) {
+        match self.usable() {
+            Ok(()) => self.engine.start_sync(&self.meta, self.last_commit, done),
+            Err(error) => done(Err(error)),
+        }
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotReader>, MachineError> {
         self.usable()?;
-        Ok(Box::new(
-            self.shared.unguarded_image().map_err(|e| self.engine.machine_error(self.meta.group, e))?,
-        ))
+        Ok(Box::new(self.shared.unguarded_image().map_err(|e| machine_error(self.meta.group, e))?))
     }
 
     fn stage(&mut self, index: LogIndex) -> Result<Box<dyn SnapshotSink>, MachineError> {
         let sink = ImageSink::<LogRecords>::begin(&self.engine, &self.meta, &mut self.staging, index);
-        Ok(Box::new(sink.map_err(|e| self.engine.machine_error(self.meta.group, e))?))
+        Ok(Box::new(sink.map_err(|e| machine_error(self.meta.group, e))?))
     }
 
     fn activate(&mut self, index: LogIndex) -> Result<(), MachineError> {
         if let Err(e) = self.activate_image(index) {
             // That there is no image is no fault of the engine.
             self.broken = true;
-            return Err(self.engine.machine_error(self.meta.group, e));
+            return Err(machine_error(self.meta.group, e));
         }
         self.broken = false;
         Ok(())

@@ -3,11 +3,11 @@
 use bytes::Bytes;
 use pontoon_raft_core::types::{EntryId, LogIndex};
 
+use crate::db::{Snapshot, Table};
 use crate::error::StoreError;
 use crate::mvcc::keys;
 use crate::mvcc::records::Revision;
 use crate::mvcc::slot::SlotMeta;
-use crate::tables::Tables;
 
 /// One entry of a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,17 +60,12 @@ pub(super) fn decode_entry(key: &[u8], record: &[u8]) -> Result<LogEntry, StoreE
 }
 
 /// The id of the entry at `last`; none if that is zero.
-pub(super) fn last_id(
-    reader: &impl fjall::Readable,
-    tables: &Tables,
-    slot: u64,
-    last: LogIndex,
-) -> Result<EntryId, StoreError> {
+pub(super) fn last_id(reader: &Snapshot, slot: u64, last: LogIndex) -> Result<EntryId, StoreError> {
     if last == LogIndex::ZERO {
         return Ok(EntryId::NONE);
     }
     let record = reader
-        .get(&tables.history, entry_key(slot, last))?
+        .get(Table::History, entry_key(slot, last))?
         .ok_or_else(|| StoreError::damaged(format!("history: a log's last entry {last} is missing")))?;
     Ok(split_record(&record)?.0)
 }

@@ -4,12 +4,12 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use fjall::Readable as _;
 use pontoon_raft_core::types::{EntryId, GroupId, LogIndex};
 use tokio::sync::watch;
 
 use super::image::LogSource;
 use super::records::{LogEntry, decode_entry, entry_key, last_id, last_of};
+use crate::db::Table;
 use crate::engine::Engine;
 use crate::error::StoreError;
 use crate::mvcc::frames::ImageReader;
@@ -137,8 +137,8 @@ impl LogState {
         let (mut entries, mut bytes) = (Vec::new(), 0);
         let start = entry_key(picture.slot, from);
         let end = entry_key(picture.slot, LogIndex(u64::MAX));
-        for guard in picture.snapshot.range(&picture.tables.history, start.as_ref()..=end.as_ref()) {
-            let (key, record) = guard.into_inner()?;
+        for item in picture.snapshot.range(Table::History, start.as_ref()..=end.as_ref()) {
+            let (key, record) = item?;
             let entry = decode_entry(&key, &record)?;
             bytes += entry.data.len() + ENTRY_OVERHEAD_BYTES;
             if !entries.is_empty() && (entries.len() >= entries_max || bytes > bytes_max) {
@@ -157,7 +157,7 @@ impl LogState {
         let picture = self.picture()?;
         let last = last_of(&picture.meta);
         let first = self.read(LogIndex::ZERO, 1, 0)?.first().map_or(LogIndex::ZERO, |entry| entry.index);
-        let last_id = last_id(&picture.snapshot, picture.tables, picture.slot, last)?;
+        let last_id = last_id(&picture.snapshot, picture.slot, last)?;
         let SlotMeta { applied, written_bytes, .. } = picture.meta;
         Ok(LogFigures { first, last, last_id, applied, bytes: written_bytes })
     }

@@ -2,12 +2,11 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 use pontoon_node::state_machine::{
-    Committed as Entry, MachineError, SnapshotReader, SnapshotSink, StateMachine,
+    Committed as Entry, MachineError, SnapshotReader, SnapshotSink, StateMachine, SyncDone,
 };
 use pontoon_proto::etcdserverpb::{
     AlarmResponse, AlarmType, AuthDisableResponse, CompactionRequest, CompactionResponse, LeaseGrantRequest,
@@ -17,9 +16,9 @@ use pontoon_raft_core::types::{GroupId, LogIndex, Term};
 
 use crate::auth::{self, Caller};
 use crate::command::{Command, encode_reply, split_caller};
-use crate::engine::Engine;
+use crate::engine::{Engine, machine_error};
 use crate::error::{EtcdError, Fault, StoreError};
-use crate::mvcc::compaction;
+use crate::mvcc::compaction::{self, Removal};
 use crate::mvcc::edit::{delete_range, header, put};
 use crate::mvcc::image::{KeyspaceRecords, KeyspaceSource};
 use crate::mvcc::once::Verdict;
@@ -78,7 +77,7 @@ impl Engine {
     /// # Errors
     /// The engine fails.
     pub fn open_keyspace(&self, group: GroupId) -> Result<KeyspaceMachine, MachineError> {
-        KeyspaceMachine::open(self, group).map_err(|e| self.machine_error(group, e))
+        KeyspaceMachine::open(self, group).map_err(|e| machine_error(group, e))
     }
 }
 
@@ -87,7 +86,7 @@ impl KeyspaceMachine {
         let tables = engine.tables();
         let (slot, meta) = slots::live_or_new(engine, group)?;
         let writer = Writer::open(tables.clone(), slot, meta)?;
-        let freed = compaction::cursor(&tables.snapshot(), tables, slot)?.freed_bytes;
+        let freed = compaction::cursor(&tables.snapshot(), slot)?.freed_bytes;
         let shared = Keyspace::new(tables.clone(), slot, &writer.meta, writer.once.floor(), freed);
         let mut machine = Self {
             engine: engine.clone(),
@@ -118,8 +117,7 @@ impl KeyspaceMachine {
     fn compact_in_background(&self) {
         let revision = self.writer.meta.compact_revision;
         if revision > 0 {
-            self.shared.physical.wanted.store(revision, Ordering::Release);
-            self.engine.submit(Arc::clone(&self.shared.physical));
+            self.engine.submit(Removal::new(&self.shared.physical, revision));
         }
     }
 
@@ -373,7 +371,7 @@ impl KeyspaceMachine {
     fn fail(&mut self, e: StoreError) -> MachineError {
         self.broken = true;
         self.engine.tables().suspect(&e);
-        self.engine.machine_error(self.writer.meta.group, e)
+        machine_error(self.writer.meta.group, e)
     }
 
     fn usable(&self) -> Result<(), MachineError> {
@@ -392,7 +390,7 @@ impl KeyspaceMachine {
         let (tables, slot) = (self.engine.tables(), activated.slot);
         self.staging = None;
         self.writer = Writer::open(tables.clone(), slot, activated.meta.clone())?;
-        let freed = compaction::cursor(&tables.snapshot(), tables, slot)?.freed_bytes;
+        let freed = compaction::cursor(&tables.snapshot(), slot)?.freed_bytes;
         self.shared.physical.moved(slot, self.writer.meta.compact_revision, freed);
         self.load_leases(None)?;
         self.show();
@@ -411,6 +409,26 @@ impl KeyspaceMachine {
         self.shared.physical.moved(slot, meta.compact_revision, 0);
         self.writer = Writer::open(self.engine.tables().clone(), slot, meta)?;
         Ok(())
+    }
+}
+
+/// Whether a command only deletes, compacts or changes an alarm. These are the commands that recover from a full disk.
+fn frees_space(command: &Bytes) -> bool {
+    let command = split_caller(&WriteId::split(command).1).and_then(|(_, command)| Command::decode(&command));
+    match command {
+        Ok(Command::Txn(r)) => !txn::puts(&r),
+        Ok(Command::Put(_) | Command::LeaseGrant(_) | Command::Auth(_) | Command::Restore(_)) | Err(_) => {
+            false
+        }
+        Ok(
+            Command::DeleteRange(_)
+            | Command::Compact(_)
+            | Command::AutoCompact { .. }
+            | Command::LeaseRevoke(_)
+            | Command::LeaseExpire { .. }
+            | Command::Alarm(_)
+            | Command::Quota { .. },
+        ) => true,
     }
 }
 
@@ -451,27 +469,43 @@ impl StateMachine for KeyspaceMachine {
     fn sync(&mut self) -> Result<LogIndex, MachineError> {
         self.usable()?;
         let applied = self.writer.meta.applied;
-        self.engine.tables().sync(&mut self.writer.commits, applied).map_err(|e| self.fail(e))
+        self.engine
+            .tables()
+            .db
+            .persist_through(self.writer.last_commit)
+            .map_err(|e| machine_error(self.writer.meta.group, e))?;
+        Ok(applied)
+    }
+
+    fn start_sync(&mut self, done: SyncDone) {
+        match self.usable() {
+            Ok(()) => self.engine.start_sync(&self.writer.meta, self.writer.last_commit, done),
+            Err(error) => done(Err(error)),
+        }
+    }
+
+    fn admitted_on_full_disk(&self) -> fn(&Bytes) -> bool {
+        frees_space
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotReader>, MachineError> {
         self.usable()?;
         let picture = self.shared.unguarded_picture();
         let reader = picture.and_then(|picture| KeyspaceSource::image(&picture));
-        Ok(Box::new(reader.map_err(|e| self.engine.machine_error(self.writer.meta.group, e))?))
+        Ok(Box::new(reader.map_err(|e| machine_error(self.writer.meta.group, e))?))
     }
 
     fn stage(&mut self, index: LogIndex) -> Result<Box<dyn SnapshotSink>, MachineError> {
         let live = &self.writer.meta;
         let sink = ImageSink::<KeyspaceRecords>::begin(&self.engine, live, &mut self.staging, index);
-        Ok(Box::new(sink.map_err(|e| self.engine.machine_error(live.group, e))?))
+        Ok(Box::new(sink.map_err(|e| machine_error(live.group, e))?))
     }
 
     fn activate(&mut self, index: LogIndex) -> Result<(), MachineError> {
         if let Err(e) = self.activate_image(index) {
             // That there is no image is no fault of the engine.
             self.broken = true;
-            return Err(self.engine.machine_error(self.writer.meta.group, e));
+            return Err(machine_error(self.writer.meta.group, e));
         }
         self.broken = false;
         Ok(())

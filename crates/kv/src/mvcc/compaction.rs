@@ -10,18 +10,17 @@ use std::ops::Bound;
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use fjall::Readable;
-
 use crate::background::Job;
+use crate::db::{Batch, Snapshot, Table};
 use crate::error::StoreError;
 use crate::mvcc::keys::{self, ShortKey};
 use crate::mvcc::records::{HISTORY_KEY_BYTES, Revision, Version, is_milestone};
-use crate::mvcc::slot::{self, Cursor, SlotMeta};
+use crate::mvcc::slot::{self, Cursor, SlotMeta, SlotState};
 use crate::mvcc::told::Told;
 use crate::tables::Tables;
 
-/// Removals remember so many versions that it has passed, at some 60 bytes each. To look one up again costs a whole block.
-const PASSED_MAX: usize = 1 << 16;
+/// A step ends when it has read this many bytes for each record that it may remove. Bounds steps over large values.
+const STEP_BYTES_PER_RECORD: usize = 4 << 10;
 
 /// What the background thread has to know of a keyspace.
 #[derive(Debug)]
@@ -96,17 +95,13 @@ impl Physical {
     }
 }
 
-pub(crate) fn cursor(reader: &impl Readable, tables: &Tables, slot: u64) -> Result<Cursor, StoreError> {
-    let record = reader.get(&tables.meta, slot::cursor_key(slot))?;
+pub(crate) fn cursor(reader: &Snapshot, slot: u64) -> Result<Cursor, StoreError> {
+    let record = reader.get(Table::Meta, slot::cursor_key(slot))?;
     Ok(record.map(|bytes| Cursor::decode(&bytes)).transpose()?.unwrap_or_default())
 }
 
-pub(crate) fn meta_in(
-    reader: &impl Readable,
-    tables: &Tables,
-    slot: u64,
-) -> Result<Option<SlotMeta>, StoreError> {
-    reader.get(&tables.meta, slot::meta_key(slot))?.map(|bytes| SlotMeta::decode(&bytes)).transpose()
+pub(crate) fn meta_in(reader: &Snapshot, slot: u64) -> Result<Option<SlotMeta>, StoreError> {
+    reader.get(Table::Meta, slot::meta_key(slot))?.map(|bytes| SlotMeta::decode(&bytes)).transpose()
 }
 
 /// Where the cursor stands when everything that a compaction to this revision has given up is gone.
@@ -125,13 +120,32 @@ pub(crate) fn between(slot: u64, after: Revision, upto: i64) -> (Bound<ShortKey>
     (Bound::Excluded(keys::history_key(slot, after)), Bound::Included(keys::history_key(slot, end(upto))))
 }
 
-impl Job for Arc<Physical> {
+/// Removes the versions that compactions of one keyspace have given up.
+#[derive(Debug)]
+pub(crate) struct Removal {
+    physical: Arc<Physical>,
+    /// The compaction that started it.
+    revision: i64,
+}
+
+impl Removal {
+    pub(crate) fn new(physical: &Arc<Physical>, revision: i64) -> Self {
+        physical.wanted.store(revision, Ordering::Release);
+        Self { physical: Arc::clone(physical), revision }
+    }
+}
+
+impl Job for Removal {
     fn step(&mut self, tables: &Tables, records_max: usize) -> Result<bool, StoreError> {
-        remove_some(tables, self, records_max)
+        remove_some(tables, &self.physical, records_max)
     }
 
     fn is_awaited(&self) -> bool {
-        self.awaited.load(Ordering::Relaxed) > 0
+        self.physical.awaited.load(Ordering::Relaxed) > 0
+    }
+
+    fn is_behind(&self) -> bool {
+        self.physical.wanted.load(Ordering::Relaxed) > self.revision
     }
 }
 
@@ -140,43 +154,36 @@ fn remove_some(tables: &Tables, physical: &Physical, records_max: usize) -> Resu
     let slot = physical.slot.load(Ordering::Acquire);
     let wanted = physical.wanted.load(Ordering::Acquire);
     let snapshot = tables.snapshot();
-    let mut cursor = cursor(&snapshot, tables, slot)?;
-    let mut batch = tables.db.batch();
+    let mut cursor = cursor(&snapshot, slot)?;
+    let mut batch = Batch::default();
     let mut index_key = Vec::new();
     let mut more = false;
-    // Forgotten if this step fails.
-    let kept = || tables.passed.lock().unwrap_or_else(PoisonError::into_inner);
-    let mut passed = std::mem::take(&mut *kept());
+    // A slot that is being cleared must not get a cursor again: its number may be reused after a restart.
+    let is_live = meta_in(&snapshot, slot)?.is_some_and(|meta| meta.state == SlotState::Live);
     let mut at = cursor.revision.max(physical.seen(slot, wanted));
-    if let Some(left) = left(slot, at, wanted) {
-        for (seen, guard) in snapshot.range(&tables.history, left).enumerate() {
-            if seen == records_max {
+    if let Some(left) = left(slot, at, wanted).filter(|_| is_live) {
+        let (mut changes, mut records, mut bytes) = (snapshot.range(Table::History, left), 0, 0);
+        while let Some((key, record)) = changes.next_ref()? {
+            if records == records_max || bytes >= records_max * STEP_BYTES_PER_RECORD {
                 more = true;
                 break;
             }
-            let (key, record) = guard.into_inner()?;
-            let revision = keys::revision_of(&key)?;
-            let version = Version::decode(&record)?;
+            (records, bytes) = (records + 1, bytes + record.len());
+            let revision = keys::revision_of(key)?;
+            let version = Version::decode(record)?;
             let mut remove = |r: Revision, bytes: usize, indexed: bool| {
-                batch.remove(&tables.history, &keys::history_key(slot, r)[..]);
+                batch.remove(Table::History, &keys::history_key(slot, r)[..]);
                 if indexed {
                     keys::index_key(&mut index_key, slot, version.key, r);
-                    batch.remove(&tables.index, &index_key[..]);
+                    batch.remove(Table::Index, &index_key[..]);
                 }
                 cursor.freed_bytes += (bytes + HISTORY_KEY_BYTES) as u64;
             };
-            if let Some(old) = version.superseded {
-                if let Some((bytes, indexed)) = passed.remove(&(slot, old)) {
-                    remove(old, bytes, indexed);
-                } else if let Some(record) = snapshot.get(&tables.history, keys::history_key(slot, old))? {
-                    remove(old, record.len(), is_milestone(Version::decode(&record)?.version));
-                }
-            }
-            if !version.deletion {
-                if passed.len() >= PASSED_MAX {
-                    passed.pop_first();
-                }
-                passed.insert((slot, revision), (record.len(), is_milestone(version.version)));
+            if let Some(old) = version.superseded
+                && let Some(record) = snapshot.get(Table::History, keys::history_key(slot, old))?
+            {
+                bytes += record.len();
+                remove(old, record.len(), is_milestone(Version::decode(&record)?.version));
             }
             if version.deletion && revision.main < wanted {
                 remove(revision, record.len(), true);
@@ -187,15 +194,13 @@ fn remove_some(tables: &Tables, physical: &Physical, records_max: usize) -> Resu
             at = end(wanted);
         }
         cursor.revision = cursor.revision.max(at.min(end(wanted - 1)));
-        batch.insert(&tables.meta, slot::cursor_key(slot), cursor.encode());
-        tables.commit(batch)?;
+        batch.insert(Table::Meta, slot::cursor_key(slot), cursor.encode());
+        tables.db.commit(&batch)?;
         physical.note_freed(slot, cursor.freed_bytes);
         *physical.seen.lock().unwrap_or_else(PoisonError::into_inner) = (slot, wanted, at);
     }
     if !more {
-        passed.retain(|(of, _), _| *of != slot);
         physical.done.update(|done| done.max(wanted));
     }
-    *kept() = passed;
     Ok(more)
 }

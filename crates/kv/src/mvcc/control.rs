@@ -14,14 +14,13 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
-use fjall::Readable;
 use pontoon_proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType, alarm_request::AlarmAction};
 
 use crate::auth::{AuthChange, AuthRecord, AuthStore};
+use crate::db::{Snapshot, Table};
 use crate::error::{EtcdError, StoreError};
 use crate::mvcc::keys;
 use crate::mvcc::records::Revision;
-use crate::tables::Tables;
 
 const KIND_ALARM: u8 = b'a';
 const KIND_AUTH: u8 = b'e';
@@ -144,10 +143,10 @@ impl Control {
     }
 
     /// Reads the records of a slot.
-    pub(crate) fn open(reader: &impl Readable, tables: &Tables, slot: u64) -> Result<Arc<Self>, StoreError> {
+    pub(crate) fn open(reader: &Snapshot, slot: u64) -> Result<Arc<Self>, StoreError> {
         let mut control = Self::none();
-        for guard in reader.prefix(&tables.control, keys::slot_prefix(slot)) {
-            let (key, value) = guard.into_inner()?;
+        for item in reader.prefix(Table::Control, keys::slot_prefix(slot)) {
+            let (key, value) = item?;
             Arc::make_mut(&mut control).load(keys::after_slot(&key), &value)?;
         }
         Ok(control)

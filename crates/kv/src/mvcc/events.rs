@@ -2,52 +2,108 @@
 
 use std::sync::Arc;
 
-use fjall::Readable;
 use pontoon_proto::mvccpb::Event;
 use pontoon_proto::mvccpb::event::EventType;
 
+use crate::db::Table;
 use crate::error::StoreError;
-use crate::mvcc::hub::Page;
+use crate::mvcc::hub::{Interest, Page};
+use crate::mvcc::next_change::next_change;
 use crate::mvcc::picture::Picture;
-use crate::mvcc::records::{self, Revision, Version};
+use crate::mvcc::records::{self, KeyRange, Revision, Version};
 use crate::mvcc::state::Keyspace;
 use crate::mvcc::{compaction, keys};
 
 /// How much of the history is read at once.
 const PAGE_BYTES: usize = 512 << 10;
 
+/// A page for watchers that catch up ends after skipping this many bytes of other keys' changes. That bounds the time
+/// of one read.
+const SKIPPED_BYTES_MAX: usize = 8 << 20;
+
+/// The same limit where [`next_change`] can skip the rest.
+const SKIPPED_BYTES_MAX_WITH_INDEX: usize = 128 << 10;
+
+/// With more watchers than this, a page is not filtered: testing each change against all of them would cost more.
+const FILTERS_MAX: usize = 128;
+
 impl Keyspace {
     /// The events from a revision on: as many whole revisions as fit into `bytes_max` of memory, at least one.
     pub(crate) fn events(&self, from: i64, bytes_max: usize, prev_kv: bool) -> Result<Page, StoreError> {
+        page(&self.picture()?, from, bytes_max, prev_kv, &|_| true, usize::MAX)
+    }
+
+    /// Like [`events`](Self::events), but may leave out changes that match none of `interests`.
+    pub(crate) fn events_for(
+        &self,
+        interests: &[Interest],
+        from: i64,
+        bytes_max: usize,
+    ) -> Result<Page, StoreError> {
+        let prev_kv = interests.iter().any(|interest| interest.prev_kv);
+        if interests.len() > FILTERS_MAX {
+            return self.events(from, bytes_max, prev_kv);
+        }
         let picture = self.picture()?;
-        let meta = &picture.meta;
-        let mut page = Page {
-            events: Vec::new(),
-            next: meta.revision + 1,
-            revision: meta.revision,
-            compact_revision: meta.compact_revision,
+        let ranges: Vec<_> = interests.iter().map(|i| KeyRange::new(&i.key, &i.range_end)).collect();
+        let (from, skipped_max) = match next_change(&picture, &ranges, from)? {
+            Some(revision) => (revision, SKIPPED_BYTES_MAX_WITH_INDEX),
+            None => (from, SKIPPED_BYTES_MAX),
         };
-        let after = Revision { main: from.max(1) - 1, sub: u32::MAX };
-        // The events before `whole` are those of whole revisions.
-        let (mut bytes, mut whole, mut last) = (0, 0, 0);
-        let range = compaction::between(picture.slot, after, meta.revision);
-        for guard in picture.snapshot.range(&picture.tables.history, range) {
-            let (key, record) = guard.into_inner()?;
-            let revision = keys::revision_of(&key)?;
-            if revision.main != last {
-                (whole, last) = (page.events.len(), revision.main);
-            }
-            let event = event(&picture, revision, &record, prev_kv)?;
-            bytes += Page::memory(&event);
-            if bytes > bytes_max && whole > 0 {
-                page.events.truncate(whole);
+        page(
+            &picture,
+            from,
+            bytes_max,
+            prev_kv,
+            &|key| ranges.iter().any(|range| range.contains(key)),
+            skipped_max,
+        )
+    }
+}
+
+fn page(
+    picture: &Picture<'_>,
+    from: i64,
+    bytes_max: usize,
+    prev_kv: bool,
+    is_wanted: &dyn Fn(&[u8]) -> bool,
+    skipped_max: usize,
+) -> Result<Page, StoreError> {
+    let meta = &picture.meta;
+    let mut page = Page {
+        events: Vec::new(),
+        next: meta.revision + 1,
+        revision: meta.revision,
+        compact_revision: meta.compact_revision,
+    };
+    let after = Revision { main: from.max(1) - 1, sub: u32::MAX };
+    // The events before `whole` are those of whole revisions.
+    let (mut bytes, mut skipped, mut whole, mut last) = (0, 0, 0, 0);
+    let mut changes =
+        picture.snapshot.range(Table::History, compaction::between(picture.slot, after, meta.revision));
+    while let Some((key, record)) = changes.next_ref()? {
+        let revision = keys::revision_of(key)?;
+        if revision.main != last {
+            if skipped > skipped_max {
                 page.next = revision.main;
                 break;
             }
-            page.events.push(event);
+            (whole, last) = (page.events.len(), revision.main);
         }
-        Ok(page)
+        if !is_wanted(Version::decode(record)?.key) {
+            skipped += key.len() + record.len();
+            continue;
+        }
+        let event = event(picture, revision, record, prev_kv)?;
+        bytes += Page::memory(&event);
+        if bytes > bytes_max && whole > 0 {
+            page.events.truncate(whole);
+            page.next = revision.main;
+            break;
+        }
+        page.events.push(event);
     }
+    Ok(page)
 }
 
 fn event(
@@ -64,7 +120,7 @@ fn event(
         && let Some(old) = version.superseded
         // What a compaction has given up is not shown, whether it is still on disk or not.
         && revision.main > picture.meta.compact_revision
-        && let Some(record) = picture.snapshot.get(&picture.tables.history, keys::history_key(picture.slot, old))?
+        && let Some(record) = picture.snapshot.get(Table::History, keys::history_key(picture.slot, old))?
     {
         event.prev_kv = Some(records::key_value(old, &record, true)?);
     }

@@ -14,14 +14,15 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use fjall::OwnedWriteBatch;
 use pontoon_node::state_machine::{SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReader};
 use pontoon_raft_core::types::{LogIndex, Term};
 
+use crate::db::Batch;
 use crate::error::StoreError;
-use crate::mvcc::records::{self, KEY_BYTES_MAX, Revision, Version};
+use crate::mvcc::records::{KEY_BYTES_MAX, Revision, Version};
 use crate::mvcc::slot::SlotMeta;
 use crate::tables::Tables;
+use crate::varint::{put_varint, take_varint};
 
 const MAGIC: &[u8; 4] = b"PNKV";
 const FORMAT: u8 = 2;
@@ -81,8 +82,8 @@ impl Header {
 /// Appends one record.
 pub(crate) fn put_frame(out: &mut BytesMut, tag: u8, key: &[u8], value: &[u8]) {
     let mut lengths = Vec::with_capacity(16);
-    records::put_varint(&mut lengths, key.len() as u64);
-    records::put_varint(&mut lengths, value.len() as u64);
+    put_varint(&mut lengths, key.len() as u64);
+    put_varint(&mut lengths, value.len() as u64);
     out.put_u8(tag);
     out.put_slice(&lengths);
     out.put_slice(key);
@@ -156,10 +157,9 @@ impl<S: Source> SnapshotReader for ImageReader<S> {
 
 /// What has come of an image.
 pub(crate) struct Staged {
-    pub(crate) tables: Arc<Tables>,
     pub(crate) slot: u64,
     pub(crate) meta: SlotMeta,
-    pub(crate) batch: OwnedWriteBatch,
+    pub(crate) batch: Batch,
 }
 
 /// What a kind of state machine makes of the records of its images.
@@ -215,8 +215,7 @@ impl Frame {
 pub(crate) fn take_frame(buffer: &mut BytesMut) -> io::Result<Option<Frame>> {
     let Some(&tag) = buffer.first() else { return Ok(None) };
     let mut rest = &buffer[1..];
-    let (Some(key_len), Some(value_len)) = (records::take_varint(&mut rest), records::take_varint(&mut rest))
-    else {
+    let (Some(key_len), Some(value_len)) = (take_varint(&mut rest), take_varint(&mut rest)) else {
         // Two varints take 20 bytes at most.
         return if buffer.len() > 21 { Err(bad("a length is endless")) } else { Ok(None) };
     };

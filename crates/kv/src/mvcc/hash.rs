@@ -6,8 +6,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use fjall::Readable;
-
+use crate::db::Table;
 use crate::error::StoreError;
 use crate::mvcc::compaction;
 use crate::mvcc::keys;
@@ -95,21 +94,21 @@ pub(crate) fn fold(hash: u64) -> u32 {
 
 /// The hash of the versions up to a revision which is not compacted.
 pub(crate) fn versions(picture: &Picture<'_>, upto: i64, pace: &mut Pace<'_>) -> Result<u64, StoreError> {
-    let (t, slot) = (picture.tables, picture.slot);
+    let slot = picture.slot;
     let mut hash = 0u64;
     let from = Revision { main: 0, sub: 0 };
-    for guard in picture.snapshot.range(&t.history, compaction::between(slot, from, upto)) {
-        let (key, record) = guard.into_inner()?;
+    for item in picture.snapshot.range(Table::History, compaction::between(slot, from, upto)) {
+        let (key, record) = item?;
         hash = hash.wrapping_add(version_hash(keys::revision_of(&key)?, &record));
         pace.step()?;
     }
-    let cursor = compaction::cursor(&picture.snapshot, t, slot)?.revision;
+    let cursor = compaction::cursor(&picture.snapshot, slot)?.revision;
     if let Some(given_up) = compaction::left(slot, cursor, picture.meta.compact_revision) {
-        for guard in picture.snapshot.range(&t.history, given_up) {
-            let (key, record) = guard.into_inner()?;
+        for item in picture.snapshot.range(Table::History, given_up) {
+            let (key, record) = item?;
             let version = Version::decode(&record)?;
             if let Some(old) = version.superseded
-                && let Some(record) = picture.snapshot.get(&t.history, keys::history_key(slot, old))?
+                && let Some(record) = picture.snapshot.get(Table::History, keys::history_key(slot, old))?
             {
                 hash = hash.wrapping_sub(version_hash(old, &record));
             }
@@ -127,16 +126,16 @@ pub(crate) fn everything(picture: &Picture<'_>) -> Result<u64, StoreError> {
     let mut hash = versions(picture, picture.meta.revision, &mut Pace::quick())?;
     hash = mix(hash, picture.meta.revision.cast_unsigned());
     hash = mix(hash, picture.meta.compact_revision.cast_unsigned());
-    for guard in picture.snapshot.prefix(&picture.tables.lease, keys::slot_prefix(picture.slot)) {
-        let (key, value) = guard.into_inner()?;
+    for item in picture.snapshot.prefix(Table::Lease, keys::slot_prefix(picture.slot)) {
+        let (key, value) = item?;
         hash = hash_bytes(hash_bytes(hash, keys::after_slot(&key)), &value);
     }
-    for record in once::remembered(&picture.snapshot, picture.tables, picture.slot)? {
+    for record in once::remembered(&picture.snapshot, picture.slot)? {
         let (key, value) = record?;
         hash = hash_bytes(hash_bytes(hash, &key), &value);
     }
-    for guard in picture.snapshot.prefix(&picture.tables.control, keys::slot_prefix(picture.slot)) {
-        let (key, value) = guard.into_inner()?;
+    for item in picture.snapshot.prefix(Table::Control, keys::slot_prefix(picture.slot)) {
+        let (key, value) = item?;
         hash = hash_bytes(hash_bytes(hash, keys::after_slot(&key)), &value);
     }
     Ok(hash)
@@ -149,28 +148,28 @@ pub const VERSION: u32 = 2;
 /// remembered writes only the names count, as their answers are those of a build; and of a key not how long its value is, which earlier
 /// versions did not note. A change of this hash needs another [`VERSION`].
 pub(crate) fn in_common(picture: &Picture<'_>, pace: &mut Pace<'_>) -> Result<u64, StoreError> {
-    let (t, slot) = (picture.tables, keys::slot_prefix(picture.slot));
+    let slot = keys::slot_prefix(picture.slot);
     let mut hash = versions(picture, picture.meta.revision, pace)?;
     hash = mix(hash, picture.meta.revision.cast_unsigned());
     hash = mix(hash, picture.meta.compact_revision.cast_unsigned());
     let mut record = Vec::new();
-    for guard in picture.snapshot.prefix(&t.current, slot) {
-        let (key, value) = guard.into_inner()?;
+    for item in picture.snapshot.prefix(Table::Current, slot) {
+        let (key, value) = item?;
         record.clear();
         Current { value_len: None, ..Current::decode(&value)? }.encode(&mut record);
         hash = hash_bytes(hash_bytes(hash, keys::after_slot(&key)), &record);
         pace.step()?;
     }
     hash = mix(hash, 1);
-    for table in [&t.lease, &t.control] {
-        for guard in picture.snapshot.prefix(table, slot) {
-            let (key, value) = guard.into_inner()?;
+    for table in [Table::Lease, Table::Control] {
+        for item in picture.snapshot.prefix(table, slot) {
+            let (key, value) = item?;
             hash = hash_bytes(hash_bytes(hash, keys::after_slot(&key)), &value);
             pace.step()?;
         }
         hash = mix(hash, 1);
     }
-    for record in once::remembered(&picture.snapshot, t, picture.slot)? {
+    for record in once::remembered(&picture.snapshot, picture.slot)? {
         hash = hash_bytes(hash, &record?.0);
         pace.step()?;
     }
@@ -205,12 +204,14 @@ mod tests {
         let (slot, _) = tables.live_slot(GroupId(3)).unwrap().unwrap();
         let mut key = Vec::new();
         keys::current_key(&mut key, slot, b"k");
-        let newest = Current::decode(&tables.current.get(&key).unwrap().unwrap()).unwrap();
+        let newest = Current::decode(&tables.get(Table::Current, &key).unwrap().unwrap()).unwrap();
         assert_eq!(newest.value_len, Some(5));
         let note = |current: Current| {
             let mut record = Vec::new();
             current.encode(&mut record);
-            tables.current.insert(&key[..], &record[..]).unwrap();
+            let mut batch = crate::db::Batch::default();
+            batch.insert(Table::Current, &key, &record);
+            tables.db.commit(&batch).unwrap();
         };
         note(Current { value_len: None, ..newest });
         assert_eq!(hash(), before);

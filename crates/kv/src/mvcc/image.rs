@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use fjall::{Iter, Readable as _};
-
+use crate::db::{Iter, Table};
 use crate::error::StoreError;
 use crate::mvcc::compaction;
 use crate::mvcc::control::Control;
@@ -34,20 +33,20 @@ impl KeyspaceSource {
             term: meta.term,
             revision: meta.revision,
             compact_revision: meta.compact_revision,
-            cursor: compaction::cursor(snapshot, tables, *slot)?.revision,
+            cursor: compaction::cursor(snapshot, *slot)?.revision,
         };
         Ok(ImageReader::new(tables, &header, Self::open(picture)?))
     }
 
     /// The records: versions first, then leases.
     pub(crate) fn open(picture: &Picture<'_>) -> Result<Self, StoreError> {
-        let Picture { tables, snapshot, slot, .. } = picture;
+        let Picture { snapshot, slot, .. } = picture;
         let prefix = keys::slot_prefix(*slot);
         Ok(Self {
-            once: once::remembered(snapshot, tables, *slot)?,
-            versions: Some(snapshot.prefix(&tables.history, prefix)),
-            leases: Some(snapshot.prefix(&tables.lease, prefix)),
-            control: Some(snapshot.prefix(&tables.control, prefix)),
+            once: once::remembered(snapshot, *slot)?,
+            versions: Some(snapshot.prefix(Table::History, prefix)),
+            leases: Some(snapshot.prefix(Table::Lease, prefix)),
+            control: Some(snapshot.prefix(Table::Control, prefix)),
         })
     }
 }
@@ -61,20 +60,20 @@ impl Source for KeyspaceSource {
             }
             item
         };
-        let (tag, guard) = if let Some(guard) = next(&mut self.versions) {
-            (TAG_VERSION, guard)
-        } else if let Some(guard) = next(&mut self.leases) {
-            (TAG_LEASE, guard)
+        let (tag, item) = if let Some(item) = next(&mut self.versions) {
+            (TAG_VERSION, item)
+        } else if let Some(item) = next(&mut self.leases) {
+            (TAG_LEASE, item)
         } else if let Some(record) = self.once.next() {
             let (key, value) = record?;
             put(TAG_ONCE, &key, &value);
             return Ok(true);
-        } else if let Some(guard) = next(&mut self.control) {
-            (TAG_CONTROL, guard)
+        } else if let Some(item) = next(&mut self.control) {
+            (TAG_CONTROL, item)
         } else {
             return Ok(false);
         };
-        let (key, value) = guard.into_inner()?;
+        let (key, value) = item?;
         put(tag, keys::after_slot(&key), &value);
         Ok(true)
     }
@@ -104,14 +103,14 @@ impl KeyspaceRecords {
     }
 
     fn version(&mut self, staged: &mut Staged, suffix: &[u8], record: &[u8]) -> io::Result<()> {
-        let Staged { tables: t, slot, meta, batch } = staged;
+        let Staged { slot, meta, batch } = staged;
         let version = check_version(suffix, record, &mut self.last, meta.revision)?;
         let revision = self.last;
-        batch.insert(&t.history, &keys::history_key(*slot, revision)[..], record);
+        batch.insert(Table::History, &keys::history_key(*slot, revision)[..], record);
         meta.written_bytes += (record.len() + HISTORY_KEY_BYTES) as u64;
         if version.deletion || is_milestone(version.version) {
             keys::index_key(&mut self.key, *slot, version.key, revision);
-            batch.insert(&t.index, &self.key[..], &b""[..]);
+            batch.insert(Table::Index, &self.key[..], &b""[..]);
         }
         self.currents.insert(version.key.to_vec(), version.current(revision));
         Ok(())
@@ -132,15 +131,15 @@ impl Records for KeyspaceRecords {
             TAG_VERSION => self.version(staged, key, value)?,
             TAG_LEASE => {
                 self.key_in_slot(staged.slot, key)?;
-                staged.batch.insert(&staged.tables.lease, &self.key[..], value);
+                staged.batch.insert(Table::Lease, &self.key[..], value);
             }
             TAG_ONCE => {
-                once::restore(&staged.tables, &mut staged.batch, staged.slot, key, value).map_err(bad)?;
+                once::restore(&mut staged.batch, staged.slot, key, value).map_err(bad)?;
             }
             TAG_CONTROL => {
                 self.control.load(key, value).map_err(bad)?;
                 self.key_in_slot(staged.slot, key)?;
-                staged.batch.insert(&staged.tables.control, &self.key[..], value);
+                staged.batch.insert(Table::Control, &self.key[..], value);
             }
             tag => return Err(bad(format_args!("a record of unknown kind {tag}"))),
         }
@@ -148,7 +147,6 @@ impl Records for KeyspaceRecords {
     }
 
     fn flush(&mut self, staged: &mut Staged) {
-        let current_table = &staged.tables.current;
         let mut record = Vec::new();
         for (key, current) in std::mem::take(&mut self.currents) {
             keys::current_key(&mut self.key, staged.slot, &key);
@@ -156,15 +154,15 @@ impl Records for KeyspaceRecords {
                 Some(current) => {
                     record.clear();
                     current.encode(&mut record);
-                    staged.batch.insert(current_table, &self.key[..], &record[..]);
+                    staged.batch.insert(Table::Current, &self.key[..], &record[..]);
                 }
-                None => staged.batch.remove(current_table, &self.key[..]),
+                None => staged.batch.remove(Table::Current, &self.key[..]),
             }
         }
     }
 
     fn end(&mut self, staged: &mut Staged) -> io::Result<()> {
-        staged.batch.insert(&staged.tables.meta, slot::cursor_key(staged.slot), self.cursor.encode());
+        staged.batch.insert(Table::Meta, slot::cursor_key(staged.slot), self.cursor.encode());
         Ok(())
     }
 }

@@ -1,7 +1,6 @@
 //! How keys look in the engine. All integers are big-endian, so that byte order is number order.
 //!
-//! Every key begins with its slot, in as few bytes as keep the order: the engine keeps keys of up to 20 bytes in place,
-//! and each comparison of its skip lists then touches one cache line less.
+//! Every key begins with its slot, in as few bytes as preserve the order.
 
 use std::ops::Deref;
 

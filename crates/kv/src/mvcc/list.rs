@@ -10,20 +10,20 @@
 //! own order, by one walk where most of what it passes is wanted, and wait for their turn.
 
 use bytes::Bytes;
-use fjall::{Readable as _, Slice, Snapshot};
 use pontoon_proto::etcdserverpb::RangeRequest;
 use pontoon_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use prost::encoding::encoded_len_varint;
 
 use crate::answers::Meter;
+use crate::db::{Snapshot, Table};
 use crate::error::{Fault, StoreError};
 use crate::low_priority::make_way;
 use crate::mvcc::counts::Counts;
 use crate::mvcc::keys;
 use crate::mvcc::picture::Picture;
-use crate::mvcc::records::{Current, KeyRange, Revision, Version, put_varint};
+use crate::mvcc::records::{Current, KeyRange, Revision, Version};
 use crate::mvcc::view::{Committed, Found, Now, Past, View as _};
-use crate::tables::Tables;
+use crate::varint::put_varint;
 
 /// Some frames of HTTP/2: little enough that what is sent gives its memory back soon.
 const PIECE_BYTES: usize = 64 << 10;
@@ -40,11 +40,11 @@ const WALK_MIN: usize = 8;
 const PASSED_EACH: u32 = 4;
 const PASSED_MAX: u32 = 64;
 
-/// A shorter record is copied when it has to wait, lest it hold a whole block.
+/// A shorter record is copied when it has to wait, so that it does not keep a whole page in memory.
 const HELD_BYTES_MIN: usize = 2 << 10;
 
 /// What a key takes while its record is not read.
-const WANTED_BYTES: usize = size_of::<Revision>() + size_of::<u32>() + size_of::<Slice>();
+const WANTED_BYTES: usize = size_of::<Revision>() + size_of::<u32>() + size_of::<Bytes>();
 
 /// The body of a `RangeResponse`, without its header. Its records are not read yet.
 pub(crate) struct List {
@@ -121,7 +121,12 @@ pub(crate) fn find(
 ) -> Result<List, Fault> {
     let (committed, at) = (picture.committed(), past.unwrap_or(picture.meta.revision));
     let limit = usize::try_from(r.limit).ok().filter(|&limit| limit > 0);
-    let known = limit.and_then(|_| counts.take(picture.slot, at, &r.key, &r.range_end));
+    let range = KeyRange::new(&r.key, &r.range_end);
+    let known = match (limit, past) {
+        (None, _) => None,
+        (Some(_), None) => Now(committed).quick_count(range)?,
+        (Some(_), Some(_)) => counts.take(picture.slot, at, &r.key, &r.range_end),
+    };
 
     let mut wanted = Vec::new();
     let (mut count, mut next_page, mut full) = (0, None, Ok(()));
@@ -143,7 +148,6 @@ pub(crate) fn find(
         }
         Ok(full.is_ok())
     };
-    let range = KeyRange::new(&r.key, &r.range_end);
     match past {
         None => Now(committed).walk(range, visit)?,
         Some(revision) => Past { committed, revision }.walk(range, visit)?,
@@ -164,7 +168,7 @@ impl List {
     ///
     /// # Errors
     /// There is no memory for them, or the engine fails.
-    pub(crate) fn read(&self, tables: &Tables, sink: &mut dyn Sink) -> Result<(), Fault> {
+    pub(crate) fn read(&self, sink: &mut dyn Sink) -> Result<(), Fault> {
         let wanted = &self.wanted;
         let mut order: Vec<u32> = (0..u32::try_from(wanted.len()).unwrap_or(u32::MAX)).collect();
         if !wanted.is_sorted() {
@@ -174,9 +178,9 @@ impl List {
         let mut pieces = Pieces { last: first, sink, is_wanted: true };
         let mut head = Vec::new();
         // Records whose turn has not come, by place.
-        let mut waiting: Vec<Slice> = Vec::new();
+        let mut waiting: Vec<Bytes> = Vec::new();
         let mut turn = 0;
-        let committed = Committed { tables, snapshot: &self.snapshot, slot: self.slot };
+        let committed = Committed { snapshot: &self.snapshot, slot: self.slot };
         let mut read = 0;
         fetch(committed, wanted, &order, &mut |place, record| {
             read += 1;
@@ -186,15 +190,16 @@ impl List {
             pieces.sink.charge(record.len())?;
             if place != turn {
                 if waiting.is_empty() {
-                    waiting.resize(wanted.len(), Slice::empty());
+                    waiting.resize(wanted.len(), Bytes::new());
                 }
-                waiting[place] = if record.len() < HELD_BYTES_MIN { Slice::new(&record) } else { record };
+                waiting[place] =
+                    if record.len() < HELD_BYTES_MIN { Bytes::copy_from_slice(&record) } else { record };
                 return Ok(true);
             }
             put_kv(&mut pieces, &mut head, wanted[turn], &record)?;
             turn += 1;
             while let Some(record) = waiting.get_mut(turn).filter(|record| !record.is_empty()) {
-                put_kv(&mut pieces, &mut head, wanted[turn], &std::mem::replace(record, Slice::empty()))?;
+                put_kv(&mut pieces, &mut head, wanted[turn], &std::mem::replace(record, Bytes::new()))?;
                 turn += 1;
             }
             Ok(pieces.is_wanted)
@@ -210,17 +215,17 @@ fn fetch(
     committed: Committed<'_>,
     wanted: &[Revision],
     order: &[u32],
-    give: &mut dyn FnMut(usize, Slice) -> Result<bool, Fault>,
+    give: &mut dyn FnMut(usize, Bytes) -> Result<bool, Fault>,
 ) -> Result<(), Fault> {
     let mut order = order.iter().map(|&place| place as usize).peekable();
     if let (true, Some(&first)) = (wanted.len() >= WALK_MIN, order.peek()) {
         let [from, to] = [wanted[first], Revision { main: i64::MAX, sub: u32::MAX }]
             .map(|revision| keys::history_key(committed.slot, revision));
         let mut may_pass = PASSED_MAX;
-        let mut records = committed.snapshot.range(&committed.tables.history, from..to);
+        let mut records = committed.snapshot.range(Table::History, from..to);
         while let Some(&place) = order.peek() {
-            let Some(guard) = records.next() else { break };
-            let (key, record) = guard.into_inner().map_err(StoreError::from)?;
+            let Some(item) = records.next() else { break };
+            let (key, record) = item?;
             let revision = keys::revision_of(&key)?;
             if revision == wanted[place] {
                 if !give(place, record)? {

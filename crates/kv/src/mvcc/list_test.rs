@@ -8,6 +8,7 @@ use prost::Message as _;
 use super::*;
 use crate::answers::Answers;
 use crate::command::Command;
+use crate::db::{Batch, Table};
 use crate::engine::Engine;
 use crate::mvcc::apply::KeyspaceMachine;
 use crate::mvcc::state::Keyspace;
@@ -153,10 +154,12 @@ fn what_an_earlier_version_wrote_is_read_before_its_length_is_known() {
     let (slot, _) = tables.live_slot(GroupId(3)).unwrap().unwrap();
     let mut key = Vec::new();
     keys::current_key(&mut key, slot, b"k07");
-    let mut current = Current::decode(&tables.current.get(&key).unwrap().unwrap()).unwrap();
+    let mut current = Current::decode(&tables.get(Table::Current, &key).unwrap().unwrap()).unwrap();
     current.value_len = None;
     let mut record = Vec::new();
     current.encode(&mut record);
-    tables.current.insert(&key[..], &record[..]).unwrap();
+    let mut batch = Batch::default();
+    batch.insert(Table::Current, &key, &record);
+    tables.db.commit(&batch).unwrap();
     assert_eq!(read(), (new, false));
 }

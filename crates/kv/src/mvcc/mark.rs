@@ -3,9 +3,9 @@
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 
-use fjall::Snapshot;
 use tokio::sync::oneshot;
 
+use crate::db::Snapshot;
 use crate::mvcc::slot::SlotMeta;
 use crate::tables::Tables;
 

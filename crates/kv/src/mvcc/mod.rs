@@ -17,6 +17,7 @@ pub(crate) mod interest;
 pub(crate) mod keys;
 pub(crate) mod list;
 pub(crate) mod mark;
+mod next_change;
 pub(crate) mod once;
 pub(crate) mod overlay;
 pub(crate) mod parts;

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use bytes::Bytes;
-use fjall::Readable as _;
 use pontoon_node::state_machine::{Committed, StateMachine};
 use pontoon_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pontoon_proto::etcdserverpb::request_op::Request;
@@ -21,6 +20,7 @@ use pontoon_raft_core::types::{EntryId, GroupId, LogIndex, Term};
 use proptest::prelude::*;
 
 use crate::command::{Command, decode_reply};
+use crate::db::Table;
 use crate::engine::Engine;
 use crate::error::EtcdError;
 use crate::mvcc::apply::KeyspaceMachine;
@@ -565,7 +565,7 @@ async fn a_compaction_that_rests_within_its_last_transaction_goes_on() {
     let left = |store: &Store| {
         let picture = store.keyspace.picture().unwrap();
         let prefix = crate::mvcc::keys::slot_prefix(picture.slot);
-        picture.snapshot.prefix(&picture.tables.history, prefix).count()
+        picture.snapshot.prefix(Table::History, prefix).count()
     };
     assert_eq!(left(&store), 5, "the deletions are still there, for watches that begin with them");
 

@@ -19,11 +19,10 @@ use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
 
 use bytes::Bytes;
-use fjall::{Iter, OwnedWriteBatch, Readable};
 use pontoon_raft_core::types::LogIndex;
 
-use crate::background::Job;
-use crate::changes::Changes;
+use crate::background::{Job, remove_first};
+use crate::db::{Batch, Iter, Snapshot, Table};
 use crate::error::{EtcdError, StoreError};
 use crate::mvcc::keys;
 use crate::tables::Tables;
@@ -134,7 +133,7 @@ pub(crate) struct Once {
 
 impl Once {
     pub(crate) fn open(tables: &Tables, slot: u64) -> Result<Self, StoreError> {
-        let window = window(&tables.snapshot(), tables, slot)?;
+        let window = window(&tables.snapshot(), slot)?;
         // A restart may have come before the removal was finished.
         let forgotten = (window.oldest() > 0).then_some(0..window.oldest());
         Ok(Self { slot, window, added: BTreeMap::new(), changed: false, added_bytes: 0, forgotten })
@@ -162,7 +161,7 @@ impl Once {
         if let Some(answer) = self.added.get(&id) {
             return Ok(found(answer));
         }
-        let lookup = |generation| tables.once.get(record_key(self.slot, generation, id));
+        let lookup = |generation| tables.get(Table::Once, record_key(self.slot, generation, id));
         if let Some(answer) = lookup(self.window.generation)? {
             return Ok(found(&answer));
         }
@@ -176,14 +175,7 @@ impl Once {
     }
 
     /// The entry at `index` was executed with this answer.
-    pub(crate) fn remember(
-        &mut self,
-        tables: &Tables,
-        batch: &mut Changes,
-        id: WriteId,
-        index: LogIndex,
-        answer: &Bytes,
-    ) {
+    pub(crate) fn remember(&mut self, batch: &mut Batch, id: WriteId, index: LogIndex, answer: &Bytes) {
         let w = &mut self.window;
         if w.writes >= GENERATION_WRITES_MAX || w.bytes >= GENERATION_BYTES_MAX {
             *w = Window { generation: w.generation + 1, began: index, floor: w.began, writes: 0, bytes: 0 };
@@ -194,16 +186,16 @@ impl Once {
         let kept = if answer.len() <= ANSWER_BYTES_MAX { answer.clone() } else { Bytes::new() };
         w.writes += 1;
         w.bytes += (SUFFIX_BYTES + kept.len()) as u64;
-        batch.insert(&tables.once, record_key(self.slot, w.generation, id), &kept[..]);
+        batch.insert(Table::Once, record_key(self.slot, w.generation, id), &kept[..]);
         self.added_bytes += kept.len();
         self.added.insert(id, kept);
         self.changed = true;
     }
 
     /// The batch is about to be committed.
-    pub(crate) fn finish(&mut self, tables: &Tables, batch: &mut Changes) {
+    pub(crate) fn finish(&mut self, batch: &mut Batch) {
         if std::mem::take(&mut self.changed) {
-            batch.insert(&tables.once, &keys::slot_prefix(self.slot)[..], self.window.encode());
+            batch.insert(Table::Once, &keys::slot_prefix(self.slot)[..], self.window.encode());
         }
     }
 
@@ -229,8 +221,8 @@ pub(crate) fn judge_position(id: WriteId, floor: LogIndex) -> Result<(), EtcdErr
     if id.position < floor { Err(EtcdError::WriteIdExpired) } else { Ok(()) }
 }
 
-fn window(reader: &impl Readable, tables: &Tables, slot: u64) -> Result<Window, StoreError> {
-    let record = reader.get(&tables.once, keys::slot_prefix(slot))?;
+fn window(reader: &Snapshot, slot: u64) -> Result<Window, StoreError> {
+    let record = reader.get(Table::Once, keys::slot_prefix(slot))?;
     Ok(record.map(|bytes| Window::decode(&bytes)).transpose()?.unwrap_or_default())
 }
 
@@ -240,16 +232,12 @@ pub(crate) struct Remembered {
     records: Iter,
 }
 
-pub(crate) fn remembered(
-    reader: &impl Readable,
-    tables: &Tables,
-    slot: u64,
-) -> Result<Remembered, StoreError> {
-    let window = window(reader, tables, slot)?;
+pub(crate) fn remembered(reader: &Snapshot, slot: u64) -> Result<Remembered, StoreError> {
+    let window = window(reader, slot)?;
     let from = Bound::Included(generation_key(slot, window.oldest()));
     // No generation has this number.
     let end = Bound::Excluded(generation_key(slot, u64::MAX));
-    let records = reader.range(&tables.once, (from, end));
+    let records = reader.range(Table::Once, (from, end));
     Ok(Remembered { window: (window != Window::default()).then_some(window), records })
 }
 
@@ -261,21 +249,15 @@ impl Iterator for Remembered {
         if let Some(window) = self.window.take() {
             return Some(Ok((Bytes::new(), Bytes::copy_from_slice(&window.encode()))));
         }
-        let record = self.records.next()?.into_inner();
-        Some(record.map_err(StoreError::from).map(|(key, value)| {
+        let record = self.records.next()?;
+        Some(record.map(|(key, value)| {
             (Bytes::copy_from_slice(keys::after_slot(&key)), Bytes::copy_from_slice(&value))
         }))
     }
 }
 
 /// Writes a record of an image into a slot.
-pub(crate) fn restore(
-    tables: &Tables,
-    batch: &mut OwnedWriteBatch,
-    slot: u64,
-    suffix: &[u8],
-    value: &[u8],
-) -> Result<(), StoreError> {
+pub(crate) fn restore(batch: &mut Batch, slot: u64, suffix: &[u8], value: &[u8]) -> Result<(), StoreError> {
     match suffix.len() {
         0 => drop(Window::decode(value)?),
         len if len == SUFFIX_BYTES && value.len() <= ANSWER_BYTES_MAX => {}
@@ -283,14 +265,13 @@ pub(crate) fn restore(
     }
     let mut key = keys::slot_prefix(slot).to_vec();
     key.extend_from_slice(suffix);
-    batch.insert(&tables.once, key, value);
+    batch.insert(Table::Once, key, value);
     Ok(())
 }
 
-/// Records to remove, and how far that has come.
+/// Removes the records of expired generations.
 #[derive(Debug)]
 pub(crate) struct Forgotten {
-    /// All before this key are removed: a search from the beginning would meet the marks of those again and again.
     from: Vec<u8>,
     /// The first key to keep.
     end: Vec<u8>,
@@ -304,18 +285,6 @@ impl Forgotten {
 
 impl Job for Forgotten {
     fn step(&mut self, tables: &Tables, records_max: usize) -> Result<bool, StoreError> {
-        let mut batch = tables.db.batch();
-        let mut more = false;
-        for guard in tables.once.range(self.from.clone()..self.end.clone()) {
-            let key = guard.key()?;
-            if batch.len() >= records_max {
-                self.from = key.to_vec();
-                more = true;
-                break;
-            }
-            batch.remove(&tables.once, key);
-        }
-        tables.commit(batch)?;
-        Ok(more)
+        remove_first(tables, Table::Once, &self.from, &self.end, records_max)
     }
 }

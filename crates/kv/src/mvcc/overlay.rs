@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
-use fjall::Slice;
 
 use crate::error::StoreError;
 use crate::mvcc::keys;
@@ -18,17 +17,17 @@ pub(crate) struct Overlay {
     /// the batch writes the key.
     pub(crate) keys: BTreeMap<Bytes, Option<Current>>,
     /// The versions that were made, in order.
-    records: Vec<(Revision, Slice)>,
+    records: Vec<(Revision, Bytes)>,
     /// Lease and key: whether the key is attached now.
     pub(crate) attachments: BTreeMap<(i64, Bytes), bool>,
 }
 
 impl Overlay {
-    pub(crate) fn add_record(&mut self, revision: Revision, record: Slice) {
+    pub(crate) fn add_record(&mut self, revision: Revision, record: Bytes) {
         self.records.push((revision, record));
     }
 
-    pub(crate) fn record(&self, revision: Revision) -> Option<&Slice> {
+    pub(crate) fn record(&self, revision: Revision) -> Option<&Bytes> {
         let at = self.records.binary_search_by_key(&revision, |(r, _)| *r).ok()?;
         Some(&self.records[at].1)
     }
@@ -89,7 +88,7 @@ impl View for Working<'_> {
         Ok(())
     }
 
-    fn record(&self, revision: Revision) -> Result<Slice, StoreError> {
+    fn record(&self, revision: Revision) -> Result<Bytes, StoreError> {
         match self.overlay.record(revision) {
             Some(record) => Ok(record.clone()),
             None => Now(self.committed).record(revision),

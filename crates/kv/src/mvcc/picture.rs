@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use fjall::{Readable as _, Snapshot};
 use pontoon_raft_core::types::GroupId;
 
+use crate::db::{Snapshot, Table};
 use crate::error::StoreError;
 use crate::mvcc::compaction;
 use crate::mvcc::slot::{self, SlotMeta};
@@ -27,13 +27,13 @@ impl<'a> Picture<'a> {
         group: GroupId,
     ) -> Result<Self, StoreError> {
         let missing = || StoreError::damaged(format!("meta: group {group} has no live slot"));
-        let record = snapshot.get(&tables.meta, slot::group_key(group))?.ok_or_else(missing)?;
+        let record = snapshot.get(Table::Meta, slot::group_key(group))?.ok_or_else(missing)?;
         let slot = slot::decode_group(&record)?;
-        let meta = compaction::meta_in(&snapshot, tables, slot)?.ok_or_else(missing)?;
+        let meta = compaction::meta_in(&snapshot, slot)?.ok_or_else(missing)?;
         Ok(Self { tables, snapshot, slot, meta })
     }
 
     pub(crate) fn committed(&self) -> Committed<'_> {
-        Committed { tables: self.tables, snapshot: &self.snapshot, slot: self.slot }
+        Committed { snapshot: &self.snapshot, slot: self.slot }
     }
 }

@@ -72,6 +72,9 @@ pub(crate) fn part(
 
 /// The keys of a range.
 pub(crate) fn count(view: &impl View, range: KeyRange<'_>) -> Result<i64, StoreError> {
+    if let Some(count) = view.quick_count(range)? {
+        return Ok(count);
+    }
     let mut count = 0;
     view.walk(range, &mut |_, _| {
         count += 1;
@@ -173,12 +176,13 @@ pub(crate) fn evaluate(view: &impl View, r: &RangeRequest, meter: &mut Meter) ->
     // More than this are only found before a sort; twice as many, so that pruning costs little for each key.
     let prune_at =
         if limit == 0 { usize::MAX } else { limit.saturating_add(1).saturating_mul(2).max(PRUNE_MIN) };
+    let known = if fetch_max < usize::MAX { view.quick_count(range)? } else { None };
     let mut candidates: Vec<Candidate> = Vec::new();
     let mut full = Ok(());
     view.walk(range, &mut |key, found| {
         count += 1;
         if candidates.len() >= fetch_max {
-            return Ok(true);
+            return Ok(known.is_none());
         }
         let candidate = match found.current {
             Some(current) if !by_value => {
@@ -229,5 +233,5 @@ pub(crate) fn evaluate(view: &impl View, r: &RangeRequest, meter: &mut Meter) ->
         }
         kvs.push(kv);
     }
-    Ok(Ranged { kvs, more, count })
+    Ok(Ranged { kvs, more, count: known.unwrap_or(count) })
 }

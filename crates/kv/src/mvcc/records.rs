@@ -1,6 +1,6 @@
 //! How keys and values look in the engine; `mvcc/keys.rs` makes the keys.
 //!
-//! | fjall keyspace | key | value |
+//! | table | key | value |
 //! |---|---|---|
 //! | `current` | slot, key | [`Current`]: what is there now; deleted keys are absent |
 //! | `history` | slot, main, sub | [`Version`]: one change of one key, deletions included |
@@ -15,6 +15,7 @@
 use bytes::Bytes;
 
 use crate::error::StoreError;
+use crate::varint::{put_varint, take_varint};
 
 /// The position of one change: the keyspace's revision, and the place within the transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,7 +24,7 @@ pub(crate) struct Revision {
     pub(crate) sub: u32,
 }
 
-/// The largest key. The engine takes 64 KiB, the index needs twice the key in the worst case.
+/// The longest key. Its escaped form in `index` is at most twice as long, which still fits the 64 KiB of older stores.
 pub(crate) const KEY_BYTES_MAX: usize = 32 * 1024 - 64;
 
 /// What `history` keys cost beside the value, for the accounting of sizes. The same on all stores, whatever the slot.
@@ -33,29 +34,6 @@ pub(crate) const HISTORY_KEY_BYTES: usize = 16;
 /// past takes at most, and which share of overwrites pays for the record. Deletions always have one.
 pub(crate) fn is_milestone(version: i64) -> bool {
     version % 16 == 0
-}
-
-pub(crate) fn put_varint(out: &mut Vec<u8>, mut n: u64) {
-    while n >= 0x80 {
-        out.push((n as u8) | 0x80);
-        n >>= 7;
-    }
-    out.push(n as u8);
-}
-
-/// Reads a varint and moves `input` behind it.
-pub(crate) fn take_varint(input: &mut &[u8]) -> Option<u64> {
-    let mut n = 0u64;
-    for shift in (0..64).step_by(7) {
-        let (&byte, rest) = input.split_first()?;
-        *input = rest;
-        n |= u64::from(byte & 0x7f) << shift;
-        if byte < 0x80 {
-            // The tenth byte has room for one bit only.
-            return (shift < 63 || byte <= 1).then_some(n);
-        }
-    }
-    None
 }
 
 fn take_i64(input: &mut &[u8]) -> Option<i64> {

@@ -225,7 +225,7 @@ impl Keyspace {
     pub(crate) fn keys_of_lease(&self, id: i64, meter: &mut Meter) -> Result<Vec<Bytes>, Fault> {
         let picture = self.picture()?;
         let mut keys = Vec::new();
-        for key in writer::attached(&picture.snapshot, picture.tables, picture.slot, id) {
+        for key in writer::attached(&picture.snapshot, picture.slot, id) {
             let key = key?;
             meter.add(key.len() + KEY_OVERHEAD_BYTES)?;
             keys.push(key);
@@ -250,9 +250,7 @@ impl Keyspace {
         let tables = &self.tables;
         let snapshot = tables.snapshot();
         let slot = self.physical.slot.load(Ordering::Acquire);
-        if let Some(meta) =
-            compaction::meta_in(&snapshot, tables, slot)?.filter(|m| m.state == SlotState::Live)
-        {
+        if let Some(meta) = compaction::meta_in(&snapshot, slot)?.filter(|m| m.state == SlotState::Live) {
             return Ok(Picture { tables, snapshot, slot, meta });
         }
         // An image from another store became live between the two steps. The same snapshot knows which slot is live.
@@ -307,7 +305,7 @@ impl Keyspace {
 
     /// Reads its records.
     pub(crate) fn read_list(&self, list: &List, sink: &mut dyn Sink) -> Result<(), Fault> {
-        self.noted(list.read(&self.tables, sink))
+        self.noted(list.read(sink))
     }
 
     /// Executes a transaction that only reads.
@@ -326,6 +324,10 @@ impl Keyspace {
     /// Waits until what a compaction to `revision` gave up is gone from this store.
     pub async fn compacted(&self, revision: i64) {
         self.physical.wait(revision).await;
+    }
+
+    pub(crate) fn tables(&self) -> &Tables {
+        &self.tables
     }
 
     /// Bytes that the versions of this keyspace take, old ones included, before compression.

@@ -2,12 +2,12 @@
 
 use std::ops::Bound;
 
-use fjall::{Iter, Readable, Slice, Snapshot};
+use bytes::Bytes;
 
+use crate::db::{Iter, Snapshot, Table};
 use crate::error::StoreError;
 use crate::mvcc::keys;
 use crate::mvcc::records::{Current, KEY_BYTES_MAX, KeyRange, Revision, Version};
-use crate::tables::Tables;
 
 /// A version that a view shows of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,14 +33,18 @@ pub(crate) trait View {
     /// Visits the keys of a range in order.
     fn walk(&self, range: KeyRange<'_>, visit: &mut Visit<'_>) -> Result<(), StoreError>;
 
+    /// The number of keys in a range, if the view knows it without a walk.
+    fn quick_count(&self, _range: KeyRange<'_>) -> Result<Option<i64>, StoreError> {
+        Ok(None)
+    }
+
     /// The record of a version that this view showed.
-    fn record(&self, revision: Revision) -> Result<Slice, StoreError>;
+    fn record(&self, revision: Revision) -> Result<Bytes, StoreError>;
 }
 
 /// What is committed in one slot.
 #[derive(Clone, Copy)]
 pub(crate) struct Committed<'a> {
-    pub(crate) tables: &'a Tables,
     pub(crate) snapshot: &'a Snapshot,
     pub(crate) slot: u64,
 }
@@ -57,7 +61,7 @@ fn next_slot(slot: u64) -> Bound<Vec<u8>> {
     Bound::Excluded(keys::slot_prefix(slot + 1).to_vec())
 }
 
-fn current_bounds(slot: u64, range: KeyRange<'_>) -> Bounds {
+pub(super) fn current_bounds(slot: u64, range: KeyRange<'_>) -> Bounds {
     let bound = |key: &[u8]| {
         let mut out = Vec::with_capacity(9 + key.len());
         keys::current_key(&mut out, slot, key);
@@ -78,7 +82,7 @@ fn current_bounds(slot: u64, range: KeyRange<'_>) -> Bounds {
     (start, end)
 }
 
-fn index_bounds(slot: u64, range: KeyRange<'_>) -> Bounds {
+pub(super) fn index_bounds(slot: u64, range: KeyRange<'_>) -> Bounds {
     let before = |key: &[u8]| {
         let mut out = Vec::with_capacity(16 + key.len());
         keys::index_bound(&mut out, slot, key);
@@ -113,20 +117,20 @@ impl Committed<'_> {
         }
         let mut stored = Vec::with_capacity(9 + key.len());
         keys::current_key(&mut stored, self.slot, key);
-        let record = self.snapshot.get(&self.tables.current, &stored)?;
+        let record = self.snapshot.get(Table::Current, &stored)?;
         record.map(|r| Current::decode(&r)).transpose()
     }
 
     /// The record of a version that is there.
-    pub(crate) fn record(&self, revision: Revision) -> Result<Slice, StoreError> {
+    pub(crate) fn record(&self, revision: Revision) -> Result<Bytes, StoreError> {
         let key = keys::history_key(self.slot, revision);
-        self.snapshot.get(&self.tables.history, key)?.ok_or_else(|| {
+        self.snapshot.get(Table::History, key)?.ok_or_else(|| {
             StoreError::damaged(format!("history: revision {}.{} is missing", revision.main, revision.sub))
         })
     }
 
     pub(crate) fn walk_current(&self, range: KeyRange<'_>) -> CurrentKeys {
-        CurrentKeys(self.snapshot.range(&self.tables.current, current_bounds(self.slot, range)))
+        CurrentKeys(self.snapshot.range(Table::Current, current_bounds(self.slot, range)))
     }
 }
 
@@ -134,14 +138,10 @@ impl Committed<'_> {
 pub(crate) struct CurrentKeys(Iter);
 
 impl Iterator for CurrentKeys {
-    type Item = Result<(Slice, Current), StoreError>;
+    type Item = Result<(Bytes, Current), StoreError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let guard = self.0.next()?;
-        Some(guard.into_inner().map_err(StoreError::from).and_then(|(key, record)| {
-            let current = Current::decode(&record)?;
-            Ok((key, current))
-        }))
+        Some(self.0.next()?.and_then(|(key, record)| Ok((key, Current::decode(&record)?))))
     }
 }
 
@@ -157,16 +157,21 @@ impl View for Now<'_> {
         if range.is_empty() {
             return Ok(());
         }
-        for item in self.0.walk_current(range) {
-            let (key, current) = item?;
-            if !visit(keys::after_slot(&key), current.into())? {
+        let mut records = self.0.walk_current(range).0;
+        while let Some((key, record)) = records.next_ref()? {
+            if !visit(keys::after_slot(key), Current::decode(record)?.into())? {
                 break;
             }
         }
         Ok(())
     }
 
-    fn record(&self, revision: Revision) -> Result<Slice, StoreError> {
+    fn quick_count(&self, range: KeyRange<'_>) -> Result<Option<i64>, StoreError> {
+        let totals = self.0.snapshot.totals(Table::Current, current_bounds(self.0.slot, range))?;
+        Ok(Some(totals.records.cast_signed()))
+    }
+
+    fn record(&self, revision: Revision) -> Result<Bytes, StoreError> {
         self.0.record(revision)
     }
 }
@@ -187,8 +192,8 @@ impl Past<'_> {
         start.extend_from_slice(&[255; 4]);
         end.extend_from_slice(&[255; 12]);
         let bounds = (Bound::Excluded(start), Bound::Included(end));
-        let first = self.committed.snapshot.range(&self.committed.tables.index, bounds).next();
-        first.map(|guard| keys::revision_of(&guard.key()?)).transpose()
+        let first = self.committed.snapshot.range(Table::Index, bounds).next();
+        first.map(|item| keys::revision_of(&item?.0)).transpose()
     }
 
     /// The version that this revision shows, from a later version of the same key. Each step reads a version after this
@@ -230,7 +235,7 @@ struct IndexKeys {
     entries: Iter,
     revision: i64,
     /// The entry that ended the group before.
-    ahead: Option<Slice>,
+    ahead: Option<Bytes>,
 }
 
 struct IndexKey {
@@ -239,11 +244,11 @@ struct IndexKey {
 }
 
 impl IndexKeys {
-    fn entry(&mut self) -> Result<Option<Slice>, StoreError> {
+    fn entry(&mut self) -> Result<Option<Bytes>, StoreError> {
         if let Some(entry) = self.ahead.take() {
             return Ok(Some(entry));
         }
-        Ok(self.entries.next().map(|guard| guard.key()).transpose()?)
+        Ok(self.entries.next().transpose()?.map(|(key, _)| key))
     }
 
     fn next(&mut self) -> Result<Option<IndexKey>, StoreError> {
@@ -286,7 +291,7 @@ impl View for Past<'_> {
             return Ok(());
         }
         let bounds = index_bounds(self.committed.slot, range);
-        let entries = self.committed.snapshot.range(&self.committed.tables.index, bounds);
+        let entries = self.committed.snapshot.range(Table::Index, bounds);
         let mut index = IndexKeys { entries, revision: self.revision, ahead: None };
         let mut currents = self.committed.walk_current(range);
         let mut old = index.next()?;
@@ -323,7 +328,7 @@ impl View for Past<'_> {
         }
     }
 
-    fn record(&self, revision: Revision) -> Result<Slice, StoreError> {
+    fn record(&self, revision: Revision) -> Result<Bytes, StoreError> {
         self.committed.record(revision)
     }
 }

@@ -4,13 +4,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use fjall::{Readable as _, Slice, Snapshot};
 use pontoon_proto::mvccpb::KeyValue;
 use pontoon_raft_core::types::LogIndex;
 
 use crate::answers::{Meter, Reply};
-use crate::changes::Changes;
-use crate::commits::OwnCommits;
+use crate::changes::Ticket;
+use crate::db::{Batch, Snapshot, Table};
 use crate::error::{Fault, StoreError};
 use crate::mvcc::control::{Control, Restore, Write};
 use crate::mvcc::keys;
@@ -37,7 +36,7 @@ pub(crate) struct Writer {
     /// Leases as of the command at hand.
     lease_count: u64,
     /// The common batch that has the last changes.
-    handed_in: u64,
+    handed_in: Option<Ticket>,
     /// Changes that the command at hand has made.
     changes: u32,
     /// Somebody waits for the command's reply: what only the reply needs is read.
@@ -48,14 +47,15 @@ pub(crate) struct Writer {
     pub(crate) commit_soon: bool,
     /// When leases end that a restore has taken over. No part of the state: whoever lacks it gives them their full time.
     pub(crate) lease_deadlines: Vec<(i64, Instant)>,
-    pub(crate) commits: OwnCommits,
+    /// The commit of the database that holds all changes of this writer.
+    pub(crate) last_commit: u64,
 }
 
 /// The batch at hand.
 #[derive(Default)]
 struct Pending {
     overlay: Overlay,
-    batch: Changes,
+    batch: Batch,
     /// What is committed; taken when the first command of a batch needs ranges.
     snapshot: Option<Snapshot>,
     /// Where keys and records are put together.
@@ -107,35 +107,34 @@ pub(crate) fn attached_record(id: i64, key: &[u8]) -> Vec<u8> {
 /// The keys attached to a lease in a slot, in order.
 pub(crate) fn attached(
     snapshot: &Snapshot,
-    tables: &Tables,
     slot: u64,
     id: i64,
 ) -> impl Iterator<Item = Result<Bytes, StoreError>> {
     let prefix = keys::lease_key(slot, ATTACHED, id);
-    let found = snapshot.prefix(&tables.lease, prefix);
-    found.map(move |guard| Ok(Bytes::copy_from_slice(&guard.key()?[prefix.len()..])))
+    let found = snapshot.prefix(Table::Lease, prefix);
+    found.map(move |item| Ok(Bytes::copy_from_slice(&item?.0[prefix.len()..])))
 }
 
 impl Writer {
     pub(crate) fn open(tables: Arc<Tables>, slot: u64, meta: SlotMeta) -> Result<Self, StoreError> {
-        let control = Control::open(&tables.snapshot(), &tables, slot)?;
+        let control = Control::open(&tables.snapshot(), slot)?;
         let reply = Reply::new(tables.answers.clone());
         let mut writer = Self {
             once: Once::open(&tables, slot)?,
             control,
             control_changed: true,
             lease_count: 0,
+            last_commit: tables.db.last_commit(),
             tables,
             slot,
             meta,
             pending: None,
-            handed_in: 0,
+            handed_in: None,
             changes: 0,
             wants_reply: false,
             reply,
             commit_soon: false,
             lease_deadlines: Vec::new(),
-            commits: OwnCommits::default(),
         };
         writer.lease_count = writer.leases()?.len() as u64;
         Ok(writer)
@@ -182,7 +181,7 @@ impl Writer {
     pub(crate) fn working(&mut self) -> Working<'_> {
         let Pending { snapshot, overlay, .. } = &mut **self.pending.get_or_insert_default();
         let snapshot = snapshot.get_or_insert_with(|| self.tables.snapshot());
-        let committed = Committed { tables: &self.tables, snapshot, slot: self.slot };
+        let committed = Committed { snapshot, slot: self.slot };
         Working { committed, overlay }
     }
 
@@ -191,20 +190,17 @@ impl Writer {
         if let Some(current) = self.pending.as_ref().and_then(|pending| pending.overlay.keys.get(key)) {
             return Ok(*current);
         }
-        if let Some(current) = self.tables.heads.find(self.slot, key) {
-            return Ok(Some(current));
-        }
         let mut stored = Vec::with_capacity(9 + key.len());
         keys::current_key(&mut stored, self.slot, key);
-        let record = self.tables.current.get(stored)?;
+        let record = self.tables.get(Table::Current, stored)?;
         record.map(|r| Current::decode(&r)).transpose()
     }
 
-    fn record_of(&self, revision: Revision) -> Result<Slice, StoreError> {
+    fn record_of(&self, revision: Revision) -> Result<Bytes, StoreError> {
         if let Some(record) = self.pending.as_ref().and_then(|pending| pending.overlay.record(revision)) {
             return Ok(record.clone());
         }
-        self.tables.history.get(keys::history_key(self.slot, revision))?.ok_or_else(|| {
+        self.tables.get(Table::History, keys::history_key(self.slot, revision))?.ok_or_else(|| {
             StoreError::damaged(format!("history: revision {}.{} is missing", revision.main, revision.sub))
         })
     }
@@ -239,18 +235,18 @@ impl Writer {
         let record = &mut self.pending.get_or_insert_default().record;
         record.clear();
         version.encode(record);
-        let record = Slice::from(&record[..]);
+        let record = Bytes::copy_from_slice(record);
         self.add_record(revision, version, record);
     }
 
-    fn add_record(&mut self, revision: Revision, version: &Version<'_>, record: Slice) {
+    fn add_record(&mut self, revision: Revision, version: &Version<'_>, record: Bytes) {
         self.meta.written_bytes += (record.len() + HISTORY_KEY_BYTES) as u64;
         let Pending { overlay, batch, key, .. } = &mut **self.pending.get_or_insert_default();
-        overlay.add_record(revision, record.clone());
-        batch.insert(&self.tables.history, &keys::history_key(self.slot, revision)[..], record);
+        batch.insert(Table::History, keys::history_key(self.slot, revision), &record);
+        overlay.add_record(revision, record);
         if version.deletion || is_milestone(version.version) {
             keys::index_key(key, self.slot, version.key, revision);
-            batch.insert(&self.tables.index, &key[..], &b""[..]);
+            batch.insert(Table::Index, &key[..], &b""[..]);
         }
     }
 
@@ -289,7 +285,7 @@ impl Writer {
 
     /// Whether a lease exists. Grants and revocations are committed before the next command.
     pub(crate) fn lease_exists(&self, id: i64) -> Result<bool, StoreError> {
-        Ok(self.tables.lease.contains_key(keys::lease_key(self.slot, LEASE, id))?)
+        Ok(self.tables.get(Table::Lease, keys::lease_key(self.slot, LEASE, id))?.is_some())
     }
 
     /// How many leases there are.
@@ -300,17 +296,13 @@ impl Writer {
     pub(crate) fn grant(&mut self, id: i64, ttl_seconds: i64) {
         self.lease_count += 1;
         let key = keys::lease_key(self.slot, LEASE, id);
-        self.pending.get_or_insert_default().batch.insert(
-            &self.tables.lease,
-            &key[..],
-            ttl_seconds.to_be_bytes(),
-        );
+        self.pending.get_or_insert_default().batch.insert(Table::Lease, &key[..], ttl_seconds.to_be_bytes());
     }
 
     pub(crate) fn revoke(&mut self, id: i64) {
         self.lease_count = self.lease_count.saturating_sub(1);
         let key = keys::lease_key(self.slot, LEASE, id);
-        self.pending.get_or_insert_default().batch.remove(&self.tables.lease, &key[..]);
+        self.pending.get_or_insert_default().batch.remove(Table::Lease, &key[..]);
     }
 
     /// All leases with their TTL in seconds, as far as committed.
@@ -321,8 +313,8 @@ impl Writer {
             let id = i64::from_be_bytes(key.get(prefix.len()..)?.try_into().ok()?);
             Some((id, i64::from_be_bytes(value.try_into().ok()?)))
         };
-        let leases = self.tables.lease.prefix(&prefix).map(|guard| {
-            let (key, value) = guard.into_inner()?;
+        let leases = self.tables.snapshot().prefix(Table::Lease, &prefix).map(|item| {
+            let (key, value) = item?;
             decode(&key, &value).ok_or_else(|| StoreError::damaged("lease: a record has a wrong length"))
         });
         leases.collect()
@@ -330,7 +322,7 @@ impl Writer {
 
     /// The keys attached to a lease, as far as committed, in order.
     pub(crate) fn attached(&self, id: i64) -> Result<Vec<Bytes>, StoreError> {
-        attached(&self.tables.snapshot(), &self.tables, self.slot, id).collect()
+        attached(&self.tables.snapshot(), self.slot, id).collect()
     }
 
     /// The keys attached to a lease, with all that the batch has done so far.
@@ -353,8 +345,8 @@ impl Writer {
             key.extend_from_slice(&suffix);
             let batch = &mut self.pending.get_or_insert_default().batch;
             match value {
-                Some(value) => batch.insert(&self.tables.control, key, value),
-                None => batch.remove(&self.tables.control, key),
+                Some(value) => batch.insert(Table::Control, key, value),
+                None => batch.remove(Table::Control, key),
             }
             self.control_changed = true;
         }
@@ -373,7 +365,7 @@ impl Writer {
 
     /// Takes a version over from another keyspace; it is newer than all that are there.
     pub(crate) fn restore_version(&mut self, revision: Revision, version: &Version<'_>, record: &[u8]) {
-        self.add_record(revision, version, Slice::from(record));
+        self.add_record(revision, version, Bytes::copy_from_slice(record));
         let key = Bytes::copy_from_slice(version.key);
         self.pending.get_or_insert_default().overlay.keys.insert(key, version.current(revision));
     }
@@ -402,7 +394,7 @@ impl Writer {
         self.lease_count += u64::from(suffix.first() == Some(&LEASE));
         let mut key = keys::slot_prefix(self.slot).to_vec();
         key.extend_from_slice(suffix);
-        self.pending.get_or_insert_default().batch.insert(&self.tables.lease, key, value);
+        self.pending.get_or_insert_default().batch.insert(Table::Lease, key, value);
     }
 
     /// Takes a record of `control` over.
@@ -419,13 +411,13 @@ impl Writer {
 
     /// A write with a name was executed.
     pub(crate) fn remember(&mut self, id: WriteId, index: LogIndex, answer: &Bytes) {
-        self.once.remember(&self.tables, &mut self.pending.get_or_insert_default().batch, id, index, answer);
+        self.once.remember(&mut self.pending.get_or_insert_default().batch, id, index, answer);
     }
 
     /// Makes all changes so far visible to readers, atomically, with the index of the last entry that was noted.
     pub(crate) fn commit(&mut self) -> Result<(), StoreError> {
         let changes = self.take_changes();
-        self.tables.write(changes)?;
+        self.last_commit = self.tables.db.commit(&changes)?;
         self.written();
         Ok(())
     }
@@ -433,17 +425,19 @@ impl Writer {
     /// The first half of a commit whose batch other keyspaces share. Nothing else may be done before the second.
     pub(crate) fn hand_in(&mut self) {
         let changes = self.take_changes();
-        self.handed_in = self.tables.common.hand_in(changes);
+        self.handed_in = Some(self.tables.common.hand_in(changes));
     }
 
     /// The second half.
     pub(crate) fn settle(&mut self) -> Result<(), StoreError> {
-        self.tables.common.settle(self.handed_in, |changes| self.tables.write(changes))?;
+        if let Some(ticket) = self.handed_in.take() {
+            self.last_commit = self.tables.common.settle(ticket, |changes| self.tables.db.commit(changes))?;
+        }
         self.written();
         Ok(())
     }
 
-    fn take_changes(&mut self) -> Changes {
+    fn take_changes(&mut self) -> Batch {
         let Pending { overlay, batch, key: stored, record, .. } = &mut **self.pending.get_or_insert_default();
         for (key, current) in &overlay.keys {
             keys::current_key(stored, self.slot, key);
@@ -451,9 +445,9 @@ impl Writer {
                 Some(current) => {
                     record.clear();
                     current.encode(record);
-                    batch.insert(&self.tables.current, &stored[..], &record[..]);
+                    batch.insert(Table::Current, &stored[..], &record[..]);
                 }
-                None => batch.remove(&self.tables.current, &stored[..]),
+                None => batch.remove(Table::Current, &stored[..]),
             }
         }
         for ((lease, key), attached) in &overlay.attachments {
@@ -461,21 +455,18 @@ impl Writer {
             stored.extend_from_slice(&keys::lease_key(self.slot, ATTACHED, *lease));
             stored.extend_from_slice(key);
             if *attached {
-                batch.insert(&self.tables.lease, &stored[..], &b""[..]);
+                batch.insert(Table::Lease, &stored[..], &b""[..]);
             } else {
-                batch.remove(&self.tables.lease, &stored[..]);
+                batch.remove(Table::Lease, &stored[..]);
             }
         }
-        self.once.finish(&self.tables, batch);
-        batch.insert(&self.tables.meta, slot::meta_key(self.slot), self.meta.encode());
+        self.once.finish(batch);
+        batch.insert(Table::Meta, slot::meta_key(self.slot), self.meta.encode());
         std::mem::take(batch)
     }
 
     fn written(&mut self) {
         self.once.committed();
-        for (key, current) in self.pending.take().iter().flat_map(|pending| &pending.overlay.keys) {
-            self.tables.heads.note(self.slot, key, *current);
-        }
-        self.tables.committed(&mut self.commits, self.meta.applied);
+        self.pending = None;
     }
 }

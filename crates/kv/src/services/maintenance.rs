@@ -1,5 +1,7 @@
 //! `etcdserverpb.Maintenance`: the state of one store, for one keyspace.
 
+use std::time::Duration;
+
 use pontoon_proto::etcdserverpb::alarm_request::AlarmAction;
 use pontoon_proto::etcdserverpb::downgrade_request::DowngradeAction;
 use pontoon_proto::etcdserverpb::maintenance_server::Maintenance;
@@ -16,10 +18,13 @@ use tonic::{Request, Response, Status};
 use super::{ETCD_VERSION, EtcdServices, blocking, put_position, snapshot};
 use crate::command::Command;
 use crate::consensus::{Consensus, MoveLeaderError};
-use crate::error::EtcdError;
+use crate::error::{EtcdError, Fault};
 
 /// The version of the storage format that tools may expect behind [`ETCD_VERSION`].
 const STORAGE_VERSION: &str = "3.6.0";
+
+/// How long `Defragment` waits for this replica to catch up with the leader.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An alarm in the words in which etcd's status tells it.
 fn alarm_text(alarm: &AlarmMember) -> String {
@@ -58,9 +63,9 @@ impl<C: Consensus> Maintenance for EtcdServices<C> {
         let keyspace = self.session(request.metadata(), request.extensions()).await?;
         keyspace.permit_user()?;
         let replica = self.consensus().status(keyspace.group()).unwrap_or_default();
-        // There are no free pages: what is removed is gone, so there is nothing that defragmentation would give back.
-        // Never nothing, as a file never is: etcdctl 3.6 divides by it.
+        // Never 0, because etcdctl 3.6 divides by it.
         let size = i64::try_from(keyspace.size_bytes()).unwrap_or(i64::MAX).max(1);
+        let reclaimable = keyspace.usage().map_or(0, |usage| usage.reclaimable_bytes.cast_signed());
         let mut errors = Vec::new();
         if replica.leader.is_none() {
             errors.push("etcdserver: no leader".to_owned());
@@ -73,7 +78,7 @@ impl<C: Consensus> Maintenance for EtcdServices<C> {
         let mut response = Response::new(StatusResponse {
             header,
             version: ETCD_VERSION.to_owned(),
-            db_size: size,
+            db_size: size.saturating_add(reclaimable),
             leader: replica.leader.map_or(0, |store| store.0),
             raft_index: replica.commit_index.0,
             raft_term: replica.term.0,
@@ -93,8 +98,11 @@ impl<C: Consensus> Maintenance for EtcdServices<C> {
         &self,
         request: Request<DefragmentRequest>,
     ) -> Result<Response<DefragmentResponse>, Status> {
-        self.session(request.metadata(), request.extensions()).await?.permit_admin()?;
-        // There is nothing to stop the world for: the engine gives space back by itself.
+        let keyspace = self.session(request.metadata(), request.extensions()).await?;
+        keyspace.permit_admin()?;
+        // A compaction that another store has acknowledged may not be applied here yet. As in etcd, no quorum is needed.
+        let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, self.read_barrier(&keyspace)).await;
+        keyspace.reclaim().await.map_err(|error| Fault::from(error).status())?;
         Ok(Response::new(DefragmentResponse { header: None }))
     }
 

@@ -347,8 +347,8 @@ impl<C: Consensus> Stream<C> {
     async fn catch_up(&mut self) -> Result<(), Gone> {
         let lagging = || self.lagging.iter().filter_map(|id| self.watchers.get(id));
         let Some(from) = lagging().map(|w| w.next).min() else { return Ok(()) };
-        let prev_kv = lagging().any(|w| w.follower.interest.prev_kv);
-        let read = move |keyspace: &Arc<Keyspace>| Ok(keyspace.events(from, PAGE_BYTES, prev_kv)?);
+        let interests: Vec<_> = lagging().map(|w| w.follower.interest.clone()).collect();
+        let read = move |keyspace: &Arc<Keyspace>| Ok(keyspace.events_for(&interests, from, PAGE_BYTES)?);
         let page = match blocking(&self.keyspace, read).await {
             Ok(page) => page,
             Err(status) => return self.end(status).await,

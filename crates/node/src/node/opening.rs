@@ -17,6 +17,7 @@ use crate::flow::GroupFlow;
 use crate::group_host::{GroupHost, LogSize};
 use crate::inbound::{shard_of, worker_of};
 use crate::lost_state::{LOST, LostState};
+use crate::meta::META_GROUP;
 use crate::shard::Input;
 use crate::shared::GroupShared;
 use crate::state_machine::{MachineError, StateMachine};
@@ -233,10 +234,13 @@ impl Node {
         let until = state.commit;
         let mut host =
             GroupHost::new(core, Arc::clone(&shared), state.snapshot.index, size, meta.term, restored, flow);
+        // The registry is small, and deleting a keyspace goes through it.
+        host.hand_over.admission.test =
+            if group == META_GROUP { |_| true } else { machine.admitted_on_full_disk() };
         host.lost = lost.then(|| Box::new(LostState::new(until, now)));
         let inbox = inner.shards[shared.shard].clone();
         // Fails only while the node stops.
-        let report = Box::new(move |done| drop(inbox.send(Input::Machine { group, done })));
+        let report = Arc::new(move |done| drop(inbox.send(Input::Machine { group, done })));
         let applier =
             Applier { shared: Arc::clone(&shared), machine, report, meta, weight: Weight::default() };
         Ok((host, applier))

@@ -1,0 +1,227 @@
+//! The embedded database of a store: copy-on-write B+trees, checkpointed to immutable segment files.
+//!
+//! - **Commits** change pages in memory and publish new roots. They write nothing to disk: the Raft log is the
+//!   write-ahead log.
+//! - **Snapshots** are references to roots. Readers never wait for writers, nor writers for readers.
+//! - **Checkpoints** write the dirty pages to new segments in the background, then replace the manifest. After a crash
+//!   the database is at its last checkpoint, all tables at the same commit.
+//! - **Space** is counted exactly: a page that changes or is dropped becomes garbage in its segment. A segment without
+//!   live pages is deleted, and the cleaner empties segments that are mostly garbage.
+//!
+//! # Why not an LSM tree
+//! MVCC history is written once in ascending order, and deleted later. In an LSM tree such files sink without being
+//! merged, their tombstones do not meet them, and scans step over both. `lsm-tree` can drop whole files or rewrite the
+//! whole tree, but thousands of keyspaces share each file, and a compaction keeps the versions that are still current.
+//! A B+tree has no tombstones, drops a range without reading it, and counts a range in logarithmic time. The price is
+//! that a random update of a large table rewrites a leaf of up to 2 KiB.
+//!
+//! | file | job |
+//! |---|---|
+//! | `table.rs`, `batch.rs`, `snapshot.rs` | the interface: tables, atomic changes, reads |
+//! | `entries.rs`, `page.rs`, `edit.rs` | pages in memory, and the B+tree algorithms |
+//! | `segments.rs`, `manifest.rs` | the files, and the page cache |
+//! | `checkpoint.rs`, `cleaner.rs`, `space.rs` | writing pages, reclaiming garbage, watching the free space |
+//! | `worker.rs` | the thread that schedules those three |
+//! | `shared.rs`, `health.rs` | the state that callers share with that thread; failures |
+
+mod batch;
+mod checkpoint;
+mod cleaner;
+mod edit;
+mod entries;
+mod health;
+mod manifest;
+mod page;
+mod segments;
+mod shared;
+mod snapshot;
+mod space;
+mod table;
+#[cfg(test)]
+mod tests;
+mod worker;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::path::Path;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, mpsc};
+use std::thread::{self, JoinHandle};
+
+use pontoon_storage::SpaceReport;
+use pontoon_storage::disk::make_directory;
+
+pub(crate) use self::batch::Batch;
+pub(crate) use self::health::Health;
+use self::manifest::Manifest;
+use self::page::{Child, Page};
+use self::segments::Segments;
+use self::shared::Shared;
+use self::snapshot::State;
+pub(crate) use self::snapshot::{Iter, Snapshot, prefix_range};
+pub use self::space::DiskUsage;
+pub(crate) use self::table::Table;
+use self::worker::Worker;
+use crate::creation::sync;
+use crate::error::StoreError;
+
+/// The limits of one database.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Options {
+    pub(crate) cache_bytes: u64,
+    /// Dirty pages are checkpointed before they reach this size. Commits wait at three times as much.
+    pub(crate) write_buffer_bytes: u64,
+    pub(crate) open_files_max: usize,
+}
+
+/// An open database. Dropping it writes a last checkpoint. The caller makes sure that only one process opens it.
+pub(crate) struct Database {
+    shared: Arc<Shared>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Database {
+    /// Creates an empty database in `dir`, replacing the files of an earlier one.
+    pub(crate) fn create(dir: &Path, options: Options) -> Result<Self, StoreError> {
+        make_directory(&dir.join(segments::DIRECTORY))?;
+        let roots = Table::ALL.map(|_| Child::dirty(Page::default()));
+        let database =
+            Self::start(dir, options, Manifest { next_segment: 1, roots, segments: BTreeMap::new() })?;
+        database.commit(&Batch::default())?;
+        database.persist()?;
+        Ok(database)
+    }
+
+    /// Opens the database in `dir` at its last checkpoint. Reads the manifest and no pages.
+    pub(crate) fn open(dir: &Path, options: Options) -> Result<Self, StoreError> {
+        let manifest = Manifest::read(dir)?;
+        // A process that was killed may have renamed the manifest without syncing. The segments of the one before are
+        // deleted below, so this one has to be durable first.
+        sync(dir)?;
+        Self::start(dir, options, manifest)
+    }
+
+    fn start(dir: &Path, options: Options, manifest: Manifest) -> Result<Self, StoreError> {
+        let segments = Segments::new(dir, options.cache_bytes, options.open_files_max, manifest.next_segment);
+        for (&segment, usage) in &manifest.segments {
+            let path = segments.path(segment);
+            let len = fs::metadata(&path).map_err(|error| StoreError::at(&path, &error))?.len();
+            if len != usage.len {
+                return Err(StoreError::damaged(format!(
+                    "{} has {len} bytes, not {}",
+                    path.display(),
+                    usage.len
+                )));
+            }
+        }
+        for entry in fs::read_dir(segments.dir())? {
+            let orphan = Segments::number(&entry?.file_name()).filter(|n| !manifest.segments.contains_key(n));
+            orphan.map_or(Ok(()), |segment| segments.delete(segment))?;
+        }
+        let pins = Arc::new(manifest.segments.keys().map(|segment| (*segment, Arc::default())).collect());
+        let state = State { commit: 0, roots: manifest.roots, pins, segments: Arc::new(segments) };
+        let shared = Arc::new(Shared::new(dir, state, options.write_buffer_bytes.max(1 << 20)));
+        let worker = Worker::new(Arc::clone(&shared), manifest.segments);
+        let thread = thread::Builder::new().name("kv-checkpoint".into()).spawn(move || worker.run())?;
+        Ok(Self { shared, thread: Some(thread) })
+    }
+
+    pub(crate) fn snapshot(&self) -> Snapshot {
+        Snapshot(self.shared.latest())
+    }
+
+    /// Applies a batch atomically, and returns the number of the commit. After an error nothing has changed.
+    ///
+    /// Applies backpressure: waits while there are too many dirty pages, unless the disk is full. Deletions have to
+    /// get through then, and the store stops accepting other writes.
+    pub(crate) fn commit(&self, batch: &Batch) -> Result<u64, StoreError> {
+        let (commit, needs_worker) = self.shared.apply(batch)?;
+        if needs_worker {
+            self.wake();
+            self.shared.wait_for_write_buffer();
+        }
+        Ok(commit)
+    }
+
+    /// [`commit`](Self::commit) for bulk loads, which fail on a full disk instead of piling up in memory.
+    pub(crate) fn load(&self, batch: &Batch) -> Result<u64, StoreError> {
+        if self.shared.is_out_of_space.load(Ordering::Acquire) {
+            return Err(StoreError::at(&self.shared.dir, &io::ErrorKind::StorageFull.into()));
+        }
+        self.commit(batch)
+    }
+
+    /// The number of the latest commit.
+    pub(crate) fn last_commit(&self) -> u64 {
+        self.shared.latest().commit
+    }
+
+    /// Makes all commits so far durable.
+    pub(crate) fn persist(&self) -> Result<(), StoreError> {
+        self.persist_through(self.last_commit())
+    }
+
+    /// Makes the commits up to `commit` durable.
+    pub(crate) fn persist_through(&self, commit: u64) -> Result<(), StoreError> {
+        let (done, result) = mpsc::channel();
+        self.shared.when_durable(commit, true, Box::new(move |result| drop(done.send(result))));
+        self.wake();
+        result.recv().unwrap_or_else(|_| Err(StoreError::stopped()))
+    }
+
+    /// Calls `done` when the commits up to `commit` are durable, or the checkpoint has failed. Callbacks run in the order
+    /// of their commits, before a later [`persist`](Self::persist) returns, and must not call the database.
+    pub(crate) fn when_durable(
+        &self,
+        commit: u64,
+        done: impl FnOnce(Result<(), StoreError>) + Send + 'static,
+    ) {
+        self.shared.when_durable(commit, false, Box::new(done));
+        self.wake();
+    }
+
+    /// Starts a thorough cleaning, and calls `done` when the garbage of all commits so far has left the disk, except in
+    /// segments where it is less than a sixteenth.
+    pub(crate) fn reclaim(&self, done: impl FnOnce(Result<(), StoreError>) + Send + 'static) {
+        self.shared.requests().reclaims.push(Box::new(done));
+        self.wake();
+    }
+
+    /// Reports the free space of the database's file system to the log store from now on.
+    pub(crate) fn report_space_to(&self, report: SpaceReport) {
+        self.shared.requests().space_report = Some(report);
+        self.wake();
+    }
+
+    pub(crate) fn health(&self) -> &Health {
+        &self.shared.health
+    }
+
+    pub(crate) fn disk_usage(&self) -> DiskUsage {
+        self.shared.disk_usage()
+    }
+
+    pub(crate) fn dirty_bytes(&self) -> u64 {
+        self.shared.latest().dirty_bytes()
+    }
+
+    pub(crate) fn cached_bytes(&self) -> u64 {
+        self.shared.latest().segments.cached_bytes()
+    }
+
+    fn wake(&self) {
+        if let Some(thread) = &self.thread {
+            thread.thread().unpark();
+        }
+    }
+}
+
+impl Drop for Database {
+    fn drop(&mut self) {
+        self.shared.requests().stop = true;
+        self.wake();
+        // The worker catches its own panics.
+        let _ = self.thread.take().map(JoinHandle::join);
+    }
+}

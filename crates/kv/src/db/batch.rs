@@ -1,0 +1,98 @@
+//! Changes that are committed atomically.
+
+use super::table::Table;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Operation<'a> {
+    Insert {
+        key: &'a [u8],
+        value: &'a [u8],
+    },
+    /// Removes the keys from `first` to `last`, both included.
+    Remove {
+        first: &'a [u8],
+        last: &'a [u8],
+    },
+    /// Marks the page at `height` on the path to `key` dirty, so that the next checkpoint moves it to a new segment.
+    Relocate {
+        key: &'a [u8],
+        height: u8,
+    },
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Kind {
+    Insert,
+    Remove,
+    RemoveRange,
+    Relocate(u8),
+}
+
+/// A list of changes, applied in order.
+#[derive(Debug, Default)]
+pub(crate) struct Batch {
+    /// Each with the lengths of its two arguments, which follow each other in `arguments`.
+    changes: Vec<(Table, Kind, usize, usize)>,
+    arguments: Vec<u8>,
+}
+
+impl Batch {
+    pub(crate) fn insert(&mut self, table: Table, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
+        self.push(table, Kind::Insert, key.as_ref(), value.as_ref());
+    }
+
+    pub(crate) fn remove(&mut self, table: Table, key: impl AsRef<[u8]>) {
+        self.push(table, Kind::Remove, key.as_ref(), &[]);
+    }
+
+    /// Removes the keys from `first` to `last`, both included. Leaves in between are dropped without being read.
+    pub(crate) fn remove_range(&mut self, table: Table, first: &[u8], last: &[u8]) {
+        if first <= last {
+            self.push(table, Kind::RemoveRange, first, last);
+        }
+    }
+
+    pub(super) fn relocate(&mut self, table: Table, key: &[u8], height: u8) {
+        self.push(table, Kind::Relocate(height), key, &[]);
+    }
+
+    fn push(&mut self, table: Table, kind: Kind, first: &[u8], second: &[u8]) {
+        self.changes.push((table, kind, first.len(), second.len()));
+        self.arguments.extend_from_slice(first);
+        self.arguments.extend_from_slice(second);
+    }
+
+    pub(crate) fn append(&mut self, other: Self) {
+        if self.is_empty() {
+            *self = other;
+        } else {
+            self.changes.extend(other.changes);
+            self.arguments.extend(other.arguments);
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.changes.is_empty()
+    }
+
+    /// The length of all keys and values.
+    pub(crate) fn bytes(&self) -> usize {
+        self.arguments.len()
+    }
+
+    pub(super) fn operations(&self) -> impl Iterator<Item = (Table, Operation<'_>)> {
+        let mut rest = &self.arguments[..];
+        self.changes.iter().map(move |&(table, kind, first, second)| {
+            let (arguments, tail) = rest.split_at(first + second);
+            let (key, second) = arguments.split_at(first);
+            rest = tail;
+            let operation = match kind {
+                Kind::Insert => Operation::Insert { key, value: second },
+                Kind::Remove => Operation::Remove { first: key, last: key },
+                Kind::RemoveRange => Operation::Remove { first: key, last: second },
+                Kind::Relocate(height) => Operation::Relocate { key, height },
+            };
+            (table, operation)
+        })
+    }
+}

@@ -1,0 +1,173 @@
+//! Segment cleaning, as in a log-structured file system: the live pages of segments with much garbage are marked dirty,
+//! the next checkpoint writes them elsewhere, and the emptied segments are deleted.
+//!
+//! History expires roughly in the order in which it was written, so most segments empty without any cleaning.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::batch::Batch;
+use super::manifest::Usage;
+use super::page::{Child, Link};
+use super::segments::Caching;
+use super::snapshot::State;
+use super::table::Table;
+use crate::error::StoreError;
+
+/// Garbage that is always tolerated, in addition to half of the live bytes.
+const SLACK_BYTES: u64 = 16 << 20;
+
+/// Routine cleaning picks segments that are at least a quarter garbage, and so copies at most three bytes for each that
+/// it frees.
+const ROUTINE_GARBAGE_DIVISOR: u64 = 4;
+
+/// Thorough cleaning picks all segments that are at least a sixteenth garbage.
+const THOROUGH_GARBAGE_DIVISOR: u64 = 16;
+
+/// Segments below this size are merged when there are more than [`SMALL_SEGMENTS_MAX`], to bound the number of files.
+const SMALL_SEGMENT_BYTES: u64 = 1 << 20;
+const SMALL_SEGMENTS_MAX: usize = 32;
+
+/// Bytes of pages that one step reads.
+pub(super) const STEP_BYTES: u64 = 512 << 10;
+
+/// The sums of live bytes and of garbage.
+pub(super) fn sums(segments: &BTreeMap<u64, Usage>) -> (u64, u64) {
+    segments.values().fold((0, 0), |(live, garbage), usage| (live + usage.live, garbage + usage.garbage()))
+}
+
+/// Whether garbage grows faster than paced cleaning removes it.
+pub(super) fn is_behind(segments: &BTreeMap<u64, Usage>) -> bool {
+    let (live, garbage) = sums(segments);
+    garbage > live / 4 * 3 + 4 * SLACK_BYTES
+}
+
+/// Picks the segments for the next routine pass; none if the garbage is within bounds.
+pub(super) fn routine_victims(
+    segments: &BTreeMap<u64, Usage>,
+    is_eligible: impl Fn(u64) -> bool,
+    copy_bytes_max: u64,
+) -> BTreeSet<u64> {
+    let (live, garbage) = sums(segments);
+    if garbage > live / 2 + SLACK_BYTES {
+        let has_garbage = |usage: Usage| usage.garbage() >= usage.len / ROUTINE_GARBAGE_DIVISOR;
+        return emptiest(
+            segments,
+            |id, usage| is_eligible(id) && has_garbage(usage),
+            copy_bytes_max,
+            garbage - live / 3,
+        );
+    }
+    let is_small = |usage: Usage| usage.len < SMALL_SEGMENT_BYTES;
+    if segments.values().filter(|usage| is_small(**usage)).count() > SMALL_SEGMENTS_MAX {
+        return emptiest(segments, |id, usage| is_eligible(id) && is_small(usage), copy_bytes_max, u64::MAX);
+    }
+    BTreeSet::new()
+}
+
+/// Picks the segments for the next pass of a thorough cleaning; none if it is complete.
+pub(super) fn thorough_victims(
+    segments: &BTreeMap<u64, Usage>,
+    is_eligible: impl Fn(u64) -> bool,
+    copy_bytes_max: u64,
+) -> BTreeSet<u64> {
+    let has_garbage = |usage: Usage| usage.garbage() > usage.len / THOROUGH_GARBAGE_DIVISOR;
+    emptiest(segments, |id, usage| is_eligible(id) && has_garbage(usage), copy_bytes_max, u64::MAX)
+}
+
+/// Greedy choice by the share of garbage, until the victims hold `copy_bytes_max` live bytes or `enough` garbage.
+fn emptiest(
+    segments: &BTreeMap<u64, Usage>,
+    is_candidate: impl Fn(u64, Usage) -> bool,
+    copy_bytes_max: u64,
+    enough: u64,
+) -> BTreeSet<u64> {
+    let fits = |(id, usage): &(&u64, &Usage)| usage.live <= copy_bytes_max && is_candidate(**id, **usage);
+    let mut candidates: Vec<_> = segments.iter().filter(fits).collect();
+    candidates.sort_by_key(|(_, usage)| usage.live * 1024 / usage.len.max(1));
+    let (mut victims, mut copied, mut freed) = (BTreeSet::new(), 0, 0);
+    for (id, usage) in candidates {
+        if copied >= copy_bytes_max || freed >= enough {
+            break;
+        }
+        victims.insert(*id);
+        copied += usage.live;
+        freed += usage.garbage();
+    }
+    victims
+}
+
+/// One walk over the branches of all tables that finds the pages in the victim segments. Branches are less than a
+/// hundredth of the data, and subtrees that are older than all victims are skipped.
+pub(super) struct Pass {
+    pub(super) victims: BTreeSet<u64>,
+    /// The position of the walk: an index into [`Table::ALL`], and a key.
+    table: usize,
+    from: Vec<u8>,
+}
+
+impl Pass {
+    pub(super) fn new(victims: BTreeSet<u64>) -> Option<Self> {
+        (!victims.is_empty()).then_some(Self { victims, table: 0, from: Vec::new() })
+    }
+
+    pub(super) fn is_done(&self) -> bool {
+        self.table == Table::ALL.len()
+    }
+
+    /// Walks on, and returns the batch that relocates the pages it found. They are read into the cache here, so that the
+    /// commit does not wait for the disk while it holds the write lock.
+    pub(super) fn step(&mut self, state: &State) -> Result<Batch, StoreError> {
+        let (mut batch, mut read) = (Batch::default(), 0);
+        while let Some(&table) = Table::ALL.get(self.table) {
+            let root = &state.roots[table as usize];
+            let height = state.page(root, Caching::Fill)?.height;
+            let mut walk = Walk { pass: self, state, table, batch: &mut batch, read: &mut read };
+            if let Some(resume) = walk.visit(root, height, &[])? {
+                self.from = resume;
+                break;
+            }
+            (self.table, self.from) = (self.table + 1, Vec::new());
+        }
+        Ok(batch)
+    }
+}
+
+struct Walk<'a> {
+    pass: &'a Pass,
+    state: &'a State,
+    table: Table,
+    batch: &'a mut Batch,
+    read: &'a mut u64,
+}
+
+impl Walk<'_> {
+    /// Visits the subtree with the lower bound `bound`. Returns the key at which to resume if the step ends inside it.
+    fn visit(&mut self, child: &Child, height: u8, bound: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
+        let is_victim = match child.link {
+            Link::Stored(address) if self.pass.victims.first() > Some(&address.segment) => return Ok(None),
+            Link::Stored(address) => self.pass.victims.contains(&address.segment),
+            Link::Dirty(_) => false,
+        };
+        if height == 0 && !is_victim {
+            return Ok(None);
+        }
+        let page = self.state.page(child, Caching::Fill)?;
+        *self.read += page.memory_bytes();
+        if is_victim {
+            self.batch.relocate(self.table, bound, height);
+        }
+        if page.is_leaf() {
+            return Ok(None);
+        }
+        for at in page.entries.floor(&self.pass.from)..page.children.len() {
+            let bound = if at == 0 { bound } else { page.entries.key(at) };
+            if *self.read >= STEP_BYTES && bound > &self.pass.from[..] {
+                return Ok(Some(bound.to_vec()));
+            }
+            if let Some(resume) = self.visit(&page.children[at], height - 1, bound)? {
+                return Ok(Some(resume));
+            }
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,189 @@
+//! The sorted keys and values of one page.
+
+use std::ops::Range;
+
+use bytes::{Bytes, BytesMut};
+
+use crate::varint::{put_varint, take_varint};
+
+/// The position of one record in [`Entries::data`]: its key, directly followed by its value.
+#[derive(Clone, Copy, Debug)]
+struct Span {
+    offset: u32,
+    key_len: u32,
+    value_len: u32,
+}
+
+impl Span {
+    fn key(self) -> Range<usize> {
+        self.offset as usize..(self.offset + self.key_len) as usize
+    }
+
+    fn value(self) -> Range<usize> {
+        self.key().end..self.record().end
+    }
+
+    fn record(self) -> Range<usize> {
+        self.offset as usize..(self.offset + self.key_len + self.value_len) as usize
+    }
+}
+
+/// Records in key order. A clone shares the buffer, and a removal never copies it.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Entries {
+    /// May contain gaps: removed records, and the length prefixes of the encoded form.
+    data: Bytes,
+    /// The size of the allocation behind `data`.
+    capacity: usize,
+    spans: Vec<Span>,
+    /// The total length of all keys and values.
+    bytes: usize,
+}
+
+impl Entries {
+    pub(super) fn len(&self) -> usize {
+        self.spans.len()
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn heap_bytes(&self) -> usize {
+        self.capacity + self.spans.capacity() * size_of::<Span>()
+    }
+
+    pub(super) fn key(&self, at: usize) -> &[u8] {
+        &self.data[self.spans[at].key()]
+    }
+
+    pub(super) fn value(&self, at: usize) -> &[u8] {
+        &self.data[self.spans[at].value()]
+    }
+
+    /// Returns a key without copying it. The result keeps the whole buffer alive.
+    pub(super) fn shared_key(&self, at: usize) -> Bytes {
+        self.data.slice(self.spans[at].key())
+    }
+
+    /// Returns a value without copying it. The result keeps the whole buffer alive.
+    pub(super) fn shared_value(&self, at: usize) -> Bytes {
+        self.data.slice(self.spans[at].value())
+    }
+
+    /// Binary search, with the result of [`slice::binary_search`].
+    pub(super) fn search(&self, key: &[u8]) -> Result<usize, usize> {
+        let data = &self.data[..];
+        self.spans.binary_search_by(|span| data[span.key()].cmp(key))
+    }
+
+    /// Returns the last position whose key is at most `key`, taking the first key as less than all others.
+    pub(super) fn floor(&self, key: &[u8]) -> usize {
+        let data = &self.data[..];
+        self.spans[1..].partition_point(|span| &data[span.key()] <= key)
+    }
+
+    pub(super) fn insert(&mut self, at: usize, key: &[u8], value: &[u8]) {
+        let mut data = self.writable(key.len() + value.len());
+        let span =
+            Span { offset: data.len() as u32, key_len: key.len() as u32, value_len: value.len() as u32 };
+        data.extend_from_slice(key);
+        data.extend_from_slice(value);
+        self.spans.insert(at, span);
+        self.bytes += key.len() + value.len();
+        self.data = data.freeze();
+    }
+
+    /// Overwrites the record at `at`, whose key is `key`.
+    pub(super) fn replace(&mut self, at: usize, key: &[u8], value: &[u8]) {
+        if self.spans[at].value_len as usize == value.len() {
+            let mut data = self.writable(0);
+            data[self.spans[at].value()].copy_from_slice(value);
+            self.data = data.freeze();
+        } else {
+            self.remove(at..at + 1);
+            self.insert(at, key, value);
+        }
+    }
+
+    pub(super) fn remove(&mut self, range: Range<usize>) {
+        self.bytes -= self.spans.drain(range).map(|span| span.record().len()).sum::<usize>();
+    }
+
+    /// Moves the records from `at` on into a new value. Both halves get a buffer of their own.
+    pub(super) fn split_off(&mut self, at: usize) -> Self {
+        let spans = self.spans.split_off(at);
+        let bytes = spans.iter().map(|span| span.record().len()).sum();
+        self.bytes -= bytes;
+        let mut right = Self { data: self.data.clone(), capacity: 0, spans, bytes };
+        for half in [&mut *self, &mut right] {
+            let data = std::mem::take(&mut half.data);
+            half.data = half.packed(&data, 0).freeze();
+        }
+        right
+    }
+
+    /// Returns the position that divides the bytes most evenly. There must be two records or more.
+    pub(super) fn middle(&self) -> usize {
+        let mut sum = 0;
+        let before = self.spans.iter().take_while(|span| {
+            sum += span.record().len();
+            sum <= self.bytes / 2
+        });
+        before.count().clamp(1, self.len() - 1)
+    }
+
+    /// Takes the buffer out of `self`, unshared and with room for `extra` more bytes.
+    fn writable(&mut self, extra: usize) -> BytesMut {
+        let data = std::mem::take(&mut self.data);
+        let (data, spare) = match data.try_into_mut() {
+            Ok(own) if own.capacity() - own.len() >= extra => return own,
+            // A second insert in one batch: more are likely to follow.
+            Ok(own) => (own.freeze(), (self.bytes / 2).min(8 << 10)),
+            Err(shared) => (shared, 0),
+        };
+        self.packed(&data, extra + spare)
+    }
+
+    /// Copies the records out of `data`, dropping the gaps unless they are small.
+    fn packed(&mut self, data: &[u8], extra: usize) -> BytesMut {
+        let keeps_gaps = data.len() <= self.bytes + self.bytes / 8;
+        let mut copy = BytesMut::with_capacity(if keeps_gaps { data.len() } else { self.bytes } + extra);
+        if keeps_gaps {
+            copy.extend_from_slice(data);
+        } else {
+            for span in &mut self.spans {
+                let record = &data[span.record()];
+                span.offset = copy.len() as u32;
+                copy.extend_from_slice(record);
+            }
+        }
+        self.capacity = copy.capacity();
+        copy
+    }
+
+    /// Appends the count, then for each record both lengths, the key and the value.
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.len() as u64);
+        for span in &self.spans {
+            put_varint(out, u64::from(span.key_len));
+            put_varint(out, u64::from(span.value_len));
+            out.extend_from_slice(&self.data[span.record()]);
+        }
+    }
+
+    /// Decodes the records at the start of `rest`, which is the tail of `page`, and advances `rest` past them.
+    pub(super) fn decode(page: &Bytes, rest: &mut &[u8]) -> Option<Self> {
+        let count = usize::try_from(take_varint(rest)?).ok().filter(|count| *count <= rest.len())?;
+        let (mut spans, mut bytes) = (Vec::with_capacity(count), 0);
+        for _ in 0..count {
+            let key_len = u32::try_from(take_varint(rest)?).ok()?;
+            let value_len = u32::try_from(take_varint(rest)?).ok()?;
+            let len = key_len as usize + value_len as usize;
+            spans.push(Span { offset: u32::try_from(page.len() - rest.len()).ok()?, key_len, value_len });
+            *rest = rest.get(len..)?;
+            bytes += len;
+        }
+        Some(Self { data: page.clone(), capacity: page.len(), spans, bytes })
+    }
+}

@@ -1,0 +1,53 @@
+//! Whether the database can go on, and whether its files may be damaged.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use tokio::sync::watch;
+
+use crate::error::StoreError;
+use crate::set_aside;
+
+#[derive(Debug)]
+pub(crate) struct Health {
+    dir: PathBuf,
+    failed: watch::Sender<Option<Arc<str>>>,
+    /// Mirrors `failed` for the commit path.
+    has_failed: AtomicBool,
+    is_suspect: AtomicBool,
+}
+
+impl Health {
+    pub(super) fn new(dir: &Path) -> Self {
+        let (has_failed, is_suspect) = Default::default();
+        Self { dir: dir.to_owned(), failed: watch::Sender::default(), has_failed, is_suspect }
+    }
+
+    /// Rejects all further commits, until the store restarts. The first reason is kept.
+    pub(crate) fn fail(&self, reason: &str) {
+        if !self.has_failed.swap(true, Ordering::AcqRel) {
+            tracing::error!(reason, "the key-value engine has failed: no keyspace of this store can go on");
+            self.failed.send_replace(Some(reason.into()));
+        }
+    }
+
+    pub(super) fn has_failed(&self) -> bool {
+        self.has_failed.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Option<Arc<str>>> {
+        self.failed.subscribe()
+    }
+
+    /// If `error` indicates damaged files, leaves a marker that makes the next start check them.
+    pub(crate) fn suspect(&self, error: &StoreError) {
+        if error.is_damage() && !self.is_suspect.swap(true, Ordering::Relaxed) {
+            set_aside::suspect(&self.dir, error);
+        }
+    }
+
+    pub(crate) fn is_suspect(&self) -> bool {
+        self.is_suspect.load(Ordering::Relaxed)
+    }
+}

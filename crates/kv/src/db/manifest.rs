@@ -1,0 +1,88 @@
+//! `MANIFEST`: the last checkpoint. Replacing this file is the commit point of a checkpoint.
+//!
+//! ```text
+//! "PNMF" version=1 next_segment child{7} count { segment length live }* crc32c
+//! ```
+//! The children are the roots of the tables (see `page.rs`). The checksum has 4 bytes, little-endian; all other numbers
+//! are varints.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::Path;
+
+use super::page::{Child, Link};
+use super::snapshot::Roots;
+use super::table::Table;
+use crate::error::StoreError;
+use crate::varint::{put_varint, take_varint};
+
+pub(super) const FILE: &str = "MANIFEST";
+pub(super) const NEW_FILE: &str = "MANIFEST.new";
+
+const MAGIC: &[u8; 5] = b"PNMF\x01";
+
+/// The bytes of one segment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Usage {
+    pub(super) len: u64,
+    /// The part that the checkpoint refers to.
+    pub(super) live: u64,
+}
+
+impl Usage {
+    pub(super) fn garbage(self) -> u64 {
+        self.len - self.live
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Manifest {
+    pub(super) next_segment: u64,
+    /// All of them stored.
+    pub(super) roots: Roots,
+    pub(super) segments: BTreeMap<u64, Usage>,
+}
+
+impl Manifest {
+    pub(super) fn read(dir: &Path) -> Result<Self, StoreError> {
+        let path = dir.join(FILE);
+        let bytes = fs::read(&path).map_err(|error| StoreError::at(&path, &error))?;
+        Self::decode(&bytes)
+            .ok_or_else(|| StoreError::damaged(format!("{} fails its checksum", path.display())))
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (body, crc) = bytes.split_last_chunk()?;
+        let input =
+            &mut body.strip_prefix(MAGIC).filter(|_| crc32c::crc32c(body) == u32::from_le_bytes(*crc))?;
+        let next_segment = take_varint(input)?;
+        let roots: Vec<_> = Table::ALL.iter().map(|_| Child::decode(input)).collect::<Option<_>>()?;
+        let mut segments = BTreeMap::new();
+        for _ in 0..take_varint(input)? {
+            segments
+                .insert(take_varint(input)?, Usage { len: take_varint(input)?, live: take_varint(input)? });
+        }
+        Some(Self { next_segment, roots: roots.try_into().ok()?, segments })
+    }
+
+    /// Writes and syncs [`NEW_FILE`]. The caller renames it.
+    pub(super) fn write_new(&self, dir: &Path) -> io::Result<()> {
+        let mut out = MAGIC.to_vec();
+        put_varint(&mut out, self.next_segment);
+        for root in &self.roots {
+            let Link::Stored(address) = root.link else { unreachable!("a checkpoint stores every root") };
+            Child::encode(address, root.totals, &mut out);
+        }
+        put_varint(&mut out, self.segments.len() as u64);
+        for (segment, usage) in &self.segments {
+            for n in [*segment, usage.len, usage.live] {
+                put_varint(&mut out, n);
+            }
+        }
+        out.extend_from_slice(&crc32c::crc32c(&out).to_le_bytes());
+        let mut file = File::create(dir.join(NEW_FILE))?;
+        file.write_all(&out)?;
+        file.sync_all()
+    }
+}

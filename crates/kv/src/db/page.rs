@@ -1,0 +1,153 @@
+//! A page (a node of a B+tree), and the references between pages.
+//!
+//! ```text
+//! page    = height:u8 count { key_length value_length key value }* child*      one child per key if height > 0
+//! child   = segment offset length crc32c records bytes stored
+//! ```
+//! All numbers but `height` are varints.
+
+use std::ops::{AddAssign, SubAssign};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::entries::Entries;
+use crate::varint::{put_varint, take_varint};
+
+/// The location of a page on disk. The checksum is part of the reference, so a misplaced or stale page fails it too.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Address {
+    pub(super) segment: u64,
+    pub(super) offset: u32,
+    pub(super) len: u32,
+    pub(super) crc: u32,
+}
+
+/// Totals over a subtree or a range of keys.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Totals {
+    pub(crate) records: u64,
+    /// The length of all keys and values.
+    pub(crate) bytes: u64,
+    /// Bytes in segment files.
+    pub(crate) stored: u64,
+    /// Bytes of memory in dirty pages.
+    pub(crate) dirty: u64,
+}
+
+impl AddAssign for Totals {
+    fn add_assign(&mut self, other: Self) {
+        self.records += other.records;
+        self.bytes += other.bytes;
+        self.stored += other.stored;
+        self.dirty += other.dirty;
+    }
+}
+
+impl SubAssign for Totals {
+    fn sub_assign(&mut self, other: Self) {
+        self.records -= other.records;
+        self.bytes -= other.bytes;
+        self.stored -= other.stored;
+        self.dirty -= other.dirty;
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Link {
+    /// Changed since the last checkpoint. All ancestors of a dirty page are dirty.
+    Dirty(Arc<Page>),
+    Stored(Address),
+}
+
+/// A reference to a subtree.
+#[derive(Clone, Debug)]
+pub(super) struct Child {
+    pub(super) link: Link,
+    pub(super) totals: Totals,
+}
+
+impl Child {
+    pub(super) fn dirty(page: Page) -> Self {
+        Self { totals: page.totals(), link: Link::Dirty(Arc::new(page)) }
+    }
+
+    /// Appends the encoded reference.
+    pub(super) fn encode(address: Address, totals: Totals, out: &mut Vec<u8>) {
+        let Address { segment, offset, len, crc } = address;
+        for n in [segment, offset.into(), len.into(), crc.into(), totals.records, totals.bytes, totals.stored]
+        {
+            put_varint(out, n);
+        }
+    }
+
+    pub(super) fn decode(input: &mut &[u8]) -> Option<Self> {
+        let segment = take_varint(input)?;
+        let mut short = || u32::try_from(take_varint(input)?).ok();
+        let address = Address { segment, offset: short()?, len: short()?, crc: short()? };
+        let mut long = || take_varint(input);
+        let totals = Totals { records: long()?, bytes: long()?, stored: long()?, dirty: 0 };
+        Some(Self { link: Link::Stored(address), totals })
+    }
+}
+
+/// A leaf with records, or a branch with one key and one child per entry. The key of a child is the lower bound of its
+/// subtree; the first one is ignored.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Page {
+    /// 0 for a leaf.
+    pub(super) height: u8,
+    pub(super) entries: Entries,
+    pub(super) children: Vec<Child>,
+    /// The sum of the children's totals.
+    pub(super) below: Totals,
+}
+
+impl Page {
+    pub(super) fn is_leaf(&self) -> bool {
+        self.height == 0
+    }
+
+    pub(super) fn memory_bytes(&self) -> u64 {
+        (size_of::<Self>() + self.entries.heap_bytes() + self.children.capacity() * size_of::<Child>()) as u64
+    }
+
+    /// The totals of this subtree while this page is dirty.
+    pub(super) fn totals(&self) -> Totals {
+        let mut totals = self.below;
+        totals.dirty += self.memory_bytes();
+        if self.is_leaf() {
+            (totals.records, totals.bytes) = (self.entries.len() as u64, self.entries.bytes() as u64);
+        }
+        totals
+    }
+
+    /// Recomputes `below`.
+    pub(super) fn recount(&mut self) {
+        self.below = Totals::default();
+        for child in &self.children {
+            self.below += child.totals;
+        }
+    }
+
+    /// Appends all but the children, whose addresses only the checkpoint knows.
+    pub(super) fn encode_entries(&self, out: &mut Vec<u8>) {
+        out.push(self.height);
+        self.entries.encode(out);
+    }
+
+    /// Decodes the page that begins at `start` and ends with `buffer`.
+    pub(super) fn decode(buffer: &Bytes, start: usize) -> Option<Self> {
+        let (&height, mut rest) = buffer.get(start..)?.split_first()?;
+        let entries = Entries::decode(buffer, &mut rest)?;
+        let mut page = Self { height, entries, ..Self::default() };
+        if !page.is_leaf() {
+            page.children.reserve_exact(page.entries.len());
+            for _ in 0..page.entries.len() {
+                page.children.push(Child::decode(&mut rest)?);
+            }
+            page.recount();
+        }
+        (rest.is_empty() && page.is_leaf() == page.children.is_empty()).then_some(page)
+    }
+}

@@ -1,0 +1,233 @@
+//! Segment files, and the cache of the pages in them.
+//!
+//! A segment is a sequence of stored pages. One checkpoint writes it, and nothing changes it afterwards. A stored page
+//! is one byte, [`PLAIN`] or [`LZ4`], followed by the page or by its length (4 bytes, little-endian) and an LZ4 block.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::num::NonZeroU64;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+use quick_cache::Weighter;
+use quick_cache::sync::Cache;
+use rustix::fs::{Advice, fadvise};
+
+use super::page::{Address, Page};
+use crate::error::StoreError;
+
+/// The subdirectory with the segment files.
+pub(super) const DIRECTORY: &str = "segments";
+
+const PLAIN: u8 = 0;
+const LZ4: u8 = 1;
+
+/// A segment is closed when it reaches this size. It is the unit in which space is returned to the file system.
+const SEGMENT_BYTES: u64 = 8 << 20;
+
+/// Pages go to the disk in writes of this size. One large write at the end would delay the syncs of the Raft log.
+const WRITE_BYTES: usize = 256 << 10;
+
+/// Proof that a segment file still exists: it is deleted only after the last snapshot has dropped its pin.
+#[derive(Debug, Default)]
+pub(super) struct Pin;
+
+/// The pins of one snapshot, by segment.
+pub(super) type Pins = BTreeMap<u64, Arc<Pin>>;
+
+#[derive(Clone)]
+struct ByMemory;
+
+impl Weighter<(u64, u32), Arc<Page>> for ByMemory {
+    fn weight(&self, _: &(u64, u32), page: &Arc<Page>) -> u64 {
+        page.memory_bytes()
+    }
+}
+
+/// Whether a page that is read from disk enters the cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Caching {
+    Fill,
+    /// For scans of values, which would evict everything else.
+    Bypass,
+}
+
+/// Reads pages from the segment files of one database.
+pub(super) struct Segments {
+    dir: PathBuf,
+    /// By segment and offset. Segment numbers are never reused.
+    pages: Cache<(u64, u32), Arc<Page>, ByMemory>,
+    files: Cache<u64, Arc<File>>,
+    next_number: AtomicU64,
+    /// Bytes read from and written to segment files since the database was opened.
+    pub(super) read_bytes: AtomicU64,
+    pub(super) written_bytes: AtomicU64,
+}
+
+impl Segments {
+    pub(super) fn new(database: &Path, cache_bytes: u64, files_max: usize, next_number: u64) -> Self {
+        let pages = usize::try_from(cache_bytes >> 14).unwrap_or(usize::MAX).clamp(64, 1 << 20);
+        Self {
+            dir: database.join(DIRECTORY),
+            pages: Cache::with_weighter(pages, cache_bytes.max(1), ByMemory),
+            files: Cache::new(files_max.max(4)),
+            next_number: AtomicU64::new(next_number),
+            read_bytes: AtomicU64::default(),
+            written_bytes: AtomicU64::default(),
+        }
+    }
+
+    pub(super) fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    pub(super) fn path(&self, segment: u64) -> PathBuf {
+        self.dir.join(format!("{segment:08}.seg"))
+    }
+
+    /// The number of the segment with this file name.
+    pub(super) fn number(name: &std::ffi::OsStr) -> Option<u64> {
+        name.to_str()?.strip_suffix(".seg")?.parse().ok()
+    }
+
+    /// The number that the next new segment gets.
+    pub(super) fn next_number(&self) -> u64 {
+        self.next_number.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn cached_bytes(&self) -> u64 {
+        self.pages.weight()
+    }
+
+    pub(super) fn page(&self, address: Address, caching: Caching) -> Result<Arc<Page>, StoreError> {
+        let key = (address.segment, address.offset);
+        if let Some(page) = self.pages.get(&key) {
+            return Ok(page);
+        }
+        let page = self.read(address)?;
+        if caching == Caching::Fill {
+            self.pages.insert(key, Arc::clone(&page));
+        }
+        Ok(page)
+    }
+
+    /// Returns a page that is about to change, and evicts it from the cache.
+    pub(super) fn take(&self, address: Address) -> Result<Arc<Page>, StoreError> {
+        self.evict(address).map_or_else(|| self.read(address), Ok)
+    }
+
+    pub(super) fn evict(&self, address: Address) -> Option<Arc<Page>> {
+        self.pages.remove(&(address.segment, address.offset)).map(|(_, page)| page)
+    }
+
+    /// Reads and verifies a page, without the cache.
+    pub(super) fn read(&self, address: Address) -> Result<Arc<Page>, StoreError> {
+        let Address { segment, offset, len, crc } = address;
+        let file = self.files.get_or_insert_with(&segment, || File::open(self.path(segment)).map(Arc::new));
+        let mut stored = vec![0; len as usize];
+        file.and_then(|file| file.read_exact_at(&mut stored, offset.into()))
+            .map_err(|error| StoreError::at(&self.path(segment), &error))?;
+        self.read_bytes.fetch_add(len.into(), Ordering::Relaxed);
+        let page = match stored.first() {
+            _ if crc32c::crc32c(&stored) != crc => None,
+            Some(&PLAIN) => Page::decode(&Bytes::from(stored), 1),
+            Some(&LZ4) => lz4_flex::decompress_size_prepended(&stored[1..])
+                .ok()
+                .and_then(|page| Page::decode(&Bytes::from(page), 0)),
+            _ => None,
+        };
+        page.map(Arc::new).ok_or_else(|| {
+            let path = self.path(segment);
+            StoreError::damaged(format!(
+                "the page at offset {offset} of {} fails its checksum",
+                path.display()
+            ))
+        })
+    }
+
+    pub(super) fn delete(&self, segment: u64) -> io::Result<()> {
+        self.files.remove(&segment);
+        match fs::remove_file(self.path(segment)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Writes the new segments of one checkpoint.
+pub(super) struct SegmentWriter<'a> {
+    segments: &'a Segments,
+    open: Option<File>,
+    /// The number and length of each segment so far. The last one is open, if any is.
+    pub(super) created: Vec<(u64, u64)>,
+    /// The end of the open segment that has not been written yet.
+    buffer: Vec<u8>,
+    compressed: Vec<u8>,
+}
+
+impl<'a> SegmentWriter<'a> {
+    pub(super) fn new(segments: &'a Segments) -> Self {
+        Self { segments, open: None, created: Vec::new(), buffer: Vec::new(), compressed: Vec::new() }
+    }
+
+    /// Appends an encoded page. With `compress`, stores it compressed if that saves a quarter.
+    pub(super) fn append(&mut self, page: &[u8], compress: bool) -> io::Result<Address> {
+        if self.open.is_none() {
+            let segment = self.segments.next_number.fetch_add(1, Ordering::Relaxed);
+            self.created.push((segment, 0));
+            self.open = Some(File::create_new(self.segments.path(segment))?);
+        }
+        let start = self.buffer.len();
+        if let Some(len) = compress.then(|| self.compress(page)).flatten() {
+            self.buffer.push(LZ4);
+            self.buffer.extend_from_slice(&(page.len() as u32).to_le_bytes());
+            self.buffer.extend_from_slice(&self.compressed[..len]);
+        } else {
+            self.buffer.push(PLAIN);
+            self.buffer.extend_from_slice(page);
+        }
+        let stored = &self.buffer[start..];
+        let (segment, end) = self.created.last_mut().expect("a segment is open");
+        let (offset, len) = (*end as u32, stored.len() as u32);
+        let address = Address { segment: *segment, offset, len, crc: crc32c::crc32c(stored) };
+        *end += u64::from(len);
+        if *end >= SEGMENT_BYTES {
+            self.close()?;
+        } else if self.buffer.len() >= WRITE_BYTES {
+            self.flush()?;
+        }
+        Ok(address)
+    }
+
+    fn compress(&mut self, page: &[u8]) -> Option<usize> {
+        let room = lz4_flex::block::get_maximum_output_size(page.len());
+        if self.compressed.len() < room {
+            self.compressed.resize(room, 0);
+        }
+        lz4_flex::compress_into(page, &mut self.compressed).ok().filter(|len| *len <= page.len() / 4 * 3)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        if let (Some(file), Some((_, end))) = (&mut self.open, self.created.last()) {
+            file.write_all(&self.buffer)?;
+            let len = self.buffer.len() as u64;
+            // For dirty pages this advice starts the writeback and keeps them cached. It is only a hint.
+            if let Some(len) = NonZeroU64::new(len) {
+                let _ = fadvise(&*file, end - len.get(), Some(len), Advice::DontNeed);
+            }
+            self.segments.written_bytes.fetch_add(len, Ordering::Relaxed);
+            self.buffer.clear();
+        }
+        Ok(())
+    }
+
+    /// Syncs the open segment. The next page starts a new one.
+    pub(super) fn close(&mut self) -> io::Result<()> {
+        self.flush()?;
+        self.open.take().map_or(Ok(()), |file| file.sync_data())
+    }
+}

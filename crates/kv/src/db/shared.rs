@@ -1,0 +1,155 @@
+//! The state that callers of the database share with its worker thread.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock};
+use std::time::Duration;
+
+use pontoon_storage::SpaceReport;
+
+use super::batch::Batch;
+use super::checkpoint::Released;
+use super::edit::Editor;
+use super::health::Health;
+use super::snapshot::State;
+use super::space::DiskUsage;
+use crate::error::StoreError;
+
+/// Commits wait while the dirty pages take this many write buffers: one is being written while the next fills.
+const WRITE_BUFFERS_MAX: u64 = 3;
+
+/// A waiting commit checks at this interval whether the database has failed.
+const FAILURE_POLL: Duration = Duration::from_millis(100);
+
+pub(super) type Callback = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
+
+/// Requests to the worker.
+#[derive(Default)]
+pub(super) struct Requests {
+    /// The latest commit that a checkpoint holds.
+    pub(super) durable: u64,
+    /// Callbacks, each with the commit that it waits for.
+    pub(super) syncs: Vec<(u64, Callback)>,
+    /// A thread is blocked on one of `syncs`.
+    pub(super) is_urgent: bool,
+    pub(super) reclaims: Vec<Callback>,
+    pub(super) space_report: Option<SpaceReport>,
+    pub(super) stop: bool,
+}
+
+pub(super) struct Shared {
+    pub(super) dir: PathBuf,
+    pub(super) write_buffer_bytes: u64,
+    pub(super) health: Health,
+    latest: RwLock<Arc<State>>,
+    /// The write lock. Holds the pages released since the snapshot of the last checkpoint.
+    released: Mutex<Released>,
+    requests: Mutex<Requests>,
+    /// Signalled, with `requests`, after each attempt at a checkpoint.
+    pub(super) checkpointed: Condvar,
+    /// The next checkpoint starts at this many dirty bytes.
+    pub(super) checkpoint_bytes: AtomicU64,
+    /// The worker is parked for a long time, and has to be woken by the next commit.
+    pub(super) is_worker_idle: AtomicBool,
+    /// The last checkpoint failed because the disk is full.
+    pub(super) is_out_of_space: AtomicBool,
+    /// As of the last checkpoint, without the counters.
+    pub(super) usage: Mutex<DiskUsage>,
+}
+
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Shared {
+    pub(super) fn new(dir: &Path, state: State, write_buffer_bytes: u64) -> Self {
+        Self {
+            dir: dir.to_owned(),
+            write_buffer_bytes,
+            health: Health::new(dir),
+            latest: RwLock::new(Arc::new(state)),
+            released: Mutex::default(),
+            requests: Mutex::default(),
+            checkpointed: Condvar::new(),
+            checkpoint_bytes: AtomicU64::new(write_buffer_bytes),
+            is_worker_idle: AtomicBool::default(),
+            is_out_of_space: AtomicBool::default(),
+            usage: Mutex::default(),
+        }
+    }
+
+    pub(super) fn latest(&self) -> Arc<State> {
+        Arc::clone(&self.latest.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    pub(super) fn write_lock(&self) -> MutexGuard<'_, Released> {
+        lock(&self.released)
+    }
+
+    pub(super) fn requests(&self) -> MutexGuard<'_, Requests> {
+        lock(&self.requests)
+    }
+
+    /// Publishes a new state and releases the write lock. The old state is freed after that.
+    pub(super) fn publish(&self, state: State, write_lock: MutexGuard<'_, Released>) {
+        let state = Arc::new(state);
+        let old = std::mem::replace(&mut *self.latest.write().unwrap_or_else(PoisonError::into_inner), state);
+        drop((write_lock, old));
+    }
+
+    /// Commits a batch. Returns the number of the commit, and whether the worker has to be woken.
+    pub(super) fn apply(&self, batch: &Batch) -> Result<(u64, bool), StoreError> {
+        if self.health.has_failed() {
+            return Err(StoreError::stopped());
+        }
+        let mut write_lock = self.write_lock();
+        let mut state = State::clone(&self.latest());
+        let mut released = Vec::new();
+        for (table, operation) in batch.operations() {
+            let mut editor = Editor { segments: &state.segments, table, released: &mut released };
+            editor
+                .apply(&mut state.roots[table as usize], operation)
+                .inspect_err(|e| self.health.suspect(e))?;
+        }
+        for address in released {
+            write_lock.add(address.segment, address.len.into());
+        }
+        state.commit += 1;
+        let (commit, dirty) = (state.commit, state.dirty_bytes());
+        self.publish(state, write_lock);
+        let is_due = dirty >= self.checkpoint_bytes.load(Ordering::Relaxed);
+        Ok((commit, is_due || self.is_worker_idle.load(Ordering::SeqCst)))
+    }
+
+    pub(super) fn wait_for_write_buffer(&self) {
+        let must_wait = || {
+            self.latest().dirty_bytes() >= WRITE_BUFFERS_MAX * self.write_buffer_bytes
+                && !self.is_out_of_space.load(Ordering::Acquire)
+                && !self.health.has_failed()
+        };
+        if must_wait() {
+            let mut requests = self.requests();
+            while must_wait() {
+                let waited = self.checkpointed.wait_timeout(requests, FAILURE_POLL);
+                requests = waited.unwrap_or_else(PoisonError::into_inner).0;
+            }
+        }
+    }
+
+    pub(super) fn when_durable(&self, commit: u64, is_urgent: bool, done: Callback) {
+        let mut requests = self.requests();
+        if commit <= requests.durable {
+            done(Ok(()));
+        } else {
+            requests.syncs.push((commit, done));
+            requests.is_urgent |= is_urgent;
+        }
+    }
+
+    pub(super) fn disk_usage(&self) -> DiskUsage {
+        let (mut usage, latest) = (*lock(&self.usage), self.latest());
+        usage.read_bytes = latest.segments.read_bytes.load(Ordering::Relaxed);
+        usage.written_bytes = latest.segments.written_bytes.load(Ordering::Relaxed);
+        usage
+    }
+}

@@ -1,0 +1,270 @@
+//! Reads: an immutable view of all tables, and iterators over it.
+
+use std::ops::{Bound, RangeBounds};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::page::{Child, Link, Page, Totals};
+use super::segments::{Caching, Pins, Segments};
+use super::table::Table;
+use crate::error::StoreError;
+
+pub(super) type Roots = [Child; Table::ALL.len()];
+
+/// The database after one commit.
+#[derive(Clone)]
+pub(super) struct State {
+    /// The number of that commit, counted from the opening of the database.
+    pub(super) commit: u64,
+    pub(super) roots: Roots,
+    pub(super) pins: Arc<Pins>,
+    pub(super) segments: Arc<Segments>,
+}
+
+impl State {
+    pub(super) fn dirty_bytes(&self) -> u64 {
+        self.roots.iter().map(|root| root.totals.dirty).sum()
+    }
+
+    pub(super) fn page(&self, child: &Child, caching: Caching) -> Result<Arc<Page>, StoreError> {
+        match &child.link {
+            Link::Dirty(page) => Ok(Arc::clone(page)),
+            Link::Stored(address) => self.segments.page(*address, caching),
+        }
+    }
+
+    /// Descends from `child` to a leaf, and returns what `visit` makes of it. `choose` picks the child of each branch.
+    fn descend<T>(
+        &self,
+        child: &Child,
+        choose: &mut impl FnMut(&Page) -> usize,
+        visit: impl FnOnce(&Page, &Child) -> T,
+    ) -> Result<T, StoreError> {
+        let loaded;
+        let page = match &child.link {
+            Link::Dirty(page) => page,
+            Link::Stored(address) => {
+                loaded = self.segments.page(*address, Caching::Fill)?;
+                &loaded
+            }
+        };
+        if page.is_leaf() {
+            return Ok(visit(page, child));
+        }
+        self.descend(&page.children[choose(page)], choose, visit)
+    }
+
+    /// The totals of all records before `key`, or up to and including it.
+    fn before(&self, table: Table, key: &[u8], including: bool) -> Result<Totals, StoreError> {
+        let mut totals = Totals::default();
+        let mut choose = |page: &Page| {
+            let at = page.entries.floor(key);
+            page.children[..at].iter().for_each(|child| totals += child.totals);
+            at
+        };
+        let in_leaf = self.descend(&self.roots[table as usize], &mut choose, |leaf, child| {
+            let records = leaf.entries.search(key).map_or_else(|at| at, |at| at + usize::from(including));
+            let len = |at| (leaf.entries.key(at).len() + leaf.entries.value(at).len()) as u64;
+            let bytes = (0..records).map(len).sum::<u64>();
+            let share = |all: u64| all * bytes / child.totals.bytes.max(1);
+            let (stored, dirty) = (share(child.totals.stored), share(child.totals.dirty));
+            Totals { records: records as u64, bytes, stored, dirty }
+        })?;
+        totals += in_leaf;
+        Ok(totals)
+    }
+
+    fn verify(&self, child: &Child) -> Result<(), StoreError> {
+        let page = match &child.link {
+            Link::Dirty(page) => Arc::clone(page),
+            Link::Stored(address) => self.segments.read(*address)?,
+        };
+        page.children.iter().try_for_each(|child| self.verify(child))
+    }
+}
+
+/// A consistent view of all tables. Cheap to take and to clone. While it lives, its segment files are not deleted.
+#[derive(Clone)]
+pub(crate) struct Snapshot(pub(super) Arc<State>);
+
+impl Snapshot {
+    /// Returns the value of a key. The result keeps its whole page in memory.
+    pub(crate) fn get(&self, table: Table, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, StoreError> {
+        let key = key.as_ref();
+        self.0.descend(&self.0.roots[table as usize], &mut |page| page.entries.floor(key), |leaf, _| {
+            leaf.entries.search(key).ok().map(|at| leaf.entries.shared_value(at))
+        })
+    }
+
+    pub(crate) fn range<K: AsRef<[u8]>>(&self, table: Table, range: impl RangeBounds<K>) -> Iter {
+        let own = |bound: Bound<&K>| bound.map(|key| key.as_ref().to_vec());
+        let (start, end) = (Some(own(range.start_bound())), own(range.end_bound()));
+        Iter { state: Arc::clone(&self.0), table, start, end, path: Vec::new(), stop: 0 }
+    }
+
+    pub(crate) fn prefix(&self, table: Table, prefix: impl AsRef<[u8]>) -> Iter {
+        self.range(table, prefix_range(prefix.as_ref()))
+    }
+
+    /// Returns the totals of a range in logarithmic time. Records and bytes are exact. A page that lies partly in the
+    /// range adds a proportional share of its size.
+    pub(crate) fn totals<K: AsRef<[u8]>>(
+        &self,
+        table: Table,
+        range: impl RangeBounds<K>,
+    ) -> Result<Totals, StoreError> {
+        let mut totals = match range.end_bound() {
+            Bound::Included(key) => self.0.before(table, key.as_ref(), true)?,
+            Bound::Excluded(key) => self.0.before(table, key.as_ref(), false)?,
+            Bound::Unbounded => self.0.roots[table as usize].totals,
+        };
+        let before = match range.start_bound() {
+            Bound::Included(key) => self.0.before(table, key.as_ref(), false)?,
+            Bound::Excluded(key) => self.0.before(table, key.as_ref(), true)?,
+            Bound::Unbounded => Totals::default(),
+        };
+        if before.records >= totals.records {
+            return Ok(Totals::default());
+        }
+        totals -= before;
+        Ok(totals)
+    }
+
+    /// Returns the key that is `skip` records after the first key at or after `from`, in logarithmic time.
+    pub(crate) fn nth_key(&self, table: Table, from: &[u8], skip: u64) -> Result<Option<Bytes>, StoreError> {
+        let root = &self.0.roots[table as usize];
+        let rank = std::cell::Cell::new(self.0.before(table, from, false)?.records + skip);
+        if rank.get() >= root.totals.records {
+            return Ok(None);
+        }
+        let mut choose = |page: &Page| {
+            let passed = page.children.iter().take_while(|child| {
+                rank.get().checked_sub(child.totals.records).map(|left| rank.set(left)).is_some()
+            });
+            passed.count()
+        };
+        self.0.descend(root, &mut choose, |leaf, _| Some(leaf.entries.shared_key(rank.get() as usize)))
+    }
+
+    /// Reads every page from disk and checks it.
+    pub(crate) fn verify(&self) -> Result<(), StoreError> {
+        self.0.roots.iter().try_for_each(|root| self.0.verify(root))
+    }
+}
+
+/// The range of the keys that begin with `prefix`.
+pub(crate) fn prefix_range(prefix: &[u8]) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
+    let end = prefix.iter().rposition(|byte| *byte != 0xff).map_or(Bound::Unbounded, |at| {
+        let mut end = prefix[..=at].to_vec();
+        end[at] += 1;
+        Bound::Excluded(end)
+    });
+    (Bound::Included(prefix.to_vec()), end)
+}
+
+/// A key and its value, borrowed from an iterator.
+pub(crate) type Record<'a> = (&'a [u8], &'a [u8]);
+
+/// The records of a range in key order. Ends after an error.
+pub(crate) struct Iter {
+    state: Arc<State>,
+    table: Table,
+    /// Taken by the first step, which seeks to it.
+    start: Option<Bound<Vec<u8>>>,
+    end: Bound<Vec<u8>>,
+    /// The pages from the root to the current leaf, each with the position of its next entry.
+    path: Vec<(Arc<Page>, usize)>,
+    /// The position in the current leaf at which the range or the leaf ends.
+    stop: usize,
+}
+
+impl Iter {
+    /// Like `next`, but borrows the record, which saves reference counting in long scans.
+    pub(crate) fn next_ref(&mut self) -> Result<Option<Record<'_>>, StoreError> {
+        Ok(self.advance()?.map(|(leaf, at)| (leaf.entries.key(at), leaf.entries.value(at))))
+    }
+
+    fn advance(&mut self) -> Result<Option<(&Page, usize)>, StoreError> {
+        while self.path.last().is_none_or(|(_, at)| *at >= self.stop) {
+            let entered = self.next_leaf();
+            if !matches!(entered, Ok(true)) {
+                self.path.clear();
+                return entered.map(|_| None);
+            }
+        }
+        Ok(self.path.last_mut().map(|(leaf, at)| {
+            *at += 1;
+            (&**leaf, *at - 1)
+        }))
+    }
+
+    /// Moves to the next leaf. Returns false at the end of the range.
+    fn next_leaf(&mut self) -> Result<bool, StoreError> {
+        if let Some(start) = self.start.take() {
+            let root = self.state.page(&self.state.roots[self.table as usize], Caching::Fill)?;
+            self.enter(root, &start)?;
+            return Ok(true);
+        }
+        if self.path.pop().is_none_or(|(leaf, _)| self.stop < leaf.entries.len()) {
+            return Ok(false);
+        }
+        while let Some((branch, at)) = self.path.pop() {
+            if at < branch.children.len() {
+                if matches!(&self.end, Bound::Included(end) | Bound::Excluded(end) if branch.entries.key(at) > &end[..])
+                {
+                    break;
+                }
+                let page = self.child(branch, at)?;
+                self.enter(page, &Bound::Unbounded)?;
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Pushes `branch` onto the path and loads one of its children.
+    fn child(&mut self, branch: Arc<Page>, at: usize) -> Result<Arc<Page>, StoreError> {
+        let caching =
+            if branch.height == 1 && self.table.holds_values() { Caching::Bypass } else { Caching::Fill };
+        let page = self.state.page(&branch.children[at], caching);
+        self.path.push((branch, at + 1));
+        page
+    }
+
+    /// Descends from `page` to the leaf that holds `start`.
+    fn enter(&mut self, mut page: Arc<Page>, start: &Bound<Vec<u8>>) -> Result<(), StoreError> {
+        while !page.is_leaf() {
+            let at = match start {
+                Bound::Included(key) | Bound::Excluded(key) => page.entries.floor(key),
+                Bound::Unbounded => 0,
+            };
+            page = self.child(page, at)?;
+        }
+        let position = |key: &[u8], past: bool| {
+            page.entries.search(key).map_or_else(|at| at, |at| at + usize::from(past))
+        };
+        self.stop = match &self.end {
+            Bound::Included(key) => position(key, true),
+            Bound::Excluded(key) => position(key, false),
+            Bound::Unbounded => page.entries.len(),
+        };
+        let at = match start {
+            Bound::Included(key) => position(key, false),
+            Bound::Excluded(key) => position(key, true),
+            Bound::Unbounded => 0,
+        };
+        self.path.push((page, at));
+        Ok(())
+    }
+}
+
+impl Iterator for Iter {
+    /// A key and its value. Both keep their whole page in memory.
+    type Item = Result<(Bytes, Bytes), StoreError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let found = self.advance().transpose()?;
+        Some(found.map(|(leaf, at)| (leaf.entries.shared_key(at), leaf.entries.shared_value(at))))
+    }
+}

@@ -1,0 +1,130 @@
+//! The free space of the database's file system, and the ballast file that lets deletions through when it is full.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+
+use pontoon_storage::{Space, SpaceReport};
+use rustix::fs::{FallocateFlags, fallocate, statvfs};
+
+/// The name of the ballast file. Freeing space takes a checkpoint, and a checkpoint needs space first.
+pub(super) const BALLAST: &str = "BALLAST";
+const BALLAST_BYTES: u64 = 8 << 20;
+
+/// The reserve, in addition to four write buffers: room for the Raft log and for cleaning.
+const RESERVE_BYTES: u64 = 64 << 20;
+
+/// Below this, followers stop accepting entries, and the ballast is deleted.
+const ALMOST_NONE_BYTES: u64 = 32 << 20;
+
+/// Writes resume only with this much more than the reserve, so that a store at the limit does not flap.
+const HYSTERESIS_BYTES: u64 = 16 << 20;
+
+/// The engine's files on one store.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DiskUsage {
+    /// The size of all files.
+    pub physical_bytes: u64,
+    /// The part of the files that holds current pages.
+    pub live_bytes: u64,
+    /// The part that holds garbage. The engine returns it to the file system automatically.
+    pub reclaimable_bytes: u64,
+    /// The free space of the file system.
+    pub free_bytes: u64,
+    /// The size of the file system.
+    pub capacity_bytes: u64,
+    /// With less free space than this, the store rejects writes that need space.
+    pub reserve_bytes: u64,
+    /// Bytes of pages read from the files since the engine was opened.
+    pub read_bytes: u64,
+    /// Bytes of pages written since the engine was opened.
+    pub written_bytes: u64,
+}
+
+pub(super) struct FreeSpace {
+    dir: PathBuf,
+    pub(super) reserve_bytes: u64,
+    pub(super) level: Space,
+    pub(super) free_bytes: u64,
+    pub(super) capacity_bytes: u64,
+    /// `None` if the file system cannot allocate one.
+    has_ballast: Option<bool>,
+}
+
+impl FreeSpace {
+    pub(super) fn new(dir: &Path, write_buffer_bytes: u64) -> Self {
+        Self {
+            dir: dir.to_owned(),
+            reserve_bytes: RESERVE_BYTES + 4 * write_buffer_bytes,
+            level: Space::Enough,
+            free_bytes: u64::MAX,
+            capacity_bytes: 0,
+            has_ballast: Some(fs::metadata(dir.join(BALLAST)).is_ok_and(|file| file.len() == BALLAST_BYTES)),
+        }
+    }
+
+    pub(super) fn ballast_bytes(&self) -> u64 {
+        if self.has_ballast == Some(true) { BALLAST_BYTES } else { 0 }
+    }
+
+    /// Measures the free space, and creates or deletes the ballast. A file system that does not report its free space
+    /// counts as having enough until a write fails.
+    pub(super) fn check(&mut self, is_out_of_space: bool, report: Option<&SpaceReport>) {
+        if let Ok(disk) = statvfs(&self.dir) {
+            self.free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
+            self.capacity_bytes = disk.f_blocks.saturating_mul(disk.f_frsize);
+        }
+        self.level = level(self.level, if is_out_of_space { 0 } else { self.free_bytes }, self.reserve_bytes);
+        if let Some(report) = report {
+            report.set(self.level, &self.dir, self.reserve_bytes);
+        }
+        let path = self.dir.join(BALLAST);
+        match (self.level, self.has_ballast) {
+            (Space::AlmostNone, Some(true)) => self.has_ballast = Some(fs::remove_file(path).is_err()),
+            (Space::Enough, Some(false)) => {
+                let Ok(file) = File::create(&path) else { return };
+                self.has_ballast =
+                    fallocate(file, FallocateFlags::empty(), 0, BALLAST_BYTES).ok().map(|()| true);
+                if self.has_ballast.is_none() {
+                    let _ = fs::remove_file(path);
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+fn level(was: Space, free: u64, reserve: u64) -> Space {
+    if free < ALMOST_NONE_BYTES {
+        Space::AlmostNone
+    } else if free < reserve + if was == Space::Enough { 0 } else { HYSTERESIS_BYTES } {
+        Space::Low
+    } else {
+        Space::Enough
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn writes_resume_with_more_space_than_stopped_them() {
+        let at = |was, mib: u64| level(was, mib << 20, 128 << 20);
+        assert_eq!([at(Space::Enough, 128), at(Space::Enough, 127)], [Space::Enough, Space::Low]);
+        assert_eq!([at(Space::Low, 143), at(Space::Low, 144)], [Space::Low, Space::Enough]);
+        assert_eq!([at(Space::Low, 31), at(Space::AlmostNone, 32)], [Space::AlmostNone, Space::Low]);
+    }
+
+    #[test]
+    fn the_ballast_is_given_up_on_a_full_disk_and_taken_back_later() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut space = FreeSpace::new(dir.path(), 0);
+        for is_full in [false, true, false] {
+            space.check(is_full, None);
+            let len = fs::metadata(dir.path().join(BALLAST)).map_or(0, |file| file.len());
+            let expected = if is_full || space.has_ballast.is_none() { 0 } else { BALLAST_BYTES };
+            assert_eq!((len, space.ballast_bytes()), (expected, expected));
+        }
+    }
+}

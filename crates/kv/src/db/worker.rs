@@ -1,0 +1,369 @@
+//! The thread that writes checkpoints, cleans segments and deletes them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::hash::{BuildHasher as _, RandomState};
+use std::io::{self, ErrorKind};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use pontoon_storage::Space;
+
+use super::checkpoint::Checkpoint;
+use super::cleaner::{self, Pass};
+use super::manifest::{self, Usage};
+use super::segments::{Pin, Pins};
+use super::shared::{Callback, Shared, lock};
+use super::snapshot::State;
+use super::space::FreeSpace;
+use crate::creation::sync;
+use crate::error::StoreError;
+
+/// The thread's nice value: clients go first, but it gets enough CPU that commits rarely wait for it.
+const NICE: i32 = 3;
+
+/// A commit is checkpointed after this time at the latest. It bounds the replay after a crash.
+const CHECKPOINT_AGE_MAX: Duration = Duration::from_secs(5);
+
+/// Groups that want to truncate their Raft logs share a checkpoint: it starts this long after the last one at the earliest.
+const SYNC_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Dropped pages trigger a checkpoint at this size. Their space is returned only after one.
+const RELEASED_BYTES_MAX: u64 = 64 << 20;
+
+/// The pause between two steps of cleaning, unless it is behind. Limits cleaning to about 80 MB/s.
+const CLEANING_PAUSE: Duration = Duration::from_millis(5);
+
+/// One cleaning pass copies a sixteenth of the live bytes at most, but at least this much.
+const PASS_BYTES_MIN: u64 = 32 << 20;
+
+/// A thorough cleaning starts only after this multiple of the last one's duration, so that a tenant who calls
+/// `Defragment` in a loop cannot keep the disk busy.
+const THOROUGH_PAUSE_FACTOR: u32 = 3;
+
+/// How long a thorough cleaning waits for snapshots that pin emptied segments, before it reports its end.
+const PINNED_WAIT_MAX: Duration = Duration::from_secs(5);
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const BUSY_POLL: Duration = Duration::from_millis(100);
+const IDLE_POLL: Duration = Duration::from_secs(5);
+
+/// A thorough cleaning in progress.
+struct Thorough {
+    callbacks: Vec<Callback>,
+    began: Instant,
+    /// The segments that it may still pick. `None` until its first checkpoint.
+    candidates: Option<BTreeSet<u64>>,
+    /// When it ran out of victims.
+    cleaned: Option<Instant>,
+}
+
+pub(super) struct Worker {
+    shared: Arc<Shared>,
+    /// As of the last checkpoint.
+    segments: BTreeMap<u64, Usage>,
+    /// Segments that the last checkpoint does not need and a snapshot may still read, with their lengths.
+    retired: Vec<(u64, u64, Arc<Pin>)>,
+    space: FreeSpace,
+    last_checkpoint: Instant,
+    /// When the worker first saw a commit that is not durable.
+    changed: Option<Instant>,
+    /// Cleaning needs a checkpoint to go on.
+    wants_checkpoint: bool,
+    /// The usage has changed since victims were last picked.
+    may_plan: bool,
+    pass: Option<Pass>,
+    /// Victims of a pass that met a damaged page. They are left alone.
+    unreadable: BTreeSet<u64>,
+    thorough: Option<Thorough>,
+    next_thorough: Instant,
+}
+
+impl Worker {
+    pub(super) fn new(shared: Arc<Shared>, segments: BTreeMap<u64, Usage>) -> Self {
+        let now = Instant::now();
+        let mut worker = Self {
+            space: FreeSpace::new(&shared.dir, shared.write_buffer_bytes),
+            shared,
+            segments,
+            retired: Vec::new(),
+            last_checkpoint: now,
+            changed: None,
+            wants_checkpoint: false,
+            may_plan: true,
+            pass: None,
+            unreadable: BTreeSet::new(),
+            thorough: None,
+            next_thorough: now,
+        };
+        worker.measure();
+        worker
+    }
+
+    pub(super) fn run(mut self) {
+        // Without permission it runs at the normal priority.
+        let _ = rustix::process::setpriority_process(None, NICE);
+        while !self.shared.requests().stop {
+            let pause = self.guarded(Self::step).unwrap_or(IDLE_POLL);
+            thread::park_timeout(pause);
+        }
+        self.guarded(|worker| {
+            if worker.has_changes() {
+                worker.checkpoint()?;
+            }
+            worker.delete_retired();
+            Ok(())
+        });
+    }
+
+    /// Runs `work`, unless the database has failed. An error or a panic is its failure.
+    fn guarded<T>(&mut self, work: impl FnOnce(&mut Self) -> io::Result<T>) -> Option<T> {
+        if !self.shared.health.has_failed() {
+            match catch_unwind(AssertUnwindSafe(|| work(self))) {
+                Ok(Ok(done)) => return Some(done),
+                Ok(Err(error)) => {
+                    self.shared.health.fail(&format!("cannot write {}: {error}", self.shared.dir.display()))
+                }
+                Err(_) => self.shared.health.fail("its thread kv-checkpoint panicked"),
+            }
+        }
+        self.reject_waiters(StoreError::stopped);
+        None
+    }
+
+    fn reject_waiters(&mut self, error: impl Fn() -> StoreError) {
+        let mut requests = self.shared.requests();
+        requests.is_urgent = false;
+        let syncs = std::mem::take(&mut requests.syncs).into_iter().map(|(_, done)| done);
+        let thorough = self.thorough.take().into_iter().flat_map(|thorough| thorough.callbacks);
+        syncs.chain(requests.reclaims.drain(..)).chain(thorough).for_each(|done| done(Err(error())));
+        self.shared.checkpointed.notify_all();
+    }
+
+    fn has_changes(&self) -> bool {
+        self.shared.latest().commit > self.shared.requests().durable
+    }
+
+    /// Does the work that is due, and returns how long to pause.
+    fn step(&mut self) -> io::Result<Duration> {
+        self.shared.is_worker_idle.store(false, Ordering::SeqCst);
+        self.begin_thorough();
+        if !self.has_changes() {
+            self.wants_checkpoint = false;
+        } else if self.is_checkpoint_due() {
+            // Writers that outrun the cleaner pay for it here, through backpressure.
+            let steps =
+                if self.is_behind() { self.shared.write_buffer_bytes / cleaner::STEP_BYTES } else { 0 };
+            (0..steps).for_each(|_| self.clean());
+            self.checkpoint()?;
+        }
+        self.delete_retired();
+        self.measure();
+        if !self.wants_checkpoint && !self.shared.is_out_of_space.load(Ordering::Acquire) {
+            self.plan();
+            self.clean();
+        }
+        Ok(self.pause())
+    }
+
+    fn pause(&self) -> Duration {
+        if self.shared.is_out_of_space.load(Ordering::Acquire) {
+            return BUSY_POLL;
+        }
+        if self.pass.is_some() || self.wants_checkpoint {
+            return if self.is_behind() { Duration::ZERO } else { CLEANING_PAUSE };
+        }
+        let requests = self.shared.requests();
+        if !requests.syncs.is_empty() {
+            return SYNC_INTERVAL.saturating_sub(self.last_checkpoint.elapsed());
+        }
+        let is_busy =
+            !requests.reclaims.is_empty() || self.thorough.is_some() || self.space.level != Space::Enough;
+        drop(requests);
+        // Set before the check, so that a concurrent commit either is seen here or sees the flag.
+        self.shared.is_worker_idle.store(true, Ordering::SeqCst);
+        if is_busy || !self.retired.is_empty() || self.has_changes() {
+            self.shared.is_worker_idle.store(false, Ordering::SeqCst);
+            return BUSY_POLL;
+        }
+        IDLE_POLL
+    }
+
+    fn is_behind(&self) -> bool {
+        self.pass.is_some() && cleaner::is_behind(&self.segments)
+    }
+
+    fn is_checkpoint_due(&mut self) -> bool {
+        let changed = *self.changed.get_or_insert_with(Instant::now);
+        let since_last = self.last_checkpoint.elapsed();
+        let (is_urgent, has_syncs) = {
+            let requests = self.shared.requests();
+            (requests.is_urgent, !requests.syncs.is_empty())
+        };
+        if self.shared.is_out_of_space.load(Ordering::Acquire) {
+            return is_urgent || since_last >= RETRY_INTERVAL;
+        }
+        is_urgent
+            || self.wants_checkpoint
+            || (has_syncs && since_last >= SYNC_INTERVAL)
+            || changed.elapsed() >= CHECKPOINT_AGE_MAX
+            || self.shared.latest().dirty_bytes() >= self.shared.checkpoint_bytes.load(Ordering::Relaxed)
+            || self.shared.write_lock().bytes >= RELEASED_BYTES_MAX
+    }
+
+    /// Writes a checkpoint. A full disk is no error: the pages stay dirty, and the checkpoint is tried again.
+    fn checkpoint(&mut self) -> io::Result<()> {
+        let shared = Arc::clone(&self.shared);
+        shared.requests().is_urgent = false;
+        let (frozen, released) = {
+            let mut write_lock = shared.write_lock();
+            (shared.latest(), std::mem::take(&mut *write_lock))
+        };
+        let mut checkpoint = Checkpoint::new(&frozen);
+        let written = checkpoint.write(&shared.dir, &self.segments, &released).and_then(|manifest| {
+            fs::rename(shared.dir.join(manifest::NEW_FILE), shared.dir.join(manifest::FILE))
+                .map(|()| manifest)
+        });
+        self.last_checkpoint = Instant::now();
+        let segments = match written {
+            Ok(manifest) => manifest.segments,
+            Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
+                checkpoint.abort();
+                shared.write_lock().merge(&released);
+                return self.disk_is_full(&error);
+            }
+            Err(error) => return Err(error),
+        };
+        // The manifest is renamed, so a failure of any kind is final from here on.
+        sync(&shared.dir)?;
+
+        let pin = |segment: &u64| frozen.pins.get(segment).cloned().unwrap_or_default();
+        let pins: Pins = segments.keys().map(|segment| (*segment, pin(segment))).collect();
+        let emptied = self.segments.iter().filter(|(segment, _)| !segments.contains_key(segment));
+        self.retired.extend(emptied.map(|(segment, usage)| (*segment, usage.len, pin(segment))));
+        self.segments = segments;
+        let mut write_lock = shared.write_lock();
+        let mut latest = State { pins: Arc::new(pins), ..State::clone(&shared.latest()) };
+        checkpoint.install(&mut latest, &mut write_lock);
+        shared.publish(latest, write_lock);
+
+        // The replicas of a keyspace write the same data. A random threshold keeps their checkpoints apart.
+        let half = shared.write_buffer_bytes / 2;
+        shared.checkpoint_bytes.store(half + RandomState::new().hash_one(0) % half, Ordering::Relaxed);
+        shared.is_out_of_space.store(false, Ordering::Release);
+        (self.changed, self.wants_checkpoint, self.may_plan) = (None, false, true);
+        self.measure();
+        let mut requests = shared.requests();
+        requests
+            .syncs
+            .extract_if(.., |(commit, _)| *commit <= frozen.commit)
+            .for_each(|(_, done)| done(Ok(())));
+        requests.durable = frozen.commit;
+        shared.checkpointed.notify_all();
+        Ok(())
+    }
+
+    fn disk_is_full(&mut self, error: &io::Error) -> io::Result<()> {
+        let dir = self.shared.dir.clone();
+        if !self.shared.is_out_of_space.swap(true, Ordering::AcqRel) {
+            tracing::warn!(%error, dir = %dir.display(), "cannot checkpoint the key-value engine; retrying until there is space");
+        }
+        let ballast = self.space.ballast_bytes();
+        self.measure();
+        if self.space.ballast_bytes() < ballast {
+            return self.checkpoint();
+        }
+        self.reject_waiters(|| StoreError::at(&dir, error));
+        Ok(())
+    }
+
+    fn delete_retired(&mut self) {
+        let files = Arc::clone(&self.shared.latest().segments);
+        self.retired
+            .retain(|(segment, _, pin)| Arc::strong_count(pin) > 1 || files.delete(*segment).is_err());
+    }
+
+    /// Checks the free space and publishes the disk usage.
+    fn measure(&mut self) {
+        let report = self.shared.requests().space_report.clone();
+        self.space.check(self.shared.is_out_of_space.load(Ordering::Acquire), report.as_ref());
+        let (live, garbage) = cleaner::sums(&self.segments);
+        let garbage = garbage + self.retired.iter().map(|(_, len, _)| len).sum::<u64>();
+        let mut usage = lock(&self.shared.usage);
+        usage.physical_bytes = live + garbage + self.space.ballast_bytes();
+        (usage.live_bytes, usage.reclaimable_bytes) = (live, garbage);
+        (usage.free_bytes, usage.capacity_bytes) = (self.space.free_bytes, self.space.capacity_bytes);
+        usage.reserve_bytes = self.space.reserve_bytes;
+    }
+
+    fn begin_thorough(&mut self) {
+        let began = Instant::now();
+        if self.thorough.is_none() && began >= self.next_thorough {
+            let callbacks = std::mem::take(&mut self.shared.requests().reclaims);
+            if !callbacks.is_empty() {
+                self.thorough = Some(Thorough { callbacks, began, candidates: None, cleaned: None });
+                self.wants_checkpoint = true;
+            }
+        }
+    }
+
+    /// Starts a cleaning pass if one is needed, and ends a thorough cleaning that has no more victims.
+    fn plan(&mut self) {
+        let is_low = self.space.level != Space::Enough;
+        if self.pass.is_some() || !(std::mem::take(&mut self.may_plan) || self.thorough.is_some() || is_low) {
+            return;
+        }
+        // The copies exist together with their victims for a moment.
+        let copy_max =
+            (cleaner::sums(&self.segments).0 / 16).max(PASS_BYTES_MIN).min(self.space.free_bytes / 4);
+        let is_readable = |segment| !self.unreadable.contains(&segment);
+        let mut victims = BTreeSet::new();
+        if let Some(thorough) = &mut self.thorough {
+            let candidates =
+                thorough.candidates.get_or_insert_with(|| self.segments.keys().copied().collect());
+            victims = cleaner::thorough_victims(
+                &self.segments,
+                |n| is_readable(n) && candidates.contains(&n),
+                copy_max,
+            );
+            candidates.retain(|segment| !victims.contains(segment));
+            if victims.is_empty() {
+                let cleaned = *thorough.cleaned.get_or_insert_with(Instant::now);
+                if self.retired.is_empty() || cleaned.elapsed() >= PINNED_WAIT_MAX {
+                    self.next_thorough = cleaned + (cleaned - thorough.began) * THOROUGH_PAUSE_FACTOR;
+                    thorough.callbacks.drain(..).for_each(|done| done(Ok(())));
+                    self.thorough = None;
+                }
+            }
+        }
+        if victims.is_empty() && is_low {
+            victims = cleaner::thorough_victims(&self.segments, is_readable, copy_max);
+        }
+        if victims.is_empty() {
+            victims = cleaner::routine_victims(&self.segments, is_readable, copy_max);
+        }
+        self.pass = Pass::new(victims);
+    }
+
+    /// Does one step of the cleaning pass, if there is one.
+    fn clean(&mut self) {
+        let Some(mut pass) = self.pass.take() else { return };
+        let relocated = pass
+            .step(&self.shared.latest())
+            .and_then(|batch| if batch.is_empty() { Ok(()) } else { self.shared.apply(&batch).map(drop) });
+        match relocated {
+            Ok(()) if pass.is_done() => self.wants_checkpoint = true,
+            Ok(()) => self.pass = Some(pass),
+            Err(error) => {
+                tracing::error!(%error, "cannot clean segments of the key-value engine");
+                self.shared.health.suspect(&error);
+                if error.is_damage() {
+                    self.unreadable.extend(pass.victims);
+                }
+            }
+        }
+    }
+}

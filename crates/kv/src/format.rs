@@ -1,0 +1,122 @@
+//! The files that identify the engine's directory: `TABLES`, `version` and `lock`.
+//!
+//! `TABLES` is text: a first line with the format version, further lines, and the CRC-32C of those in hexadecimal.
+//! Every release since it exists refuses a version that it does not know. Older ones read only `version`, which is
+//! fjall's marker, so the current format puts something there that fjall rejects.
+
+use std::fs::{self, File, TryLockError};
+use std::io::{self, Write as _};
+use std::path::Path;
+
+use crate::creation::sync;
+use crate::error::StoreError;
+
+const MARKER: &str = "TABLES";
+const VERSION: &str = "version";
+
+const CURRENT: &str = "pontoon tables 2";
+const FJALL: &str = "pontoon tables 1, engine 3";
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Format {
+    Current,
+    /// A fjall database, with the lines of `TABLES` that list its tables. The first release wrote no such file.
+    Fjall(Option<String>),
+}
+
+/// Reads the format of a directory that is not empty.
+pub(crate) fn read(dir: &Path) -> Result<Format, StoreError> {
+    let bytes = match fs::read(dir.join(MARKER)) {
+        Ok(bytes) => bytes,
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Format::Fjall(None)),
+        Err(e) => return Err(e.into()),
+    };
+    let checked = || {
+        let (body, sum) = std::str::from_utf8(&bytes).ok()?.trim_end().rsplit_once('\n')?;
+        (u32::from_str_radix(sum, 16).ok()? == crc32c::crc32c(body.as_bytes())).then_some(body)
+    };
+    let body =
+        checked().ok_or_else(|| StoreError::damaged(format!("its file {MARKER} fails its checksum")))?;
+    match body.split_once('\n').unwrap_or((body, "")) {
+        (CURRENT, _) => Ok(Format::Current),
+        (FJALL, list) => Ok(Format::Fjall(Some(list.to_owned()))),
+        (first, _) => {
+            let what =
+                format!("a newer version wrote it ({first:?}; this one knows {CURRENT:?}): start that one");
+            Err(io::Error::new(io::ErrorKind::Unsupported, what).into())
+        }
+    }
+}
+
+/// Declares the directory to be of the current format, atomically and durably.
+pub(crate) fn write_marker(dir: &Path) -> io::Result<()> {
+    replace(dir, MARKER, &format!("{CURRENT}\n{:08x}\n", crc32c::crc32c(CURRENT.as_bytes())))
+}
+
+pub(crate) fn write_version(dir: &Path) -> io::Result<()> {
+    replace(dir, VERSION, CURRENT)
+}
+
+/// Fails if `version` is missing or wrong. Setting a damaged engine aside moves that file first, so an interrupted move
+/// is found here.
+pub(crate) fn check_version(dir: &Path) -> Result<(), StoreError> {
+    let path = dir.join(VERSION);
+    if fs::read(&path).map_err(|error| StoreError::at(&path, &error))? != CURRENT.as_bytes() {
+        return Err(StoreError::damaged(format!("{} does not match {MARKER}", path.display())));
+    }
+    Ok(())
+}
+
+fn replace(dir: &Path, name: &str, text: &str) -> io::Result<()> {
+    let new = dir.join(format!("{name}.new"));
+    let mut file = File::create(&new)?;
+    file.write_all(text.as_bytes())?;
+    file.sync_all()?;
+    fs::rename(&new, dir.join(name))?;
+    sync(dir)
+}
+
+/// Locks the directory against other processes, until the result is dropped.
+pub(crate) fn lock(dir: &Path) -> Result<File, StoreError> {
+    let file = File::options().write(true).create(true).truncate(false).open(dir.join("lock"))?;
+    // A child process holds copies of all descriptors between fork and exec, which can delay an unlock for a moment.
+    for _ in 0..50 {
+        match file.try_lock() {
+            Ok(()) => return Ok(file),
+            Err(TryLockError::WouldBlock) => std::thread::sleep(std::time::Duration::from_millis(10)),
+            Err(TryLockError::Error(error)) => return Err(error.into()),
+        }
+    }
+    Err(fjall::Error::Locked.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_damaged_marker_is_not_taken_for_a_newer_version() {
+        let dir = tempfile::tempdir().unwrap();
+        write_marker(dir.path()).unwrap();
+        assert_eq!(read(dir.path()).unwrap(), Format::Current);
+        let intact = fs::read(dir.path().join(MARKER)).unwrap();
+        for at in 0..intact.len() - 1 {
+            let mut flipped = intact.clone();
+            flipped[at] ^= 4;
+            fs::write(dir.path().join(MARKER), flipped).unwrap();
+            assert!(read(dir.path()).unwrap_err().is_damage(), "byte {at}");
+        }
+        let newer = "pontoon tables 3\nwhatever";
+        let sum = crc32c::crc32c(newer.as_bytes());
+        fs::write(dir.path().join(MARKER), format!("{newer}\n{sum:08x}\n")).unwrap();
+        let error = read(dir.path()).unwrap_err();
+        assert!(!error.is_damage() && error.to_string().contains("a newer version"), "{error}");
+    }
+
+    #[test]
+    fn a_second_engine_cannot_open_the_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let _held = lock(dir.path()).unwrap();
+        assert!(lock(dir.path()).is_err_and(|error| !error.is_damage()));
+    }
+}

@@ -1,0 +1,129 @@
+//! Converts the fjall database of earlier releases to the current format, at the first start after an upgrade.
+//!
+//! The records are copied next to the old files. Replacing `TABLES` is the commit point: after a crash before it, the
+//! migration starts over from the old files; after it, the next start finishes deleting them.
+//!
+//! This is the only module that opens fjall. `journal.rs` reads its private journal format, so the workspace pins the
+//! exact version that the releases used.
+
+mod inventory;
+mod journal;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use fjall::{AbstractTree as _, Readable as _};
+
+use crate::creation::sync;
+use crate::db::{self, Batch, Database, Table};
+use crate::error::StoreError;
+use crate::format;
+use crate::mvcc::keys;
+use crate::mvcc::slot::{self, SlotMeta, SlotState};
+
+const BATCH_BYTES: usize = 1 << 20;
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Copies the fjall database in `dir` and commits the new format. `list` is the list of tables in `TABLES`.
+pub(crate) fn migrate(dir: &Path, list: Option<&str>, limits: db::Options) -> Result<(), StoreError> {
+    inventory::check(dir, list)?;
+    let last_batch = journal::prepare(dir)?;
+    // fjall's assertions are about the contents of its files.
+    let copied = catch_unwind(AssertUnwindSafe(|| copy(dir, last_batch, limits)));
+    copied.unwrap_or_else(|_| Err(StoreError::damaged("fjall panicked while reading it"))).map_err(|error| {
+        match &error {
+            StoreError::Engine(fjall::Error::Io(e)) if e.kind() == ErrorKind::StorageFull => {
+                let help = "the upgrade of the data format needs free space for one copy of the live data; the old \
+                            files are intact, so free some space and start the store again";
+                io::Error::new(ErrorKind::StorageFull, format!("{e}; {help}")).into()
+            }
+            _ => error,
+        }
+    })
+}
+
+fn copy(dir: &Path, last_batch: Option<u64>, limits: db::Options) -> Result<(), StoreError> {
+    let began = Instant::now();
+    tracing::info!(dir = %dir.display(), "migrating the key-value engine to format 2; this is safe to interrupt");
+    // Without workers, fjall neither flushes nor merges, and so needs no space.
+    let builder = fjall::Database::builder(dir).worker_threads_unchecked(0).cache_size(8 << 20);
+    let old = builder.max_cached_files(Some(limits.open_files_max.max(10))).open()?;
+    let mut tables = Vec::new();
+    for table in Table::ALL {
+        // Opening a missing table would create it empty.
+        if !old.keyspace_exists(table.name()) {
+            return Err(StoreError::damaged(format!("its table {} is missing", table.name())));
+        }
+        let source = old.keyspace(table.name(), Default::default)?;
+        // fjall syncs its journal before it flushes a table.
+        if last_batch.is_some() && source.tree.get_highest_persisted_seqno() > last_batch {
+            return Err(StoreError::damaged(
+                "its journal ends before its tables do: the disk lost synced writes",
+            ));
+        }
+        tables.push((table, source));
+    }
+    let (snapshot, new) = (old.snapshot(), Database::create(dir, limits)?);
+    let (mut unused_slots, mut batch) = (BTreeSet::new(), Batch::default());
+    let (mut records, mut bytes, mut reported) = (0u64, 0, Instant::now());
+    for (number, (table, source)) in (1..).zip(tables) {
+        for record in snapshot.iter(&source) {
+            let (key, value) = record.into_inner()?;
+            if table != Table::Meta {
+                if unused_slots.contains(&keys::slot_of(&key)?) {
+                    continue;
+                }
+            } else if key.first() == Some(&slot::META_PREFIX)
+                && matches!(SlotMeta::decode(&value)?.state, SlotState::Dead | SlotState::Staging)
+            {
+                unused_slots.insert(slot::slot_of_meta_key(&key)?);
+            }
+            batch.insert(table, &key, &value);
+            (records, bytes) = (records + 1, bytes + key.len() + value.len());
+            if batch.bytes() >= BATCH_BYTES {
+                new.load(&std::mem::take(&mut batch))?;
+                if reported.elapsed() >= PROGRESS_INTERVAL {
+                    let table = format!("{} ({number} of {})", table.name(), Table::ALL.len());
+                    tracing::info!(
+                        table,
+                        records,
+                        copied_mib = bytes >> 20,
+                        "migrating the key-value engine"
+                    );
+                    reported = Instant::now();
+                }
+            }
+        }
+    }
+    new.load(&batch)?;
+    new.persist()?;
+    let (before_mib, after_mib) = (old.disk_space()? >> 20, new.disk_usage().physical_bytes >> 20);
+    drop(new);
+    // fjall's lock is still held.
+    format::write_marker(dir)?;
+    tracing::info!(records, before_mib, after_mib, elapsed = ?began.elapsed(), "migrated the key-value engine to format 2");
+    Ok(())
+}
+
+/// Deletes fjall's files from a directory whose migration is committed, if they are still there.
+pub(crate) fn remove_old_files(dir: &Path) -> io::Result<()> {
+    let tables = dir.join(inventory::TABLES_DIRECTORY);
+    if !tables.try_exists()? {
+        return Ok(());
+    }
+    // The commit point has to be durable first, even if the process that reached it was killed before its sync.
+    sync(dir)?;
+    format::write_version(dir)?;
+    for journal in journal::files(dir)? {
+        fs::remove_file(journal)?;
+    }
+    sync(dir)?;
+    fs::remove_dir_all(tables)?;
+    sync(dir)
+}

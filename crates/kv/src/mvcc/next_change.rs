@@ -1,0 +1,83 @@
+//! Finds the next change of a few keys without scanning the history of all others.
+//!
+//! A watcher that resumes far in the past often watches keys that have hardly changed. Each change of a key is reached
+//! from its record in `current` or from an entry in `index`, by following the versions that they supersede.
+
+use crate::db::Table;
+use crate::error::StoreError;
+use crate::mvcc::keys;
+use crate::mvcc::picture::Picture;
+use crate::mvcc::records::{Current, KeyRange, Revision, Version, is_milestone};
+use crate::mvcc::view::{current_bounds, index_bounds};
+
+/// The search gives up if the ranges have more records than this in `current` and `index`, or more than there are
+/// revisions to scan.
+const RECORDS_MAX: u64 = 16 << 10;
+
+/// The search also gives up if more keys than this have changed. Each costs up to sixteen lookups in `history`.
+const CHANGED_KEYS_MAX: usize = 16;
+
+/// Returns the first revision at or after `from` that changes a key in `ranges`, or the next revision of the keyspace if
+/// there is none. Returns `None` if a scan of the history is cheaper, or if `from` is compacted.
+pub(super) fn next_change(
+    picture: &Picture<'_>,
+    ranges: &[KeyRange<'_>],
+    from: i64,
+) -> Result<Option<i64>, StoreError> {
+    let Picture { snapshot, slot, meta, .. } = picture;
+    if from < meta.compact_revision || from > meta.revision {
+        return Ok(None);
+    }
+    let mut records = 0;
+    for range in ranges {
+        records += snapshot.totals(Table::Current, current_bounds(*slot, *range))?.records;
+        records += snapshot.totals(Table::Index, index_bounds(*slot, *range))?.records;
+    }
+    if records > RECORDS_MAX.min((meta.revision - from + 1).cast_unsigned()) {
+        return Ok(None);
+    }
+    // For each changed key its current version, and its first indexed version from `from` on.
+    let mut changes = Vec::new();
+    for range in ranges {
+        let mut currents = snapshot.range(Table::Current, current_bounds(*slot, *range));
+        while let Some((_, record)) = currents.next_ref()? {
+            changes.extend(Some(Current::decode(record)?.revision).filter(|revision| revision.main >= from));
+        }
+        let (mut index, mut last_key) =
+            (snapshot.range(Table::Index, index_bounds(*slot, *range)), Vec::new());
+        while let Some((entry, _)) = index.next_ref()? {
+            let (key, revision) = (keys::key_part_of_index(entry), keys::revision_of(entry)?);
+            if revision.main >= from && key != last_key {
+                key.clone_into(&mut last_key);
+                changes.push(revision);
+            }
+        }
+    }
+    if changes.len() > 2 * CHANGED_KEYS_MAX {
+        return Ok(None);
+    }
+    let mut first = meta.revision + 1;
+    for change in changes {
+        let Some(earliest) = earliest_since(picture, change, from)? else { return Ok(None) };
+        first = first.min(earliest);
+    }
+    Ok(Some(first))
+}
+
+/// Follows superseded versions back from `change` while they are at or after `from`, but not past an indexed one: the
+/// caller starts from the first of those anyway. Returns `None` if a version has been removed.
+fn earliest_since(picture: &Picture<'_>, mut change: Revision, from: i64) -> Result<Option<i64>, StoreError> {
+    let mut is_start = true;
+    loop {
+        let Some(record) = picture.snapshot.get(Table::History, keys::history_key(picture.slot, change))?
+        else {
+            return Ok(None);
+        };
+        let version = Version::decode(&record)?;
+        let is_indexed = !std::mem::take(&mut is_start) && is_milestone(version.version);
+        match version.superseded {
+            Some(earlier) if !is_indexed && earlier.main >= from && earlier < change => change = earlier,
+            _ => return Ok(Some(change.main)),
+        }
+    }
+}

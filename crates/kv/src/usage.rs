@@ -1,0 +1,86 @@
+//! The space that a keyspace or a log takes on this store, and waiting for its garbage to be reclaimed.
+
+use pontoon_raft_core::types::GroupId;
+use tokio::sync::oneshot;
+
+use crate::db::{Snapshot, Table, prefix_range};
+use crate::engine::Engine;
+use crate::error::StoreError;
+use crate::mvcc::picture::Picture;
+use crate::mvcc::state::Keyspace;
+use crate::mvcc::{compaction, keys};
+
+/// The sizes of one replica's state.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KeyspaceUsage {
+    /// The keys that exist now; 0 for a log.
+    pub keys: u64,
+    /// The bytes of all retained versions, before compression. The quota applies to this.
+    pub logical_bytes: u64,
+    /// The bytes of its pages on disk or on their way there, plus `reclaimable_bytes`.
+    pub physical_bytes: u64,
+    /// Its share of the engine's garbage. Keyspaces share files, so the garbage is divided in proportion to their pages.
+    pub reclaimable_bytes: u64,
+}
+
+/// The bytes of a slot's pages, stored or dirty.
+pub(crate) fn page_bytes(snapshot: &Snapshot, slot: u64) -> Result<u64, StoreError> {
+    let mut bytes = 0;
+    for table in Table::BY_SLOT {
+        let totals = snapshot.totals(table, prefix_range(&keys::slot_prefix(slot)))?;
+        // A dirty page takes more memory than it will take on disk.
+        bytes += totals.stored + totals.dirty.min(totals.bytes);
+    }
+    Ok(bytes)
+}
+
+fn usage(picture: &Picture<'_>) -> Result<KeyspaceUsage, StoreError> {
+    let Picture { tables, snapshot, slot, meta } = picture;
+    let (own, disk) = (page_bytes(snapshot, *slot)?, tables.db.disk_usage());
+    let share =
+        u128::from(disk.reclaimable_bytes) * u128::from(own) / u128::from(disk.live_bytes.max(own).max(1));
+    Ok(KeyspaceUsage {
+        keys: snapshot.totals(Table::Current, prefix_range(&keys::slot_prefix(*slot)))?.records,
+        logical_bytes: meta.written_bytes.saturating_sub(compaction::cursor(snapshot, *slot)?.freed_bytes),
+        physical_bytes: own + share as u64,
+        reclaimable_bytes: share as u64,
+    })
+}
+
+impl Engine {
+    /// The sizes of a group's state, open or dormant, in logarithmic time; `None` if it has none here.
+    ///
+    /// # Errors
+    /// The engine fails.
+    pub fn usage(&self, group: GroupId) -> Result<Option<KeyspaceUsage>, StoreError> {
+        let tables = self.tables();
+        let Some((slot, meta)) = tables.live_slot(group)? else { return Ok(None) };
+        usage(&Picture { tables, snapshot: tables.snapshot(), slot, meta }).map(Some)
+    }
+}
+
+impl Keyspace {
+    /// The sizes of this replica's state.
+    ///
+    /// # Errors
+    /// The engine fails, or the state was lost and is not back yet.
+    pub fn usage(&self) -> Result<KeyspaceUsage, StoreError> {
+        usage(&self.picture()?)
+    }
+
+    /// Waits until the versions that compactions have given up are removed, and their space is returned to the file
+    /// system. Reads and writes go on meanwhile.
+    ///
+    /// # Errors
+    /// The engine fails, its disk has no room for a checkpoint, or the state was lost and is not back yet.
+    pub async fn reclaim(&self) -> Result<(), StoreError> {
+        let revision = self.compact_revision()?;
+        if revision > 0 {
+            self.compacted(revision).await;
+        }
+        let (done, reclaimed) = oneshot::channel();
+        self.tables().db.reclaim(move |result| drop(done.send(result)));
+        reclaimed.await.unwrap_or_else(|_| Err(StoreError::stopped()))
+    }
+}
