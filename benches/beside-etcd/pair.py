@@ -67,6 +67,8 @@ class Row:
     def run(self, cluster, seconds, words=()):
         endpoints = [cluster.clients[cluster.leader()]] if self.to_leader else cluster.clients
         words = [*self.words, "--warm-up", "0s", "--duration", f"{seconds}s", "--keep", *words]
+        if self.arguments.stock_client:
+            words.append("--stock-client")
         return bench(self.arguments, endpoints, *words)
 
     def flood(self, cluster, seconds):
@@ -149,6 +151,7 @@ def main():
     parser.add_argument("--etcd", help="the binary of etcd; without it, Pontoon is measured alone")
     parser.add_argument("--before", help="another build of Pontoon, which takes its turns as well")
     parser.add_argument("--store-flag", action="append", default=[], help="for Pontoon; without it, it takes its turns as well")
+    parser.add_argument("--stock-client", action="store_true", help="load through tonic's client with its defaults")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=int, default=4, help="how long each turn loads")
     parser.add_argument("--directory", help="where the servers have their data (default: the system's for such)")

@@ -31,6 +31,24 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} has less room than its reserve and leads nothing. Make room; it goes on by itself."
+      - alert: PontoonDiskFilling
+        expr: pontoon_state_disk_free_bytes - pontoon_state_disk_reserve_bytes < 0.15 * pontoon_state_disk_capacity_bytes
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} can use less than 15 % more of its disk before it rejects writes. Compact or delete keyspaces, or enlarge the disk."
+      - alert: PontoonDiskFullSoon
+        expr: predict_linear(pontoon_state_disk_free_bytes[1h], 4 * 3600) < pontoon_state_disk_reserve_bytes
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "At the rate of the last hour, the disk of {{ $labels.instance }} is full within four hours. Look for a keyspace that is not compacted."
+      - alert: PontoonKeyspaceFilling
+        expr: max by (keyspace) (pontoon_keyspace_quota_used_ratio) > 0.8
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The keyspace {{ $labels.keyspace }} uses {{ $value | humanizePercentage }} of its quota. Compact it, delete keys, or raise the quota."
       - alert: PontoonKeyspaceFull
         expr: max by (keyspace) (pontoon_keyspace_alarm{alarm="NOSPACE"}) == 1
         for: 1m

@@ -10,7 +10,7 @@ use pontoon_cluster::{dormant, reached, restart, vitals};
 use pontoon_gateway::health::resident_bytes;
 use pontoon_gateway::lately::{Lately, millis};
 use pontoon_gateway::{Caller, Tls, files};
-use pontoon_kv::{Keyspace, Limits};
+use pontoon_kv::{DiskUsage, Keyspace, Limits};
 use pontoon_node::meta::{GroupKind, GroupRecord, Registry, StoreRecord, StoreState};
 use pontoon_proto::etcdserverpb::AlarmType;
 use pontoon_proto::v1::admin_client::AdminClient;
@@ -164,6 +164,7 @@ impl AdminService {
             unreached: members.map(|s| s.store).filter(|id| !reached.contains(id)).collect(),
             volumes: volumes(&self.health.data_dir),
             disk: Some(self.disk()),
+            size: Some(self.size()),
             certificates: certificates(&self.health.tls),
             usages: self.usages(),
             latencies: lately.latencies(),
@@ -194,11 +195,16 @@ impl AdminService {
         told.collect()
     }
 
+    fn size(&self) -> api::StateSize {
+        let DiskUsage { logical_bytes, physical_bytes, reclaimable_bytes, .. } = self.engine.disk_usage();
+        api::StateSize { logical_bytes, physical_bytes, reclaimable_bytes }
+    }
+
     fn disk(&self) -> api::DiskHealth {
         let log = self.node.log();
         api::DiskHealth {
             directory: self.health.data_dir.join("log").display().to_string(),
-            reserve_bytes: log.space_reserve_bytes(),
+            reserve_bytes: log.space_reserve_bytes().max(self.engine.disk_usage().reserve_bytes),
             space_low: log.space() != Space::Enough,
             sync_pending_ms: log.sync_pending_micros() / 1000,
         }

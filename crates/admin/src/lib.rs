@@ -353,12 +353,10 @@ impl Admin for AdminService {
         let mut answer =
             api::DescribeKeyspaceResponse { keyspace: Some(self.keyspace(&record)), ..Default::default() };
         if let Some(keyspace) = self.directory.keyspace(record.id()) {
-            answer.restore = keyspace.unfinished_restore();
-            let figures = tokio::task::spawn_blocking(move || figures(&keyspace))
+            answer = tokio::task::spawn_blocking(move || with_figures(answer, &keyspace))
                 .await
                 .map_err(|error| Status::internal(error.to_string()))?
                 .map_err(|error| Status::internal(error.to_string()))?;
-            (answer.revision, answer.compact_revision, answer.db_size_bytes, answer.applied) = figures;
         }
         Ok(Response::new(answer))
     }
@@ -609,7 +607,21 @@ fn recovery(record: &RecoveryRecord) -> api::Recovery {
     }
 }
 
-/// Revision, compacted revision, bytes, applied index.
-fn figures(keyspace: &KvKeyspace) -> Result<(i64, i64, u64, u64), pontoon_kv::StoreError> {
-    Ok((keyspace.revision(), keyspace.compact_revision()?, keyspace.size_bytes(), keyspace.applied().0))
+/// Adds the figures of this store's replica to a description.
+fn with_figures(
+    described: api::DescribeKeyspaceResponse,
+    keyspace: &KvKeyspace,
+) -> Result<api::DescribeKeyspaceResponse, pontoon_kv::StoreError> {
+    let pontoon_kv::KeyspaceUsage { keys, logical_bytes, physical_bytes, reclaimable_bytes, .. } =
+        keyspace.usage()?;
+    Ok(api::DescribeKeyspaceResponse {
+        revision: keyspace.revision(),
+        compact_revision: keyspace.compact_revision()?,
+        keys: Some(keys),
+        db_size_bytes: physical_bytes,
+        applied: keyspace.applied().0,
+        restore: keyspace.unfinished_restore(),
+        size: Some(api::StateSize { logical_bytes, physical_bytes, reclaimable_bytes }),
+        ..described
+    })
 }

@@ -6,29 +6,41 @@ use anyhow::anyhow;
 use pontoon_cluster::Endpoint;
 use pontoon_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pontoon_proto::etcdserverpb::request_op::Request as Op;
-use pontoon_proto::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use pontoon_proto::etcdserverpb::{
+    Compare, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
+};
+use tonic::client::Grpc;
+use tonic::transport::Channel;
 
 use super::wire::Keyspace;
-use super::{json, wire};
+use super::{BenchArgs, json, stock, wire};
 use pontoon_cli::tools::Dialer;
+
+const RANGE: &str = "/etcdserverpb.KV/Range";
+const PUT: &str = "/etcdserverpb.KV/Put";
+const TXN: &str = "/etcdserverpb.KV/Txn";
 
 /// A connection with what never changes in the requests on it.
 #[expect(clippy::large_enum_variant, reason = "there are few, and each is used for every request")]
 pub(super) enum Lane {
     Grpc { connection: wire::Connection, range: wire::Call, put: wire::Call, txn: wire::Call },
     Json { dialer: Dialer, address: Endpoint },
+    Stock(Channel),
 }
 
 impl Lane {
-    pub(super) async fn open(dialer: &Dialer, address: &Endpoint, is_json: bool) -> anyhow::Result<Self> {
-        if is_json {
+    pub(super) async fn open(dialer: &Dialer, address: &Endpoint, args: &BenchArgs) -> anyhow::Result<Self> {
+        if args.stock_client {
+            return stock::connect(address).await.map(Self::Stock);
+        }
+        if args.json {
             return Ok(Self::Json { dialer: dialer.clone(), address: address.clone() });
         }
         Ok(Self::Grpc {
             connection: wire::Connection::open(dialer, address).await.map_err(|why| anyhow!(why))?,
-            range: wire::Call::new(address, "/etcdserverpb.KV/Range")?,
-            put: wire::Call::new(address, "/etcdserverpb.KV/Put")?,
-            txn: wire::Call::new(address, "/etcdserverpb.KV/Txn")?,
+            range: wire::Call::new(address, RANGE)?,
+            put: wire::Call::new(address, PUT)?,
+            txn: wire::Call::new(address, TXN)?,
         })
     }
 }
@@ -38,6 +50,7 @@ impl Lane {
 pub(super) enum Caller<'a> {
     Grpc { caller: wire::Caller<'a>, range: &'a wire::Call, put: &'a wire::Call, txn: &'a wire::Call },
     Json(json::Caller),
+    Stock(Grpc<Channel>),
 }
 
 impl<'a> Caller<'a> {
@@ -47,6 +60,7 @@ impl<'a> Caller<'a> {
                 Self::Grpc { caller: wire::Caller::new(connection), range, put, txn }
             }
             Lane::Json { dialer, address } => Self::Json(json::Caller::new(dialer, address)),
+            Lane::Stock(channel) => Self::Stock(Grpc::new(channel.clone())),
         }
     }
 
@@ -58,6 +72,9 @@ impl<'a> Caller<'a> {
         match self {
             Self::Grpc { caller, range, .. } => caller.call(range, keyspace, request).await,
             Self::Json(caller) => caller.call("/v3/kv/range", keyspace, &json::range(request)).await,
+            Self::Stock(client) => {
+                stock::call::<_, RangeResponse>(client, RANGE, keyspace, request.clone()).await
+            }
         }
     }
 
@@ -69,6 +86,9 @@ impl<'a> Caller<'a> {
         match self {
             Self::Grpc { caller, put, .. } => caller.call(put, keyspace, request).await,
             Self::Json(caller) => caller.call("/v3/kv/put", keyspace, &json::put(request)).await,
+            Self::Stock(client) => {
+                stock::call::<_, PutResponse>(client, PUT, keyspace, request.clone()).await
+            }
         }
     }
 
@@ -82,6 +102,9 @@ impl<'a> Caller<'a> {
         match self {
             Self::Grpc { caller, txn, .. } => caller.call(txn, keyspace, &renewal(put, range)).await,
             Self::Json(caller) => caller.call("/v3/kv/txn", keyspace, &json::renewal(&put, &range)).await,
+            Self::Stock(client) => {
+                stock::call::<_, TxnResponse>(client, TXN, keyspace, renewal(put, range)).await
+            }
         }
     }
 }

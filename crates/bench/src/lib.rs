@@ -26,6 +26,7 @@ mod load;
 mod material;
 mod preload;
 mod sink;
+mod stock;
 mod tidy;
 mod watch;
 mod wire;
@@ -116,6 +117,10 @@ pub struct BenchArgs {
     /// Speak JSON over HTTP/1.1, by the gateway, and not gRPC; each client has a connection of its own
     #[arg(long, conflicts_with = "connections")]
     json: bool,
+
+    /// Use tonic's gRPC client with its defaults, as applications do, instead of a lighter one; plaintext only
+    #[arg(long, conflicts_with = "json")]
+    stock_client: bool,
 
     /// Bytes in each value; they do not compress
     #[arg(long, value_name = "SIZE", default_value = "256", value_parser = value_size)]

@@ -186,7 +186,7 @@ async fn connect(shared: &Shared, thread: u32, threads: u32) -> anyhow::Result<B
     let mut connections = BTreeMap::new();
     for number in (0..shared.load.connections).filter(|number| number % threads == thread) {
         let address = &endpoints[number as usize % endpoints.len()];
-        connections.insert(number, Rc::new(Lane::open(&dialer, address, shared.load.args.json).await?));
+        connections.insert(number, Rc::new(Lane::open(&dialer, address, &shared.load.args).await?));
     }
     Ok(connections)
 }

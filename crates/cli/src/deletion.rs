@@ -88,7 +88,10 @@ fn question(name: &str, found: &DescribeKeyspaceResponse, grace: Duration) -> St
     let keyspace = found.keyspace.clone().unwrap_or_default();
     let has = match found.revision {
         0 => String::new(),
-        revision => format!(" It is at revision {revision} and has {}.", units::bytes(found.db_size_bytes)),
+        revision => format!(
+            " It is at revision {revision} and has {}.",
+            units::bytes(found.size.map_or(found.db_size_bytes, |size| size.logical_bytes))
+        ),
     };
     let then = if grace.is_zero() {
         "Its data is removed at once, for ever.".to_owned()

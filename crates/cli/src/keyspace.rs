@@ -22,6 +22,7 @@ use super::limits::{LimitArgs, Limits, Taken};
 use super::output::or_dash;
 use super::placed::Placed;
 use super::source::Source;
+use super::status::Size;
 use super::{deletion, export, import, keyspace_restore, limits, many, relocate, saved};
 
 /// What to do with keyspaces.
@@ -133,6 +134,8 @@ struct Description {
     compact_revision: i64,
     keys: Option<u64>,
     db_size_bytes: u64,
+    #[serde(flatten)]
+    size: Option<Size>,
     applied: u64,
     /// A restore that is not finished.
     restore: Option<UnfinishedRow>,
@@ -307,6 +310,7 @@ async fn describe(name: String, global: &Global) -> anyhow::Result<()> {
         compact_revision: answer.compact_revision,
         keys: answer.keys,
         db_size_bytes: answer.db_size_bytes,
+        size: answer.size.map(Size::from),
         applied: answer.applied,
         restore: answer.restore.map(UnfinishedRow::from),
         limits: limits.limits.unwrap_or_default().into(),
@@ -318,7 +322,9 @@ async fn describe(name: String, global: &Global) -> anyhow::Result<()> {
             ("revision", d.revision.to_string()),
             ("compacted up to", d.compact_revision.to_string()),
             ("keys", or_dash(d.keys)),
+            ("logical bytes", or_dash(d.size.map(|size| size.logical_bytes))),
             ("bytes on disk", d.db_size_bytes.to_string()),
+            ("reclaimable bytes", or_dash(d.size.map(|size| size.reclaimable_bytes))),
             ("applied", d.applied.to_string()),
         ];
         let restore = d.restore.as_ref().map(|restore| ("restore", restore.to_string()));

@@ -2,6 +2,7 @@
 //!
 //! The field names of the JSON documents are a contract with scripts; a field is never renamed or removed.
 
+use std::fmt;
 use std::process::ExitCode;
 
 use anyhow::bail;
@@ -9,7 +10,7 @@ use clap::Args;
 use pontoon_cluster::diagnosis::{Problem, Severity, is_healthy, problems};
 use pontoon_proto::v1::status_response::View;
 use pontoon_proto::v1::{
-    ClusterStatus, GroupKind, GroupStatus, GroupSummary, StatusRequest, StoreState, StoreSummary,
+    ClusterStatus, GroupKind, GroupStatus, GroupSummary, StateSize, StatusRequest, StoreState, StoreSummary,
 };
 use serde::Serialize;
 
@@ -20,6 +21,7 @@ use super::connect::{Repeat, ask};
 use super::health::{Names, health};
 use super::output::{Hex, OutputFormat, print_text, table};
 use super::paint::Paint;
+use super::units;
 
 mod connection;
 mod flow;
@@ -67,6 +69,31 @@ pub(crate) struct StoreRow {
     alive: bool,
     /// Why, if `state` is `fenced`.
     fenced: Option<String>,
+    /// Known of stores that have answered.
+    #[serde(flatten)]
+    size: Option<Size>,
+}
+
+/// The size of the state of a keyspace or a store.
+#[derive(Clone, Copy, Serialize)]
+pub(crate) struct Size {
+    pub(crate) logical_bytes: u64,
+    pub(crate) physical_bytes: u64,
+    pub(crate) reclaimable_bytes: u64,
+}
+
+impl From<StateSize> for Size {
+    fn from(StateSize { logical_bytes, physical_bytes, reclaimable_bytes }: StateSize) -> Self {
+        Self { logical_bytes, physical_bytes, reclaimable_bytes }
+    }
+}
+
+impl fmt::Display for Size {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [logical, physical, reclaimable] =
+            [self.logical_bytes, self.physical_bytes, self.reclaimable_bytes].map(units::bytes);
+        write!(f, "{logical} logical, {physical} on disk, {reclaimable} reclaimable")
+    }
 }
 
 impl From<StoreSummary> for StoreRow {
@@ -82,6 +109,7 @@ impl From<StoreSummary> for StoreRow {
             replicas: store.replicas,
             alive: store.alive,
             fenced: store.fenced,
+            size: None,
         }
     }
 }
@@ -186,7 +214,11 @@ pub(crate) async fn run(args: StatusArgs, global: &Global) -> anyhow::Result<Exi
     } else if args.wide || args.wanted.is_some() || global.output == OutputFormat::Json {
         let mut status = cluster_status(global).await?;
         args.wanted.keep(&mut status)?;
-        let document = ClusterDocument::new(status, found.clone());
+        let mut document = ClusterDocument::new(status, found.clone());
+        for store in &mut document.stores {
+            let report = health.reports.iter().find(|report| Hex(report.store) == store.store);
+            store.size = report.and_then(|report| report.size).map(Size::from);
+        }
         global.output.print(&document, |document| match args.wanted.is_some() {
             true => groups::table_of(document),
             false => format!("{}\n\n{}", overview::verdict(&found, paint), cluster_table(document)),
@@ -239,6 +271,11 @@ pub(crate) fn store_table(stores: &[StoreRow]) -> String {
             ]
         }),
     );
+    let sizes = stores.iter().filter_map(|store| Some(format!("\nstate on {}: {}", store.name, store.size?)));
+    let sizes: String = sizes.collect();
+    if !sizes.is_empty() {
+        text = format!("{text}\n{sizes}");
+    }
     for store in stores {
         if let Some(why) = &store.fenced {
             text.push_str(&format!("\n\nstore {} is fenced: {why}", store.name));

@@ -241,3 +241,21 @@ fn state_of(store: &api::StoreSummary) -> &'static str {
         api::StoreState::Member | api::StoreState::Unspecified => "silent",
     }
 }
+
+/// The size of the state of a keyspace or a store, in bytes.
+#[derive(Serialize)]
+struct Sizes {
+    logical: u64,
+    physical: u64,
+    reclaimable: u64,
+}
+
+impl From<api::StateSize> for Sizes {
+    fn from(size: api::StateSize) -> Self {
+        Self {
+            logical: size.logical_bytes,
+            physical: size.physical_bytes,
+            reclaimable: size.reclaimable_bytes,
+        }
+    }
+}

@@ -29,11 +29,13 @@ use crate::stage::Stages;
 use backups::BackupMetrics;
 use limits::LimitMetrics;
 use metrics::{AdminMetrics, KeyspaceMetrics, NodeMetrics, ProcessMetrics};
+use space::SpaceMetrics;
 
 mod backups;
 mod etcd;
 mod limits;
 mod metrics;
+mod space;
 mod times;
 
 pub use metrics::resident_bytes;
@@ -54,6 +56,7 @@ pub fn routes(
     let ours = metrics.sub_registry_with_prefix("pontoon");
     ours.register_collector(Box::new(KeyspaceMetrics { engine: engine.clone(), upkeep }));
     ours.register_collector(Box::new(LimitMetrics { engine: engine.clone(), registry: exposure.registry() }));
+    ours.register_collector(Box::new(SpaceMetrics { engine: engine.clone(), registry: exposure.registry() }));
     ours.register_collector(Box::new(NodeMetrics(node.clone())));
     ours.register_collector(Box::new(AdminMetrics(exposure)));
     ours.register_collector(Box::new(BackupMetrics(engine.clone())));

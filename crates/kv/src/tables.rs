@@ -4,6 +4,7 @@
 
 use std::fs::File;
 use std::path::Path;
+use std::sync::OnceLock;
 
 use bytes::Bytes;
 use pontoon_measure::works::Works;
@@ -11,6 +12,7 @@ use pontoon_raft_core::types::GroupId;
 
 use crate::answers::Answers;
 use crate::changes::Common;
+use crate::check::Limits;
 use crate::creation::Creation;
 use crate::db::{self, Batch, Database, Snapshot, Table};
 use crate::error::StoreError;
@@ -84,6 +86,8 @@ pub(crate) struct Tables {
     /// Long-running operations on keyspaces, such as backups.
     pub(crate) works: Works,
     pub(crate) low_priority: LowPriority,
+    /// The limits of keyspaces that have none of their own, once the store looks after them.
+    pub(crate) default_limits: OnceLock<Limits>,
     /// Declared after `db`, so that it is released after the last checkpoint.
     _lock: File,
 }
@@ -115,6 +119,7 @@ impl Tables {
             dir: dir.into(),
             works: Works::default(),
             low_priority: LowPriority::default(),
+            default_limits: OnceLock::new(),
             _lock: lock,
         })
     }

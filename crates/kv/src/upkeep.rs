@@ -66,6 +66,7 @@ pub async fn look_after<C: Consensus>(
     keep: Option<Retention>,
     stats: Arc<UpkeepStats>,
 ) {
+    engine.tables().default_limits.get_or_init(|| limits);
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut watched: BTreeMap<GroupId, Watched> = BTreeMap::new();

@@ -58,6 +58,21 @@ impl Engine {
         let Some((slot, meta)) = tables.live_slot(group)? else { return Ok(None) };
         usage(&Picture { tables, snapshot: tables.snapshot(), slot, meta }).map(Some)
     }
+
+    /// The open keyspaces that use the largest fractions of their quotas, fullest first, at most `count` of them. Empty
+    /// until [`look_after`](crate::look_after) runs, which knows the store's default quota.
+    #[must_use]
+    pub fn fullest(&self, count: usize) -> Vec<(GroupId, f64)> {
+        let Some(limits) = self.tables().default_limits.get() else { return Vec::new() };
+        let fraction = |keyspace: &Keyspace| {
+            let quota = keyspace.quota_bytes(limits);
+            (quota > 0).then(|| (keyspace.group(), keyspace.size_bytes() as f64 / quota as f64))
+        };
+        let mut all: Vec<_> = self.keyspaces().iter().filter_map(|keyspace| fraction(keyspace)).collect();
+        all.sort_unstable_by(|(_, a), (_, b)| b.total_cmp(a));
+        all.truncate(count);
+        all
+    }
 }
 
 impl Keyspace {

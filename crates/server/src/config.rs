@@ -14,6 +14,7 @@ use pontoon_kv::{Limits, Retention};
 use pontoon_node::Failures;
 
 mod archive;
+mod memory;
 mod tls;
 
 /// The name of a store that was given none and starts alone, as in etcd.
@@ -116,6 +117,9 @@ pub(crate) struct ServeArgs {
     #[arg(long, value_name = "SIZE", default_value = "512MiB", value_parser = units::answers_bytes)]
     pub(crate) answers_bytes_max: u64,
 
+    #[command(flatten)]
+    pub(crate) memory: memory::MemoryArgs,
+
     /// A store with more keyspaces than this leaves the idle ones on the disk at its start, and opens each when it is needed
     #[arg(long, value_name = "N", default_value_t = 1024)]
     pub(crate) dormant_above: usize,
@@ -212,6 +216,7 @@ pub(crate) struct Config {
     pub(crate) retention: Option<Retention>,
     /// Memory for large answers.
     pub(crate) answers_bytes_max: u64,
+    pub(crate) memory_budget: u64,
     /// With more replicas than this, idle keyspaces stay dormant after a start.
     pub(crate) dormant_above: usize,
     /// Reads may trust the clock.
@@ -322,6 +327,7 @@ impl Config {
                 ..Limits::default()
             },
             answers_bytes_max: args.answers_bytes_max,
+            memory_budget: args.memory.budget(),
             dormant_above: args.dormant_above,
             lease_reads: args.lease_reads,
             otlp: args.otlp,

@@ -1112,10 +1112,10 @@ pub struct DescribeKeyspaceResponse {
     /// The revision up to which its history is compacted on the asked store.
     #[prost(int64, tag = "3")]
     pub compact_revision: i64,
-    /// How many keys it holds on the asked store; absent when the asked store cannot tell cheaply.
+    /// How many keys it holds on the asked store; absent when that store has no replica, or is of an earlier release.
     #[prost(uint64, optional, tag = "4")]
     pub keys: ::core::option::Option<u64>,
-    /// The bytes its state takes on the asked store's disk.
+    /// The bytes its state takes on the asked store's disk, including its share of the reclaimable space.
     #[prost(uint64, tag = "5")]
     pub db_size_bytes: u64,
     /// The last entry applied on the asked store.
@@ -1124,6 +1124,22 @@ pub struct DescribeKeyspaceResponse {
     /// A restore into it that is not finished, as the asked store has it; absent when there is none, or no replica.
     #[prost(message, optional, tag = "7")]
     pub restore: ::core::option::Option<UnfinishedRestore>,
+    /// Its sizes on the asked store; absent when `keys` is.
+    #[prost(message, optional, tag = "8")]
+    pub size: ::core::option::Option<StateSize>,
+}
+/// The size of the state of one keyspace, or of all groups of a store.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StateSize {
+    /// The bytes of all retained versions, before compression. Quotas apply to this.
+    #[prost(uint64, tag = "1")]
+    pub logical_bytes: u64,
+    /// The bytes on disk.
+    #[prost(uint64, tag = "2")]
+    pub physical_bytes: u64,
+    /// The part of `physical_bytes` that is garbage. The store returns it to the file system automatically.
+    #[prost(uint64, tag = "3")]
+    pub reclaimable_bytes: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteKeyspaceRequest {
@@ -1572,6 +1588,9 @@ pub struct StoreHealth {
     /// Who may use the admin API by the network without a login, and what to do; empty: nobody.
     #[prost(string, tag = "27")]
     pub exposed: ::prost::alloc::string::String,
+    /// The size of the state of all its groups; absent from stores of earlier releases.
+    #[prost(message, optional, tag = "28")]
+    pub size: ::core::option::Option<StateSize>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FollowingBackup {
@@ -1614,7 +1633,7 @@ pub struct DiskHealth {
     /// The log's directory.
     #[prost(string, tag = "1")]
     pub directory: ::prost::alloc::string::String,
-    /// What has to stay free there; with less the store leads nothing.
+    /// The free space that the log or the key-value engine needs, whichever is more; with less the store leads nothing.
     #[prost(uint64, tag = "2")]
     pub reserve_bytes: u64,
     /// There is less.

@@ -6,6 +6,7 @@ use std::fmt::Write as _;
 use pontoon_cluster::diagnosis::{Problem, Severity};
 use pontoon_proto::v1::{GroupRate, HealthResponse, Latency, StoreHealth, StoreState, StoreSummary};
 
+use super::Size;
 use crate::output::table;
 use crate::paint::{Paint, Tone};
 
@@ -196,7 +197,16 @@ fn groups(health: &HealthResponse, paint: Paint) -> String {
     if !busy.is_empty() {
         let _ = write!(line, "; most writes: {}", busy.join(", "));
     }
-    paint.wrapped("", &line, 2)
+    let mut text = paint.wrapped("", &line, 2);
+    let sizes = health.reports.iter().filter_map(|report| Some((&report.name, report.size?)));
+    if let Some((name, size)) = sizes.max_by_key(|(_, size)| size.physical_bytes) {
+        let _ = write!(
+            text,
+            "\n{}",
+            paint.wrapped("", &format!("largest store {name}: {}", Size::from(size)), 2)
+        );
+    }
+    text
 }
 
 #[cfg(test)]

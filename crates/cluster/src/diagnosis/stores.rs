@@ -99,7 +99,7 @@ fn disk(report: &StoreHealth, if_full: Severity, if_hangs: Severity, problems: &
     if disk.space_low {
         let what = format!("the disk of {name} is full: it leads nothing and takes no new commands");
         let next = format!(
-            "make room in {} or enlarge that file system: it goes on by itself with {} free",
+            "make room in {}, or delete keyspaces or compact them: it goes on by itself with {} free",
             disk.directory,
             size(disk.reserve_bytes + (16 << 20))
         );
@@ -107,7 +107,7 @@ fn disk(report: &StoreHealth, if_full: Severity, if_hangs: Severity, problems: &
     } else if let Some(volume) = report.volumes.iter().find(|volume| {
         volume.total_bytes > 0
             && volume.free_bytes
-                < (volume.total_bytes / VOLUME_PART).min(VOLUME_BYTES).max(4 * disk.reserve_bytes)
+                < (volume.total_bytes / VOLUME_PART).min(VOLUME_BYTES).max(2 * disk.reserve_bytes)
     }) {
         let what = format!("the disk of {name} is nearly full: {} are free", size(volume.free_bytes));
         let next = format!(

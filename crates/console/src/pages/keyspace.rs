@@ -7,7 +7,7 @@ use serde::Serialize;
 use tonic::Status;
 
 use super::keys::{self, Changes, Users};
-use super::{Answer, Answered, Asked, Site, id, name_of};
+use super::{Answer, Answered, Asked, Site, Sizes, id, name_of};
 use crate::ask::{self, Caller, Service};
 
 #[derive(Serialize)]
@@ -24,6 +24,8 @@ pub(super) struct Keyspace {
     /// The last entry of its log.
     last: u64,
     size: Option<u64>,
+    sizes: Option<Sizes>,
+    keys: Option<u64>,
     quota: u64,
     revision: Option<i64>,
     compacted: Option<i64>,
@@ -205,6 +207,8 @@ pub(super) async fn keyspace(State(site): State<Site>, asked: Asked) -> Answered
         replicas,
         last,
         size: holds.map(|replica| replica.size_bytes),
+        sizes: described.as_ref().and_then(|described| described.size).map(Sizes::from),
+        keys: described.as_ref().and_then(|described| described.keys),
         quota: holds.map_or(0, |replica| replica.quota_bytes),
         revision: described.as_ref().map(|described| described.revision),
         compacted: described.as_ref().map(|described| described.compact_revision),

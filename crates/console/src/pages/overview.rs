@@ -5,7 +5,7 @@ use pontoon_cluster::diagnosis::{self, Problem, Severity};
 use pontoon_proto::v1::{self as api, HealthRequest};
 use serde::Serialize;
 
-use super::{Answer, Answered, Asked, Site, id, state_of};
+use super::{Answer, Answered, Asked, Site, Sizes, id, state_of};
 use crate::ask;
 
 #[derive(Serialize)]
@@ -40,6 +40,7 @@ struct Report {
     up_ms: u64,
     memory: u64,
     disk: Option<Disk>,
+    sizes: Option<Sizes>,
     write_p99: u64,
     read_p99: u64,
     sync_p99: u64,
@@ -64,6 +65,7 @@ fn report(told: &api::StoreHealth) -> Report {
         up_ms: told.up_ms,
         memory: told.resident_bytes,
         disk,
+        sizes: told.size.map(Sizes::from),
         write_p99: p99("write"),
         read_p99: p99("read"),
         sync_p99: p99("sync"),

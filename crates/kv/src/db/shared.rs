@@ -13,6 +13,7 @@ use super::edit::Editor;
 use super::health::Health;
 use super::snapshot::State;
 use super::space::DiskUsage;
+use super::table::Table;
 use crate::error::StoreError;
 
 /// Commits wait while the dirty pages take this many write buffers: one is being written while the next fills.
@@ -148,6 +149,7 @@ impl Shared {
 
     pub(super) fn disk_usage(&self) -> DiskUsage {
         let (mut usage, latest) = (*lock(&self.usage), self.latest());
+        usage.logical_bytes = latest.roots[Table::History as usize].totals.bytes;
         usage.read_bytes = latest.segments.read_bytes.load(Ordering::Relaxed);
         usage.written_bytes = latest.segments.written_bytes.load(Ordering::Relaxed);
         usage

@@ -23,6 +23,8 @@ const HYSTERESIS_BYTES: u64 = 16 << 20;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DiskUsage {
+    /// The bytes of all retained versions and log entries, before compression.
+    pub logical_bytes: u64,
     /// The size of all files.
     pub physical_bytes: u64,
     /// The part of the files that holds current pages.

@@ -32,4 +32,6 @@ pub(crate) mod view;
 pub(crate) mod writer;
 
 #[cfg(test)]
+mod cost_test;
+#[cfg(test)]
 mod model_test;

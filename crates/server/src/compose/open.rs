@@ -253,7 +253,8 @@ impl Opened {
             Self::check_known(config, &header, &registry.borrow())?;
         }
         let options =
-            EngineOptions { answers_bytes_max: config.answers_bytes_max, ..EngineOptions::default() };
+            EngineOptions { answers_bytes_max: config.answers_bytes_max, ..EngineOptions::default() }
+                .with_memory_budget(config.memory_budget);
         let engine = states::open(&dir.join("kv"), &options, &log)?;
         let own = StoreRecord {
             store: header.store.0,

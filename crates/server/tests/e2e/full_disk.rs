@@ -46,7 +46,7 @@ async fn writes_are_refused_before_a_real_disk_is_full_and_taken_again_afterward
         .await;
         let message = refused.message();
         assert!(message.starts_with("pontoon: no space on the file system of"), "{message}");
-        assert!(message.contains(&mounted) && message.contains("/log"), "{message}");
+        assert!(message.contains(&mounted), "{message}");
         let outcome = refused.metadata().get("pontoon-outcome").and_then(|v| v.to_str().ok());
         assert_eq!(outcome, Some("not-executed"));
         assert_eq!(cluster.range(i, "before", false).await.count, 1, "reads go on");

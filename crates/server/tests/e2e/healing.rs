@@ -37,7 +37,7 @@ async fn a_store_whose_engine_has_failed_starts_itself_anew_until_it_works() {
     cluster.put(failing, "before", "value").await;
     let process = cluster.pid(failing);
     // The engine finds no place for new files.
-    let files = cluster.data_dir(failing).join("kv/keyspaces");
+    let files = cluster.data_dir(failing).join("kv/segments");
     let away = cluster.beside("away");
     fs::rename(&files, &away).expect("renamed");
     fs::write(&files, b"in the way").expect("written");

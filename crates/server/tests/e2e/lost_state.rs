@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest};
+use pontoon_proto::etcdserverpb::{CompactionRequest, PutRequest, RangeRequest};
 use tonic::Request;
 
 use crate::cluster::{Cluster, PATIENCE, retry};
@@ -13,7 +13,7 @@ use crate::keyspaces::pontoon;
 
 /// Enough for the logs to be cut: what they do not have any more has to come from a snapshot.
 const VALUES: usize = 40;
-/// Enough for the engine to write tables.
+/// Enough for the engine to write segments.
 const SOME: usize = 12;
 
 async fn fill(cluster: &Cluster, round: usize) {
@@ -21,7 +21,8 @@ async fn fill(cluster: &Cluster, round: usize) {
 }
 
 async fn put(cluster: &Cluster, round: usize, values: usize) {
-    let value = "x".repeat(1 << 20);
+    // Incompressible, so that the values make up most of each segment.
+    let value = crate::space::noise(1 << 20);
     for n in 0..values {
         cluster.put(0, &format!("large/{round}/{}", n % 4), &value).await;
     }
@@ -45,12 +46,11 @@ fn flip(file: &Path) {
     std::fs::write(file, bytes).expect("writes");
 }
 
-/// Flips a bit in the middle of each larger table, in place: the engine has the files open. Whether there were any.
+/// Flips a bit in the middle of each larger segment, in place: the engine has the files open. Whether there were any.
 fn rot(kv: &Path) -> bool {
     let mut any = false;
-    let is_table = |file: &PathBuf| file.parent().is_some_and(|directory| directory.ends_with("tables"));
-    for file in files(&kv.join("keyspaces")).into_iter().filter(is_table) {
-        // It may have been merged into others meanwhile.
+    for file in files(&kv.join("segments")) {
+        // The cleaner may have deleted it meanwhile.
         let Ok(file) = File::options().read(true).write(true).open(file) else { continue };
         let (middle, mut byte) = (file.metadata().expect("a length").len() / 2, [0]);
         if middle > 50_000 {
@@ -66,28 +66,17 @@ type Damage = fn(&Path);
 
 /// What may happen to a data directory, its log apart.
 const DAMAGES: [(&str, Damage); 5] = [
-    ("a table's directory is gone", |data| {
-        let mut current = files(&data.join("kv/keyspaces")).into_iter().filter(|f| f.ends_with("current"));
-        let last = current.next_back().expect("there are tables");
-        std::fs::remove_dir_all(last.parent().expect("it is in a directory")).expect("removed");
+    ("the segments are gone", |data| {
+        files(&data.join("kv/segments")).iter().for_each(|file| std::fs::remove_file(file).expect("removed"));
     }),
-    ("a flipped bit", |data| {
-        let kv = files(&data.join("kv/keyspaces"));
-        flip(
-            kv.iter()
-                .find(|f| f.file_name().is_some_and(|n| n.to_string_lossy().starts_with('v')))
-                .expect("there"),
-        );
-    }),
+    ("a flipped bit", |data| flip(&data.join("kv/MANIFEST"))),
     ("everything of the engine is gone", |data| {
         std::fs::remove_dir_all(data.join("kv")).expect("removed");
     }),
     ("the registry is gone", |data| std::fs::remove_dir_all(data.join("meta")).expect("removed")),
-    ("the registry is damaged, and the engine's journal gone", |data| {
+    ("the registry is damaged, and the engine's manifest gone", |data| {
         files(&data.join("meta")).iter().for_each(|file| flip(file));
-        let journals =
-            files(&data.join("kv")).into_iter().filter(|f| f.extension().is_some_and(|e| e == "jnl"));
-        journals.for_each(|journal| std::fs::remove_file(journal).expect("removed"));
+        std::fs::remove_file(data.join("kv/MANIFEST")).expect("removed");
     }),
 ];
 
@@ -130,7 +119,7 @@ async fn damage_that_shows_while_a_store_runs_is_mended_and_other_keyspaces_go_o
     assert_eq!(code, Some(0), "{out}{err}");
     let other = cluster.kv(0).await;
     let mut written = 0;
-    for (round, met_by) in ["a read", "a merge"].into_iter().enumerate() {
+    for (round, met_by) in ["a read", "a compaction"].into_iter().enumerate() {
         put(&cluster, round, SOME).await;
         let victim = round + 1;
         retry("tables", || async {
@@ -153,7 +142,9 @@ async fn damage_that_shows_while_a_store_runs_is_mended_and_other_keyspaces_go_o
                     let _ = kv.range(past).await;
                 }
             } else {
-                put(&cluster, round, SOME).await;
+                let revision = cluster.range(0, "small/", false).await.header.expect("a header").revision;
+                // It fails if the revision is compacted already.
+                let _ = cluster.kv(0).await.compact(CompactionRequest { revision, physical: false }).await;
             }
             written += 1;
             retry("another keyspace", || {

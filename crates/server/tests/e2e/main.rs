@@ -58,6 +58,7 @@ mod saved;
 mod scarce;
 mod scenarios;
 mod security;
+mod space;
 mod tenants;
 mod timers;
 mod tls;

@@ -89,7 +89,9 @@ export const keyspace = {
         ],
       })),
       section("Figures and limits", facts([
-        ["Size", whole],
+        ["Logical size", whole],
+        it.sizes && ["Size on disk", bytes(it.sizes.physical), el("small", null, ` ${bytes(it.sizes.reclaimable)} reclaimable`)],
+        it.sizes && ["Keys", count(it.keys)],
         ["Revision", count(it.revision), it.compacted > 0 && el("small", null, ` history since ${count(it.compacted)}`)],
         ...limits(it.limits),
         ["Replicas wanted", count(it.replicas_wanted)],

@@ -31,6 +31,8 @@ export const store = {
         ["Leads", `${count(one.leaders)} of ${count(one.replicas)} replicas`],
         ["Memory", bytes(one.memory)],
         ["Disk", gauge(one.disk && one.disk.total - one.disk.free, one.disk?.total)],
+        one.sizes && ["Logical size", bytes(one.sizes.logical)],
+        one.sizes && ["Size on disk", bytes(one.sizes.physical), el("small", null, ` ${bytes(one.sizes.reclaimable)} reclaimable`)],
         ["Sync of the log, p99", latency(one.sync_p99)],
         one.restarts > 0 && ["Started itself anew", `${count(one.restarts)} times; lately because `, said(one.restart_reason, { name: "span" })],
       ]),

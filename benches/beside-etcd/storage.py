@@ -1,0 +1,308 @@
+#!/usr/bin/env python3
+"""Benchmarks of the state engine: disk use, large keyspaces, rebuilding a replica, and reads that skip much data.
+
+    ./storage.py overwrite --gigabytes 20 --values mixed --keyspaces 1000
+    ./storage.py large --keys 5000000
+    ./storage.py rebuild
+    ./storage.py renew
+    ./storage.py reads --etcd "$(command -v etcd)"
+
+Each starts its own servers on loopback, and stops only those.
+"""
+
+import argparse
+import base64
+import contextlib
+import http.client
+import json
+import pathlib
+import shutil
+import statistics
+import subprocess
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from pair import processor_seconds
+from run import Cluster
+
+Json = dict[str, Any]
+MIB = 1 << 20
+UNLIMITED = ["--quota-backend-bytes", "-1"]
+# The loads of `overwrite`: value size in bytes, number of keys, clients.
+VALUES = {
+    "small": [(256, 100_000, 256)],
+    "large": [(50_000, 2_000, 16)],
+    "mixed": [(256, 100_000, 64), (4_096, 10_000, 32), (50_000, 1_000, 8)],
+}
+
+
+@contextlib.contextmanager
+def servers(
+    arguments: argparse.Namespace, flags: Sequence[str], kind: str = "pontoon"
+) -> Iterator[tuple[Cluster, list[pathlib.Path]]]:
+    """Starts three servers. Yields them and their data directories."""
+    with tempfile.TemporaryDirectory(prefix="storage-", dir=arguments.directory) as directory:
+        cluster = Cluster(kind, getattr(arguments, kind), directory, more=flags)
+        try:
+            cluster.leader()
+            yield cluster, [pathlib.Path(directory, f"{kind}-{n}") for n in range(3)]
+        finally:
+            cluster.stop()
+
+
+def start(arguments: argparse.Namespace, endpoints: Sequence[str], *words: object) -> subprocess.Popen[str]:
+    command = [arguments.pontoon, "--output", "json", "--timeout", "300s", "--endpoints", ",".join(endpoints)]
+    return subprocess.Popen([*command, *map(str, words)], stdout=subprocess.PIPE, text=True)
+
+
+def load(arguments: argparse.Namespace, endpoints: Sequence[str], *words: object) -> subprocess.Popen[str]:
+    return start(arguments, endpoints, "bench", *words, "--keep", "--warm-up", "0s")
+
+
+def finish(process: subprocess.Popen[str]) -> Json:
+    output = process.communicate()[0]
+    if process.returncode:
+        raise SystemExit(f"storage.py: {process.args!r} failed")
+    result: Json = json.loads(output)
+    return result
+
+
+def restart(cluster: Cluster, store: int, directory: pathlib.Path) -> None:
+    with open(f"{directory}.log", "a") as log:
+        cluster.processes[store] = subprocess.Popen(cluster.processes[store].args, stdout=log, stderr=log)
+
+
+def connect(address: str) -> http.client.HTTPConnection:
+    return http.client.HTTPConnection(address, timeout=300)
+
+
+def call(connection: http.client.HTTPConnection, path: str, **fields: object) -> Json:
+    connection.request("POST", f"/v3/{path}", json.dumps(fields))
+    response = connection.getresponse()
+    result: Json = json.load(response)
+    if response.status != 200:
+        raise OSError(f"{path}: {result}")
+    return result
+
+
+def encoded(text: str) -> str:
+    return base64.b64encode(text.encode()).decode()
+
+
+def metric(address: str, name: str) -> float:
+    connection = connect(address)
+    connection.request("GET", "/metrics")
+    lines = connection.getresponse().read().decode().splitlines()
+    return next((float(line.split()[1]) for line in lines if line.startswith(f"{name} ")), 0)
+
+
+def size(directory: pathlib.Path) -> int:
+    total = 0
+    for path in directory.rglob("*"):
+        with contextlib.suppress(FileNotFoundError):
+            total += path.stat().st_size
+    return total
+
+
+def overwrite(arguments: argparse.Namespace) -> None:
+    """Overwrites the same keys under automatic compaction, and samples the size of kv/ twice a second."""
+    with servers(arguments, [*UNLIMITED, "--auto-compaction-retention", "5s"]) as (cluster, directories):
+
+        def sample() -> list[tuple[int, float]]:
+            pairs = zip(directories, cluster.clients)
+            return [(size(path / "kv"), metric(address, "pontoon_keyspace_bytes")) for path, address in pairs]
+
+        spread = ["--keyspaces", arguments.keyspaces if arguments.keyspaces > 1 else 0]
+        finish(load(arguments, cluster.clients, "put", *spread, "--duration", "1s"))
+        written, errors, samples, began = 0, 0, [], time.monotonic()
+        while written < arguments.gigabytes * 1e9:
+            loads = []
+            for value, keys, clients in VALUES[arguments.values]:
+                shape = ["--value-size", value, "--keys", keys, "--clients", clients, "--seed", written + 1]
+                loads.append((value, load(arguments, cluster.clients, "put", *spread, *shape, "--duration", "10s")))
+            while any(process.poll() is None for _, process in loads):
+                samples += sample()
+                time.sleep(0.5)
+            for value, process in loads:
+                figures = finish(process)
+                written += value * (figures["requests"] - figures["errors"])
+                errors += figures["errors"]
+        print(f"{written / 1e9:.1f} GB written in {time.monotonic() - began:.0f} s, {errors} requests failed")
+        engine_wrote = metric(cluster.clients[0], "pontoon_state_written_bytes_total")
+        print(f"the engine wrote {engine_wrote / written:.2f} bytes for each byte of values")
+        disk, retained = max(samples)
+        print(f"peak: kv/ {disk / MIB:.0f} MiB with {retained / MIB:.0f} MiB retained")
+        worst = max(disk / (3 * retained + 512 * MIB) for disk, retained in samples)
+        print(f"worst sample: {worst:.2f} of 3 x retained + 512 MiB")
+        time.sleep(arguments.settle)
+        disk, retained = max(sample())
+        print(f"{arguments.settle} s later: kv/ {disk / MIB:.0f} MiB with {retained / MIB:.0f} MiB retained")
+
+
+def large(arguments: argparse.Namespace) -> None:
+    """Compares a large keyspace with a small one; then restarts a store, and deletes the keyspace."""
+    with servers(arguments, UNLIMITED) as (cluster, directories):
+        shapes = {
+            "small": ["--value-size", "2KiB", "--keys", 10_000],
+            "large": ["--value-size", "2KiB", "--keys", arguments.keys, "--keyspaces", 1],
+        }
+        began = time.monotonic()
+        for shape in shapes.values():
+            finish(load(arguments, cluster.clients, "get", *shape, "--duration", "1s"))
+        print(f"loaded in {time.monotonic() - began:.0f} s; kv/ {size(directories[0] / 'kv') / MIB:.0f} MiB", flush=True)
+        for kind in ["put", "get"]:
+            for pace in [["--rate", 2000, "--clients", 16], ["--clients", 64]]:
+                rounds: dict[str, list[Json]] = {name: [] for name in shapes}
+                for seed in range(arguments.rounds):
+                    for name, shape in shapes.items():
+                        words = [kind, *shape, *pace, "--duration", "3s", "--seed", seed + 2]
+                        rounds[name].append(finish(load(arguments, cluster.clients, *words)))
+                for name, figures in rounds.items():
+                    rate, p99 = (statistics.median(one[of] for one in figures) for of in ["ops_per_s", "p99_us"])
+                    print(f"{kind} {name}: {rate:.0f}/s, p99 {p99 / 1000:.1f} ms", flush=True)
+        print(f"peak memory of a store: {max(cluster.memory(n, 'VmHWM') for n in range(3)):.0f} MiB")
+        cluster.processes[0].kill()
+        cluster.processes[0].wait()
+        began = time.monotonic()
+        restart(cluster, 0, directories[0])
+        get = [arguments.pontoon, "--endpoints", cluster.clients[0], "get", "x", "--keyspace", "bench-0"]
+        while subprocess.run(get, capture_output=True, check=False).returncode:
+            time.sleep(0.05)
+        print(f"from a start after kill -9 to a linearizable read: {time.monotonic() - began:.1f} s")
+        began, cpu = time.monotonic(), processor_seconds(cluster)
+        finish(start(arguments, cluster.clients, "keyspace", "delete", "bench-0", "--grace", "0", "--yes"))
+        left = metric(cluster.clients[0], "pontoon_keyspace_bytes")
+        while max(size(path / "kv") for path in directories) > 2 * left + 64 * MIB:
+            time.sleep(0.5)
+            left = metric(cluster.clients[0], "pontoon_keyspace_bytes_largest") if left > 1e9 else left
+        cpu = (processor_seconds(cluster) - cpu) / 3
+        print(f"deleted: the space is back after {time.monotonic() - began:.1f} s, {cpu:.1f} s of CPU per store")
+
+
+def rebuild(arguments: argparse.Namespace) -> None:
+    """Rebuilds a store under 200 puts/s: first one that lags, then one that has lost its kv/ directory."""
+    with servers(arguments, UNLIMITED) as (cluster, directories):
+        others, spread = cluster.clients[:2], ["--keyspaces", arguments.keyspaces]
+        finish(load(arguments, others, "put", *spread, "--duration", "1s"))
+
+        def p99(seconds: int) -> float:
+            words = ["put", *spread, "--rate", 200, "--clients", 8, "--keys", 1000, "--duration", f"{seconds}s"]
+            return float(finish(load(arguments, others, *words))["p99_us"]) / 1000
+
+        for state in ["lagging", "lost"]:
+            cluster.processes[2].kill()
+            cluster.processes[2].wait()
+            if state == "lost":
+                shutil.rmtree(directories[2] / "kv")
+            while metric(others[0], "pontoon_keyspace_bytes") < arguments.gigabytes * 1e9:
+                finish(load(arguments, others, "put", *spread, "--value-size", "16KiB", "--duration", "2s"))
+            time.sleep(5)
+            alone, during = statistics.median(p99(2) for _ in range(5)), []
+            wanted, began = metric(others[0], "pontoon_keyspace_bytes"), time.monotonic()
+            restart(cluster, 2, directories[2])
+            while True:
+                during.append(p99(2))
+                with contextlib.suppress(OSError):
+                    if metric(cluster.clients[2], "pontoon_keyspace_bytes") >= wanted:
+                        break
+            took, median = time.monotonic() - began, statistics.median(during)
+            print(f"{state}: {wanted / 1e6:.0f} MB in {took:.0f} s, {wanted / 1e6 / took:.0f} MB/s;", end=" ")
+            print(f"p99 {alone:.1f} ms before, {median:.1f} ms meanwhile (worst 2 s: {max(during):.1f} ms)", flush=True)
+
+
+def renew(arguments: argparse.Namespace) -> None:
+    """Renews Kubernetes leases, between compactions and while the compacted revisions are removed."""
+    with servers(arguments, UNLIMITED) as (cluster, _):
+        between, removing = [], []
+
+        def rate(seconds: int) -> float:
+            return float(finish(load(arguments, cluster.clients, "renew", "--duration", f"{seconds}s"))["ops_per_s"])
+
+        for _round in range(arguments.rounds):
+            rate(10)
+            between.append(rate(2))
+            revision = cluster.ask(0, "status")["header"]["revision"]
+            call(connect(cluster.clients[0]), "kv/compaction", revision=revision)
+            removing.append(rate(2))
+            call(connect(cluster.clients[0]), "kv/compaction", revision=int(revision) + 1, physical=True)
+        ratio = statistics.median(during / before for during, before in zip(removing, between))
+        print(f"between compactions {statistics.median(between):.0f}/s,", end=" ")
+        print(f"during the removal {statistics.median(removing):.0f}/s, ratio {ratio:.2f}")
+
+
+def put_keys(connection: http.client.HTTPConnection, prefix: str, count: int, value_bytes: int) -> None:
+    value = encoded("v" * value_bytes)
+    for first in range(0, count, 100):
+        puts = [{"request_put": {"key": encoded(f"{prefix}{n:08}"), "value": value}} for n in range(first, first + 100)]
+        call(connection, "kv/txn", success=puts)
+
+
+def first_key_ms(connection: http.client.HTTPConnection, prefix: str) -> float:
+    times = []
+    for _ in range(21):
+        began = time.monotonic()
+        call(connection, "kv/range", key=encoded(f"{prefix}/"), range_end=encoded(f"{prefix}0"), limit=1)
+        times.append(time.monotonic() - began)
+    return 1000 * statistics.median(times)
+
+
+def resume_watchers(cluster: Cluster, server: int) -> str:
+    """100 streams resume 30,000 changes back, each for one key that has changed once since."""
+    connection = connect(cluster.clients[server])
+    revision = call(connection, "kv/put", key=encoded("start"))["header"]["revision"]
+    for n in range(30_000):
+        call(connection, "kv/put", key=encoded(f"busy/{n % 1000}"), value=encoded("v" * 1024))
+    put_keys(connection, "quiet/", 100, 10)
+    cluster.forget_peak(server)
+    began, cpu, memory = time.monotonic(), processor_seconds(cluster), cluster.memory(server, "VmRSS")
+    streams = [connect(cluster.clients[server]) for _ in range(100)]
+    for n, stream in enumerate(streams):
+        request = {"create_request": {"key": encoded(f"quiet/{n:08}"), "start_revision": revision}}
+        stream.request("POST", "/v3/watch", json.dumps(request))
+    for response in [stream.getresponse() for stream in streams]:
+        while "events" not in json.loads(response.readline())["result"]:
+            pass
+    took, cpu, peak = time.monotonic() - began, processor_seconds(cluster) - cpu, cluster.memory(server, "VmHWM")
+    for stream in streams:
+        stream.close()
+    return f"{took:.2f} s, {cpu:.2f} s of CPU, {memory:.0f} MiB before and {peak:.0f} MiB at most"
+
+
+def reads(arguments: argparse.Namespace) -> None:
+    """Resuming watchers, a drained range and a limited list, through the JSON gateway of the leader."""
+    for kind in ["pontoon", "etcd"] if arguments.etcd else ["pontoon"]:
+        with servers(arguments, [], kind) as (cluster, _):
+            leader = cluster.leader()
+            print(f"{kind}: 100 watchers resume: {resume_watchers(cluster, leader)}")
+            connection = connect(cluster.clients[leader])
+            put_keys(connection, "q/", 200_000, 10)
+            deleted = call(connection, "kv/deleterange", key=encoded("q/"), range_end=encoded("q0"))
+            call(connection, "kv/compaction", revision=deleted["header"]["revision"], physical=True)
+            call(connection, "kv/put", key=encoded("q/last"))
+            print(f"{kind}: the first key after 200,000 were deleted: {first_key_ms(connection, 'q'):.2f} ms")
+            put_keys(connection, "l/", 300_000, 1024)
+            print(f"{kind}: the first of 300,000 keys: {first_key_ms(connection, 'l'):.2f} ms", flush=True)
+
+
+def main() -> None:
+    benchmarks = {run.__name__: run for run in [overwrite, large, rebuild, renew, reads]}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    built = pathlib.Path(__file__).resolve().parents[2] / "target/dist/pontoon"
+    parser.add_argument("benchmark", choices=benchmarks)
+    parser.add_argument("--pontoon", default=str(built), help="the binary (default: target/dist/pontoon)")
+    parser.add_argument("--etcd", help="reads: the binary of etcd; without it, Pontoon is measured alone")
+    parser.add_argument("--directory", help="where the servers keep their data (default: the temporary directory)")
+    parser.add_argument("--gigabytes", type=float, default=1, help="overwrite, rebuild: how much to write")
+    parser.add_argument("--values", choices=VALUES, default="mixed", help="overwrite: the sizes of the values")
+    parser.add_argument("--keyspaces", type=int, default=1, help="overwrite, rebuild: how many share the load")
+    parser.add_argument("--settle", type=int, default=60, help="overwrite: seconds between the load and the last sample")
+    parser.add_argument("--keys", type=int, default=5_000_000, help="large: keys of 2 KiB; needs 7 kB of disk for each")
+    parser.add_argument("--rounds", type=int, default=5, help="large, renew: figures are medians of the rounds")
+    arguments = parser.parse_args()
+    benchmarks[arguments.benchmark](arguments)
+
+
+if __name__ == "__main__":
+    main()

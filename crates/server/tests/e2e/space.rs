@@ -1,0 +1,219 @@
+//! Disk use follows the live data, sizes are reported as they are, and a full disk is recoverable.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use pontoon_proto::etcdserverpb::{CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest};
+use serde_json::Value;
+use tonic::{Code, Request, Status};
+
+use crate::cluster::{Cluster, retry};
+use crate::healing::metric;
+use crate::keyspaces::pontoon;
+
+const MIB: u64 = 1 << 20;
+
+/// Text that LZ4 cannot compress.
+pub(crate) fn noise(len: usize) -> String {
+    let mut state = 0x2545_f491_4f6c_dd1d_u64;
+    let next = || {
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        char::from(b'0' + (state >> 58) as u8)
+    };
+    std::iter::repeat_with(next).take(len).collect()
+}
+
+/// The size of a store's segment files.
+fn on_disk(cluster: &Cluster, store: usize) -> u64 {
+    let files = fs::read_dir(cluster.data_dir(store).join("kv/segments")).expect("a directory");
+    files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum()
+}
+
+async fn until_below(cluster: &Cluster, store: usize, bytes: u64) {
+    retry("the space is returned", || async {
+        let used = on_disk(cluster, store);
+        if used < bytes { Ok(()) } else { Err(format!("{used} bytes are used")) }
+    })
+    .await;
+}
+
+fn run(cluster: &Cluster, args: &[&str]) -> Value {
+    let (code, out, err) = pontoon(cluster, &[args, &["--output", "json"]].concat());
+    assert_eq!(code, Some(0), "{args:?}: {out}{err}");
+    serde_json::from_str(&out).expect("JSON")
+}
+
+fn to<T>(keyspace: &str, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert("pontoon-keyspace", keyspace.parse().expect("a name"));
+    request
+}
+
+async fn put(cluster: &Cluster, keyspace: &str, key: String, value: &str) -> Result<(), Status> {
+    let put = PutRequest { key: key.into(), value: value.to_owned().into(), ..PutRequest::default() };
+    cluster.kv(0).await.put(to(keyspace, put)).await.map(drop)
+}
+
+/// Writes `count` values of 500 kB to `keys` keys of each keyspace in turn.
+async fn fill(cluster: &Cluster, keyspaces: &[&str], keys: usize, count: usize) {
+    let value = noise(500_000);
+    for n in 0..count {
+        for keyspace in keyspaces {
+            let attempt = || async {
+                put(cluster, keyspace, format!("k/{}", n % keys), &value).await.map_err(|e| e.to_string())
+            };
+            retry("a put", attempt).await;
+        }
+    }
+}
+
+/// Deletes all keys of `default` through `store`, and compacts.
+async fn drain(cluster: &Cluster, store: usize) {
+    let revision = retry("a deletion", || async {
+        let all = DeleteRangeRequest { key: "k/".into(), range_end: "k0".into(), prev_kv: false };
+        let deleted = cluster.kv(store).await.delete_range(all).await.map_err(|e| e.to_string())?;
+        Ok(deleted.into_inner().header.expect("a header").revision)
+    })
+    .await;
+    retry("a compaction", || async {
+        match cluster.kv(store).await.compact(CompactionRequest { revision, physical: false }).await {
+            Err(error) if error.code() != Code::OutOfRange => Err(error.to_string()),
+            _ => Ok(()),
+        }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn overwrites_under_automatic_compaction_do_not_grow_the_directory() {
+    let cluster =
+        Cluster::start(1, &["--auto-compaction-mode", "revision", "--auto-compaction-retention", "10"]);
+    fill(&cluster, &["default"], 10, 300).await;
+    until_below(&cluster, 0, 40 * MIB).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sizes_match_the_files_and_deleted_data_leaves_the_disk() {
+    let cluster = Cluster::start(1, &[]);
+    run(&cluster, &["keyspace", "create", "other"]);
+    // Interleaved, so that the keyspaces share every segment.
+    fill(&cluster, &["default", "other"], 20, 40).await;
+    retry("a checkpoint", || async {
+        let (reported, used) = (metric(&cluster, 0, "pontoon_state_physical_bytes "), on_disk(&cluster, 0));
+        let matches = reported.is_some_and(|bytes| (used..=used + 8 * MIB).contains(&(bytes as u64)));
+        if matches && used > 40_000_000 { Ok(()) } else { Err(format!("{reported:?} and {used}")) }
+    })
+    .await;
+    let described = run(&cluster, &["keyspace", "describe", "other"]);
+    assert_eq!(described["keys"], 20);
+    for field in ["logical_bytes", "physical_bytes", "db_size_bytes"] {
+        assert!(
+            described[field].as_u64().is_some_and(|bytes| bytes / 2_000_000 == 10),
+            "{field}: {described}"
+        );
+    }
+    let store = &run(&cluster, &["status"])["stores"][0];
+    assert!(
+        store["logical_bytes"].as_u64() > Some(40_000_000) && store["reclaimable_bytes"].is_u64(),
+        "{store}"
+    );
+    let used = metric(&cluster, 0, r#"pontoon_keyspace_quota_used_ratio{keyspace="other"} "#);
+    assert!(used.is_some_and(|fraction| (0.009..0.01).contains(&fraction)), "{used:?}");
+
+    run(&cluster, &["keyspace", "delete", "other", "--grace", "0", "--yes"]);
+    until_below(&cluster, 0, 22_000_000).await;
+    drain(&cluster, 0).await;
+    MaintenanceClient::new(cluster.channel(0).await)
+        .defragment(DefragmentRequest {})
+        .await
+        .expect("defragments");
+    assert!(on_disk(&cluster, 0) < MIB, "Defragment has not waited: {} bytes", on_disk(&cluster, 0));
+}
+
+/// A tmpfs, unmounted when dropped.
+struct SmallDisk(PathBuf);
+
+impl SmallDisk {
+    /// Returns `None` without the permission to mount.
+    fn mount(at: &Path, mib: u64) -> Option<Self> {
+        fs::create_dir_all(at).expect("a directory");
+        let mount = Command::new("mount")
+            .args(["-t", "tmpfs", "-o", &format!("size={mib}m"), "tmpfs"])
+            .arg(at)
+            .output();
+        mount.is_ok_and(|mount| mount.status.success()).then(|| Self(at.to_owned()))
+    }
+
+    /// Takes all free space but `left` bytes.
+    fn fill(&self, left: u64) {
+        let mut file = File::options().create(true).append(true).open(self.0.join("filler")).expect("a file");
+        let free = || rustix::fs::statvfs(&self.0).map_or(0, |disk| disk.f_bavail * disk.f_frsize);
+        while free() > left && file.write_all(&[7; 1 << 16]).is_ok() {}
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        let _ = Command::new("umount").arg("--lazy").arg(&self.0).output();
+    }
+}
+
+async fn until_rejected(cluster: &Cluster) {
+    retry("a rejection", || async {
+        match put(cluster, "default", "probe".into(), "v").await {
+            Err(error) if error.code() == Code::ResourceExhausted && error.message().contains("no space") => {
+                Ok(())
+            }
+            other => Err(format!("{other:?}")),
+        }
+    })
+    .await;
+}
+
+/// Only `kv` is on the small disks, so the log's own check sees plenty of space.
+#[tokio::test(flavor = "multi_thread")]
+async fn deleting_and_compacting_recover_from_full_disks_without_a_restart() {
+    let mut cluster = Cluster::new(3, &["--memory-budget", "16MiB"]);
+    cluster.restart_all();
+    let mut disks = Vec::new();
+    for store in 0..3 {
+        cluster.kill(store);
+        let Some(disk) = SmallDisk::mount(&cluster.data_dir(store).join("kv"), 256) else {
+            return eprintln!("skipped: mounting a tmpfs needs root");
+        };
+        disks.push(disk);
+    }
+    cluster.restart_all();
+    run(&cluster, &["keyspace", "create", "other"]);
+    fill(&cluster, &["default", "other"], 100, 80).await;
+    for store in 0..3 {
+        MaintenanceClient::new(cluster.channel(store).await)
+            .defragment(DefragmentRequest {})
+            .await
+            .expect("defragments");
+    }
+
+    // The reserve is 72 MiB, and writes resume at 88 MiB.
+    disks.iter().for_each(|disk| disk.fill(60 * MIB));
+    until_rejected(&cluster).await;
+    // Through a follower at least once.
+    drain(&cluster, (cluster.leader(&[0, 1, 2]).await + 1) % 3).await;
+    cluster.put(0, "after", "a compaction").await;
+    for store in 0..3 {
+        until_below(&cluster, store, 44_000_000).await;
+    }
+
+    disks.iter().for_each(|disk| disk.fill(0));
+    until_rejected(&cluster).await;
+    run(&cluster, &["keyspace", "delete", "other", "--grace", "0", "--yes"]);
+    for (store, disk) in disks.iter().enumerate() {
+        until_below(&cluster, store, MIB).await;
+        fs::remove_file(disk.0.join("filler")).expect("removed");
+    }
+    cluster.put(0, "after", "a deletion").await;
+    cluster.equal_hashes().await;
+    assert!((0..3).all(|store| metric(&cluster, store, "pontoon_restarts_total ") == Some(0.0)));
+}
