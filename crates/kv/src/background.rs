@@ -11,7 +11,6 @@ use crate::db::{Batch, Table};
 use crate::error::StoreError;
 use crate::mvcc::{keys, slot};
 use crate::tables::{EngineOptions, Tables};
-use crate::usage;
 
 /// While clients write, a job pauses this many times as long as its last step took, unless it is behind.
 const PAUSE_FACTOR: u32 = 15;
@@ -72,10 +71,10 @@ impl Clear {
 
 impl Job for Clear {
     fn step(&mut self, tables: &Tables, records_max: usize) -> Result<bool, StoreError> {
-        if self.bytes.is_none() {
-            self.bytes = Some(usage::page_bytes(&tables.snapshot(), self.slot)?);
-        }
         let (from, end) = (keys::slot_prefix(self.slot), keys::slot_prefix(self.slot + 1));
+        if self.bytes.is_none() {
+            self.bytes = Some(tables.snapshot().page_bytes(&from)?);
+        }
         for table in Table::BY_SLOT {
             if remove_first(tables, table, &from, &end, records_max)? {
                 return Ok(true);

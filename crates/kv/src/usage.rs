@@ -3,7 +3,7 @@
 use pontoon_raft_core::types::GroupId;
 use tokio::sync::oneshot;
 
-use crate::db::{Snapshot, Table, prefix_range};
+use crate::db::{Table, prefix_range};
 use crate::engine::Engine;
 use crate::error::StoreError;
 use crate::mvcc::picture::Picture;
@@ -24,20 +24,9 @@ pub struct KeyspaceUsage {
     pub reclaimable_bytes: u64,
 }
 
-/// The bytes of a slot's pages, stored or dirty.
-pub(crate) fn page_bytes(snapshot: &Snapshot, slot: u64) -> Result<u64, StoreError> {
-    let mut bytes = 0;
-    for table in Table::BY_SLOT {
-        let totals = snapshot.totals(table, prefix_range(&keys::slot_prefix(slot)))?;
-        // A dirty page takes more memory than it will take on disk.
-        bytes += totals.stored + totals.dirty.min(totals.bytes);
-    }
-    Ok(bytes)
-}
-
 fn usage(picture: &Picture<'_>) -> Result<KeyspaceUsage, StoreError> {
     let Picture { tables, snapshot, slot, meta } = picture;
-    let (own, disk) = (page_bytes(snapshot, *slot)?, tables.db.disk_usage());
+    let (own, disk) = (snapshot.page_bytes(&keys::slot_prefix(*slot))?, tables.db.disk_usage());
     let share =
         u128::from(disk.reclaimable_bytes) * u128::from(own) / u128::from(disk.live_bytes.max(own).max(1));
     Ok(KeyspaceUsage {

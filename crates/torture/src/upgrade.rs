@@ -1,5 +1,5 @@
 //! Two builds in one cluster: three stores of the one before are replaced by the new one, store by store, while a checked
-//! workload runs; the first of them goes back and forth once. At the end nothing that was acknowledged is lost, the stores
+//! workload runs; the first of them goes back and forth once, unless the new build has raised the format of `kv/`. At the end nothing that was acknowledged is lost, the stores
 //! are equal, and the history is linearizable.
 
 use std::path::Path;
@@ -44,7 +44,13 @@ pub(crate) async fn run(arguments: &UpgradeArguments) -> anyhow::Result<bool> {
         &[(0, true), (0, false), (0, true), (1, true), (2, true)]
     };
     let pause = Duration::from_secs(arguments.seconds);
+    let format = |cluster: &Cluster| std::fs::read(cluster.data_dir(0).join("kv/TABLES")).ok();
+    let old_format = format(&cluster);
     for (index, is_new) in steps {
+        if !is_new && format(&cluster) != old_format {
+            println!("the new build has migrated kv/, so n{} does not go back", index + 1);
+            continue;
+        }
         tokio::time::sleep(pause).await;
         let (program, which) = if *is_new { (&new, "new") } else { (&arguments.from, "old") };
         log.note(origin, &format!("{} becomes the {which} build", cluster.stores[*index].name));

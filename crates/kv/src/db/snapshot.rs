@@ -131,6 +131,17 @@ impl Snapshot {
         Ok(totals)
     }
 
+    /// Returns the bytes of the pages, stored or dirty, that hold the records of the slot with this key prefix.
+    pub(crate) fn page_bytes(&self, slot_prefix: &[u8]) -> Result<u64, StoreError> {
+        let mut bytes = 0;
+        for table in Table::BY_SLOT {
+            let totals = self.totals(table, prefix_range(slot_prefix))?;
+            // A dirty page takes more memory than it will take on disk.
+            bytes += totals.stored + totals.dirty.min(totals.bytes);
+        }
+        Ok(bytes)
+    }
+
     /// Returns the key that is `skip` records after the first key at or after `from`, in logarithmic time.
     pub(crate) fn nth_key(&self, table: Table, from: &[u8], skip: u64) -> Result<Option<Bytes>, StoreError> {
         let root = &self.0.roots[table as usize];

@@ -28,6 +28,9 @@ const NICE: i32 = 3;
 /// A commit is checkpointed after this time at the latest. It bounds the replay after a crash.
 const CHECKPOINT_AGE_MAX: Duration = Duration::from_secs(5);
 
+/// A checkpoint also starts when there has been no commit for this long, so that an idle store has nothing to replay.
+const QUIET: Duration = Duration::from_millis(400);
+
 /// Groups that want to truncate their Raft logs share a checkpoint: it starts this long after the last one at the earliest.
 const SYNC_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -71,6 +74,8 @@ pub(super) struct Worker {
     last_checkpoint: Instant,
     /// When the worker first saw a commit that is not durable.
     changed: Option<Instant>,
+    /// The latest commit, and when the worker first saw it.
+    latest: (u64, Instant),
     /// Cleaning needs a checkpoint to go on.
     wants_checkpoint: bool,
     /// The usage has changed since victims were last picked.
@@ -92,6 +97,7 @@ impl Worker {
             retired: Vec::new(),
             last_checkpoint: now,
             changed: None,
+            latest: (0, now),
             wants_checkpoint: false,
             may_plan: true,
             pass: None,
@@ -198,6 +204,10 @@ impl Worker {
 
     fn is_checkpoint_due(&mut self) -> bool {
         let changed = *self.changed.get_or_insert_with(Instant::now);
+        let commit = self.shared.latest().commit;
+        if commit != self.latest.0 {
+            self.latest = (commit, Instant::now());
+        }
         let since_last = self.last_checkpoint.elapsed();
         let (is_urgent, has_syncs) = {
             let requests = self.shared.requests();
@@ -210,6 +220,7 @@ impl Worker {
             || self.wants_checkpoint
             || (has_syncs && since_last >= SYNC_INTERVAL)
             || changed.elapsed() >= CHECKPOINT_AGE_MAX
+            || self.latest.1.elapsed() >= QUIET
             || self.shared.latest().dirty_bytes() >= self.shared.checkpoint_bytes.load(Ordering::Relaxed)
             || self.shared.write_lock().bytes >= RELEASED_BYTES_MAX
     }

@@ -89,8 +89,7 @@ async fn drain(cluster: &Cluster, store: usize) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn overwrites_under_automatic_compaction_do_not_grow_the_directory() {
-    let cluster =
-        Cluster::start(1, &["--auto-compaction-mode", "revision", "--auto-compaction-retention", "10"]);
+    let cluster = Cluster::start(1, &["--auto-compaction-retention", "1s"]);
     fill(&cluster, &["default"], 10, 300).await;
     until_below(&cluster, 0, 40 * MIB).await;
 }
