@@ -107,7 +107,8 @@
 //! each group it looks at, and hands [`Pools::take_wakes`] on.
 //!
 //! # Code map
-//! `shares.rs` says which tenant steps back for the others, `tail.rs` whether those suffer, `part.rs` how stores share one limit. `berths.rs` lets small commands of a group pass by large ones. `class.rs` and `limits.rs` are words and numbers. `pools.rs` is what groups share, `fifo.rs` and `queues.rs` their turns, `pace.rs` how fast
+//! [`fair`] queues client requests fairly among tenants; `shares.rs` and `tail.rs` are the deprecated throttle that it replaces.
+//! `part.rs` divides one rate limit among stores. `berths.rs` lets small commands of a group pass by large ones. `class.rs` and `limits.rs` are words and numbers. `pools.rs` is what groups share, `fifo.rs` and `queues.rs` their turns, `pace.rs` how fast
 //! elastic work goes, `usual.rs` whether regular work suffers, `window.rs` how much of a pool a slow store has. `controller.rs`
 //! is one group's events, `stream.rs` what it holds for one follower; `eval.rs` and `plan.rs` are its two decisions. `follower.rs` and `credits.rs` are the other end. `check.rs` judges all of it.
 //!
@@ -124,6 +125,7 @@ mod class;
 mod controller;
 mod credits;
 mod eval;
+pub mod fair;
 mod fifo;
 mod follower;
 mod limits;
@@ -150,6 +152,7 @@ pub use limits::{
 };
 pub use part::part_of;
 pub use pools::{Counters, Pools, StoreView};
+#[allow(deprecated, reason = "released items stay exported")]
 pub use shares::{Part, Shares, Waits};
 pub use stream::EntryCost;
 pub use usual::Usual;

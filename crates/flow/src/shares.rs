@@ -1,4 +1,4 @@
-//! Who steps back when tenants of one store are in each other's way.
+//! Deprecated: a concurrency limit for heavy tenants, steered by the tail latency of light ones. The server uses [`crate::fair`].
 //!
 //! What a tenant takes of a store (processors, the disk's rounds, workers, links) shows in one figure: how many of its requests are
 //! being served at a time, on average. One that floods has dozens, a quiet one a hundredth. As long as nobody suffers, everybody
@@ -13,6 +13,8 @@
 //!
 //! Who floods through one store may be in the way of tenants whose clients are at others. So a store with a busy tenant asks the
 //! others how long the small ones wait there ([`Waits`]), and counts them as its own.
+
+#![allow(deprecated, reason = "the deprecated items refer to each other")]
 
 use std::collections::BTreeMap;
 
@@ -84,6 +86,7 @@ const WORSE: f64 = 1.5;
 
 /// What one tenant's requests took in a stretch of time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[deprecated(note = "this throttle starves busy tenants; use `fair::Scheduler`")]
 pub struct Part {
     /// The tenant.
     pub group: GroupId,
@@ -101,6 +104,7 @@ pub struct Part {
 
 /// What small tenants of a store have waited for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[deprecated(note = "this throttle starves busy tenants; use `fair::Scheduler`")]
 pub struct Waits {
     /// How many tenants there are.
     pub tenants: u64,
@@ -114,6 +118,7 @@ pub struct Waits {
 
 /// See the module.
 #[derive(Debug, Default)]
+#[deprecated(note = "this throttle starves busy tenants; use `fair::Scheduler`")]
 pub struct Shares {
     tail: Tail,
     /// What each large tenant may have at a time, for each unit of weight; `None`: as much as it likes.

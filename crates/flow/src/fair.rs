@@ -1,0 +1,403 @@
+//! Work-conserving fair queueing of client requests among the tenants of one store.
+//!
+//! Every request has a [`Kind`] and a cost. The [`Scheduler`] applies these rules in order:
+//!
+//! 1. A *light* request starts at once and takes no window capacity. A request is light while its tenant has less than
+//!    [`LIGHT_COST`] of the same kind outstanding.
+//! 2. Other requests start while the store's *window* of in-flight cost has room (`fair/window.rs` sizes it). The window is not
+//!    enforced while only one tenant sends requests.
+//! 3. The rest wait in one FIFO queue per tenant. Free capacity goes to the tenant that holds the least of the window for its
+//!    weight. A tenant that holds nothing starts one request even if the window is full, so no tenant starves.
+//! 4. A request holds its capacity until it ends, but for at most two intervals of [`INTERVAL_US`]. A stalled request therefore
+//!    cannot pin the window.
+//!
+//! Tenants share window *occupancy*, not a request count. A tenant whose requests are slow gets its weighted share of the window
+//! and no more, and the cost of a request only has to be a rough estimate.
+//!
+//! The caller passes the time, in microseconds of a monotonic clock. It calls [`Scheduler::dispatch`] until that returns `None`:
+//! after every other call, and at least once an interval while requests wait.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pontoon_raft_core::GroupMap;
+use pontoon_raft_core::types::GroupId;
+
+use window::{Baseline, Window};
+
+#[cfg(test)]
+mod tests;
+mod window;
+
+/// Outstanding cost of one tenant and kind below which a request is light.
+pub const LIGHT_COST: u32 = 4;
+/// The same bound for health checks. It is finite, so that a tenant cannot bypass the queue by flooding its health key.
+const LIGHT_PROBES: u32 = 32;
+/// Largest cost of one request, so that the window always holds enough requests to be divided by weight.
+pub const COST_MAX: u32 = 8;
+/// Period of the window update and of the expiry of held capacity.
+pub const INTERVAL_US: u64 = 100_000;
+/// The window is enforced for this long after requests of two different tenants arrived.
+const CONTENDED_US: u64 = 2_000_000;
+/// Period after which baseline latencies may rise and idle tenants are forgotten.
+const EPOCH_US: u64 = 2_000_000;
+/// A tenant counts as scan-heavy for this long after its last scan that was not light.
+const SCAN_HEAVY_US: u64 = 1_000_000;
+/// Bound on the bytes of all queued requests. A tenant may queue as much as is still free, so one tenant gets half.
+pub const QUEUED_BYTES_MAX: u64 = 128 << 20;
+/// Bytes charged for each queued request in addition to its message.
+const QUEUED_OVERHEAD_BYTES: u64 = 1 << 10;
+
+/// The kind of a request. Each kind has its own light allowance, so a tenant's occasional read does not queue behind its flood of
+/// writes, and its own baseline latency.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Kind {
+    /// A health check.
+    Probe,
+    /// A read of single keys that needs no other store.
+    LocalRead,
+    /// A linearizable read of single keys.
+    Read,
+    /// A read of a key range.
+    Scan,
+    /// A write below [`LARGE_BYTES`](crate::LARGE_BYTES).
+    Write,
+    /// Any other write.
+    LargeWrite,
+}
+
+const KINDS: usize = Kind::LargeWrite as usize + 1;
+
+/// A request as the scheduler sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Request {
+    /// The keyspace.
+    pub tenant: GroupId,
+    /// The tenant's weight; 0 counts as 1.
+    pub weight: u32,
+    /// The kind.
+    pub kind: Kind,
+    /// The estimated cost; it is clamped to `1..=COST_MAX`.
+    pub cost: u32,
+    /// The memory that the request holds while it is queued.
+    pub bytes: u64,
+}
+
+/// The result of [`Scheduler::arrive`].
+#[derive(Debug)]
+#[must_use]
+pub enum Arrival {
+    /// The request starts now.
+    Started(Permit),
+    /// The request waits until [`Scheduler::dispatch`] returns it or the caller cancels it.
+    Queued(Ticket),
+    /// The tenant's queue is full.
+    Rejected,
+}
+
+/// A request in flight. The caller returns it through [`Scheduler::finish`].
+#[derive(Debug)]
+#[must_use]
+pub struct Permit {
+    tenant: GroupId,
+    kind: Kind,
+    cost: u32,
+    started_us: u64,
+    is_light: bool,
+}
+
+/// A queued request's position.
+#[derive(Clone, Copy, Debug)]
+pub struct Ticket {
+    tenant: GroupId,
+    number: u64,
+}
+
+/// The scheduler's gauges.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Load {
+    /// The size of the window, in cost units.
+    pub window: u64,
+    /// The cost that holds window capacity.
+    pub held: u64,
+    /// The number of queued requests.
+    pub queued: u64,
+}
+
+/// Window capacity in use, by the interval in which its requests started.
+#[derive(Clone, Copy, Debug, Default)]
+struct Held {
+    interval: u64,
+    current: u64,
+    previous: u64,
+}
+
+impl Held {
+    /// Drops what started before the previous interval.
+    fn expire(&mut self, interval: u64) {
+        if interval != self.interval {
+            let previous = if interval == self.interval + 1 { self.current } else { 0 };
+            *self = Self { interval, current: 0, previous };
+        }
+    }
+
+    fn release(&mut self, permit: &Permit) {
+        match self.interval - permit.started_us / INTERVAL_US {
+            0 => self.current -= u64::from(permit.cost),
+            1 => self.previous -= u64::from(permit.cost),
+            _ => {}
+        }
+    }
+
+    fn total(self) -> u64 {
+        self.current + self.previous
+    }
+}
+
+#[derive(Debug)]
+struct Waiting<W> {
+    kind: Kind,
+    cost: u32,
+    bytes: u64,
+    waiter: W,
+}
+
+/// A backlogged tenant's place in the dispatch order: its rank, then the age of its first request.
+type Order = (u64, u64, GroupId);
+
+#[derive(Debug)]
+struct Tenant<W> {
+    weight: u32,
+    /// Cost that is queued or in flight, by kind.
+    outstanding: [u32; KINDS],
+    baselines: [Baseline; KINDS],
+    held: Held,
+    /// By ticket number.
+    queue: BTreeMap<u64, Waiting<W>>,
+    queued_bytes: u64,
+    order: Option<Order>,
+    last_arrival_us: u64,
+    scan_heavy_until_us: u64,
+}
+
+impl<W> Default for Tenant<W> {
+    fn default() -> Self {
+        Self {
+            weight: 1,
+            outstanding: [0; KINDS],
+            baselines: [Baseline::default(); KINDS],
+            held: Held::default(),
+            queue: BTreeMap::new(),
+            queued_bytes: 0,
+            order: None,
+            last_arrival_us: 0,
+            scan_heavy_until_us: 0,
+        }
+    }
+}
+
+impl<W> Tenant<W> {
+    /// Updates the tenant's entry in `backlog` after its queue or its held capacity changed.
+    fn reorder(&mut self, id: GroupId, backlog: &mut BTreeSet<Order>) {
+        if let Some(order) = self.order.take() {
+            backlog.remove(&order);
+        }
+        if let Some((number, first)) = self.queue.first_key_value() {
+            // Counting half of the next request rounds shares to the nearest request (the Sainte-Laguë method).
+            let rank = match self.held.total() {
+                0 => 0,
+                held => ((2 * held + u64::from(first.cost)) << 32) / u64::from(self.weight),
+            };
+            self.order = Some((rank, *number, id));
+            backlog.extend(self.order);
+        }
+    }
+}
+
+/// The fair queue of one store. `W` is the caller's handle for waking a queued request.
+#[derive(Debug)]
+pub struct Scheduler<W> {
+    now_us: u64,
+    tenants: GroupMap<Tenant<W>>,
+    /// The tenants with queued requests.
+    backlog: BTreeSet<Order>,
+    window: Window,
+    held: Held,
+    queued: u64,
+    queued_bytes: u64,
+    next_ticket: u64,
+    last_arrival: Option<(GroupId, u64)>,
+    contended_until_us: u64,
+}
+
+impl<W> Default for Scheduler<W> {
+    fn default() -> Self {
+        Self {
+            now_us: 0,
+            tenants: GroupMap::default(),
+            backlog: BTreeSet::new(),
+            window: Window::default(),
+            held: Held::default(),
+            queued: 0,
+            queued_bytes: 0,
+            next_ticket: 0,
+            last_arrival: None,
+            contended_until_us: 0,
+        }
+    }
+}
+
+impl<W> Scheduler<W> {
+    /// Starts, queues or rejects a request. Calls `waiter` only if the request is queued.
+    pub fn arrive(&mut self, now_us: u64, request: Request, waiter: impl FnOnce() -> W) -> Arrival {
+        let now_us = self.advance(now_us);
+        let Request { tenant: id, kind, .. } = request;
+        let cost = request.cost.clamp(1, COST_MAX);
+        if let Some((last, at_us)) = self.last_arrival.replace((id, now_us))
+            && last != id
+        {
+            self.contended_until_us = at_us + CONTENDED_US;
+        }
+        let has_room = self.backlog.is_empty() && self.has_room();
+        let is_contended = now_us < self.contended_until_us;
+        let tenant = self.tenants.entry(id).or_default();
+        (tenant.weight, tenant.last_arrival_us) = (request.weight.max(1), now_us);
+        tenant.held.expire(self.held.interval);
+
+        let light_cost = if kind == Kind::Probe { LIGHT_PROBES } else { LIGHT_COST };
+        let is_light = tenant.outstanding[kind as usize] < light_cost;
+        if kind == Kind::Scan && !is_light && is_contended {
+            tenant.scan_heavy_until_us = now_us + SCAN_HEAVY_US;
+        }
+        if is_light || has_room || (tenant.queue.is_empty() && tenant.held.total() == 0) {
+            tenant.outstanding[kind as usize] += cost;
+            if !is_light {
+                tenant.held.current += u64::from(cost);
+                self.hold(cost);
+            }
+            return Arrival::Started(Permit { tenant: id, kind, cost, started_us: now_us, is_light });
+        }
+
+        let bytes = request.bytes.saturating_add(QUEUED_OVERHEAD_BYTES);
+        if tenant.queued_bytes.saturating_add(bytes) > QUEUED_BYTES_MAX - self.queued_bytes {
+            return Arrival::Rejected;
+        }
+        let number = self.next_ticket;
+        self.next_ticket += 1;
+        tenant.outstanding[kind as usize] += cost;
+        tenant.queue.insert(number, Waiting { kind, cost, bytes, waiter: waiter() });
+        tenant.queued_bytes += bytes;
+        tenant.reorder(id, &mut self.backlog);
+        self.queued += 1;
+        self.queued_bytes += bytes;
+        Arrival::Queued(Ticket { tenant: id, number })
+    }
+
+    /// Starts the next queued request, if one may start now.
+    pub fn dispatch(&mut self, now_us: u64) -> Option<(W, Permit)> {
+        let now_us = self.advance(now_us);
+        let &(rank, number, id) = self.backlog.first()?;
+        if rank > 0 && !self.has_room() {
+            return None;
+        }
+        let Waiting { kind, cost, waiter, .. } = self.dequeue(Ticket { tenant: id, number })?;
+        let tenant = self.tenants.get_mut(&id)?;
+        tenant.held.current += u64::from(cost);
+        tenant.reorder(id, &mut self.backlog);
+        self.hold(cost);
+        Some((waiter, Permit { tenant: id, kind, cost, started_us: now_us, is_light: false }))
+    }
+
+    /// Removes a queued request. Returns `None` if it was dispatched already; its permit must then be finished.
+    pub fn cancel(&mut self, ticket: Ticket) -> Option<W> {
+        let Waiting { kind, cost, waiter, .. } = self.dequeue(ticket)?;
+        let tenant = self.tenants.get_mut(&ticket.tenant)?;
+        tenant.outstanding[kind as usize] -= cost;
+        tenant.reorder(ticket.tenant, &mut self.backlog);
+        Some(waiter)
+    }
+
+    /// Ends a request. Only a request that `succeeded` is a latency sample: errors and cancellations can be arbitrarily fast.
+    pub fn finish(&mut self, now_us: u64, permit: Permit, succeeded: bool) {
+        let latency_us = self.advance(now_us) - permit.started_us;
+        let Some(tenant) = self.tenants.get_mut(&permit.tenant) else { return };
+        tenant.outstanding[permit.kind as usize] -= permit.cost;
+        if succeeded {
+            let baseline_us = tenant.baselines[permit.kind as usize].observe(latency_us, permit.is_light);
+            if !permit.is_light {
+                self.window.observe(permit.cost, latency_us, baseline_us);
+            }
+        }
+        if !permit.is_light {
+            tenant.held.expire(self.held.interval);
+            tenant.held.release(&permit);
+            tenant.reorder(permit.tenant, &mut self.backlog);
+            self.held.release(&permit);
+        }
+    }
+
+    /// Returns whether the tenant recently ran overlapping scans while other tenants were active. One scan can keep a core busy
+    /// for milliseconds, so the host runs such a tenant's scans at low CPU priority.
+    #[must_use]
+    pub fn is_scan_heavy(&self, tenant: GroupId) -> bool {
+        self.tenants.get(&tenant).is_some_and(|tenant| self.now_us < tenant.scan_heavy_until_us)
+    }
+
+    /// Returns the gauges as of the last call.
+    #[must_use]
+    pub fn load(&self) -> Load {
+        Load { window: self.window_size(), held: self.held.total(), queued: self.queued }
+    }
+
+    /// On average a backlogged tenant gets no less than a light one.
+    fn window_size(&self) -> u64 {
+        self.window.size().max(u64::from(LIGHT_COST) * self.backlog.len() as u64)
+    }
+
+    fn has_room(&self) -> bool {
+        let is_alone = self.now_us >= self.contended_until_us && self.backlog.len() <= 1;
+        is_alone || self.held.total() < self.window_size()
+    }
+
+    fn hold(&mut self, cost: u32) {
+        self.held.current += u64::from(cost);
+        self.window.note_held(self.held.total());
+    }
+
+    fn dequeue(&mut self, ticket: Ticket) -> Option<Waiting<W>> {
+        let tenant = self.tenants.get_mut(&ticket.tenant)?;
+        let waiting = tenant.queue.remove(&ticket.number)?;
+        tenant.queued_bytes -= waiting.bytes;
+        self.queued -= 1;
+        self.queued_bytes -= waiting.bytes;
+        Some(waiting)
+    }
+
+    /// Runs the periodic work that is due. Returns the current time, which never goes backwards.
+    fn advance(&mut self, now_us: u64) -> u64 {
+        let before_us = self.now_us;
+        let now_us = now_us.max(before_us);
+        self.now_us = now_us;
+        let interval = now_us / INTERVAL_US;
+        if interval == self.held.interval {
+            return now_us;
+        }
+        self.held.expire(interval);
+        self.window.end_interval(self.held.total());
+        for (_, _, id) in std::mem::take(&mut self.backlog) {
+            if let Some(tenant) = self.tenants.get_mut(&id) {
+                tenant.held.expire(interval);
+                tenant.reorder(id, &mut self.backlog);
+            }
+        }
+        if now_us / EPOCH_US != before_us / EPOCH_US {
+            let is_window_small = self.window.is_small();
+            self.tenants.retain(|_, tenant| {
+                tenant.baselines.iter_mut().for_each(|baseline| baseline.end_epoch(is_window_small));
+                tenant.outstanding != [0; KINDS] || now_us - tenant.last_arrival_us < EPOCH_US
+            });
+        }
+        now_us
+    }
+}

@@ -1,0 +1,341 @@
+//! Seeded tests: closed-loop tenants on a model store, and random call sequences checked against the scheduler's invariants.
+
+use super::window::WINDOW_MIN;
+use super::*;
+
+const SEEDS: std::ops::Range<u64> = 0..4;
+const MS: u64 = 1000;
+const SECOND: u64 = 1_000_000;
+
+/// SplitMix64.
+struct Rng(u64);
+
+impl Rng {
+    fn below(&mut self, n: u64) -> u64 {
+        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let z = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        (z ^ (z >> 31)) % n.max(1)
+    }
+
+    /// Returns `mean`, give or take a half.
+    fn around(&mut self, mean: u64) -> u64 {
+        mean / 2 + self.below(mean)
+    }
+}
+
+/// The closed-loop clients of one tenant.
+#[derive(Clone, Copy)]
+struct Clients {
+    count: usize,
+    weight: u32,
+    cost: u32,
+    think_us: u64,
+    /// Requests fail after this time without using the store, as in a keyspace without a quorum.
+    stall_us: Option<u64>,
+}
+
+const QUIET: Clients = Clients { count: 1, weight: 4, cost: 1, think_us: 20 * MS, stall_us: None };
+
+fn busy(count: usize, weight: u32) -> Clients {
+    Clients { count, weight, think_us: 0, ..QUIET }
+}
+
+/// A store with one FIFO bottleneck, followed by a delay that does not depend on the load.
+#[derive(Clone, Copy)]
+struct Store {
+    service_us: u64,
+    /// The delay as a function of the time.
+    delay_us: fn(u64) -> u64,
+    /// Results count from the first of these times; the run ends at the second.
+    measured_us: (u64, u64),
+}
+
+const CPU_BOUND: Store = Store { service_us: 200, delay_us: |_| MS, measured_us: (SECOND, 5 * SECOND) };
+
+#[derive(Clone, Default)]
+struct Outcome {
+    latencies_us: Vec<u64>,
+    queued: u64,
+}
+
+impl Outcome {
+    fn count(&self) -> f64 {
+        self.latencies_us.len() as f64
+    }
+
+    fn p99_us(&self) -> u64 {
+        let mut sorted = self.latencies_us.clone();
+        sorted.sort_unstable();
+        sorted[sorted.len() * 99 / 100]
+    }
+}
+
+enum Event {
+    Arrive(usize),
+    Finish(usize, u64, Permit),
+    Tick,
+}
+
+fn simulate(seed: u64, store: Store, tenants: &[Clients]) -> Vec<Outcome> {
+    let mut rng = Rng(seed);
+    let mut scheduler = Scheduler::<(usize, u64)>::default();
+    let mut outcomes = vec![Outcome::default(); tenants.len()];
+    let (mut events, mut serial) = (BTreeMap::new(), 0..);
+    let mut key = move |at_us: u64| (at_us, serial.next());
+    events.insert(key(0), Event::Tick);
+    for (tenant, clients) in tenants.iter().enumerate() {
+        for _ in 0..clients.count {
+            events.insert(key(rng.below(100 * MS)), Event::Arrive(tenant));
+        }
+    }
+    let (mut free_at_us, (from_us, until_us)) = (0, store.measured_us);
+    while let Some(((now_us, _), event)) = events.pop_first().filter(|((at_us, _), _)| *at_us < until_us) {
+        let mut started = Vec::new();
+        match event {
+            Event::Tick => drop(events.insert(key(now_us + INTERVAL_US), Event::Tick)),
+            Event::Arrive(tenant) => {
+                let Clients { weight, cost, .. } = tenants[tenant];
+                let request = Request { weight, cost, ..request(tenant as u64, Kind::Write) };
+                match scheduler.arrive(now_us, request, || (tenant, now_us)) {
+                    Arrival::Started(permit) => started.push(((tenant, now_us), permit)),
+                    Arrival::Queued(_) => outcomes[tenant].queued += 1,
+                    Arrival::Rejected => panic!("seed {seed}: rejected"),
+                }
+            }
+            Event::Finish(tenant, arrived_us, permit) => {
+                scheduler.finish(now_us, permit, tenants[tenant].stall_us.is_none());
+                if now_us >= from_us {
+                    outcomes[tenant].latencies_us.push(now_us - arrived_us);
+                }
+                events.insert(key(now_us + rng.around(tenants[tenant].think_us)), Event::Arrive(tenant));
+            }
+        }
+        started.extend(std::iter::from_fn(|| scheduler.dispatch(now_us)));
+        for ((tenant, arrived_us), permit) in started {
+            let end_us = match tenants[tenant].stall_us {
+                Some(stall_us) => now_us + stall_us,
+                None => {
+                    let service_us = store.service_us * u64::from(tenants[tenant].cost);
+                    free_at_us = now_us.max(free_at_us) + rng.around(service_us);
+                    free_at_us + rng.around((store.delay_us)(now_us))
+                }
+            };
+            events.insert(key(end_us), Event::Finish(tenant, arrived_us, permit));
+        }
+    }
+    outcomes
+}
+
+fn request(tenant: u64, kind: Kind) -> Request {
+    Request { tenant: GroupId(tenant), weight: 4, kind, cost: 1, bytes: 100 }
+}
+
+/// Returns the share of its throughput alone that the first tenant keeps, and the outcomes of all.
+fn kept(seed: u64, store: Store, tenants: &[Clients]) -> (f64, Vec<Outcome>) {
+    let (alone, together) = (simulate(seed, store, &tenants[..1]), simulate(seed, store, tenants));
+    (together[0].count() / alone[0].count(), together)
+}
+
+#[test]
+fn a_lone_tenant_never_queues() {
+    for seed in SEEDS {
+        assert_eq!(simulate(seed, CPU_BOUND, &[busy(1000, 1)])[0].queued, 0, "seed {seed}");
+    }
+}
+
+#[test]
+fn a_busy_tenant_keeps_its_throughput_and_quiet_tenants_their_latency() {
+    for (seed, clients) in SEEDS.zip([8, 64, 256, 1000]) {
+        let alone = simulate(seed, CPU_BOUND, &[QUIET]);
+        let (kept, together) = kept(seed, CPU_BOUND, &[busy(clients, 4), QUIET, QUIET]);
+        assert!(kept > 0.9, "seed {seed}: {kept}");
+        assert_eq!(together[1].queued + together[2].queued, 0, "seed {seed}");
+        let p99_us = together[1].p99_us();
+        assert!(p99_us < alone[0].p99_us() + 10 * MS, "seed {seed}: {p99_us}");
+    }
+}
+
+#[test]
+fn a_sustained_overload_does_not_become_the_baseline() {
+    let store = Store { measured_us: (30 * SECOND, 34 * SECOND), ..CPU_BOUND };
+    let p99_us = simulate(1, store, &[busy(1000, 4), QUIET])[1].p99_us();
+    assert!(p99_us < 12 * MS, "{p99_us}");
+}
+
+#[test]
+fn the_window_opens_where_concurrency_is_free() {
+    let delays: [fn(u64) -> u64; 3] = [|_| 10 * MS, |_| 50 * MS, |_| 400 * MS];
+    for (seed, delay_us) in SEEDS.zip(delays) {
+        let store = Store { service_us: 10, delay_us, measured_us: (2 * SECOND, 5 * SECOND) };
+        let (kept, _) = kept(seed, store, &[busy(256, 4), QUIET]);
+        assert!(kept > 0.95, "seed {seed}: {kept}");
+    }
+}
+
+#[test]
+fn the_window_recovers_after_the_store_becomes_slower() {
+    let delay_us = |now_us| if now_us < SECOND / 2 { 2 * MS } else { 50 * MS };
+    let store = Store { service_us: 10, delay_us, measured_us: (12 * SECOND, 14 * SECOND) };
+    let (kept, _) = kept(1, store, &[busy(256, 4), QUIET]);
+    // The baseline stops rising once the window is no longer small, so the recovery is not complete. The smallest window keeps 0.08.
+    assert!(kept > 0.7, "{kept}");
+}
+
+#[test]
+fn backlogged_tenants_share_by_weight_whatever_their_client_counts() {
+    let cases = [
+        vec![busy(256, 4), busy(64, 4)],
+        vec![busy(100, 16), busy(400, 4)],
+        vec![busy(100, 16), busy(100, 4), busy(100, 4)],
+        vec![busy(100, 4), busy(100, 1)],
+        vec![Clients { cost: 4, ..busy(100, 4) }, busy(100, 4)],
+    ];
+    for (seed, tenants) in SEEDS.flat_map(|seed| cases.iter().map(move |tenants| (seed, tenants))) {
+        let outcomes = simulate(seed, CPU_BOUND, tenants);
+        let work = |at: usize| outcomes[at].count() * f64::from(tenants[at].cost);
+        let total: f64 = (0..tenants.len()).map(work).sum();
+        let weights: u32 = tenants.iter().map(|clients| clients.weight).sum();
+        for (at, clients) in tenants.iter().enumerate() {
+            let ratio = work(at) / total / (f64::from(clients.weight) / f64::from(weights));
+            assert!((0.8..=1.2).contains(&ratio), "seed {seed}, tenant {at} of {weights}: {ratio}");
+        }
+        let capacity = (CPU_BOUND.measured_us.1 - CPU_BOUND.measured_us.0) / CPU_BOUND.service_us;
+        assert!(total > 0.95 * capacity as f64, "seed {seed}: {total}");
+    }
+}
+
+#[test]
+fn stalled_tenants_do_not_starve_a_busy_one() {
+    let stalled = Clients { stall_us: Some(7 * SECOND), ..busy(5000, 16) };
+    for seed in SEEDS {
+        let (kept, _) = kept(seed, CPU_BOUND, &[busy(64, 4), stalled]);
+        assert!(kept > 0.5, "seed {seed}: {kept}");
+    }
+}
+
+#[test]
+fn the_lowest_weight_is_served_among_many_higher_ones() {
+    let mut tenants = vec![busy(20, 16); 50];
+    tenants.push(busy(20, 1));
+    let outcomes = simulate(1, CPU_BOUND, &tenants);
+    assert!(outcomes[50].count() > outcomes[0].count() / 16.0);
+}
+
+/// Returns a scheduler at time 0 whose window tenant 1 has filled with writes, and the permits of those writes.
+fn full() -> (Scheduler<()>, Vec<Permit>) {
+    let mut scheduler = Scheduler::default();
+    assert!(matches!(scheduler.arrive(0, request(2, Kind::Write), || ()), Arrival::Started(_)));
+    let mut permits = Vec::new();
+    while let Arrival::Started(permit) = scheduler.arrive(0, request(1, Kind::Write), || ()) {
+        permits.push(permit);
+        assert!(permits.len() < 1000, "the window is not enforced");
+    }
+    (scheduler, permits)
+}
+
+#[test]
+fn a_busy_tenants_probes_and_occasional_reads_pass_its_queue_but_a_flood_of_them_does_not() {
+    let (mut scheduler, _permits) = full();
+    for (kind, allowance) in [(Kind::Probe, LIGHT_PROBES), (Kind::Read, LIGHT_COST)] {
+        for _ in 0..allowance {
+            assert!(matches!(scheduler.arrive(0, request(1, kind), || ()), Arrival::Started(_)));
+        }
+        assert!(matches!(scheduler.arrive(0, request(1, kind), || ()), Arrival::Queued(_)));
+    }
+}
+
+#[test]
+fn requests_that_never_end_leave_the_window() {
+    let (mut scheduler, permits) = full();
+    assert!(scheduler.dispatch(2 * INTERVAL_US - 1).is_none());
+    assert!(scheduler.dispatch(2 * INTERVAL_US).is_some());
+    for permit in permits {
+        scheduler.finish(2 * INTERVAL_US, permit, false);
+    }
+    assert_eq!(scheduler.load().held, 1, "expired capacity is not released twice");
+}
+
+#[test]
+fn a_full_queue_rejects_only_its_own_tenant() {
+    let (mut scheduler, _permits) = full();
+    let large = |tenant| Request { bytes: 1 << 20, ..request(tenant, Kind::Write) };
+    let mut accepted = |tenant| {
+        let arrivals = (0..200).map(|_| scheduler.arrive(0, large(tenant), || ()));
+        arrivals.filter(|arrival| matches!(arrival, Arrival::Queued(_))).count()
+    };
+    assert_eq!([accepted(1), accepted(3)], [64, 32]);
+}
+
+#[test]
+fn overlapping_scans_are_heavy_only_while_there_are_neighbours() {
+    let mut scheduler = Scheduler::default();
+    let mut scan = |now_us, tenant| {
+        let _ = scheduler.arrive(now_us, Request { cost: LIGHT_COST, ..request(tenant, Kind::Scan) }, || ());
+        scheduler.is_scan_heavy(GroupId(tenant))
+    };
+    assert_eq!([scan(0, 1), scan(0, 1)], [false, false], "alone");
+    assert_eq!([scan(1, 2), scan(1, 1)], [false, true]);
+    assert!(!scan(CONTENDED_US + 1, 1), "alone again");
+}
+
+#[test]
+fn random_calls_keep_the_accounts_exact_and_the_window_full() {
+    let kinds = [Kind::Probe, Kind::LocalRead, Kind::Read, Kind::Scan, Kind::Write, Kind::LargeWrite];
+    for seed in 0..40 {
+        let (mut rng, mut scheduler) = (Rng(seed), Scheduler::<u64>::default());
+        let (mut permits, mut tickets) = (Vec::<Permit>::new(), BTreeMap::new());
+        let (mut now_us, mut ever_queued) = (0, false);
+        for step in 0..3000 {
+            now_us += if rng.below(500) == 0 { rng.below(3 * SECOND) } else { rng.below(MS) };
+            match rng.below(10) {
+                0..=4 => {
+                    let request = Request {
+                        tenant: GroupId(rng.below(2 + seed % 5)),
+                        weight: rng.below(17) as u32,
+                        kind: kinds[rng.below(6) as usize],
+                        cost: rng.below(12) as u32,
+                        bytes: rng.below(2 << 20),
+                    };
+                    match scheduler.arrive(now_us, request, || step) {
+                        Arrival::Started(permit) => permits.push(permit),
+                        Arrival::Queued(ticket) => drop(tickets.insert(step, ticket)),
+                        Arrival::Rejected => {}
+                    }
+                }
+                5 => {
+                    if let Some((&waiter, &ticket)) = tickets.range(rng.below(step + 1)..).next() {
+                        assert_eq!(scheduler.cancel(ticket), Some(waiter), "seed {seed}");
+                        tickets.remove(&waiter);
+                    }
+                }
+                _ if permits.is_empty() => {}
+                _ => {
+                    let permit = permits.swap_remove(rng.below(permits.len() as u64) as usize);
+                    scheduler.finish(now_us, permit, rng.below(4) > 0);
+                }
+            }
+            while let Some((waiter, permit)) = scheduler.dispatch(now_us) {
+                let ticket = tickets.remove(&waiter).expect("a request is dispatched once");
+                assert_eq!(scheduler.cancel(ticket), None, "seed {seed}");
+                permits.push(permit);
+            }
+            let holds = |p: &&Permit| !p.is_light && p.started_us / INTERVAL_US + 1 >= now_us / INTERVAL_US;
+            let held: u64 = permits.iter().filter(holds).map(|permit| u64::from(permit.cost)).sum();
+            let load = scheduler.load();
+            assert_eq!((load.held, load.queued), (held, tickets.len() as u64), "seed {seed}");
+            assert!(load.queued == 0 || load.held >= load.window, "seed {seed}: idle capacity, {load:?}");
+            assert!(load.window >= WINDOW_MIN && scheduler.queued_bytes <= QUEUED_BYTES_MAX, "seed {seed}");
+            ever_queued |= load.queued > 0;
+        }
+        assert!(ever_queued, "seed {seed} tests nothing");
+        for ticket in tickets.into_values() {
+            assert!(scheduler.cancel(ticket).is_some(), "seed {seed}");
+        }
+        for permit in permits {
+            scheduler.finish(now_us, permit, false);
+        }
+        assert!(scheduler.dispatch(now_us + 2 * EPOCH_US).is_none());
+        assert!(scheduler.tenants.is_empty() && scheduler.queued_bytes == 0, "seed {seed}: leaked");
+    }
+}
