@@ -10,10 +10,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use clap::Args;
-use pontoon_cluster::diagnosis::problems;
+use pontoon_cluster::diagnosis::{Explanation, problems};
 use pontoon_proto::v1::status_response;
 use pontoon_proto::v1::{
-    ClusterStatus, Connection, ConnectionDirection, ConnectionLane, IdentityRequest, StatusRequest,
+    ClusterStatus, Connection, ConnectionDirection, ConnectionLane, HealthResponse, IdentityRequest,
+    StatusRequest,
 };
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
@@ -24,6 +25,7 @@ use super::health::health;
 use super::output::{Hex, OutputFormat, or_dash, table};
 use super::paint::{Paint, Tone};
 use super::screen;
+use super::status::overview::micros;
 use super::status::{kind_name, state_name};
 use crate::units;
 use keyboard::Keyboard;
@@ -103,6 +105,24 @@ struct GroupRow {
     applied: Option<u64>,
     /// Entries applied a second; absent where the asked store has no replica.
     entries_per_second: Option<f64>,
+    /// The p99 of the wait in the fair queue, on the store where it is highest; absent if no request waited.
+    queue_wait_p99_us: Option<u64>,
+}
+
+impl GroupRow {
+    /// Returns the cells of the group's table row.
+    fn cells(&self) -> [String; 8] {
+        [
+            self.group.clone(),
+            self.kind.to_owned(),
+            or_dash(self.leader.as_ref()),
+            self.entries_per_second.map_or_else(|| "-".to_owned(), |rate| format!("{rate:.0}")),
+            micros(self.queue_wait_p99_us.unwrap_or(0)),
+            or_dash(self.applied),
+            self.term.to_string(),
+            self.replicas.to_string(),
+        ]
+    }
 }
 
 /// What is shown.
@@ -158,7 +178,12 @@ fn links(connections: &[Connection], names: &BTreeMap<u64, String>) -> Vec<LinkR
     links
 }
 
-fn page(before: &Sample, now: &Sample, asked: &str, rows: usize) -> Page {
+fn page(before: &Sample, now: &Sample, health: &HealthResponse, asked: &str, rows: usize) -> Page {
+    let mut p99s = BTreeMap::<&str, u64>::new();
+    for latency in health.reports.iter().flat_map(|report| &report.latencies).filter(|l| l.window_count > 0) {
+        let highest = p99s.entry(&latency.what).or_default();
+        *highest = latency.p99_us.max(*highest);
+    }
     let seconds = now.at.duration_since(before.at).as_secs_f64().max(1e-3);
     let applied: BTreeMap<_, _> =
         before.status.groups.iter().filter_map(|g| Some((g.group_id, g.applied?))).collect();
@@ -180,10 +205,15 @@ fn page(before: &Sample, now: &Sample, asked: &str, rows: usize) -> Page {
                 .zip(applied.get(&g.group_id))
                 // A replica that began anew has less than before.
                 .map(|(now, before)| now.saturating_sub(*before) as f64 / seconds),
+            queue_wait_p99_us: p99s.get(Explanation::queue_latency_name(g.group_id).as_str()).copied(),
         })
         .collect();
     let rate = |g: &GroupRow| g.entries_per_second.unwrap_or(0.0);
-    groups.sort_by(|a, b| rate(b).total_cmp(&rate(a)).then_with(|| a.group_id.cmp(&b.group_id)));
+    // A keyspace that only reads has no entries, and is still busy if it queues.
+    let queues = |g: &GroupRow| g.queue_wait_p99_us.is_some();
+    groups.sort_by(|a, b| {
+        rate(b).total_cmp(&rate(a)).then_with(|| (queues(b), a.group_id).cmp(&(queues(a), b.group_id)))
+    });
     let stores = now.status.stores.iter().map(|s| StoreRow {
         store: Hex(s.store),
         name: s.name.clone(),
@@ -272,18 +302,8 @@ fn text(page: &Page) -> String {
         let header = ["link to", "control out/in", "log", "snapshot", "queued>", "lost>", "last error"];
         let _ = writeln!(out, "{}\n", table(&header, links));
     }
-    let groups = page.groups.iter().map(|g| {
-        [
-            g.group.clone(),
-            g.kind.to_owned(),
-            or_dash(g.leader.as_ref()),
-            g.entries_per_second.map_or_else(|| "-".to_owned(), |rate| format!("{rate:.0}")),
-            or_dash(g.applied),
-            g.term.to_string(),
-            g.replicas.to_string(),
-        ]
-    });
-    let header = ["group", "kind", "leader", "entries/s>", "applied>", "term>", "replicas>"];
+    let groups = page.groups.iter().map(GroupRow::cells);
+    let header = ["group", "kind", "leader", "entries/s>", "queue p99>", "applied>", "term>", "replicas>"];
     out.push_str(&table(&header, groups));
     if page.groups_total > page.groups.len() {
         let _ = write!(out, "\n... and {} more", page.groups_total - page.groups.len());
@@ -312,8 +332,11 @@ pub(crate) async fn run(args: TopArgs, global: &Global) -> anyhow::Result<()> {
     let before = look(global).await?;
     tokio::time::sleep(args.interval).await;
     if !std::io::stdout().is_terminal() || global.output == OutputFormat::Json {
-        let now = look(global).await?;
-        return global.output.print(&page(&before, &now, &name, args.rows), text);
+        // The waits cover the last minute. A store that cannot report health leaves their column empty.
+        let (now, health) = tokio::join!(look(global), health(global, ""));
+        return global
+            .output
+            .print(&page(&before, &now?, &health.unwrap_or_default(), &name, args.rows), text);
     }
     live(args.interval, before, &name, global).await
 }
@@ -347,9 +370,9 @@ async fn live(interval: Duration, mut before: Sample, name: &str, global: &Globa
         };
         let failed = match looked {
             (Ok(now), Ok(health)) => {
-                let page = page(&before, &now, name, usize::MAX);
                 let mut lately = health.clone();
                 draw::since(&last, &mut lately);
+                let page = page(&before, &now, &lately, name, usize::MAX);
                 shown = Some((lately, problems(&health), page));
                 (before, last) = (now, health);
                 None
@@ -408,7 +431,7 @@ fn put(text: &str) -> std::io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use pontoon_proto::v1::{GroupKind, GroupSummary, StoreSummary};
+    use pontoon_proto::v1::{GroupKind, GroupSummary, Latency, StoreHealth, StoreSummary};
 
     use super::*;
 
@@ -447,7 +470,20 @@ mod tests {
         let start = Instant::now();
         let before = sample(start, &[Some(10), Some(100), None, Some(500)]);
         let now = sample(start + Duration::from_secs(2), &[Some(30), Some(300), Some(9), Some(400)]);
-        let page = page(&before, &now, "n1", 2);
+        let waits = |p99_us| StoreHealth {
+            latencies: vec![Latency {
+                what: Explanation::queue_latency_name(1),
+                window_count: 5,
+                p99_us,
+                ..Latency::default()
+            }],
+            ..StoreHealth::default()
+        };
+        let health =
+            HealthResponse { reports: vec![waits(42_000), waits(7000)], ..HealthResponse::default() };
+        let page = page(&before, &now, &health, "n1", 2);
+        let waits: Vec<_> = page.groups.iter().map(|g| g.queue_wait_p99_us).collect();
+        assert_eq!(waits, [Some(42_000), None]);
         let rates: Vec<_> = page.groups.iter().map(|g| (g.group.as_str(), g.entries_per_second)).collect();
         assert_eq!(rates, [("g1", Some(100.0)), ("g0", Some(10.0))]);
         assert_eq!((page.groups_total, page.without_leader), (4, 1));
@@ -457,6 +493,7 @@ mod tests {
             "110 entries/s over 2.0 s",
             "down/up",
             "39 KiB",
+            "42 ms",
             "refused",
             "and 2 more",
             "NO",

@@ -29,9 +29,9 @@ use crate::json::is_grpc;
 use crate::layers::{AdmissionLayer, time_left, too_late};
 use crate::receiving::ReceivingLayer;
 use crate::sending::send;
+use crate::tenancy::Permit;
 use crate::times::TimesLayer;
 use crate::tls::CertificateLayer;
-use crate::turns::Serving;
 
 /// What the layers are asked by; the service has them all.
 pub(crate) struct Express {
@@ -118,7 +118,7 @@ impl Express {
         let limit = request.timeout.as_ref().and_then(time_left);
         let mut body = request.body;
         Box::pin(async move {
-            let (began, serving) = (Instant::now(), self.forward.begin(&head.request, &keyspace));
+            let (began, mut permit) = (Instant::now(), None);
             let answered = {
                 let _running = self.times.begin(&head.request);
                 let answered = pin!(async {
@@ -126,6 +126,8 @@ impl Express {
                         Some(come) => come,
                         None => SmallCall::read(Body::new(self.receiving.receive(body))).await?,
                     };
+                    let queue = self.times.times.fair_queue();
+                    permit = queue.admit(&keyspace, call.into(), &head.request, &come).await?;
                     self.keys.answer_small(call, keyspace, &head.request, come).await
                 });
                 match limit {
@@ -136,13 +138,18 @@ impl Express {
                 }
             };
             let (answered, answer) = match answered {
-                Ok(Answered::Message(message)) => match answer.succeed(&message) {
-                    Ok(()) => return,
-                    Err(answer) => (Answered::Message(message), answer),
-                },
+                Ok(Answered::Message(message)) => {
+                    if let Some(permit) = permit.take() {
+                        permit.succeed();
+                    }
+                    match answer.succeed(&message) {
+                        Ok(()) => return,
+                        Err(answer) => (Answered::Message(message), answer),
+                    }
+                }
                 other => (other.unwrap_or_else(Answered::from), answer),
             };
-            self.send(answered, began, serving, answer).await;
+            self.send(answered, began, permit, answer).await;
             drop(place);
         })
     }
@@ -152,14 +159,18 @@ impl Express {
         &self,
         answered: Answered,
         began: Instant,
-        serving: Serving,
+        permit: Option<Permit>,
         answer: Answer,
     ) -> BoxFuture<'static, ()> {
         let response = answered.into_http();
         if let ClassifiedResponse::Ready(Err(failure)) = self.failures.clone().classify_response(&response) {
             DefaultOnFailure::new().on_failure(failure, began.elapsed(), &Span::none());
         }
-        Box::pin(answer.send(send(serving.end(response))))
+        let response = match permit {
+            Some(permit) => permit.end(response),
+            None => response,
+        };
+        Box::pin(answer.send(send(response)))
     }
 }
 

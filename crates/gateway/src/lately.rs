@@ -6,12 +6,14 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use pontoon_cluster::diagnosis::Explanation;
 use pontoon_measure::Times;
 use pontoon_node::{ChangedGroups, Node};
 use pontoon_proto::v1 as api;
 use pontoon_raft_core::GroupMap;
 use pontoon_raft_core::types::{GroupId, LogIndex};
 
+use crate::tenancy::Snapshot;
 use crate::times::{Effect, RequestTimes};
 
 /// How often it is noted how things are.
@@ -21,11 +23,15 @@ const NOTES: usize = 13;
 /// Groups are many, and looked at more rarely: so many notes later.
 const GROUPS_EVERY: usize = 6;
 
+/// The most keyspaces whose queueing time is reported separately.
+const QUEUED_KEYSPACES_MAX: usize = 20;
+
 /// How things were at one moment.
 #[derive(Clone, Debug)]
 struct Note {
     at: Instant,
     times: [Times; 3],
+    waits: Snapshot,
 }
 
 /// What the times are of, as the admin API names it.
@@ -75,15 +81,36 @@ impl Lately {
     fn now(&self) -> Note {
         let times =
             [self.requests.of(Effect::Write), self.requests.of(Effect::Read), self.node.log().sync_times()];
-        Note { at: Instant::now(), times }
+        Note { at: Instant::now(), times, waits: self.requests.fair_queue().waits().snapshot() }
     }
 
     fn note(&self) {
         let mut notes = self.notes.lock().unwrap_or_else(PoisonError::into_inner);
         notes.push_back(self.now());
-        if notes.len() > NOTES {
-            notes.pop_front();
+        if notes.len() > NOTES
+            && let Some(oldest) = notes.pop_front()
+        {
+            // A keyspace that queues again starts a new histogram, which must not be compared with the old one.
+            for idle in self.requests.fair_queue().waits().forget_idle(&oldest.waits) {
+                for note in notes.iter_mut() {
+                    note.waits.by_keyspace.remove(&idle);
+                }
+            }
         }
+    }
+
+    /// Returns the current state, and the oldest one within the last minute.
+    fn now_and_before(&self) -> (Note, Note) {
+        let notes = self.notes.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = self.now();
+        let before = notes.front().unwrap_or(&now).clone();
+        (now, before)
+    }
+
+    /// Returns the keyspaces that queued longest within the last minute, with their waits.
+    pub(crate) fn queued(&self) -> Vec<(GroupId, Times)> {
+        let (now, before) = self.now_and_before();
+        now.waits.longest_since(&before.waits, QUEUED_KEYSPACES_MAX)
     }
 
     fn note_groups(&self) {
@@ -91,25 +118,28 @@ impl Lately {
         *groups = Progress { began: groups.ended, ended: Instant::now(), commits: self.changed.take() };
     }
 
-    /// How long things take.
+    /// Returns the latencies of writes, reads and syncs, and the time spent in the fair queue: in total, and for the keyspaces that
+    /// queued longest.
     pub fn latencies(&self) -> Vec<api::Latency> {
-        let now = self.now();
-        let before = self.notes.lock().unwrap_or_else(PoisonError::into_inner).front().cloned();
-        let before = before.unwrap_or_else(|| now.clone());
+        let (now, before) = self.now_and_before();
         let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-        let latency = |((what, now_), before_): ((&str, &Times), &Times)| {
-            let lately = now_.since(before_);
-            api::Latency {
-                what: what.to_owned(),
-                count: now_.count(),
-                window_ms: millis(now.at - before.at),
-                window_count: lately.count(),
-                p50_us: micros(lately.quantile(0.5)),
-                p99_us: micros(lately.quantile(0.99)),
-                steps: now_.steps().to_vec(),
-            }
+        let latency = |what: String, now_: &Times, lately: Times| api::Latency {
+            what,
+            count: now_.count(),
+            window_ms: millis(now.at - before.at),
+            window_count: lately.count(),
+            p50_us: micros(lately.quantile(0.5)),
+            p99_us: micros(lately.quantile(0.99)),
+            steps: now_.steps().to_vec(),
         };
-        NAMES.into_iter().zip(&now.times).zip(&before.times).map(latency).collect()
+        let totals = NAMES.into_iter().zip(now.times.iter().zip(&before.times));
+        let totals = totals.chain([(Explanation::QUEUE_LATENCY, (&now.waits.all, &before.waits.all))]);
+        let totals = totals.map(|(what, (all, earlier))| latency(what.to_owned(), all, all.since(earlier)));
+        let queued = now.waits.longest_since(&before.waits, QUEUED_KEYSPACES_MAX).into_iter();
+        let queued = queued.map(|(group, lately)| {
+            latency(Explanation::queue_latency_name(group.0), &now.waits.by_keyspace[&group], lately)
+        });
+        totals.chain(queued).collect()
     }
 
     /// The groups led here that were written to most, the busiest first.

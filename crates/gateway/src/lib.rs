@@ -9,7 +9,8 @@
 //! | `layers.rs` | admission, deadlines |
 //! | `work_class.rs` | how urgent a request is |
 //! | `allowance.rs` | limits of a keyspace |
-//! | `turns.rs`, `waits.rs`, `elsewhere.rs` | who steps back when others suffer, here and at other stores |
+//! | `tenancy.rs`, `tenancy/` | fair queueing among keyspaces |
+//! | `turns.rs` | a deprecated service that older stores still call |
 //! | `times.rs`, `lately.rs` | how long requests take; what has happened within the last minute |
 //! | `traces.rs` | names of requests, and a collector that is told of them |
 //! | `tls.rs` | certificates of the listeners and dialers, and what a client's lets its owner do |
@@ -36,7 +37,6 @@ mod channels;
 mod client_server;
 mod closed;
 mod connections;
-mod elsewhere;
 mod exposure;
 mod express;
 pub mod files;
@@ -63,7 +63,6 @@ mod traces;
 mod trail;
 mod turns;
 mod vouch;
-mod waits;
 mod work_class;
 
 pub use audit::{Audited, Auditor};
@@ -72,6 +71,7 @@ pub use client_server::{ClientServer, Door, Inside, Listener, Served};
 pub use connections::serve_peers;
 pub use exposure::Exposure;
 pub use stage::{Stage, Stages};
+pub use tenancy::FairQueue;
 pub use times::{Effect, Method, RequestTimes};
 pub use tls::{Side, StoreDialer, Tls, TlsConfig};
 pub use traces::Traces;

@@ -1,21 +1,60 @@
-//! Keys, past the router: nearly all calls are for them.
+//! The innermost service of the layer stack: it passes a request through the fair queue, then routes it. KV calls, which are nearly
+//! all calls, skip the router.
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};
 
-use futures_util::future::Either;
+use axum::body::Body as FullBody;
+use futures_util::future::{BoxFuture, Either};
 use http::{Request, Response};
 use pontoon_cluster::NodeConsensus;
-use pontoon_kv::Direct;
+use pontoon_kv::keyspace::FoundKeyspace;
+use pontoon_kv::{Direct, SmallCall};
+use tonic::Status;
 use tonic::body::Body;
 use tonic::service::Routes;
-use tower::Service;
+use tower::{Service, ServiceExt as _};
 
-/// The services of a listener: that of keys, and all others.
+use crate::tenancy::{Call, FairQueue};
+
+/// The services of a listener: KV, and all others.
 #[derive(Clone, Debug)]
 pub(crate) struct Shortcut {
     pub(crate) keys: Direct<NodeConsensus>,
     pub(crate) others: Routes,
+}
+
+fn is_for_keys<B>(request: &Request<B>) -> bool {
+    request.uri().path().starts_with("/etcdserverpb.KV/")
+}
+
+/// Returns what the fair queue needs for `request`, or `None` if the request does not pass it.
+fn queueing<B>(request: &Request<B>) -> Option<(FairQueue, FoundKeyspace, Call)> {
+    let call = Call::of(request)?;
+    let queue = request.extensions().get::<FairQueue>().filter(|queue| queue.is_enabled())?;
+    Some((queue.clone(), request.extensions().get::<FoundKeyspace>()?.clone(), call))
+}
+
+impl Shortcut {
+    /// Reads the request's message, waits in the fair queue, and then calls the service.
+    async fn call_queued(
+        self,
+        (queue, FoundKeyspace(keyspace), call): (FairQueue, FoundKeyspace, Call),
+        request: Request<Body>,
+    ) -> Result<Response<Body>, Status> {
+        let (head, body) = request.into_parts();
+        let (head, message) = (Request::from_parts(head, ()), SmallCall::read(body).await?);
+        let permit = queue.admit(&keyspace, call, &head, &message).await?;
+        let request = head.map(|()| Body::new(FullBody::from(message)));
+        let Ok(response) = match is_for_keys(&request) {
+            true => self.keys.answer(request).await,
+            false => self.others.oneshot(request).await,
+        };
+        Ok(match permit {
+            Some(permit) => permit.end(response),
+            None => response,
+        })
+    }
 }
 
 impl<B> Service<Request<B>> for Shortcut
@@ -26,17 +65,20 @@ where
     type Response = Response<Body>;
     type Error = Infallible;
     type Future = Either<
-        <Direct<NodeConsensus> as Service<Request<Body>>>::Future,
+        BoxFuture<'static, Result<Response<Body>, Infallible>>,
         <Routes as Service<Request<B>>>::Future,
     >;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        // The keys' is ready at any time.
+        // The KV service is always ready.
         Service::<Request<B>>::poll_ready(&mut self.others, cx)
     }
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
-        if request.uri().path().starts_with("/etcdserverpb.KV/") {
+        if let Some(queueing) = queueing(&request) {
+            let response = self.clone().call_queued(queueing, request.map(Body::new));
+            Either::Left(Box::pin(async { Ok(response.await.unwrap_or_else(Status::into_http)) }))
+        } else if is_for_keys(&request) {
             Either::Left(self.keys.call(request.map(Body::new)))
         } else {
             Either::Right(self.others.call(request))

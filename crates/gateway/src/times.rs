@@ -15,6 +15,7 @@ use pontoon_measure::{Histogram, Times};
 use pontoon_proto::metadata::{CLASS, FORWARDED};
 use tower::{Layer, Service};
 
+use crate::tenancy::FairQueue;
 use crate::traces::{Parent, Traces};
 
 /// What a method does to keys.
@@ -73,20 +74,33 @@ fn slot(path: &str) -> Option<usize> {
     })
 }
 
-/// The times of one store's requests. Clones share them.
+/// The times of one store's requests, and the fair queue in which the requests spend part of that time. Clones share both.
 #[derive(Clone, Debug)]
-pub struct RequestTimes(Arc<[PerClass<Histogram>; METHODS.len()]>);
+pub struct RequestTimes {
+    by_method: Arc<[PerClass<Histogram>; METHODS.len()]>,
+    queue: FairQueue,
+}
 
 impl Default for RequestTimes {
     fn default() -> Self {
-        Self(Arc::new(array::from_fn(|_| PerClass::default())))
+        Self::with_fair_queue(FairQueue::default())
     }
 }
 
 impl RequestTimes {
+    /// Creates the times of a store whose requests pass `queue`.
+    #[must_use]
+    pub fn with_fair_queue(queue: FairQueue) -> Self {
+        Self { by_method: Arc::new(array::from_fn(|_| PerClass::default())), queue }
+    }
+
+    pub(crate) fn fair_queue(&self) -> &FairQueue {
+        &self.queue
+    }
+
     /// Each method and class that was asked for.
     pub fn each(&self) -> impl Iterator<Item = (Method, Class, Times)> {
-        let all = METHODS.into_iter().zip(&*self.0).flat_map(|(method, times)| {
+        let all = METHODS.into_iter().zip(&*self.by_method).flat_map(|(method, times)| {
             Class::ALL.into_iter().map(move |class| (method, class, times.get(class).times()))
         });
         all.filter(|(_, _, times)| times.count() > 0)
@@ -153,7 +167,9 @@ where
         self.inner.poll_ready(cx)
     }
 
-    fn call(&mut self, request: Request<Q>) -> Self::Future {
+    fn call(&mut self, mut request: Request<Q>) -> Self::Future {
+        // The innermost service queues the request, once its keyspace is known.
+        request.extensions_mut().insert(self.layer.times.queue.clone());
         let running = self.layer.begin(&request);
         TimedFuture { inner: self.inner.call(request), running }
     }
@@ -172,7 +188,7 @@ pub(crate) struct Running {
 impl Drop for Running {
     fn drop(&mut self) {
         let took = self.began.elapsed();
-        self.times.0[self.slot].get(self.class).record(took);
+        self.times.by_method[self.slot].get(self.class).record(took);
         if let Some((traces, parent)) = &self.told {
             traces.tell(METHODS[self.slot].name, *parent, took);
         }

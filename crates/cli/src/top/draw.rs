@@ -6,7 +6,7 @@ use pontoon_proto::v1::HealthResponse;
 
 use super::view::View;
 use super::{CLEAR_LINE, CLEAR_REST, HOME, Page};
-use crate::output::{or_dash, table};
+use crate::output::table;
 use crate::paint::{Paint, Tone};
 use crate::screen::{self, Size};
 use crate::status::overview::{STORES_MAX, micros, rate, stores};
@@ -82,18 +82,8 @@ pub(super) fn lines(
     // Beside these there are a header and the last line.
     let room = rows.saturating_sub(lines.len() + 2).max(1);
     let (shown, all) = view.choose(&page.groups, room);
-    let groups = shown.iter().map(|group| {
-        [
-            group.group.clone(),
-            group.kind.to_owned(),
-            or_dash(group.leader.as_ref()),
-            group.entries_per_second.map_or_else(|| "-".to_owned(), |rate| format!("{rate:.0}")),
-            or_dash(group.applied),
-            group.term.to_string(),
-            group.replicas.to_string(),
-        ]
-    });
-    let header = ["group", "kind", "leader", "writes/s>", "applied>", "term>", "replicas>"];
+    let groups = shown.iter().map(|group| group.cells());
+    let header = ["group", "kind", "leader", "writes/s>", "queue p99>", "applied>", "term>", "replicas>"];
     for (n, line) in table(&header, groups).lines().enumerate() {
         let leaderless =
             n > 0 && shown.get(n - 1).is_some_and(|group| group.leader.is_none() && group.applied.is_some());
@@ -171,6 +161,7 @@ mod tests {
             replicas: 1,
             applied: Some(1),
             entries_per_second: Some(0.0),
+            queue_wait_p99_us: None,
         };
         Page {
             cluster: Hex(1),

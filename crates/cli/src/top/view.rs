@@ -8,6 +8,7 @@ use super::keyboard::Key;
 pub(super) enum Sort {
     #[default]
     Writes,
+    Queue,
     Name,
     Leader,
     Applied,
@@ -17,6 +18,7 @@ impl Sort {
     pub(super) const fn name(self) -> &'static str {
         match self {
             Self::Writes => "writes",
+            Self::Queue => "queue",
             Self::Name => "name",
             Self::Leader => "leader",
             Self::Applied => "applied",
@@ -28,7 +30,8 @@ impl Sort {
             Self::Writes => Self::Name,
             Self::Name => Self::Leader,
             Self::Leader => Self::Applied,
-            Self::Applied => Self::Writes,
+            Self::Applied => Self::Queue,
+            Self::Queue => Self::Writes,
         }
     }
 }
@@ -88,6 +91,7 @@ impl View {
         wanted.sort_by(|a, b| {
             let order = match self.sort {
                 Sort::Writes => rate(b).total_cmp(&rate(a)),
+                Sort::Queue => b.queue_wait_p99_us.cmp(&a.queue_wait_p99_us),
                 Sort::Name => a.group.cmp(&b.group),
                 Sort::Leader => a.leader.cmp(&b.leader),
                 Sort::Applied => b.applied.cmp(&a.applied),
@@ -115,6 +119,7 @@ mod tests {
             replicas: 3,
             applied: Some(100 - id as u64),
             entries_per_second: Some(rate),
+            queue_wait_p99_us: None,
         };
         [("b", 5.0, "n1"), ("a", 9.0, "n2"), ("ab", 0.0, "n1")].into_iter().enumerate().map(group).collect()
     }

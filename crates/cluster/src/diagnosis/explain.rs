@@ -1,10 +1,11 @@
 //! Why one keyspace, or another group, takes no writes or is slow: one cause, from what its stores know.
 //!
 //! Causes are looked for in the order in which a write meets them: a majority, a leader, room, the followers' acknowledgements, the
-//! state machine. What comes first explains what comes after it.
+//! state machine. What comes first explains what comes after it. The fair queue is last, because any of the others fills it.
 
 use pontoon_proto::v1::{
-    DiskHealth, FollowerHealth, GroupHealth, HealthResponse, MemberStatus, ReplicaHealth,
+    DiskHealth, FollowerHealth, GroupHealth, HealthResponse, Latency, MemberStatus, ReplicaHealth,
+    StoreHealth,
 };
 use serde::Serialize;
 
@@ -17,6 +18,9 @@ use super::{Problem, Severity, groups, problems};
 const SILENT_MS: u64 = 2000;
 /// So many entries are applied in a moment.
 const UNAPPLIED_MIN: u64 = 2000;
+/// The fair queue explains a slow keyspace from this p99 of the wait on, if at least `QUEUED_REQUESTS_MIN` requests waited.
+const QUEUED_P99_MIN_US: u64 = 5000;
+const QUEUED_REQUESTS_MIN: u64 = 100;
 
 /// How a group is, and why.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -29,6 +33,17 @@ pub struct Explanation {
     pub cause: Option<Problem>,
     /// What else is wrong with its stores, and does not explain it.
     pub also: Vec<Problem>,
+}
+
+impl Explanation {
+    /// The name of the [`Latency`] that holds the waits of all requests in a store's fair queue.
+    pub const QUEUE_LATENCY: &str = "queue";
+
+    /// Returns the name of the [`Latency`] that holds the waits of one keyspace in a store's fair queue.
+    #[must_use]
+    pub fn queue_latency_name(group_id: u64) -> String {
+        format!("{}/{group_id}", Self::QUEUE_LATENCY)
+    }
 }
 
 /// Explains the group that the question named; `None` if it named none.
@@ -55,7 +70,7 @@ pub fn explain(health: &HealthResponse) -> Option<Explanation> {
 }
 
 fn cause(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
-    let looks: [fn(&Facts<'_>, &GroupHealth) -> Option<Problem>; 14] = [
+    let looks: [fn(&Facts<'_>, &GroupHealth) -> Option<Problem>; 15] = [
         no_majority,
         not_open,
         groups::broken_everywhere,
@@ -70,6 +85,7 @@ fn cause(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
         waits_for_room,
         unapplied,
         slow_disks,
+        queued,
     ];
     looks.into_iter().find_map(|look| look(facts, group))
 }
@@ -338,4 +354,29 @@ fn slow_disks(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
             .at(names.clone())
             .of([&group.group]),
     )
+}
+
+/// The keyspace sends more than its share of a busy store, and its requests wait in the fair queue.
+fn queued(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
+    let name = Explanation::queue_latency_name(group.group_id);
+    let reports = group.stores.iter().filter_map(|id| facts.report(*id));
+    let waits: Vec<(&StoreHealth, &Latency)> = reports
+        .filter_map(|report| Some((report, latency(report, &name)?)))
+        .filter(|(_, waits)| waits.p99_us >= QUEUED_P99_MIN_US && waits.window_count >= QUEUED_REQUESTS_MIN)
+        .collect();
+    if waits.is_empty() {
+        return None;
+    }
+    let names = facts.names(waits.iter().map(|(report, _)| report.store));
+    let what = format!("requests of {} wait in the fair queue of {}", titled(group), listed(&names));
+    let evidence = waits.iter().map(|(report, waits)| {
+        let (count, window, p99) = (waits.window_count, time(waits.window_ms), time(waits.p99_us / 1000));
+        format!("{count} requests waited on {} in the last {window}, with a p99 of {p99}", report.name)
+    });
+    let next = format!(
+        "the keyspace sends more than its share of a busy store: send fewer requests at a time, add stores, or raise its \
+         weight with `pontoon keyspace limit {} --class gold`",
+        group.group
+    );
+    Some(Problem::new("queued", Severity::Risk, what, next).because(evidence).at(names).of([&group.group]))
 }

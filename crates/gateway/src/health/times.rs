@@ -12,6 +12,7 @@ use pontoon_proto::etcdserverpb::AlarmType;
 use pontoon_raft_core::types::GroupId;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _, MetricEncoder};
 use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::exemplar::Exemplar;
 use prometheus_client::metrics::gauge::ConstGauge;
 use tokio::sync::watch;
@@ -89,12 +90,50 @@ impl prometheus_client::collector::Collector for Measured {
             let labels = [("store", format!("{:016x}", store.0)), ("lane", lane.to_string())];
             histogram(family.encode_family(&labels)?, &times)?;
         }
+        self.encode_fair_queue(&mut encoder)?;
         self.encode_certificates(&mut encoder)?;
         self.encode_keyspaces(&mut encoder)
     }
 }
 
 impl Measured {
+    fn encode_fair_queue(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
+        let queue = self.requests.fair_queue();
+        let help = "Time that requests waited in the fair queue; requests that start at once are not counted";
+        let waits =
+            encoder.encode_descriptor("fair_queue_wait_seconds", help, None, MetricType::Histogram)?;
+        histogram(waits, &queue.waits().times())?;
+        let help = "Requests rejected because their keyspace's queue was full or they waited too long";
+        let rejected = encoder.encode_descriptor("fair_queue_rejected", help, None, MetricType::Counter)?;
+        ConstCounter::new(queue.waits().rejected()).encode(rejected)?;
+        let load = queue.load();
+        let window = if queue.is_enabled() { load.window } else { 0 };
+        for (name, help, value) in [
+            ("fair_queue_waiting_requests", "Requests that wait in the fair queue", load.queued),
+            ("fair_queue_window", "Size of the fair queue's window in cost units; 0 if it is off", window),
+            ("fair_queue_window_used", "Cost of the requests that hold window capacity", load.held),
+        ] {
+            ConstGauge::new(value as f64).encode(encoder.encode_descriptor(
+                name,
+                help,
+                None,
+                MetricType::Gauge,
+            )?)?;
+        }
+        let help =
+            "p99 of the wait in the fair queue over the last minute, for the keyspaces that waited longest";
+        let mut family =
+            encoder.encode_descriptor("keyspace_queue_wait_p99_seconds", help, None, MetricType::Gauge)?;
+        let registry = Arc::clone(&self.registry.borrow());
+        for (group, waits) in self.lately.queued() {
+            if let Some(record) = registry.group(group) {
+                let labels = [("keyspace", record.name.as_str())];
+                ConstGauge::new(waits.quantile(0.99).as_secs_f64()).encode(family.encode_family(&labels)?)?;
+            }
+        }
+        Ok(())
+    }
+
     fn encode_certificates(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let help = "When the certificate that a listener shows ends, in seconds since 1970";
         let mut family =

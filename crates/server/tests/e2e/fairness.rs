@@ -1,1 +1,99 @@
-//! Fair queueing between tenants.
+//! Fair queueing among the keyspaces of a real store.
+
+use pontoon_proto::etcdserverpb::kv_client::KvClient;
+use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest};
+use pontoon_proto::v1::GetWaitsRequest;
+use pontoon_proto::v1::turns_client::TurnsClient;
+use serde_json::Value;
+use tokio::task::JoinSet;
+use tonic::transport::Channel;
+
+use crate::cluster::{Cluster, retry};
+use crate::health::page;
+use crate::keyspaces::{addressed, pontoon};
+
+fn json(cluster: &Cluster, args: &[&str]) -> Value {
+    let (code, out, err) = pontoon(cluster, &[args, &["--output", "json"]].concat());
+    assert_eq!(code, Some(0), "{args:?}: {err}");
+    serde_json::from_str(&out).unwrap_or_else(|error| panic!("{args:?}: {error}: {out}"))
+}
+
+fn metric(cluster: &Cluster, name: &str) -> Result<f64, String> {
+    let (_, text) = page(&cluster.endpoint(0), "/metrics")?;
+    let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
+    value.ok_or_else(|| format!("no metric {name}"))
+}
+
+/// Starts closed-loop writers. Dropping the set cancels their requests.
+fn writers(channel: &Channel, keyspace: &'static str, count: usize) -> JoinSet<()> {
+    let mut writers = JoinSet::new();
+    for n in 0..count {
+        let mut kv = KvClient::new(channel.clone());
+        let put = PutRequest { key: format!("k{n}").into(), value: "v".into(), ..PutRequest::default() };
+        writers.spawn(async move {
+            loop {
+                // On a loaded machine the store may shed a request.
+                let _ = kv.put(addressed(put.clone(), keyspace)).await;
+            }
+        });
+    }
+    writers
+}
+
+/// Floods the keyspace `busy`, created with `flags`, while `default` has one client.
+async fn a_flood_queues_visibly_and_leaves_nothing_behind(flags: &[&str]) {
+    let cluster = Cluster::start(1, &[]);
+    cluster.leader(&[0]).await;
+    json(&cluster, &[&["keyspace", "create", "busy"], flags].concat());
+    let channel = cluster.channel(0).await;
+    let quiet = writers(&cluster.channel(0).await, "default", 1);
+    let busy = writers(&channel, "busy", 1000);
+
+    retry("explain names the queue", || async {
+        let explained = json(&cluster, &["explain", "busy"]);
+        if explained["cause"]["name"] == "queued" { Ok(()) } else { Err(explained.to_string()) }
+    })
+    .await;
+    let p99 = |keyspace| {
+        metric(&cluster, &format!("pontoon_keyspace_queue_wait_p99_seconds{{keyspace=\"{keyspace}\"}}"))
+    };
+    assert!(p99("busy").expect("the busy keyspace waits") > 0.0);
+    assert!(p99("default").is_err(), "the light keyspace never waits");
+    assert!(metric(&cluster, "pontoon_fair_queue_wait_seconds_count").expect("a histogram") > 0.0);
+    let top = json(&cluster, &["top", "--interval", "100ms"]);
+    let groups = top["groups"].as_array().expect("groups");
+    let waiting: Vec<_> =
+        groups.iter().filter(|g| g["queue_wait_p99_us"].is_u64()).map(|g| &g["group"]).collect();
+    assert_eq!(waiting, ["busy"], "{top}");
+    let health = RangeRequest { key: "health".into(), ..RangeRequest::default() };
+    KvClient::new(channel).range(addressed(health, "busy")).await.expect("a health check is served");
+
+    drop((busy, quiet));
+    retry("cancelled requests leave the queue and the window", || async {
+        let waiting = metric(&cluster, "pontoon_fair_queue_waiting_requests")?;
+        let used = metric(&cluster, "pontoon_fair_queue_window_used")?;
+        if waiting + used == 0.0 { Ok(()) } else { Err(format!("{waiting} wait, {used} used")) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_flood_on_the_fast_path_queues() {
+    a_flood_queues_visibly_and_leaves_nothing_behind(&[]).await;
+}
+
+/// A keyspace with a class or a limit does not take the fast path.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_flood_through_the_layers_queues() {
+    a_flood_queues_visibly_and_leaves_nothing_behind(&["--class", "gold"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_older_store_that_polls_for_waits_gets_no_reason_to_throttle() {
+    let cluster = Cluster::start(1, &[]);
+    cluster.put(0, "k", "v").await;
+    let mut turns = TurnsClient::new(cluster.channel(0).await);
+    let waits =
+        turns.get_waits(GetWaitsRequest { beside_large: true }).await.expect("still served").into_inner();
+    assert_eq!((waits.tenants, waits.requests, waits.slow), (0, 0, 0));
+}

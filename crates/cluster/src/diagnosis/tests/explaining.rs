@@ -236,3 +236,20 @@ fn the_leaders_disk_is_slow() {
     let words = ["one of 100 syncs on n1 takes 450 ms", "give n1 and n2 faster disks"];
     caused(&health, "disk-slow", Severity::Risk, &words);
 }
+
+#[test]
+fn its_requests_wait_in_the_fair_queue() {
+    let mut health = orders(3);
+    let waits = |group_id, window_count, p99_us| Latency {
+        what: Explanation::queue_latency_name(group_id),
+        window_count,
+        p99_us,
+        ..Latency::default()
+    };
+    health.reports[0].latencies.extend([waits(8, 9000, 80_000), waits(7, 9000, 900)]);
+    health.reports[2].latencies.push(waits(7, 3, 80_000));
+    caused_nothing(&health, "another keyspace waits; this one waits briefly or rarely");
+    health.reports[1].latencies.push(waits(7, 9000, 80_000));
+    let words = ["fair queue of n2", "9000 requests waited on n2", "p99 of 80 ms", "--class gold"];
+    caused(&health, "queued", Severity::Risk, &words);
+}

@@ -1,0 +1,206 @@
+//! Classifies requests for the fair queue.
+//!
+//! Calls that are not listed here never queue: watches and their progress notifications, lease renewals, `Status` and the rest of
+//! the maintenance, cluster, auth and admin APIs, and locks and elections, which wait for other clients.
+
+use bytes::Bytes;
+use http::Request;
+use pontoon_flow::fair::{COST_MAX, Kind, LIGHT_COST};
+use pontoon_flow::{Class, LARGE_BYTES};
+use pontoon_kv::SmallCall;
+use pontoon_proto::etcdserverpb::RangeRequest;
+use pontoon_proto::metadata::CLASS;
+use prost::Message as _;
+
+/// A request costs 1, plus 1 for this many bytes and 1 for this many operations of a transaction.
+const BYTES_PER_COST: usize = 8 << 10;
+const OPS_PER_COST: usize = 32;
+/// The size of a scan is unknown in advance. At this cost only one scan of a tenant is light at a time.
+const SCAN_COST: usize = LIGHT_COST as usize;
+/// The gRPC message prefix: a compression flag and a length.
+const PREFIX_BYTES: usize = 5;
+
+/// A call that passes the fair queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Call {
+    Range,
+    Txn,
+    /// A call that always writes.
+    Write,
+    /// A call that always scans.
+    Scan,
+}
+
+impl From<SmallCall> for Call {
+    fn from(call: SmallCall) -> Self {
+        match call {
+            SmallCall::Put => Self::Write,
+            SmallCall::Range => Self::Range,
+            SmallCall::Txn => Self::Txn,
+        }
+    }
+}
+
+/// The parts of a `TxnRequest` that determine its kind and cost. Decoding skips the rest, including nested transactions.
+#[derive(prost::Message)]
+struct TxnOutline {
+    #[prost(message, repeated, tag = "2")]
+    success: Vec<OpOutline>,
+    #[prost(message, repeated, tag = "3")]
+    failure: Vec<OpOutline>,
+}
+
+#[derive(prost::Message)]
+struct OpOutline {
+    #[prost(message, optional, boxed, tag = "1")]
+    range: Option<Box<RangeRequest>>,
+}
+
+impl Call {
+    /// Returns the call that `request` makes, or `None` if that call never queues.
+    pub(crate) fn of<B>(request: &Request<B>) -> Option<Self> {
+        let call = match request.uri().path().strip_prefix("/etcdserverpb.")? {
+            "KV/Range" => Self::Range,
+            "KV/Txn" => Self::Txn,
+            "KV/Put" | "KV/DeleteRange" | "KV/Compact" | "Lease/LeaseGrant" | "Lease/LeaseRevoke" => {
+                Self::Write
+            }
+            "KV/RangeStream" | "Lease/LeaseLeases" => Self::Scan,
+            _ => return None,
+        };
+        Some(call)
+    }
+
+    /// Returns the kind and cost of a request, given its `message` with the gRPC prefix. A message that cannot be decoded is
+    /// charged by its size; the service reports the error.
+    pub(super) fn classify(self, message: &Bytes) -> (Kind, u32) {
+        let write = if (message.len() as u64) < LARGE_BYTES { Kind::Write } else { Kind::LargeWrite };
+        // A large message is expensive whatever it holds, and is not decoded twice.
+        let is_readable = write == Kind::Write && message.len() >= PREFIX_BYTES && message[0] == 0;
+        let body = || is_readable.then(|| message.slice(PREFIX_BYTES..));
+        let (kind, ops) = match self {
+            Self::Write => (write, 0),
+            Self::Scan => (Kind::Scan, 0),
+            Self::Range => match body().and_then(|body| RangeRequest::decode(body).ok()) {
+                Some(range) if is_health_check(&range) => (Kind::Probe, 0),
+                Some(range) => (read_kind(std::iter::once(&range)), 0),
+                None => (Kind::Scan, 0),
+            },
+            Self::Txn => match body().and_then(|body| TxnOutline::decode(body).ok()) {
+                Some(TxnOutline { success, failure }) => {
+                    let ranges = success.iter().chain(&failure).map(|op| op.range.as_deref());
+                    let is_read_only = ranges.clone().all(|range| range.is_some());
+                    let kind = if is_read_only { read_kind(ranges.flatten()) } else { write };
+                    (kind, success.len().max(failure.len()))
+                }
+                None => (write, 0),
+            },
+        };
+        let base = if kind == Kind::Scan { SCAN_COST } else { 1 };
+        let cost = base + message.len() / BYTES_PER_COST + ops / OPS_PER_COST;
+        (kind, u32::try_from(cost).map_or(COST_MAX, |cost| cost.min(COST_MAX)))
+    }
+}
+
+/// Returns whether the client marked the request as elastic. Flow control already makes such a write yield to all others; in the
+/// fair queue its long waits would delay the regular requests of its own keyspace.
+pub(super) fn is_elastic_write<B>(request: &Request<B>, kind: Kind) -> bool {
+    matches!(kind, Kind::Write | Kind::LargeWrite)
+        && request.headers().get(CLASS).is_some_and(|class| class == Class::Elastic.name())
+}
+
+/// `etcdctl endpoint health` reads the key `health`, and a Kubernetes API server reads `PREFIX/health`.
+fn is_health_check(range: &RangeRequest) -> bool {
+    range.range_end.is_empty() && (range.key == "health" || range.key.ends_with(b"/health"))
+}
+
+fn read_kind<'a>(mut ranges: impl Iterator<Item = &'a RangeRequest> + Clone) -> Kind {
+    if ranges.clone().any(|range| !range.range_end.is_empty()) {
+        Kind::Scan
+    } else if ranges.all(|range| range.serializable) {
+        Kind::LocalRead
+    } else {
+        Kind::Read
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pontoon_proto::etcdserverpb::request_op::Request as Op;
+    use pontoon_proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
+
+    use super::*;
+
+    fn framed(message: &impl prost::Message) -> Bytes {
+        let length = u32::try_from(message.encoded_len()).expect("a short message");
+        [&[0], &length.to_be_bytes()[..], &message.encode_to_vec()].concat().into()
+    }
+
+    fn range(key: &'static str, end: &'static str, serializable: bool) -> RangeRequest {
+        RangeRequest { key: key.into(), range_end: end.into(), serializable, ..RangeRequest::default() }
+    }
+
+    fn put(bytes: usize) -> PutRequest {
+        PutRequest { key: "k".into(), value: vec![0; bytes].into(), ..PutRequest::default() }
+    }
+
+    fn txn(success: Vec<Op>, failure: Vec<Op>) -> Bytes {
+        let ops = |ops: Vec<Op>| ops.into_iter().map(|op| RequestOp { request: Some(op) }).collect();
+        framed(&TxnRequest { success: ops(success), failure: ops(failure), ..TxnRequest::default() })
+    }
+
+    #[test]
+    fn renewals_watches_status_and_locks_never_queue() {
+        let call = |path| Call::of(&Request::builder().uri(path).body(()).expect("a path"));
+        for path in [
+            "/etcdserverpb.Lease/LeaseKeepAlive",
+            "/etcdserverpb.Watch/Watch",
+            "/etcdserverpb.Maintenance/Status",
+            "/grpc.health.v1.Health/Check",
+            "/v3lockpb.Lock/Lock",
+            "/readyz",
+        ] {
+            assert_eq!(call(path), None, "{path}");
+        }
+        assert_eq!(call("/etcdserverpb.Lease/LeaseGrant"), Some(Call::Write));
+    }
+
+    #[test]
+    fn requests_are_classified_by_their_messages() {
+        let (get, write) = (Op::RequestRange(range("k", "", false)), Op::RequestPut(put(10)));
+        let cases = [
+            (Call::Write, framed(&put(4096)), Kind::Write, 1),
+            (Call::Write, framed(&put(20_000)), Kind::Write, 3),
+            (Call::Write, framed(&put(1 << 20)), Kind::LargeWrite, COST_MAX),
+            (Call::Range, framed(&range("k", "", false)), Kind::Read, 1),
+            (Call::Range, framed(&range("k", "", true)), Kind::LocalRead, 1),
+            (Call::Range, framed(&range("health", "", false)), Kind::Probe, 1),
+            (Call::Range, framed(&range("/registry/health", "", false)), Kind::Probe, 1),
+            (Call::Range, framed(&range("health", "z", false)), Kind::Scan, 4),
+            (Call::Txn, txn(vec![write.clone()], vec![get.clone()]), Kind::Write, 1),
+            (Call::Txn, txn(vec![write; 128], vec![]), Kind::Write, 5),
+            (Call::Txn, txn(vec![get], vec![]), Kind::Read, 1),
+            (Call::Txn, txn(vec![Op::RequestRange(range("a", "z", true))], vec![]), Kind::Scan, 4),
+        ];
+        for (at, (call, message, kind, cost)) in cases.into_iter().enumerate() {
+            assert_eq!(call.classify(&message), (kind, cost), "case {at}");
+        }
+    }
+
+    #[test]
+    fn malformed_and_compressed_messages_are_charged_too() {
+        for message in [&[][..], &[0, 0], &[0, 0, 0, 0, 1, 255], &[1, 0, 0, 0, 0]] {
+            let message = Bytes::copy_from_slice(message);
+            assert_eq!(Call::Range.classify(&message), (Kind::Scan, 4));
+            assert_eq!(Call::Txn.classify(&message), (Kind::Write, 1));
+        }
+    }
+
+    #[test]
+    fn only_writes_bypass_the_queue_as_elastic() {
+        let request = |class| Request::builder().header(CLASS, class).body(()).expect("a header");
+        assert!(is_elastic_write(&request("elastic"), Kind::Write));
+        assert!(!is_elastic_write(&request("elastic"), Kind::Scan));
+        assert!(!is_elastic_write(&request("regular"), Kind::Write));
+    }
+}

@@ -1,0 +1,381 @@
+//! Runs the fair scheduler: one lock, the clock, and the wake-up of queued requests.
+//!
+//! Dropping a [`Permit`] or a waiting future undoes its effect, so cancellation at any point leaks nothing.
+
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{Request, Response};
+use http_body::{Frame, SizeHint};
+use pontoon_flow::fair::{self, Arrival, INTERVAL_US, Kind, Load, Scheduler, Ticket};
+use pontoon_kv::{Keyspace, outcome};
+use pontoon_raft_core::types::GroupId;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+use tonic::Status;
+use tonic::body::Body;
+
+use super::cost::{Call, is_elastic_write};
+use super::waits::Waits;
+
+/// A request that has queued for this long is rejected. It is the default timeout of `etcdctl`.
+const WAIT_MAX: Duration = Duration::from_secs(5);
+/// Period of the timer that dispatches requests while no other request starts or ends.
+const TICK: Duration = Duration::from_micros(INTERVAL_US / 2);
+
+/// The fair queue of one store. Clones share it. The default is enabled.
+#[derive(Clone, Debug)]
+pub struct FairQueue(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    is_enabled: bool,
+    origin: Instant,
+    state: Mutex<State>,
+    waits: Waits,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    scheduler: Scheduler<oneshot::Sender<fair::Permit>>,
+    /// The timer task runs. It ends when the queue is empty, so an idle store has no timer.
+    is_ticking: bool,
+}
+
+impl State {
+    /// Wakes the requests that may start.
+    fn dispatch(&mut self, now_us: u64) {
+        while let Some((waiter, permit)) = self.scheduler.dispatch(now_us) {
+            if let Err(permit) = waiter.send(permit) {
+                self.scheduler.finish(now_us, permit, false);
+            }
+        }
+    }
+}
+
+impl Default for FairQueue {
+    fn default() -> Self {
+        Self::new(true)
+    }
+}
+
+impl FairQueue {
+    /// Creates a queue. If it is not enabled, every request starts at once.
+    #[must_use]
+    pub fn new(is_enabled: bool) -> Self {
+        let (state, waits) = Default::default();
+        Self(Arc::new(Shared { is_enabled, origin: Instant::now(), state, waits }))
+    }
+
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.0.is_enabled
+    }
+
+    pub(crate) fn waits(&self) -> &Waits {
+        &self.0.waits
+    }
+
+    pub(crate) fn load(&self) -> Load {
+        let (mut state, now_us) = self.lock();
+        state.dispatch(now_us);
+        state.scheduler.load()
+    }
+
+    /// Returns the state and the scheduler's time.
+    fn lock(&self) -> (MutexGuard<'_, State>, u64) {
+        let now_us = u64::try_from(self.0.origin.elapsed().as_micros()).unwrap_or(u64::MAX);
+        (self.0.state.lock().unwrap_or_else(PoisonError::into_inner), now_us)
+    }
+
+    /// Waits until a request may start. Returns `None` if the request is exempt from queueing.
+    ///
+    /// # Errors
+    /// The keyspace's queue is full, or the request waited for `WAIT_MAX`. It was not executed.
+    ///
+    /// # Cancel safety
+    /// Dropping the future removes the request from the queue.
+    pub(crate) async fn admit(
+        &self,
+        keyspace: &Keyspace,
+        call: Call,
+        head: &Request<()>,
+        message: &Bytes,
+    ) -> Result<Option<Permit>, Status> {
+        if !self.0.is_enabled {
+            return Ok(None);
+        }
+        let (kind, cost) = call.classify(message);
+        if is_elastic_write(head, kind) {
+            return Ok(None);
+        }
+        let (tenant, weight) = (keyspace.group(), keyspace.weight());
+        let request = fair::Request { tenant, weight, kind, cost, bytes: message.len() as u64 };
+        let (entered, is_scan_heavy) = self.enter(request);
+        set_low_priority(keyspace, is_scan_heavy);
+        entered.permit().await.map(Some)
+    }
+
+    /// Hands a request to the scheduler. Also returns whether its tenant is scan-heavy.
+    fn enter(&self, request: fair::Request) -> (Entered, bool) {
+        let mut receiver = None;
+        let (mut state, now_us) = self.lock();
+        let arrival = state.scheduler.arrive(now_us, request, || {
+            let (sender, woken) = oneshot::channel();
+            receiver = Some(woken);
+            sender
+        });
+        state.dispatch(now_us);
+        let is_scan_heavy = state.scheduler.is_scan_heavy(request.tenant);
+        let needs_timer = receiver.is_some() && !std::mem::replace(&mut state.is_ticking, true);
+        drop(state);
+        if needs_timer {
+            tokio::spawn(self.clone().tick());
+        }
+        let fair::Request { tenant, kind, .. } = request;
+        let entered = match (arrival, receiver) {
+            (Arrival::Started(permit), _) => Entered::Started(self.guard(permit, kind)),
+            (Arrival::Queued(ticket), Some(receiver)) => {
+                let (queue, since) = (self.clone(), Instant::now());
+                Entered::Queued(Box::new(Waiter {
+                    queue,
+                    tenant,
+                    kind,
+                    ticket: Some(ticket),
+                    receiver,
+                    since,
+                }))
+            }
+            _ => Entered::Rejected(self.reject()),
+        };
+        (entered, is_scan_heavy)
+    }
+
+    /// Expires the capacity of stalled requests for as long as requests are queued.
+    async fn tick(self) {
+        loop {
+            tokio::time::sleep(TICK).await;
+            let (mut state, now_us) = self.lock();
+            state.dispatch(now_us);
+            if state.scheduler.load().queued == 0 {
+                state.is_ticking = false;
+                return;
+            }
+        }
+    }
+
+    fn guard(&self, permit: fair::Permit, kind: Kind) -> Permit {
+        Permit { queue: self.clone(), permit: Some(permit), kind, succeeded: false }
+    }
+
+    fn reject(&self) -> Status {
+        self.0.waits.record_rejection();
+        outcome::mark(outcome::too_many_requests(), outcome::NOT_EXECUTED)
+    }
+}
+
+/// Moves the keyspace's long reads to the low-priority thread, or back. A keyspace reads there while it has a concurrency limit;
+/// this one is too high to delay a request.
+fn set_low_priority(keyspace: &Keyspace, is_low: bool) {
+    if keyspace.steps_back() != is_low {
+        keyspace.set_pace(is_low.then_some(1e6));
+    }
+}
+
+/// A request after its arrival.
+enum Entered {
+    Started(Permit),
+    Queued(Box<Waiter>),
+    Rejected(Status),
+}
+
+impl Entered {
+    async fn permit(self) -> Result<Permit, Status> {
+        match self {
+            Self::Started(permit) => Ok(permit),
+            // Boxed, so that the timer does not enlarge the future of every request.
+            Self::Queued(waiter) => Box::pin(waiter.wait()).await,
+            Self::Rejected(status) => Err(status),
+        }
+    }
+}
+
+/// A queued request.
+struct Waiter {
+    queue: FairQueue,
+    tenant: GroupId,
+    kind: Kind,
+    /// `None` once the permit was received.
+    ticket: Option<Ticket>,
+    receiver: oneshot::Receiver<fair::Permit>,
+    since: Instant,
+}
+
+impl Waiter {
+    async fn wait(mut self) -> Result<Permit, Status> {
+        let Ok(Ok(permit)) = tokio::time::timeout(WAIT_MAX, &mut self.receiver).await else {
+            return Err(self.queue.reject());
+        };
+        self.ticket = None;
+        Ok(self.queue.guard(permit, self.kind))
+    }
+}
+
+impl Drop for Waiter {
+    fn drop(&mut self) {
+        self.queue.waits().record(self.tenant, self.since.elapsed());
+        let Some(ticket) = self.ticket else { return };
+        let (mut state, now_us) = self.queue.lock();
+        // Permits are sent under the lock, so a request that has left the queue has its permit in the channel.
+        if state.scheduler.cancel(ticket).is_none()
+            && let Ok(permit) = self.receiver.try_recv()
+        {
+            state.scheduler.finish(now_us, permit, false);
+        }
+        state.dispatch(now_us);
+    }
+}
+
+/// A request in flight. Dropping the permit ends the request.
+#[derive(Debug)]
+pub(crate) struct Permit {
+    queue: FairQueue,
+    permit: Option<fair::Permit>,
+    kind: Kind,
+    succeeded: bool,
+}
+
+impl Permit {
+    /// Ends a request whose response is complete and successful.
+    pub(crate) fn succeed(mut self) {
+        self.succeeded = true;
+    }
+
+    /// Ends a request with its response. A scan is read while it is sent, so it ends with the response body.
+    pub(crate) fn end(mut self, response: Response<Body>) -> Response<Body> {
+        // gRPC puts the status into the headers only if the call failed before its first message.
+        self.succeeded = !response.headers().contains_key("grpc-status");
+        if self.succeeded && self.kind == Kind::Scan {
+            return response.map(|body| Body::new(Holding { body, _permit: self }));
+        }
+        response
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        if let Some(permit) = self.permit.take() {
+            let (mut state, now_us) = self.queue.lock();
+            state.scheduler.finish(now_us, permit, self.succeeded);
+            state.dispatch(now_us);
+        }
+    }
+}
+
+/// A response body that holds its request's permit.
+struct Holding {
+    body: Body,
+    _permit: Permit,
+}
+
+impl http_body::Body for Holding {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        Pin::new(&mut self.body).poll_frame(cx)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::future::join_all;
+
+    use super::*;
+
+    fn enter(queue: &FairQueue, tenant: u64, kind: Kind) -> Entered {
+        queue.enter(fair::Request { tenant: GroupId(tenant), weight: 4, kind, cost: 1, bytes: 0 }).0
+    }
+
+    /// Fills the window with requests of tenant 1. Returns their permits, and the first request that had to queue.
+    fn fill(queue: &FairQueue, kind: Kind) -> (Vec<Permit>, Entered) {
+        drop(enter(queue, 2, Kind::Write));
+        let mut permits = Vec::new();
+        loop {
+            match enter(queue, 1, kind) {
+                Entered::Started(permit) => permits.push(permit),
+                queued => return (permits, queued),
+            }
+            assert!(permits.len() < 1000, "the window is not enforced");
+        }
+    }
+
+    fn held_and_queued(queue: &FairQueue) -> (u64, u64) {
+        (queue.load().held, queue.load().queued)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_that_is_cancelled_before_or_after_its_dispatch_leaks_nothing() {
+        let queue = FairQueue::default();
+        let (permits, first) = fill(&queue, Kind::Write);
+        let second = enter(&queue, 1, Kind::Write);
+        assert_eq!(queue.load().queued, 2);
+        drop(first);
+        assert_eq!(queue.load().queued, 1);
+        drop(permits);
+        assert_eq!(held_and_queued(&queue), (1, 0), "the second one has a permit that it has not received");
+        drop(second);
+        assert_eq!(held_and_queued(&queue), (0, 0));
+        assert_eq!(queue.waits().times().count(), 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn responses_that_are_never_read_do_not_block_the_queue() {
+        let queue = FairQueue::default();
+        // Twice: the timer ends with the first queue and has to start again.
+        for _ in 0..2 {
+            let (permits, queued) = fill(&queue, Kind::Scan);
+            let body = || Response::new(Body::new("a list".to_owned()));
+            let _unread: Vec<_> = permits.into_iter().map(|permit| permit.end(body())).collect();
+            let began = Instant::now();
+            assert_eq!(queue.load().queued, 1, "a scan holds its permit until its body ends");
+            queued.permit().await.expect("the capacity expires");
+            assert!(began.elapsed() <= Duration::from_micros(2 * INTERVAL_US) + TICK);
+            tokio::time::sleep(WAIT_MAX).await;
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_that_waits_too_long_is_rejected_as_not_executed() {
+        let queue = FairQueue::default();
+        let neighbour = async {
+            for _ in 0..6 {
+                drop(enter(&queue, 2, Kind::Write));
+                drop(enter(&queue, 1, Kind::Probe));
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+        };
+        let _full = fill(&queue, Kind::Write);
+        // No request ends, so each expiry starts one window of them.
+        let stalled = join_all((0..3000).map(|_| enter(&queue, 1, Kind::Write).permit()));
+        let (results, ()) = tokio::join!(stalled, neighbour);
+        let rejected: Vec<_> = results.iter().filter_map(|result| result.as_ref().err()).collect();
+        assert!(results[0].is_ok() && !rejected.is_empty());
+        assert_eq!(rejected[0].code(), tonic::Code::ResourceExhausted);
+        assert_eq!(rejected[0].metadata().get(outcome::METADATA).expect("an outcome"), outcome::NOT_EXECUTED);
+        assert_eq!((queue.waits().rejected(), queue.load().queued), (rejected.len() as u64, 0));
+    }
+}
