@@ -15,7 +15,8 @@
 //! and no more, and the cost of a request only has to be a rough estimate.
 //!
 //! The caller passes the time, in microseconds of a monotonic clock. It calls [`Scheduler::dispatch`] until that returns `None`:
-//! after every other call, and at least once an interval while requests wait.
+//! after every other call, and at least once an interval while requests wait. The clocks of a cluster's stores should have about
+//! the same origin: the stores then measure their baselines at the same time, rather than under each other's load.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,8 +39,8 @@ pub const COST_MAX: u32 = 8;
 pub const INTERVAL_US: u64 = 100_000;
 /// The window is enforced for this long after requests of two different tenants arrived.
 const CONTENDED_US: u64 = 2_000_000;
-/// Period after which baseline latencies may rise and idle tenants are forgotten.
-const EPOCH_US: u64 = 2_000_000;
+/// Baselines and idle tenants are forgotten at every multiple of this time, so that the window follows a store that has changed.
+const EPOCH_US: u64 = 15_000_000;
 /// A tenant counts as scan-heavy for this long after its last scan that was not light.
 const SCAN_HEAVY_US: u64 = 1_000_000;
 /// Bound on the bytes of all queued requests. A tenant may queue as much as is still free, so one tenant gets half.
@@ -177,7 +178,6 @@ struct Tenant<W> {
     queue: BTreeMap<u64, Waiting<W>>,
     queued_bytes: u64,
     order: Option<Order>,
-    last_arrival_us: u64,
     scan_heavy_until_us: u64,
 }
 
@@ -191,7 +191,6 @@ impl<W> Default for Tenant<W> {
             queue: BTreeMap::new(),
             queued_bytes: 0,
             order: None,
-            last_arrival_us: 0,
             scan_heavy_until_us: 0,
         }
     }
@@ -262,7 +261,7 @@ impl<W> Scheduler<W> {
         let has_room = self.backlog.is_empty() && self.has_room();
         let is_contended = now_us < self.contended_until_us;
         let tenant = self.tenants.entry(id).or_default();
-        (tenant.weight, tenant.last_arrival_us) = (request.weight.max(1), now_us);
+        tenant.weight = request.weight.max(1);
         tenant.held.expire(self.held.interval);
 
         let light_cost = if kind == Kind::Probe { LIGHT_PROBES } else { LIGHT_COST };
@@ -323,13 +322,10 @@ impl<W> Scheduler<W> {
         let latency_us = self.advance(now_us) - permit.started_us;
         let Some(tenant) = self.tenants.get_mut(&permit.tenant) else { return };
         tenant.outstanding[permit.kind as usize] -= permit.cost;
-        if succeeded {
-            let baseline_us = tenant.baselines[permit.kind as usize].observe(latency_us, permit.is_light);
-            if !permit.is_light {
-                self.window.observe(permit.cost, latency_us, baseline_us);
-            }
-        }
         if !permit.is_light {
+            if succeeded {
+                self.window.observe(permit.cost, latency_us, &mut tenant.baselines[permit.kind as usize]);
+            }
             tenant.held.expire(self.held.interval);
             tenant.held.release(&permit);
             tenant.reorder(permit.tenant, &mut self.backlog);
@@ -355,14 +351,17 @@ impl<W> Scheduler<W> {
         self.window.size().max(u64::from(LIGHT_COST) * self.backlog.len() as u64)
     }
 
+    fn is_enforced(&self) -> bool {
+        self.now_us < self.contended_until_us || self.backlog.len() > 1
+    }
+
     fn has_room(&self) -> bool {
-        let is_alone = self.now_us >= self.contended_until_us && self.backlog.len() <= 1;
-        is_alone || self.held.total() < self.window_size()
+        !self.is_enforced() || self.held.total() < self.window_size()
     }
 
     fn hold(&mut self, cost: u32) {
         self.held.current += u64::from(cost);
-        self.window.note_held(self.held.total());
+        self.window.note_held(self.held.total(), self.is_enforced());
     }
 
     fn dequeue(&mut self, ticket: Ticket) -> Option<Waiting<W>> {
@@ -392,10 +391,9 @@ impl<W> Scheduler<W> {
             }
         }
         if now_us / EPOCH_US != before_us / EPOCH_US {
-            let is_window_small = self.window.is_small();
             self.tenants.retain(|_, tenant| {
-                tenant.baselines.iter_mut().for_each(|baseline| baseline.end_epoch(is_window_small));
-                tenant.outstanding != [0; KINDS] || now_us - tenant.last_arrival_us < EPOCH_US
+                tenant.baselines = [Baseline::default(); KINDS];
+                tenant.outstanding != [0; KINDS]
             });
         }
         now_us

@@ -31,11 +31,13 @@ struct Clients {
     weight: u32,
     cost: u32,
     think_us: u64,
+    start_us: u64,
     /// Requests fail after this time without using the store, as in a keyspace without a quorum.
     stall_us: Option<u64>,
 }
 
-const QUIET: Clients = Clients { count: 1, weight: 4, cost: 1, think_us: 20 * MS, stall_us: None };
+const QUIET: Clients =
+    Clients { count: 1, weight: 4, cost: 1, think_us: 20 * MS, start_us: 0, stall_us: None };
 
 fn busy(count: usize, weight: u32) -> Clients {
     Clients { count, weight, think_us: 0, ..QUIET }
@@ -86,7 +88,7 @@ fn simulate(seed: u64, store: Store, tenants: &[Clients]) -> Vec<Outcome> {
     events.insert(key(0), Event::Tick);
     for (tenant, clients) in tenants.iter().enumerate() {
         for _ in 0..clients.count {
-            events.insert(key(rng.below(100 * MS)), Event::Arrive(tenant));
+            events.insert(key(clients.start_us + rng.below(100 * MS)), Event::Arrive(tenant));
         }
     }
     let (mut free_at_us, (from_us, until_us)) = (0, store.measured_us);
@@ -157,8 +159,19 @@ fn a_busy_tenant_keeps_its_throughput_and_quiet_tenants_their_latency() {
 }
 
 #[test]
+fn a_flood_that_starts_under_load_does_not_take_that_load_as_its_baseline() {
+    let late = |clients| Clients { start_us: SECOND, ..clients };
+    let store = Store { measured_us: (2 * SECOND, 6 * SECOND), ..CPU_BOUND };
+    for seed in SEEDS {
+        let outcomes = simulate(seed, store, &[busy(256, 4), late(busy(256, 16)), late(QUIET)]);
+        let (ratio, p99_us) = (outcomes[1].count() / outcomes[0].count(), outcomes[2].p99_us());
+        assert!((3.2..=4.8).contains(&ratio) && p99_us < 12 * MS, "seed {seed}: {ratio}, {p99_us}");
+    }
+}
+
+#[test]
 fn a_sustained_overload_does_not_become_the_baseline() {
-    let store = Store { measured_us: (30 * SECOND, 34 * SECOND), ..CPU_BOUND };
+    let store = Store { measured_us: (2 * EPOCH_US + SECOND, 2 * EPOCH_US + 4 * SECOND), ..CPU_BOUND };
     let p99_us = simulate(1, store, &[busy(1000, 4), QUIET])[1].p99_us();
     assert!(p99_us < 12 * MS, "{p99_us}");
 }
@@ -175,11 +188,26 @@ fn the_window_opens_where_concurrency_is_free() {
 
 #[test]
 fn the_window_recovers_after_the_store_becomes_slower() {
-    let delay_us = |now_us| if now_us < SECOND / 2 { 2 * MS } else { 50 * MS };
-    let store = Store { service_us: 10, delay_us, measured_us: (12 * SECOND, 14 * SECOND) };
-    let (kept, _) = kept(1, store, &[busy(256, 4), QUIET]);
-    // The baseline stops rising once the window is no longer small, so the recovery is not complete. The smallest window keeps 0.08.
-    assert!(kept > 0.7, "{kept}");
+    // A large change shrinks the window to its minimum, which renews the baseline. A small one takes until the next epoch.
+    let much: fn(u64) -> u64 = |now_us| if now_us < SECOND { 2 * MS } else { 50 * MS };
+    let slightly: fn(u64) -> u64 = |now_us| if now_us < SECOND { 25 * MS } else { 50 * MS };
+    for (delay_us, from_us) in [(much, 3 * SECOND), (slightly, EPOCH_US + 2 * SECOND)] {
+        let store = Store { service_us: 10, delay_us, measured_us: (from_us, from_us + 2 * SECOND) };
+        let (kept, _) = kept(1, store, &[busy(256, 4), QUIET]);
+        assert!(kept > 0.95, "from {from_us}: {kept}");
+    }
+}
+
+#[test]
+fn the_window_shrinks_under_overload_even_if_the_baseline_is_long() {
+    let (mut window, mut baseline) = (Window::default(), Baseline::default());
+    (0..30).for_each(|_| window.observe(1, 150 * MS, &mut baseline));
+    window.end_interval(0);
+    let size = window.size();
+    window.note_held(size, true);
+    window.observe(1, 1500 * MS, &mut baseline);
+    window.end_interval(0);
+    assert!((WINDOW_MIN + 1..size).contains(&window.size()), "{window:?}");
 }
 
 #[test]

@@ -1,39 +1,61 @@
 //! Sizes the window by the latency of the requests inside it.
 //!
 //! A fixed window would waste throughput where requests wait for a slow disk or a distant store rather than for each other. So
-//! each request has a *target* latency, derived from the *baseline*: the lowest latency of its tenant and kind. Once an interval
-//! the window becomes `HEADROOM + in flight × target / latency`. By Little's law that is the throughput times the target latency,
-//! plus the headroom. The window therefore grows while more concurrency adds throughput, and shrinks when it only adds latency.
+//! each request has a *target* latency, derived from its *baseline*: the mean latency of its tenant and kind at the smallest
+//! window. Once an interval the window becomes `HEADROOM + in flight × target / latency`. By Little's law that is the throughput
+//! times the target latency, plus the headroom. The window therefore grows while more concurrency adds throughput, and shrinks when
+//! it only adds latency.
 //!
-//! Light requests are not sampled: the latency of a neighbour never throttles a tenant.
+//! A baseline measured under load would let that load persist. So while most requests have no baseline, the window drops to its
+//! minimum and measures them. That takes two or three intervals.
+//!
+//! Light requests are not sampled: the latency of a quiet neighbour never throttles a tenant.
 
 use super::INTERVAL_US;
 
-/// The target is this multiple of the baseline plus `TARGET_SLACK_US`. Under group commit a write waits for the sync in progress
-/// and then for its own, so a healthy store under load already needs twice the baseline.
-const TARGET_BASELINES: u64 = 3;
-const TARGET_SLACK_US: u64 = 2000;
+/// The target latency is this percentage of the baseline, plus `TARGET_SLACK_US`. Higher values favour the throughput of busy
+/// tenants, lower ones the latency of quiet tenants.
+const TARGET_PERCENT: u64 = 150;
+const TARGET_SLACK_US: u64 = 1000;
 /// Cost allowed in flight beyond the target. It keeps the bottleneck busy.
-const HEADROOM: u64 = 8;
+const HEADROOM: u64 = 4;
 /// The smallest window.
 pub(super) const WINDOW_MIN: u64 = 2 * HEADROOM;
+/// With accurate baselines the window settles at twice its minimum or more. Below this size they are stale and are measured again.
+const WINDOW_STALE: u64 = WINDOW_MIN * 3 / 2;
 /// The window before the first sample.
 const WINDOW_INITIAL: u64 = 64;
+/// A baseline is valid from the first number of samples on, and is a moving average over the second.
+const BASELINE_SAMPLES_MIN: u64 = 8;
+const BASELINE_SAMPLES_MAX: u64 = 256;
 
 /// The bound on the in-flight cost of requests that are not light.
 #[derive(Debug)]
 pub(super) struct Window {
     size: u64,
-    /// The highest held cost in this interval.
+    current: Interval,
+    was_loaded: bool,
+    /// Baselines of an earlier generation are stale.
+    generation: u64,
+}
+
+/// The measurements of one interval. Times are sums over the requests that ended, weighted by cost.
+#[derive(Debug, Default)]
+struct Interval {
+    /// The highest held cost.
     peak: u64,
-    /// Sums over the requests that ended in this interval, weighted by cost.
+    /// More was in flight than the smallest window admits.
+    is_loaded: bool,
+    /// The latency and the target of requests with a baseline.
     latency_us: u128,
     target_us: u128,
+    /// The latency of requests without one.
+    unknown_us: u128,
 }
 
 impl Default for Window {
     fn default() -> Self {
-        Self { size: WINDOW_INITIAL, peak: 0, latency_us: 0, target_us: 0 }
+        Self { size: WINDOW_INITIAL, current: Interval::default(), was_loaded: false, generation: 0 }
     }
 }
 
@@ -42,65 +64,74 @@ impl Window {
         self.size
     }
 
-    /// Returns whether the window is so small that its own requests cannot explain a high latency.
-    pub(super) fn is_small(&self) -> bool {
-        self.size <= 2 * WINDOW_MIN
+    /// Records the held cost after a request started. Even the smallest window can be exceeded, by costly requests or by many
+    /// tenants; while it is enforced, that is still the lowest load there can be.
+    pub(super) fn note_held(&mut self, held: u64, is_enforced: bool) {
+        self.current.peak = self.current.peak.max(held);
+        self.current.is_loaded |= held > WINDOW_MIN && !(is_enforced && self.size == WINDOW_MIN);
     }
 
-    pub(super) fn note_held(&mut self, held: u64) {
-        self.peak = self.peak.max(held);
-    }
-
-    pub(super) fn observe(&mut self, cost: u32, latency_us: u64, baseline_us: u64) {
-        // A request leaves the window after two intervals, so one stalled request cannot outweigh all others.
-        let latency_us = latency_us.clamp(1, 2 * INTERVAL_US);
-        let target_us = TARGET_BASELINES * baseline_us.min(2 * INTERVAL_US) + TARGET_SLACK_US;
-        self.latency_us += u128::from(cost) * u128::from(latency_us);
-        self.target_us += u128::from(cost) * u128::from(target_us);
+    /// Records the latency of a successful request, and updates its baseline if the store is not loaded.
+    pub(super) fn observe(&mut self, cost: u32, latency_us: u64, baseline: &mut Baseline) {
+        let latency_us = latency_us.max(1);
+        if baseline.generation != self.generation {
+            *baseline = Baseline { generation: self.generation, ..Baseline::default() };
+        }
+        if !self.was_loaded && !self.current.is_loaded {
+            baseline.add(latency_us);
+        }
+        // A request leaves the window after two intervals and counts for no longer, so one stalled request cannot outweigh all others.
+        let counted_us = u128::from(cost) * u128::from(latency_us.min(2 * INTERVAL_US));
+        match baseline.target_us() {
+            Some(target_us) => {
+                self.current.latency_us += counted_us;
+                self.current.target_us += counted_us * u128::from(target_us) / u128::from(latency_us);
+            }
+            None => self.current.unknown_us += counted_us,
+        }
     }
 
     /// Resizes the window. `held` is the cost that carries over into the next interval.
     pub(super) fn end_interval(&mut self, held: u64) {
-        let Self { size, peak, latency_us, target_us } = *self;
-        *self = Self { size, peak: held, latency_us: 0, target_us: 0 };
-        let Some(scaled) = (u128::from(peak) * target_us).checked_div(latency_us) else { return };
-        let scaled = u64::try_from(scaled).unwrap_or(u64::MAX).clamp(peak / 2, peak * 2);
-        let next = (HEADROOM + scaled).max(WINDOW_MIN);
-        // A window that was not filled says nothing about a larger one, and it is kept for the next burst unless it was too slow.
-        if peak >= size {
-            self.size = next;
-        } else if latency_us > target_us {
-            self.size = size.min(next);
+        let Interval { peak, is_loaded, latency_us, target_us, unknown_us } =
+            std::mem::replace(&mut self.current, Interval { peak: held, ..Interval::default() });
+        self.was_loaded = is_loaded;
+        if unknown_us > latency_us {
+            self.size = WINDOW_MIN;
+        } else if let Some(scaled) = (u128::from(peak) * target_us).checked_div(latency_us) {
+            let scaled = u64::try_from(scaled).unwrap_or(u64::MAX).clamp(peak / 2, peak * 2);
+            let next = (HEADROOM + scaled).max(WINDOW_MIN);
+            if peak >= self.size && next < WINDOW_STALE {
+                (self.size, self.generation) = (WINDOW_MIN, self.generation + 1);
+            } else if peak >= self.size {
+                self.size = next;
+            } else if latency_us > target_us {
+                // A window that was not filled says nothing about a larger one. It is kept for the next burst unless it was too slow.
+                self.size = self.size.min(next);
+            }
         }
     }
 }
 
-/// The lowest latency of one tenant's requests of one kind.
-///
-/// It falls at once. It rises only after an epoch in which the tenant's own load cannot have inflated every sample; otherwise a
-/// sustained overload would become the baseline and open the window step by step.
+/// The mean latency of one tenant's requests of one kind while the store is not loaded.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Baseline {
-    us: Option<u64>,
-    epoch_min_us: Option<u64>,
-    has_light_sample: bool,
+    generation: u64,
+    samples: u64,
+    sum_us: u64,
 }
 
 impl Baseline {
-    /// Records a sample and returns the baseline.
-    pub(super) fn observe(&mut self, latency_us: u64, is_light: bool) -> u64 {
-        let lower = |known: Option<u64>| known.map_or(latency_us, |known| known.min(latency_us));
-        self.epoch_min_us = Some(lower(self.epoch_min_us));
-        self.has_light_sample |= is_light;
-        *self.us.insert(lower(self.us))
+    fn add(&mut self, latency_us: u64) {
+        if self.samples == BASELINE_SAMPLES_MAX {
+            (self.samples, self.sum_us) = (self.samples / 2, self.sum_us / 2);
+        }
+        self.samples += 1;
+        self.sum_us += latency_us;
     }
 
-    pub(super) fn end_epoch(&mut self, is_window_small: bool) {
-        if let (Some(us), Some(epoch_min_us)) = (self.us, self.epoch_min_us)
-            && (self.has_light_sample || is_window_small)
-        {
-            self.us = Some(epoch_min_us.min(2 * us.max(1)));
-        }
-        (self.epoch_min_us, self.has_light_sample) = (None, false);
+    fn target_us(self) -> Option<u64> {
+        (self.samples >= BASELINE_SAMPLES_MIN)
+            .then(|| self.sum_us / self.samples * TARGET_PERCENT / 100 + TARGET_SLACK_US)
     }
 }

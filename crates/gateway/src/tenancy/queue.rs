@@ -5,7 +5,7 @@
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use http::{Request, Response};
@@ -33,7 +33,9 @@ pub struct FairQueue(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     is_enabled: bool,
-    origin: Instant,
+    started: Instant,
+    /// The wall-clock time at `started`. It aligns the schedulers of all stores; nothing else depends on its accuracy.
+    offset: Duration,
     state: Mutex<State>,
     waits: Waits,
 }
@@ -67,7 +69,8 @@ impl FairQueue {
     #[must_use]
     pub fn new(is_enabled: bool) -> Self {
         let (state, waits) = Default::default();
-        Self(Arc::new(Shared { is_enabled, origin: Instant::now(), state, waits }))
+        let offset = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        Self(Arc::new(Shared { is_enabled, started: Instant::now(), offset, state, waits }))
     }
 
     pub(crate) fn is_enabled(&self) -> bool {
@@ -86,7 +89,8 @@ impl FairQueue {
 
     /// Returns the state and the scheduler's time.
     fn lock(&self) -> (MutexGuard<'_, State>, u64) {
-        let now_us = u64::try_from(self.0.origin.elapsed().as_micros()).unwrap_or(u64::MAX);
+        let now_us =
+            u64::try_from((self.0.offset + self.0.started.elapsed()).as_micros()).unwrap_or(u64::MAX);
         (self.0.state.lock().unwrap_or_else(PoisonError::into_inner), now_us)
     }
 
