@@ -104,7 +104,7 @@ async fn measure(arguments: &ScaleArguments, keyspaces: u64, table: &mut Table) 
     for _ in 0..FLOODS {
         let alone = quiet_p99(&clients[1], length).await?;
         let flood = flood(&clients[0]);
-        // As in `weather neighbours` the flood finds its pace first. Nobody steps back for a tenant that asks for nothing.
+        // Warm-up: the fair queue enforces its window only once a second tenant sends requests.
         quiet_p99(&clients[1], length / 4).await?;
         let beside = quiet_p99(&clients[1], length).await?;
         drop(flood);

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
-/// Clients of a flood of short requests, each with one at a time.
+/// The default number of clients, each with one request at a time, and the most connections that a flood opens.
 const CLIENTS: usize = 64;
 /// Those that ask for much at a time.
 const LISTERS: usize = 8;
@@ -44,6 +44,10 @@ const NICE: i32 = 10;
 /// What there is too much of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Kind {
+    /// Puts of 256 bytes.
+    SmallPuts,
+    /// Linearizable gets of one key with 256 bytes.
+    Gets,
     /// Puts of 4 KiB.
     Puts,
     /// Lists of 10 MB.
@@ -61,6 +65,17 @@ pub(crate) enum Kind {
     /// Puts of a MiB, from few clients.
     #[value(skip)]
     Large,
+}
+
+impl Kind {
+    /// Returns the default number of closed-loop clients.
+    pub(crate) fn clients(self) -> usize {
+        match self {
+            Self::Lists | Self::Watches => LISTERS,
+            Self::Large => LARGE_CLIENTS,
+            _ => CLIENTS,
+        }
+    }
 }
 
 /// The flood; dropping it ends it.
@@ -94,17 +109,26 @@ struct Client {
     number: usize,
 }
 
-fn put(key: String, bytes: usize) -> PutRequest {
+pub(super) fn put(key: String, bytes: usize) -> PutRequest {
     PutRequest { key: key.into_bytes().into(), value: vec![b'x'; bytes].into(), ..PutRequest::default() }
+}
+
+/// Returns a request for `keyspace`. etcd ignores the metadata.
+pub(super) fn addressed<T>(message: T, keyspace: &str) -> Request<T> {
+    let mut request = Request::new(message);
+    if let Ok(keyspace) = keyspace.parse() {
+        request.metadata_mut().insert("pontoon-keyspace", keyspace);
+    }
+    request
+}
+
+pub(super) async fn connect(address: &str) -> anyhow::Result<Channel> {
+    Ok(Endpoint::from_shared(format!("http://{address}"))?.tcp_nodelay(true).connect().await?)
 }
 
 impl Client {
     fn to<T>(&self, message: T) -> Request<T> {
-        let mut request = Request::new(message);
-        if let Ok(keyspace) = self.keyspace.parse() {
-            request.metadata_mut().insert("pontoon-keyspace", keyspace);
-        }
-        request
+        addressed(message, &self.keyspace)
     }
 
     async fn puts(&mut self, prefix: &str, turn: usize, bytes: usize) -> Result<(), Status> {
@@ -117,6 +141,11 @@ impl Client {
     async fn turn(&mut self, kind: Kind, turn: usize) -> Result<(), Status> {
         let own = format!("{}/", self.number);
         match kind {
+            Kind::SmallPuts => self.kv.put(self.to(put(format!("{own}{}", turn % 100), 256))).await.map(drop),
+            Kind::Gets => {
+                let get = RangeRequest { key: "read".into(), ..RangeRequest::default() };
+                self.kv.range(self.to(get)).await.map(drop)
+            }
             Kind::Puts => self.kv.put(self.to(put(format!("{own}{}", turn % 100), 4096))).await.map(drop),
             Kind::Large => self.kv.put(self.to(put(format!("{own}{}", turn % 2), 1 << 20))).await.map(drop),
             Kind::Watches => self.kv.put(self.to(put("watched".to_owned(), 100))).await.map(drop),
@@ -167,6 +196,16 @@ impl Client {
 
 impl Flood {
     pub(crate) async fn start(kind: Kind, addresses: &[String], keyspace: &str) -> anyhow::Result<Self> {
+        Self::start_with(kind, kind.clients(), addresses, keyspace).await
+    }
+
+    /// Starts a flood with `count` closed-loop clients.
+    pub(crate) async fn start_with(
+        kind: Kind,
+        count: usize,
+        addresses: &[String],
+        keyspace: &str,
+    ) -> anyhow::Result<Self> {
         let (addresses, keyspace) = (addresses.to_vec(), keyspace.to_owned());
         let runtime = Builder::new_multi_thread()
             .worker_threads(2)
@@ -177,7 +216,8 @@ impl Flood {
             })
             .enable_all()
             .build()?;
-        let started = runtime.spawn(async move { Self::start_here(kind, &addresses, &keyspace).await }).await;
+        let started =
+            runtime.spawn(async move { Self::start_here(kind, count, &addresses, &keyspace).await }).await;
         match started {
             Ok(Ok(mut flood)) => {
                 flood.runtime = Some(runtime);
@@ -190,11 +230,18 @@ impl Flood {
         }
     }
 
-    async fn start_here(kind: Kind, addresses: &[String], keyspace: &str) -> anyhow::Result<Self> {
+    async fn start_here(
+        kind: Kind,
+        count: usize,
+        addresses: &[String],
+        keyspace: &str,
+    ) -> anyhow::Result<Self> {
+        let mut channels = Vec::new();
+        for address in addresses.iter().cycle().take(CLIENTS) {
+            channels.push(connect(address).await?);
+        }
         let mut clients = Vec::new();
-        for number in 0..CLIENTS {
-            let endpoint = Endpoint::from_shared(format!("http://{}", addresses[number % addresses.len()]))?;
-            let channel = endpoint.tcp_nodelay(true).connect().await?;
+        for (number, channel) in channels.into_iter().cycle().take(count.max(CLIENTS)).enumerate() {
             clients.push(Client {
                 kv: KvClient::new(channel.clone()).max_decoding_message_size(64 << 20),
                 lease: LeaseClient::new(channel.clone()),
@@ -217,19 +264,20 @@ impl Flood {
                 for turn in 0..LISTED.div_ceil(OPS) {
                     clients[0].puts("l", turn, 1024).await.context("filling what is to be listed")?;
                 }
-                clients.truncate(LISTERS);
             }
             Kind::Watches => {
                 for n in 0..WATCHERS / WATCHERS_OF_A_STREAM {
                     let mut client = clients[n % CLIENTS].clone();
                     flood.tasks.spawn(async move { drop(client.watch().await) });
                 }
-                clients.truncate(LISTERS);
             }
-            Kind::Large => clients.truncate(LARGE_CLIENTS),
+            Kind::Gets => {
+                let request = addressed(put("read".to_owned(), 256), keyspace);
+                clients[0].kv.put(request).await.context("writing the key to be read")?;
+            }
             _ => {}
         }
-        for mut client in clients {
+        for mut client in clients.into_iter().take(count) {
             let (stop, done, refused) =
                 (Arc::clone(&flood.stop), Arc::clone(&flood.done), Arc::clone(&flood.refused));
             let why = Arc::clone(&flood.why);

@@ -8,6 +8,7 @@ mod calm;
 mod catch_up;
 mod classes;
 mod control;
+mod control_planes;
 pub(crate) mod disk;
 mod fan_in;
 pub(crate) mod field;
@@ -20,6 +21,7 @@ pub(crate) mod load;
 mod memory;
 mod neighbours;
 mod overhead;
+mod probes;
 pub(crate) mod proxy;
 mod quorum;
 mod reconfigure;
@@ -77,8 +79,10 @@ enum Test {
     Reconfigure(LoadArguments),
     /// T8: a flood of elastic work beside regular work.
     Classes(LoadArguments),
-    /// One tenant floods the stores, each time with something else, beside many quiet ones.
+    /// Busy and quiet tenants: the throughput that the busy ones keep, and the p99 of the quiet ones.
     Neighbours(neighbours::NeighbourArguments),
+    /// Many idle Kubernetes control planes and one busy tenant: CPU, memory, disk and p99.
+    ControlPlanes(control_planes::Arguments),
     /// Small writes beside large ones in one keyspace, over slow links.
     LargeValues(LoadArguments),
     /// What flow control costs while all is well.
@@ -219,6 +223,7 @@ pub(crate) async fn run(arguments: &WeatherArguments) -> anyhow::Result<bool> {
         Test::Reconfigure(arguments) => reconfigure::run(arguments).await,
         Test::Classes(arguments) => classes::run(arguments).await,
         Test::Neighbours(arguments) => neighbours::run(arguments).await,
+        Test::ControlPlanes(arguments) => control_planes::run(arguments).await,
         Test::LargeValues(arguments) => large::run(arguments).await,
         Test::Overhead(arguments) => overhead::run(arguments).await,
     }
