@@ -17,6 +17,7 @@ use http::HeaderValue;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::time::Sleep;
 
+use crate::budget::{Budget, FixedBudget};
 use crate::frame::{Code, Fault};
 use crate::head;
 use crate::rules::Rules;
@@ -47,6 +48,11 @@ pub trait Handler {
 
     /// Begins a request. What it returns is dropped when the client resets the request, or is gone.
     fn call(&self, head: &Arc<Self::Head>, request: Request, answer: Answer) -> Call;
+
+    /// Returns the budget for this connection's buffers. Called once; the default is [`FixedBudget::default`].
+    fn budget(&self) -> Box<dyn Budget> {
+        Box::new(FixedBudget::default())
+    }
 }
 
 /// What is a request's own.
@@ -103,9 +109,9 @@ where
 {
     let mut connection = Connection {
         io,
+        shared: Shared::new(rules, handler.budget()),
         handler,
         rules,
-        shared: Shared::new(rules),
         heads: VecDeque::new(),
         arrivals: Arrivals::default(),
         running: FuturesUnordered::new(),

@@ -33,7 +33,7 @@
 //! |---|---|
 //! | requests | [`Rules::streams_max`] at a time; a reset ends the request's work |
 //! | headers | 16 KiB decoded, 64 KiB as frames |
-//! | bodies that nobody reads yet | 2 MiB a request, 8 MiB together, and 8 KiB for each small request |
+//! | bodies that no handler reads yet | 2 MiB a request, the connection's [`Budget`] together, and 8 KiB for each small request |
 //! | anything, and does not read | one piece of each answer, and 1 MiB of other frames: then it is not read either |
 //! | pings | see `pings.rs` |
 //!
@@ -43,9 +43,11 @@
 //! | `connection.rs` | the task of a connection: socket, timers, small calls |
 //! | `stream.rs` | what a handler has of a request: its body, and the way for its answer |
 //! | `session.rs`, `session/` | the protocol, without I/O: frames in, frames out, windows |
+//! | `budget.rs` | the limit on a connection's buffers |
 //! | `head.rs` | header fields become a request |
 //! | `frame.rs`, `hpack.rs`, `hpack/` | how frames and headers look |
 
+mod budget;
 mod connection;
 mod frame;
 mod head;
@@ -55,6 +57,7 @@ mod rules;
 mod session;
 mod stream;
 
+pub use budget::{Budget, FixedBudget};
 pub use connection::{Call, Ended, Handler, Request, serve};
 pub use frame::PREFACE;
 pub use rules::Rules;

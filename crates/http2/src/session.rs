@@ -1,5 +1,6 @@
 //! The state of one connection, without I/O. `session/receiving.rs` takes the client's frames, `session/sending.rs` makes the server's.
 
+mod memory;
 mod receiving;
 mod sending;
 
@@ -11,6 +12,7 @@ use bytes::Bytes;
 use futures_util::future::AbortHandle;
 use http::HeaderValue;
 
+use crate::budget::Budget;
 use crate::frame::{self, Code, FIRST_WINDOW_BYTES, Fault, NUMBER_MAX, PREFACE};
 use crate::hpack::{Decoder, Encoder};
 use crate::pings::Judge;
@@ -18,6 +20,7 @@ use crate::rules::Rules;
 
 /// What a client may send ahead: a value of 1.5 MiB fits without a pause.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
+/// Replenished on receipt: it limits the bytes in flight, not the bytes that are buffered.
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 /// Of a request's fields, as HTTP/2 counts them.
 const FIELDS_BYTES_MAX: usize = 16 << 10;
@@ -121,6 +124,13 @@ pub(crate) struct Session {
     last_stream: u32,
     streams: BTreeMap<u32, Box<Stream>>,
     window: Window,
+    /// The sum of [`Stream::come`] over all streams.
+    unread_bytes: usize,
+    /// The size of the batch that the connection's task is writing.
+    writing_bytes: usize,
+    budget: Box<dyn Budget>,
+    /// The last amount that `budget` accepted.
+    charged_bytes: usize,
     pings: Judge,
     pub(crate) arrivals: Arrivals,
     /// Frames to be sent.
@@ -136,7 +146,7 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    pub(crate) fn new(rules: Rules) -> Self {
+    pub(crate) fn new(rules: Rules, budget: Box<dyn Budget>) -> Self {
         let settings = [
             (frame::MAX_CONCURRENT_STREAMS, rules.streams_max),
             (frame::INITIAL_WINDOW_SIZE, STREAM_WINDOW_BYTES),
@@ -157,6 +167,10 @@ impl Session {
             last_stream: 0,
             streams: BTreeMap::new(),
             window,
+            unread_bytes: 0,
+            writing_bytes: 0,
+            budget,
+            charged_bytes: 0,
             pings: Judge::default(),
             arrivals: Arrivals::default(),
             out,
@@ -217,7 +231,7 @@ impl Session {
 
     fn remove(&mut self, id: u32) -> Option<Box<Stream>> {
         let mut stream = self.streams.remove(&id)?;
-        self.window.free(stream.come.len(), 0, &mut self.out);
+        self.release_unread(stream.come.len());
         [stream.reader.take(), stream.writer.take()].into_iter().flatten().for_each(Waker::wake);
         // A client that gives no credit, and resets what waits for it, would make the line grow for ever.
         if self.ready.len() > 2 * self.streams.len() + 64 {

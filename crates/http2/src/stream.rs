@@ -9,6 +9,7 @@ use bytes::Bytes;
 use http::Response;
 use http_body::{Body, Frame, SizeHint};
 
+use crate::budget::Budget;
 use crate::frame::Code;
 use crate::rules::Rules;
 use crate::session::Session;
@@ -18,8 +19,8 @@ use crate::session::Session;
 pub(crate) struct Shared(Arc<Mutex<Session>>);
 
 impl Shared {
-    pub(crate) fn new(rules: Rules) -> Self {
-        Self(Arc::new(Mutex::new(Session::new(rules))))
+    pub(crate) fn new(rules: Rules, budget: Box<dyn Budget>) -> Self {
+        Self(Arc::new(Mutex::new(Session::new(rules, budget))))
     }
 
     /// Does something, and has what comes of it sent.
@@ -36,7 +37,7 @@ impl Shared {
 #[error("the stream was reset, or its connection closed")]
 pub struct BrokenOff;
 
-/// The body of a request. What is not read of it holds the client back; once it is dropped, the rest is thrown away.
+/// The body of a request. Unread bytes apply backpressure to this stream only. Dropping the body discards the rest.
 #[derive(Debug)]
 pub struct Incoming(Source);
 

@@ -25,7 +25,7 @@ impl Session {
     /// Takes the next bytes of the client. After a fault the session is over, and the client is told why.
     pub(crate) fn receive(&mut self, bytes: &[u8], now: &dyn Fn() -> Instant) -> Result<(), Fault> {
         let first_window = self.first_window;
-        if let Err(fault) = self.take_frames(bytes, now) {
+        if let Err(fault) = self.take_frames(bytes, now).and_then(|()| self.enforce_budget()) {
             self.close();
             self.go_away(self.last_stream, fault);
             return Err(fault);
@@ -163,20 +163,19 @@ impl Session {
         if !self.window.take(bytes) {
             return Err(Fault(Code::FlowControl, "more was sent than the window allows"));
         }
-        let mut unread = bytes;
+        self.window.free(bytes, 0, &mut self.out);
         if let Some(stream) = self.streams.get_mut(&id) {
             if stream.has_come_whole {
                 self.reset(id, Code::StreamClosed);
             } else if stream.window.take(bytes) {
                 let kept = if stream.is_read { data } else { &[] };
-                unread -= kept.len();
+                self.unread_bytes += kept.len();
                 stream.add(kept, frame.has(END_STREAM));
-                stream.free(unread, id, &mut self.out);
+                stream.free(bytes - kept.len(), id, &mut self.out);
             } else {
                 self.reset(id, Code::FlowControl);
             }
         }
-        self.window.free(unread, 0, &mut self.out);
         Ok(())
     }
 
@@ -222,10 +221,12 @@ impl Session {
     pub(crate) fn begin(&mut self, id: u32, work: AbortHandle) -> Option<Option<Bytes>> {
         let stream = self.streams.get_mut(&id)?;
         stream.work = Some(work);
-        Some((stream.has_come_whole && stream.come.len() <= SMALL_BYTES).then(|| {
-            self.window.free(stream.come.len(), 0, &mut self.out);
-            std::mem::take(&mut stream.come).into()
-        }))
+        if !stream.has_come_whole || stream.come.len() > SMALL_BYTES {
+            return Some(None);
+        }
+        let body = std::mem::take(&mut stream.come);
+        self.release_unread(body.len());
+        Some(Some(body.into()))
     }
 
     /// What has come of a body, and whether that is its end; `None`: the request is over.
@@ -237,8 +238,9 @@ impl Session {
         }
         let come = std::mem::take(&mut stream.come);
         stream.free(come.len(), id, &mut self.out);
-        self.window.free(come.len(), 0, &mut self.out);
-        Poll::Ready(Some((come.into(), stream.has_come_whole)))
+        let is_last = stream.has_come_whole;
+        self.release_unread(come.len());
+        Poll::Ready(Some((come.into(), is_last)))
     }
 
     /// Nobody reads the rest of a body.
@@ -247,7 +249,7 @@ impl Session {
         let bytes = std::mem::take(&mut stream.come).len();
         (stream.is_read, stream.reader) = (false, None);
         stream.free(bytes, id, &mut self.out);
-        self.window.free(bytes, 0, &mut self.out);
+        self.release_unread(bytes);
     }
 }
 

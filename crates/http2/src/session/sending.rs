@@ -11,7 +11,7 @@ use crate::head::is_of_connection;
 use crate::hpack::Usual;
 
 /// Data is put into frames until so much waits to be written.
-const BATCH_BYTES: usize = 128 << 10;
+pub(super) const BATCH_BYTES: usize = 128 << 10;
 /// With so much waiting the client is not read: each of its frames could add an answer.
 const CLOGGED_BYTES: usize = 1 << 20;
 
@@ -23,6 +23,8 @@ impl Session {
     /// Exchanges an empty buffer for what is to be written.
     pub(crate) fn take_out(&mut self, empty: &mut Vec<u8>) {
         std::mem::swap(&mut self.out, empty);
+        self.writing_bytes = empty.len();
+        self.shrink_charge();
         self.fill();
     }
 

@@ -116,6 +116,19 @@ async fn a_request_that_waits_panics_is_too_long_or_is_not_read_is_in_nobodys_wa
 }
 
 #[tokio::test(start_paused = true)]
+async fn unread_streams_do_not_block_their_connection() {
+    let (client, _server) = connect(&Builder::new(), 64 << 10).await;
+    let mut unread = Vec::new();
+    for _ in 0..6 {
+        unread.push(ask(&client, "/wait", HeaderMap::new(), vec![0; 3 << 20]).await);
+        settle().await;
+    }
+    let echo = whole(ask(&client, "/", HeaderMap::new(), vec![7; 100_000]).await);
+    let echo = tokio::time::timeout(std::time::Duration::from_secs(60), echo).await;
+    assert!(echo.expect("the connection is blocked").unwrap().1 == vec![7; 100_000]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_work_on_a_request_ends_with_it() {
     let (client, server) = connect(&Builder::new(), 4096).await;
     let mut waiting =

@@ -70,8 +70,6 @@ async fn a_broken_rule_ends_the_connection_with_its_code() {
     let unfinished = |then: Vec<u8>| [frame(HEADERS, 0, 1, &[0x83]), then].concat();
     // A field of 4,000 bytes, and a byte for each of its repetitions.
     let bomb = [&[0x40, 1, b'a', 0x7f, 0xa1, 0x1e][..], &[b'v'; 4000], &[0xbe; 100]].concat();
-    let beyond_window =
-        streams(5).flat_map(|id| [request(id, "/wait"), frame(DATA, 0, id, &[0; 16_384]).repeat(128)]);
     let cases = [
         (frame(DATA, 0, 0, b"x"), 1),
         (frame(DATA, 0, 1, b"x"), 1),
@@ -86,7 +84,6 @@ async fn a_broken_rule_ends_the_connection_with_its_code() {
         (unfinished(frame(PING, 0, 0, &[0; 8])), 1),
         (frame(WINDOW_UPDATE, 0, 0, &[0x7f, 0xff, 0xff, 0xff]), 3),
         (frame(SETTINGS, 0, 0, &[0, 4, 0x80, 0, 0, 0]), 3),
-        (beyond_window.flatten().collect(), 3),
         (frame(PING, 0, 0, &[0; 7]), 6),
         (frame(SETTINGS, 0, 0, &[0; 5]), 6),
         (waits(frame(DATA, 0, 1, &[0; 16_385])), 6),
@@ -146,6 +143,22 @@ async fn requests_are_bounded_and_those_that_are_reset_count_no_more() {
     drop(client.socket);
     settle().await;
     assert_eq!(client.server.seen.calls(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_stream_with_the_most_unread_bytes_is_reset_when_the_budget_is_exhausted() {
+    let mut client = Client::new(1 << 20).await;
+    let unread =
+        |id, frames| [request(id, "/wait"), frame(DATA, 0, id, &[0; 16_384]).repeat(frames)].concat();
+    let resets = |frames: Vec<(u8, u32, Vec<u8>)>| -> Vec<_> {
+        frames.into_iter().filter(|frame| frame.0 == RST_STREAM).map(|frame| (frame.1, frame.2[3])).collect()
+    };
+    // 512 frames are the default budget.
+    let full = [unread(1, 100), unread(3, 128), unread(5, 100), unread(7, 100), unread(9, 84)].concat();
+    assert_eq!(resets(client.exchange(&full).await), []);
+    assert_eq!(resets(client.exchange(&unread(11, 1)).await), [(3, 11)]);
+    assert_eq!(resets(client.exchange(&unread(13, 127)).await), [], "the reset released its bytes");
+    assert_eq!(client.server.seen.calls(), 6);
 }
 
 #[tokio::test(start_paused = true)]

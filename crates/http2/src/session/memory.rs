@@ -1,0 +1,55 @@
+//! Charges a session's buffers to its [`Budget`](crate::Budget).
+
+use super::Session;
+use super::sending::BATCH_BYTES;
+use crate::frame::{Code, Fault};
+
+/// The budget is resized in steps of this size, so that small requests never touch it. A remainder is not charged.
+const STEP_BYTES: usize = 16 << 10;
+
+/// Output up to this size is not charged. It covers one batch that is being written and one that is being filled, so only control
+/// frames that the client provokes and does not read can exceed it.
+const FREE_OUTPUT_BYTES: usize = 3 * BATCH_BYTES;
+
+impl Session {
+    fn chargeable_bytes(&self) -> usize {
+        let output = (self.out.len() + self.writing_bytes).saturating_sub(FREE_OUTPUT_BYTES);
+        (self.unread_bytes + output) / STEP_BYTES * STEP_BYTES
+    }
+
+    /// Resets streams, the largest backlog first, until the budget covers the buffers.
+    ///
+    /// # Errors
+    /// The unsent output alone exceeds the budget.
+    pub(super) fn enforce_budget(&mut self) -> Result<(), Fault> {
+        loop {
+            let bytes = self.chargeable_bytes();
+            if bytes <= self.charged_bytes {
+                return Ok(());
+            }
+            if self.budget.resize(bytes) {
+                self.charged_bytes = bytes;
+                return Ok(());
+            }
+            let largest = self.streams.iter().map(|(id, stream)| (stream.come.len(), *id)).max();
+            let Some((1.., id)) = largest else {
+                return Err(Fault(Code::EnhanceYourCalm, "the client does not read its responses"));
+            };
+            self.reset(id, Code::EnhanceYourCalm);
+        }
+    }
+
+    /// Records that request bytes were read or discarded.
+    pub(super) fn release_unread(&mut self, bytes: usize) {
+        self.unread_bytes -= bytes;
+        self.shrink_charge();
+    }
+
+    pub(super) fn shrink_charge(&mut self) {
+        let bytes = self.chargeable_bytes();
+        if bytes < self.charged_bytes {
+            self.budget.resize(bytes);
+            self.charged_bytes = bytes;
+        }
+    }
+}
