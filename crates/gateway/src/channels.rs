@@ -1,4 +1,8 @@
-//! Connections to the client listeners of other stores: one for each address, shared by all who pass requests on.
+//! Connections to the client listeners of other stores.
+//!
+//! Calls of all tenants share these connections, so no call may exhaust a resource of its connection. Another connection is opened
+//! before the stream limit is near, and the connection window is far larger than the windows of all stalled streams together
+//! (`forward/response.rs` bounds their number).
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,6 +16,42 @@ use tonic::transport::Channel;
 
 use crate::tls::StoreDialer;
 
+/// The receive window of one stream: hyper's default, which [`StoreDialer`] keeps.
+pub(crate) const STREAM_WINDOW_BYTES: u32 = 2 << 20;
+
+/// The streams on one connection. It is well below the other store's limit of 10,000, and below the share of request slots that a
+/// connection still gets there while one tenant holds all it can.
+const STREAMS_MAX: usize = 1_000;
+
+/// Forwarded client calls and this store's own calls use separate connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Traffic {
+    Forwarded,
+    Own,
+}
+
+/// Counts as one stream of a connection until it is dropped.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct StreamSlot(Arc<()>);
+
+/// The connections to one address, each with the original of its slots.
+#[derive(Debug, Default)]
+struct Connections(Vec<(Channel, StreamSlot)>);
+
+impl Connections {
+    fn reserve(
+        &mut self,
+        dial: impl FnOnce() -> Result<Channel, Status>,
+    ) -> Result<(Channel, StreamSlot), Status> {
+        if let Some(found) = self.0.iter().find(|(_, slots)| Arc::strong_count(&slots.0) <= STREAMS_MAX) {
+            return Ok(found.clone());
+        }
+        let added = (dial()?, StreamSlot::default());
+        self.0.push(added.clone());
+        Ok(added)
+    }
+}
+
 /// The channels of one store. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Channels(Arc<Shared>);
@@ -20,7 +60,7 @@ pub(crate) struct Channels(Arc<Shared>);
 struct Shared {
     registry: watch::Receiver<Arc<Registry>>,
     dialer: StoreDialer,
-    open: Mutex<HashMap<String, Channel>>,
+    open: Mutex<HashMap<(String, Traffic), Connections>>,
 }
 
 impl Channels {
@@ -28,11 +68,19 @@ impl Channels {
         Self(Arc::new(Shared { registry, dialer, open: Mutex::default() }))
     }
 
-    /// The channel to a store. It connects when it is used, and again when it has to.
+    /// Returns a channel for an occasional short call of this store. It connects on first use, and reconnects when necessary.
     ///
     /// # Errors
-    /// The store has not announced where clients reach it. Nothing was sent.
+    /// The store has not announced its client address. Nothing was sent.
     pub(crate) fn to(&self, store: StoreId) -> Result<Channel, Status> {
+        self.reserve(store, Traffic::Own).map(|(channel, _)| channel)
+    }
+
+    /// Returns a channel that has capacity for one more stream. Hold the slot until the call has ended.
+    ///
+    /// # Errors
+    /// As for [`Channels::to`].
+    pub(crate) fn reserve(&self, store: StoreId, traffic: Traffic) -> Result<(Channel, StreamSlot), Status> {
         let registry = Arc::clone(&self.0.registry.borrow());
         let address = registry
             .stores
@@ -44,13 +92,34 @@ impl Channels {
                 outcome::mark(Status::unavailable(text), outcome::NOT_EXECUTED)
             })?;
         let mut open = self.0.open.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(channel) = open.get(&address) {
-            return Ok(channel.clone());
+        let key = (address, traffic);
+        if let Some(connections) = open.get_mut(&key) {
+            return connections.reserve(|| self.0.dialer.channel(&key.0));
         }
-        let channel = self.0.dialer.channel(&address)?;
-        // Stores that moved or left would keep their connections here.
-        open.retain(|known, _| registry.stores.values().any(|record| record.client_address == *known));
-        open.insert(address, channel.clone());
-        Ok(channel)
+        let mut connections = Connections::default();
+        let reserved = connections.reserve(|| self.0.dialer.channel(&key.0))?;
+        // Close the connections to stores that have moved or left.
+        open.retain(|(known, _), _| registry.stores.values().any(|record| record.client_address == *known));
+        open.insert(key, connections);
+        Ok(reserved)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_further_connection_is_opened_only_while_the_others_are_full() {
+        let mut connections = Connections::default();
+        // The channels are lazy and never used.
+        let dial = || StoreDialer::default().channel("127.0.0.1:1");
+        let mut slots: Vec<_> = (0..2 * STREAMS_MAX).map(|_| connections.reserve(dial).unwrap()).collect();
+        assert_eq!(connections.0.len(), 2);
+        slots.swap_remove(0);
+        slots.push(connections.reserve(dial).unwrap());
+        assert_eq!(connections.0.len(), 2);
+        slots.push(connections.reserve(dial).unwrap());
+        assert_eq!(connections.0.len(), 3);
     }
 }

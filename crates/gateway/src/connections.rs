@@ -28,6 +28,7 @@ use tonic::service::Routes;
 use tonic::transport::server::Connected as _;
 use tower::ServiceExt as _;
 
+use crate::admission::{self, Account};
 use crate::http2::{Client, Ways};
 
 /// How long a connection may say nothing, at its beginning and between its requests. As long as one of gRPC, and as there
@@ -36,6 +37,9 @@ const SILENCE_MAX: Duration = Duration::from_secs(2 * 3600);
 
 /// When the store stops, who has just connected has so long to say something, and who is told that it stops to close the connection.
 const FAREWELL: Duration = Duration::from_millis(100);
+
+/// Limits the read buffer of an HTTP/1.1 connection, and with it the headers of a request. hyper's default is about 400 KiB.
+const HTTP1_BUFFER_BYTES: usize = 64 << 10;
 
 /// A connection of which the first bytes have been read.
 #[derive(Debug)]
@@ -146,7 +150,8 @@ pub(crate) async fn serve(
             };
             let Ok(Ok(Ok(connection))) = begun else { return };
             if connection.ready.starts_with(PREFACE) {
-                let (rules, client) = (ways.rules, Client { ways, info: connection.io.connect_info() });
+                let (rules, info) = (ways.rules, connection.io.connect_info());
+                let client = Client { ways, info, account: Account::for_connection() };
                 if let Err(error) =
                     Box::pin(pontoon_http2::serve(connection, client, rules, stop.cancelled())).await
                 {
@@ -175,14 +180,14 @@ pub fn serve_peers(
 }
 
 async fn serve_http1(io: Begun, ways: Arc<Ways>, stop: CancellationToken) -> hyper::Result<()> {
-    let info = io.io.connect_info();
+    let (info, account) = (io.io.connect_info(), Account::for_connection());
     let service = hyper::service::service_fn(move |request: Request<Incoming>| {
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(info.clone());
-        ways.service.clone().oneshot(request)
+        admission::scope(account.for_request(), ways.service.clone().oneshot(request))
     });
     let mut builder = http1::Builder::new();
-    builder.timer(TokioTimer::new()).header_read_timeout(SILENCE_MAX);
+    builder.timer(TokioTimer::new()).header_read_timeout(SILENCE_MAX).max_buf_size(HTTP1_BUFFER_BYTES);
     let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service).with_upgrades());
     tokio::select! {
         ended = &mut connection => return ended,

@@ -8,6 +8,8 @@
 //! A name that is not known here may be of a keyspace that was created a moment ago: `lookup.rs` finds out, and the request
 //! waits until this store has opened its replica or knows where there is one. A dormant keyspace is woken on the same way.
 
+mod response;
+
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -31,12 +33,16 @@ use tonic::body::Body;
 use tonic::transport::Channel;
 use tower::{Layer, Service};
 
+use self::response::ForwardedBody;
+use crate::admission::{Account, RESPONSE_BYTES, Tenant};
 use crate::allowance;
 use crate::borrowing::{Borrowing, Others};
 use crate::callers::{Caller, Relay, hops};
-use crate::channels::Channels;
+use crate::channels::{Channels, StreamSlot, Traffic};
 use crate::closed::Admitted;
+use crate::layers::assign_tenant;
 use crate::lookup::Lookups;
+use crate::receiving::ReceivingLayer;
 use crate::stage::{Stage, Stages};
 use crate::turns::{Serving, Turns};
 use crate::vouch::Vouchers;
@@ -149,6 +155,7 @@ struct Onward {
     /// The keyspace that is meant.
     name: String,
     channel: Channel,
+    slot: StreamSlot,
     /// Vouches for who asks.
     vouchers: Vouchers,
 }
@@ -207,9 +214,9 @@ impl Shared {
                 return Route::NotYet(name.to_owned());
             }
             match self.channel(name, &stores) {
-                Ok(channel) => {
+                Ok((channel, slot)) => {
                     let vouchers = self.vouchers.clone();
-                    Route::Elsewhere(Onward { name: name.to_owned(), channel, vouchers })
+                    Route::Elsewhere(Onward { name: name.to_owned(), channel, slot, vouchers })
                 }
                 Err(status) => Route::Refused(status),
             }
@@ -244,6 +251,18 @@ impl Shared {
         {
             self.directory.ask_for(group);
         }
+    }
+
+    /// Returns the tenant whose admission share a request uses.
+    fn tenant<B>(&self, route: &Route, request: &Request<B>) -> Tenant {
+        let group = match route {
+            Route::Here(found) => found.as_ref().map(|found| found.0.group()),
+            _ if request.extensions().get::<HiddenKeyspace>().is_some() => None,
+            _ => with_name(request.headers(), request.extensions(), |name| self.group_named(name))
+                .ok()
+                .flatten(),
+        };
+        group.map_or(Tenant::UNKNOWN, Tenant::from)
     }
 
     fn group_named(&self, name: &str) -> Option<GroupId> {
@@ -286,7 +305,7 @@ impl Shared {
         })
     }
 
-    fn channel(&self, name: &str, stores: &[StoreId]) -> Result<Channel, Status> {
+    fn channel(&self, name: &str, stores: &[StoreId]) -> Result<(Channel, StreamSlot), Status> {
         let registry = Arc::clone(&self.registry.borrow());
         // One that this store has a connection with, if there is one; and rather one that stays than one that is on its
         // way out and loses its replicas meanwhile.
@@ -297,7 +316,7 @@ impl Shared {
         let store = store.ok_or_else(|| {
             not_executed(format!("pontoon: no store of the keyspace {name:?} is known yet"))
         })?;
-        self.channels.to(*store)
+        self.channels.reserve(*store, Traffic::Forwarded)
     }
 }
 
@@ -310,7 +329,7 @@ fn note<B>(found: Option<FoundKeyspace>, request: &mut Request<B>) {
 
 /// Has another store answer a request.
 async fn pass_on(onward: Onward, mut request: Request<Body>) -> Response<Body> {
-    let Onward { name, mut channel, vouchers } = onward;
+    let Onward { name, mut channel, slot, vouchers } = onward;
     let dialled = dialled_address(request.headers(), request.extensions());
     if let Some(dialled) = dialled.and_then(|dialled| HeaderValue::from_str(&dialled).ok()) {
         request.headers_mut().insert(DIALLED, dialled);
@@ -353,10 +372,16 @@ async fn pass_on(onward: Onward, mut request: Request<Body>) -> Response<Body> {
     if let Err(error) = std::future::poll_fn(|cx| Service::poll_ready(&mut channel, cx)).await {
         return outcome::mark(unreachable(&error), outcome::NOT_EXECUTED).into_http();
     }
-    match Service::call(&mut channel, request).await {
-        Ok(response) => response,
-        // It may have arrived before the connection broke.
-        Err(error) => unreachable(&error).into_http(),
+    // The upstream store checks the size of messages.
+    let mut request = ReceivingLayer::new(usize::MAX).wrap(request);
+    let rejected = request.body_mut().watch_failure();
+    match Service::call(&mut channel, request.map(Body::new)).await {
+        Ok(response) => {
+            let charge = RESPONSE_BYTES.charge(Account::current());
+            response.map(|body| Body::new(ForwardedBody::new(body, slot, charge)))
+        }
+        // The request may have arrived before the connection broke.
+        Err(error) => rejected.get().cloned().unwrap_or_else(|| unreachable(&error)).into_http(),
     }
 }
 
@@ -375,7 +400,11 @@ where
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        let early = match self.shared.route(&request) {
+        let route = self.shared.route(&request);
+        if let Err(status) = assign_tenant(&request, || self.shared.tenant(&route, &request)) {
+            return ForwardFuture::Elsewhere(Box::pin(async move { Ok(status.into_http()) }));
+        }
+        let early = match route {
             Route::Here(found) => {
                 if let Some((found, limited)) = allowance::limited(found.as_ref()) {
                     let clone = self.inner.clone();

@@ -2,20 +2,27 @@
 
 use std::convert::Infallible;
 use std::error::Error;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Extensions, Request, Response};
-use pontoon_http2::{Answer, Call, Handler, Rules};
+use pontoon_http2::{Answer, Budget, Call, FixedBudget, Handler, Rules};
 use pontoon_tls::ConnectionInfo;
 use tonic::body::Body;
 use tonic::service::Routes;
 use tower::util::BoxCloneSyncService;
 use tower::{Service, ServiceExt as _};
 
-use crate::express::{Express, Head};
-use crate::layers::TIMEOUT;
+use crate::admission::{self, Account, Charge, REQUEST_BYTES};
+use crate::express::{self, Express};
+use crate::layers::{TIMEOUT, slots_of};
+
+/// The buffers of one client connection may take this much, whatever its share is: 32 unread streams with full windows.
+const BUFFER_BYTES_MAX: usize = 64 << 20;
+
+/// Buffers up to this size are not charged. It exceeds one read from the socket, so pipelined small requests are never reset.
+const FREE_BUFFER_BYTES: usize = 64 << 10;
 
 /// What answers on one listener.
 pub(crate) struct Ways {
@@ -24,6 +31,8 @@ pub(crate) struct Ways {
     pub(crate) rules: Rules,
     /// HTTP/1.1 is served, too.
     pub(crate) has_http1: bool,
+    /// The listener is for other stores, whose buffers must not depend on the memory that clients leave.
+    is_for_peers: bool,
 }
 
 impl Ways {
@@ -35,14 +44,20 @@ impl Ways {
         B::Error: Into<Box<dyn Error + Send + Sync>>,
     {
         let service = BoxCloneSyncService::new(service.map_response(|response| response.map(Body::new)));
-        Self { service, express: express.map(Arc::new), rules: Rules::default(), has_http1: true }
+        Self {
+            service,
+            express: express.map(Arc::new),
+            rules: Rules::default(),
+            has_http1: true,
+            is_for_peers: false,
+        }
     }
 
     /// For other stores. They need one stream on a connection, and are soon missed.
     pub(crate) fn of_peers(services: Routes) -> Self {
         let (silence_max, pong_max) = (Duration::from_secs(10), Duration::from_secs(5));
         let rules = Rules { streams_max: 16, silence_max, pong_max, judges_pings: false };
-        Self { rules, has_http1: false, ..Self::new(services.prepare(), None) }
+        Self { rules, has_http1: false, is_for_peers: true, ..Self::new(services.prepare(), None) }
     }
 }
 
@@ -50,6 +65,43 @@ impl Ways {
 pub(crate) struct Client {
     pub(crate) ways: Arc<Ways>,
     pub(crate) info: ConnectionInfo,
+    pub(crate) account: Arc<Account>,
+}
+
+/// The headers that requests of one kind share on a connection.
+pub(crate) struct Head {
+    parsed: Arc<express::Head>,
+    /// The account of these requests on the fast path, and the slots that each takes.
+    fast_path: OnceLock<(Arc<Account>, usize)>,
+}
+
+/// Charges a connection's buffers to [`REQUEST_BYTES`].
+#[derive(Debug)]
+struct SharedBudget(Charge);
+
+impl Budget for SharedBudget {
+    fn resize(&mut self, bytes: usize) -> bool {
+        if bytes > BUFFER_BYTES_MAX {
+            self.0.count_rejection();
+            return false;
+        }
+        self.0.resize(bytes.saturating_sub(FREE_BUFFER_BYTES))
+    }
+}
+
+impl Client {
+    /// Takes the slots for a request on the fast path. `None` sends the request through the layers, which reject it.
+    fn take_slots(&self, express: &Express, head: &Head) -> Option<(Arc<Account>, Charge)> {
+        let (account, slots) = match head.fast_path.get() {
+            Some(known) => known,
+            None => {
+                let account = self.account.for_request();
+                account.assign(express.forward.find(&head.parsed.request)?.group().into());
+                head.fast_path.get_or_init(|| (account, slots_of(&head.parsed.request)))
+            }
+        };
+        Some((Arc::clone(account), express.admission.try_take(account, *slots)?))
+    }
 }
 
 /// Whether a call takes so little of a processor that its connection can run it. (What reads much from disk leaves the task for
@@ -72,15 +124,28 @@ impl Handler for Client {
     fn head(&self, mut request: Request<()>) -> Head {
         request.extensions_mut().insert(self.info.clone());
         let ordinary = self.ways.express.as_ref().and_then(|express| express.prepare(&mut request));
-        Head { request, ordinary }
+        Head { parsed: Arc::new(express::Head { request, ordinary }), fast_path: OnceLock::new() }
+    }
+
+    fn budget(&self) -> Box<dyn Budget> {
+        if self.ways.is_for_peers {
+            return Box::new(FixedBudget::default());
+        }
+        Box::new(SharedBudget(REQUEST_BYTES.charge(Arc::clone(&self.account))))
     }
 
     fn call(&self, head: &Arc<Head>, own: pontoon_http2::Request, answer: Answer) -> Call {
         if let Some(express) = &self.ways.express
-            && let Some(passing) = express.admit(head)
+            && let Some(passing) = express.admit(&head.parsed)
+            && let Some((account, slots)) = self.take_slots(express, head)
         {
-            return Call::Here(Arc::clone(express).answer(Arc::clone(head), passing, own, answer));
+            let call = Arc::clone(express).answer(Arc::clone(&head.parsed), passing, own, answer);
+            return Call::Here(Box::pin(admission::scope(account, async move {
+                call.await;
+                drop(slots);
+            })));
         }
+        let head = &head.parsed;
         let mut request = head.request.clone().map(|()| Body::new(own.body));
         // The layers look for themselves.
         *request.extensions_mut() = Extensions::new();
@@ -88,7 +153,8 @@ impl Handler for Client {
         if let Some(timeout) = own.timeout {
             request.headers_mut().insert(TIMEOUT, timeout);
         }
-        let response = self.ways.service.clone().oneshot(request);
+        let response =
+            admission::scope(self.account.for_request(), self.ways.service.clone().oneshot(request));
         let call = Box::pin(async move {
             let Ok(response) = response.await;
             answer.send(response).await;

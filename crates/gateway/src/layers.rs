@@ -1,11 +1,10 @@
 //! The tower layers in front of the client services: admission with load shedding, and deadlines.
 //!
-//! Order, from the outside: trace, admission, deadline, keyspace, service. tower's own concurrency limit gives its permit
-//! back when the response *headers* are ready, so that streams would not count; here the permit lives in the response
-//! body. tower's time-out would become CANCELLED or UNKNOWN at the client; etcd clients look for DEADLINE_EXCEEDED.
+//! tower's concurrency limit releases its permit when the response *headers* are ready, so streams would not count; here the slot
+//! lives in the response body. tower's timeout would reach the client as CANCELLED or UNKNOWN; etcd clients expect DEADLINE_EXCEEDED.
 
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -17,25 +16,126 @@ use tokio::time::Sleep;
 use tonic::Status;
 use tower::{Layer, Service};
 
+use crate::admission::{Account, Charge, Pool, Tenant, metrics};
+use crate::receiving::ETCD_CALLS;
+
 /// How long a client waits for its answer.
 pub(crate) const TIMEOUT: &str = "grpc-timeout";
 
-/// Refuses requests above a bound instead of queueing them: RESOURCE_EXHAUSTED, in etcd's words.
+/// The slots that only operators and probes may use, in addition to those for all requests.
+const RESERVED_SLOTS: usize = 2_000;
+
+/// A connection that holds at most this many slots is light; see `admission/pool.rs`.
+const LIGHT_SLOTS: usize = 16;
+
+/// A request takes one more slot for each this many bytes of headers. HPACK lets a client repeat large headers at almost no cost.
+const HEADER_BYTES_PER_SLOT: usize = 4 << 10;
+
+/// The approximate memory of a header map's entry, without its name and value.
+const HEADER_ENTRY_BYTES: usize = 100;
+
+/// Rejects requests beyond their connection's or tenant's share of the request slots, with etcd's "too many requests".
+///
+/// The keyspace of a request is not known here. It gets its slot by the connection's share, and [`assign_tenant`] checks the
+/// tenant's share later.
 #[derive(Clone, Debug)]
 pub(crate) struct AdmissionLayer {
-    places: Arc<Semaphore>,
+    slots: Arc<Pool>,
+    reserved: Arc<Pool>,
+    fast_path: Arc<Semaphore>,
+}
+
+/// Returns the number of slots that a request takes.
+pub(crate) fn slots_of<B>(request: &Request<B>) -> usize {
+    let entry = |(name, value): (&http::HeaderName, &HeaderValue)| {
+        name.as_str().len() + value.len() + HEADER_ENTRY_BYTES
+    };
+    let uri = request.uri();
+    let target = uri.authority().map_or(0, |host| host.as_str().len())
+        + uri.path_and_query().map_or(0, |path| path.as_str().len());
+    1 + (target + request.headers().iter().map(entry).sum::<usize>()) / HEADER_BYTES_PER_SLOT
+}
+
+/// Returns the class of a request that may use the reserved slots, or `None` for a tenant's request.
+fn reserved_class(path: &str) -> Option<Tenant> {
+    const PROBES: [&str; 7] = [
+        "/grpc.health.",
+        "/etcdserverpb.Maintenance/Status",
+        "/livez",
+        "/readyz",
+        "/health",
+        "/metrics",
+        "/version",
+    ];
+    let has_prefix = |prefixes: &[&str]| prefixes.iter().any(|prefix| path.starts_with(prefix));
+    if has_prefix(&PROBES) {
+        Some(Tenant::PROBES)
+    } else if path.starts_with("/etcdserverpb.Cluster/")
+        || !has_prefix(&ETCD_CALLS) && !path.starts_with("/pontoon.v1.Restore/")
+    {
+        Some(Tenant::OPERATORS)
+    } else {
+        None
+    }
 }
 
 impl AdmissionLayer {
-    /// At most `requests_max` requests and streams at a time.
+    /// Allows `requests_max` requests and streams at a time, and [`RESERVED_SLOTS`] more.
     pub(crate) fn new(requests_max: usize) -> Self {
-        Self { places: Arc::new(Semaphore::new(requests_max)) }
+        Self {
+            slots: Pool::new(requests_max, LIGHT_SLOTS, &metrics::REQUESTS),
+            reserved: Pool::new(RESERVED_SLOTS, LIGHT_SLOTS, &metrics::RESERVED_REQUESTS),
+            fast_path: Arc::new(Semaphore::new(requests_max)),
+        }
     }
 
-    /// A place for a request, if there is one.
+    /// Applies the store-wide limit to the fast path. `http2.rs` then checks the shares with [`AdmissionLayer::try_take`].
     pub(crate) fn admit(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.places).try_acquire_owned().ok()
+        Arc::clone(&self.fast_path).try_acquire_owned().ok()
     }
+
+    /// Takes `slots` if the account's shares allow it. A failure is not counted as a rejection.
+    pub(crate) fn try_take(&self, account: &Arc<Account>, slots: usize) -> Option<Charge> {
+        let mut charge = self.slots.charge(Arc::clone(account));
+        charge.try_resize(slots).then_some(charge)
+    }
+
+    fn take<B>(&self, request: &Request<B>) -> Option<Charge> {
+        let (account, slots) = (Account::current(), slots_of(request));
+        let mut last_resort = &self.slots;
+        if let Some(class) = reserved_class(request.uri().path()) {
+            account.assign(class);
+            if let Some(charge) = self.try_take(&account, slots) {
+                return Some(charge);
+            }
+            last_resort = &self.reserved;
+        }
+        let mut charge = last_resort.charge(account);
+        charge.resize(slots).then_some(charge)
+    }
+}
+
+/// The slots of a request, which its response holds.
+type Slots = Arc<Mutex<Charge>>;
+
+/// The request extension by which [`assign_tenant`] finds the slots.
+#[derive(Clone)]
+struct SlotsHandle(Weak<Mutex<Charge>>);
+
+fn rejection() -> Status {
+    outcome::mark(outcome::too_many_requests(), outcome::NOT_EXECUTED)
+}
+
+/// Bills the running request to `tenant`, unless it belongs to a reserved class or did not come through a listener.
+///
+/// # Errors
+/// The tenant has used up its share of the request slots.
+pub(crate) fn assign_tenant<B>(request: &Request<B>, tenant: impl FnOnce() -> Tenant) -> Result<(), Status> {
+    let Some(slots) = request.extensions().get::<SlotsHandle>().and_then(|handle| handle.0.upgrade()) else {
+        return Ok(());
+    };
+    let mut slots = slots.lock().unwrap_or_else(PoisonError::into_inner);
+    if slots.assign(tenant()) { Ok(()) } else { Err(rejection()) }
 }
 
 impl<S> Layer<S> for AdmissionLayer {
@@ -65,19 +165,17 @@ where
         self.inner.poll_ready(cx)
     }
 
-    fn call(&mut self, request: Request<Q>) -> Self::Future {
-        match self.layer.admit() {
-            Some(permit) => {
-                AdmissionFuture::Admitted { inner: Box::pin(self.inner.call(request)), permit: Some(permit) }
-            }
-            None => AdmissionFuture::Refused,
-        }
+    fn call(&mut self, mut request: Request<Q>) -> Self::Future {
+        let Some(charge) = self.layer.take(&request) else { return AdmissionFuture::Refused };
+        let slots = Arc::new(Mutex::new(charge));
+        request.extensions_mut().insert(SlotsHandle(Arc::downgrade(&slots)));
+        AdmissionFuture::Admitted { inner: Box::pin(self.inner.call(request)), slots: Some(slots) }
     }
 }
 
 /// See [`AdmissionLayer`].
 pub(crate) enum AdmissionFuture<F> {
-    Admitted { inner: Pin<Box<F>>, permit: Option<OwnedSemaphorePermit> },
+    Admitted { inner: Pin<Box<F>>, slots: Option<Slots> },
     Refused,
 }
 
@@ -90,29 +188,26 @@ where
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         match &mut *self {
-            Self::Admitted { inner, permit } => {
+            Self::Admitted { inner, slots } => {
                 let response = ready!(inner.as_mut().poll(cx))?;
-                let permit = permit.take();
-                Poll::Ready(Ok(response.map(|body| Held { body, _permit: permit })))
+                let slots = slots.take();
+                Poll::Ready(Ok(response.map(|body| Held { body, _slots: slots })))
             }
-            Self::Refused => {
-                let status = outcome::mark(outcome::too_many_requests(), outcome::NOT_EXECUTED);
-                Poll::Ready(Ok(status.into_http::<B>().map(|body| Held { body, _permit: None })))
-            }
+            Self::Refused => Poll::Ready(Ok(rejection().into_http())),
         }
     }
 }
 
-/// A response body that holds a place until it ends.
+/// A response body that holds the request's slots until it ends.
 #[derive(Debug)]
 pub(crate) struct Held<B> {
     body: B,
-    _permit: Option<OwnedSemaphorePermit>,
+    _slots: Option<Slots>,
 }
 
 impl<B: Default> Default for Held<B> {
     fn default() -> Self {
-        Self { body: B::default(), _permit: None }
+        Self { body: B::default(), _slots: None }
     }
 }
 
@@ -244,17 +339,32 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stream_keeps_its_place_until_it_ends_and_the_next_is_refused() {
-        let service = AdmissionLayer::new(1).layer(tower::service_fn(|_: Request<()>| async {
-            Ok::<_, Infallible>(Response::new(String::new()))
+    async fn a_stream_holds_its_slot_until_it_ends_and_operators_have_a_reserve() {
+        let service = AdmissionLayer::new(2).layer(tower::service_fn(|request: Request<()>| async move {
+            let assigned = assign_tenant(&request, || Tenant::UNKNOWN);
+            Ok::<Response<String>, Infallible>(
+                assigned.map_or_else(Status::into_http, |()| Response::default()),
+            )
         }));
-        let first = service.clone().oneshot(Request::new(())).await.expect("infallible");
-        let refused = service.clone().oneshot(Request::new(())).await.expect("infallible");
-        assert_eq!(refused.headers().get("grpc-status").map(HeaderValue::as_bytes), Some(&b"8"[..]));
+        let call = async |path| service.clone().oneshot(Request::post(path).body(()).unwrap()).await.unwrap();
+        let is_served = |response: &Response<Held<String>>| !response.headers().contains_key("grpc-status");
+        let first = call("/etcdserverpb.Watch/Watch").await;
+        let refused = call("/etcdserverpb.KV/Put").await;
+        assert!(is_served(&first));
+        assert_eq!(refused.headers()["grpc-status"], "8");
         assert_eq!(refused.headers()[outcome::METADATA], outcome::NOT_EXECUTED);
+        for path in ["/pontoon.v1.Admin/Status", "/livez", "/grpc.health.v1.Health/Check"] {
+            assert!(is_served(&call(path).await), "{path}");
+        }
         drop(first);
-        let third = service.oneshot(Request::new(())).await.expect("infallible");
-        assert!(third.headers().get("grpc-status").is_none());
+        assert!(is_served(&call("/etcdserverpb.KV/Put").await));
+    }
+
+    #[test]
+    fn large_headers_take_more_slots() {
+        let slots =
+            |bytes| slots_of(&Request::post("/").header("token", "x".repeat(bytes)).body(()).unwrap());
+        assert_eq!([slots(2_000), slots(16_000)], [1, 4]);
     }
 
     #[tokio::test(start_paused = true)]

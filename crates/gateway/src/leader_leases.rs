@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures_util::StreamExt as _;
 use pontoon_kv::CertificateUser;
 use pontoon_kv::consensus::LeasesElsewhere;
 use pontoon_node::meta::Registry;
@@ -16,7 +17,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status, Streaming};
 
-use crate::channels::Channels;
+use crate::channels::{Channels, Traffic};
 use crate::closed::Admitted;
 use crate::forward::HOPS_MAX;
 use crate::vouch::Vouchers;
@@ -69,8 +70,15 @@ impl LeasesElsewhere for LeaderLeases {
         group: GroupId,
         requests: Request<mpsc::Receiver<LeaseKeepAliveRequest>>,
     ) -> Result<Streaming<LeaseKeepAliveResponse>, Status> {
-        let request = self.for_leader(group, requests.map(ReceiverStream::new)).await?;
-        let mut client = LeaseClient::new(self.channels.to(leader)?);
+        let (channel, slot) = self.channels.reserve(leader, Traffic::Own)?;
+        // The request stream lives as long as the call, so it holds the slot.
+        let requests = requests.map(|requests| {
+            ReceiverStream::new(requests).inspect(move |_| {
+                let _held = &slot;
+            })
+        });
+        let request = self.for_leader(group, requests).await?;
+        let mut client = LeaseClient::new(channel);
         client.lease_keep_alive(request).await.map(tonic::Response::into_inner)
     }
 
@@ -81,7 +89,8 @@ impl LeasesElsewhere for LeaderLeases {
         request: Request<LeaseTimeToLiveRequest>,
     ) -> Result<LeaseTimeToLiveResponse, Status> {
         let request = self.for_leader(group, request).await?;
-        let mut client = LeaseClient::new(self.channels.to(leader)?);
+        let (channel, _slot) = self.channels.reserve(leader, Traffic::Own)?;
+        let mut client = LeaseClient::new(channel);
         client.lease_time_to_live(request).await.map(tonic::Response::into_inner)
     }
 }

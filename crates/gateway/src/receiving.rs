@@ -1,76 +1,102 @@
-//! Large requests on their way in.
+//! Memory accounting and the timeout for gRPC request bodies.
 //!
-//! A request is read whole before anybody asks whether there is room for its command. So what has come of large messages is
-//! counted for all clients together, and a message has to be whole in some time: else clients that begin large requests and
-//! never end them would hold as much memory as they like.
+//! A service buffers a request completely before any other limit sees it. So the bytes are charged to
+//! [`REQUEST_BYTES`] as they arrive, and the client must complete the request within the [`ReceiveTimeout`].
+//!
+//! | call | charged | timeout |
+//! |---|---|---|
+//! | one request message | all bytes, until the request is done | from the headers to the end of the body |
+//! | a stream of requests | the largest message so far, because tonic keeps its buffer; and bytes not yet passed on | within each message |
 
+mod timeout;
+
+use std::collections::HashSet;
 use std::error::Error;
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
 use http::{Request, Response};
 use http_body::{Body, Frame, SizeHint};
 use pontoon_kv::outcome;
-use tokio::time::Sleep;
+use prost::Message as _;
+use prost_types::FileDescriptorSet;
 use tonic::{Code, Status};
 use tower::{Layer, Service};
 
-/// What may have come of unfinished large messages, over all listeners of a store. Four times what commands may hold while they
-/// wait, for some of what comes is no command.
-const BYTES_MAX: usize = 256 << 20;
+pub(crate) use timeout::ReceiveTimeout;
 
-/// Up to here a message is small, and counts for nothing: what all requests that a store serves at a time may hold of these is
-/// bounded by their number.
-const SMALL_BYTES: usize = 8 << 10;
+use crate::admission::{self, Account, Charge, Pool, REQUEST_BYTES, SMALL_BYTES};
 
-/// A message is whole so long after its beginning, or its request is over: 1.5 MiB on a line of 50 KiB/s.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+/// The path prefixes of etcd's API.
+pub(crate) const ETCD_CALLS: [&str; 3] = ["/etcdserverpb.", "/v3lockpb.", "/v3electionpb."];
 
-/// The calls of etcd's API begin so.
-const ETCD_CALLS: [&str; 3] = ["/etcdserverpb.", "/v3lockpb.", "/v3electionpb."];
-
-/// How a layer outside of this one ends a request that it does not let through.
+/// The codes with which the JSON gateway rejects a body. They are passed on unchanged.
 const REFUSALS: [Code; 3] = [Code::InvalidArgument, Code::ResourceExhausted, Code::DeadlineExceeded];
 
-/// Counts what comes. Clones share the count.
-#[derive(Clone, Debug)]
-pub(crate) struct ReceivingLayer(Arc<Room>);
+/// A body yields to the runtime after this many messages, so that a flood of tiny ones cannot occupy a worker thread.
+const MESSAGES_PER_YIELD: usize = 256;
 
-#[derive(Debug)]
-struct Room {
-    taken: AtomicUsize,
-    max: usize,
-    /// Of one message to etcd's services.
+/// The paths of the calls whose request is a stream.
+static STREAMING_CALLS: LazyLock<HashSet<String>> = LazyLock::new(|| {
+    let files =
+        FileDescriptorSet::decode(pontoon_proto::DESCRIPTORS).expect("a test decodes the descriptors");
+    let mut paths = HashSet::new();
+    for file in &files.file {
+        for service in &file.service {
+            let methods = service.method.iter().filter(|method| method.client_streaming());
+            paths.extend(
+                methods.map(|method| format!("/{}.{}/{}", file.package(), service.name(), method.name())),
+            );
+        }
+    }
+    paths
+});
+
+fn is_streaming(path: &str) -> bool {
+    STREAMING_CALLS.contains(path) || path.starts_with("/grpc.reflection.")
+}
+
+/// Returns the charge for a buffer of `bytes`.
+pub(crate) fn chargeable(bytes: usize) -> usize {
+    if bytes > SMALL_BYTES { bytes } else { 0 }
+}
+
+/// Wraps request bodies in [`Received`].
+#[derive(Clone, Debug)]
+pub(crate) struct ReceivingLayer {
+    pool: Arc<Pool>,
     message_bytes_max: usize,
 }
 
 impl ReceivingLayer {
-    /// Messages to etcd's services have so many bytes at most. One that is longer is refused here, in the words that etcd's
-    /// clients know.
+    /// A message to etcd's services that exceeds `message_bytes_max` is rejected with the error that etcd's clients expect.
     pub(crate) fn new(message_bytes_max: usize) -> Self {
-        Self::with_room(BYTES_MAX, message_bytes_max)
+        Self { pool: Arc::clone(&REQUEST_BYTES), message_bytes_max }
     }
 
-    fn with_room(max: usize, message_bytes_max: usize) -> Self {
-        Self(Arc::new(Room { taken: AtomicUsize::new(0), max, message_bytes_max }))
-    }
-
-    /// The body of a request to one of etcd's services.
+    /// Wraps the body of a unary call to one of etcd's services.
     pub(crate) fn receive<B>(&self, body: B) -> Received<B> {
-        Received::new(body, &self.0, self.0.message_bytes_max)
+        Received::new(body, self.charge(), self.message_bytes_max, false)
     }
 
-    /// For a message that comes in another form.
+    /// Wraps the body of any request.
+    pub(crate) fn wrap<B>(&self, request: Request<B>) -> Request<Received<B>> {
+        let path = request.uri().path();
+        let is_etcd = ETCD_CALLS.iter().any(|prefix| path.starts_with(prefix));
+        let bytes_max = if is_etcd { self.message_bytes_max } else { usize::MAX };
+        let is_stream = is_streaming(path);
+        request.map(|body| Received::new(body, self.charge(), bytes_max, is_stream))
+    }
+
+    /// Returns an empty charge for the running request.
     pub(crate) fn charge(&self) -> Charge {
-        Charge { room: Arc::clone(&self.0), bytes: 0 }
+        self.pool.charge(Account::current())
     }
 }
 
-/// In the words of gRPC for Go.
+/// The error text is that of grpc-go.
 pub(crate) fn too_long(bytes: usize, bytes_max: usize) -> Status {
     Status::resource_exhausted(format!("grpc: received message larger than max ({bytes} vs. {bytes_max})"))
 }
@@ -78,7 +104,7 @@ pub(crate) fn too_long(bytes: usize, bytes_max: usize) -> Status {
 impl<S> Layer<S> for ReceivingLayer {
     type Service = Receiving<S>;
     fn layer(&self, inner: S) -> Receiving<S> {
-        Receiving { inner, room: Arc::clone(&self.0) }
+        Receiving { inner, layer: self.clone() }
     }
 }
 
@@ -86,7 +112,7 @@ impl<S> Layer<S> for ReceivingLayer {
 #[derive(Clone, Debug)]
 pub(crate) struct Receiving<S> {
     inner: S,
-    room: Arc<Room>,
+    layer: ReceivingLayer,
 }
 
 impl<S, B, R> Service<Request<B>> for Receiving<S>
@@ -102,95 +128,149 @@ where
     }
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
-        let path = request.uri().path();
-        let is_etcd = ETCD_CALLS.iter().any(|prefix| path.starts_with(prefix));
-        let bytes_max = if is_etcd { self.room.message_bytes_max } else { usize::MAX };
-        self.inner.call(request.map(|body| Received::new(body, &self.room, bytes_max)))
+        self.inner.call(self.layer.wrap(request))
     }
 }
 
-/// What a message holds of the room.
-#[derive(Debug)]
-pub(crate) struct Charge {
-    room: Arc<Room>,
-    bytes: usize,
-}
-
-impl Charge {
-    /// Whether there is room for a message of which so much has come.
-    pub(crate) fn set(&mut self, come: usize) -> bool {
-        let bytes = if come > SMALL_BYTES { come } else { 0 };
-        // Most requests are small: they need not touch what all share.
-        if bytes == self.bytes {
-            return true;
-        }
-        let more = bytes.saturating_sub(self.bytes);
-        let taken = self.room.taken.fetch_add(more, Ordering::Relaxed) + more;
-        self.room.taken.fetch_sub(self.bytes.saturating_sub(bytes), Ordering::Relaxed);
-        self.bytes = bytes;
-        more == 0 || taken <= self.room.max
-    }
-}
-
-impl Drop for Charge {
-    fn drop(&mut self) {
-        self.set(0);
-    }
-}
-
-/// Where in a gRPC message a body is: five bytes tell of what length what follows is.
+/// Follows the message boundaries of a gRPC body. Each message has a five-byte prefix that ends with its length.
 #[derive(Debug, Default)]
-struct Message {
-    header: [u8; 5],
-    /// What has come of it, header included.
-    come: usize,
-    /// Without its header.
+struct Framing {
+    prefix: [u8; 5],
+    /// The bytes received of the current message, prefix included.
+    received: usize,
+    /// The highest value that `received` has had.
+    largest: usize,
+    /// The limit for one message, without its prefix.
     bytes_max: usize,
 }
 
-impl Message {
+impl Framing {
+    /// Consumes `data` up to the first message boundary after [`SMALL_BYTES`]. Returns the bytes consumed and the messages completed.
+    ///
     /// # Errors
-    /// A message is longer than it may be: how long.
-    fn take(&mut self, mut data: &[u8]) -> Result<(), usize> {
-        while data.has_remaining() {
-            if self.come < self.header.len() {
-                self.header[self.come] = data.get_u8();
-                self.come += 1;
-                if self.come == self.header.len() && self.len() - self.come > self.bytes_max {
-                    return Err(self.len() - self.come);
+    /// The length of a message that exceeds the limit.
+    fn advance(&mut self, data: &[u8]) -> Result<(usize, usize), usize> {
+        let (mut rest, mut messages) = (data, 0);
+        while rest.has_remaining() && (self.received > 0 || data.len() - rest.len() < SMALL_BYTES) {
+            if self.received < self.prefix.len() {
+                self.prefix[self.received] = rest.get_u8();
+                self.received += 1;
+                if self.received == self.prefix.len() && self.len() - self.received > self.bytes_max {
+                    return Err(self.len() - self.received);
                 }
             } else {
-                let some = data.len().min(self.len() - self.come);
-                data.advance(some);
-                self.come += some;
+                let bytes = rest.len().min(self.len() - self.received);
+                rest.advance(bytes);
+                self.received += bytes;
             }
-            if self.come >= self.header.len() && self.come == self.len() {
-                self.come = 0;
+            self.largest = self.largest.max(self.received);
+            if self.received >= self.prefix.len() && self.received == self.len() {
+                self.received = 0;
+                messages += 1;
             }
         }
-        Ok(())
+        Ok((data.len() - rest.len(), messages))
     }
 
     fn len(&self) -> usize {
-        let [_, length @ ..] = self.header;
-        self.header.len() + u32::from_be_bytes(length) as usize
+        let [_, length @ ..] = self.prefix;
+        self.prefix.len() + u32::from_be_bytes(length) as usize
     }
 }
 
-/// The body of a request.
+/// A request body with memory accounting and a timeout.
 #[derive(Debug)]
 pub(crate) struct Received<B> {
     body: B,
-    message: Message,
+    is_stream: bool,
+    framing: Framing,
+    /// The part of the latest chunk that has not been passed on.
+    rest: Bytes,
+    /// The size of that chunk, all of which `rest` keeps allocated.
+    chunk_bytes: usize,
+    total_bytes: usize,
+    messages_since_yield: usize,
     charge: Charge,
-    /// Runs while a large message is not whole.
-    late: Option<Pin<Box<Sleep>>>,
+    timeout: ReceiveTimeout,
+    failure: Option<Arc<OnceLock<Status>>>,
 }
 
 impl<B> Received<B> {
-    fn new(body: B, room: &Arc<Room>, bytes_max: usize) -> Self {
-        let charge = Charge { room: Arc::clone(room), bytes: 0 };
-        Self { body, message: Message { bytes_max, ..Message::default() }, charge, late: None }
+    fn new(body: B, charge: Charge, bytes_max: usize, is_stream: bool) -> Self {
+        Self {
+            body,
+            is_stream,
+            framing: Framing { bytes_max, ..Framing::default() },
+            rest: Bytes::new(),
+            chunk_bytes: 0,
+            total_bytes: 0,
+            messages_since_yield: 0,
+            charge,
+            timeout: ReceiveTimeout::default(),
+            failure: None,
+        }
+    }
+
+    /// Returns a cell that receives the body's error, for a caller whose reader does not report it.
+    pub(crate) fn watch_failure(&mut self) -> Arc<OnceLock<Status>> {
+        Arc::clone(self.failure.get_or_insert_default())
+    }
+
+    /// Takes the next slice of `rest`, and updates the charge.
+    fn next_slice(&mut self) -> Result<Bytes, Status> {
+        let advanced = self.framing.advance(&self.rest);
+        let (bytes, messages) = advanced.map_err(|bytes| too_long(bytes, self.framing.bytes_max))?;
+        let slice = if bytes == self.rest.len() {
+            self.chunk_bytes = 0;
+            std::mem::take(&mut self.rest)
+        } else {
+            self.rest.split_to(bytes)
+        };
+        self.messages_since_yield += messages;
+        if self.is_stream && messages > 0 {
+            self.timeout.reset();
+        }
+        let held = if self.is_stream { self.framing.largest + self.chunk_bytes } else { self.total_bytes };
+        if self.charge.resize(chargeable(held)) { Ok(slice) } else { Err(outcome::too_many_requests()) }
+    }
+}
+
+impl<B> Received<B>
+where
+    B: Body<Data = Bytes> + Unpin,
+    B::Error: Into<Box<dyn Error + Send + Sync>>,
+{
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        if self.messages_since_yield >= MESSAGES_PER_YIELD {
+            self.messages_since_yield = 0;
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        if self.rest.is_empty() {
+            let frame = match Pin::new(&mut self.body).poll_frame(cx) {
+                // A stream may be idle between messages.
+                Poll::Pending if self.is_stream && self.framing.received == 0 => return Poll::Pending,
+                Poll::Pending => return self.timeout.poll_expired(cx).map(|status| Some(Err(status))),
+                Poll::Ready(None) => return Poll::Ready(None),
+                Poll::Ready(Some(Err(error))) => return Poll::Ready(Some(Err(body_error(error.into())))),
+                Poll::Ready(Some(Ok(frame))) => frame,
+            };
+            match frame.into_data() {
+                Ok(data) => self.rest = data,
+                Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
+            }
+            self.chunk_bytes = self.rest.len();
+            self.total_bytes = self.total_bytes.saturating_add(self.chunk_bytes);
+        }
+        Poll::Ready(Some(self.next_slice().map(Frame::data)))
+    }
+}
+
+/// Unless the JSON gateway rejected the body, the client is gone. CANCELLED keeps that out of the store's error log.
+fn body_error(error: Box<dyn Error + Send + Sync>) -> Status {
+    match error.downcast_ref::<Status>() {
+        Some(status) if REFUSALS.contains(&status.code()) => status.clone(),
+        _ => Status::cancelled(format!("the request broke off: {error}")),
     }
 }
 
@@ -207,161 +287,30 @@ where
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         let this = self.get_mut();
-        if let Some(late) = &mut this.late
-            && late.as_mut().poll(cx).is_ready()
-        {
-            let words = format!(
-                "a message of the request was not whole {} s after its beginning",
-                PATIENCE.as_secs()
-            );
-            return Poll::Ready(Some(Err(Status::deadline_exceeded(words).into())));
+        let next = ready!(this.poll_next(cx));
+        if let (Some(Err(status)), Some(failure)) = (&next, &this.failure) {
+            let _ = failure.set(status.clone());
         }
-        let frame = match ready!(Pin::new(&mut this.body).poll_frame(cx)) {
-            Some(Ok(frame)) => frame,
-            // The client has gone: nobody hears this, and it is no failure of the store's.
-            Some(Err(error)) => {
-                let error: Self::Error = error.into();
-                // What was read in another form may have been refused there.
-                let refused = error.downcast_ref::<Status>().map(Status::code);
-                if refused.is_some_and(|code| REFUSALS.contains(&code)) {
-                    return Poll::Ready(Some(Err(error)));
-                }
-                return Poll::Ready(Some(Err(
-                    Status::cancelled(format!("the request broke off: {error}")).into()
-                )));
-            }
-            None => return Poll::Ready(None),
-        };
-        if let Some(data) = frame.data_ref() {
-            if let Err(bytes) = this.message.take(data) {
-                return Poll::Ready(Some(Err(too_long(bytes, this.message.bytes_max).into())));
-            }
-            if !this.charge.set(this.message.come) {
-                return Poll::Ready(Some(Err(outcome::too_many_requests().into())));
-            }
-            if this.message.come == 0 {
-                this.late = None;
-            } else if this.late.is_none() {
-                this.late = Some(Box::pin(tokio::time::sleep(PATIENCE)));
-            }
-        }
-        Poll::Ready(Some(Ok(frame)))
+        Poll::Ready(next.map(|frame| frame.map_err(Into::into)))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+        self.rest.is_empty() && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
+        if self.rest.is_empty() { self.body.size_hint() } else { SizeHint::default() }
+    }
+}
+
+impl<B> Drop for Received<B> {
+    /// The service holds the decoded message of a unary call until it responds, so the charge outlives the body.
+    fn drop(&mut self) {
+        if !self.is_stream && self.charge.amount() > 0 {
+            admission::retain(self.charge.take());
+        }
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use std::collections::VecDeque;
-    use std::convert::Infallible;
-
-    use super::*;
-
-    /// Gives what it is given, and then nothing more for ever.
-    struct Endless(VecDeque<Bytes>);
-
-    impl Body for Endless {
-        type Data = Bytes;
-        type Error = Infallible;
-        fn poll_frame(
-            mut self: Pin<&mut Self>,
-            _: &mut Context<'_>,
-        ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-            self.0.pop_front().map_or(Poll::Pending, |data| Poll::Ready(Some(Ok(Frame::data(data)))))
-        }
-    }
-
-    async fn body(layer: &ReceivingLayer, frames: Vec<Vec<u8>>) -> Received<Endless> {
-        body_of("/etcdserverpb.KV/Put", layer, frames).await
-    }
-
-    async fn body_of(path: &'static str, layer: &ReceivingLayer, frames: Vec<Vec<u8>>) -> Received<Endless> {
-        let mut service = layer.layer(tower::service_fn(async |request: Request<Received<Endless>>| {
-            Ok::<_, Infallible>(Response::new(request.into_body()))
-        }));
-        let frames = frames.into_iter().map(Bytes::from).collect();
-        let mut request = Request::new(Endless(frames));
-        *request.uri_mut() = http::Uri::from_static(path);
-        service.call(request).await.expect("infallible").into_body()
-    }
-
-    async fn next(body: &mut Received<Endless>) -> Result<(), Code> {
-        let frame =
-            std::future::poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await.expect("it has no end");
-        frame.map(|_| ()).map_err(|error| error.downcast::<Status>().expect("a status").code())
-    }
-
-    /// The beginning of a message of `length`, with `come` bytes of it.
-    fn begin(length: u32, come: usize) -> Vec<u8> {
-        let header = [0].into_iter().chain(length.to_be_bytes());
-        header.chain(std::iter::repeat_n(7, come)).collect()
-    }
-
-    #[tokio::test]
-    async fn what_large_messages_hold_has_a_bound_and_small_ones_pass() {
-        let layer = ReceivingLayer::with_room(1 << 20, usize::MAX);
-        let taken = || layer.0.taken.load(Ordering::Relaxed);
-        let mut begun = Vec::new();
-        for _ in 0..10 {
-            let mut body = body(&layer, vec![begin(1 << 20, 100_000)]).await;
-            next(&mut body).await.expect("room");
-            begun.push(body);
-        }
-        let mut late = body(&layer, vec![begin(1 << 20, 100_000)]).await;
-        assert_eq!(next(&mut late).await, Err(Code::ResourceExhausted));
-        drop(late);
-        let mut small = body(&layer, vec![begin(1_000, 1_000), begin(1_000, 10)]).await;
-        assert_eq!((next(&mut small).await, next(&mut small).await), (Ok(()), Ok(())));
-        assert_eq!(taken(), 10 * 100_005);
-        drop(begun);
-        assert_eq!(taken(), 0);
-    }
-
-    #[tokio::test]
-    async fn a_message_counts_until_it_is_whole_however_it_is_cut() {
-        let layer = ReceivingLayer::with_room(1 << 20, usize::MAX);
-        let whole = [begin(100_000, 100_000), begin(0, 0), begin(300_000, 300_000)].concat();
-        for piece in [1, 3, 4_096, 100_007, 1 << 20] {
-            let pieces: Vec<_> = whole.chunks(piece).map(<[u8]>::to_vec).collect();
-            let frames = pieces.len();
-            let mut body = body(&layer, pieces).await;
-            for _ in 0..frames {
-                next(&mut body).await.expect("room");
-            }
-            assert_eq!(layer.0.taken.load(Ordering::Relaxed), 0, "in pieces of {piece}");
-            assert!(body.late.is_none());
-        }
-    }
-
-    #[tokio::test]
-    async fn a_message_that_is_too_long_is_refused_by_its_header() {
-        let layer = ReceivingLayer::new(1_000);
-        let mut fits = body(&layer, vec![begin(1_000, 1_000), begin(1_001, 0)]).await;
-        next(&mut fits).await.expect("as long as it may be");
-        let frame = std::future::poll_fn(|cx| Pin::new(&mut fits).poll_frame(cx)).await.expect("a frame");
-        let status = frame.expect_err("too long").downcast::<Status>().expect("a status");
-        assert_eq!(status.code(), Code::ResourceExhausted);
-        assert_eq!(status.message(), "grpc: received message larger than max (1001 vs. 1000)");
-        let mut other = body_of("/pontoon.v1.Restore/Restore", &layer, vec![begin(5_000, 5_000)]).await;
-        next(&mut other).await.expect("other services have their own limits");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn who_begins_and_does_not_end_is_not_waited_for() {
-        let layer = ReceivingLayer::new(usize::MAX);
-        let mut stuck = body(&layer, vec![begin(1_000, 10)]).await;
-        next(&mut stuck).await.expect("a beginning");
-        assert_eq!(next(&mut stuck).await, Err(Code::DeadlineExceeded));
-        let mut idle = body(&layer, vec![begin(10, 10)]).await;
-        next(&mut idle).await.expect("a message");
-        let none = tokio::time::timeout(Duration::from_secs(3600), next(&mut idle)).await;
-        assert!(none.is_err(), "a stream may be silent between its messages");
-    }
-}
+mod tests;

@@ -5,6 +5,9 @@
 //! not take it is thrown away: else a few clients that ask for much and never read would hold the memory that all share.
 //!
 //! Long lists come in pieces already, and wait in their body.
+//!
+//! `pontoon_kv` does not charge responses up to 64 KiB, but one HTTP/2 connection can leave thousands of them unread. They are
+//! charged to [`RESPONSE_BYTES`] here.
 
 use std::error::Error;
 use std::fmt;
@@ -18,6 +21,8 @@ use http::{Request, Response};
 use http_body::{Body, Frame, SizeHint};
 use pontoon_kv::AnswerCharge;
 use tower::{Layer, Service};
+
+use crate::admission::{Account, Charge, RESPONSE_BYTES, SMALL_BYTES};
 
 /// A piece: some frames of HTTP/2, so that what a client has not taken is held here, where it can be thrown away, and not in
 /// the connection.
@@ -78,7 +83,8 @@ where
 /// An answer as it is to be sent.
 pub(crate) fn send<B>(mut response: Response<B>) -> Response<Sent<B>> {
     let large = response.extensions_mut().remove::<AnswerCharge>().map(Large::new);
-    response.map(|body| Sent { body, large })
+    let account = large.is_none().then(Account::current);
+    response.map(|body| Sent { body, large, account, first_frame: None })
 }
 
 /// A large answer that is being sent.
@@ -192,11 +198,28 @@ impl Error for NotTaken {}
 pub(crate) struct Sent<B> {
     body: B,
     large: Option<Large>,
+    /// The account for the first frame, which is all of a unary response. `pontoon_kv` charges the later frames of streams.
+    account: Option<Arc<Account>>,
+    /// Held until the connection asks for the next frame.
+    first_frame: Option<Charge>,
+}
+
+impl<B> Sent<B> {
+    fn charge_first(&mut self, frame: Frame<Bytes>) -> Result<Frame<Bytes>, NotTaken> {
+        let bytes = frame.data_ref().map_or(0, Bytes::len);
+        if let Some(account) = self.account.take()
+            && bytes > SMALL_BYTES
+            && !self.first_frame.insert(RESPONSE_BYTES.charge(account)).resize(bytes)
+        {
+            return Err(NotTaken);
+        }
+        Ok(frame)
+    }
 }
 
 impl<B: Default> Default for Sent<B> {
     fn default() -> Self {
-        Self { body: B::default(), large: None }
+        Self { body: B::default(), large: None, account: None, first_frame: None }
     }
 }
 
@@ -213,6 +236,7 @@ where
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         let this = self.get_mut();
+        this.first_frame = None;
         loop {
             if let Some(piece) = this.large.as_mut().and_then(Large::next) {
                 return Poll::Ready(Some(piece.map(Frame::data).map_err(Into::into)));
@@ -222,7 +246,9 @@ where
                 Some(Err(error)) => return Poll::Ready(Some(Err(error.into()))),
                 None => return Poll::Ready(None),
             };
-            let Some(large) = &mut this.large else { return Poll::Ready(Some(Ok(frame))) };
+            let Some(large) = &mut this.large else {
+                return Poll::Ready(Some(this.charge_first(frame).map_err(Into::into)));
+            };
             match frame.into_data() {
                 Ok(bytes) => {
                     if let Some(piece) = large.pass(bytes) {

@@ -1,7 +1,7 @@
 //! The body of a JSON request, read as the body of a gRPC request.
 //!
-//! Nothing is read before the call's service asks for it, so that whatever stands between (places, deadlines, users) has
-//! decided by then. What has come of a request that is not whole counts among the large messages that the store takes in.
+//! The body is read only when the service polls it, so admission, deadlines and authentication run first. Buffered text is
+//! charged and timed like a gRPC body; see `receiving.rs`.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -10,13 +10,13 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use http_body::Frame;
 use pontoon_kv::outcome;
-use tokio::time::Sleep;
 use tonic::Status;
 use tonic::body::Body;
 
 use super::parse;
 use super::schema::{Call, SCHEMA};
-use crate::receiving::{Charge, PATIENCE, too_long};
+use crate::admission::{Charge, SMALL_BYTES};
+use crate::receiving::{ReceiveTimeout, chargeable, too_long};
 
 /// Why the client's own text was refused. The service hears of it in other words, or not at all.
 pub(super) type Refusal = Arc<OnceLock<Status>>;
@@ -24,8 +24,9 @@ pub(super) type Refusal = Arc<OnceLock<Status>>;
 pub(super) struct Requests {
     source: Body,
     call: &'static Call,
-    /// What has come and was not translated.
     text: Vec<u8>,
+    /// The length of the prefix of `text` that has been translated.
+    consumed: usize,
     end: ObjectEnd,
     /// Of the source.
     has_ended: bool,
@@ -33,7 +34,7 @@ pub(super) struct Requests {
     gave_one: bool,
     refusal: Refusal,
     charge: Charge,
-    late: Option<Pin<Box<Sleep>>>,
+    timeout: ReceiveTimeout,
     bytes_max: usize,
 }
 
@@ -100,13 +101,14 @@ impl Requests {
             source,
             call,
             text: Vec::new(),
+            consumed: 0,
             end: ObjectEnd::default(),
             has_ended: false,
             is_over: false,
             gave_one: false,
             refusal: Arc::clone(&refusal),
             charge,
-            late: None,
+            timeout: ReceiveTimeout::default(),
             bytes_max,
         };
         (requests, refusal)
@@ -136,13 +138,27 @@ impl Requests {
 
     /// The next request of many that has come.
     fn next_whole(&mut self) -> Option<Result<Bytes, Status>> {
-        let end = self.end.find(&self.text)?;
-        let message = frame(self.call, &self.text[..end]);
-        self.text.drain(..end);
+        let text = &self.text[self.consumed..];
+        let end = self.end.find(text)?;
+        let message = frame(self.call, &text[..end]);
+        self.consumed += end;
         self.end = ObjectEnd::default();
-        self.late = None;
-        self.charge.set(self.text.len());
+        self.timeout.reset();
         Some(message)
+    }
+
+    /// Frees the translated text, and white space between requests. It runs once for each chunk: once for each request would take
+    /// quadratic time.
+    fn compact(&mut self) {
+        // `find` has seen all of the text.
+        let blank = self.text[self.consumed..].iter().take_while(|byte| byte.is_ascii_whitespace()).count();
+        self.consumed += blank;
+        self.end.seen -= blank;
+        if self.consumed > 0 {
+            self.text.drain(..std::mem::take(&mut self.consumed));
+            self.text.shrink_to(SMALL_BYTES);
+            self.charge.resize(chargeable(self.text.len()));
+        }
     }
 }
 
@@ -156,26 +172,32 @@ impl http_body::Body for Requests {
             if this.is_over {
                 return Poll::Ready(None);
             }
-            if this.call.takes_many
-                && let Some(message) = this.next_whole()
-            {
-                return this.give(message);
+            // One chunk can hold a million requests. Each uses up some of the task's budget, so that the task yields.
+            ready!(tokio::task::coop::poll_proceed(cx)).made_progress();
+            if this.call.takes_many {
+                if let Some(message) = this.next_whole() {
+                    return this.give(message);
+                }
+                this.compact();
             }
             if this.has_ended {
                 let rest = std::mem::take(&mut this.text);
+                this.charge.resize(0);
                 if this.call.takes_many && rest.iter().all(u8::is_ascii_whitespace) {
                     this.is_over = true;
                     return Poll::Ready(None);
                 }
                 return this.give(frame(this.call, &rest));
             }
-            if let Some(late) = &mut this.late
-                && late.as_mut().poll(cx).is_ready()
-            {
-                let words = format!("the request was not whole {} s after its beginning", PATIENCE.as_secs());
-                return this.refuse(Status::deadline_exceeded(words));
-            }
-            let data = match ready!(Pin::new(&mut this.source).poll_frame(cx)) {
+            let Poll::Ready(next) = Pin::new(&mut this.source).poll_frame(cx) else {
+                // A stream may be idle between requests.
+                if this.call.takes_many && this.text.is_empty() {
+                    return Poll::Pending;
+                }
+                let status = ready!(this.timeout.poll_expired(cx));
+                return this.refuse(status);
+            };
+            let data = match next {
                 None => {
                     this.has_ended = true;
                     continue;
@@ -197,13 +219,88 @@ impl http_body::Body for Requests {
             if come > this.bytes_max {
                 return this.refuse(too_long(come, this.bytes_max));
             }
-            if !this.charge.set(come) {
+            if !this.charge.resize(chargeable(come)) {
                 return this.refuse(outcome::too_many_requests());
             }
             this.text.extend_from_slice(&data);
-            if this.late.is_none() && !this.text.is_empty() {
-                this.late = Some(Box::pin(tokio::time::sleep(PATIENCE)));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+    use std::time::Duration;
+
+    use futures_util::FutureExt as _;
+    use http_body::Body as _;
+    use tokio::sync::mpsc;
+    use tonic::Code;
+
+    use super::*;
+    use crate::receiving::ReceivingLayer;
+
+    struct Chunks(mpsc::UnboundedReceiver<String>);
+
+    impl http_body::Body for Chunks {
+        type Data = Bytes;
+        type Error = Status;
+        fn poll_frame(
+            mut self: Pin<&mut Self>,
+            cx: &mut Context<'_>,
+        ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+            self.0.poll_recv(cx).map(|chunk| chunk.map(|chunk| Ok(Frame::data(chunk.into()))))
+        }
+    }
+
+    fn open(path: &str, chunks: &[&str]) -> (mpsc::UnboundedSender<String>, Requests) {
+        let (client, source) = mpsc::unbounded_channel();
+        chunks.iter().for_each(|chunk| client.send((*chunk).to_owned()).unwrap());
+        let (call, charge) = (SCHEMA.call(path).unwrap(), ReceivingLayer::new(usize::MAX).charge());
+        (client, Requests::new(Body::new(Chunks(source)), call, charge, 4 << 20).0)
+    }
+
+    async fn next(requests: &mut Requests) -> Result<(), Code> {
+        let frame = poll_fn(|cx| Pin::new(&mut *requests).poll_frame(cx)).await.unwrap();
+        frame.map(drop).map_err(|status| status.code())
+    }
+
+    #[tokio::test]
+    async fn a_chunk_of_many_requests_yields_and_is_not_moved_for_each() {
+        const COUNT: usize = 400_000;
+        let (_client, mut requests) = open("/v3/watch", &[&"{}".repeat(COUNT)]);
+        let task = tokio::spawn(async move {
+            let mut count = 0;
+            while next(&mut requests).now_or_never().is_some() {
+                count += 1;
             }
+            assert!(count < 1_000, "{count} requests without a yield");
+            for _ in count..COUNT {
+                next(&mut requests).await.unwrap();
+                assert_eq!(requests.text.len(), 2 * COUNT);
+            }
+            tokio::task::yield_now().await;
+            assert!(next(&mut requests).now_or_never().is_none());
+            assert!(requests.text.capacity() <= SMALL_BYTES && requests.charge.amount() == 0);
+        });
+        task.await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_timeout_runs_only_within_a_request() {
+        let cases: [(&str, &[&str], bool); 4] = [
+            ("/v3/kv/put", &[], true),
+            ("/v3/watch", &["{}{"], true),
+            ("/v3/watch", &["{}\n"], false),
+            ("/v3/watch", &["{", "}", "\n"], false),
+        ];
+        for (path, chunks, expires) in cases {
+            let (_client, mut requests) = open(path, chunks);
+            if !chunks.is_empty() {
+                next(&mut requests).await.unwrap();
+            }
+            let ended = tokio::time::timeout(Duration::from_secs(3600), next(&mut requests)).await.ok();
+            assert_eq!(ended, expires.then_some(Err(Code::DeadlineExceeded)), "{chunks:?}");
         }
     }
 }

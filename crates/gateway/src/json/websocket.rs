@@ -2,6 +2,9 @@
 //!
 //! A browser has no other way to send more than one request on a stream, and some clients see by a `progress_request` from
 //! time to time whether their watch still lives.
+//!
+//! Messages are not assembled here. Their payload goes to `requests.rs` in small chunks, where it is charged and timed like the
+//! body of a POST.
 
 use std::error::Error;
 use std::io;
@@ -26,12 +29,16 @@ use tower::Service;
 use super::answers::{Answer, Lines};
 use super::schema::Call;
 use super::{JsonLayer, errors, refusal};
+use crate::admission::{self, Account};
 
 /// What a server proves with that it has understood the upgrade: section 1.3.
 const PROOF: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
-/// Requests that wait for the service, and answers to pings that wait for the connection.
+/// The chunks that may wait for the service, and the pongs that may wait for the connection.
 const WAITING_MAX: usize = 4;
+
+/// The largest chunk of a message's payload.
+const CHUNK_BYTES: usize = 16 << 10;
 
 // Section 5.2.
 const FINAL: u8 = 0x80;
@@ -81,7 +88,7 @@ where
     let proof = [key.as_bytes(), PROOF.as_bytes()].concat();
     let proof = BASE64_STANDARD.encode(digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, &proof));
     let upgrade = hyper::upgrade::on(&mut request);
-    tokio::spawn(async move {
+    tokio::spawn(admission::scope(Account::current(), async move {
         let Ok(upgraded) = upgrade.await else { return };
         let (texts, requests) = mpsc::channel(WAITING_MAX);
         let request = request.map(|_| Body::new(Texts(requests)));
@@ -95,8 +102,8 @@ where
         };
         let answer = async { answer.await.map_err(|status| refused.get().cloned().unwrap_or(status)) };
         // Whoever is gone hears nothing of this.
-        let _ = Socket::new(upgraded, layer.bytes_max).run(texts, answer).await;
-    });
+        let _ = Socket::new(upgraded, layer.bytes_max).run(texts, call.takes_many, answer).await;
+    }));
     let mut response = Response::new(Answer::default());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     let headers = response.headers_mut();
@@ -122,47 +129,58 @@ impl HttpBody for Texts {
     }
 }
 
-/// A message from the client, or why the connection ends.
+/// The next input from the client.
 #[derive(Debug, PartialEq, Eq)]
-enum Came {
-    Message(Vec<u8>),
+enum Input {
+    /// A chunk of a message.
+    Data {
+        chunk: Vec<u8>,
+        is_last: bool,
+    },
     Ping(Vec<u8>),
+    /// The connection is to be closed with this code.
     End(u16),
 }
 
 struct Socket {
-    reader: BufReader<tokio::io::ReadHalf<TokioIo<Upgraded>>>,
+    reader: Reader<BufReader<tokio::io::ReadHalf<TokioIo<Upgraded>>>>,
     writer: tokio::io::WriteHalf<TokioIo<Upgraded>>,
-    bytes_max: usize,
 }
 
 impl Socket {
     fn new(upgraded: Upgraded, bytes_max: usize) -> Self {
         let (reader, writer) = tokio::io::split(TokioIo::new(upgraded));
-        Self { reader: BufReader::new(reader), writer, bytes_max }
+        Self { reader: Reader::new(BufReader::new(reader), bytes_max), writer }
     }
 
     async fn run<B>(
         self,
         texts: mpsc::Sender<Bytes>,
+        takes_many: bool,
         answer: impl Future<Output = Result<Lines<B>, Status>>,
     ) -> io::Result<()>
     where
         B: HttpBody<Data = Bytes> + Unpin,
         B::Error: Into<Box<dyn Error + Send + Sync>>,
     {
-        let Self { mut reader, mut writer, bytes_max } = self;
+        let Self { mut reader, mut writer } = self;
         let (pongs, mut wanted) = mpsc::channel(WAITING_MAX);
         let read = async {
-            let mut message = None;
+            let mut texts = Some(texts);
             loop {
-                match next(&mut reader, &mut message, bytes_max).await? {
-                    Came::Message(text) => {
-                        // Fails when the call is over, of which the client will be told.
-                        let _ = texts.send(text.into()).await;
+                match reader.next().await? {
+                    Input::Data { chunk, is_last } => {
+                        if let Some(texts) = &texts {
+                            // Fails when the call is over; the response reports that.
+                            let _ = texts.send(chunk.into()).await;
+                        }
+                        // The body of a unary call ends with its first message.
+                        if is_last && !takes_many {
+                            texts = None;
+                        }
                     }
-                    Came::Ping(text) => drop(pongs.send(text).await),
-                    Came::End(why) => return io::Result::Ok(why),
+                    Input::Ping(text) => drop(pongs.send(text).await),
+                    Input::End(why) => return io::Result::Ok(why),
                 }
             }
         };
@@ -214,56 +232,99 @@ async fn send(writer: &mut (impl AsyncWrite + Unpin), kind: u8, payload: &[u8]) 
     writer.flush().await
 }
 
-/// The next whole message, or what came between its parts: those are kept in `message`.
-async fn next(
-    reader: &mut (impl AsyncRead + Unpin),
-    message: &mut Option<Vec<u8>>,
+/// Decodes the client's frames.
+struct Reader<R> {
+    io: R,
+    /// The limit for one message.
     bytes_max: usize,
-) -> io::Result<Came> {
-    loop {
-        let first = reader.read_u8().await?;
-        let second = reader.read_u8().await?;
-        let length = match second & !MASKED {
-            126 => u64::from(reader.read_u16().await?),
-            127 => reader.read_u64().await?,
-            short => u64::from(short),
+    /// The declared size of the current message's frames so far; `None` between messages.
+    message_bytes: Option<usize>,
+    /// The data frame that is being read.
+    payload: Option<Payload>,
+}
+
+/// The unread part of a frame.
+struct Payload {
+    remaining: usize,
+    /// Rotated so that its first byte applies to the next byte of the payload.
+    mask: [u8; 4],
+    is_final: bool,
+}
+
+impl Payload {
+    /// Reads and unmasks at most [`CHUNK_BYTES`]. The payload of a control frame is always read completely.
+    async fn read(&mut self, io: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
+        let mut chunk = vec![0; self.remaining.min(CHUNK_BYTES)];
+        let bytes = if chunk.len() as u64 <= CONTROL_BYTES_MAX {
+            io.read_exact(&mut chunk).await?
+        } else {
+            io.read(&mut chunk).await?
         };
-        let kind = first & 0x0f;
-        let is_control = kind >= CLOSE;
-        // Clients have to mask what they send, and nobody has agreed on extensions.
-        let is_wrong = second & MASKED == 0
-            || first & 0x70 != 0
-            || is_control && (length > CONTROL_BYTES_MAX || first & FINAL == 0)
-            || !is_control && (kind == 0) != message.is_some()
-            || (3..CLOSE).contains(&kind)
-            || kind > PONG;
-        if is_wrong {
-            return Ok(Came::End(PROTOCOL_ERROR));
-        }
-        let come = message.as_ref().map_or(0, Vec::len);
-        let Some(length) = usize::try_from(length).ok().filter(|length| *length <= bytes_max - come) else {
-            return Ok(Came::End(TOO_BIG));
-        };
-        let mut mask = [0; 4];
-        reader.read_exact(&mut mask).await?;
-        let mut payload = Vec::new();
-        // Memory grows with what comes, not with what is claimed.
-        (&mut *reader).take(length as u64).read_to_end(&mut payload).await?;
-        if payload.len() < length {
+        if bytes == 0 && self.remaining > 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        for (byte, mask) in payload.iter_mut().zip(mask.iter().cycle()) {
+        chunk.truncate(bytes);
+        for (byte, mask) in chunk.iter_mut().zip(self.mask.iter().cycle()) {
             *byte ^= mask;
         }
-        match kind {
-            CLOSE => return Ok(Came::End(NORMAL)),
-            PING => return Ok(Came::Ping(payload)),
-            PONG => continue,
-            _ => {}
-        }
-        message.get_or_insert_default().extend_from_slice(&payload);
-        if first & FINAL != 0 {
-            return Ok(Came::Message(message.take().unwrap_or_default()));
+        self.mask.rotate_left(bytes % 4);
+        self.remaining -= bytes;
+        Ok(chunk)
+    }
+}
+
+impl<R: AsyncRead + Unpin> Reader<R> {
+    fn new(io: R, bytes_max: usize) -> Self {
+        Self { io, bytes_max, message_bytes: None, payload: None }
+    }
+
+    async fn next(&mut self) -> io::Result<Input> {
+        loop {
+            // Buffered frames never wait for the socket, so the task would not yield otherwise.
+            tokio::task::coop::consume_budget().await;
+            if let Some(mut payload) = self.payload.take() {
+                let chunk = payload.read(&mut self.io).await?;
+                let is_last = payload.remaining == 0 && payload.is_final;
+                self.message_bytes = self.message_bytes.filter(|_| !is_last);
+                self.payload = Some(payload).filter(|payload| payload.remaining > 0);
+                return Ok(Input::Data { chunk, is_last });
+            }
+            let first = self.io.read_u8().await?;
+            let second = self.io.read_u8().await?;
+            let length = match second & !MASKED {
+                126 => u64::from(self.io.read_u16().await?),
+                127 => self.io.read_u64().await?,
+                short => u64::from(short),
+            };
+            let (kind, is_final) = (first & 0x0f, first & FINAL != 0);
+            let is_control = kind >= CLOSE;
+            // Clients must mask their frames, and no extension is negotiated.
+            let is_wrong = second & MASKED == 0
+                || first & 0x70 != 0
+                || is_control && (length > CONTROL_BYTES_MAX || !is_final)
+                || !is_control && (kind == 0) != self.message_bytes.is_some()
+                || (3..CLOSE).contains(&kind)
+                || kind > PONG;
+            if is_wrong {
+                return Ok(Input::End(PROTOCOL_ERROR));
+            }
+            let before = self.message_bytes.unwrap_or(0);
+            let fits = |length: &usize| is_control || *length <= self.bytes_max - before;
+            let Some(length) = usize::try_from(length).ok().filter(fits) else {
+                return Ok(Input::End(TOO_BIG));
+            };
+            let mut payload = Payload { remaining: length, mask: [0; 4], is_final };
+            self.io.read_exact(&mut payload.mask).await?;
+            if !is_control {
+                (self.message_bytes, self.payload) = (Some(before + length), Some(payload));
+                continue;
+            }
+            let text = payload.read(&mut self.io).await?;
+            match kind {
+                CLOSE => return Ok(Input::End(NORMAL)),
+                PING => return Ok(Input::Ping(text)),
+                _ => {}
+            }
         }
     }
 }
@@ -291,21 +352,46 @@ mod tests {
             masked(FINAL | CLOSE, &NORMAL.to_be_bytes()),
         ]
         .concat();
-        let (mut reader, mut begun) = (&bytes[..], None);
-        for wanted in [Came::Ping(b"x".to_vec()), Came::Message(b"{\"a\":1}".to_vec()), Came::End(NORMAL)] {
-            assert_eq!(next(&mut reader, &mut begun, 100).await.expect("whole"), wanted);
+        let mut reader = Reader::new(&bytes[..], 100);
+        let data = |chunk: &[u8], is_last| Input::Data { chunk: chunk.to_vec(), is_last };
+        let ping = Input::Ping(b"x".to_vec());
+        for wanted in [data(b"{\"a\":", false), data(b"1", false), ping, data(b"}", true), Input::End(NORMAL)]
+        {
+            assert_eq!(reader.next().await.expect("a complete frame"), wanted);
         }
-        assert!(next(&mut reader, &mut begun, 100).await.is_err(), "nothing more");
+        assert!(reader.next().await.is_err(), "nothing more");
     }
 
     #[tokio::test]
-    async fn what_breaks_the_rules_ends_the_connection() {
-        let of = async |bytes: &[u8]| next(&mut &*bytes, &mut None, 10).await.expect("an end");
-        assert_eq!(of(&[FINAL | TEXT, 1, b'x']).await, Came::End(PROTOCOL_ERROR), "not masked");
-        assert_eq!(of(&masked(FINAL, b"x")).await, Came::End(PROTOCOL_ERROR), "goes on with nothing");
-        assert_eq!(of(&masked(PING, b"x")).await, Came::End(PROTOCOL_ERROR), "a ping in parts");
-        assert_eq!(of(&masked(FINAL | TEXT, b"12345678901")).await, Came::End(TOO_BIG));
+    async fn a_large_frame_is_passed_on_as_it_arrives() {
+        let text: Vec<u8> = (0..50_000).map(|n| (n % 251) as u8).collect();
+        let mut frame = masked(FINAL | TEXT, &text);
+        frame.splice(1..2, [MASKED | 126].into_iter().chain(50_000_u16.to_be_bytes()));
+        // The first part ends within the mask's cycle.
+        let (first, second) = frame.split_at(1_001);
+        let (mut reader, mut chunks) = (Reader::new(first.chain(second), 100_000), Vec::new());
+        while let Ok(Input::Data { chunk, is_last }) = reader.next().await {
+            chunks.push(chunk);
+            assert_eq!(is_last, chunks.concat() == text);
+        }
+        assert_eq!(chunks.iter().map(Vec::len).collect::<Vec<_>>(), [993, CHUNK_BYTES, CHUNK_BYTES, 16_239]);
+    }
+
+    #[tokio::test]
+    async fn a_protocol_violation_ends_the_connection() {
+        let of = async |bytes: &[u8]| {
+            let mut reader = Reader::new(bytes, 10);
+            loop {
+                if let Input::End(code) = reader.next().await.expect("an end") {
+                    return code;
+                }
+            }
+        };
+        assert_eq!(of(&[FINAL | TEXT, 1, b'x']).await, PROTOCOL_ERROR, "not masked");
+        assert_eq!(of(&masked(FINAL, b"x")).await, PROTOCOL_ERROR, "a continuation without a start");
+        assert_eq!(of(&masked(PING, b"x")).await, PROTOCOL_ERROR, "a fragmented ping");
+        assert_eq!(of(&masked(FINAL | TEXT, b"12345678901")).await, TOO_BIG);
         let parts = [masked(TEXT, b"123456"), masked(FINAL, b"123456")].concat();
-        assert_eq!(of(&parts).await, Came::End(TOO_BIG), "all parts count");
+        assert_eq!(of(&parts).await, TOO_BIG, "all fragments count");
     }
 }

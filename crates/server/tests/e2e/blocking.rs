@@ -1,1 +1,297 @@
-//! One client must not block others.
+//! One client must not block others. In each test a client holds all it can get, and a second client must still be served.
+
+mod raw;
+
+use std::io::{Read as _, Write as _};
+
+use pontoon_proto::etcdserverpb::kv_client::KvClient;
+use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
+use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
+use pontoon_proto::etcdserverpb::{
+    LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest,
+};
+use tonic::transport::Channel;
+
+use self::raw::{RawClient, STREAM_WINDOW_BYTES, message};
+use crate::cluster::{Cluster, PATIENCE, retry};
+use crate::gateway::http::Connection;
+use crate::keyspaces::{addressed, pontoon, pontoon_at};
+use crate::placement::json;
+
+const PUT: &str = "/etcdserverpb.KV/Put";
+const WATCH: &str = "/etcdserverpb.Watch/Watch";
+const LARGE_VALUE_BYTES: usize = 1_500_000;
+
+/// The size of a pool of bytes.
+const POOL_MIB: u64 = 256;
+
+fn put_request(bytes: usize) -> PutRequest {
+    PutRequest { key: "k".into(), value: vec![7; bytes].into(), ..PutRequest::default() }
+}
+
+fn watch_request() -> WatchRequest {
+    let create = WatchCreateRequest { key: "k".into(), ..WatchCreateRequest::default() };
+    WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
+}
+
+/// Puts a value. Only a timeout of a busy machine is retried: a rejection or a hang fails the test.
+async fn assert_served(channel: Channel, keyspace: &str, bytes: usize) {
+    retry("a put of the second client", || async {
+        let mut kv = KvClient::new(channel.clone());
+        let put = tokio::time::timeout(PATIENCE, kv.put(addressed(put_request(bytes), keyspace)));
+        match put.await.expect("the second client is blocked") {
+            Err(status) if status.code() == tonic::Code::ResourceExhausted => panic!("rejected: {status}"),
+            result => result.map(drop).map_err(|status| status.to_string()),
+        }
+    })
+    .await;
+}
+
+/// Starts one store with the keyspaces `default` and `other`.
+async fn single_store() -> Cluster {
+    let cluster = Cluster::start(1, &[]);
+    cluster.leader(&[0]).await;
+    json(&cluster, &["keyspace", "create", "other"]);
+    for keyspace in ["default", "other"] {
+        assert_served(cluster.channel(0).await, keyspace, 1).await;
+    }
+    cluster
+}
+
+/// Checks that a new client of either keyspace, a probe and an operator are served.
+async fn assert_all_served(cluster: &Cluster, bytes: usize) {
+    for keyspace in ["default", "other"] {
+        assert_served(cluster.channel(0).await, keyspace, bytes).await;
+    }
+    assert_eq!(Connection::open(cluster.stores[0].client).ask("GET", "/livez", "", "").status, 200);
+    let (code, _, error) = pontoon(cluster, &["keyspace", "list"]);
+    assert_eq!(code, Some(0), "{error}");
+}
+
+fn anonymous_mib(cluster: &Cluster) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", cluster.pid(0))).expect("Linux");
+    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).expect("RssAnon");
+    line.split_whitespace().next().and_then(|kib| kib.parse::<u64>().ok()).expect("a number") >> 10
+}
+
+/// The margin is for the allocator and for buffers that grow by doubling.
+fn assert_memory_is_bounded(cluster: &Cluster, mib_before: u64) {
+    let growth = anonymous_mib(cluster).saturating_sub(mib_before);
+    println!("the store grew by {growth} MiB");
+    assert!(growth < POOL_MIB * 3 / 2, "the store grew by {growth} MiB");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_without_bodies_leave_slots_for_others_and_time_out() {
+    let cluster = single_store().await;
+    let mut clients: Vec<_> = (0..6).map(|_| RawClient::connect(&cluster.endpoint(0))).collect();
+    for client in &mut clients {
+        for _ in 0..10 {
+            (0..1_000).for_each(|_| _ = client.open(PUT, "default"));
+            client.sync();
+        }
+    }
+    assert_all_served(&cluster, 1).await;
+    assert!(!clients[5].responded.is_empty(), "the last connection exceeded its share");
+    clients.truncate(1);
+    while clients[0].responded.len() < 10_000 {
+        clients[0].read();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn complete_puts_without_end_stream_hold_bounded_memory() {
+    let cluster = single_store().await;
+    let (before, put) = (anonymous_mib(&cluster), message(&put_request(LARGE_VALUE_BYTES)));
+    let mut clients: Vec<_> = (0..4).map(|_| RawClient::connect(&cluster.endpoint(0))).collect();
+    for client in &mut clients {
+        for _ in 0..100 {
+            let stream = client.open(PUT, "default");
+            client.send(stream, &put);
+        }
+        client.sync();
+    }
+    assert_memory_is_bounded(&cluster, before);
+    assert_all_served(&cluster, LARGE_VALUE_BYTES).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unread_small_responses_hold_bounded_memory() {
+    let cluster = single_store().await;
+    assert_served(cluster.channel(0).await, "default", 60_000).await;
+    let range = message(&RangeRequest { key: "k".into(), serializable: true, ..RangeRequest::default() });
+    let (before, mut client) = (anonymous_mib(&cluster), RawClient::connect(&cluster.endpoint(0)));
+    for round in 1..=90 {
+        for _ in 0..100 {
+            let stream = client.open("/etcdserverpb.KV/Range", "default");
+            client.send(stream, &range);
+            client.end(stream);
+        }
+        while client.responded.len() < round * 100 {
+            client.read();
+        }
+    }
+    assert_memory_is_bounded(&cluster, before);
+    assert_all_served(&cluster, 1).await;
+    assert_eq!(cluster.range(0, "k", false).await.kvs.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unread_streams_do_not_block_their_connection() {
+    let cluster = single_store().await;
+    let mut client = RawClient::connect(&cluster.endpoint(0));
+    // The store stops reading a keep-alive stream whose responses it cannot send.
+    let renewal = message(&LeaseKeepAliveRequest { id: 1 });
+    let renewals = renewal.repeat(STREAM_WINDOW_BYTES / renewal.len() / 2);
+    for _ in 0..12 {
+        let stream = client.open("/etcdserverpb.Lease/LeaseKeepAlive", "default");
+        client.send(stream, &renewal.repeat(10));
+        while !client.responded.contains(&stream) {
+            client.read();
+        }
+        client.send(stream, &renewals);
+    }
+    let put = client.open(PUT, "other");
+    client.send(put, &message(&put_request(LARGE_VALUE_BYTES)));
+    client.end(put);
+    while !client.responded.contains(&put) {
+        client.read();
+    }
+    assert!(client.reset.is_empty(), "{:?}", client.reset);
+    let range = addressed(RangeRequest { key: "k".into(), ..RangeRequest::default() }, "other");
+    let found = cluster.kv(0).await.range(range).await.expect("reads").into_inner();
+    assert_eq!(found.kvs[0].value.len(), LARGE_VALUE_BYTES);
+}
+
+/// Opens a WebSocket, and sends the header of a text frame of `length`. The mask is zero.
+fn websocket(cluster: &Cluster, path: &str, length: usize) -> Connection {
+    let mut socket = Connection::open(cluster.stores[0].client);
+    let headers = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
+                   Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
+    socket.write(&format!("GET {path} HTTP/1.1\r\nHost: a\r\n{headers}\r\n"));
+    assert_eq!(socket.answer(0).status, 101);
+    let header = [&[0x81, 0x80 | 127][..], &(length as u64).to_be_bytes(), &[0; 4]].concat();
+    socket.reader.get_mut().write_all(&header).expect("writes");
+    socket.reader.get_ref().set_write_timeout(Some(PATIENCE)).expect("a socket");
+    socket
+}
+
+fn read_text(socket: &mut Connection) -> String {
+    let mut head = [0; 2];
+    socket.reader.read_exact(&mut head).expect("a frame");
+    let mut length = [0, head[1]];
+    if head[1] == 126 {
+        socket.reader.read_exact(&mut length).expect("a length");
+    }
+    let mut text = vec![0; usize::from(u16::from_be_bytes(length))];
+    socket.reader.read_exact(&mut text).expect("a complete frame");
+    String::from_utf8_lossy(&text).into_owned()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_websocket_message_of_many_requests_does_not_block_others() {
+    let cluster = single_store().await;
+    let text = "{}".repeat(400_000) + r#"{"create_request":{"key":"eA=="}}"#;
+    let mut sockets: Vec<_> = (0..2).map(|_| websocket(&cluster, "/v3/watch", text.len())).collect();
+    sockets.iter_mut().for_each(|socket| socket.write(&text));
+    assert_all_served(&cluster, 1).await;
+    for socket in &mut sockets {
+        assert!(read_text(socket).contains(r#""created":true"#));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unfinished_websocket_messages_hold_bounded_memory() {
+    let cluster = single_store().await;
+    let (before, text) = (anonymous_mib(&cluster), format!(r#"{{"value":"{}"#, "A".repeat(3_000_000)));
+    let mut sockets = Vec::new();
+    for _ in 0..200 {
+        let mut socket = websocket(&cluster, "/v3/kv/put", text.len() + 2);
+        // The write fails when the store rejects the request and closes the connection.
+        let _ = socket.reader.get_mut().write_all(text.as_bytes());
+        sockets.push(socket);
+    }
+    assert_memory_is_bounded(&cluster, before);
+    assert_all_served(&cluster, 1).await;
+    assert_served(cluster.channel(0).await, "other", LARGE_VALUE_BYTES).await;
+
+    let put = r#"{"key":"eA==","value":"eA=="}"#;
+    let mut socket = websocket(&cluster, "/v3/kv/put", put.len());
+    socket.write(put);
+    assert!(read_text(&mut socket).contains("revision"), "a unary call ends with its first message");
+}
+
+/// Starts four stores, and returns one without a replica and the names of two keyspaces that it must forward.
+async fn forwarding_store() -> (Cluster, usize, [String; 2]) {
+    let cluster = Cluster::start(4, &[]);
+    cluster.leader(&[0, 1, 2, 3]).await;
+    let mut ids = Vec::new();
+    for i in 0..4 {
+        let (_, identity, error) = pontoon_at(&cluster, i, &["sid", "--output", "json"]);
+        let status: serde_json::Value = serde_json::from_str(&identity).expect(&error);
+        ids.push(status["store"].as_str().expect("an id").to_owned());
+    }
+    let mut absent: [Option<String>; 4] = Default::default();
+    for name in (0..5).map(|n| format!("t{n}")) {
+        json(&cluster, &["keyspace", "create", &name]);
+        let replicas = json(&cluster, &["keyspace", "describe", &name])["replicas"].to_string();
+        let store = ids.iter().position(|id| !replicas.contains(id)).expect("three replicas on four stores");
+        if let Some(first) = absent[store].replace(name.clone()) {
+            return (cluster, store, [first, name]);
+        }
+    }
+    unreachable!("two of five keyspaces lack the same store")
+}
+
+async fn assert_lease_is_renewed(channel: Channel, keyspace: &str) {
+    retry("a renewal", || async {
+        let renew = async {
+            let mut leases = LeaseClient::new(channel.clone());
+            let lease =
+                leases.lease_grant(addressed(LeaseGrantRequest { ttl: 600, id: 0 }, keyspace)).await?;
+            let renewals = tokio_stream::once(LeaseKeepAliveRequest { id: lease.into_inner().id });
+            leases.lease_keep_alive(addressed(renewals, keyspace)).await?.into_inner().message().await
+        };
+        let renewed = tokio::time::timeout(PATIENCE, renew).await.expect("the second client is blocked");
+        let renewed = renewed.map_err(|status| status.to_string())?.expect("a response");
+        assert_eq!(renewed.ttl, 600);
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the connection window of StoreDialer::channel"]
+async fn stalled_forwarded_watches_do_not_block_other_forwarded_calls() {
+    let (cluster, store, [stalled, other]) = forwarding_store().await;
+    assert_served(cluster.channel(store).await, &stalled, 1).await;
+    let mut client = RawClient::connect(&cluster.endpoint(store));
+    for _ in 0..6 {
+        let stream = client.open(WATCH, &stalled);
+        client.send(stream, &message(&watch_request()));
+        while !client.responded.contains(&stream) {
+            client.read();
+        }
+    }
+    for _ in 0..30 {
+        assert_served(cluster.channel(store).await, &stalled, 100_000).await;
+    }
+    assert_served(cluster.channel(store).await, &other, 1).await;
+    assert_lease_is_renewed(cluster.channel(store).await, &other).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_forwarded_streams_do_not_use_up_the_connection_to_another_store() {
+    let (cluster, store, [idle, other]) = forwarding_store().await;
+    assert_served(cluster.channel(store).await, &idle, 1).await;
+    let mut client = RawClient::connect(&cluster.endpoint(store));
+    for round in 1..=20 {
+        (0..500).for_each(|_| _ = client.open(WATCH, &idle));
+        while client.responded.len() < round * 500 {
+            client.read();
+        }
+    }
+    assert!(client.reset.is_empty(), "all 10,000 streams are open");
+    assert_served(cluster.channel(store).await, &idle, 1).await;
+    assert_lease_is_renewed(cluster.channel(store).await, &other).await;
+}

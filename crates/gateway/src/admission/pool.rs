@@ -1,0 +1,234 @@
+//! A resource that connections and tenants share by dynamic thresholds.
+//!
+//! A holder's limit is a multiple of what is still free, so a lone tenant gets most of the pool and the next one always finds some:
+//!
+//! - A tenant takes at most 7/8 of what the other tenants leave.
+//! - A connection takes at most half of what its tenant could still take without it.
+//! - A *light* connection, one that holds little, may raise its tenant to 31/32. So a few greedy connections cannot lock out
+//!   another client of the same tenant.
+//!
+//! A connection has a separate share for each tenant, because a store forwards the calls of all tenants on the same connections.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use super::metrics::PoolStats;
+use super::{Account, Tenant};
+
+/// A tenant may hold this multiple of what is free.
+const TENANT_FACTOR: usize = 7;
+/// The same factor when the connection is light.
+const LIGHT_TENANT_FACTOR: usize = 31;
+
+#[derive(Debug)]
+pub(crate) struct Pool {
+    capacity: usize,
+    /// A connection that holds at most this amount is light.
+    light: usize,
+    usage: Mutex<Usage>,
+    stats: &'static PoolStats,
+}
+
+/// The maps have no zero entries.
+#[derive(Debug, Default)]
+struct Usage {
+    total: usize,
+    /// By connection and tenant.
+    connections: BTreeMap<(u64, u64), usize>,
+    tenants: BTreeMap<u64, usize>,
+}
+
+/// Removes an amount from the sum under one key, and adds an amount to the sum under another or the same key. Returns the latter sum.
+fn replace<K: Ord + Copy>(
+    sums: &mut BTreeMap<K, usize>,
+    (old_key, mut old): (K, usize),
+    (key, new): (K, usize),
+) -> usize {
+    if old_key != key {
+        replace(sums, (old_key, std::mem::take(&mut old)), (old_key, 0));
+    }
+    match sums.entry(key) {
+        Entry::Vacant(_) if new == 0 => 0,
+        Entry::Vacant(entry) => *entry.insert(new),
+        Entry::Occupied(mut entry) => {
+            let sum = *entry.get() - old + new;
+            if sum == 0 {
+                entry.remove();
+            } else {
+                entry.insert(sum);
+            }
+            sum
+        }
+    }
+}
+
+impl Usage {
+    /// Replaces one charge by another. Returns the new sums of the connection and of the new tenant.
+    fn replace(&mut self, connection: u64, old: (Tenant, usize), new: (Tenant, usize)) -> (usize, usize) {
+        self.total = self.total - old.1 + new.1;
+        let on_connection = |(tenant, amount): (Tenant, usize)| ((connection, tenant.0), amount);
+        let of_connection = replace(&mut self.connections, on_connection(old), on_connection(new));
+        let of_tenant = replace(&mut self.tenants, (old.0.0, old.1), (new.0.0, new.1));
+        // Unrouted requests of different connections must not limit each other.
+        (of_connection, if new.0 == Tenant::UNASSIGNED { of_connection } else { of_tenant })
+    }
+}
+
+impl Pool {
+    pub(crate) fn new(capacity: usize, light: usize, stats: &'static PoolStats) -> Arc<Self> {
+        Arc::new(Self { capacity, light, usage: Mutex::default(), stats })
+    }
+
+    /// Returns an empty charge.
+    pub(crate) fn charge(self: &Arc<Self>, account: Arc<Account>) -> Charge {
+        Charge { pool: Arc::clone(self), account, tenant: Tenant::UNASSIGNED, amount: 0 }
+    }
+
+    /// Checks the sums as they would be after an increase.
+    fn allows(&self, total: usize, of_connection: usize, of_tenant: usize) -> bool {
+        let Some(free) = self.capacity.checked_sub(total) else { return false };
+        if of_connection <= self.light {
+            of_tenant <= free.saturating_mul(LIGHT_TENANT_FACTOR)
+        } else {
+            of_tenant + (TENANT_FACTOR + 1) * of_connection <= free.saturating_mul(TENANT_FACTOR)
+        }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn used(&self) -> usize {
+        self.usage.lock().unwrap_or_else(PoisonError::into_inner).total
+    }
+}
+
+/// An amount of a [`Pool`], released on drop.
+#[derive(Debug)]
+pub(crate) struct Charge {
+    pool: Arc<Pool>,
+    account: Arc<Account>,
+    /// The tenant that is billed; the account's tenant may have changed since.
+    tenant: Tenant,
+    amount: usize,
+}
+
+impl Charge {
+    pub(crate) fn amount(&self) -> usize {
+        self.amount
+    }
+
+    /// Like [`Charge::try_resize`], and counts a rejection in the metrics.
+    pub(crate) fn resize(&mut self, amount: usize) -> bool {
+        let is_granted = self.try_resize(amount);
+        if !is_granted {
+            self.count_rejection();
+        }
+        is_granted
+    }
+
+    pub(crate) fn count_rejection(&self) {
+        self.pool.stats.rejected.fetch_add(1, Relaxed);
+    }
+
+    /// Sets the amount. A decrease always succeeds. Otherwise the charge also moves to the account's current tenant; returns
+    /// `false`, and changes nothing, if that exceeds a share.
+    pub(crate) fn try_resize(&mut self, amount: usize) -> bool {
+        let shrinks = amount < self.amount || amount == 0;
+        let (old, new) =
+            ((self.tenant, self.amount), (if shrinks { self.tenant } else { self.account.tenant() }, amount));
+        if old == new {
+            return true;
+        }
+        let (pool, connection) = (&self.pool, self.account.connection);
+        let mut usage = pool.usage.lock().unwrap_or_else(PoisonError::into_inner);
+        let (of_connection, of_tenant) = usage.replace(connection, old, new);
+        if !shrinks && !pool.allows(usage.total, of_connection, of_tenant) {
+            usage.replace(connection, new, old);
+            return false;
+        }
+        pool.stats.used.store(usage.total, Relaxed);
+        (self.tenant, self.amount) = new;
+        true
+    }
+
+    /// [Assigns](Account::assign) the account to `tenant` and moves the charge there. Returns `false` if that exceeds a share.
+    pub(crate) fn assign(&mut self, tenant: Tenant) -> bool {
+        self.account.assign(tenant);
+        self.resize(self.amount)
+    }
+
+    /// Moves the amount into a new charge, and leaves this one empty.
+    pub(crate) fn take(&mut self) -> Self {
+        let (pool, account) = (Arc::clone(&self.pool), Arc::clone(&self.account));
+        Self { pool, account, tenant: self.tenant, amount: std::mem::take(&mut self.amount) }
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.try_resize(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    static STATS: PoolStats = PoolStats::new("test");
+
+    /// Opens a connection of `tenant` that takes all it can get, one unit at a time.
+    fn greedy(pool: &Arc<Pool>, tenant: Tenant) -> Charge {
+        let account = Account::for_connection();
+        account.assign(tenant);
+        let mut charge = pool.charge(account);
+        while charge.resize(charge.amount + 1) {}
+        charge
+    }
+
+    #[test]
+    fn greedy_connections_leave_a_share_for_their_tenant_and_for_others() {
+        let pool = Pool::new(50_000, 16, &STATS);
+        let held: Vec<_> = (0..100).map(|_| greedy(&pool, Tenant(1))).collect();
+        assert_eq!([held[0].amount, held[1].amount, held[99].amount], [21_875, 10_937, 16]);
+        assert!(greedy(&pool, Tenant(2)).amount > 2_000);
+        drop(held);
+        let usage = pool.usage.lock().unwrap();
+        assert!(usage.total == 0 && usage.connections.is_empty() && usage.tenants.is_empty());
+    }
+
+    #[test]
+    fn a_tenant_cannot_fill_the_pool_with_any_number_of_connections() {
+        let pool = Pool::new(50_000, 16, &STATS);
+        let _held: Vec<_> = (0..1_000).map(|_| greedy(&pool, Tenant(1))).collect();
+        assert_eq!(pool.used(), 50_000 * 31 / 32);
+        assert!(greedy(&pool, Tenant(2)).amount > 600);
+    }
+
+    #[test]
+    fn a_greedy_tenant_does_not_use_up_the_share_of_a_connection_that_it_shares() {
+        let (pool, connection) = (Pool::new(50_000, 16, &STATS), Account::for_connection());
+        let request = |tenant| {
+            let account = connection.for_request();
+            account.assign(tenant);
+            pool.charge(account)
+        };
+        let mut first = request(Tenant(1));
+        assert!(first.resize(20_000));
+        let _held: Vec<_> = (0..100).map(|_| greedy(&pool, Tenant(1))).collect();
+        assert!(!request(Tenant(1)).resize(1));
+        assert!(request(Tenant(2)).resize(1_000));
+    }
+
+    #[test]
+    fn a_charge_moves_to_its_tenant_only_within_the_tenants_share() {
+        let pool = Pool::new(320, 16, &STATS);
+        let _held: Vec<_> = (0..30).map(|_| greedy(&pool, Tenant(1))).collect();
+        for (tenant, fits) in [(Tenant(1), false), (Tenant(2), true)] {
+            let mut charge = pool.charge(Account::for_connection().for_request());
+            assert!(charge.resize(1));
+            assert_eq!(charge.assign(tenant), fits);
+            assert_eq!(pool.used(), 311);
+        }
+        assert_eq!(pool.used(), 310);
+    }
+}

@@ -1,0 +1,174 @@
+//! The body of a forwarded response.
+//!
+//! A client that stops reading leaves up to one stream window of data in this store's connection to the upstream store. That
+//! buffer cannot be inspected. So a stream that has not drained it for [`LAG_MAX`] is charged a full window, and is cancelled
+//! upstream if the client's share does not cover that.
+
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::HeaderMap;
+use http_body::Frame;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+use tonic::Status;
+use tonic::body::Body;
+
+use crate::admission::Charge;
+use crate::channels::{STREAM_WINDOW_BYTES, StreamSlot};
+
+const LAG_MAX: Duration = Duration::from_secs(2);
+
+pub(super) struct ForwardedBody {
+    state: Arc<Mutex<State>>,
+    watchdog: Option<JoinHandle<()>>,
+    /// The client has received the status of the cancellation.
+    has_ended: bool,
+    _slot: StreamSlot,
+}
+
+struct State {
+    /// `None` after the cancellation.
+    upstream: Option<Body>,
+    /// The time of the first frame since the upstream buffer was last empty.
+    lags_since: Option<Instant>,
+    is_watched: bool,
+    charge: Charge,
+}
+
+fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
+    state.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl ForwardedBody {
+    pub(super) fn new(upstream: Body, slot: StreamSlot, charge: Charge) -> Self {
+        let state = State { upstream: Some(upstream), lags_since: None, is_watched: false, charge };
+        Self { state: Arc::new(Mutex::new(state)), watchdog: None, has_ended: false, _slot: slot }
+    }
+}
+
+/// Runs until the stream has caught up, is charged, or is cancelled. It is a task because a lagging body is not polled.
+async fn watchdog(state: Weak<Mutex<State>>, mut deadline: Instant) {
+    loop {
+        tokio::time::sleep_until(deadline).await;
+        let Some(state) = state.upgrade() else { return };
+        let mut state = lock(&state);
+        if let Some(since) = state.lags_since {
+            if since + LAG_MAX > deadline {
+                deadline = since + LAG_MAX;
+                continue;
+            }
+            if !state.charge.resize(STREAM_WINDOW_BYTES as usize) {
+                state.upstream = None;
+            }
+        }
+        state.is_watched = false;
+        return;
+    }
+}
+
+/// UNAVAILABLE makes etcd's clients resume a watch where it stopped.
+fn cancelled() -> Result<Frame<Bytes>, Status> {
+    let text = "pontoon: the client reads this forwarded response too slowly, and the store has no memory left to buffer it; try again";
+    let mut trailers = HeaderMap::new();
+    Status::unavailable(text).add_header(&mut trailers)?;
+    Ok(Frame::trailers(trailers))
+}
+
+impl http_body::Body for ForwardedBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let this = self.get_mut();
+        let mut state = lock(&this.state);
+        let Some(upstream) = &mut state.upstream else {
+            return Poll::Ready((!std::mem::replace(&mut this.has_ended, true)).then(cancelled));
+        };
+        let polled = Pin::new(upstream).poll_frame(cx);
+        if matches!(&polled, Poll::Ready(Some(Ok(frame))) if frame.is_data()) {
+            let since = *state.lags_since.get_or_insert_with(Instant::now);
+            if !state.is_watched && state.charge.amount() == 0 {
+                state.is_watched = true;
+                this.watchdog = Some(tokio::spawn(watchdog(Arc::downgrade(&this.state), since + LAG_MAX)));
+            }
+        } else {
+            state.lags_since = None;
+            state.charge.resize(0);
+        }
+        polled
+    }
+
+    fn is_end_stream(&self) -> bool {
+        lock(&self.state).upstream.as_ref().map_or(self.has_ended, Body::is_end_stream)
+    }
+}
+
+impl Drop for ForwardedBody {
+    fn drop(&mut self) {
+        if let Some(watchdog) = &self.watchdog {
+            watchdog.abort();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+
+    use futures_util::FutureExt as _;
+    use http_body::Body as _;
+    use tokio::sync::mpsc;
+
+    use super::*;
+    use crate::admission::metrics::PoolStats;
+    use crate::admission::{Account, Pool};
+
+    struct Upstream(mpsc::UnboundedReceiver<Bytes>);
+
+    impl http_body::Body for Upstream {
+        type Data = Bytes;
+        type Error = Status;
+        fn poll_frame(
+            mut self: Pin<&mut Self>,
+            cx: &mut Context<'_>,
+        ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+            self.0.poll_recv(cx).map(|data| data.map(|data| Ok(Frame::data(data))))
+        }
+    }
+
+    async fn next(body: &mut ForwardedBody) -> Option<Frame<Bytes>> {
+        poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await.map(Result::unwrap)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lagging_streams_are_charged_and_cancelled_beyond_the_pool() {
+        static STATS: PoolStats = PoolStats::new("test");
+        let pool = Pool::new(3 << 20, 3 << 20, &STATS);
+        let open = async || {
+            let (upstream, data) = mpsc::unbounded_channel();
+            let charge = pool.charge(Account::for_connection());
+            let mut body = ForwardedBody::new(Body::new(Upstream(data)), StreamSlot::default(), charge);
+            upstream.send(Bytes::from_static(b"event")).unwrap();
+            assert!(next(&mut body).await.unwrap().is_data());
+            (upstream, body)
+        };
+        let (first_upstream, mut first) = open().await;
+        tokio::time::sleep(2 * LAG_MAX).await;
+        let (second_upstream, mut second) = open().await;
+        let (reader_upstream, mut reader) = open().await;
+        assert!(next(&mut reader).now_or_never().is_none());
+        tokio::time::sleep(2 * LAG_MAX).await;
+
+        assert_eq!(pool.used(), STREAM_WINDOW_BYTES as usize);
+        let upstreams = [&first_upstream, &second_upstream, &reader_upstream];
+        assert_eq!(upstreams.map(mpsc::UnboundedSender::is_closed), [false, true, false]);
+        assert_eq!(next(&mut second).await.unwrap().trailers_ref().unwrap()["grpc-status"], "14");
+        assert!(second.is_end_stream() && next(&mut second).await.is_none());
+        assert!(next(&mut first).now_or_never().is_none());
+        assert_eq!(pool.used(), 0, "the first stream has caught up");
+    }
+}

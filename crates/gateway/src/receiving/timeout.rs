@@ -1,0 +1,48 @@
+//! The timeout for a client that starts a message and does not complete it.
+
+use std::pin::Pin;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use tokio::time::{Instant, Sleep};
+use tonic::Status;
+
+use crate::admission::metrics::RECEIVE_TIMEOUTS;
+
+/// Enough for 1.5 MiB at 50 KiB/s.
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The timeout is counted in this many ticks.
+const TICKS: u32 = 6;
+
+/// Counts the time that a reader waits for the client.
+///
+/// A tick counts only when the reader polls, and the next one starts then. A service that stops reading for any length of time
+/// (backpressure) therefore costs its client at most one tick.
+#[derive(Debug, Default)]
+pub(crate) struct ReceiveTimeout {
+    tick: Option<Pin<Box<Sleep>>>,
+    elapsed_ticks: u32,
+}
+
+impl ReceiveTimeout {
+    /// Call this whenever the body is pending within a message. Returns the error once the timeout has expired.
+    pub(crate) fn poll_expired(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
+        let length = RECEIVE_TIMEOUT / TICKS;
+        let tick = self.tick.get_or_insert_with(|| Box::pin(tokio::time::sleep(length)));
+        while self.elapsed_ticks < TICKS {
+            ready!(tick.as_mut().poll(cx));
+            self.elapsed_ticks += 1;
+            tick.as_mut().reset(Instant::now() + length);
+        }
+        RECEIVE_TIMEOUTS.fetch_add(1, Relaxed);
+        let seconds = RECEIVE_TIMEOUT.as_secs();
+        Poll::Ready(Status::deadline_exceeded(format!("the request was still incomplete after {seconds} s")))
+    }
+
+    /// Call this when a message is complete.
+    pub(crate) fn reset(&mut self) {
+        *self = Self::default();
+    }
+}
