@@ -36,6 +36,9 @@ pub(crate) struct Right {
     pub(crate) owners: Owners,
 }
 
+/// The metrics page, which names keyspaces.
+pub(crate) const METRICS: &str = "/metrics";
+
 const RIGHTS: &[(&str, Least, Owners)] = &[
     ("/etcdserverpb.Cluster/MemberAdd", OperatorByQuorum, No),
     ("/etcdserverpb.Cluster/MemberPromote", OperatorByQuorum, No),

@@ -18,6 +18,7 @@ use tonic::transport::{Channel, Endpoint};
 use tower::{Layer, Service};
 
 use crate::closed::name_by_certificate;
+use crate::rights;
 use crate::vouch::Vouchers;
 
 /// What etcd's HTTP gateway marks requests with.
@@ -81,7 +82,8 @@ impl Tls {
         }
         if let Some(side) = &config.peers {
             let (own, authority) = (&side.certificate, &side.authority);
-            tls.peers = Some(ServerTls::load(own.clone(), Some(authority.clone())).map_err(unusable)?);
+            let listener = ServerTls::load(own.clone(), Some(authority.clone())).map_err(unusable)?;
+            tls.peers = Some(listener.for_peers());
             tls.links = Some(ClientTls::load(authority.clone(), Some(own.clone())).map_err(unusable)?);
         }
         Ok(tls)
@@ -181,6 +183,13 @@ fn check<B>(request: &Request<B>) -> Result<(), Status> {
     };
     if path.starts_with("/pontoon.") {
         return refused("the admin API is for all of them".to_owned());
+    }
+    // These are addressed like requests to a keyspace, but concern all tenants. Without an admin no other check applies.
+    if rights::of_call(path).is_some() {
+        return refused("a membership change affects all keyspaces".to_owned());
+    }
+    if path == rights::METRICS {
+        return refused("the metrics cover all keyspaces".to_owned());
     }
     with_name(request.headers(), request.extensions(), |name| {
         if certificate.may_use(name) { Ok(()) } else { refused(format!("the request is for {name:?}")) }

@@ -5,18 +5,19 @@ use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::{Semaphore, mpsc};
+use tokio::time::Sleep;
 use tokio_rustls::server::TlsStream;
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::Connected;
 
 use crate::belongings::Belongings;
-use crate::certificate::PeerCertificate;
+use crate::certificate::{PeerCertificate, validity};
 use crate::greeting::Greeting;
 use crate::places::{Place, Places};
 use crate::reload::ServerTls;
@@ -62,6 +63,8 @@ pub struct ClientStream {
     info: ConnectionInfo,
     /// Until the client has said what it wants.
     greeting: Option<Greeting>,
+    /// Fires when the client's certificate expires, which ends the connection and all its streams.
+    expiry: Option<Pin<Box<Sleep>>>,
     _place: Place,
 }
 
@@ -189,13 +192,22 @@ async fn accept_all(
         // Never closed.
         let Ok(handshake) = Arc::clone(&handshakes).acquire_owned().await else { return };
         let (acceptor, ready, refusals) = (tls.acceptor(), ready.clone(), Arc::clone(&refusals));
+        let is_for_peers = tls.is_for_peers();
         tokio::spawn(async move {
             let _handshake = handshake;
             match tokio::time::timeout(HANDSHAKE_MAX, acceptor.accept(socket)).await {
                 Ok(Ok(stream)) => {
                     let info = tls_info(remote, &stream);
+                    let is_bound = info.certificate.as_ref().is_some_and(|shown| !shown.keyspaces.is_empty());
+                    if is_for_peers && is_bound {
+                        let reason = "a certificate that is bound to keyspaces cannot act as a store";
+                        return refusals.tell(Some(remote), reason);
+                    }
+                    let left = time_to_expiry(&stream).filter(|_| !is_for_peers);
+                    let mut stream = ClientStream::new(Io::Tls(Box::new(stream)), info, place);
+                    stream.expiry = left.map(|left| Box::pin(tokio::time::sleep(left)));
                     // Fails only when the listener is being closed.
-                    let _ = ready.send(Ok(ClientStream::new(Io::Tls(Box::new(stream)), info, place))).await;
+                    let _ = ready.send(Ok(stream)).await;
                 }
                 Ok(Err(error)) => refusals.tell(Some(remote), &error.to_string()),
                 Err(_) => refusals.tell(Some(remote), "the handshake took too long"),
@@ -231,6 +243,15 @@ fn tls_info(remote: SocketAddr, stream: &TlsStream<TcpStream>) -> ConnectionInfo
     }
 }
 
+/// The time until the client's certificate expires; `None` without a certificate.
+fn time_to_expiry(stream: &TlsStream<TcpStream>) -> Option<Duration> {
+    // Only the leaf: clients may send further certificates that the verified path does not use.
+    let leaf = stream.get_ref().1.peer_certificates()?.get(..1)?;
+    // `notAfter` names the last valid second.
+    let end = Duration::from_secs(u64::try_from(validity(leaf)?.end).ok()? + 1);
+    Some(end.saturating_sub(SystemTime::now().duration_since(UNIX_EPOCH).ok()?))
+}
+
 /// Logs refused connections at a limited rate: anybody who reaches the port can cause them.
 #[derive(Debug)]
 struct Refusals {
@@ -263,7 +284,7 @@ impl Refusals {
 
 impl ClientStream {
     fn new(io: Io, info: ConnectionInfo, place: Place) -> Self {
-        Self { io, info, greeting: Some(Greeting::within(GREETING_MAX)), _place: place }
+        Self { io, info, greeting: Some(Greeting::within(GREETING_MAX)), expiry: None, _place: place }
     }
 }
 
@@ -280,6 +301,11 @@ impl AsyncRead for ClientStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if self.expiry.as_mut().is_some_and(|expiry| expiry.as_mut().poll(cx).is_ready()) {
+            let expired =
+                io::Error::new(io::ErrorKind::PermissionDenied, "the client certificate has expired");
+            return Poll::Ready(Err(expired));
+        }
         let before = buf.filled().len();
         let read = match &mut self.io {
             Io::Plain(io) => Pin::new(io).poll_read(cx, buf),

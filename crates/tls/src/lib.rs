@@ -1,7 +1,7 @@
 //! TLS for Pontoon's listeners and dialers, with certificates that can be replaced while the process runs.
 //!
 //! Certificates end, and a store must not have to: whoever renews them writes the new files, and every connection made from
-//! then on uses them ([`watch`]). Connections that exist go on. A file that cannot be used changes nothing and is told once.
+//! then on uses them ([`watch`]). Existing connections stay open until their client certificate expires. A file that cannot be used changes nothing and is told once.
 //!
 //! ```no_run
 //! use std::time::Duration;

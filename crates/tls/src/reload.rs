@@ -17,7 +17,10 @@ use crate::files::{Certificate, TlsError, authorities, provider};
 /// A listener's side: its certificate and, if clients must show one too, the authority that they need. Cheap to clone; all
 /// clones change together.
 #[derive(Clone, Debug)]
-pub struct ServerTls(Arc<Server>);
+pub struct ServerTls {
+    server: Arc<Server>,
+    is_for_peers: bool,
+}
 
 #[derive(Debug)]
 struct Server {
@@ -25,6 +28,15 @@ struct Server {
     client_authority: Option<PathBuf>,
     now: ArcSwap<ServerConfig>,
     valid: ArcSwap<Range<i64>>,
+    /// The public keys of the CAs in `client_authority`.
+    authority_keys: ArcSwap<Vec<Vec<u8>>>,
+}
+
+/// The contents of a listener's files.
+struct Loaded {
+    config: Arc<ServerConfig>,
+    valid: Range<i64>,
+    authority_keys: Vec<Vec<u8>>,
 }
 
 impl ServerTls {
@@ -33,66 +45,89 @@ impl ServerTls {
     /// # Errors
     /// A file cannot be read or used; it is named.
     pub fn load(certificate: Certificate, client_authority: Option<PathBuf>) -> Result<Self, TlsError> {
-        let (now, valid) = server_config(&certificate, client_authority.as_ref())?;
-        let (now, valid) = (ArcSwap::from(now), ArcSwap::from_pointee(valid));
-        Ok(Self(Arc::new(Server { certificate, client_authority, now, valid })))
+        let loaded = server_config(&certificate, client_authority.as_ref())?;
+        let server = Server {
+            certificate,
+            client_authority,
+            now: ArcSwap::from(loaded.config),
+            valid: ArcSwap::from_pointee(loaded.valid),
+            authority_keys: ArcSwap::from_pointee(loaded.authority_keys),
+        };
+        Ok(Self { server: Arc::new(server), is_for_peers: false })
+    }
+
+    /// Configures a peer listener. It refuses certificates that are bound to keyspaces, whichever CA signed them. It also keeps a
+    /// connection open after its certificate has expired, so that a missed renewal does not cost the cluster its quorum at once.
+    #[must_use]
+    pub fn for_peers(self) -> Self {
+        Self { is_for_peers: true, ..self }
+    }
+
+    pub(crate) fn is_for_peers(&self) -> bool {
+        self.is_for_peers
+    }
+
+    /// Whether one CA is trusted for the clients of both listeners.
+    #[must_use]
+    pub fn shares_authority_with(&self, other: &Self) -> bool {
+        let others = other.server.authority_keys.load();
+        self.server.authority_keys.load().iter().any(|key| others.contains(key))
     }
 
     /// Where the certificate is.
     #[must_use]
     pub fn certificate(&self) -> &Certificate {
-        &self.0.certificate
+        &self.server.certificate
     }
 
     /// From when to when the certificate that is in use is good, or the authority that came with it and ends before it; in seconds
     /// since 1970. Nobody connects after that.
     #[must_use]
     pub fn valid(&self) -> Range<i64> {
-        Range::clone(&self.0.valid.load())
+        Range::clone(&self.server.valid.load())
     }
 
     /// With the certificates of now.
     pub(crate) fn acceptor(&self) -> TlsAcceptor {
-        TlsAcceptor::from(self.0.now.load_full())
+        TlsAcceptor::from(self.server.now.load_full())
     }
 
     /// For [`watch`].
     #[must_use]
     pub fn reloader(&self) -> Reloader {
-        let server = Arc::clone(&self.0);
+        let server = Arc::clone(&self.server);
         let files = [&server.certificate.chain, &server.certificate.key]
             .into_iter()
             .chain(&server.client_authority)
             .cloned()
             .collect();
         Reloader::new(files, move || {
-            let (now, valid) = server_config(&server.certificate, server.client_authority.as_ref())?;
-            server.now.store(now);
-            server.valid.store(Arc::new(valid));
+            let loaded = server_config(&server.certificate, server.client_authority.as_ref())?;
+            server.now.store(loaded.config);
+            server.valid.store(Arc::new(loaded.valid));
+            server.authority_keys.store(Arc::new(loaded.authority_keys));
             Ok(())
         })
     }
 }
 
-/// The certificate that a listener uses, and the time for which it is valid.
-fn server_config(
-    certificate: &Certificate,
-    client_authority: Option<&PathBuf>,
-) -> Result<(Arc<ServerConfig>, Range<i64>), TlsError> {
+/// Reads the files of a listener.
+fn server_config(certificate: &Certificate, client_authority: Option<&PathBuf>) -> Result<Loaded, TlsError> {
     let own = certificate.read()?;
     // One that nobody can read is nobody's to judge.
     let valid = validity(&own.cert).unwrap_or(i64::MIN..i64::MAX);
     let builder = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .expect("the provider serves the default versions");
+    let mut authority_keys = Vec::new();
     let builder = match client_authority {
         None => builder.with_no_client_auth(),
         Some(path) => {
-            let verifier = WebPkiClientVerifier::builder_with_provider(authorities(path)?, provider())
-                .build()
-                .map_err(|error| TlsError::File {
-                    path: path.clone(),
-                    what: format!("cannot verify clients: {error}"),
+            let roots = authorities(path)?;
+            authority_keys.extend(roots.roots.iter().map(|root| root.subject_public_key_info.to_vec()));
+            let verifier =
+                WebPkiClientVerifier::builder_with_provider(roots, provider()).build().map_err(|error| {
+                    TlsError::File { path: path.clone(), what: format!("cannot verify clients: {error}") }
                 })?;
             builder.with_client_cert_verifier(verifier)
         }
@@ -100,7 +135,7 @@ fn server_config(
     let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
     // HTTP/1.1 last: for what is no gRPC, where the listener has it.
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok((Arc::new(config), valid))
+    Ok(Loaded { config: Arc::new(config), valid, authority_keys })
 }
 
 /// Takes over what has changed in some files.

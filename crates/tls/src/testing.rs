@@ -1,6 +1,7 @@
 //! Authorities and certificates for tests, made when they are needed. With the feature `testing`.
 
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, SanType};
 
@@ -41,9 +42,32 @@ impl Authority {
     /// A name is not ASCII, or a file cannot be written.
     #[must_use]
     pub fn issue(&self, directory: &Path, name: &str, uris: &[&str]) -> Certificate {
+        self.issue_with(directory, name, uris, None)
+    }
+
+    /// Like [`Authority::issue`], for a certificate that expires after `lifetime`.
+    ///
+    /// # Panics
+    /// See [`Authority::issue`].
+    #[must_use]
+    pub fn issue_for(&self, directory: &Path, name: &str, lifetime: Duration) -> Certificate {
+        self.issue_with(directory, name, &[], Some(lifetime))
+    }
+
+    fn issue_with(
+        &self,
+        directory: &Path,
+        name: &str,
+        uris: &[&str],
+        lifetime: Option<Duration>,
+    ) -> Certificate {
         let hosts = ["localhost".to_owned(), "127.0.0.1".to_owned()];
         let mut params = CertificateParams::new(hosts).expect("names");
         params.distinguished_name.push(DnType::CommonName, name);
+        if let Some(lifetime) = lifetime {
+            let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
+            params.not_after = rcgen::date_time_ymd(1970, 1, 1) + now + lifetime;
+        }
         for uri in uris {
             params.subject_alt_names.push(SanType::URI((*uri).try_into().expect("ASCII")));
         }
