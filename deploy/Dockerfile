@@ -12,9 +12,9 @@ ENV PONTOON_DATA_DIR=/data \
     PONTOON_METRICS_LISTEN=0.0.0.0:2381
 EXPOSE 2379 2380 2381
 STOPSIGNAL SIGTERM
-# There is no shell in here, so the binary asks itself.
+# The image has no shell or curl. `probe` asks /livez on PONTOON_METRICS_LISTEN, which needs no login or certificate.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=10s \
-    CMD ["/pontoon", "status", "--timeout", "3s", "--output", "json"]
+    CMD ["/pontoon", "probe", "--timeout", "3s"]
 ENTRYPOINT ["/pontoon"]
 CMD ["serve"]
 

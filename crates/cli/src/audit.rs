@@ -50,7 +50,7 @@ impl AuditArgs {
                 .about
                 .as_ref()
                 .is_none_or(|about| text("call").contains(about) || text("request").contains(about))
-            && (!self.failed || text("outcome") != "Ok")
+            && (!self.failed || !["Ok", "Allowed"].contains(&text("outcome")))
     }
 }
 
@@ -71,7 +71,13 @@ pub(crate) async fn run(args: AuditArgs, global: &Global) -> anyhow::Result<()> 
     let store = Store::connect(global).await?;
     let since = args.since.and_then(|ago| SystemTime::now().checked_sub(ago));
     let since = since.and_then(|at| at.duration_since(SystemTime::UNIX_EPOCH).ok()).unwrap_or_default();
-    let mut key = format!("{:016x}", since.as_millis()).into_bytes();
+    // Keys are `[CLASS/]TIME…`, so each class of records is one range in the order of time.
+    let since = format!("{:016x}", since.as_millis());
+    let first_wanted = |key: &[u8]| {
+        let class = key.iter().position(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
+        [&key[..class], since.as_bytes()].concat()
+    };
+    let mut key = first_wanted(b"");
     let mut calls = Vec::new();
     let mut revision = 0;
     loop {
@@ -87,13 +93,14 @@ pub(crate) async fn run(args: AuditArgs, global: &Global) -> anyhow::Result<()> 
             Err(status) => return Err(refusal(&store, &status)),
         };
         revision = revision.max(page.header.map_or(0, |header| header.revision));
-        for kv in &page.kvs {
+        for kv in page.kvs.iter().filter(|kv| kv.key >= first_wanted(&kv.key)) {
             let call: Value = serde_json::from_slice(&kv.value).context("a line of the audit is no JSON")?;
             calls.extend(Some(call).filter(|call| args.wants(call)));
         }
         let Some(last) = page.kvs.last().filter(|_| page.more) else { break };
-        key = [&last.key[..], &[0]].concat();
+        key = [&last.key[..], &[0]].concat().max(first_wanted(&last.key));
     }
+    calls.sort_by(|a, b| a["at"].as_str().cmp(&b["at"].as_str()));
     if !args.follow {
         return global.output.print(&calls, |calls| {
             table(&["at", "operator", "from", "call", "request", "outcome"], calls.iter().map(row))
@@ -135,7 +142,8 @@ async fn follow(args: &AuditArgs, store: &Store, revision: i64, output: OutputFo
     while let Some(answer) = answers.message().await.map_err(|status| store.refusal(&status))? {
         for kv in answer.events.into_iter().filter_map(|event| event.kv).filter(|kv| !kv.value.is_empty()) {
             let call: Value = serde_json::from_slice(&kv.value).context("a line of the audit is no JSON")?;
-            if args.wants(&call) {
+            // The same record comes again with its outcome.
+            if args.wants(&call) && call["outcome"] != "Pending" {
                 print_line(&call, output)?;
             }
         }

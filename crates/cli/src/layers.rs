@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use clap::{ArgAction, Command};
+use clap::error::{ContextKind, ContextValue};
+use clap::{Arg, ArgAction, Command};
 use pontoon_cluster::UsageError;
 
 use crate::login::refuse_if_open;
@@ -21,6 +22,31 @@ pub(crate) const ENV_PREFIX: &str = "PONTOON_";
 /// asked for or whether a parent is watched is a matter of the one call.
 /// `listen` is that of a benchmark, and in a store's file it would be one of several that were meant.
 const COMMAND_LINE_ONLY: [&str; 5] = ["help", "version", "config", "exit-with-parent", "listen"];
+
+/// The global flags that `serve` uses. The others configure commands that call a store.
+const GLOBALS_OF_SERVE: [&str; 3] = ["log", "log-format", "failure-test"];
+
+/// Settings of clients and of etcd, each with the flag of `serve` that does what was probably meant.
+const MEANT_FOR_SERVE: [(&str, &str); 18] = [
+    ("cert", "tls-cert"),
+    ("key", "tls-key"),
+    ("cacert", "tls-ca"),
+    ("endpoints", "listen-client"),
+    ("cert-file", "tls-cert"),
+    ("key-file", "tls-key"),
+    ("trusted-ca-file", "tls-ca"),
+    ("client-cert-auth", "tls-client-auth"),
+    ("peer-cert-file", "tls-peer-cert"),
+    ("peer-key-file", "tls-peer-key"),
+    ("peer-trusted-ca-file", "tls-peer-ca"),
+    ("listen-client-urls", "listen-client"),
+    ("listen-peer-urls", "listen-peer"),
+    ("listen-metrics-urls", "metrics-listen"),
+    ("advertise-client-urls", "advertise-client"),
+    ("initial-advertise-peer-urls", "advertise-peer"),
+    ("initial-cluster-token", "cluster-token"),
+    ("log-level", "log"),
+];
 
 /// Where the values of the settings come from; a struct, so that tests need no real environment.
 pub(crate) struct Sources<'a> {
@@ -55,7 +81,7 @@ pub(crate) fn apply(
         None => BTreeMap::new(),
     };
     for flag in &flags {
-        let variable = format!("{ENV_PREFIX}{}", flag.to_uppercase().replace('-', "_"));
+        let variable = variable(flag);
         // As in etcd an empty variable says nothing: `NAME=${NAME:-}` is common in files of other tools.
         if let Some(value) = (sources.env)(&variable).filter(|value| !value.is_empty()) {
             settings.insert(flag.clone(), Setting { values: vec![value], source: variable });
@@ -63,6 +89,59 @@ pub(crate) fn apply(
     }
     command = set_defaults(command, &settings);
     Ok((command, settings.into_iter().map(|(flag, setting)| (flag, setting.source)).collect()))
+}
+
+/// The flag among `flags` that was probably meant by `flag`.
+fn probably_meant(flag: &str, flags: &BTreeSet<String>) -> Option<String> {
+    let known = MEANT_FOR_SERVE.iter().find(|(given, meant)| *given == flag && flags.contains(*meant));
+    if let Some((_, meant)) = known {
+        return Some((*meant).to_owned());
+    }
+    // clap's own suggestion, so that a key gets the same one as a mistyped flag.
+    let command =
+        Command::new("").disable_help_flag(true).args(flags.iter().map(|flag| Arg::new(flag).long(flag)));
+    let error = command.try_get_matches_from([String::new(), format!("--{flag}")]).err()?;
+    match error.get(ContextKind::SuggestedArg)? {
+        ContextValue::String(meant) => Some(meant.trim_start_matches('-').to_owned()),
+        _ => None,
+    }
+}
+
+/// Warnings about the settings that `serve` accepts and does not use. `origins` has those of the file and the environment; `typed` has
+/// the long flags of the command line.
+pub(crate) fn unused_by_serve(
+    serve: &Command,
+    origins: &BTreeMap<String, String>,
+    typed: &[&str],
+) -> Vec<String> {
+    let mut used: BTreeSet<_> = GLOBALS_OF_SERVE.into_iter().map(str::to_owned).collect();
+    collect_flags(serve, &mut used);
+    let mut given = origins.clone();
+    given.extend(typed.iter().map(|flag| ((*flag).to_owned(), format!("--{flag}"))));
+    let unused =
+        given.iter().filter(|(flag, _)| !used.contains(*flag) && !COMMAND_LINE_ONLY.contains(&flag.as_str()));
+    let warning = |(flag, origin): (&String, &String)| {
+        let meant = probably_meant(flag, &used);
+        let spelled = if origin.starts_with(ENV_PREFIX) {
+            // A shell or a container exports its variables to all commands. Only one that looks like TLS settings is worth a warning.
+            let meant =
+                meant.filter(|meant| *meant == "tls-cert" || *meant == "tls-key" || *meant == "tls-ca")?;
+            let has_tls = origins.contains_key(&meant) || typed.contains(&meant.as_str());
+            Some((!has_tls).then(|| variable(&meant))?)
+        } else if origin.starts_with("--") {
+            meant.map(|meant| format!("--{meant}"))
+        } else {
+            meant.map(|meant| format!("`{}`", meant.replace('-', "_")))
+        };
+        let hint = spelled.map(|meant| format!("; did you mean {meant}?")).unwrap_or_default();
+        Some(format!("`pontoon serve` ignores {origin}, which is a setting of other commands{hint}"))
+    };
+    unused.filter_map(warning).collect()
+}
+
+/// The environment variable of a flag.
+fn variable(flag: &str) -> String {
+    format!("{ENV_PREFIX}{}", flag.to_uppercase().replace('-', "_"))
 }
 
 fn collect_flags(command: &Command, flags: &mut BTreeSet<String>) {
@@ -106,8 +185,10 @@ fn read_file(path: &Path, flags: &BTreeSet<String>) -> Result<BTreeMap<String, S
     for (key, value) in table {
         let flag = key.replace('_', "-");
         if !flags.contains(&flag) {
+            let meant = probably_meant(&flag, flags).map(|meant| meant.replace('-', "_"));
+            let hint = meant.map(|meant| format!(" (did you mean `{meant}`?)")).unwrap_or_default();
             return Err(UsageError::new(format!(
-                "unknown key `{key}` in {file}; a key is a flag's name with `_` for `-`; \
+                "unknown key `{key}` in {file}{hint}; a key is a flag's name with `_` for `-`; \
                  see `pontoon help serve` for the flags"
             )));
         }
@@ -174,8 +255,6 @@ fn set_defaults(command: Command, settings: &BTreeMap<String, Setting>) -> Comma
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
-
-    use clap::Arg;
 
     use super::*;
     use crate::units;
@@ -278,6 +357,7 @@ mod tests {
     fn what_is_wrong_with_a_file_is_said() {
         let error = |file| parse("--data-dir d", &[], Some(file)).expect_err(file);
         assert!(error("nmae = 'x'").contains("unknown key `nmae`"));
+        assert!(error("data_dri = 'x'").contains("did you mean `data_dir`?"));
         assert!(error("config = 'x'").contains("unknown key `config`"));
         assert!(error("name = ").contains("line 1"));
         assert!(error("\n\nname = {a = 1}").contains("is a table"));

@@ -56,6 +56,7 @@ mod output;
 mod paint;
 mod placed;
 mod prepare;
+mod probe;
 mod progress;
 mod recover;
 mod relocate;
@@ -98,6 +99,9 @@ pub struct Cli<S: Args, B: Subcommand> {
     global: Global,
     #[command(subcommand)]
     command: Command<S, B>,
+    /// Logged before the command runs.
+    #[arg(skip)]
+    warnings: Vec<String>,
 }
 
 /// How a log line looks.
@@ -244,7 +248,9 @@ enum Tool {
     Status(status::StatusArgs),
     /// Say why a keyspace takes no writes, or is slow: the cause, the evidence, and what to do
     Explain(explain::ExplainArgs),
-    /// Show the stores of the cluster
+    /// Check that the store on this machine is alive, without a login: for health checks of containers
+    Probe(probe::ProbeArgs),
+    /// Show the stores of the cluster, or announce a new one
     #[command(subcommand)]
     Store(store::StoreCommand),
     /// Let the store that is asked leave its cluster, for ever
@@ -351,7 +357,17 @@ pub fn parse<S: Args, B: Subcommand>(
         ));
     }
     let (command, origins) = layers::apply(Cli::<S, B>::command(), &Sources { args: given, env })?;
-    let parsed = command.try_get_matches_from(args).and_then(|matches| Cli::from_arg_matches(&matches));
+    let parsed =
+        command.try_get_matches_from(args).and_then(|matches| Cli::<S, B>::from_arg_matches(&matches));
+    let parsed = parsed.map(|mut cli| {
+        if matches!(cli.command, Command::Serve(_)) {
+            let typed = given.iter().filter_map(|arg| arg.to_str()?.strip_prefix("--")?.split('=').next());
+            let typed: Vec<_> = typed.filter(|flag| !flag.is_empty()).collect();
+            let serve = S::augment_args(clap::Command::new("serve"));
+            cli.warnings = layers::unused_by_serve(&serve, &origins, &typed);
+        }
+        cli
+    });
     parsed.map_err(|error| match error.kind() {
         ErrorKind::DisplayHelp
         | ErrorKind::DisplayVersion
@@ -417,6 +433,9 @@ impl<S: Args, B: Subcommand> Cli<S, B> {
         serve: impl FnOnce(S, Option<Injection>) -> anyhow::Result<ExitCode>,
         bench: impl FnOnce(B, &Global) -> anyhow::Result<ExitCode>,
     ) -> anyhow::Result<ExitCode> {
+        for warning in &self.warnings {
+            tracing::warn!("{warning}");
+        }
         match self.command {
             Command::Serve(args) => serve(*args, self.global.failure_test),
             Command::Dev(args) => dev::run(args, &self.global),
@@ -439,6 +458,7 @@ fn run(tool: Tool, global: &Global) -> anyhow::Result<ExitCode> {
         Tool::Recover(command) => recover::run(command, global),
         Tool::Status(args) => answering(status::run(args, global)),
         Tool::Explain(args) => answering(explain::run(args, global)),
+        Tool::Probe(args) => online(probe::run(args, global)),
         Tool::Store(command) => online(store::run(command, global)),
         Tool::Leave(args) => online(members::leave(args, global)),
         Tool::Kick(args) => online(members::kick(args, global)),

@@ -18,7 +18,7 @@ use serde::Serialize;
 
 use super::Global;
 use super::connect::{Repeat, Unanswered, ask_any};
-use super::output::{Hex, note, table};
+use super::output::{Hex, note, print_text, table};
 use super::placed::hex_id;
 use super::units;
 
@@ -175,6 +175,31 @@ impl<'a> Fresh<'a> {
         error
     }
 
+    /// Prints the result of a command. If the token is part of it and cannot be printed, `undo` takes the change back: a token that its
+    /// owner never saw could be the only way to log in.
+    async fn print(
+        &self,
+        text: &str,
+        global: &Global,
+        undo: impl AsyncFn(&Global) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        if self.file.is_some() {
+            return print_text(text);
+        }
+        // Unlike `print_text`, this counts a closed pipe as a failure.
+        let mut out = std::io::stdout();
+        let Err(error) = writeln!(out, "{text}").and_then(|()| out.flush()) else { return Ok(()) };
+        // After the first admin was added, the new token is the only login.
+        let with_token =
+            Global { token: Some(self.token.text().to_owned()), token_file: None, ..global.clone() };
+        let result = if undo(global).await.is_ok() || undo(&with_token).await.is_ok() {
+            "the change was undone; run the command again, or use --save-token FILE".to_owned()
+        } else {
+            format!("the change could not be undone, and the token is {}", self.token.text())
+        };
+        anyhow::bail!("cannot write the token to standard output: {error}; {result}")
+    }
+
     fn row(&self) -> FreshRow {
         FreshRow {
             id: Hex(self.token.id()),
@@ -302,11 +327,21 @@ async fn add(args: AddArgs, global: &Global) -> anyhow::Result<()> {
     })?;
     let operator = OperatorRow::from(answer.operator.unwrap_or_default());
     let added = Added { operator, token: fresh.as_ref().map(Fresh::row) };
-    global.output.print(&added, |added| {
+    let text = global.output.text(&added, |added| {
         let done = if request.replace { "changed" } else { "added" };
         let text = format!("{} is {done} with the role {}", added.operator.name, added.operator.role);
         added.token.as_ref().map_or_else(|| text.clone(), |token| format!("{text}; {token}"))
-    })
+    })?;
+    let Some(fresh) = fresh else { return print_text(&text) };
+    // `open_to_all`: undoing the first admin restores the state without logins.
+    let remove = RemoveOperatorRequest { name: request.name.clone(), open_to_all: true };
+    let undo = async |global: &Global| {
+        let removed = ask_any(global, Repeat::Harmless, async |line| {
+            OperatorsClient::new(line).remove_operator(remove.clone()).await
+        });
+        removed.await.map(drop)
+    };
+    fresh.print(&text, global, undo).await
 }
 
 async fn list(global: &Global) -> anyhow::Result<Operators> {
@@ -381,7 +416,16 @@ async fn new_token(name: String, args: &TokenArgs, global: &Global) -> anyhow::R
     });
     done.await.map_err(|error| fresh.failed(error))?;
     let made = Made { operator: request.operator, token: fresh.row() };
-    global.output.print(&made, |made| format!("{} has one more token; {}", made.operator, made.token))
+    let text =
+        global.output.text(&made, |made| format!("{} has one more token; {}", made.operator, made.token))?;
+    let revoke = RevokeTokenRequest { id: fresh.token.id(), lock_out: true };
+    let undo = async |global: &Global| {
+        let revoked = ask_any(global, Repeat::Harmless, async |line| {
+            OperatorsClient::new(line).revoke_token(revoke).await
+        });
+        revoked.await.map(drop)
+    };
+    fresh.print(&text, global, undo).await
 }
 
 async fn revoke(id: u64, lock_out: bool, global: &Global) -> anyhow::Result<()> {

@@ -1,11 +1,18 @@
-//! `pontoon store list`: the stores of the cluster.
+//! `pontoon store`: lists the stores of the cluster, and announces new ones.
 
 use clap::Subcommand;
+use pontoon_cluster::{HostPort, UsageError};
+use pontoon_node::meta::DEFAULT_NAME;
+use pontoon_proto::etcdserverpb::MemberAddRequest;
+use pontoon_proto::etcdserverpb::cluster_client::ClusterClient;
+use pontoon_proto::metadata::KEYSPACE;
 use pontoon_proto::v1::ListStoresRequest;
 use serde::Serialize;
+use tonic::Request;
+use tonic::metadata::MetadataValue;
 
 use super::Global;
-use super::connect::{Repeat, ask};
+use super::connect::{Repeat, ask, ask_any};
 use super::output::Hex;
 use super::status::{StoreRow, store_table};
 
@@ -14,6 +21,12 @@ use super::status::{StoreRow, store_table};
 pub(crate) enum StoreCommand {
     /// Show all stores, as one of them sees them
     List,
+    /// Announce a new store, so that it may join a cluster that has an admin; `kick` withdraws the announcement
+    Add {
+        /// The new store's --advertise-peer
+        #[arg(value_name = "HOST:PORT")]
+        peer_address: HostPort,
+    },
 }
 
 #[derive(Serialize)]
@@ -24,7 +37,38 @@ struct Stores {
 
 /// Runs it.
 pub(crate) async fn run(command: StoreCommand, global: &Global) -> anyhow::Result<()> {
-    let StoreCommand::List = command;
+    match command {
+        StoreCommand::List => list(global).await,
+        StoreCommand::Add { peer_address } => add(&peer_address, global).await,
+    }
+}
+
+async fn add(address: &HostPort, global: &Global) -> anyhow::Result<()> {
+    #[derive(Serialize)]
+    struct Announced {
+        store: Hex,
+        address: String,
+    }
+    if address.is_unspecified() {
+        return Err(UsageError::new(format!(
+            "other stores cannot dial {address}; give the new store's --advertise-peer"
+        ))
+        .into());
+    }
+    let added = ask_any(global, Repeat::MightDoItTwice, async |line| {
+        let peer_ur_ls = vec![format!("http://{address}")];
+        let mut request = Request::new(MemberAddRequest { peer_ur_ls, is_learner: false });
+        // The endpoint's host name might name another keyspace.
+        request.metadata_mut().insert(KEYSPACE, MetadataValue::from_static(DEFAULT_NAME));
+        ClusterClient::new(line).member_add(request).await
+    });
+    let store = Hex(added.await?.member.unwrap_or_default().id);
+    global.output.print(&Announced { store, address: address.to_string() }, |announced| {
+        format!("store {} may join: start it with --advertise-peer {address} and --join", announced.store)
+    })
+}
+
+async fn list(global: &Global) -> anyhow::Result<()> {
     let answer =
         ask(global, Repeat::Harmless, async |client| client.list_stores(ListStoresRequest {}).await).await?;
     let answer = Stores {
