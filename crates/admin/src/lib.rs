@@ -159,6 +159,9 @@ impl AdminService {
     }
 
     async fn change(&self, change: meta_command::Change) -> Result<pontoon_node::meta::MetaReply, Status> {
+        if let Some(refused) = operators::protect_audit_log(&self.registry(), &change) {
+            return Ok(refused);
+        }
         change_registry(&self.node, change).await.map_err(|error| match error {
             ProposeError::Overloaded { .. } | ProposeError::NoSpace { .. } => Status::resource_exhausted(error.to_string()),
             ProposeError::TimedOut => Status::unavailable(format!(

@@ -3,7 +3,8 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use pontoon_node::meta::{
-    GroupKind, MetaReply, OperatorRecord, OperatorRole, Registry, check_operator_name, meta_command,
+    AUDIT_NAME, GroupKind, MetaReply, OperatorRecord, OperatorRole, Registry, check_operator_name,
+    meta_command,
 };
 use pontoon_proto::v1 as api;
 use pontoon_proto::v1::operators_server::Operators;
@@ -58,6 +59,27 @@ fn operator(registry: &Registry, record: &OperatorRecord) -> api::Operator {
 fn new_token(operator: String, token: api::NewToken) -> meta_command::AddToken {
     let api::NewToken { id, sha256, ends_ms } = token;
     meta_command::AddToken { operator, id, sha256: sha256.into(), ends_ms, at_ms: now_ms() }
+}
+
+/// Refuses a change that would replace, delete or throttle the audit log while the cluster has an admin. The check precedes the proposal,
+/// so that stores of every version apply the registry's log alike.
+pub(super) fn protect_audit_log(registry: &Registry, change: &meta_command::Change) -> Option<MetaReply> {
+    use meta_command::Change;
+    let name = match change {
+        Change::CreateGroup(create) | Change::CreateClosedGroup(create) => &create.name,
+        Change::CreateGroupWithin(within) => &within.create.name,
+        Change::DeleteGroup(delete) => &delete.name,
+        Change::RetireGroup(retire) => &retire.name,
+        Change::UndeleteGroup(undelete) => &undelete.name,
+        Change::LimitGroup(limit) => &registry.groups.get(&limit.group)?.name,
+        _ => return None,
+    };
+    (name == AUDIT_NAME && registry.operators.ask_for_login()).then(|| MetaReply {
+        error: format!(
+            "{AUDIT_NAME} is the audit log, which the stores manage: it cannot be created, deleted or limited"
+        ),
+        ..MetaReply::default()
+    })
 }
 
 impl AdminService {

@@ -8,6 +8,7 @@
 //! | `diagnosis/facts.rs` | names, places and sizes as people read them |
 //! | `diagnosis/quorum.rs` | stores that do not answer, groups without a leader |
 //! | `diagnosis/stores.rs` | disks, certificates, clocks, versions, limits |
+//! | `diagnosis/security.rs` | open ports, and admin tokens that expire |
 //! | `diagnosis/groups.rs` | keyspaces that are full, replicas that failed or differ |
 //! | `diagnosis/explain.rs` | why one keyspace takes no writes, or is slow |
 
@@ -20,6 +21,7 @@ mod explain;
 mod facts;
 mod groups;
 mod quorum;
+pub mod security;
 mod stores;
 
 pub use explain::{Explanation, explain};

@@ -28,8 +28,8 @@ mod note;
 mod service;
 
 pub use note::{Granted, JoinNote, Peer};
-pub use service::MembershipService;
 use service::PROTOCOL_VERSION;
+pub use service::{JoinAttempt, JoinAudit, MembershipService};
 
 /// How often each of the known stores is asked.
 const ASK_INTERVAL: Duration = Duration::from_secs(1);

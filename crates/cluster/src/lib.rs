@@ -68,7 +68,9 @@ pub use dialable::dialable;
 pub use directory::KeyspaceDirectory;
 pub use error::{UsageError, exit_code, one_line};
 pub use ids::is_id;
-pub use join::{Granted, JoinNote, MembershipService, Peer, ask_until_let_in, establish};
+pub use join::{
+    Granted, JoinAttempt, JoinAudit, JoinNote, MembershipService, Peer, ask_until_let_in, establish,
+};
 pub use members::{Members, is_settled, now_ms, observed};
 pub use operator_token::OperatorToken;
 pub use patience::{Patience, may_be_bound_later};

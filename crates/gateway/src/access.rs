@@ -1,1 +1,13 @@
-//! Authentication and authorization of requests.
+//! Authentication and authorization of requests. `guard.rs` is the tower layer that applies them.
+//!
+//! | file | job |
+//! |---|---|
+//! | `access/policy.rs` | decides whether a caller may make a request, by the current registry |
+//! | `access/grant.rs` | repeats that decision for each message of the request and of its response |
+//! | `access/changes.rs` | executes calls that change the cluster, each message with its audit record |
+//! | `access/browsers.rs` | allowed origins (`--cors`) and host names (`--host-whitelist`) |
+
+pub(crate) mod browsers;
+pub(crate) mod changes;
+pub(crate) mod grant;
+pub(crate) mod policy;

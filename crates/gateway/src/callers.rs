@@ -11,7 +11,6 @@
 //! ```
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use http::{Extensions, HeaderMap, HeaderValue};
 use pontoon_cluster::{OperatorToken, now_ms};
@@ -119,11 +118,10 @@ pub(crate) fn operator_of<'a>(registry: &'a Registry, token: &str) -> Option<&'a
     registry.operators.of_token(token.id(), &token.sha256(), now_ms())
 }
 
-/// How long the token of a request is good yet; `None`: it has no end, or there is none.
-pub(crate) fn token_left(registry: &Registry, headers: &HeaderMap) -> Option<Duration> {
+/// When the token of a request expires, in milliseconds since 1970; `None` if it never does, or there is no known token.
+pub(crate) fn token_expiry_ms(registry: &Registry, headers: &HeaderMap) -> Option<u64> {
     let token = token(headers).and_then(OperatorToken::parse)?;
-    let ends_ms = registry.operators.tokens.get(&token.id())?.ends_ms;
-    (ends_ms > 0).then(|| Duration::from_millis(ends_ms.saturating_sub(now_ms())))
+    Some(registry.operators.tokens.get(&token.id())?.ends_ms).filter(|ends_ms| *ends_ms > 0)
 }
 
 /// Who sends a request.

@@ -27,6 +27,7 @@ use tower::util::{BoxCloneService, BoxCloneSyncService, option_layer};
 use tower_http::classify::{GrpcCode, GrpcErrorsAsFailures, SharedClassifier};
 use tower_http::trace::TraceLayer;
 
+use crate::access::browsers::Browsers;
 use crate::audit::Auditor;
 use crate::channels::Channels;
 use crate::closed::Admitted;
@@ -145,6 +146,7 @@ pub struct ClientServer {
     places: Arc<Places>,
     times: RequestTimes,
     traces: Option<Traces>,
+    browsers: Arc<Browsers>,
 }
 
 impl ClientServer {
@@ -178,6 +180,7 @@ impl ClientServer {
             places,
             times: RequestTimes::default(),
             traces: None,
+            browsers: Arc::default(),
         }
     }
 
@@ -190,7 +193,14 @@ impl ClientServer {
     /// Tells of calls that change something of the cluster.
     #[must_use]
     pub fn audited_by(self, auditor: Arc<dyn Auditor>) -> Self {
-        Self { guard: self.guard.audited_by(auditor), ..self }
+        Self { guard: self.guard.audited_by(auditor, self.receiving.clone()), ..self }
+    }
+
+    /// Restricts HTTP requests to these origins and, without TLS, to these lower-case host names. A list that is empty or has `*` allows
+    /// all.
+    #[must_use]
+    pub fn allowing(self, origins: Vec<String>, hosts: Vec<String>) -> Self {
+        Self { browsers: Arc::new(Browsers::new(origins, hosts)), ..self }
     }
 
     /// The keys of one keyspace for this process itself, wherever its replicas are. Nobody is asked who it is.
@@ -270,7 +280,7 @@ impl ClientServer {
         };
         let service = ServiceBuilder::new()
             .layer(SendingLayer)
-            .layer(JsonLayer::new(self.receiving.clone(), json_bytes_max))
+            .layer(JsonLayer::new(self.receiving.clone(), json_bytes_max).allowing(self.browsers))
             .layer(TraceLayer::new(SharedClassifier::new(server_failures())).make_span_with(LogSpan))
             .layer(self.admission)
             .layer(times)

@@ -21,6 +21,10 @@ const READS: [&str; 3] =
 #[derive(Clone, Debug)]
 pub(crate) struct Admitted(String);
 
+/// In a request's extensions: an operator or admin enters a closed keyspace by its role. The audit log records that.
+#[derive(Clone, Debug)]
+pub(crate) struct EnteredByRole(pub(crate) Caller);
+
 /// What a store signs when it passes on a request that it has let into a keyspace. No operator has this role.
 fn statement(keyspace: &str, end: u64) -> Vec<u8> {
     let mut bytes = b"pontoon-admitted v1".to_vec();
@@ -112,10 +116,13 @@ pub(crate) fn enter<B>(
     let bound = request.extensions().get::<ConnectionInfo>().and_then(|info| info.certificate.as_deref());
     // The audit trail is written by stores alone.
     let is_kept = name == AUDIT_NAME && !READS.contains(&request.uri().path());
-    let may = caller.is_some_and(|caller| caller.enters(group) && !is_kept)
-        || bound.is_some_and(|certificate| certificate.keyspaces.contains(&name))
-        || is_admitted(vouchers, request.headers(), &name);
-    if may {
+    let is_tenant = caller.is_some_and(|caller| caller.owns(group))
+        || bound.is_some_and(|certificate| certificate.keyspaces.contains(&name));
+    let by_role = caller.filter(|caller| caller.enters_all());
+    if (is_tenant || by_role.is_some()) && !is_kept || is_admitted(vouchers, request.headers(), &name) {
+        if let Some(caller) = by_role.filter(|_| name != AUDIT_NAME) {
+            request.extensions_mut().insert(EnteredByRole(caller.clone()));
+        }
         request.extensions_mut().insert(Admitted(name));
         return Ok(());
     }
@@ -133,8 +140,8 @@ fn known(shown: &Shown) -> Result<(), UnknownToken> {
 }
 
 impl Caller {
-    /// Whether it may use a closed keyspace.
-    fn enters(&self, group: u64) -> bool {
-        matches!(self.role, OperatorRole::Operator | OperatorRole::Admin) || self.owns(group)
+    /// Whether its role gives it access to every closed keyspace.
+    pub(crate) fn enters_all(&self) -> bool {
+        matches!(self.role, OperatorRole::Operator | OperatorRole::Admin)
     }
 }

@@ -29,6 +29,7 @@ mod websocket;
 use std::borrow::Cow;
 use std::error::Error;
 use std::future::poll_fn;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -47,6 +48,7 @@ use answers::{Answer, Lines, Messages};
 use requests::{Refusal, Requests};
 use schema::{Call, SCHEMA};
 
+use crate::access::browsers::{self, Browsers};
 use crate::receiving::ReceivingLayer;
 
 /// By this gRPC metadata services know that a request came as JSON: the connection's certificate is not its user's.
@@ -66,12 +68,18 @@ const JSON: HeaderValue = HeaderValue::from_static("application/json");
 pub(crate) struct JsonLayer {
     receiving: ReceivingLayer,
     bytes_max: usize,
+    browsers: Arc<Browsers>,
 }
 
 impl JsonLayer {
     /// What comes counts in `receiving`, and no request has more than so many bytes of JSON.
     pub(crate) fn new(receiving: ReceivingLayer, bytes_max: usize) -> Self {
-        Self { receiving, bytes_max }
+        Self { receiving, bytes_max, browsers: Arc::default() }
+    }
+
+    /// Restricts the origins and host names of HTTP requests.
+    pub(crate) fn allowing(self, browsers: Arc<Browsers>) -> Self {
+        Self { browsers, ..self }
     }
 }
 
@@ -108,6 +116,16 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
+        // After DNS rebinding a page can send gRPC's content type too, but only over HTTP/1.1: browsers need TLS for HTTP/2.
+        let is_from_grpc_client = is_grpc(request.headers()) && request.version() == Version::HTTP_2;
+        let origin = match if is_from_grpc_client { Ok(None) } else { self.shared.browsers.check(&request) } {
+            Ok(origin) => origin,
+            Err((status, message)) => {
+                return Either::Right(Box::pin(async move {
+                    Ok(refusal(status, message, Code::PermissionDenied))
+                }));
+            }
+        };
         if is_grpc(request.headers()) {
             let passed: Passed<B> = |response| response.map(Answer::Passed);
             return Either::Left(self.inner.call(request).map_ok(passed));
@@ -118,12 +136,9 @@ where
         let shared = self.shared.clone();
         Either::Right(Box::pin(async move {
             let mut response = shared.answer(inner, request).await?;
-            let headers = response.headers_mut();
-            headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, HeaderValue::from_static("*"));
-            let methods = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");
-            headers.insert(header::ACCESS_CONTROL_ALLOW_METHODS, methods);
-            let allowed = HeaderValue::from_static("accept, content-type, authorization");
-            headers.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, allowed);
+            if let Some(origin) = origin {
+                browsers::allow(response.headers_mut(), origin);
+            }
             Ok(response)
         }))
     }

@@ -1,30 +1,38 @@
-//! Streams that outlive the right to them. A request is judged when it comes, and a watcher or the tail of a log may go on for
-//! months. So such a request is judged again whenever operators or closed keyspaces change, and when its token ends.
+//! The calls that can outlive their credential, and the signal that makes them check it again (`access/grant.rs`).
 
-use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll};
 
-use bytes::Bytes;
-use futures_util::future::BoxFuture;
-use http::HeaderMap;
-use http_body::{Frame, SizeHint};
 use pontoon_node::meta::Registry;
 use tokio::sync::watch;
-use tonic::Status;
-use tonic::body::Body;
 
-/// Calls whose answers may go on for ever.
-const STREAMS: [&str; 4] = [
+/// Calls whose request is a stream of messages.
+const REQUEST_STREAMS: [&str; 5] = [
     "/etcdserverpb.Lease/LeaseKeepAlive",
     "/etcdserverpb.Watch/Watch",
-    "/pontoon.v1.Admin/TailLog",
-    "/v3electionpb.Election/Observe",
+    "/pontoon.v1.Keyspaces/CreateMany",
+    "/pontoon.v1.Keyspaces/RetireMany",
+    "/pontoon.v1.Restore/Fill",
 ];
 
-/// Whether a call may outlive the right to it.
+/// Other calls without a bound on their duration: the response is a stream, or waits for another client.
+const LONG_RESPONSES: [&str; 7] = [
+    "/etcdserverpb.KV/RangeStream",
+    "/etcdserverpb.Maintenance/Snapshot",
+    "/pontoon.v1.Admin/TailLog",
+    "/pontoon.v1.Keyspaces/DescribeMany",
+    "/v3electionpb.Election/Campaign",
+    "/v3electionpb.Election/Observe",
+    "/v3lockpb.Lock/Lock",
+];
+
+/// Whether the request of a call is a stream of messages.
+pub(crate) fn takes_stream(path: &str) -> bool {
+    REQUEST_STREAMS.contains(&path)
+}
+
+/// Whether a call can outlive its credential.
 pub(crate) fn lasts(path: &str) -> bool {
-    STREAMS.contains(&path)
+    takes_stream(path) || LONG_RESPONSES.contains(&path)
 }
 
 /// Tells when somebody may have lost a right.
@@ -40,8 +48,9 @@ impl Rights {
 
 fn tell_changes(mut registry: watch::Receiver<Arc<Registry>>) -> watch::Receiver<()> {
     let (tell, changes) = watch::channel(());
+    // Before the task starts, so that no change after the subscriber's first check is missed.
+    let mut before = Arc::clone(&registry.borrow_and_update());
     tokio::spawn(async move {
-        let mut before = Arc::clone(&registry.borrow_and_update());
         loop {
             tokio::select! {
                 changed = registry.changed() => if changed.is_err() { return },
@@ -57,43 +66,24 @@ fn tell_changes(mut registry: watch::Receiver<Arc<Registry>>) -> watch::Receiver
     changes
 }
 
-/// An answer that ends when its caller may not have it any more.
-pub(crate) struct Revocable {
-    body: Body,
-    /// Why it ends; `None`: it has ended.
-    refused: Option<BoxFuture<'static, Status>>,
-}
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+    use prost_types::FileDescriptorSet;
 
-impl Revocable {
-    pub(crate) fn new(body: Body, refused: BoxFuture<'static, Status>) -> Self {
-        Self { body, refused: Some(refused) }
-    }
-}
+    use super::*;
 
-impl http_body::Body for Revocable {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let this = self.get_mut();
-        let Some(refused) = &mut this.refused else { return Poll::Ready(None) };
-        if let Poll::Ready(status) = refused.as_mut().poll(cx) {
-            // What is behind it ends as if the client had gone.
-            (this.refused, this.body) = (None, Body::default());
-            let mut trailers = HeaderMap::new();
-            return Poll::Ready(Some(match status.add_header(&mut trailers) {
-                Ok(()) => Ok(Frame::trailers(trailers)),
-                Err(status) => Err(status),
-            }));
+    #[test]
+    fn every_streaming_call_of_the_proto_files_is_listed() {
+        let files = FileDescriptorSet::decode(pontoon_proto::DESCRIPTORS).expect("readable").file;
+        for file in files.iter().filter(|file| !file.package().starts_with("pontoon.peer.")) {
+            for service in &file.service {
+                for method in &service.method {
+                    let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
+                    assert_eq!(takes_stream(&path), method.client_streaming(), "{path}");
+                    assert!(lasts(&path) || !method.server_streaming(), "{path}");
+                }
+            }
         }
-        Pin::new(&mut this.body).poll_frame(cx)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.refused.is_none() || self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        SizeHint::default()
     }
 }

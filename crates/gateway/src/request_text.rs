@@ -19,9 +19,38 @@ const DEPTH_MAX: u32 = 100;
 static REQUESTS: LazyLock<Requests> =
     LazyLock::new(|| Requests::read().expect("a test reads the descriptors that are built in"));
 
-/// The message of a call as text; `None` where it is unknown, broken or cut off.
+/// The request message of a call as text; `None` if the call is unknown or the message is malformed. A truncated message ends with
+/// `...` after its last complete field.
 pub(crate) fn request_text(call: &str, message: &[u8]) -> Option<String> {
-    REQUESTS.message(REQUESTS.calls.get(call)?, message, DEPTH_MAX).ok()
+    let (request, _) = REQUESTS.calls.get(call)?;
+    let (mut rest, mut complete) = (message, 0);
+    while field(&mut rest).is_ok() {
+        complete = message.len() - rest.len();
+    }
+    let text = REQUESTS.message(request, &message[..complete], DEPTH_MAX).ok()?;
+    Some(if complete < message.len() { format!("{text}...") } else { text })
+}
+
+/// The response message of a call as text; `None` if the call is unknown or the message is malformed.
+pub(crate) fn response_text(call: &str, message: &[u8]) -> Option<String> {
+    let (_, response) = REQUESTS.calls.get(call)?;
+    REQUESTS.message(response, message, DEPTH_MAX).ok()
+}
+
+/// Takes one field off the wire: its number and its value.
+fn field<'a>(wire: &mut &'a [u8]) -> Result<(u64, Raw<'a>), Malformed> {
+    let key = varint(wire)?;
+    let value = match key & 7 {
+        0 => Raw::Number(varint(wire)?),
+        1 => Raw::Number(little_endian(take(wire, 8)?)),
+        2 => {
+            let bytes = varint(wire)?;
+            Raw::Bytes(take(wire, bytes)?)
+        }
+        5 => Raw::Number(little_endian(take(wire, 4)?)),
+        _ => return Err(Malformed),
+    };
+    Ok((key >> 3, value))
 }
 
 /// How requests look.
@@ -29,8 +58,8 @@ struct Requests {
     /// By their full names, with a dot in front, as descriptors name them.
     messages: HashMap<String, DescriptorProto>,
     enums: HashMap<String, EnumDescriptorProto>,
-    /// The message that each call takes.
-    calls: HashMap<String, String>,
+    /// The request and response messages of each call.
+    calls: HashMap<String, (String, String)>,
 }
 
 /// A field's value as it came.
@@ -48,7 +77,7 @@ impl Requests {
             for service in &file.service {
                 for method in &service.method {
                     let call = format!("/{package}.{}/{}", service.name(), method.name());
-                    all.calls.insert(call, method.input_type().to_owned());
+                    all.calls.insert(call, (method.input_type().to_owned(), method.output_type().to_owned()));
                 }
             }
             let scope = format!(".{package}");
@@ -72,19 +101,9 @@ impl Requests {
         let message = self.messages.get(name).ok_or(Malformed)?;
         let mut fields: BTreeMap<i32, (&FieldDescriptorProto, Vec<String>)> = BTreeMap::new();
         while !wire.is_empty() {
-            let key = varint(&mut wire)?;
-            let value = match key & 7 {
-                0 => Raw::Number(varint(&mut wire)?),
-                1 => Raw::Number(little_endian(take(&mut wire, 8)?)),
-                2 => {
-                    let bytes = varint(&mut wire)?;
-                    Raw::Bytes(take(&mut wire, bytes)?)
-                }
-                5 => Raw::Number(little_endian(take(&mut wire, 4)?)),
-                _ => return Err(Malformed),
-            };
+            let (number, value) = field(&mut wire)?;
             // Those of a newer version are passed over.
-            let known = message.field.iter().find(|field| u64::try_from(field.number()) == Ok(key >> 3));
+            let known = message.field.iter().find(|field| u64::try_from(field.number()) == Ok(number));
             let Some(field) = known else { continue };
             let (_, values) = fields.entry(field.number()).or_insert((field, Vec::new()));
             match value {
@@ -215,7 +234,10 @@ mod tests {
     fn what_is_no_request_has_no_text() {
         assert_eq!(request_text("/etcdserverpb.KV/Put", &[]).as_deref(), Some(""));
         assert_eq!(request_text("/etcdserverpb.KV/Get", &[]), None);
-        assert_eq!(request_text("/etcdserverpb.KV/Put", &[0x0a, 5, b'a']), None, "cut off");
+        assert_eq!(
+            request_text("/etcdserverpb.KV/Put", &[0x0a, 1, b'a', 0x12, 5]).as_deref(),
+            Some("key:\"a\"...")
+        );
         assert_eq!(
             request_text("/etcdserverpb.KV/Put", &[0xf8, 1, 1]).as_deref(),
             Some(""),

@@ -1,54 +1,149 @@
-//! The audit trail: calls that change something of the cluster, with who, when, from where and what came of it.
+//! The audit log: changes of the cluster, refused attempts, and operators' access to tenants' data.
 //!
-//! It is a keyspace of its own, closed and on all stores, so that it is replicated, followed and read like any other, and the
-//! registry stays small. It begins with the first admin. Lines for collectors are written without one, too.
+//! The log is a closed keyspace on all stores, so it is replicated, watched and read like any other, and the registry stays small. It
+//! begins with the first admin. Lines for collectors (`--audit-log`) are written without an admin, too.
+//!
+//! Authorized calls write their own records (`audit.rs`). Refused calls, which any client can cause, go through a bounded queue and
+//! a rate limit, and have their own retention.
 
 use std::io::Write as _;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use pontoon_cluster::change_registry;
+use pontoon_cluster::{JoinAttempt, JoinAudit};
+use pontoon_kv::outcome;
 use pontoon_node::Node;
-use pontoon_node::meta::{AUDIT_NAME, GroupKind, Registry, VOTERS_MAX, meta_command};
+use pontoon_node::meta::{MetaReply, Registry};
+use pontoon_proto::etcdserverpb::PutRequest;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
-use pontoon_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest};
-use serde_json::json;
-use tokio::sync::{mpsc, watch};
+use prost::Message as _;
+use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tonic::Status;
 
-use crate::audit::{Audited, Auditor};
+use crate::audit::{self, Audited, Auditor, Record};
 use crate::client_server::Inside;
-use crate::request_text::request_text;
+use format::{Class, Stage};
 
-/// Calls that wait to be written down. More of them are counted.
-const WAITING_MAX: usize = 1024;
-/// So many calls are remembered; the oldest go first.
-const CALLS_MAX: i64 = 10_000;
-/// How often it is looked whether there are more: after so many writes.
+mod format;
+mod keyspace;
+
+/// Refused calls that wait to be written. Further ones are counted.
+const QUEUED_MAX: usize = 1024;
+/// Outcomes that are being written or retried. Further ones are counted.
+const WRITES_MAX: usize = 4096;
+/// Retention is applied after this many writes.
 const TRIM_INTERVAL: u64 = 100;
-/// Refused calls that one store writes down in a minute. Anybody can cause them; the others are counted.
-const REFUSED_MAX: u32 = 100;
+/// Refused calls that one store records per minute: this many of authenticated callers, and as many of others.
+const REFUSED_PER_MINUTE_MAX: u32 = 100;
 const MINUTE: Duration = Duration::from_secs(60);
-/// How long a call is tried to be written down, and the pause between two attempts.
-const PATIENCE: Duration = Duration::from_secs(60);
-const PAUSE: Duration = Duration::from_secs(1);
+/// How long a `Pending` record is retried before its change is refused. Long enough for an election.
+const BEGIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long an outcome is retried.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(600);
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
-/// Takes the calls of one store.
+const JOIN: &str = "/pontoon.peer.v1.Membership/Join";
+
+/// The audit log of one store.
 #[derive(Debug)]
 pub struct Trail {
     queue: mpsc::Sender<Audited>,
-    lost: Arc<AtomicU64>,
+    /// The start of the current minute, and the refusals of unauthenticated and of authenticated callers in it.
+    refusals: Mutex<(Instant, [u32; 2])>,
+    log: Arc<Log>,
+}
+
+/// The state that all writes share.
+#[derive(Debug)]
+struct Log {
+    lines: Option<AuditLines>,
+    stdout: fn(&str),
+    store: String,
+    node: Node,
+    registry: watch::Receiver<Arc<Registry>>,
+    /// The way to the keyspace, while the [`TrailWriter`] runs.
+    inside: Mutex<Option<Inside>>,
+    /// Records that were dropped since the last one that was written.
+    lost: AtomicU64,
+    written: AtomicU64,
+    writes: Semaphore,
+    trim: Notify,
 }
 
 impl Auditor for Trail {
     fn note(&self, audited: Audited) {
-        if self.queue.try_send(audited).is_err() {
-            self.lost.fetch_add(1, Ordering::Relaxed);
+        let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
+        if refusals.0.elapsed() >= MINUTE {
+            *refusals = (Instant::now(), [0; 2]);
         }
+        let count = &mut refusals.1[usize::from(audited.caller.is_some())];
+        *count = count.saturating_add(u32::from(audited.outcome.is_err()));
+        let is_throttled = audited.outcome.is_err() && *count > REFUSED_PER_MINUTE_MAX;
+        if is_throttled || self.queue.try_send(audited).is_err() {
+            self.log.lost.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    fn begin<'a>(&'a self, record: &'a mut Record) -> BoxFuture<'a, Result<(), Status>> {
+        Box::pin(async move {
+            if !self.log.has_admin() {
+                return Ok(());
+            }
+            record.is_begun = true;
+            let lines = format::lines(record, Stage::Pending, &self.log.store, 0);
+            self.log.store(Class::Change, record, &lines, BEGIN_TIMEOUT).await.map_err(|cause| {
+                let status = Status::unavailable(format!(
+                    "pontoon: nothing was changed, because the audit log cannot be written: {}; try again, or make the change \
+                     on a store's Unix socket (--listen-admin unix:PATH)",
+                    cause.message()
+                ));
+                outcome::mark(status, outcome::NOT_EXECUTED)
+            })
+        })
+    }
+
+    fn finish(&self, record: Record) -> BoxFuture<'static, ()> {
+        let log = Arc::clone(&self.log);
+        let class = if record.keyspace.is_some() { Class::Access } else { Class::Change };
+        Box::pin(async move { log.write(class, &record).await })
+    }
+}
+
+fn join_call(attempt: &JoinAttempt) -> Audited {
+    Audited::new(None, attempt.from, JOIN, attempt.request.encode_to_vec().into())
+}
+
+impl JoinAudit for Trail {
+    fn refused(&self, attempt: JoinAttempt, reason: &str) {
+        let mut audited = join_call(&attempt);
+        audited.end(&Status::unauthenticated(reason));
+        self.note(audited);
+    }
+
+    fn run(
+        self: Arc<Self>,
+        attempt: JoinAttempt,
+        change: BoxFuture<'static, Result<MetaReply, Status>>,
+    ) -> BoxFuture<'static, Result<MetaReply, Status>> {
+        let task = tokio::spawn(async move {
+            let mut record = Record::from(join_call(&attempt));
+            let reply = match Auditor::begin(&*self, &mut record).await {
+                Ok(()) => change.await,
+                Err(status) => Err(status),
+            };
+            match &reply {
+                Ok(reply) if reply.is_done() => {}
+                Ok(reply) => record.audited.end(&Status::failed_precondition(&reply.error)),
+                Err(status) => record.audited.end(status),
+            }
+            audit::finish(&*self, record).await;
+            reply
+        });
+        Box::pin(async { task.await.unwrap_or_else(|error| Err(Status::internal(error.to_string()))) })
     }
 }
 
@@ -83,20 +178,15 @@ impl AuditLines {
     }
 }
 
-/// Writes down what a store has heard.
+/// Connects the log to its keyspace, writes the queued refusals, and applies retention.
 #[derive(Debug)]
 pub struct TrailWriter {
-    calls: mpsc::Receiver<Audited>,
-    lost: Arc<AtomicU64>,
-    lines: Option<AuditLines>,
-    stdout: fn(&str),
-    store: String,
-    node: Node,
-    registry: watch::Receiver<Arc<Registry>>,
+    refused: mpsc::Receiver<Audited>,
+    log: Arc<Log>,
 }
 
 impl Trail {
-    /// That of a store with this name, and who writes it down; `lines` for collectors, `stdout` writes to standard output.
+    /// The log of the store with this name, and its writer. `lines` is for collectors; `stdout` writes to standard output.
     #[must_use]
     pub fn begin(
         lines: Option<AuditLines>,
@@ -105,121 +195,122 @@ impl Trail {
         node: Node,
         registry: watch::Receiver<Arc<Registry>>,
     ) -> (Arc<Self>, TrailWriter) {
-        let (queue, calls) = mpsc::channel(WAITING_MAX);
-        let lost = Arc::<AtomicU64>::default();
-        let trail = Arc::new(Self { queue, lost: Arc::clone(&lost) });
-        (trail, TrailWriter { calls, lost, lines, stdout, store, node, registry })
+        let (queue, refused) = mpsc::channel(QUEUED_MAX);
+        let log = Arc::new(Log {
+            lines,
+            stdout,
+            store,
+            node,
+            registry,
+            inside: Mutex::default(),
+            lost: AtomicU64::new(0),
+            written: AtomicU64::new(0),
+            writes: Semaphore::new(WRITES_MAX),
+            trim: Notify::new(),
+        });
+        let trail = Self { queue, refusals: Mutex::new((Instant::now(), [0; 2])), log: Arc::clone(&log) };
+        (Arc::new(trail), TrailWriter { refused, log })
     }
-}
-
-fn millis(at: SystemTime) -> u64 {
-    u64::try_from(at.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
 }
 
 impl TrailWriter {
-    /// Writes for ever.
-    pub fn run(self, inside: Inside) -> BoxFuture<'static, ()> {
-        self.write(inside).boxed()
+    /// Runs until it is dropped.
+    pub fn run(mut self, inside: Inside) -> BoxFuture<'static, ()> {
+        *self.log.inside.lock().unwrap_or_else(PoisonError::into_inner) = Some(inside);
+        async move { self.work().await }.boxed()
     }
 
-    async fn write(mut self, inside: Inside) {
-        let mut client = KvClient::new(inside);
-        let (mut minute, mut refused, mut number) = (Instant::now(), 0, 0_u64);
-        while let Some(audited) = self.calls.recv().await {
-            if minute.elapsed() >= MINUTE {
-                (minute, refused) = (Instant::now(), 0);
-            }
-            refused += u32::from(audited.outcome.is_err());
-            if audited.outcome.is_err() && refused > REFUSED_MAX {
-                self.lost.fetch_add(1, Ordering::Relaxed);
-                continue;
-            }
-            let line = self.line(&audited);
-            if let Some(lines) = self.lines.clone() {
-                let (line, stdout) = (line.clone(), self.stdout);
-                let _ = tokio::task::spawn_blocking(move || lines.write(&line, stdout)).await;
-            }
-            let guarded = self.registry.borrow().operators.ask_for_login();
-            if guarded {
-                let key = format!("{:016x}.{:016x}.{number:08x}", millis(audited.at), self.node.store().0);
-                self.keep(&mut client, key, line, number).await;
-                number += 1;
+    async fn work(&mut self) {
+        loop {
+            tokio::select! {
+                audited = self.refused.recv() => {
+                    let Some(audited) = audited else { return };
+                    let class = match (&audited.outcome, &audited.caller) {
+                        (Ok(()), _) => Class::Change,
+                        (Err(_), Some(_)) => Class::Refused,
+                        (Err(_), None) => Class::Unauthenticated,
+                    };
+                    self.log.write(class, &audited.into()).await;
+                }
+                () = self.log.trim.notified() => {
+                    if let Some(mut client) = self.log.client()
+                        && let Err(status) = keyspace::trim(&mut client).await
+                    {
+                        tracing::debug!(%status, "retention of the audit log is postponed");
+                    }
+                }
             }
         }
-    }
-
-    fn line(&self, audited: &Audited) -> String {
-        let caller = audited.caller.as_ref();
-        let (outcome, why) = match &audited.outcome {
-            Ok(()) => ("Ok".to_owned(), None),
-            Err((code, why)) => (format!("{code:?}"), Some(why)),
-        };
-        json!({
-            "at": humantime::format_rfc3339_millis(audited.at).to_string(),
-            "store": self.store,
-            "operator": caller.map(|caller| &*caller.name),
-            "role": caller.map(|caller| caller.role.name()),
-            "from": audited.from.map_or_else(|| "unix".to_owned(), |from| from.to_string()),
-            "call": audited.call.trim_start_matches('/'),
-            "request": request_text(&audited.call, &audited.message),
-            "outcome": outcome,
-            "why": why,
-            "not_told": self.lost.swap(0, Ordering::Relaxed),
-        })
-        .to_string()
-    }
-
-    /// Replicates a line. Without a quorum it is tried for a while.
-    async fn keep(&self, client: &mut KvClient<Inside>, key: String, line: String, number: u64) {
-        let begun = Instant::now();
-        let put = PutRequest { key: key.into(), value: line.into(), ..PutRequest::default() };
-        while let Err(status) = self.put(client, put.clone()).await {
-            if begun.elapsed() >= PATIENCE {
-                tracing::error!(%status, "a call is missing in the audit trail");
-                self.lost.fetch_add(1, Ordering::Relaxed);
-                return;
-            }
-            tokio::time::sleep(PAUSE).await;
-        }
-        if number.is_multiple_of(TRIM_INTERVAL)
-            && let Err(status) = trim(client).await
-        {
-            tracing::debug!(%status, "the audit trail keeps its length for now");
-        }
-    }
-
-    async fn put(&self, client: &mut KvClient<Inside>, put: PutRequest) -> Result<(), Status> {
-        let is_there = self.registry.borrow().group_named(AUDIT_NAME).is_some();
-        if !is_there {
-            let create = meta_command::CreateGroup {
-                name: AUDIT_NAME.to_owned(),
-                kind: GroupKind::Kv as i32,
-                replicas: 0,
-                wished: u32::try_from(VOTERS_MAX).unwrap_or(u32::MAX),
-            };
-            let created = change_registry(&self.node, meta_command::Change::CreateClosedGroup(create)).await;
-            created.map_err(|error| Status::unavailable(error.to_string()))?;
-        }
-        client.put(put).await.map(drop)
     }
 }
 
-/// Forgets the oldest calls, if there are too many.
-async fn trim(client: &mut KvClient<Inside>) -> Result<(), Status> {
-    let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() };
-    let count = client.range(RangeRequest { count_only: true, ..all.clone() }).await?.into_inner().count;
-    if count <= CALLS_MAX {
-        return Ok(());
+impl Drop for TrailWriter {
+    /// Releases the keyspaces, so that the store can close its engine.
+    fn drop(&mut self) {
+        *self.log.inside.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
-    let oldest = RangeRequest { limit: count - CALLS_MAX + 1, keys_only: true, ..all };
-    let oldest = client.range(oldest).await?.into_inner();
-    let Some(first_kept) = oldest.kvs.last() else { return Ok(()) };
-    let delete = DeleteRangeRequest {
-        key: "\0".into(),
-        range_end: first_kept.key.clone(),
-        ..DeleteRangeRequest::default()
-    };
-    let revision = client.delete_range(delete).await?.into_inner().header.map_or(0, |header| header.revision);
-    client.compact(CompactionRequest { revision, ..CompactionRequest::default() }).await?;
-    Ok(())
+}
+
+impl Log {
+    fn has_admin(&self) -> bool {
+        self.registry.borrow().operators.ask_for_login()
+    }
+
+    fn client(&self) -> Option<KvClient<Inside>> {
+        self.inside.lock().unwrap_or_else(PoisonError::into_inner).clone().map(KvClient::new)
+    }
+
+    /// Writes a complete record for collectors and to the keyspace.
+    async fn write(&self, class: Class, record: &Record) {
+        let lines = format::lines(record, Stage::Done, &self.store, self.lost.swap(0, Ordering::Relaxed));
+        if let Some(collector) = self.lines.clone() {
+            let (lines, stdout) = (lines.clone(), self.stdout);
+            let write = move || lines.iter().for_each(|line| collector.write(line, stdout));
+            let _ = tokio::task::spawn_blocking(write).await;
+        }
+        if !record.is_begun && !self.has_admin() {
+            return;
+        }
+        let stored = match self.writes.try_acquire() {
+            Ok(_permit) => self.store(class, record, &lines, FINISH_TIMEOUT).await,
+            Err(_) => Err(outcome::too_many_requests()),
+        };
+        if let Err(status) = stored {
+            tracing::error!(%status, call = record.audited.call, "the outcome of a call is missing in the audit log");
+            self.lost.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Replicates the lines of a record, retrying until the timeout.
+    async fn store(
+        &self,
+        class: Class,
+        record: &Record,
+        lines: &[String],
+        timeout: Duration,
+    ) -> Result<(), Status> {
+        let begun = Instant::now();
+        for (part, line) in lines.iter().enumerate() {
+            let key = format::key(class, record, self.node.store().0, part);
+            let put = PutRequest { key: key.into(), value: line.clone().into(), ..PutRequest::default() };
+            loop {
+                let mut client =
+                    self.client().ok_or_else(|| Status::unavailable("the store is starting or stopping"))?;
+                let registry = Arc::clone(&self.registry.borrow());
+                let attempt = async {
+                    keyspace::prepare(&self.node, &registry).await?;
+                    client.put(put.clone()).await
+                };
+                match attempt.await {
+                    Ok(_) => break,
+                    Err(status) if begun.elapsed() >= timeout => return Err(status),
+                    Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
+                }
+            }
+        }
+        if self.written.fetch_add(1, Ordering::Relaxed).is_multiple_of(TRIM_INTERVAL) {
+            self.trim.notify_one();
+        }
+        Ok(())
+    }
 }

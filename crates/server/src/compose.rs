@@ -16,16 +16,16 @@ use pontoon_cluster::dormant::{self, Positions};
 use pontoon_cluster::restart;
 use pontoon_cluster::vitals::{self, Tasks};
 use pontoon_cluster::{
-    Comparer, Endpoint, Followed, Granted, KeyspaceDirectory, Members, MembershipService, NodeConsensus,
-    Reconciler, ReplicasService, Revivals, Schemes, Whereabouts, random_u64, seek, shutdown, states,
+    Comparer, Followed, Granted, KeyspaceDirectory, Members, MembershipService, NodeConsensus, Reconciler,
+    ReplicasService, Revivals, Schemes, Whereabouts, random_u64, seek, shutdown, states,
 };
 use pontoon_console::{Console, Own, Parts, Reach};
 use pontoon_gateway::files::Files;
 use pontoon_gateway::health::Measured;
 use pontoon_gateway::lately::Lately;
 use pontoon_gateway::{
-    ClientServer, Door, Exposure, Relay, RequestTimes, Served, Stage, Stages, Tls, Traces, Trail, health,
-    keep_secret,
+    ClientServer, Door, Exposure, Relay, RequestTimes, Served, Stage, Stages, Tls, Traces, Trail,
+    TrailWriter, health, keep_secret,
 };
 use pontoon_kv::{Engine, EtcdServices, UpkeepStats};
 use pontoon_node::lineage::{Fenced, LineageError};
@@ -48,6 +48,7 @@ use open::{Listeners, Opened, Prepared};
 use peers::PeerServer;
 
 mod end;
+mod exposure;
 mod open;
 mod peers;
 
@@ -87,6 +88,7 @@ struct Store {
     registry: watch::Receiver<Arc<Registry>>,
     stages: Stages,
     links: Option<ClientTls>,
+    exposure: Exposure,
     tasks: Tasks,
     stop: CancellationToken,
     peers: PeerServer,
@@ -149,16 +151,27 @@ impl Store {
         };
         // Before the peers' listener serves: a store that dials meanwhile would be refused as a stranger, and pause.
         reconciler.dial(&known);
+        let (trail, writer) = Trail::begin(
+            config.audit_log.clone(),
+            |line| outlet::stdout().line(line),
+            header.name.clone(),
+            node.clone(),
+            registry.clone(),
+        );
+        let membership = MembershipService::new(node.clone(), registry.clone(), header.cluster)
+            .with_tls(tls.peers.clone(), tls.clients.clone())
+            .audited_by(Arc::<Trail>::clone(&trail));
         let store = Self {
             peers: PeerServer::start(
                 &node,
-                MembershipService::new(node.clone(), registry.clone(), header.cluster),
+                membership,
                 ReplicasService::new(node.clone(), engine.clone(), header.cluster),
                 positions.clone(),
                 pontoon_tls::accept_within(listeners.peer, tls.peers.clone(), Arc::clone(&files.peers)),
                 &tasks,
             ),
             links: tls.links.clone(),
+            exposure: exposure::of(&config, &tls, registry.clone()),
             config,
             header,
             own,
@@ -178,7 +191,7 @@ impl Store {
         ));
         let (others, joins_as) = store.meets(&known, granted.as_ref());
         let pages = (listeners.metrics, listeners.console);
-        store.serve_clients(listeners.clients, pages, tls, files, directory)?;
+        store.serve_clients(listeners.clients, pages, tls, files, directory, (trail, writer))?;
         let first_steps =
             FirstSteps { progress, reconciler, machine, registry_lost, known, others, joins_as };
         Ok((store, first_steps))
@@ -195,20 +208,6 @@ impl Store {
         // What a task is compiled to is compiled once.
         let task: BoxFuture<'static, ()> = Box::pin(task);
         self.tasks.spawn(task);
-    }
-
-    /// The addresses at which others than this machine reach the admin API.
-    fn exposure(&self) -> Exposure {
-        let config = &self.config;
-        let clients = config.listen_client.iter().map(|listener| &listener.address);
-        let admin = config.listen_admin.iter().filter_map(|listener| match listener {
-            Endpoint::Network(address) => Some(address),
-            Endpoint::Unix(_) => None,
-        });
-        let serving: Vec<_> =
-            if config.listen_admin.is_empty() { clients.collect() } else { admin.collect() };
-        let addresses = serving.into_iter().filter(|address| !address.is_loopback()).map(ToString::to_string);
-        Exposure::new(addresses.collect(), config.tls.client_auth, self.registry.clone())
     }
 
     /// Stores that have to be met before this one takes part, and its replica of the meta group if it joins.
@@ -244,6 +243,7 @@ impl Store {
         tls: Tls,
         files: Files,
         directory: Arc<KeyspaceDirectory>,
+        (trail, writer): (Arc<Trail>, TrailWriter),
     ) -> anyhow::Result<()> {
         let (node, engine, config) = (&self.node, &self.engine, &self.config);
         let upkeep = Arc::new(UpkeepStats::default());
@@ -263,7 +263,7 @@ impl Store {
             Arc::clone(&upkeep),
             self.stages.clone(),
             files.clone(),
-            self.exposure(),
+            self.exposure.clone(),
             outlet::lost,
         );
         let consensus = NodeConsensus::new(
@@ -292,7 +292,7 @@ impl Store {
             dialer: tls.stores.clone(),
             relay: Relay::new(self.registry.clone()),
             sees_certificates: config.tls.client_auth,
-            exposure: self.exposure(),
+            exposure: self.exposure.clone(),
             files: files.clone(),
             health: Arc::new(HealthFacts::new(config.data_dir.clone(), config.limits, tls.clone(), lately)),
             set_log_filter: telemetry::set_filter,
@@ -322,14 +322,8 @@ impl Store {
             pages: pages.clone(),
             places: files.clients,
         };
-        let (trail, writer) = Trail::begin(
-            config.audit_log.clone(),
-            |line| outlet::stdout().line(line),
-            self.header.name.clone(),
-            node.clone(),
-            self.registry.clone(),
-        );
         let server = ClientServer::new(served, &tls).timed_by(times);
+        let server = server.allowing(config.cors.clone(), config.host_whitelist.clone());
         let server = server.traced_by(self.traces()?).audited_by(trail);
         self.background(writer.run(server.inside(AUDIT_NAME)));
         let page = self.console(&server, &tls);
@@ -346,6 +340,7 @@ impl Store {
             serve(listener, tls.clients.clone(), page.routes(Reach::AsClients));
         }
         self.background(tls.watch());
+        self.background(self.exposure.clone().log_token_expiry());
         self.background(server.share_out());
         for door in clients {
             self.spawn(self.tasks.lasting(server.clone().run(door, self.stop.clone())));
@@ -406,7 +401,7 @@ impl Store {
             // That takes as long as there are replicas, and needs nobody else.
             self.stages.reached(Stage::Serves, Duration::MAX).await;
         }
-        if let Some(warning) = self.exposure().warning() {
+        for warning in self.exposure.warnings() {
             tracing::warn!("{warning}");
         }
         announce_ready(&self.header, &self.config);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use pontoon_proto::v1::{CertificateHealth, DiskHealth, FollowingBackup, Latency, StoreHealth, Usage};
 
 use super::facts::{Facts, counted, entries, listed, size, time};
-use super::{Problem, Severity};
+use super::{Problem, Severity, security};
 
 /// A sync that lasts longer moves leaderships.
 const SYNC_HANGS_MS: u64 = 1000;
@@ -55,22 +55,7 @@ pub(super) fn look(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
     lags(facts, problems);
     clocks(facts, problems);
     versions(facts, problems);
-    exposed(facts, problems);
-}
-
-/// Stores whose admin API is open to strangers.
-fn exposed(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
-    let open: Vec<_> = facts.health.reports.iter().filter(|report| !report.exposed.is_empty()).collect();
-    if open.is_empty() {
-        return;
-    }
-    let names: Vec<_> = open.iter().map(|report| report.name.clone()).collect();
-    let what =
-        format!("whoever reaches {} by the network may delete keyspaces and remove stores", listed(&names));
-    let next = "add an operator: `pontoon operator add NAME --role admin`; or serve the admin API elsewhere (--listen-admin)";
-    let evidence = open.iter().map(|report| format!("{} says: {}", report.name, report.exposed));
-    problems
-        .push(Problem::new("admin-api-open", Severity::Note, what, next).because(evidence).at(names.clone()));
+    security::look(facts, problems);
 }
 
 /// A sync takes longer than a leader may be silent.

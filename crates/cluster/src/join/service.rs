@@ -1,13 +1,22 @@
-//! The other side: a store is asked, on its peer listener, to let a new one in. Whoever asks is a stranger, so everything it
-//! says is checked here, and few are heard at a time.
+//! Serves `Membership.Join` on the peer listener. The caller is untrusted: the request is validated here, and few are handled at a time.
+//!
+//! A member can read every keyspace. So once the cluster has an admin, a join needs a credential: a certificate of a CA that is
+//! trusted for peers only, or a peer address that an operator has announced (`pontoon store add`, `etcdctl member add`). The store
+//! that is asked checks this before it proposes `AddStore`, so the replicated command is the same in every version.
 
+use std::fmt;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use pontoon_node::Node;
-use pontoon_node::meta::{MetaReply, Registry, StoreRecord, meta_command};
+use pontoon_node::meta::{
+    META_GROUP, MetaCommand, MetaReply, Registry, StoreRecord, StoreState, meta_command,
+};
 use pontoon_proto::peer::v1::membership_server::Membership;
 use pontoon_proto::peer::v1::{JoinOutcome, JoinReply, JoinRequest, KnownStore};
+use pontoon_tls::{ConnectionInfo, ServerTls};
 use tokio::sync::{Semaphore, watch};
 use tonic::{Request, Response, Status};
 
@@ -21,6 +30,32 @@ const ASKING_MAX: usize = 16;
 /// How long the registry may take.
 const DECIDED_MAX: Duration = Duration::from_secs(4);
 
+/// Timeout of the read barrier that precedes the credential check.
+const BARRIER_MAX: Duration = Duration::from_secs(2);
+
+/// A join, as the audit log records it.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct JoinAttempt {
+    /// The request of the new store.
+    pub request: JoinRequest,
+    /// The address that the request came from.
+    pub from: Option<SocketAddr>,
+}
+
+/// Records joins in the audit log.
+pub trait JoinAudit: fmt::Debug + Send + Sync + 'static {
+    /// Records a join that was refused for lack of a credential. Must not block.
+    fn refused(&self, attempt: JoinAttempt, reason: &str);
+
+    /// Records the attempt, runs `change`, and records its outcome, even if the returned future is dropped.
+    fn run(
+        self: Arc<Self>,
+        attempt: JoinAttempt,
+        change: BoxFuture<'static, Result<MetaReply, Status>>,
+    ) -> BoxFuture<'static, Result<MetaReply, Status>>;
+}
+
 /// Lets stores in.
 #[derive(Debug)]
 pub struct MembershipService {
@@ -28,43 +63,114 @@ pub struct MembershipService {
     registry: watch::Receiver<Arc<Registry>>,
     cluster: u64,
     asking: Semaphore,
+    peer_tls: Option<ServerTls>,
+    client_tls: Option<ServerTls>,
+    audit: Option<Arc<dyn JoinAudit>>,
 }
 
 impl MembershipService {
     /// For one cluster.
     pub fn new(node: Node, registry: watch::Receiver<Arc<Registry>>, cluster: u64) -> Self {
-        Self { node, registry, cluster, asking: Semaphore::new(ASKING_MAX) }
+        let asking = Semaphore::new(ASKING_MAX);
+        Self { node, registry, cluster, asking, peer_tls: None, client_tls: None, audit: None }
     }
 
-    async fn decide(&self, request: JoinRequest) -> JoinReply {
-        let answer = |outcome: JoinOutcome, reason: String| JoinReply {
-            outcome: outcome.into(),
-            reason,
-            ..self.reply()
+    /// Accepts a certificate of the peer listener's CA as a credential, unless the client listeners trust that CA too.
+    #[must_use]
+    pub fn with_tls(self, peer_tls: Option<ServerTls>, client_tls: Option<ServerTls>) -> Self {
+        Self { peer_tls, client_tls, ..self }
+    }
+
+    /// Records joins in an audit log.
+    #[must_use]
+    pub fn audited_by(self, audit: Arc<dyn JoinAudit>) -> Self {
+        Self { audit: Some(audit), ..self }
+    }
+
+    fn has_peer_certificate(&self, connection: Option<&ConnectionInfo>) -> bool {
+        let is_for_peers_only = |peers: &ServerTls| {
+            !self.client_tls.as_ref().is_some_and(|clients| peers.shares_authority_with(clients))
         };
-        if let Err(reason) = self.check(&request) {
+        connection.is_some_and(|connection| connection.certificate.is_some())
+            && self.peer_tls.as_ref().is_some_and(is_for_peers_only)
+    }
+
+    async fn decide(&self, attempt: JoinAttempt, has_peer_certificate: bool) -> JoinReply {
+        let request = &attempt.request;
+        let is_authorized = || has_peer_certificate || needs_no_certificate(&self.registry.borrow(), request);
+        let answer = |outcome: JoinOutcome, reason: String| {
+            // Callers without a credential do not learn the stores' names and addresses.
+            let known = if is_authorized() { self.reply() } else { JoinReply::default() };
+            JoinReply { outcome: outcome.into(), reason, ..known }
+        };
+        // `Retry`, so that the store gets in as soon as an operator has announced it.
+        let unauthorized = || {
+            let reason = format!(
+                "this cluster has an admin, so a new store needs a credential: announce it with `pontoon store add {}`, or \
+                 give it a peer certificate of a CA that is not also the clients' CA",
+                request.peer_address
+            );
+            if let Some(audit) = &self.audit {
+                audit.refused(attempt.clone(), &reason);
+            }
+            answer(JoinOutcome::Retry, reason)
+        };
+        if let Err(reason) = self.check(request) {
             return answer(JoinOutcome::Refused, reason);
+        }
+        if !is_authorized() {
+            return unauthorized();
         }
         let Ok(_place) = self.asking.try_acquire() else {
             return answer(JoinOutcome::Retry, "too many ask at the same time".to_owned());
         };
-        let record = StoreRecord {
+        // The local registry may lag behind the first admin, or behind a withdrawn announcement.
+        if !matches!(tokio::time::timeout(BARRIER_MAX, self.node.read_barrier(META_GROUP)).await, Ok(Ok(_))) {
+            return answer(
+                JoinOutcome::Retry,
+                "the registry cannot be changed now: it has no quorum".to_owned(),
+            );
+        }
+        if !is_authorized() {
+            return unauthorized();
+        }
+        match self.add_store(&attempt).await {
+            Ok(reply) if reply.is_done() => self.let_in(&reply),
+            Ok(reply) if reply.exists => answer(JoinOutcome::Retry, reply.error),
+            Ok(reply) => answer(JoinOutcome::Refused, reply.error),
+            Err(status) => answer(JoinOutcome::Retry, status.message().to_owned()),
+        }
+    }
+
+    async fn add_store(&self, attempt: &JoinAttempt) -> Result<MetaReply, Status> {
+        let request = attempt.request.clone();
+        let change = meta_command::Change::AddStore(StoreRecord {
             store: request.store,
             name: request.name,
             peer_address: request.peer_address,
             client_address: request.client_address,
             lineage: request.lineage,
             ..StoreRecord::default()
-        };
-        let change = change_registry(&self.node, meta_command::Change::AddStore(record));
-        match tokio::time::timeout(DECIDED_MAX, change).await {
-            Ok(Ok(reply)) if reply.is_done() => self.let_in(&reply),
-            Ok(Ok(reply)) if reply.exists => answer(JoinOutcome::Retry, reply.error),
-            Ok(Ok(reply)) => answer(JoinOutcome::Refused, reply.error),
-            Ok(Err(error)) => {
-                answer(JoinOutcome::Retry, format!("the registry cannot be changed now: {error}"))
+        });
+        // A store whose name is taken retries every second. A dry run keeps those retries out of the audit log.
+        let mut copy = Registry::clone(&self.registry.borrow());
+        let dry_run = copy.apply(&MetaCommand { change: Some(change.clone()) }.to_bytes());
+        if !dry_run.is_done() {
+            return Ok(dry_run);
+        }
+        let node = self.node.clone();
+        let change = Box::pin(async move {
+            match tokio::time::timeout(DECIDED_MAX, change_registry(&node, change)).await {
+                Ok(Ok(reply)) => Ok(reply),
+                Ok(Err(error)) => {
+                    Err(Status::unavailable(format!("the registry cannot be changed now: {error}")))
+                }
+                Err(_) => Err(Status::unavailable("the registry did not answer in time")),
             }
-            Err(_) => answer(JoinOutcome::Retry, "the registry did not answer in time".to_owned()),
+        });
+        match &self.audit {
+            Some(audit) => Arc::clone(audit).run(attempt.clone(), change).await,
+            None => change.await,
         }
     }
 
@@ -119,6 +225,23 @@ impl MembershipService {
     }
 }
 
+/// Whether a join is authorized without a peer certificate.
+fn needs_no_certificate(registry: &Registry, request: &JoinRequest) -> bool {
+    let is_announced = |store: &StoreRecord| {
+        store.state() == StoreState::Reserved && store.peer_address == request.peer_address
+    };
+    let is_expected =
+        match registry.stores.values().find(|store| store.lineage != 0 && store.lineage == request.lineage) {
+            // A store that was accepted may ask again. A lineage is no secret, so it cannot change its name or address this way.
+            Some(known) => known.name == request.name && known.peer_address == request.peer_address,
+            None => registry.stores.values().any(is_announced),
+        };
+    // The registry refuses a removed store for good; the store has to learn that in order to stop.
+    let is_removed =
+        || registry.removed.values().any(|gone| gone.lineage != 0 && gone.lineage == request.lineage);
+    !registry.operators.ask_for_login() || is_expected || is_removed()
+}
+
 fn known(store: &StoreRecord) -> KnownStore {
     KnownStore { store: store.store, name: store.name.clone(), peer_address: store.peer_address.clone() }
 }
@@ -126,6 +249,10 @@ fn known(store: &StoreRecord) -> KnownStore {
 #[tonic::async_trait]
 impl Membership for MembershipService {
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
-        Ok(Response::new(self.decide(request.into_inner()).await))
+        let connection = request.extensions().get::<ConnectionInfo>();
+        let has_peer_certificate = self.has_peer_certificate(connection);
+        let from = connection.and_then(|connection| connection.remote);
+        let attempt = JoinAttempt { request: request.into_inner(), from };
+        Ok(Response::new(self.decide(attempt, has_peer_certificate).await))
     }
 }

@@ -1,0 +1,54 @@
+//! Security problems. A store reports each as one line of `StoreHealth.exposed`; the phrases here identify the kind of a line.
+
+use super::facts::{Facts, listed};
+use super::{Problem, Severity};
+
+/// Begins a line about a peer port that accepts others than stores.
+pub const PEER_PORT_OPEN: &str = "the peer port is open";
+/// Occurs in such a line if the cluster has an admin, and so relies on logins.
+pub const BYPASSES_LOGINS: &str = "without a login";
+/// Begins a line about the expiry of the last admin token.
+pub const LAST_ADMIN_TOKEN: &str = "the last admin token";
+
+pub(super) fn look(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
+    let (mut admin_api, mut peer_port, mut token) = (Vec::new(), Vec::new(), Vec::new());
+    for report in &facts.health.reports {
+        for line in report.exposed.lines() {
+            let kind = match line {
+                _ if line.starts_with(PEER_PORT_OPEN) => &mut peer_port,
+                _ if line.starts_with(LAST_ADMIN_TOKEN) => &mut token,
+                _ => &mut admin_api,
+            };
+            kind.push((&report.name, line));
+        }
+    }
+    let names = |lines: &[(&String, &str)]| lines.iter().map(|(name, _)| (*name).clone()).collect::<Vec<_>>();
+    let evidence = |lines: &[(&String, &str)]| {
+        lines.iter().map(|(name, line)| format!("{name} says: {line}")).collect::<Vec<_>>()
+    };
+    if !admin_api.is_empty() {
+        let names = names(&admin_api);
+        let what = format!(
+            "whoever reaches {} by the network may delete keyspaces and remove stores",
+            listed(&names)
+        );
+        let next = "add an operator: `pontoon operator add NAME --role admin`; or serve the admin API elsewhere (--listen-admin)";
+        let problem = Problem::new("admin-api-open", Severity::Note, what, next);
+        problems.push(problem.because(evidence(&admin_api)).at(names));
+    }
+    if !peer_port.is_empty() {
+        let names = names(&peer_port);
+        let has_admin = peer_port.iter().any(|(_, line)| line.contains(BYPASSES_LOGINS));
+        let severity = if has_admin { Severity::Risk } else { Severity::Note };
+        let what =
+            format!("the peer port of {} does not keep out callers that are not stores", listed(&names));
+        let next = "use mutual TLS between stores, with a CA for peers only (--tls-peer-cert, --tls-peer-key, --tls-peer-ca)";
+        let problem = Problem::new("peer-port-open", severity, what, next);
+        problems.push(problem.because(evidence(&peer_port)).at(names));
+    }
+    // All stores report the same token.
+    if let Some((_, line)) = token.first() {
+        let (what, next) = line.split_once("; ").unwrap_or((line, ""));
+        problems.push(Problem::new("admin-token-expires", Severity::Risk, what, next));
+    }
+}

@@ -1,0 +1,265 @@
+//! Executes the calls that change the cluster, one message at a time.
+//!
+//! Each message is read completely, authorized, recorded, executed and recorded again with its outcome. From the first record on this
+//! runs in a task of its own, so a caller that times out or disconnects does not leave a change without an outcome. The messages of a
+//! bulk stream reach the service as separate calls, and so have a decision and a record each.
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::{Bytes, BytesMut};
+use futures_util::stream::{self, BoxStream, StreamExt as _};
+use http::header::{CONTENT_TYPE, HeaderValue};
+use http::{Request, Response};
+use http_body::{Body as _, Frame};
+use pontoon_kv::outcome;
+use pontoon_tls::ConnectionInfo;
+use tokio::sync::Semaphore;
+use tonic::body::Body;
+use tonic::{Code, Status};
+use tower::{Service, ServiceExt as _};
+
+use super::grant::{PREFIX_BYTES, message_bytes, trailers};
+use super::policy::Policy;
+use crate::audit::{self, Audited, Auditor, Record};
+use crate::callers::{Caller, take_tokens};
+use crate::outlived::takes_stream;
+use crate::receiving::ReceivingLayer;
+use crate::rights::{Least, Right};
+
+/// Bytes that are read of a refused request, for its record.
+const REFUSED_BYTES_MAX: usize = 8 << 10;
+/// Changes in flight on one store. They outlive their callers, so the limit on requests does not bound them.
+const CHANGES_MAX: usize = 1024;
+/// Messages of one stream in flight: the next one is decided while the replicas of the last one are opened.
+const STREAM_MESSAGES_MAX: usize = 2;
+
+/// Runs audited calls.
+#[derive(Debug)]
+pub(crate) struct Changes {
+    policy: Arc<Policy>,
+    pub(crate) auditor: Arc<dyn Auditor>,
+    receiving: ReceivingLayer,
+    permits: Arc<Semaphore>,
+}
+
+/// The address that a request came from.
+pub(crate) fn remote(head: &Request<()>) -> Option<std::net::SocketAddr> {
+    head.extensions().get::<ConnectionInfo>().and_then(|connection| connection.remote)
+}
+
+/// Hands an authorized call to its service as that of `caller`.
+pub(crate) fn set_caller(head: &mut Request<()>, caller: Caller) {
+    head.extensions_mut().insert(caller);
+    // The admin API forwards the token as it is. Other services would take it for one of a keyspace's users.
+    if !head.uri().path().starts_with("/pontoon.v1.Admin/") {
+        take_tokens(head.headers_mut());
+    }
+}
+
+impl Changes {
+    pub(crate) fn new(policy: Arc<Policy>, auditor: Arc<dyn Auditor>, receiving: ReceivingLayer) -> Self {
+        Self { policy, auditor, receiving, permits: Arc::new(Semaphore::new(CHANGES_MAX)) }
+    }
+
+    fn audited(&self, head: &Request<()>, message: &Bytes) -> Audited {
+        let message = message.slice(PREFIX_BYTES.min(message.len())..);
+        Audited::new(self.policy.caller(head), remote(head), head.uri().path(), message)
+    }
+
+    fn note_refusal(&self, head: &Request<()>, message: &Bytes, status: &Status) {
+        // A copy, so that a queued record does not keep a large message in memory.
+        let message = Bytes::copy_from_slice(&message[..message.len().min(REFUSED_BYTES_MAX)]);
+        let mut audited = self.audited(head, &message);
+        audited.end(status);
+        self.auditor.note(audited);
+    }
+
+    /// Refuses a call, and records the beginning of its request.
+    pub(crate) async fn refuse(&self, head: &Request<()>, body: Body, status: Status) -> Response<Body> {
+        let message = Messages::new(body).next(REFUSED_BYTES_MAX).await.ok().flatten().unwrap_or_default();
+        self.note_refusal(head, &message, &status);
+        status.into_http()
+    }
+
+    /// Serves a call whose headers were authorized.
+    pub(crate) async fn serve<S>(
+        self: Arc<Self>,
+        inner: S,
+        head: Request<()>,
+        right: Right,
+        body: Body,
+    ) -> Response<Body>
+    where
+        S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone + Send + 'static,
+        S::Future: Send,
+    {
+        let mut messages = Messages::new(Body::new(self.receiving.receive(body)));
+        if !takes_stream(head.uri().path()) {
+            let message = messages.next(usize::MAX).await.and_then(|message| {
+                message.ok_or_else(|| Status::invalid_argument("pontoon: the request has no message"))
+            });
+            return match self.spawn(inner, head, right, message).await {
+                Ok(reply) => response(stream::iter([Ok(reply)]).boxed()),
+                Err(status) => status.into_http(),
+            };
+        }
+        let messages = stream::unfold(Some(messages), |messages| async move {
+            let mut messages = messages?;
+            let message = messages.next(usize::MAX).await.transpose()?;
+            let messages = message.is_ok().then_some(messages);
+            Some((message, messages))
+        });
+        let replies =
+            messages.map(move |message| Arc::clone(&self).spawn(inner.clone(), head.clone(), right, message));
+        response(replies.buffered(STREAM_MESSAGES_MAX).boxed())
+    }
+
+    /// Runs [`Self::execute`] in a task of its own.
+    async fn spawn<S>(
+        self: Arc<Self>,
+        inner: S,
+        head: Request<()>,
+        right: Right,
+        message: Result<Bytes, Status>,
+    ) -> Result<Bytes, Status>
+    where
+        S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Send + 'static,
+        S::Future: Send,
+    {
+        let message = message?;
+        let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else {
+            return Err(outcome::mark(outcome::too_many_requests(), outcome::NOT_EXECUTED));
+        };
+        let task = tokio::spawn(async move {
+            let _permit = permit;
+            self.execute(inner, head, right, message).await
+        });
+        task.await.unwrap_or_else(|error| Err(Status::internal(format!("pontoon: the call failed: {error}"))))
+    }
+
+    /// Executes one message, and returns the response message with its prefix.
+    async fn execute<S>(
+        &self,
+        inner: S,
+        mut head: Request<()>,
+        right: Right,
+        message: Bytes,
+    ) -> Result<Bytes, Status>
+    where
+        S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
+    {
+        if let Err(status) = self.policy.admit(&head, right).map_err(Status::from) {
+            self.note_refusal(&head, &message, &status);
+            return Err(status);
+        }
+        let mut record = Record::from(self.audited(&head, &message));
+        let is_bulk = takes_stream(head.uri().path());
+        // The other calls change one store or one group, and have to work without a quorum.
+        let changes_registry = right.least >= Least::OperatorByQuorum;
+        let executed = async {
+            if changes_registry && let Err(status) = self.auditor.begin(&mut record).await {
+                // The Unix socket is the way to repair a cluster whose audit log cannot be written.
+                if !head.extensions().get::<ConnectionInfo>().is_some_and(|connection| connection.is_own_user)
+                {
+                    return Err(status);
+                }
+            }
+            // Writing the record may have taken seconds.
+            let caller = self.policy.admit(&head, right)?;
+            set_caller(&mut head, caller);
+            let body = Body::new(Frames(stream::iter([Ok(Frame::data(message))]).boxed()));
+            let Ok(response) = inner.oneshot(head.map(|()| body)).await;
+            collect(response).await
+        };
+        let reply = executed.await;
+        match &reply {
+            Ok(reply) if is_bulk => record.response = Some(reply.slice(PREFIX_BYTES.min(reply.len())..)),
+            Ok(_) => {}
+            Err(status) => record.audited.end(status),
+        }
+        if changes_registry && reply.is_ok() {
+            audit::finish(&*self.auditor, record).await;
+        } else {
+            tokio::spawn(self.auditor.finish(record));
+        }
+        reply
+    }
+}
+
+/// Splits a request body into gRPC messages.
+struct Messages {
+    body: Body,
+    buffer: BytesMut,
+}
+
+impl Messages {
+    fn new(body: Body) -> Self {
+        Self { body, buffer: BytesMut::new() }
+    }
+
+    /// The next message with its prefix, truncated to `bytes_max`; `None` at the end of the body.
+    async fn next(&mut self, bytes_max: usize) -> Result<Option<Bytes>, Status> {
+        loop {
+            let wanted = message_bytes(&self.buffer).map(|bytes| bytes.min(bytes_max));
+            if let Some(wanted) = wanted.filter(|wanted| *wanted <= self.buffer.len()) {
+                return Ok(Some(self.buffer.split_to(wanted).freeze()));
+            }
+            match poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await.transpose()? {
+                Some(frame) => self.buffer.extend_from_slice(frame.data_ref().map_or(&[], |data| data)),
+                None if self.buffer.is_empty() => return Ok(None),
+                None => return Err(Status::invalid_argument("pontoon: the request ends within a message")),
+            }
+        }
+    }
+}
+
+/// Reads a response to its end.
+async fn collect(response: Response<Body>) -> Result<Bytes, Status> {
+    let (parts, mut body) = response.into_parts();
+    let (mut data, mut status) = (BytesMut::new(), Status::from_header_map(&parts.headers));
+    while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
+        match frame?.into_data() {
+            Ok(more) => data.extend_from_slice(&more),
+            Err(frame) => status = frame.trailers_ref().and_then(Status::from_header_map),
+        }
+    }
+    match status {
+        Some(status) if status.code() == Code::Ok => Ok(data.freeze()),
+        Some(status) => Err(status),
+        None => Err(Status::unknown("pontoon: the call ended without a status")),
+    }
+}
+
+/// A gRPC response of these messages, which ends at the first error.
+fn response(replies: BoxStream<'static, Result<Bytes, Status>>) -> Response<Body> {
+    let frames = stream::unfold(Some(replies), |replies| async move {
+        let mut replies = replies?;
+        Some(match replies.next().await {
+            Some(Ok(reply)) => (Ok(Frame::data(reply)), Some(replies)),
+            Some(Err(status)) => (trailers(&status), None),
+            None => (trailers(&Status::ok("")), None),
+        })
+    });
+    let mut response = Response::new(Body::new(Frames(frames.fuse().boxed())));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    response
+}
+
+/// A stream of frames as a body.
+struct Frames(BoxStream<'static, Result<Frame<Bytes>, Status>>);
+
+impl http_body::Body for Frames {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        self.0.poll_next_unpin(cx)
+    }
+}

@@ -1,0 +1,285 @@
+//! Keeps an authorization decision current while its request lasts.
+//!
+//! A client chooses when to send a message, and may do so long after the headers. A watch may run for months. So the decision is
+//! repeated when a request message is handed to its service, and when a response frame of a long call is sent. The repetition costs a
+//! pointer comparison while the registry is unchanged and the token has not expired.
+
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::{Buf as _, Bytes};
+use futures_util::future::BoxFuture;
+use http::{HeaderMap, HeaderValue, Request};
+use http_body::Frame;
+use pontoon_cluster::now_ms;
+use pontoon_kv::keyspace::with_name;
+use pontoon_node::meta::Registry;
+use pontoon_proto::metadata::KEYSPACE;
+use pontoon_raft_core::types::GroupId;
+use tonic::Status;
+use tonic::body::Body;
+
+use super::policy::Policy;
+use crate::callers::token_expiry_ms;
+use crate::outlived::takes_stream;
+
+/// The gRPC message prefix: a compression flag and a length.
+pub(crate) const PREFIX_BYTES: usize = 5;
+
+/// The authorization of one request.
+pub(crate) struct Grant {
+    policy: Arc<Policy>,
+    /// The request's headers, with its credentials and with the name of its keyspace.
+    head: Request<()>,
+    /// The group that had this name when the request was authorized.
+    group: Option<GroupId>,
+    confirmed: Mutex<Confirmed>,
+    refusal: OnceLock<Status>,
+}
+
+/// The conditions under which the last decision still holds.
+struct Confirmed {
+    /// Weak, so that an idle stream does not keep an old registry in memory.
+    registry: Weak<Registry>,
+    until_ms: Option<u64>,
+}
+
+impl Grant {
+    /// For a request that was authorized by `registry` or by a later one.
+    pub(crate) fn new(policy: Arc<Policy>, registry: Weak<Registry>, head: &Request<()>) -> Arc<Self> {
+        let (mut head, now) = (head.clone(), policy.registry());
+        // Pin the name: a login can imply a keyspace, and would imply another one once it is revoked or changed.
+        let named = with_name(head.headers(), head.extensions(), |name| {
+            (HeaderValue::from_str(name).ok(), now.group_named(name).map(|group| group.id()))
+        });
+        let (name, group) = named.unwrap_or_default();
+        if let Some(name) = name {
+            head.headers_mut().insert(KEYSPACE, name);
+        }
+        let confirmed = Confirmed { registry, until_ms: token_expiry_ms(&now, head.headers()) };
+        Arc::new(Self { policy, head, group, confirmed: Mutex::new(confirmed), refusal: OnceLock::new() })
+    }
+
+    /// The reason why a check has failed, if one has.
+    pub(crate) fn refusal(&self) -> Option<&Status> {
+        self.refusal.get()
+    }
+
+    /// Checks that the request is still authorized, and returns when its token expires. A failure is final.
+    fn check(&self) -> Result<Option<u64>, Status> {
+        if let Some(refusal) = self.refusal() {
+            return Err(refusal.clone());
+        }
+        let mut confirmed = self.confirmed.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_unchanged =
+            std::ptr::eq(confirmed.registry.as_ptr(), Arc::as_ptr(&self.policy.registry.borrow()));
+        if is_unchanged && confirmed.until_ms.is_none_or(|until_ms| now_ms() < until_ms) {
+            return Ok(confirmed.until_ms);
+        }
+        let (registry, checked_ms) = (self.policy.registry(), now_ms());
+        // The policy looks keyspaces up by name, and a deleted one has lost its name while its replicas may still serve.
+        let is_deleted = |group: GroupId| {
+            registry.is_closed(group) && registry.group(group).is_none_or(|g| g.retired.is_some())
+        };
+        let is_for_keyspace = self.policy.right(self.head.uri().path()).is_none();
+        let decision = if is_for_keyspace && self.group.is_some_and(is_deleted) {
+            Err(Status::unavailable(
+                "pontoon: this store does not serve the keyspace any more: it was deleted",
+            ))
+        } else {
+            self.policy.confirm(&self.head)
+        };
+        decision.map_err(|status| self.refusal.get_or_init(|| status).clone())?;
+        // A request for an open keyspace outlives its token.
+        let until_ms =
+            token_expiry_ms(&registry, self.head.headers()).filter(|until_ms| *until_ms > checked_ms);
+        *confirmed = Confirmed { registry: Arc::downgrade(&registry), until_ms };
+        Ok(until_ms)
+    }
+
+    /// Waits until the request is no longer authorized.
+    pub(crate) async fn revoked(self: Arc<Self>) -> Status {
+        let mut changes = self.policy.changes();
+        loop {
+            changes.mark_unchanged();
+            let until_ms = match self.check() {
+                Ok(until_ms) => until_ms,
+                Err(status) => return status,
+            };
+            let left =
+                Duration::from_millis(until_ms.map_or(0, |until_ms| until_ms.saturating_sub(now_ms())));
+            tokio::select! {
+                Ok(()) = changes.changed() => {}
+                () = async { tokio::time::sleep(left).await }, if until_ms.is_some() => {}
+                // The store stops.
+                else => std::future::pending().await,
+            }
+        }
+    }
+
+    /// Wraps a request body so that no message reaches the service unless the request is authorized at that moment.
+    pub(crate) fn check_requests(self: &Arc<Self>, body: Body) -> Body {
+        let unary = (!takes_stream(self.head.uri().path())).then(Unary::default);
+        Body::new(CheckedRequest { body, grant: Arc::clone(self), unary })
+    }
+
+    /// Wraps a response body so that it ends when the request is no longer authorized.
+    pub(crate) fn check_responses(self: Arc<Self>, body: Body) -> Body {
+        Body::new(CheckedResponse { body, revoked: Some(Box::pin(Arc::clone(&self).revoked())), grant: self })
+    }
+}
+
+/// See [`Grant::check_requests`].
+struct CheckedRequest {
+    body: Body,
+    grant: Arc<Grant>,
+    /// `None` for a client stream.
+    unary: Option<Unary>,
+}
+
+/// The progress of a request that has one message.
+///
+/// A service executes such a message when the body ends, and tonic takes a reset stream for an ended one. So the end of the message is
+/// held back until the body has ended and the check has passed: a refused message is never complete, here or on a store that it is
+/// forwarded to.
+#[derive(Default)]
+struct Unary {
+    prefix: [u8; PREFIX_BYTES],
+    /// Bytes of the message seen so far, with its prefix.
+    seen: usize,
+    /// The end of the message, once it has arrived. Bytes after it are discarded.
+    held: Option<Bytes>,
+    has_ended: bool,
+}
+
+impl Unary {
+    /// Counts the bytes of a frame, and returns the offset at which the message ends in it.
+    fn end_in(&mut self, mut data: &[u8]) -> Option<usize> {
+        let before = self.seen;
+        while self.seen < PREFIX_BYTES && data.has_remaining() {
+            self.prefix[self.seen] = data.get_u8();
+            self.seen += 1;
+        }
+        let end = message_bytes(self.prefix.get(..self.seen.min(PREFIX_BYTES))?)?;
+        self.seen += data.len();
+        (self.seen >= end).then(|| end - before)
+    }
+}
+
+/// The length of the gRPC message that `data` begins with, including its prefix; `None` if the prefix is incomplete.
+pub(crate) fn message_bytes(data: &[u8]) -> Option<usize> {
+    let [_, length @ ..] = data.first_chunk::<PREFIX_BYTES>()?;
+    Some(PREFIX_BYTES + u32::from_be_bytes(*length) as usize)
+}
+
+impl http_body::Body for CheckedRequest {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let Self { body, grant, unary } = self.get_mut();
+        // Inner layers pass this code on, and turn most others into CANCELLED, which tonic takes for the end of the stream. The client
+        // gets `Grant::refusal` instead.
+        let check = || grant.check().map_err(|refusal| Status::invalid_argument(refusal.message()));
+        let Some(unary) = unary else {
+            let frame = ready!(Pin::new(body).poll_frame(cx));
+            check()?;
+            return Poll::Ready(frame);
+        };
+        while !unary.has_ended {
+            let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(cx) else {
+                // One byte is enough to hold back. The rest goes on, where it counts against the store's memory limit.
+                let rest = unary
+                    .held
+                    .as_mut()
+                    .filter(|held| held.len() > 1)
+                    .map(|held| held.split_to(held.len() - 1));
+                return rest.map_or(Poll::Pending, |rest| Poll::Ready(Some(Ok(Frame::data(rest)))));
+            };
+            match frame.transpose()?.map(Frame::into_data) {
+                Some(Ok(mut data)) if unary.held.is_none() => match unary.end_in(&data) {
+                    Some(end) => unary.held = Some(data.split_to(end)),
+                    None => return Poll::Ready(Some(Ok(Frame::data(data)))),
+                },
+                Some(_) => {}
+                None => {
+                    check()?;
+                    unary.has_ended = true;
+                }
+            }
+        }
+        Poll::Ready(unary.held.take().map(|held| Ok(Frame::data(held))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match &self.unary {
+            Some(unary) => unary.has_ended,
+            None => self.body.is_end_stream(),
+        }
+    }
+}
+
+/// See [`Grant::check_responses`].
+struct CheckedResponse {
+    body: Body,
+    grant: Arc<Grant>,
+    /// Wakes an idle stream. `None` once the stream has ended.
+    revoked: Option<BoxFuture<'static, Status>>,
+}
+
+impl http_body::Body for CheckedResponse {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let this = self.get_mut();
+        let Some(revoked) = &mut this.revoked else { return Poll::Ready(None) };
+        let refusal = match Pin::new(&mut this.body).poll_frame(cx) {
+            Poll::Pending => ready!(revoked.as_mut().poll(cx)),
+            Poll::Ready(frame) => match this.grant.check() {
+                Err(refusal) => refusal,
+                Ok(_) => {
+                    if !matches!(&frame, Some(Ok(frame)) if frame.is_data()) {
+                        this.revoked = None;
+                    }
+                    return Poll::Ready(frame);
+                }
+            },
+        };
+        // Dropping the body ends the call as if the client had gone.
+        (this.revoked, this.body) = (None, Body::default());
+        Poll::Ready(Some(trailers(&refusal)))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.revoked.is_none() || self.body.is_end_stream()
+    }
+}
+
+/// The frame that ends a response with this status.
+pub(crate) fn trailers(status: &Status) -> Result<Frame<Bytes>, Status> {
+    let mut trailers = HeaderMap::new();
+    status.add_header(&mut trailers)?;
+    Ok(Frame::trailers(trailers))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_end_of_a_message_is_found_in_frames_of_any_size() {
+        for length in [0_u8, 1, 9] {
+            let mut wire = vec![0, 0, 0, 0, length];
+            wire.resize(PREFIX_BYTES + usize::from(length) + 7, 0xff);
+            for size in 1..=wire.len() {
+                let mut unary = Unary::default();
+                let mut frames = wire.chunks(size).enumerate();
+                let end = frames.find_map(|(n, frame)| Some(n * size + unary.end_in(frame)?));
+                assert_eq!(end, Some(PREFIX_BYTES + usize::from(length)), "frames of {size}");
+            }
+        }
+    }
+}

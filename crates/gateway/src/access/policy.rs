@@ -1,0 +1,183 @@
+//! The authorization decision: whether a caller may make a request, by the registry as this store has it now.
+//!
+//! Nothing here waits, so the same functions serve when the headers arrive and again when each message does (`grant.rs`).
+
+use std::sync::Arc;
+
+use http::Request;
+use pontoon_cluster::OperatorToken;
+use pontoon_kv::keyspace::{HiddenKeyspace, OtherLogins, with_name};
+use pontoon_node::meta::{AUDIT_NAME, OperatorRole, Registry};
+use tokio::sync::watch;
+use tonic::Status;
+
+use crate::callers::{Caller, Shown, bad_token, identify, login_needed, operator_of, vouched};
+use crate::closed::{UnknownToken, admitted_to, enter};
+use crate::outlived::Rights;
+use crate::rights::{self, Least, METRICS, Owners, Right};
+use crate::vouch::Vouchers;
+
+/// The right to read the metrics while any keyspace is closed.
+const METRICS_RIGHT: Right = Right { least: Least::Viewer, owners: Owners::No };
+
+/// etcd's call to log in.
+pub(crate) const LOGIN: &str = "/etcdserverpb.Auth/Authenticate";
+
+/// The inputs of the decision.
+#[derive(Debug)]
+pub(crate) struct Policy {
+    pub(crate) registry: watch::Receiver<Arc<Registry>>,
+    pub(crate) vouchers: Vouchers,
+    rights: Rights,
+}
+
+/// The reason why a call is refused.
+pub(crate) enum Refusal {
+    Final(Status),
+    /// The token is unknown here. It may be so new that the local registry lacks it.
+    BadToken,
+}
+
+impl From<Refusal> for Status {
+    fn from(refusal: Refusal) -> Self {
+        match refusal {
+            Refusal::Final(status) => status,
+            Refusal::BadToken => bad_token(),
+        }
+    }
+}
+
+impl Policy {
+    pub(crate) fn new(registry: watch::Receiver<Arc<Registry>>, vouchers: Vouchers) -> Self {
+        Self { registry, vouchers, rights: Rights::default() }
+    }
+
+    /// A snapshot of the registry.
+    pub(crate) fn registry(&self) -> Arc<Registry> {
+        Arc::clone(&self.registry.borrow())
+    }
+
+    /// Signals each change of operators or closed keyspaces.
+    pub(crate) fn changes(&self) -> watch::Receiver<()> {
+        self.rights.changes(&self.registry)
+    }
+
+    /// The role that a call needs; `None` if its keyspace decides, or if it is open to all.
+    pub(crate) fn right(&self, path: &str) -> Option<Right> {
+        if path == METRICS {
+            return Some(METRICS_RIGHT).filter(|_| !self.registry.borrow().closed.is_empty());
+        }
+        rights::of_call(path)
+    }
+
+    /// Whether another store forwards the request for an operator that it has authorized.
+    pub(crate) fn comes_from_store(&self, head: &Request<()>) -> bool {
+        vouched(&self.registry(), &self.vouchers, head.headers()).is_some()
+    }
+
+    /// Whether another store has authorized the request, and so also checks its messages.
+    pub(crate) fn is_checked_elsewhere(&self, head: &Request<()>) -> bool {
+        self.comes_from_store(head) || admitted_to(&self.vouchers, head.headers()).is_some()
+    }
+
+    /// The operator that sends a request, authorized or not.
+    pub(crate) fn caller(&self, head: &Request<()>) -> Option<Caller> {
+        match identify(&self.registry(), &self.vouchers, head.headers(), head.extensions()) {
+            Shown::Operator(caller) => Some(caller),
+            Shown::Nothing | Shown::BadToken => None,
+        }
+    }
+
+    /// Authorizes a call that needs a role, and returns its caller.
+    pub(crate) fn admit(&self, head: &Request<()>, right: Right) -> Result<Caller, Refusal> {
+        let registry = self.registry();
+        // Before the first admin roles mean nothing.
+        if !registry.operators.ask_for_login() {
+            return Ok(Caller::nameless());
+        }
+        let caller = match identify(&registry, &self.vouchers, head.headers(), head.extensions()) {
+            Shown::Operator(caller) => caller,
+            Shown::Nothing => return Err(Refusal::Final(login_needed())),
+            Shown::BadToken => return Err(Refusal::BadToken),
+        };
+        permit(&registry, head, &caller, right).map_err(Refusal::Final)?;
+        Ok(caller)
+    }
+
+    /// Admits a request to its keyspace, or hides the keyspace from it.
+    pub(crate) fn enter(&self, head: &mut Request<()>) -> Result<(), UnknownToken> {
+        let registry = self.registry();
+        if registry.operators.by_name.is_empty() {
+            return Ok(());
+        }
+        if head.uri().path() == LOGIN {
+            head.extensions_mut().insert(logins(self.registry.clone()));
+        }
+        if registry.closed.is_empty() { Ok(()) } else { enter(head, &registry, &self.vouchers) }
+    }
+
+    /// Decides again on a request that was authorized earlier.
+    ///
+    /// # Errors
+    /// The request would be refused now.
+    pub(crate) fn confirm(&self, head: &Request<()>) -> Result<(), Status> {
+        if let Some(right) = self.right(head.uri().path()) {
+            let now = self.admit(head, right)?;
+            // The service filters by the caller as it was at first, so an owner must still own everything that caller could use.
+            let has_lost_rights = |first: &Caller| {
+                now.role == OperatorRole::Owner
+                    && (first.role != OperatorRole::Owner || !first.owned().iter().all(|id| now.owns(*id)))
+            };
+            if head.extensions().get::<Caller>().is_some_and(has_lost_rights) {
+                return Err(Status::permission_denied(
+                    "pontoon: the caller's rights have changed; call again",
+                ));
+            }
+            return Ok(());
+        }
+        let mut again = head.clone();
+        // An unknown token matters only if the keyspace is closed, and then the keyspace is hidden.
+        let _ = self.enter(&mut again);
+        if again.extensions().get::<HiddenKeyspace>().is_some() {
+            return Err(Status::permission_denied("pontoon: the caller may no longer use this keyspace"));
+        }
+        Ok(())
+    }
+}
+
+/// Checks the caller's role against the right that a call needs.
+fn permit(registry: &Registry, head: &Request<()>, caller: &Caller, right: Right) -> Result<(), Status> {
+    let addresses =
+        |meant: &dyn Fn(&str) -> bool| with_name(head.headers(), head.extensions(), meant).unwrap_or(false);
+    // A restore would replace the records, or block writes while it is unfinished.
+    let restores = right.owners == Owners::Addressed && head.uri().path() != "/pontoon.v1.Restore/Look";
+    if restores && addresses(&|name| name == AUDIT_NAME) {
+        return Err(Status::permission_denied(
+            "pontoon: only stores write the audit log; restore it under another name",
+        ));
+    }
+    if right.least.allows(caller.role) {
+        return Ok(());
+    }
+    let is_owner = caller.role == OperatorRole::Owner;
+    let owns = |name: &str| registry.group_named(name).is_some_and(|group| caller.owns(group.group));
+    match right.owners {
+        Owners::Own if is_owner => Ok(()),
+        Owners::Addressed if is_owner && addresses(&owns) => Ok(()),
+        _ => Err(Status::permission_denied(format!(
+            "pontoon: {} has the role {}, and this call needs {} at least",
+            caller.name,
+            caller.role.name(),
+            right.least.name()
+        ))),
+    }
+}
+
+/// etcd's clients log in by a name and a password, and get a token for it. A token of an operator is a password too.
+fn logins(registry: watch::Receiver<Arc<Registry>>) -> OtherLogins {
+    OtherLogins(Arc::new(move |name, password| {
+        let is_good =
+            || operator_of(&registry.borrow(), password).is_some_and(|operator| operator.name == name);
+        OperatorToken::is_meant(password).then(is_good)
+    }))
+}

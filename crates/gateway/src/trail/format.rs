@@ -1,0 +1,141 @@
+//! The keys and JSON values of audit records.
+//!
+//! A key is `PREFIX` `TIME.STORE.NUMBER`, all in hex, so each class is one range in the order of time. A record that is too large for one
+//! value has several parts, with `.PART` appended from the second one on.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use serde_json::json;
+
+use crate::audit::Record;
+use crate::request_text::{request_text, response_text};
+
+/// Bytes of request text, and of response text, in one part. JSON escapes double that at most, which stays below the limit of a put.
+const PART_BYTES_MAX: usize = 256 << 10;
+/// Characters of a call's path and of an error message, which can both repeat a client's input.
+const FIELD_CHARS_MAX: usize = 1024;
+
+/// The kind of a record. Each kind has its own retention, so records of one kind cannot displace those of another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Class {
+    /// An authorized change, whether it succeeded or not.
+    Change,
+    /// An operator's access to a tenant's keyspace.
+    Access,
+    /// A refused change by an authenticated caller.
+    Refused,
+    /// A refused change by any other caller.
+    Unauthenticated,
+}
+
+impl Class {
+    /// Changes have no prefix, as in logs of earlier versions. The others sort after every hex digit.
+    pub(super) fn prefix(self) -> &'static str {
+        match self {
+            Self::Change => "",
+            Self::Access => "tenant-data/",
+            Self::Refused => "refused/",
+            Self::Unauthenticated => "unauthenticated/",
+        }
+    }
+}
+
+/// Whether the outcome of a call is known.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Stage {
+    Pending,
+    Done,
+}
+
+/// The first key of a class at or after this time.
+pub(super) fn key_at(class: Class, at: SystemTime) -> String {
+    format!("{}{:016x}", class.prefix(), at.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis())
+}
+
+/// The key of one part of a record.
+pub(super) fn key(class: Class, record: &Record, store: u64, part: usize) -> String {
+    let key = format!("{}.{store:016x}.{:08x}", key_at(class, record.audited.at), record.number);
+    if part == 0 { key } else { format!("{key}.{part:04x}") }
+}
+
+/// Splits ASCII text into parts, after a comma where possible, so that no name is split.
+fn parts(mut text: &str) -> Vec<&str> {
+    let mut parts = Vec::new();
+    while let Some(first) = text.get(..PART_BYTES_MAX).filter(|first| first.len() < text.len()) {
+        let (part, rest) = text.split_at(first.rfind(',').map_or(PART_BYTES_MAX, |comma| comma + 1));
+        parts.push(part);
+        text = rest;
+    }
+    parts.push(text);
+    parts
+}
+
+/// The JSON lines of a record, one per part. `lost` is the number of records that were dropped before it.
+pub(super) fn lines(record: &Record, stage: Stage, store: &str, lost: u64) -> Vec<String> {
+    let audited = &record.audited;
+    let bounded = |text: &str| text.chars().take(FIELD_CHARS_MAX).collect::<String>();
+    let (outcome, why) = match (stage, &audited.outcome) {
+        (Stage::Pending, _) => ("Pending".to_owned(), None),
+        (Stage::Done, Ok(())) if record.keyspace.is_some() => ("Allowed".to_owned(), None),
+        (Stage::Done, Ok(())) => ("Ok".to_owned(), None),
+        (Stage::Done, Err((code, why))) => (format!("{code:?}"), Some(bounded(why))),
+    };
+    let request = match &record.keyspace {
+        Some(keyspace) => Some(format!("keyspace:\"{}\"", bounded(keyspace).escape_default())),
+        None => request_text(&audited.call, &audited.message),
+    };
+    let response = record.response.as_ref().and_then(|response| response_text(&audited.call, response));
+    let [requests, responses] =
+        [&request, &response].map(|text| text.as_deref().map(parts).unwrap_or_default());
+    let count = requests.len().max(responses.len()).max(1);
+    let caller = audited.caller.as_ref();
+    let line = |part: usize| {
+        let mut line = json!({
+            "at": humantime::format_rfc3339_millis(audited.at).to_string(),
+            "store": store,
+            "operator": caller.map(|caller| &*caller.name),
+            "role": caller.map(|caller| caller.role.name()),
+            "from": audited.from.map_or_else(|| "unix".to_owned(), |from| from.to_string()),
+            "call": bounded(audited.call.trim_start_matches('/')),
+            "request": requests.get(part),
+            "outcome": outcome,
+            "why": why,
+            "not_told": if part == 0 { lost } else { 0 },
+        });
+        if let Some(response) = responses.get(part) {
+            line["response"] = json!(response);
+        }
+        if count > 1 {
+            line["part"] = json!(format!("{}/{count}", part + 1));
+        }
+        line.to_string()
+    };
+    (0..count).map(line).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use pontoon_proto::v1::RetireManyRequest;
+    use prost::Message as _;
+
+    use super::*;
+    use crate::audit::Audited;
+
+    #[test]
+    fn the_largest_bulk_request_keeps_every_name() {
+        let names: Vec<_> = (0..10_000).map(|n| format!("tenant-{n:056}")).collect();
+        let message = RetireManyRequest { names: names.clone(), grace_ms: None }.encode_to_vec();
+        let record =
+            Record::from(Audited::new(None, None, "/pontoon.v1.Keyspaces/RetireMany", message.into()));
+        let lines = lines(&record, Stage::Done, "n1", 0);
+        assert_eq!(lines.len(), 3);
+        let mut recorded = Vec::new();
+        for line in lines {
+            assert!(line.len() < 1 << 20);
+            let line: serde_json::Value = serde_json::from_str(&line).expect("JSON");
+            let quoted = line["request"].as_str().expect("a request").split('"').skip(1).step_by(2);
+            recorded.extend(quoted.map(str::to_owned));
+        }
+        assert_eq!(recorded, names);
+    }
+}

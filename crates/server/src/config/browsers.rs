@@ -1,0 +1,75 @@
+//! The flags that restrict what web pages can do on the client ports.
+
+use std::net::IpAddr;
+
+use clap::Args;
+use pontoon_cluster::HostPort;
+
+/// `--cors` and `--host-whitelist`, with etcd's names and defaults.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct BrowserArgs {
+    /// Origins of web pages that may use the client ports, such as `https://ui.example`; `*`: all; `none`: no page
+    #[arg(long, value_name = "ORIGIN,..", value_delimiter = ',', default_value = "*", value_parser = origin)]
+    pub(crate) cors: Vec<String>,
+
+    /// Host names that HTTP requests without TLS may name, against DNS rebinding; `*.DOMAIN`: all below it; `*`: all
+    #[arg(long, value_name = "HOST,..", value_delimiter = ',', default_value = "*", value_parser = host)]
+    pub(crate) host_whitelist: Vec<String>,
+}
+
+/// Parses an origin into the form in which browsers send it. No browser sends `none`.
+fn origin(text: &str) -> Result<String, String> {
+    let text = text.trim().trim_end_matches('/').to_ascii_lowercase();
+    if text == "*" || text == "none" {
+        return Ok(text);
+    }
+    match text.split_once("://") {
+        Some((scheme, host)) if !scheme.is_empty() && !host.is_empty() && !host.contains(['/', '*', ' ']) => {
+            let default_port = match scheme {
+                "http" => ":80",
+                "https" => ":443",
+                _ => "",
+            };
+            Ok(text.strip_suffix(default_port).unwrap_or(&text).to_owned())
+        }
+        _ => Err("an origin is SCHEME://HOST[:PORT] without a path or wildcard, such as https://ui.example; or `*`, or `none`".into()),
+    }
+}
+
+/// Parses a host name or an IP address.
+fn host(text: &str) -> Result<String, String> {
+    let text = text.trim().trim_end_matches('.').to_ascii_lowercase();
+    if let Ok(address) = text.trim_matches(['[', ']']).parse::<IpAddr>() {
+        return Ok(address.to_string());
+    }
+    let name = text.strip_prefix("*.").unwrap_or(&text);
+    if text == "*"
+        || !name.is_empty() && name.bytes().all(|b| b.is_ascii_alphanumeric() || b".-_".contains(&b))
+    {
+        return Ok(text);
+    }
+    Err(match text.parse::<HostPort>() {
+        Ok(address) => format!("a host is allowed on every port; give {} without the port", address.host()),
+        Err(_) => "a host is a name, an IP address, `*.DOMAIN` or `*`, without a scheme or a port".into(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entries_are_normalized_or_refused() {
+        assert_eq!(origin("HTTPS://UI.example:443/").as_deref(), Ok("https://ui.example"));
+        assert_eq!(origin("http://localhost:8080").as_deref(), Ok("http://localhost:8080"));
+        for bad in ["ui.example", "https://ui.example/page", "https://*.example", ""] {
+            assert!(origin(bad).is_err(), "{bad}");
+        }
+        assert_eq!(host("[::1]").as_deref(), Ok("::1"));
+        assert_eq!(host("*.DB.example.").as_deref(), Ok("*.db.example"));
+        assert!(host("db.example:2379").expect_err("a port").contains("without the port"));
+        for bad in ["http://db.example", "*db.example", ""] {
+            assert!(host(bad).is_err(), "{bad}");
+        }
+    }
+}
