@@ -1,12 +1,17 @@
 # Three stores on one machine. From the root of the repository:
 #     docker build -f deploy/Dockerfile -t pontoon . && docker-compose -f deploy/compose.yaml up
 # Clients: 127.0.0.1:2379, 127.0.0.1:22379, 127.0.0.1:32379. Metrics: the same, two higher.
+# For local use: there is no TLS and no login. The ports are published on the loopback address only, and the peer port not at all.
 version: "3.8"
 
 x-store: &store
   image: pontoon
   restart: on-failure
   stop_grace_period: 30s
+  # Web pages in a browser on this machine can reach the loopback address too.
+  environment:
+    PONTOON_CORS: none
+    PONTOON_HOST_WHITELIST: "127.0.0.1,localhost,*.localhost,n1,n2,n3"
   # Each client connection is an open file.
   ulimits: { nofile: { soft: 65536, hard: 65536 } }
 

@@ -5,3 +5,4 @@ resources:
   - services.yaml
   - statefulset.yaml
   - disruption-budget.yaml
+  - network-policy.yaml

@@ -46,7 +46,17 @@ spec:
             - --advertise-peer=$(POD_NAME).pontoon-peers:2380
             - --initial-cluster=pontoon-0=pontoon-0.pontoon-peers:2380,pontoon-1=pontoon-1.pontoon-peers:2380,pontoon-2=pontoon-2.pontoon-peers:2380
             - --cluster-token=kubernetes
+            - --listen-admin=unix:/run/pontoon/admin.sock
+            - --tls-cert=/tls/client/tls.crt
+            - --tls-key=/tls/client/tls.key
+            - --tls-ca=/tls/client/ca.crt
+            - --tls-client-auth
+            - --tls-peer-cert=/tls/peer/tls.crt
+            - --tls-peer-key=/tls/peer/tls.key
+            - --tls-peer-ca=/tls/peer/ca.crt
           env:
+            # For `kubectl exec POD -- /pontoon COMMAND`.
+            - { name: PONTOON_ENDPOINTS, value: "unix:/run/pontoon/admin.sock" }
             - name: POD_NAME
               valueFrom:
                 fieldRef: { fieldPath: metadata.name }
@@ -83,6 +93,14 @@ spec:
             capabilities: { drop: [ALL] }
           volumeMounts:
             - { name: data, mountPath: /data }
+            - { name: run, mountPath: /run/pontoon }
+            - { name: client-tls, mountPath: /tls/client, readOnly: true }
+            - { name: peer-tls, mountPath: /tls/peer, readOnly: true }
+      # docs/src/in-kubernetes.md creates the secrets. They must have different CAs: a peer can read every keyspace.
+      volumes:
+        - { name: run, emptyDir: {} }
+        - { name: client-tls, secret: { secretName: pontoon-client-tls } }
+        - { name: peer-tls, secret: { secretName: pontoon-peer-tls } }
   # Kept when the set is deleted or made smaller: a store whose volume is gone cannot come back under its name.
   persistentVolumeClaimRetentionPolicy: { whenDeleted: Retain, whenScaled: Retain }
   volumeClaimTemplates:

@@ -3,7 +3,12 @@
 use std::path::Path;
 use std::process::{Command, Output};
 
-use crate::cluster::Cluster;
+use pontoon_proto::peer::v1::JoinRequest;
+use pontoon_proto::peer::v1::membership_client::MembershipClient;
+use pontoon_tls::{Certificate, ClientTls};
+use tonic::transport::Endpoint;
+
+use crate::cluster::{Cluster, free_ports};
 
 fn page() -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/src/kubernetes.md");
@@ -55,7 +60,7 @@ async fn the_page_on_kubernetes_gives_a_control_plane_its_etcd() {
     }
     let page = page();
     let shell = blocks(&page, "sh");
-    let [store_files, serve, create, own_files] = shell[..] else {
+    let [store_files, serve, first_admin, own_files] = shell[..] else {
         panic!("{} blocks of commands", shell.len())
     };
     let directory = tempfile::tempdir().expect("a directory");
@@ -75,10 +80,10 @@ async fn the_page_on_kubernetes_gives_a_control_plane_its_etcd() {
     }
     let mut cluster = Cluster::new(3, &flags.iter().map(String::as_str).collect::<Vec<_>>());
     cluster.restart_all();
-    let create = create.replace("10.0.0.1:2379", &cluster.endpoint(0));
-    let create = create.replacen("pontoon", env!("CARGO_BIN_EXE_pontoon"), 1);
-    run(&create);
-    run(own_files);
+    // One shell, since the later commands use the variables of the first ones.
+    let program = format!("pontoon() {{ '{}' --timeout 60s \"$@\"; }}", env!("CARGO_BIN_EXE_pontoon"));
+    let first_admin = first_admin.replace("10.0.0.1:2379", &cluster.endpoint(0));
+    run(&[&program, &first_admin, own_files, &own_files.replace("control-a", "control-b")].join("\n"));
 
     let copied = |to: &str| {
         let row = page.lines().find(|line| line.contains(&format!("| `{to}` |"))).expect("it is copied");
@@ -108,6 +113,23 @@ async fn the_page_on_kubernetes_gives_a_control_plane_its_etcd() {
         let put = ask(host, store, "/v3/kv/put", Some(r#"{"key":"Zm9v","value":"YmFy"}"#));
         assert!(put.contains(&format!(r#""revision":"{}""#, store + 2)), "all three are one keyspace: {put}");
     }
-    let others = ask("control-b.n1.db.example", 0, "/v3/kv/range", Some(r#"{"key":"Zm9v"}"#));
-    assert!(others.contains("bound to the keyspaces control-a"), "{others}");
+
+    // The credentials of one control plane do not read, name or disturb another one or the cluster.
+    let (own, other) = ("control-a.n1.db.example", "control-b.n1.db.example");
+    let peer_urls = format!(r#"{{"peerURLs":["https://127.0.0.1:{}"]}}"#, free_ports(1)[0]);
+    for (host, path, body) in [
+        (other, "/v3/kv/range", Some(r#"{"key":"Zm9v"}"#)),
+        ("default.n1.db.example", "/v3/kv/put", Some(r#"{"key":"Zm9v"}"#)),
+        (own, "/metrics", None),
+        (own, "/v3/cluster/member/add", Some(&peer_urls)),
+        (own, "/v3/cluster/member/remove", Some(r#"{"ID":"1"}"#)),
+    ] {
+        let refused = ask(host, 0, path, body);
+        assert!(refused.contains("bound to the keyspaces control-a"), "{path}: {refused}");
+    }
+    let tenant = Certificate { chain: cert.clone().into(), key: key.clone().into() };
+    let tls = ClientTls::load(at("peer-ca.pem").into(), Some(tenant)).expect("usable files");
+    let peer_port = Endpoint::from_shared(format!("http://127.0.0.1:{}", cluster.stores[0].peer));
+    let peer_port = pontoon_tls::lazy_channel(&peer_port.expect("an address"), Some(tls));
+    MembershipClient::new(peer_port).join(JoinRequest::default()).await.expect_err("the handshake fails");
 }

@@ -1,0 +1,127 @@
+//! The peer port and membership: who may join, and what a tenant's certificate cannot do.
+
+use std::process::Command;
+
+use pontoon_proto::etcdserverpb::cluster_client::ClusterClient;
+use pontoon_proto::etcdserverpb::{
+    MemberAddRequest, MemberListRequest, MemberRemoveRequest, MemberUpdateRequest,
+};
+use pontoon_proto::peer::v1::membership_client::MembershipClient;
+use pontoon_proto::peer::v1::{JoinOutcome, JoinReply, JoinRequest};
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Status};
+
+use super::{Ca, Cli, start_with_tls, text};
+use crate::cluster::{Cluster, free_ports, retry};
+
+const TENANT_A: &str = "pontoon://keyspace/tenant-a";
+
+/// Asks to join as the store `intruder`.
+async fn join(channel: Channel) -> Result<JoinReply, Status> {
+    let address = format!("127.0.0.1:{}", free_ports(1)[0]);
+    let request = JoinRequest {
+        protocol_version: 1,
+        cluster: 0,
+        store: 77,
+        lineage: 77,
+        name: "intruder".into(),
+        peer_address: address.clone(),
+        client_address: address,
+    };
+    MembershipClient::new(channel).join(request).await.map(tonic::Response::into_inner)
+}
+
+fn assert_needs_credential(reply: &JoinReply) {
+    assert_eq!(reply.outcome(), JoinOutcome::Retry, "{reply:?}");
+    assert!(reply.reason.contains("pontoon store add") && reply.stores.is_empty(), "{reply:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn with_an_admin_only_an_announced_store_joins() {
+    let mut cluster = Cluster::start(1, &[]);
+    let anonymous = Cli::at(&cluster.endpoint(0));
+    let admin = anonymous.add_admin();
+    let peer_port = Endpoint::from_shared(format!("http://127.0.0.1:{}", cluster.stores[0].peer));
+    let peer_port = peer_port.expect("an address").connect_lazy();
+    assert_needs_credential(&join(peer_port.clone()).await.expect("a reply"));
+    admin.record("Membership/Join", "intruder", "Unauthenticated").await;
+
+    // A store that is started too early waits, and gets in once it is announced.
+    cluster.add(1);
+    cluster.spawn_joining(1, &[0]);
+    let address = format!("127.0.0.1:{}", cluster.stores[1].peer);
+    retry("the refusal in its log", || async {
+        let log = cluster.log(1);
+        if log.contains(&format!("pontoon store add {address}")) { Ok(()) } else { Err(log) }
+    })
+    .await;
+    assert!(anonymous.fail(&["store", "add", &address]).contains("log in"));
+    admin.run(&["store", "add", &address]);
+    cluster.wait_ready(1);
+    admin.record("MemberAdd", &address, "Ok").await;
+    admin.record("Membership/Join", "n2", "Ok").await;
+
+    // The announcement was for one address, and is used up.
+    assert_needs_credential(&join(peer_port).await.expect("a reply"));
+    assert!(!admin.run(&["store", "list"]).contains("intruder"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_certificate_of_the_peer_ca_is_a_credential_to_join() {
+    let (clients, peers) = (Ca::new("clients"), Ca::new("peers"));
+    let mut cluster = start_with_tls(&clients, &peers);
+    let admin = clients.cli(&cluster.endpoint(0)).add_admin();
+    let port = cluster.stores[0].peer;
+    join(peers.channel(port, &clients.issue("alice", &[])))
+        .await
+        .expect_err("a certificate of the clients' CA");
+    cluster.add(1);
+    cluster.spawn_joining(1, &[0]);
+    cluster.wait_ready(1);
+    admin.record("Membership/Join", "n2", "Ok").await;
+}
+
+/// One CA for peers and clients, and no admin at first: only the certificate's binding protects the cluster.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_bound_certificate_is_no_peer_and_changes_no_members() {
+    let ca = Ca::new("shared");
+    let cluster = start_with_tls(&ca, &ca);
+    let (cli, store) = (ca.cli(&cluster.endpoint(0)), &cluster.stores[0]);
+    for name in ["tenant-a", "tenant-b"] {
+        cli.run(&["keyspace", "create", name]);
+    }
+    let tenant = ca.issue("tenant", &[TENANT_A]);
+
+    let mut members = ClusterClient::new(ca.channel(store.client, &tenant));
+    let listed = members.member_list(cli.request(MemberListRequest::default(), "tenant-a")).await;
+    let id = listed.expect("its own members").into_inner().members[0].id;
+    let peer_ur_ls = vec![format!("http://127.0.0.1:{}", free_ports(1)[0])];
+    let add = MemberAddRequest { peer_ur_ls: peer_ur_ls.clone(), is_learner: false };
+    let refusals = [
+        members.member_add(cli.request(add, "tenant-a")).await.map(drop),
+        members
+            .member_update(cli.request(MemberUpdateRequest { id, peer_ur_ls }, "tenant-a"))
+            .await
+            .map(drop),
+        members.member_remove(cli.request(MemberRemoveRequest { id }, "tenant-a")).await.map(drop),
+    ];
+    for refusal in refusals {
+        assert_eq!(refusal.map_err(|status| status.code()), Err(Code::PermissionDenied));
+    }
+
+    let mut curl = Command::new("curl");
+    curl.args(["-s", "--max-time", "60", "-H", "pontoon-keyspace: tenant-a", "--cacert"]).arg(&ca.file);
+    curl.arg("--cert").arg(&tenant.chain).arg("--key").arg(&tenant.key);
+    match curl.arg(format!("https://127.0.0.1:{}/metrics", store.client)).output() {
+        Ok(page) => {
+            assert!(text(&page.stdout).contains("the metrics cover all keyspaces"), "{}", text(&page.stdout))
+        }
+        Err(_) => eprintln!("SKIPPED /metrics: there is no curl"),
+    }
+
+    join(ca.channel(store.peer, &tenant)).await.expect_err("the peer port hangs up");
+    // With an admin, an unbound certificate of the clients' CA is no credential either.
+    let admin = cli.add_admin();
+    assert_needs_credential(&join(ca.channel(store.peer, &ca.issue("alice", &[]))).await.expect("a reply"));
+    assert!(!admin.run(&["store", "list"]).contains("intruder"));
+}
