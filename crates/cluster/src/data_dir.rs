@@ -54,11 +54,27 @@ pub fn mark_gone(dir: &Path, reason: &str) -> io::Result<()> {
     std::fs::write(dir.join(GONE), reason)
 }
 
+/// Refuses an etcd member's data directory, in which a store would start empty.
+///
+/// # Errors
+/// The directory holds etcd's database and no store.
+pub fn check_not_etcd(dir: &Path) -> Result<(), UsageError> {
+    if !dir.join("member/snap/db").exists() || dir.join("log").exists() {
+        return Ok(());
+    }
+    Err(UsageError::new(format!(
+        "{0} is the data directory of an etcd, which Pontoon does not open in place; start with an empty --data-dir, then run \
+         `pontoon keyspace restore default --from {0}`",
+        dir.display()
+    )))
+}
+
 /// Makes the directory's parts, and opens its log.
 ///
 /// # Errors
 /// The directory cannot be used, or is damaged.
 pub fn open_directory(dir: &Path) -> anyhow::Result<LogStore> {
+    check_not_etcd(dir)?;
     open_parts(dir).map_err(wrong_state)
 }
 

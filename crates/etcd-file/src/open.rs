@@ -51,6 +51,7 @@ pub struct EtcdFile {
     revision: i64,
     /// What it is compacted to; -1 if it never was.
     compact_revision: i64,
+    has_checksum: bool,
 }
 
 impl EtcdFile {
@@ -87,7 +88,7 @@ impl EtcdFile {
             }
             check_sum(&mut file, pages)?;
         }
-        let opened = Self::new(Database::open(file, pages)?)?;
+        let opened = Self::new(Database::open(file, pages)?, rest > 0)?;
         let wal = path.join("member/wal");
         // A member may have its log elsewhere; then nobody knows.
         if is_member && wal.is_dir() {
@@ -106,7 +107,7 @@ impl EtcdFile {
         Ok(index.and_then(|index| index[..].try_into().ok()).map_or(0, u64::from_be_bytes))
     }
 
-    fn new(database: Database) -> Result<Self, FileError> {
+    fn new(database: Database, has_checksum: bool) -> Result<Self, FileError> {
         let compaction = |name: &str| -> Result<i64, FileError> {
             let Some(meta) = database.bucket(schema::META)? else { return Ok(-1) };
             let Some(value) = meta.get(name.as_bytes())? else { return Ok(-1) };
@@ -123,7 +124,13 @@ impl EtcdFile {
             None => 1,
         };
         // The last changes may be deletions that a compaction has removed.
-        Ok(Self { revision: last.max(compact_revision).max(1), compact_revision, database })
+        Ok(Self { revision: last.max(compact_revision).max(1), compact_revision, database, has_checksum })
+    }
+
+    /// Whether the file ends with a checksum, as a snapshot does and a member's database does not.
+    #[must_use]
+    pub fn has_checksum(&self) -> bool {
+        self.has_checksum
     }
 
     /// The tree behind it.

@@ -19,7 +19,6 @@ use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
 use crate::error::FileError;
 
 const KIND_ENTRY: i64 = 2;
-const KIND_STATE: i64 = 3;
 
 /// No entry of an etcd is larger.
 const RECORD_BYTES_MAX: u64 = 1 << 30;
@@ -40,12 +39,6 @@ struct Entry {
     index: u64,
     #[prost(bytes = "bytes", tag = "4")]
     data: Bytes,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
-struct State {
-    #[prost(uint64, tag = "3")]
-    commit: u64,
 }
 
 /// Whether a command changes keys, leases, users or roles. Others leave no trace in the database.
@@ -88,7 +81,8 @@ fn read_record(file: &mut impl Read) -> Result<Option<Record>, FileError> {
     Ok(Record::decode(Bytes::from(record)).ok())
 }
 
-/// How many changes after the entry `applied` a member has committed, by its log in this directory.
+/// Counts the changes after the entry `applied` in a member's log. The commit index in the log is no bound: etcd does not sync it,
+/// so it can be older than the last acknowledged write.
 pub(crate) fn missing(wal: &Path, applied: u64) -> Result<usize, FileError> {
     let mut files = Vec::new();
     for file in std::fs::read_dir(wal)? {
@@ -101,25 +95,22 @@ pub(crate) fn missing(wal: &Path, applied: u64) -> Result<usize, FileError> {
     files.sort();
     // A file begins with the entry that its name says.
     let first = files.iter().rposition(|(index, _)| *index <= applied + 1).unwrap_or(0);
-    let (mut commit, mut later) = (0, Vec::new());
+    let mut later = Vec::new();
     for (_, path) in &files[first..] {
         let mut file = BufReader::new(File::open(path)?);
         while let Some(record) = read_record(&mut file)? {
-            match record.kind {
-                KIND_STATE => commit = commit.max(State::decode(record.data).map_or(0, |state| state.commit)),
-                KIND_ENTRY => {
-                    let Ok(entry) = Entry::decode(record.data) else { break };
-                    // It replaces what no majority had.
-                    while later.last().is_some_and(|(index, _)| *index >= entry.index) {
-                        later.pop();
-                    }
-                    if entry.index > applied {
-                        later.push((entry.index, entry.kind == 0 && changes(entry.data)));
-                    }
-                }
-                _ => {}
+            if record.kind != KIND_ENTRY {
+                continue;
+            }
+            let Ok(entry) = Entry::decode(record.data) else { break };
+            // It replaces what no majority had.
+            while later.last().is_some_and(|(index, _)| *index >= entry.index) {
+                later.pop();
+            }
+            if entry.index > applied {
+                later.push((entry.index, entry.kind == 0 && changes(entry.data)));
             }
         }
     }
-    Ok(later.into_iter().filter(|(index, changes)| *index <= commit && *changes).count())
+    Ok(later.into_iter().filter(|(_, changes)| *changes).count())
 }

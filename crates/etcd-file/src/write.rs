@@ -52,6 +52,13 @@ impl Node {
         HEADER_BYTES + self.elements.len() * ELEMENT_BYTES + self.payload.len()
     }
 
+    /// Moves the last child of a branch into a new node.
+    fn split_off_last(&mut self) -> Option<Self> {
+        let last = self.elements.pop()?;
+        let payload = self.payload.split_off(self.payload.len() - last.key_bytes as usize);
+        Some(Self { elements: vec![last], payload })
+    }
+
     fn first_key(&self) -> Vec<u8> {
         let bytes = self.elements.first().map_or(0, |first| first.key_bytes as usize);
         self.payload[..bytes].to_vec()
@@ -162,9 +169,16 @@ impl<W: Write> DatabaseWriter<W> {
         let value_bytes = u32::try_from(value.len()).map_err(too_large)?;
         let more = ELEMENT_BYTES + key.len() + value.len();
         let node = &self.levels[level];
-        if !node.elements.is_empty() && node.bytes() + more > PAGE_BYTES as usize {
+        // bbolt panics when it rebalances below a branch with one child. So a full branch moves its last child to the next
+        // page, which gets its second child at once, and keeps at least two itself.
+        let elements_min = if level == 0 { 1 } else { 3 };
+        if node.elements.len() >= elements_min && node.bytes() + more > PAGE_BYTES as usize {
             let first = node.first_key();
+            let next = if level == 0 { None } else { self.levels[level].split_off_last() };
             let page = self.write(level)?;
+            if let Some(next) = next {
+                self.levels[level] = next;
+            }
             if self.levels.len() == level + 1 {
                 self.levels.push(Node::default());
             }

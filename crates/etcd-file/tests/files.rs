@@ -161,6 +161,37 @@ fn written(buckets: &[(&'static str, Entries)]) -> Vec<u8> {
     bytes
 }
 
+/// Returns the number of children of each branch page.
+fn branch_sizes(bytes: &[u8]) -> Vec<u16> {
+    let (mut sizes, mut at) = (Vec::new(), 0);
+    while at < bytes.len() {
+        let field = |offset: usize| u16::from_le_bytes([bytes[at + offset], bytes[at + offset + 1]]);
+        if field(8) == 1 {
+            sizes.push(field(10));
+        }
+        at += 4096 * (1 + usize::from(field(12)));
+    }
+    sizes
+}
+
+/// etcd panics at the first compaction below such a page.
+#[test]
+fn no_branch_page_has_a_single_child() {
+    // Each entry fills a leaf. A branch holds 123 revisions, or very few long keys: the latter gives deep trees.
+    for (key_bytes, leaves_max) in [(17, 260), (1000, 100), (3000, 40)] {
+        for leaves in 1..=leaves_max {
+            let key = |n: u32| [&n.to_be_bytes()[..], &vec![0; key_bytes - 4]].concat();
+            let entries: Entries = (0..leaves).map(|n| (key(n), vec![7; 2100])).collect();
+            let sizes = branch_sizes(&written(&[(schema::KEY, entries)]));
+            assert_eq!(sizes.is_empty(), leaves == 1);
+            assert!(
+                sizes.iter().all(|children| *children > 1),
+                "{leaves} leaves, keys of {key_bytes}: {sizes:?}"
+            );
+        }
+    }
+}
+
 fn entries() -> impl Strategy<Value = Entries> {
     let bytes = |max| prop::collection::vec(any::<u8>(), 1..max);
     prop_oneof![

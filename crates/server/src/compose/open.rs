@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use pontoon_cluster::data_dir::{found, founding_registry, open_parts, wrong_state};
+use pontoon_cluster::data_dir::{check_not_etcd, found, founding_registry, open_parts, wrong_state};
 use pontoon_cluster::{
     Endpoint, Granted, HostPort, JoinNote, Patience, UsageError, ask_until_let_in, dialable, establish,
     identity, may_be_bound_later, random_id, random_u64, states,
@@ -109,6 +109,7 @@ pub(super) struct Prepared {
 
 impl Prepared {
     pub(super) async fn new(config: &Config) -> anyhow::Result<Self> {
+        check_not_etcd(&config.data_dir)?;
         let patience = Patience::new();
         let listeners = Listeners::bind(config, patience).await?;
         // Files that are being renewed do not fit together for a moment.
