@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -9,7 +10,7 @@ use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, AwsCredential};
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
 use object_store::client::CredentialProvider;
 use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
-use object_store::{ObjectStore, RetryConfig};
+use object_store::{BackoffConfig, ObjectStore, RetryConfig};
 
 use crate::Env;
 use crate::error::BucketError;
@@ -17,24 +18,63 @@ use crate::http::Connector;
 use crate::place::{Addressing, Place, Service, endpoint_url};
 use crate::profile::Profile;
 
-/// How long a request is tried again. A credential must last as long.
+/// How long a request is retried. A credential must last as long.
 const RETRIED_MAX: Duration = Duration::from_secs(120);
+/// The same before the service has answered once, so that a wrong endpoint is reported quickly.
+const FIRST_RETRIED_MAX: Duration = Duration::from_secs(5);
+/// The longest back-off, and so the longest delay after an outage has ended.
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
-fn retries() -> RetryConfig {
-    RetryConfig { retry_timeout: RETRIED_MAX, ..RetryConfig::default() }
+/// Retries are bounded by time only. The default of ten attempts ends after a few seconds.
+fn retries(retry_timeout: Duration) -> RetryConfig {
+    let backoff = BackoffConfig { max_backoff: BACKOFF_MAX, base: 3.0, ..BackoffConfig::default() };
+    RetryConfig { backoff, max_retries: usize::MAX, retry_timeout }
 }
 
-/// Opens a place.
-pub(crate) fn open(place: &Place, env: &Env<'_>) -> Result<Arc<dyn ObjectStore>, BucketError> {
-    let env = |name: &str| env(name).filter(|value| !value.is_empty());
-    match place.service {
-        Service::S3 => s3(place, &env),
-        Service::Google => google(place, &env),
-        Service::Azure => azure(place, &env),
+/// Two clients of one service, which differ in how long they retry.
+#[derive(Debug)]
+pub(crate) struct Clients {
+    first: Arc<dyn ObjectStore>,
+    patient: Arc<dyn ObjectStore>,
+    has_answered: AtomicBool,
+}
+
+impl Clients {
+    pub(crate) fn in_memory() -> Self {
+        let store = Arc::new(object_store::memory::InMemory::new());
+        Self { first: store.clone(), patient: store, has_answered: AtomicBool::new(true) }
+    }
+
+    /// Returns the client for the next request.
+    pub(crate) fn get(&self) -> &dyn ObjectStore {
+        if self.has_answered.load(Ordering::Relaxed) { &*self.patient } else { &*self.first }
+    }
+
+    /// Records that the service exists, if the result shows it. From then on, an error is an outage to wait out.
+    pub(crate) fn record<T>(&self, result: object_store::Result<T>) -> object_store::Result<T> {
+        if matches!(result, Ok(_) | Err(object_store::Error::NotFound { .. })) {
+            self.has_answered.store(true, Ordering::Relaxed);
+        }
+        result
     }
 }
 
-fn s3(place: &Place, env: &Env<'_>) -> Result<Arc<dyn ObjectStore>, BucketError> {
+/// Opens a place.
+pub(crate) fn open(place: &Place, env: &Env<'_>) -> Result<Clients, BucketError> {
+    let env = |name: &str| env(name).filter(|value| !value.is_empty());
+    let client = |timeout| match place.service {
+        Service::S3 => s3(place, &env, retries(timeout)),
+        Service::Google => google(place, &env, retries(timeout)),
+        Service::Azure => azure(place, &env, retries(timeout)),
+    };
+    Ok(Clients {
+        first: client(FIRST_RETRIED_MAX)?,
+        patient: client(RETRIED_MAX)?,
+        has_answered: AtomicBool::new(false),
+    })
+}
+
+fn s3(place: &Place, env: &Env<'_>, retries: RetryConfig) -> Result<Arc<dyn ObjectStore>, BucketError> {
     let profile = Profile::load(env);
     let setting = |names: &[&str], setting: &str| {
         names.iter().find_map(|name| env(name)).or_else(|| profile.get(setting).map(str::to_owned))
@@ -59,7 +99,7 @@ fn s3(place: &Place, env: &Env<'_>) -> Result<Arc<dyn ObjectStore>, BucketError>
         .with_region(region)
         .with_virtual_hosted_style_request(by_host)
         .with_http_connector(Connector::new(env))
-        .with_retry(retries());
+        .with_retry(retries);
     if let Some(endpoint) = endpoint {
         let (scheme, host) = endpoint.split_once("://").unwrap_or(("https", &endpoint));
         let url = if by_host { format!("{scheme}://{}.{host}", place.bucket) } else { endpoint.clone() };
@@ -161,11 +201,11 @@ impl CredentialProvider for FromFiles {
     }
 }
 
-fn google(place: &Place, env: &Env<'_>) -> Result<Arc<dyn ObjectStore>, BucketError> {
+fn google(place: &Place, env: &Env<'_>, retries: RetryConfig) -> Result<Arc<dyn ObjectStore>, BucketError> {
     let mut builder = GoogleCloudStorageBuilder::new()
         .with_bucket_name(&place.bucket)
         .with_http_connector(Connector::new(env))
-        .with_retry(retries());
+        .with_retry(retries);
     if let Some(endpoint) = &place.endpoint {
         builder = builder.with_config(GoogleConfigKey::BaseUrl, endpoint);
     }
@@ -190,11 +230,11 @@ fn google(place: &Place, env: &Env<'_>) -> Result<Arc<dyn ObjectStore>, BucketEr
     builder.build().map(|gs| Arc::new(gs) as _).map_err(|error| BucketError::new(place, error.to_string()))
 }
 
-fn azure(place: &Place, env: &Env<'_>) -> Result<Arc<dyn ObjectStore>, BucketError> {
+fn azure(place: &Place, env: &Env<'_>, retries: RetryConfig) -> Result<Arc<dyn ObjectStore>, BucketError> {
     let mut builder = MicrosoftAzureBuilder::new()
         .with_container_name(&place.bucket)
         .with_http_connector(Connector::new(env))
-        .with_retry(retries());
+        .with_retry(retries);
     if let Some(endpoint) = &place.endpoint {
         builder = builder.with_endpoint(endpoint.clone());
     }

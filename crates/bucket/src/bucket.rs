@@ -6,8 +6,9 @@ use bytes::{Bytes, BytesMut};
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, stream};
 use object_store::path::Path;
-use object_store::{Error as StoreError, ObjectStore, ObjectStoreExt as _, PutPayload, WriteMultipart};
+use object_store::{Error as StoreError, ObjectStoreExt as _, PutPayload, WriteMultipart};
 
+use crate::access::Clients;
 use crate::error::BucketError;
 use crate::place::Place;
 use crate::seal::{HEADER_BYTES, Key, Opener, Sealer, sealed_bytes};
@@ -26,7 +27,7 @@ const PARTS_AT_ONCE: usize = 4;
 #[derive(Clone, Debug)]
 pub struct Bucket {
     place: Place,
-    store: Arc<dyn ObjectStore>,
+    clients: Arc<Clients>,
     key: Option<Key>,
 }
 
@@ -45,13 +46,13 @@ impl Bucket {
     /// # Errors
     /// There are no credentials, or a setting makes no sense.
     pub fn open(place: &Place, key: Option<Key>, env: &Env<'_>) -> Result<Self, BucketError> {
-        Ok(Self { place: place.clone(), store: access::open(place, env)?, key })
+        Ok(Self { place: place.clone(), clients: Arc::new(access::open(place, env)?), key })
     }
 
     /// One in memory, for tests of what is above.
     #[must_use]
     pub fn in_memory(place: &Place, key: Option<Key>) -> Self {
-        Self { place: place.clone(), store: Arc::new(object_store::memory::InMemory::new()), key }
+        Self { place: place.clone(), clients: Arc::new(Clients::in_memory()), key }
     }
 
     /// Where it is.
@@ -107,7 +108,8 @@ impl Bucket {
                 [sealer.push(&bytes), sealer.finish()].into_iter().collect()
             }
         };
-        self.store.put(&self.path(name), stored).await.map(drop).map_err(|error| self.error(name, &error))
+        let put = self.clients.get().put(&self.path(name), stored).await;
+        self.clients.record(put).map(drop).map_err(|error| self.error(name, &error))
     }
 
     /// The length at which an object of so many bytes is stored.
@@ -154,7 +156,8 @@ impl Bucket {
     /// # Errors
     /// There is none, or the service refuses.
     pub async fn read(&self, name: &str) -> Result<Reading, BucketError> {
-        let found = self.store.get(&self.path(name)).await.map_err(|error| self.error(name, &error))?;
+        let found = self.clients.get().get(&self.path(name)).await;
+        let found = self.clients.record(found).map_err(|error| self.error(name, &error))?;
         Ok(Reading {
             stream: found.into_stream().fuse().boxed(),
             bucket: self.clone(),
@@ -173,8 +176,8 @@ impl Bucket {
     ) -> BoxStream<'static, Result<Listed, BucketError>> {
         let prefix = self.path(directory);
         let found = match after {
-            Some(after) => self.store.list_with_offset(Some(&prefix), &self.path(after)),
-            None => self.store.list(Some(&prefix)),
+            Some(after) => self.clients.get().list_with_offset(Some(&prefix), &self.path(after)),
+            None => self.clients.get().list(Some(&prefix)),
         };
         let (bucket, skipped) = (self.clone(), self.place.prefix.as_ref().len());
         let listed = move |found: object_store::Result<object_store::ObjectMeta>| match found {
@@ -192,8 +195,9 @@ impl Bucket {
     /// # Errors
     /// The service refuses.
     pub async fn directories(&self, directory: &str) -> Result<Vec<String>, BucketError> {
-        let found = self.store.list_with_delimiter(Some(&self.path(directory))).await;
-        let found = found.map_err(|error| self.error("the list of directories", &error))?;
+        let found = self.clients.get().list_with_delimiter(Some(&self.path(directory))).await;
+        let found =
+            self.clients.record(found).map_err(|error| self.error("the list of directories", &error))?;
         Ok(found.common_prefixes.iter().filter_map(|path| path.filename().map(str::to_owned)).collect())
     }
 
@@ -205,7 +209,7 @@ impl Bucket {
         let mut deleted = 0;
         for names in names.chunks(DELETED_AT_ONCE) {
             let paths: Vec<_> = names.iter().map(|name| Ok(self.path(name))).collect();
-            let mut gone = self.store.delete_stream(stream::iter(paths).boxed());
+            let mut gone = self.clients.get().delete_stream(stream::iter(paths).boxed());
             while let Some(gone) = gone.next().await {
                 match gone {
                     Ok(_) | Err(StoreError::NotFound { .. }) => deleted += 1,
@@ -259,8 +263,13 @@ impl Upload {
             if self.first_bytes < self.part_bytes {
                 return Ok(());
             }
-            let upload =
-                self.bucket.store.put_multipart(&self.bucket.path(&self.name)).await.map_err(failed)?;
+            let upload = self
+                .bucket
+                .clients
+                .get()
+                .put_multipart(&self.bucket.path(&self.name))
+                .await
+                .map_err(failed)?;
             let mut parts = WriteMultipart::new_with_chunk_size(upload, self.part_bytes);
             self.first.drain(..).for_each(|bytes| parts.put(bytes));
             self.parts = Some(parts);
@@ -287,7 +296,7 @@ impl Upload {
             Some(parts) => parts.finish().await.map(drop),
             None => {
                 let whole: PutPayload = self.first.drain(..).collect();
-                self.bucket.store.put(&self.bucket.path(&self.name), whole).await.map(drop)
+                self.bucket.clients.get().put(&self.bucket.path(&self.name), whole).await.map(drop)
             }
         };
         finished.map_err(|error| self.bucket.error(&self.name, &error))?;

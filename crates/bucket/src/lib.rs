@@ -17,7 +17,8 @@
 //!
 //! # What holds
 //! - An upload is there whole or not at all, and takes a bounded amount of memory.
-//! - Errors 5xx, cut connections and silent servers are tried again, a download from where it broke.
+//! - Errors 5xx, cut connections and silent servers are retried for two minutes, a download from where it broke. Until the
+//!   service has answered once, retries end after five seconds.
 //! - Nobody is asked for credentials but whom the environment names: the metadata service of a machine only on request.
 //!
 //! # Map

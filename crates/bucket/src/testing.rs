@@ -4,8 +4,8 @@ use std::io;
 use std::net::{Ipv4Addr, TcpStream as Dialled};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -109,6 +109,98 @@ impl Server {
         });
         url(port, prefix)
     }
+
+    /// Starts a proxy in front of the server whose [`Fault`] the test controls.
+    ///
+    /// # Panics
+    /// There is no port.
+    pub async fn proxy(&self) -> Proxy {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
+        let port = listener.local_addr().expect("an address").port();
+        let proxy = Proxy { port, fault: Arc::default(), injected: Arc::default() };
+        let (shared, to) = (proxy.clone(), self.port);
+        tokio::spawn(async move {
+            while let Ok((client, _)) = listener.accept().await {
+                let proxy = shared.clone();
+                tokio::spawn(async move { proxy.serve(client, to).await });
+            }
+        });
+        proxy
+    }
+}
+
+/// What a [`Proxy`] does to requests.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Fault {
+    /// Forwards them.
+    #[default]
+    None,
+    /// Closes the connection.
+    Down,
+    /// Responds with 503 `SlowDown`.
+    Throttled,
+    /// Responds with an error that clients do not retry, as if their retries had run out.
+    Refused,
+    /// Lets the server execute each PUT, and then responds as for `Refused`.
+    LostResponse,
+}
+
+/// See [`Server::proxy`].
+#[derive(Clone, Debug)]
+pub struct Proxy {
+    port: u16,
+    fault: Arc<Mutex<Fault>>,
+    injected: Arc<AtomicUsize>,
+}
+
+impl Proxy {
+    /// The URL of a prefix behind the proxy.
+    #[must_use]
+    pub fn url(&self, prefix: &str) -> String {
+        url(self.port, prefix)
+    }
+
+    /// Applies to all requests from now on, also on open connections. Resets [`Self::injected`].
+    pub fn set(&self, fault: Fault) {
+        *self.fault.lock().unwrap_or_else(PoisonError::into_inner) = fault;
+        self.injected.store(0, Ordering::Relaxed);
+    }
+
+    /// The number of requests that the current fault has hit.
+    #[must_use]
+    pub fn injected(&self) -> usize {
+        self.injected.load(Ordering::Relaxed)
+    }
+
+    async fn serve(&self, mut client: TcpStream, to: u16) -> io::Result<()> {
+        let mut server = TcpStream::connect((Ipv4Addr::LOCALHOST, to)).await?;
+        let (mut up, mut down, mut loses_response) = (vec![0; 16 * 1024], vec![0; 16 * 1024], false);
+        let response = loop {
+            tokio::select! {
+                n = client.read(&mut up) => {
+                    let request = &up[..n?];
+                    let fault = *self.fault.lock().unwrap_or_else(PoisonError::into_inner);
+                    match fault {
+                        _ if request.is_empty() => return Ok(()),
+                        Fault::None => {}
+                        Fault::Down => break String::new(),
+                        Fault::Throttled => break error_response("503 Slow Down", "SlowDown"),
+                        Fault::Refused => break error_response("400 Bad Request", "Injected"),
+                        Fault::LostResponse => loses_response |= request.starts_with(b"PUT "),
+                    }
+                    server.write_all(request).await?;
+                }
+                n = server.read(&mut down) => match &down[..n?] {
+                    [] => return Ok(()),
+                    _ if loses_response => break error_response("400 Bad Request", "Injected"),
+                    response => client.write_all(response).await?,
+                }
+            }
+        };
+        self.injected.fetch_add(1, Ordering::Relaxed);
+        client.write_all(response.as_bytes()).await?;
+        client.shutdown().await
+    }
 }
 
 impl Drop for Server {
@@ -122,14 +214,15 @@ fn url(port: u16, prefix: &str) -> String {
     format!("s3://{BUCKET}/{prefix}?endpoint=http://127.0.0.1:{port}")
 }
 
+fn error_response(status: &str, code: &str) -> String {
+    let body = format!("<Error><Code>{code}</Code><Message>Injected by the test.</Message></Error>");
+    format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len())
+}
+
 async fn refuse(mut client: TcpStream) -> io::Result<()> {
     let mut some = [0; 4096];
     let _ = client.read(&mut some).await?;
-    let body = "<Error><Code>SlowDown</Code><Message>Please reduce your request rate.</Message></Error>";
-    let length = body.len();
-    let answer =
-        format!("HTTP/1.1 503 Slow Down\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}");
-    client.write_all(answer.as_bytes()).await?;
+    client.write_all(error_response("503 Slow Down", "SlowDown").as_bytes()).await?;
     client.shutdown().await
 }
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use pontoon_bucket::testing::Server;
+use pontoon_bucket::testing::{Fault, Server};
 use pontoon_bucket::{Bucket, Key};
 
 fn open(server: &Server, url: &str, key: Option<Key>) -> Bucket {
@@ -106,4 +106,21 @@ async fn refusals_say_what_to_do() {
     assert!(wrong.contains("credentials are refused (SignatureDoesNotMatch)"), "{wrong}");
     let missing = refused(&url.replace("backups", "other"), server.environment()[1].1).await;
     assert!(missing.contains("there is no bucket other; make it first"), "{missing}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_outage_is_waited_out_however_many_attempts_it_takes() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let Some(server) = Server::start(dir.path()) else { return };
+    let proxy = server.proxy().await;
+    let bucket = open(&server, &proxy.url("outage"), None);
+    assert_eq!(bucket.get("object").await.expect("answers"), None);
+    proxy.set(Fault::Throttled);
+    let put = tokio::spawn(async move { bucket.put("object", some(10)).await });
+    // The library's default is ten retries.
+    while proxy.injected() < 12 && !put.is_finished() {
+        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+    }
+    proxy.set(Fault::None);
+    put.await.expect("no panic").expect("stored after the outage");
 }
