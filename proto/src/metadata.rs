@@ -46,3 +46,6 @@ pub const SNAPSHOT_FORMAT_PONTOON: &str = "pontoon";
 
 /// Between stores: which operator asks, by the word of the store that passes the request on.
 pub const OPERATOR: &str = "pontoon-operator";
+
+/// With `Keyspaces.CreateMany`: a keyspace may want more replicas than the cluster has stores.
+pub const ALLOW_FEWER_STORES: &str = "pontoon-allow-fewer-stores";

@@ -65,6 +65,7 @@ impl AdminService {
     pub(super) async fn create_each(
         self,
         request: api::CreateManyRequest,
+        allow_fewer_stores: bool,
     ) -> Result<api::CreateManyResponse, Status> {
         let keyspaces = request.keyspaces;
         check_count(keyspaces.len())?;
@@ -75,7 +76,7 @@ impl AdminService {
             self.know_operators()?;
         }
         self.catch_up().await;
-        let made = stream::iter(keyspaces).map(|keyspace| self.create_one(keyspace));
+        let made = stream::iter(keyspaces).map(|keyspace| self.create_one(keyspace, allow_fewer_stores));
         let made: Vec<_> = made.buffered(CHANGES_AT_A_TIME).collect().await;
         let outcomes = made.into_iter().collect::<Result<Vec<_>, _>>()?;
         let new = outcomes.iter().filter(|outcome| outcome.error.is_empty() && !outcome.unchanged);
@@ -84,7 +85,11 @@ impl AdminService {
     }
 
     /// Makes one keyspace; an error is one that concerns all of them.
-    async fn create_one(&self, new: api::NewKeyspace) -> Result<api::KeyspaceOutcome, Status> {
+    async fn create_one(
+        &self,
+        new: api::NewKeyspace,
+        allow_fewer_stores: bool,
+    ) -> Result<api::KeyspaceOutcome, Status> {
         let name = &new.name;
         if let Some(there) = self.registry().group_named(name) {
             return Ok(self.compare(&new, there));
@@ -96,12 +101,13 @@ impl AdminService {
         if let Err(error) = checked {
             return Ok(outcome(name, 0, false, error));
         }
-        let create = meta_command::CreateGroup {
-            name: name.clone(),
-            kind: GroupKind::Kv as i32,
-            replicas: new.replicas,
-            wished: REPLICAS_DEFAULT,
+        // The registry refuses `replicas` above the number of stores, and reaches `wished` as stores join.
+        let (replicas, wished) = match new.replicas {
+            wanted @ 1.. if allow_fewer_stores => (0, wanted),
+            exact => (exact, REPLICAS_DEFAULT),
         };
+        let create =
+            meta_command::CreateGroup { name: name.clone(), kind: GroupKind::Kv as i32, replicas, wished };
         let change = match new.limits {
             _ if new.closed => meta_command::Change::CreateClosedGroup(create),
             Some(limits) => {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use pontoon_cluster::now_ms;
 use pontoon_node::meta::{GroupKind, GroupRecord, Retirement, meta_command};
+use pontoon_proto::metadata::ALLOW_FEWER_STORES;
 use pontoon_proto::v1::keyspaces_server::Keyspaces;
 use pontoon_proto::v1::{self as api};
 use pontoon_raft_core::types::GroupId;
@@ -12,6 +13,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::AdminService;
 use super::bulk::Answers;
+
+mod save;
 
 /// How long a deleted keyspace can be brought back if nobody says how long: who is missing it has a day to notice.
 const GRACE: Duration = Duration::from_secs(24 * 3600);
@@ -144,7 +147,8 @@ impl Keyspaces for AdminService {
         &self,
         request: Request<Streaming<api::CreateManyRequest>>,
     ) -> Result<Response<Self::CreateManyStream>, Status> {
-        Ok(self.answer_each(request, Self::create_each))
+        let allow_fewer_stores = request.metadata().contains_key(ALLOW_FEWER_STORES);
+        Ok(self.answer_each(request, move |service, batch| service.create_each(batch, allow_fewer_stores)))
     }
 
     type RetireManyStream = Answers<api::RetireManyResponse>;
@@ -164,6 +168,12 @@ impl Keyspaces for AdminService {
     ) -> Result<Response<Self::DescribeManyStream>, Status> {
         let (_, extensions, request) = request.into_parts();
         Ok(Response::new(self.describe_each(&extensions, request).await?))
+    }
+
+    type SaveStream = Answers<api::SaveResponse>;
+
+    async fn save(&self, request: Request<api::SaveRequest>) -> Result<Response<Self::SaveStream>, Status> {
+        self.save_stream(request).await.map(Response::new)
     }
 
     async fn r#move(

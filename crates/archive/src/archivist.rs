@@ -1,10 +1,13 @@
-//! Ships what this store leads, for as long as it runs.
+//! Uploads the groups that this store leads, for as long as it runs.
 //!
-//! Groups that change are looked at a few times a second. What is new goes out in one piece for each group, the oldest changes first.
-//! Whole pieces go out beside them now and then: as long as one is on its way, the others carry leases and users as well, so that they
-//! go on from it.
+//! Each tick samples the groups that have changed and uploads one piece for each, those with the oldest changes first. Full
+//! copies are uploaded concurrently now and then. Meanwhile, incremental pieces carry all leases and users, so that they
+//! follow the full copy too.
+//!
+//! The store also checks the bucket against what it has uploaded, a few groups at a time, repairs gaps and prunes.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -22,9 +25,14 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
-use crate::catalogue::Catalogue;
+use crate::chain::Chain;
+use crate::envelope::Header;
 use crate::shipping::{Line, ShipError, Shipped, Source, ship};
+use crate::timeline::{Sample, Timeline};
 use crate::{cleaning, history, now_ms};
+
+mod catalogues;
+mod checks;
 
 /// How often groups are looked at. With the time that an upload takes, changes are in the bucket within a second.
 const TICK: Duration = Duration::from_millis(400);
@@ -36,8 +44,12 @@ const WHOLES_AT_ONCE: usize = 2;
 const LARGE_BYTES: u64 = 4 << 20;
 /// The rest before another attempt.
 const RETRY: Duration = Duration::from_secs(1);
-/// How often the leader of the registry looks for groups that are long gone.
-const CLEANED_EVERY: Duration = Duration::from_secs(3600);
+/// A request that has been retried for this long is reported as a failure, although its retries go on.
+const STALLED_AFTER: Duration = Duration::from_secs(15);
+/// Groups that are checked and pruned at a time.
+const CHECKED_AT_ONCE: usize = 2;
+/// Some group is checked at least this often, however few there are.
+const CHECK_GAP_MAX: Duration = Duration::from_secs(30);
 
 /// What ships the groups that a store leads.
 #[derive(Debug)]
@@ -64,8 +76,9 @@ struct Group {
     /// The term in which it does. In another one somebody else may have shipped in between.
     term: u64,
     line: Option<Line>,
-    /// A piece is on its way.
-    busy: bool,
+    timeline: Timeline,
+    /// Since when a request for the group is in flight.
+    busy: Option<Instant>,
     /// A whole one is, beside the others; or was, and no other has followed it yet.
     whole: Beside,
     /// Since when there is something that is not in the bucket.
@@ -89,6 +102,8 @@ enum Done {
     Found(Result<Line, ShipError>),
     Shipped(Instant, Result<Shipped, ShipError>),
     Whole(Result<Shipped, ShipError>),
+    /// Whether the bucket still restores what was shipped.
+    Checked(Result<bool, BucketError>),
 }
 
 struct Job {
@@ -111,21 +126,34 @@ impl Archivist {
 
     async fn archive(self) {
         let work = self.engine.works().begin("archive", 0, &self.bucket.place().to_string());
-        let bucket = self.attach(&work).await;
-        tracing::info!(place = %bucket.place(), "what this store leads is shipped to object storage");
-        let trouble = Trouble::default();
-        let shipping = Shipping {
-            archivist: &self,
-            bucket: bucket.clone(),
-            work,
-            groups: HashMap::new(),
-            jobs: JoinSet::new(),
-            wholes: 0,
-            changed: self.node.changed_groups(),
-            pending: BTreeSet::new(),
-            trouble: Arc::clone(&trouble),
-        };
-        tokio::join!(shipping.run(), self.keep_catalogue(&bucket, &trouble));
+        loop {
+            let bucket = self.attach(&work).await;
+            tracing::info!(place = %bucket.place(), "what this store leads is shipped to object storage");
+            let trouble = Trouble::default();
+            let shipping = Shipping {
+                archivist: &self,
+                bucket: bucket.clone(),
+                work: &work,
+                groups: BTreeMap::new(),
+                jobs: JoinSet::new(),
+                wholes: 0,
+                changed: self.node.changed_groups(),
+                pending: BTreeSet::new(),
+                trouble: Arc::clone(&trouble),
+                observed_ms: 0,
+                checks: Checks::default(),
+            };
+            tokio::select! {
+                () = shipping.run() => {}
+                () = self.keep_catalogues(&bucket, &trouble) => {}
+                () = self.check_dormant(&bucket) => {}
+                () = self.until_emptied(&bucket) => {}
+            }
+            tracing::error!(
+                place = %bucket.place(),
+                "the backup was deleted from the bucket, and its restore points are lost; uploading everything again"
+            );
+        }
     }
 
     /// Finds this cluster's own history. Whoever leads the registry begins it.
@@ -153,46 +181,9 @@ impl Archivist {
         }
     }
 
-    /// While this store leads the registry, writes down what changes there.
-    async fn keep_catalogue(&self, bucket: &Bucket, trouble: &Trouble) {
-        let mut registry = self.registry.clone();
-        let mut last: Option<(Arc<Registry>, Catalogue)> = None;
-        let (mut cleaned, mut rest) = (None, Duration::ZERO);
-        loop {
-            // Nothing comes back without a catalogue, so the first one is written at once.
-            tokio::time::sleep(std::mem::replace(&mut rest, RETRY)).await;
-            if !self.node.leads(META_GROUP) {
-                last = None;
-                continue;
-            }
-            let now = Arc::clone(&registry.borrow_and_update());
-            let is_new = last.as_ref().is_none_or(|(known, _)| !Arc::ptr_eq(known, &now));
-            let is_due = cleaned.is_none_or(|at: Instant| at.elapsed() > CLEANED_EVERY);
-            if !is_new && !is_due {
-                continue;
-            }
-            let written = async {
-                let before = match last.take() {
-                    Some((_, catalogue)) => catalogue,
-                    None => Catalogue::load(bucket, u64::MAX).await?.unwrap_or_default(),
-                };
-                let mut catalogue = Catalogue::new(&now, &before);
-                if is_due {
-                    cleaning::gone(bucket, &mut catalogue, self.oldest_ms()).await?;
-                }
-                if catalogue != before {
-                    catalogue.save(bucket).await?;
-                }
-                Ok::<_, BucketError>(catalogue)
-            };
-            let outcome = written.await;
-            let failed = outcome.as_ref().err().map(ToString::to_string);
-            if let Ok(catalogue) = outcome {
-                last = Some((now, catalogue));
-                cleaned = if is_due { Some(Instant::now()) } else { cleaned };
-            }
-            *trouble.lock().unwrap_or_else(PoisonError::into_inner) = failed;
-        }
+    /// The time in which every group is checked and pruned once.
+    fn check_period(&self) -> Duration {
+        (self.keep / 4).clamp(Duration::from_secs(2), Duration::from_secs(6 * 3600))
     }
 
     /// Nobody goes back further than this, in milliseconds since 1970.
@@ -201,11 +192,21 @@ impl Archivist {
     }
 }
 
+/// The round-robin over the groups to check.
+#[derive(Debug, Default)]
+struct Checks {
+    /// The group that was checked last.
+    cursor: GroupId,
+    /// The number of checks that are due.
+    credit: f64,
+    in_flight: usize,
+}
+
 struct Shipping<'a> {
     archivist: &'a Archivist,
     bucket: Bucket,
-    work: Work,
-    groups: HashMap<GroupId, Group>,
+    work: &'a Work,
+    groups: BTreeMap<GroupId, Group>,
     jobs: JoinSet<Job>,
     /// Large pieces that are on their way.
     wholes: usize,
@@ -213,6 +214,9 @@ struct Shipping<'a> {
     /// The groups that may have something to ship, or are in trouble.
     pending: BTreeSet<GroupId>,
     trouble: Trouble,
+    /// The time of the last tick.
+    observed_ms: u64,
+    checks: Checks,
 }
 
 impl Shipping<'_> {
@@ -242,12 +246,13 @@ impl Shipping<'_> {
         let (archivist, now) = (self.archivist, Instant::now());
         let node = &archivist.node;
         let mut due = Vec::new();
+        let from_ms = std::mem::replace(&mut self.observed_ms, now_ms());
         self.pending.extend(self.changed.take().into_keys().filter(|group| *group != META_GROUP));
         for id in self.pending.clone() {
             let Some((term, _)) = node.leadership(id).filter(|(_, leader)| *leader == Some(node.store()))
             else {
                 // Of what was led and is gone nothing is known any more.
-                if !self.groups.get(&id).is_some_and(|known| known.busy) {
+                if !self.groups.get(&id).is_some_and(|known| known.busy.is_some()) {
                     self.groups.remove(&id);
                     self.pending.remove(&id);
                 }
@@ -257,21 +262,28 @@ impl Shipping<'_> {
             let is_applied = node.progress(id).is_some_and(|(commit, applied)| commit == applied);
             let Some(source) = self.source(id) else { continue };
             let group = self.groups.entry(id).or_default();
-            if group.term != term && !group.busy {
-                *group = Group { term, behind: group.behind, ..Group::default() };
+            if group.term != term && group.busy.is_none() {
+                let timeline = std::mem::take(&mut group.timeline);
+                *group = Group { term, timeline, behind: group.behind, ..Group::default() };
             }
-            if group.line.is_some_and(|line| line.seen == source.moment(term)) {
+            // The index is read first: a revision that is newer than it only causes one more sample.
+            let (moment, revision) = (source.moment(term), source.revision());
+            let is_readable = source.is_readable();
+            if is_readable {
+                group.timeline.observe(Sample { from_ms, at_ms: now_ms(), revision, index: moment.index });
+            }
+            if group.line.is_some_and(|line| line.last.is_some() && line.seen == moment) {
                 group.behind = None;
                 if is_applied && group.trouble.is_none() {
                     self.pending.remove(&id);
                 }
                 continue;
             }
-            if !source.is_readable() {
+            if !is_readable {
                 continue;
             }
             let since = *group.behind.get_or_insert(now);
-            if !group.busy && group.rests.is_none_or(|until| until <= now) {
+            if group.busy.is_none() && group.rests.is_none_or(|until| until <= now) {
                 due.push((since, id, source));
             }
         }
@@ -280,14 +292,58 @@ impl Shipping<'_> {
         for (_, id, source) in due.into_iter().take(free) {
             self.send(id, source);
         }
+        self.check_some();
         self.tell();
+    }
+
+    /// Starts the checks that are due: verifies that the bucket reaches what was shipped, and prunes.
+    fn check_some(&mut self) {
+        let (checks, groups) = (&mut self.checks, self.groups.len() as f64);
+        let per_second =
+            (groups / self.archivist.check_period().as_secs_f64()).max(1.0 / CHECK_GAP_MAX.as_secs_f64());
+        checks.credit = (checks.credit + per_second * TICK.as_secs_f64()).min(groups);
+        while checks.credit >= 1.0 && checks.in_flight < CHECKED_AT_ONCE {
+            let next = self.groups.range((Bound::Excluded(checks.cursor), Bound::Unbounded)).next();
+            let Some((&id, group)) = next.or_else(|| self.groups.first_key_value()) else { return };
+            checks.cursor = id;
+            checks.credit -= 1.0;
+            let Some(shipped) = group.line.and_then(|line| line.last) else { continue };
+            checks.in_flight += 1;
+            let (bucket, term, before_ms) = (self.bucket.clone(), group.term, self.archivist.oldest_ms());
+            self.jobs.spawn(async move {
+                let checked = async {
+                    let tip = Chain::latest(&bucket, id.0).await?.tip();
+                    if tip.is_none_or(|tip| tip.at < shipped.moment) {
+                        return Ok(false);
+                    }
+                    cleaning::group(&bucket, id.0, before_ms).await.map(|()| true)
+                };
+                Job { group: id, term, is_large: false, done: Done::Checked(checked.await) }
+            });
+        }
+    }
+
+    /// Repairs the group if the check found pieces missing.
+    fn take_check(&mut self, id: GroupId, checked: Result<bool, BucketError>) {
+        self.checks.in_flight -= 1;
+        match (checked, self.groups.get_mut(&id)) {
+            (Ok(false), Some(group)) => {
+                tracing::error!(group = %id, "objects of the backup are missing in the bucket; uploading the group again");
+                group.line = None;
+                self.pending.insert(id);
+                // Other groups have probably lost objects too.
+                self.checks.credit = self.groups.len() as f64;
+            }
+            (Err(error), _) => tracing::warn!(group = %id, "cannot check and prune the backup: {error}"),
+            _ => {}
+        }
     }
 
     /// Ships a group, or finds out how far it is shipped.
     fn send(&mut self, id: GroupId, source: Source) {
         let Some(group) = self.groups.get_mut(&id) else { return };
         let (bucket, term) = (self.bucket.clone(), group.term);
-        group.busy = true;
+        group.busy = Some(Instant::now());
         let Some(line) = group.line else {
             self.jobs.spawn(async move {
                 let done = Done::Found(Line::find(&bucket, &source, term).await);
@@ -296,13 +352,15 @@ impl Shipping<'_> {
             return;
         };
         let is_first = line.last.is_none();
+        let header = Header { timeline: group.timeline.samples().to_vec(), is_first: line.is_new };
+        let times = (header, self.observed_ms);
         if !is_first && group.whole == Beside::Nothing && self.wholes < WHOLES_AT_ONCE && line.wants_whole() {
             self.wholes += 1;
             group.whole = Beside::OnItsWay;
-            let (bucket, source) = (bucket.clone(), source.clone());
+            let (bucket, source, times) = (bucket.clone(), source.clone(), times.clone());
             let before_ms = self.archivist.oldest_ms();
             self.jobs.spawn(async move {
-                let shipped = ship(&bucket, &source, term, None).await;
+                let shipped = ship(&bucket, &source, term, None, times).await;
                 if shipped.is_ok()
                     && let Err(error) = cleaning::group(&bucket, id.0, before_ms).await
                 {
@@ -313,7 +371,7 @@ impl Shipping<'_> {
         }
         let is_large = is_first && source.size_bytes() > LARGE_BYTES;
         if is_large && self.wholes >= WHOLES_AT_ONCE {
-            group.busy = false;
+            group.busy = None;
             return;
         }
         self.wholes += usize::from(is_large);
@@ -323,7 +381,7 @@ impl Shipping<'_> {
         });
         self.jobs.spawn(async move {
             let began = Instant::now();
-            let done = Done::Shipped(began, ship(&bucket, &source, term, since).await);
+            let done = Done::Shipped(began, ship(&bucket, &source, term, since, times).await);
             Job { group: id, term, is_large, done }
         });
     }
@@ -331,11 +389,14 @@ impl Shipping<'_> {
     /// Notes what has ended.
     fn take(&mut self, job: Job) {
         let Job { group: id, term, is_large, done } = job;
+        if let Done::Checked(checked) = done {
+            return self.take_check(id, checked);
+        }
         self.wholes -= usize::from(is_large);
         let Some(group) = self.groups.get_mut(&id) else { return };
         self.pending.insert(id);
         if !matches!(done, Done::Whole(_)) {
-            group.busy = false;
+            group.busy = None;
         }
         if group.term != term {
             return;
@@ -346,6 +407,7 @@ impl Shipping<'_> {
                 if let Some(line) = &mut group.line {
                     line.note(&shipped);
                 }
+                group.timeline.uploaded(shipped.index());
                 // What has come since is not older.
                 group.behind = Some(began);
                 // From here on the others go on from the whole one, too.
@@ -355,6 +417,7 @@ impl Shipping<'_> {
                     group.whole = Beside::Nothing;
                 }
             }),
+            Done::Checked(_) => Ok(()),
             Done::Whole(shipped) => {
                 group.whole = Beside::Nothing;
                 shipped.map(|shipped| {
@@ -370,6 +433,9 @@ impl Shipping<'_> {
             // That passes in a moment.
             Err(ShipError::Behind) => group.rests = Some(Instant::now() + RETRY),
             Err(error) => {
+                if let Some(line) = &mut group.line {
+                    line.note_failure();
+                }
                 let trouble = error.to_string();
                 if group.trouble.as_ref() != Some(&trouble) {
                     tracing::warn!(group = %id, "a group is not shipped: {trouble}");
@@ -386,7 +452,14 @@ impl Shipping<'_> {
         self.work.at(done as u64, self.groups.len() as u64, "keyspaces");
         self.work.behind(behind.map_or(Duration::ZERO, |since| since.elapsed()));
         let own = self.trouble.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let trouble = own.or_else(|| pending().find_map(|group| group.trouble.clone()));
+        // A full copy may take long without being stalled.
+        let is_stalled = |group: &Group| group.busy.is_some_and(|since| since.elapsed() > STALLED_AFTER);
+        let stalled = || {
+            (pending().filter(|group| is_stalled(group)).count() > self.wholes).then(|| {
+                format!("the bucket has not completed a request for more than {STALLED_AFTER:?}; retrying")
+            })
+        };
+        let trouble = own.or_else(|| pending().find_map(|group| group.trouble.clone())).or_else(stalled);
         self.work.trouble(&trouble.unwrap_or_default());
     }
 }

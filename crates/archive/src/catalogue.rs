@@ -1,14 +1,24 @@
-//! What the registry has that has to come back: which keyspaces and logs there are, their limits, and who may use the admin API.
+//! The part of the registry that a restore needs: the definitions of keyspaces and logs, and the operators.
+//!
+//! ```text
+//!   field 14 = 1   the catalogue's fields   field 15 = "PNSHA256" and the SHA-256 of all before it
+//! ```
+//! The outer fields are protobuf too, so readers that do not know them skip them. Older stores write neither.
 
 use futures_util::TryStreamExt as _;
 use pontoon_bucket::{Bucket, BucketError};
 use pontoon_node::meta::{GroupKind, GroupRecord, Operators, Registry};
-use pontoon_proto::v1::KeyspaceLimits;
+use pontoon_proto::v1::{KeyspaceLimits, NewKeyspace};
 use prost::Message;
+use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 
-use crate::now_ms;
+use crate::envelope::damaged;
 
 const DIRECTORY: &str = "catalogue";
+/// The encoded field 14.
+const OPENING: &[u8] = b"\x70\x01";
+/// The encoded field 15 up to the checksum.
+const CLOSING: &[u8] = b"\x7a\x28PNSHA256";
 
 /// A keyspace or a log.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -31,6 +41,23 @@ pub struct SavedGroup {
     /// It is closed to strangers.
     #[prost(bool, tag = "6")]
     pub is_closed: bool,
+}
+
+impl SavedGroup {
+    /// The entry of a keyspace.
+    #[must_use]
+    pub fn keyspace(id: u64, definition: NewKeyspace) -> Self {
+        // Without `..`: a field that is added to the definition must be saved too.
+        let NewKeyspace { name, replicas, limits, closed } = definition;
+        Self { id, name, is_log: false, replicas, limits, is_closed: closed }
+    }
+
+    /// The definition from which a restore creates the keyspace.
+    #[must_use]
+    pub fn definition(&self) -> NewKeyspace {
+        let Self { id: _, name, is_log: _, replicas, limits, is_closed } = self.clone();
+        NewKeyspace { name, replicas, limits, closed: is_closed }
+    }
 }
 
 /// A group that was deleted.
@@ -59,9 +86,9 @@ pub struct Catalogue {
 }
 
 impl Catalogue {
-    /// As the registry has it now; what it misses that was there `before` is gone.
-    pub(crate) fn new(registry: &Registry, before: &Self) -> Self {
-        // What can be brought back is not there, and its pieces are kept.
+    /// The groups and operators of a registry, without the list of gone groups.
+    pub(crate) fn new(registry: &Registry) -> Self {
+        // A keyspace in its grace period is not listed. Its pieces stay until the registry drops it.
         let is_there = |record: &&GroupRecord| record.retired.is_none();
         let mut groups: Vec<_> = registry
             .groups
@@ -77,16 +104,57 @@ impl Catalogue {
             })
             .collect();
         groups.sort_unstable_by_key(|group| group.id);
-        let is_known = |id: u64| registry.groups.contains_key(&id);
-        let mut gone: Vec<_> = before.gone.iter().filter(|gone| !is_known(gone.id)).copied().collect();
-        let missed = before.groups.iter().filter(|group| !is_known(group.id));
-        gone.extend(missed.map(|group| GoneGroup { id: group.id, since_ms: now_ms() }));
-        Self { groups, gone, operators: Some(registry.operators.clone()) }
+        Self { groups, gone: Vec::new(), operators: Some(registry.operators.clone()) }
     }
 
-    /// Writes it as what there is from now on.
-    pub(crate) async fn save(&self, bucket: &Bucket) -> Result<(), BucketError> {
-        bucket.put(&format!("{DIRECTORY}/{:016x}", now_ms()), self.encode_to_vec().into()).await
+    /// Encodes it with a checksum.
+    #[must_use]
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let mut bytes = [OPENING, &self.encode_to_vec(), CLOSING].concat();
+        let sum = digest(&SHA256, &bytes);
+        bytes.extend_from_slice(sum.as_ref());
+        bytes
+    }
+
+    /// Decodes it. Returns `None` if it is damaged.
+    #[must_use]
+    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        let (body, sum) = bytes.split_at(bytes.len().saturating_sub(SHA256_OUTPUT_LEN));
+        // One damaged byte cannot remove both marks.
+        let has_checksum = bytes.starts_with(OPENING) || body.ends_with(CLOSING);
+        if has_checksum && digest(&SHA256, body).as_ref() != sum {
+            return None;
+        }
+        Self::decode(bytes).ok().filter(|catalogue| !catalogue.groups.is_empty())
+    }
+
+    /// The name of the one that is valid from a time on.
+    pub(crate) fn object(at_ms: u64) -> String {
+        format!("{DIRECTORY}/{at_ms:016x}")
+    }
+
+    /// Returns the times from which the stored catalogues are valid, in order.
+    ///
+    /// # Errors
+    /// The bucket cannot be read.
+    pub async fn times(bucket: &Bucket) -> Result<Vec<u64>, BucketError> {
+        let listed: Vec<_> = bucket.list(DIRECTORY, None).try_collect().await?;
+        let ms = |name: &str| u64::from_str_radix(name.rsplit('/').next()?, 16).ok();
+        let mut all: Vec<_> = listed.iter().filter_map(|listed| ms(&listed.name)).collect();
+        all.sort_unstable();
+        Ok(all)
+    }
+
+    /// Reads the one that is valid from exactly this time on; `None` if there is none.
+    ///
+    /// # Errors
+    /// The bucket cannot be read, or it is damaged.
+    pub async fn read(bucket: &Bucket, at_ms: u64) -> Result<Option<Self>, BucketError> {
+        let name = Self::object(at_ms);
+        let Some(bytes) = bucket.get(&name).await? else { return Ok(None) };
+        Self::from_bytes(&bytes)
+            .map(Some)
+            .ok_or_else(|| damaged(bucket, &name, "its checksum or encoding is wrong"))
     }
 
     /// The one of a time, in milliseconds since 1970; `None` if there was none yet.
@@ -94,28 +162,40 @@ impl Catalogue {
     /// # Errors
     /// The bucket cannot be read, or it is damaged.
     pub async fn load(bucket: &Bucket, at_ms: u64) -> Result<Option<Self>, BucketError> {
-        let all = times(bucket).await?;
-        let Some(ms) = all.iter().rev().find(|ms| **ms <= at_ms) else { return Ok(None) };
-        let name = format!("{DIRECTORY}/{ms:016x}");
-        let Some(bytes) = bucket.get(&name).await? else { return Ok(None) };
-        Self::decode(bytes).map(Some).map_err(|error| bucket.unusable(format!("{name} is damaged: {error}")))
+        match Self::times(bucket).await?.into_iter().rfind(|ms| *ms <= at_ms) {
+            Some(ms) => Self::read(bucket, ms).await,
+            None => Ok(None),
+        }
     }
 
-    /// Removes those that nobody needs who goes back no further than this.
+    /// Deletes the catalogues that no restore to `before_ms` or later needs. Keeps the newest one at or before that time.
     pub(crate) async fn clean(bucket: &Bucket, before_ms: u64) -> Result<(), BucketError> {
-        let mut old = times(bucket).await?;
+        let mut old = Self::times(bucket).await?;
         old.retain(|ms| *ms <= before_ms);
-        // The last of them says what there was then.
         old.pop();
-        bucket.delete(old.iter().map(|ms| format!("{DIRECTORY}/{ms:016x}")).collect()).await.map(drop)
+        bucket.delete(old.into_iter().map(Self::object).collect()).await.map(drop)
     }
 }
 
-/// When catalogues were written, in order.
-async fn times(bucket: &Bucket) -> Result<Vec<u64>, BucketError> {
-    let listed: Vec<_> = bucket.list(DIRECTORY, None).try_collect().await?;
-    let ms = |name: &str| u64::from_str_radix(name.rsplit('/').next()?, 16).ok();
-    let mut all: Vec<_> = listed.iter().filter_map(|listed| ms(&listed.name)).collect();
-    all.sort_unstable();
-    Ok(all)
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_changed_byte_is_detected_and_both_formats_read_each_other() {
+        let definition = NewKeyspace { name: "tenant".into(), replicas: 5, limits: None, closed: true };
+        let catalogue =
+            Catalogue { groups: vec![SavedGroup::keyspace(7, definition.clone())], ..Catalogue::default() };
+        assert_eq!(catalogue.groups[0].definition(), definition);
+        let bytes = catalogue.to_bytes();
+        assert_eq!(Catalogue::from_bytes(&bytes).as_ref(), Some(&catalogue));
+        assert_eq!(Catalogue::decode(&bytes[..]).as_ref(), Ok(&catalogue));
+        assert_eq!(Catalogue::from_bytes(&catalogue.encode_to_vec()), Some(catalogue));
+        for at in 0..bytes.len() {
+            let mut changed = bytes.clone();
+            changed[at] ^= 1;
+            assert_eq!(Catalogue::from_bytes(&changed), None, "byte {at}");
+            assert_eq!(Catalogue::from_bytes(&bytes[..at]), None, "cut at {at}");
+        }
+    }
 }

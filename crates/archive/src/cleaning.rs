@@ -1,37 +1,119 @@
-//! Takes away what nobody can ask for any more.
+//! Pruning: deletes the objects that no restore within `--backup-keep` needs, in batches of bounded size.
 
-use futures_util::TryStreamExt as _;
+use std::future::ready;
+
+use futures_util::{StreamExt as _, TryStreamExt as _};
 use pontoon_bucket::{Bucket, BucketError};
 use pontoon_kv::archive::Moment;
+use pontoon_node::meta::Registry;
 
 use crate::catalogue::{Catalogue, GoneGroup};
-use crate::piece::{Kind, pieces};
+use crate::chain::Chain;
+use crate::now_ms;
+use crate::piece::{Kind, list, pieces};
 
-/// Removes the pieces of a group that nobody needs who goes back no further than this time, in milliseconds since 1970.
+/// Objects that are listed and deleted at a time.
+const BATCH: usize = 1000;
+/// The pieces after a full copy that must connect to it before older ones are deleted. Duplicates overlap by far fewer.
+const SUCCESSORS_CHECKED: usize = 16;
+
+/// Deletes the pieces of a group that no restore to `before_ms` or later needs.
 pub(crate) async fn group(bucket: &Bucket, group: u64, before_ms: u64) -> Result<(), BucketError> {
     let wholes = pieces(bucket, group, Kind::Whole, Moment::default()).await?;
-    // Each moment since then begins from this one or a later one.
-    let Some(at) = wholes.iter().rposition(|(piece, _)| piece.at_ms <= before_ms) else { return Ok(()) };
-    let first = wholes[at].0.at;
-    // A whole piece that is left alone for a moment is no harm; changes without theirs would be.
-    let old = wholes[..at].iter().map(|(piece, _)| piece.object(group)).collect();
-    bucket.delete(old).await?;
-    let changes = pieces(bucket, group, Kind::Changes, Moment::default()).await?;
-    let old = changes.iter().filter(|(piece, _)| piece.at <= first).map(|(piece, _)| piece.object(group));
-    bucket.delete(old.collect()).await.map(drop)
+    let Some(kept) = wholes.iter().rposition(|(piece, _)| piece.at_ms <= before_ms).filter(|kept| *kept > 0)
+    else {
+        return Ok(());
+    };
+    let first = wholes[kept].0.at;
+    let successors = list(bucket, group, Kind::Changes, first).take(SUCCESSORS_CHECKED);
+    let mut successors: Vec<_> = successors.try_collect().await?;
+    successors.extend_from_slice(&wholes[kept..]);
+    if Chain::new(successors).links.iter().any(|link| !link.is_reachable) {
+        // They may connect to an older full copy. A later one will allow pruning.
+        return Ok(());
+    }
+    loop {
+        let old = list(bucket, group, Kind::Changes, Moment::default())
+            .try_take_while(|(piece, _)| ready(Ok(piece.at <= first)))
+            .map_ok(|(piece, _)| piece.object(group));
+        if bucket.delete(old.take(BATCH).try_collect().await?).await? < BATCH {
+            break;
+        }
+    }
+    // Last, so that an interrupted pass is repeated.
+    bucket.delete(wholes[..kept].iter().map(|(piece, _)| piece.object(group)).collect()).await.map(drop)
 }
 
-/// Removes what is left of groups that were deleted before this time, and forgets them.
+/// Deletes the groups that were gone by `before_ms`, and the old catalogues. Updates the list of gone groups.
 pub(crate) async fn gone(
     bucket: &Bucket,
-    catalogue: &mut Catalogue,
+    registry: &Registry,
+    gone: &mut Vec<GoneGroup>,
     before_ms: u64,
 ) -> Result<(), BucketError> {
-    let is_old = |gone: &GoneGroup| gone.since_ms <= before_ms;
-    for gone in catalogue.gone.iter().filter(|gone| is_old(gone)) {
-        let listed: Vec<_> = bucket.list(&format!("groups/{:016x}", gone.id), None).try_collect().await?;
-        bucket.delete(listed.into_iter().map(|listed| listed.name).collect()).await?;
+    // By the bucket and not by the catalogues, which miss groups whose grace period has ended.
+    let directories = bucket.directories("groups").await?;
+    let ids = directories.iter().filter_map(|name| u64::from_str_radix(name, 16).ok());
+    let known: std::collections::HashMap<_, _> = gone.iter().map(|gone| (gone.id, gone.since_ms)).collect();
+    let ids = ids.filter(|id| *id < registry.next_group && !registry.groups.contains_key(id));
+    *gone =
+        ids.map(|id| GoneGroup { id, since_ms: known.get(&id).copied().unwrap_or_else(now_ms) }).collect();
+    for gone in gone.iter().filter(|gone| gone.since_ms <= before_ms) {
+        loop {
+            let names = bucket.list(&format!("groups/{:016x}", gone.id), None).map_ok(|listed| listed.name);
+            if bucket.delete(names.take(BATCH).try_collect().await?).await? < BATCH {
+                break;
+            }
+        }
     }
-    catalogue.gone.retain(|gone| !is_old(gone));
+    gone.retain(|gone| gone.since_ms > before_ms);
     Catalogue::clean(bucket, before_ms).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Kind::{Changes, Complete, Whole};
+    use super::*;
+    use crate::envelope::tests::bucket;
+    use crate::piece::tests::piece;
+
+    async fn left_after_pruning(stored: &[(Kind, u64, u64)], before_ms: u64) -> Vec<u64> {
+        let bucket = bucket();
+        for &(kind, after, at) in stored {
+            bucket.put(&piece(kind, after, at).object(7), "x".into()).await.expect("stored");
+        }
+        group(&bucket, 7, before_ms).await.expect("pruned");
+        let mut left = Vec::new();
+        for kind in [Whole, Changes] {
+            let listed = pieces(&bucket, 7, kind, Moment::default()).await.expect("listed");
+            left.extend(listed.iter().map(|(piece, _)| piece.at.index));
+        }
+        left
+    }
+
+    #[tokio::test]
+    async fn pruning_keeps_what_later_restores_need() {
+        let mut stored = vec![(Whole, 0, 1), (Whole, 0, 2500), (Complete, 2499, 2501), (Whole, 0, 2600)];
+        stored.extend((1..2499).map(|n| (Changes, n, n + 1)));
+        assert_eq!(left_after_pruning(&stored, 2_550_000).await, [2500, 2600, 2501]);
+        assert_eq!(left_after_pruning(&stored, 2_499_000).await.len(), stored.len());
+        let bypassed = [(Whole, 0, 1), (Changes, 1, 5), (Whole, 0, 7), (Changes, 5, 9)];
+        assert_eq!(left_after_pruning(&bypassed, 100_000).await, [1, 7, 5, 9]);
+    }
+
+    #[tokio::test]
+    async fn a_group_that_no_catalogue_lists_as_gone_is_pruned() {
+        let bucket = bucket();
+        for id in [7, 9] {
+            bucket.put(&piece(Whole, 0, 1).object(id), "x".into()).await.expect("stored");
+        }
+        // Group 9 is newer than this registry.
+        let (mut registry, mut list) = (Registry::default(), Vec::new());
+        registry.next_group = 8;
+        gone(&bucket, &registry, &mut list, 0).await.expect("pruned");
+        assert_eq!((list.len(), bucket.directories("groups").await.expect("listed").len()), (1, 2));
+        gone(&bucket, &registry, &mut list, u64::MAX).await.expect("pruned");
+        assert_eq!(bucket.directories("groups").await.expect("listed"), ["0000000000000009"]);
+        assert!(list.is_empty());
+    }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use pontoon_bucket::{Bucket, BucketError};
 use pontoon_node::meta::Registry;
+use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 use crate::now_ms;
@@ -27,6 +28,25 @@ pub struct History {
     /// The id of the key by which its objects are encrypted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
+    /// The SHA-256 of this document without this field; older stores write none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    sha256: Option<String>,
+}
+
+impl History {
+    fn checksum(&self) -> String {
+        let bare = serde_json::to_vec(&Self { sha256: None, ..self.clone() }).unwrap_or_default();
+        digest(&SHA256, &bare).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+
+    fn is_intact(&self) -> bool {
+        self.sha256.as_ref().is_none_or(|sum| *sum == self.checksum())
+    }
+}
+
+/// Whether the history at this place still has its identity, which is gone when the bucket was emptied.
+pub(crate) async fn exists(history: &Bucket) -> Result<bool, BucketError> {
+    Ok(history.without_key().get(IDENTITY).await?.is_some())
 }
 
 /// The histories in a bucket, the oldest first.
@@ -42,6 +62,11 @@ pub async fn histories(bucket: &Bucket) -> Result<Vec<History>, BucketError> {
     for name in names {
         let Some(text) = bucket.get(&format!("{name}/{IDENTITY}")).await? else { continue };
         match serde_json::from_slice::<History>(&text) {
+            Ok(history) if history.format <= FORMAT && !history.is_intact() => {
+                return Err(bucket.unusable(format!(
+                    "{name}/{IDENTITY} is damaged: its checksum is wrong; correct it, or remove its field sha256 to accept it"
+                )));
+            }
             Ok(history) if history.format <= FORMAT => found.push(History { name, ..history }),
             Ok(_) => return Err(bucket.unusable(format!("{name} is of a newer version; use a newer build"))),
             Err(error) => return Err(bucket.unusable(format!("{name}/{IDENTITY} is damaged: {error}"))),
@@ -89,14 +114,16 @@ pub(crate) async fn attach(
     let began = humantime::format_rfc3339_seconds(std::time::SystemTime::now()).to_string();
     // Names sort by time.
     let name = format!("{}-{:08x}", began.replace(':', "-"), (own ^ now_ms()) & 0xffff_ffff);
-    let history = History {
+    let mut history = History {
         format: FORMAT,
         name: String::new(),
         cluster: cluster.clone(),
         began,
         lineages: lineages.clone(),
         key: bucket.key_id(),
+        sha256: None,
     };
+    history.sha256 = Some(history.checksum());
     let text = serde_json::to_vec_pretty(&history).unwrap_or_default();
     bucket.without_key().put(&format!("{name}/{IDENTITY}"), text.into()).await?;
     tracing::info!(place = %bucket.place(), name, "a new history begins in the bucket");

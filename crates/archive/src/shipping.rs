@@ -3,15 +3,19 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use pontoon_bucket::{Bucket, BucketError};
+use pontoon_bucket::{Bucket, BucketError, Upload};
 use pontoon_kv::Keyspace;
 use pontoon_kv::archive::{KeyspaceMark, Moment};
 use pontoon_kv::log::LogState;
 use pontoon_raft_core::types::LogIndex;
 use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
 
+use crate::chain::Chain;
+use crate::envelope::{Checksum, Header};
 use crate::now_ms;
-use crate::piece::{Kind, Piece, pieces};
+use crate::piece::{Kind, Piece};
+use crate::timeline::Sample;
 
 /// Pieces of memory between the engine and the bucket.
 const WAITING_MAX: usize = 4;
@@ -38,6 +42,8 @@ pub(crate) struct Line {
     pub(crate) last: Option<KeyspaceMark>,
     /// Up to there nothing else is worth a piece.
     pub(crate) seen: Moment,
+    /// The bucket has nothing of the group.
+    pub(crate) is_new: bool,
     /// The length of the last whole piece, and when it was made.
     whole_bytes: u64,
     whole_ms: u64,
@@ -62,6 +68,7 @@ pub(crate) enum ShipError {
     #[error("the state cannot be read: {0}")]
     Engine(String),
     /// The store before this one has shipped more than is applied here yet.
+    /// Also when a restore into the keyspace has just begun.
     #[error("this store has not come as far as what was shipped")]
     Behind,
 }
@@ -78,6 +85,11 @@ enum Read {
 }
 
 impl Shipped {
+    /// The applied index up to which the bucket has everything.
+    pub(crate) fn index(&self) -> u64 {
+        self.mark.moment.index
+    }
+
     /// To where the piece leads; `None` if there was nothing new.
     pub(crate) fn leads_to(&self) -> Option<Moment> {
         self.piece.map(|piece| piece.at)
@@ -90,6 +102,14 @@ impl Source {
         match self {
             Self::Keyspace(keyspace) => keyspace.moment(),
             Self::Log(log) => Moment { term, index: log.last().borrow().0 },
+        }
+    }
+
+    /// The keyspace's revision, or the index of the log's last entry.
+    pub(crate) fn revision(&self) -> i64 {
+        match self {
+            Self::Keyspace(keyspace) => keyspace.revision(),
+            Self::Log(log) => log.last().borrow().0.cast_signed(),
         }
     }
 
@@ -126,7 +146,9 @@ impl Source {
         let after = since.map(|mark| mark.moment);
         match self {
             Self::Keyspace(keyspace) => {
-                let mut shipment = keyspace.shipment(since).map_err(engine)?;
+                let mut shipment = keyspace
+                    .shipment(since)
+                    .map_err(|error| if self.is_readable() { engine(error) } else { ShipError::Behind })?;
                 let mark = shipment.mark;
                 if !shipment.is_needed {
                     return Ok(mark);
@@ -180,15 +202,13 @@ impl Source {
 }
 
 impl Line {
-    /// Finds out how far a group was shipped, by whomever.
+    /// Reads from the bucket how far a group was shipped, by any store. After a gap, the next piece is a full copy.
     pub(crate) async fn find(bucket: &Bucket, source: &Source, term: u64) -> Result<Self, ShipError> {
-        let (group, now) = (source.group(), source.moment(term));
-        let Some((whole, whole_bytes)) = pieces(bucket, group, Kind::Whole, Moment::default()).await?.pop()
-        else {
-            return Ok(Self::default());
+        let chain = Chain::latest(bucket, source.group()).await?;
+        let Some(last) = chain.links.last().map(|link| link.piece) else {
+            return Ok(Self { is_new: true, ..Self::default() });
         };
-        let changes = pieces(bucket, group, Kind::Changes, whole.at).await?;
-        let last = changes.last().map_or(whole, |(piece, _)| *piece);
+        let now = source.moment(term);
         if last.at.term + RECOVERED_TERMS <= now.term {
             return Ok(Self::default());
         }
@@ -199,13 +219,27 @@ impl Line {
         if is_behind {
             return Err(ShipError::Behind);
         }
+        if chain.tip().is_none() {
+            tracing::warn!(group = source.group(), "the backup has a gap; uploading a full copy");
+            return Ok(Self::default());
+        }
+        let (whole, changes) = (chain.links[0], &chain.links[1..]);
         Ok(Self {
             last: Some(KeyspaceMark { moment: last.at, revision: last.revision, others: None }),
             seen: last.at,
-            whole_bytes,
-            whole_ms: whole.at_ms,
-            cost_bytes: changes.iter().map(|(_, bytes)| bytes + OBJECT_COST_BYTES).sum(),
+            is_new: false,
+            whole_bytes: whole.bytes,
+            whole_ms: whole.piece.at_ms,
+            cost_bytes: changes.iter().map(|link| link.bytes + OBJECT_COST_BYTES).sum(),
         })
+    }
+
+    /// An upload failed, and the bucket may have stored it nevertheless. The next piece carries all leases and users, so
+    /// that it follows that piece as well as the last confirmed one.
+    pub(crate) fn note_failure(&mut self) {
+        if let Some(last) = &mut self.last {
+            last.others = None;
+        }
     }
 
     /// Whether a whole piece is worth it, so that less has to be fetched for a restore.
@@ -223,7 +257,7 @@ impl Line {
             Some(piece) if piece.kind == Kind::Whole => self.note_whole(shipped),
             Some(_) => self.cost_bytes += shipped.bytes + OBJECT_COST_BYTES,
         }
-        self.last = Some(shipped.mark);
+        (self.last, self.is_new) = (Some(shipped.mark), false);
     }
 
     /// A whole piece was shipped beside the others.
@@ -232,12 +266,13 @@ impl Line {
     }
 }
 
-/// Ships what is new since a mark; without one, all there is.
+/// Ships what is new since a mark, or a full copy without one. `header` has the samples up to `observed_ms`.
 pub(crate) async fn ship(
     bucket: &Bucket,
     source: &Source,
     term: u64,
     since: Option<KeyspaceMark>,
+    (mut header, observed_ms): (Header, u64),
 ) -> Result<Shipped, ShipError> {
     let (sender, mut receiver) = mpsc::channel(WAITING_MAX);
     let reading = {
@@ -249,20 +284,34 @@ pub(crate) async fn ship(
     let Some(Read::Begins(piece, expected)) = receiver.recv().await else {
         return Ok(Shipped { mark: reading.await.map_err(engine)??, piece: None, bytes: 0 });
     };
-    let mut upload = bucket.upload(&piece.object(source.group()), expected);
-    while let Some(read) = receiver.recv().await {
-        let Read::Bytes(bytes) = read else { continue };
-        if let Err(error) = upload.write(bytes).await {
-            upload.abort().await;
-            return Err(error.into());
-        }
+    if header.timeline.last().is_none_or(|sample| sample.index < piece.at.index) {
+        let (at_ms, revision, index) = (piece.at_ms, piece.revision, piece.at.index);
+        header.timeline.push(Sample { from_ms: observed_ms, at_ms, revision, index });
     }
-    let mark = match reading.await.map_err(engine).and_then(|read| read) {
-        Ok(mark) => mark,
+    let name = piece.object(source.group());
+    let mut upload = bucket.upload(&name, expected);
+    match send(&mut upload, Checksum::begin(&name, &header), receiver, reading).await {
+        Ok(mark) => Ok(Shipped { mark, piece: Some(piece), bytes: upload.finish().await? }),
         Err(error) => {
             upload.abort().await;
-            return Err(error);
+            Err(error)
         }
-    };
-    Ok(Shipped { mark, piece: Some(piece), bytes: upload.finish().await? })
+    }
+}
+
+/// Writes a piece in its envelope.
+async fn send(
+    upload: &mut Upload,
+    (mut sum, start): (Checksum, Bytes),
+    mut payload: mpsc::Receiver<Read>,
+    reading: JoinHandle<Result<KeyspaceMark, ShipError>>,
+) -> Result<KeyspaceMark, ShipError> {
+    upload.write(start).await?;
+    while let Some(Read::Bytes(bytes)) = payload.recv().await {
+        sum.add(&bytes);
+        upload.write(bytes).await?;
+    }
+    let mark = reading.await.map_err(engine)??;
+    upload.write(sum.finish()).await?;
+    Ok(mark)
 }

@@ -1,5 +1,5 @@
-//! `pontoon backup` and `pontoon restore`: every keyspace and every log of a cluster in a directory or in object storage
-//! ([`upload`]), and into another cluster.
+//! `pontoon backup` and `pontoon restore`: every keyspace and log of a cluster, with their definitions and the operators, in a
+//! directory or in object storage ([`upload`]), and from there into another cluster.
 //!
 //! ```text
 //!   DIR/keyspace-NAME   as `keyspace save` writes it: the whole keyspace as of one revision
@@ -10,52 +10,66 @@
 //! Each group is consistent in itself; two groups are of moments that lie as far apart as the backup took. A backup that was
 //! broken off has no manifest: it cannot be restored, and is finished by running it again.
 
+use std::collections::HashSet;
 use std::fmt::Display;
 use std::path::Path;
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use clap::Args;
+use futures_util::TryStreamExt as _;
+use pontoon_archive::{Catalogue, SavedGroup};
 use pontoon_cluster::UsageError;
 use pontoon_node::DriverStep;
-use pontoon_proto::etcdserverpb::HashKvRequest;
-use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use pontoon_proto::v1::{Keyspace, ListKeyspacesRequest, ListLogsRequest, ListStoresRequest, Log};
+use pontoon_node::meta::Operators;
+use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
+use pontoon_proto::v1::{ListLogsRequest, ListStoresRequest, SaveRequest};
+use prost::Message as _;
 use serde::Serialize;
-use tonic::Code;
 
 use super::Global;
 use super::connect::{Repeat, ask};
 use super::output::{Hex, note};
-use super::saved::{self, Store, addressed};
+use super::saved::{self, Download, Store, definition, is_denied};
 use super::told::Told;
+use inspect::InspectCommand;
 use manifest::{GroupEntry, Kind, Manifest, Progress};
 use place::{Access, Target};
 
 mod fill;
+mod inspect;
 mod log_file;
 mod manifest;
 mod moment;
 mod operators;
 mod place;
 mod restore;
+mod shelf;
 mod upload;
 
 pub(super) use restore::{RestoreArgs, restore};
 
 /// Arguments of `backup`.
 #[derive(Args, Debug)]
+#[command(subcommand_negates_reqs = true, disable_help_subcommand = true)]
 pub(crate) struct BackupArgs {
+    #[command(subcommand)]
+    command: Option<InspectCommand>,
+
     /// The directory to write, or s3://BUCKET/PREFIX (also gs://, az://); new, empty, or of a backup of this cluster that was
     /// broken off
-    #[arg(value_name = "DIR|URL")]
-    to: Target,
+    #[arg(value_name = "DIR|URL", required = true)]
+    to: Option<Target>,
 
     #[command(flatten)]
     access: Access,
 
-    /// Log in as this user, where a keyspace has users: NAME:PASSWORD
+    /// Log in as this user where a keyspace has authentication enabled; an admin needs none
     #[arg(long, value_name = "NAME:PASSWORD")]
     user: Option<String>,
+
+    /// Leave these keyspaces and logs out
+    #[arg(long, value_name = "NAME,..", value_delimiter = ',')]
+    exclude: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -69,55 +83,108 @@ struct Done {
     kept: usize,
 }
 
-/// A group of the cluster.
-struct Group {
-    kind: Kind,
-    name: String,
-    id: u64,
-    replicas: u32,
-}
-
-impl Group {
-    /// What a manifest says of it; `digest` is the file's length and SHA-256.
-    fn saved(
-        &self,
-        file: String,
-        last: u64,
-        kv_hash: Option<u32>,
-        (bytes, sha256): (u64, String),
-    ) -> GroupEntry {
-        let (name, id) = (self.name.clone(), Hex(self.id).to_string());
-        GroupEntry { kind: self.kind, name, id, replicas: self.replicas, file, last, kv_hash, bytes, sha256 }
-    }
-}
-
-impl From<Keyspace> for Group {
-    fn from(k: Keyspace) -> Self {
-        Self { kind: Kind::Keyspace, name: k.name, id: k.id, replicas: k.replicas_wanted }
-    }
-}
-
-impl From<Log> for Group {
-    fn from(l: Log) -> Self {
-        Self { kind: Kind::Log, name: l.name, id: l.id, replicas: l.replicas_wanted }
-    }
-}
-
-async fn groups(global: &Global) -> anyhow::Result<(u64, Vec<Group>)> {
-    let cluster =
-        ask(global, Repeat::Harmless, async |client| client.list_stores(ListStoresRequest {}).await).await?;
-    let keyspaces =
-        ask(global, Repeat::Harmless, async |client| client.list_keyspaces(ListKeyspacesRequest {}).await)
-            .await?;
+/// Lists the cluster's keyspaces and logs with their definitions.
+async fn groups(global: &Global) -> anyhow::Result<Vec<SavedGroup>> {
+    let store = Store::connect(global).await?;
+    let keyspaces = definition::describe(&store, &[]).await.map_err(|status| store.refusal(&status))?;
     let logs =
         ask(global, Repeat::Harmless, async |client| client.list_logs(ListLogsRequest {}).await).await?;
-    let all = keyspaces.keyspaces.into_iter().map(Group::from).chain(logs.logs.into_iter().map(Group::from));
-    Ok((cluster.cluster, all.collect()))
+    let logs = logs.logs.into_iter().map(|log| SavedGroup {
+        id: log.id,
+        name: log.name,
+        is_log: true,
+        replicas: log.replicas_wanted,
+        ..SavedGroup::default()
+    });
+    Ok(keyspaces
+        .into_iter()
+        .map(|(id, definition)| SavedGroup::keyspace(id, definition))
+        .chain(logs)
+        .collect())
 }
 
-/// Saves a cluster.
+/// Returns the cluster's id and the groups to save.
+async fn select(exclude: &[String], global: &Global) -> anyhow::Result<(u64, Vec<SavedGroup>)> {
+    let cluster =
+        ask(global, Repeat::Harmless, async |client| client.list_stores(ListStoresRequest {}).await).await?;
+    let mut groups = groups(global).await?;
+    if let Some(name) = exclude.iter().find(|name| groups.iter().all(|group| group.name != **name)) {
+        return Err(UsageError::new(format!("--exclude: there is no keyspace or log {name:?}")).into());
+    }
+    groups.retain(|group| !exclude.contains(&group.name));
+    Ok((cluster.cluster, groups))
+}
+
+/// Decides about a group that could not be saved: a keyspace that is being restored or imported is skipped.
+async fn skip_or_fail(group: &SavedGroup, error: anyhow::Error, global: &Global) -> anyhow::Result<()> {
+    let (noun, name) = (Kind::of(group).noun(), &group.name);
+    if !group.is_log
+        && let Ok(store) = Store::connect(global).await
+        && let Ok(found) = store.look(name).await
+        && found.is_none_or(|found| found.restore.is_some())
+    {
+        note(&format!(
+            "keyspace {name} is left out: it was deleted, or its restore or import is not finished"
+        ));
+        return Ok(());
+    }
+    Err(error.context(format!(
+        "{noun} {name}: the backup is not complete; run it again to go on, or leave it out with --exclude {name}"
+    )))
+}
+
+/// Builds the manifest, with the definitions of the saved groups and the operators.
+async fn complete(
+    cluster: u64,
+    selected: &[SavedGroup],
+    entries: Vec<GroupEntry>,
+    global: &Global,
+) -> anyhow::Result<Manifest> {
+    let saved: HashSet<_> = entries.iter().map(|entry| entry.name.as_str()).collect();
+    // A keyspace may have been closed since the backup began, and written to before its turn came.
+    let closed: HashSet<_> =
+        groups(global).await?.iter().filter(|group| group.is_closed).map(|group| group.id).collect();
+    let groups = selected.iter().filter(|group| saved.contains(group.name.as_str()));
+    let groups = groups.map(|group| SavedGroup {
+        is_closed: group.is_closed || closed.contains(&group.id),
+        ..group.clone()
+    });
+    let catalogue =
+        Catalogue { groups: groups.collect(), gone: Vec::new(), operators: operators(global).await? };
+    if catalogue.operators.is_none() && !closed.is_empty() {
+        note("the operators are not in the backup: only an admin may read them");
+    }
+    Ok(Manifest::new(cluster, entries, &catalogue))
+}
+
+/// Reads the operators; `None` if the caller may not.
+async fn operators(global: &Global) -> anyhow::Result<Option<Operators>> {
+    let store = Store::connect(global).await?;
+    let read = async {
+        let request = SaveRequest { name: String::new(), operators: true };
+        let chunks = KeyspacesClient::new(store.channel.clone()).save(request).await?.into_inner();
+        chunks.map_ok(|chunk| chunk.data.to_vec()).try_concat().await
+    };
+    match read.await {
+        Ok(bytes) => Ok(Some(Operators::decode(&bytes[..]).context("the operators cannot be decoded")?)),
+        Err(status) if is_denied(&status) => Ok(None),
+        Err(status) => Err(store.refusal(&status)),
+    }
+}
+
+/// Saves a cluster, or inspects a backup.
 pub(super) async fn backup(args: BackupArgs, global: &Global) -> anyhow::Result<()> {
-    let BackupArgs { to, access, user } = args;
+    let BackupArgs { command, to, access, user, exclude } = args;
+    let to = match (command, to) {
+        (Some(command), None) => return inspect::run(command, access, global).await,
+        (None, Some(to)) => to,
+        _ => {
+            return Err(UsageError::new(
+                "write `backup DIR|URL`, `backup list DIR|URL` or `backup verify DIR|URL`",
+            )
+            .into());
+        }
+    };
     let user = user.as_deref();
     let (shown, cluster, (manifest, kept)) = match to {
         Target::Directory(dir) => {
@@ -128,12 +195,12 @@ pub(super) async fn backup(args: BackupArgs, global: &Global) -> anyhow::Result<
                     "there is a backup that is complete; a backup never replaces another; name a new directory",
                 ));
             }
-            let (cluster, groups) = groups(global).await?;
+            let (cluster, groups) = select(&exclude, global).await?;
             (dir.display().to_string(), cluster, to_directory(&dir, cluster, &groups, user, global).await?)
         }
         Target::Storage(place) => {
             let bucket = access.open(place)?;
-            let (cluster, groups) = groups(global).await?;
+            let (cluster, groups) = select(&exclude, global).await?;
             let saved = upload::backup(&bucket, cluster, &groups, user, global).await?;
             (bucket.place().to_string(), cluster, saved)
         }
@@ -159,7 +226,7 @@ pub(super) async fn backup(args: BackupArgs, global: &Global) -> anyhow::Result<
 async fn to_directory(
     dir: &Path,
     cluster: u64,
-    groups: &[Group],
+    groups: &[SavedGroup],
     user: Option<&str>,
     global: &Global,
 ) -> anyhow::Result<(Manifest, usize)> {
@@ -170,35 +237,36 @@ async fn to_directory(
     let mut kept = 0;
     for (n, group) in groups.iter().enumerate() {
         told.at(n as u64, groups.len() as u64, "keyspaces");
-        if let Some(entry) = progress.done(group.kind, &group.name, group.id) {
+        let kind = Kind::of(group);
+        if let Some(entry) = progress.done(kind, &group.name, group.id) {
             entries.push(entry.clone());
             kept += 1;
             continue;
         }
-        note(&format!("{} of {}: {} {}", n + 1, groups.len(), group.kind.noun(), group.name));
+        note(&format!("{} of {}: {} {}", n + 1, groups.len(), kind.noun(), group.name));
         let saved = async {
-            let entry = save(dir, group, user, global).await.with_context(|| {
-                format!(
-                    "{} {}: the backup is not complete; run it again to go on",
-                    group.kind.noun(),
-                    group.name
-                )
-            })?;
-            progress.add(&entry).map(|()| entry)
+            match save(dir, group, user, global).await {
+                Ok(entry) => progress.add(&entry).map(|()| Some(entry)),
+                Err(error) => skip_or_fail(group, error, global).await.map(|()| None),
+            }
         };
-        entries.push(failures.around_async(DriverStep::SaveGroup, saved).await?);
+        entries.extend(failures.around_async(DriverStep::SaveGroup, saved).await?);
     }
     // What an earlier run saved of groups that were deleted since is no part of it.
     progress.remove_others(&entries)?;
-    let manifest = Manifest::new(cluster, entries);
+    let manifest = complete(cluster, groups, entries, global).await?;
     failures.around(DriverStep::WriteManifest, || manifest.save(dir))?;
     progress.remove()?;
     Ok((manifest, kept))
 }
 
-async fn save(dir: &Path, group: &Group, user: Option<&str>, global: &Global) -> anyhow::Result<GroupEntry> {
-    let file = group.kind.file(&group.name);
-    let path = dir.join(&file);
+async fn save(
+    dir: &Path,
+    group: &SavedGroup,
+    user: Option<&str>,
+    global: &Global,
+) -> anyhow::Result<GroupEntry> {
+    let path = dir.join(Kind::of(group).file(&group.name));
     // Of a run that died before it noted it.
     match std::fs::remove_file(&path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
@@ -206,39 +274,13 @@ async fn save(dir: &Path, group: &Group, user: Option<&str>, global: &Global) ->
         }
         _ => {}
     }
-    let (last, kv_hash) = match group.kind {
-        Kind::Keyspace => {
-            saved::save_to(&group.name, &path, saved::Format::Pontoon, user, global).await?;
-            let revision = saved::revision(&path)?;
-            (revision.unsigned_abs(), hash_at(&group.name, revision, user, global).await?)
-        }
-        Kind::Log => (log_file::save(&group.name, &path, global).await?, None),
+    let last = if group.is_log {
+        log_file::save(&group.name, &path, global).await?
+    } else {
+        Download::as_cluster(&group.name, user, global).await?.save_to(&path).await?;
+        saved::revision(&path)?.unsigned_abs()
     };
-    Ok(group.saved(file, last, kv_hash, manifest::digest(&path)?))
-}
-
-/// etcd's hash of a keyspace as of a revision, by which a restore knows what is there. None if the keyspace is not so far, or
-/// compacted beyond it.
-async fn hash_at(
-    name: &str,
-    revision: i64,
-    user: Option<&str>,
-    global: &Global,
-) -> anyhow::Result<Option<u32>> {
-    let store = Store::connect(global).await?;
-    let token = match user {
-        Some(user) => store.log_in(name, user).await?,
-        None => None,
-    };
-    let request = addressed(HashKvRequest { revision }, name, token.as_deref())?;
-    let mut client = MaintenanceClient::new(store.channel.clone());
-    let answer = client.hash_kv(request);
-    match tokio::time::timeout(global.timeout, answer).await {
-        Ok(Ok(answer)) => Ok(Some(answer.into_inner().hash)),
-        Ok(Err(status)) if status.code() == Code::OutOfRange => Ok(None),
-        Ok(Err(status)) => Err(store.refusal(&status)),
-        Err(_elapsed) => bail!("no answer within {:?}", global.timeout),
-    }
+    Ok(GroupEntry::new(group, last, manifest::digest(&path)?))
 }
 
 /// A place without a backup that can be used: exit code 2.

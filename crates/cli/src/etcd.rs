@@ -12,11 +12,11 @@ use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::{
-    AuthenticateRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest, RangeRequest,
+    AuthenticateRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest, RangeRequest, ResponseHeader,
 };
 use pontoon_proto::metadata::KEYSPACE;
 use tonic::metadata::MetadataValue;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 use super::Global;
 use super::connect::{Dialer, Line, endpoint, refusal};
@@ -65,6 +65,11 @@ pub(super) struct Life {
     pub(super) left_seconds: i64,
 }
 
+/// The server is hung, or cannot serve now. Another one may.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct Unavailable(String);
+
 /// A connection with one of several servers.
 #[derive(Clone, Debug)]
 pub(super) struct Etcd {
@@ -76,6 +81,8 @@ pub(super) struct Etcd {
     at: usize,
     channel: Line,
     token: Option<String>,
+    /// Only members of this cluster are used.
+    cluster: Option<u64>,
 }
 
 impl Etcd {
@@ -92,13 +99,14 @@ impl Etcd {
         let dialer = Dialer::with(timeout, access.etcd_cacert.clone(), certificate)
             .map_err(|error| UsageError::new(format!("--etcd-cacert, --etcd-cert, --etcd-key: {error}")))?;
         let addresses = members.iter().map(|member| member.address.clone()).collect();
-        Self::open(dialer, addresses, access.etcd_user.clone(), None).await
+        Self::open(dialer, addresses, access.etcd_user.clone(), None, None).await
     }
 
     /// Connects with a keyspace, as the first store that answers has it.
     pub(super) async fn keyspace(name: &str, user: Option<&str>, global: &Global) -> anyhow::Result<Self> {
         let dialer = Dialer::new(global)?;
-        Self::open(dialer, global.endpoints.clone(), user.map(str::to_owned), Some(name.to_owned())).await
+        Self::open(dialer, global.endpoints.clone(), user.map(str::to_owned), Some(name.to_owned()), None)
+            .await
     }
 
     async fn open(
@@ -106,27 +114,59 @@ impl Etcd {
         addresses: Vec<Endpoint>,
         user: Option<String>,
         keyspace: Option<String>,
+        cluster: Option<u64>,
     ) -> anyhow::Result<Self> {
         let mut failures = Vec::new();
         for (at, address) in addresses.iter().enumerate() {
-            match dialer.channel(address).await {
-                Ok(channel) => {
-                    let mut etcd = Self { dialer, addresses, user, keyspace, at, channel, token: None };
-                    etcd.log_in().await?;
-                    return Ok(etcd);
+            let channel = match dialer.channel(address).await {
+                Ok(channel) => channel,
+                Err(refused) => {
+                    failures.push(refused.to_string());
+                    continue;
                 }
-                Err(refused) => failures.push(refused.to_string()),
+            };
+            let (dialer, addresses, user, keyspace) =
+                (dialer.clone(), addresses.clone(), user.clone(), keyspace.clone());
+            let mut etcd = Self { dialer, addresses, user, keyspace, at, channel, token: None, cluster };
+            // A hung member still accepts connections.
+            let probed = async {
+                etcd.log_in().await?;
+                etcd.header().await
+            };
+            match probed.await {
+                Ok(header) if cluster.is_none_or(|id| id == header.cluster_id) => return Ok(etcd),
+                Ok(_) => failures.push(format!("{address} is a member of another etcd cluster")),
+                Err(error) if error.is::<Unavailable>() => failures.push(error.to_string()),
+                Err(error) => return Err(error),
             }
         }
         bail!("nobody answers ({})", failures.join("; "))
     }
 
-    /// Connects anew, with the next one that answers.
+    /// Reconnects, to the next server that responds.
     pub(super) async fn reconnect(&mut self) -> anyhow::Result<()> {
         let mut addresses = self.addresses.clone();
         addresses.rotate_left((self.at + 1) % self.addresses.len().max(1));
-        *self = Self::open(self.dialer.clone(), addresses, self.user.clone(), self.keyspace.clone()).await?;
+        *self = Self::open(
+            self.dialer.clone(),
+            addresses,
+            self.user.clone(),
+            self.keyspace.clone(),
+            self.cluster,
+        )
+        .await?;
         Ok(())
+    }
+
+    /// Restricts reconnects to members of the current cluster, and returns its id.
+    pub(super) async fn pin_cluster(&mut self) -> anyhow::Result<u64> {
+        let id = self.header().await?.cluster_id;
+        Ok(*self.cluster.insert(id))
+    }
+
+    /// How long a response is waited for.
+    pub(super) fn timeout(&self) -> Duration {
+        self.dialer.timeout()
     }
 
     /// Logs in, where there is a user; again when a token has run out, or users were changed.
@@ -136,13 +176,34 @@ impl Etcd {
         let Some(user) = &self.user else { return Ok(()) };
         let (name, password) = user.split_once(':').unwrap_or((user, ""));
         let login = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
-        let answer = AuthClient::new(self.channel.clone()).authenticate(self.request(login)?).await;
-        self.token = match answer {
-            Ok(answer) => Some(answer.into_inner().token),
-            Err(status) if status.message().ends_with("authentication is not enabled") => None,
+        self.token = match self.authenticate(login).await? {
+            Ok(token) => token,
             Err(status) => return Err(self.refusal(&status)),
         };
         Ok(())
+    }
+
+    /// Returns a token, or `None` if authentication is not enabled.
+    async fn authenticate(
+        &self,
+        login: AuthenticateRequest,
+    ) -> anyhow::Result<Result<Option<String>, Status>> {
+        let mut client = AuthClient::new(self.channel.clone());
+        Ok(match self.in_time(client.authenticate(self.request(login)?)).await? {
+            Ok(answer) => Ok(Some(answer.into_inner().token)),
+            Err(status) if status.message().ends_with("authentication is not enabled") => Ok(None),
+            Err(status) => Err(status),
+        })
+    }
+
+    /// Whether authentication is enabled. etcd 3.4 has no call for that, so a login without a name finds out.
+    pub(super) async fn is_auth_enabled(&self) -> anyhow::Result<bool> {
+        let anonymous = Self { token: None, ..self.clone() };
+        match anonymous.authenticate(AuthenticateRequest::default()).await? {
+            Ok(token) => Ok(token.is_some()),
+            Err(status) if status.message().contains("authentication failed") => Ok(true),
+            Err(status) => Err(self.refusal(&status)),
+        }
     }
 
     /// The connection, for clients of services.
@@ -177,6 +238,9 @@ impl Etcd {
             );
         }
         let refused = refusal(&self.dialer, self.address(), status);
+        if status.code() == Code::Unavailable || std::error::Error::source(status).is_some() {
+            return Unavailable(refused.to_string()).into();
+        }
         if status.message().ends_with("permission denied") {
             return anyhow!("{refused}; log in as a user with the role root");
         }
@@ -188,18 +252,26 @@ impl Etcd {
         &self,
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> anyhow::Result<T> {
-        match tokio::time::timeout(self.dialer.timeout(), call).await {
-            Ok(Ok(answer)) => Ok(answer.into_inner()),
-            Ok(Err(status)) => Err(self.refusal(&status)),
-            Err(_elapsed) => bail!("{}: no answer within {:?}", self.address(), self.dialer.timeout()),
-        }
+        self.in_time(call).await?.map(Response::into_inner).map_err(|status| self.refusal(&status))
     }
 
-    /// The revision that everything acknowledged before has.
-    pub(super) async fn revision(&self) -> anyhow::Result<i64> {
+    /// Applies the timeout to any call.
+    pub(super) async fn in_time<T>(&self, call: impl Future<Output = T>) -> Result<T, Unavailable> {
+        let (address, timeout) = (self.address(), self.timeout());
+        let late = |_elapsed| Unavailable(format!("{address}: no answer within {timeout:?}"));
+        tokio::time::timeout(timeout, call).await.map_err(late)
+    }
+
+    /// The header of a linearizable read.
+    pub(super) async fn header(&self) -> anyhow::Result<ResponseHeader> {
         let any = RangeRequest { key: "\0".into(), count_only: true, ..RangeRequest::default() };
         let answer = self.answer(KvClient::new(self.channel()).range(self.request(any)?)).await?;
-        Ok(answer.header.unwrap_or_default().revision)
+        Ok(answer.header.unwrap_or_default())
+    }
+
+    /// The revision that includes every acknowledged write.
+    pub(super) async fn revision(&self) -> anyhow::Result<i64> {
+        Ok(self.header().await?.revision)
     }
 
     /// All leases, and the TTL of each in seconds; those in `known` are not asked for again.

@@ -5,17 +5,18 @@
 //! after. What is there is the only record of how far it is, so the command may be killed and run again at any time.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
 use pontoon_cluster::keyspace_name;
+use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::request_op::Request;
 use pontoon_proto::etcdserverpb::{
-    DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest,
-    RangeRequest, RequestOp, TxnRequest,
+    AuthUserListRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest,
+    PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 use pontoon_proto::v1::Change;
 use serde::Serialize;
@@ -58,6 +59,10 @@ pub(crate) struct ExportArgs {
     #[arg(long, value_name = "NAME:PASSWORD")]
     user: Option<String>,
 
+    /// Export even if the etcd lacks the keyspace's users or does not require a login
+    #[arg(long)]
+    without_users: bool,
+
     /// End as soon as the etcd has everything
     #[arg(long)]
     once: bool,
@@ -77,6 +82,8 @@ struct Follower {
     revision: i64,
     /// The leases that were made or found at the etcd, with their TTLs in seconds.
     leases: BTreeMap<i64, i64>,
+    /// When they were last renewed there.
+    renewed: Instant,
     told: Told,
 }
 
@@ -92,14 +99,15 @@ struct Apart {
 
 /// Keeps an etcd up to date.
 pub(super) async fn export(args: ExportArgs, global: &Global) -> anyhow::Result<()> {
-    let ExportArgs { name, to, access, user, once } = args;
+    let ExportArgs { name, to, access, user, without_users, once } = args;
     let etcd = Etcd::connect(&to, &access, global.timeout).await.context("the etcd")?;
     let keyspace = Etcd::keyspace(&name, user.as_deref(), global).await?;
-    // A wrong address or password is told at once; only what worked before is tried again.
-    etcd.revision().await.context("the etcd")?;
-    keyspace.revision().await?;
+    if !without_users {
+        check_users(&keyspace, &etcd).await?;
+    }
     let told = Told::begin(global, "export", &name, &etcd.address().to_string());
-    let mut follower = Follower { keyspace, etcd, revision: 0, leases: BTreeMap::new(), told };
+    let mut follower =
+        Follower { keyspace, etcd, revision: 0, leases: BTreeMap::new(), renewed: Instant::now(), told };
     let mut last_trouble = String::new();
     let revision = loop {
         match follower.run(once).await {
@@ -126,6 +134,31 @@ pub(super) async fn export(args: ExportArgs, global: &Global) -> anyhow::Result<
     global.output.print(&Exported { keyspace: name, revision }, |e| {
         format!("the etcd has all of the keyspace {}, up to revision {}", e.keyspace, e.revision)
     })
+}
+
+/// An export copies no users. Refuses an etcd that would serve the data to more clients than the keyspace does.
+async fn check_users(keyspace: &Etcd, etcd: &Etcd) -> anyhow::Result<()> {
+    let users = async |of: &Etcd| {
+        let mut client = AuthClient::new(of.channel());
+        anyhow::Ok(of.answer(client.user_list(of.request(AuthUserListRequest {})?)).await?.users)
+    };
+    let mut missing = users(keyspace).await?;
+    if missing.is_empty() {
+        return Ok(());
+    }
+    let there = users(etcd).await?;
+    missing.retain(|user| !there.contains(user));
+    let why = if !missing.is_empty() {
+        format!("lacks the keyspace's users {}", missing.join(", "))
+    } else if keyspace.is_auth_enabled().await? && !etcd.is_auth_enabled().await? {
+        "does not require a login, and the keyspace does".to_owned()
+    } else {
+        return Ok(());
+    };
+    bail!(
+        "the etcd {why}; an export copies no users, so start the etcd from `keyspace save --format etcd`, which has them, or pass \
+         --without-users"
+    )
 }
 
 impl Follower {
@@ -166,6 +199,10 @@ impl Follower {
     async fn take_all(&mut self, changes: &[Change]) -> anyhow::Result<()> {
         for transaction in changes.chunk_by(|a, b| place(a).revision == place(b).revision) {
             self.take(transaction).await?;
+            // A long backlog arrives in batches that take longer than a short lease lives.
+            if self.renewed.elapsed() > LEASES_EVERY {
+                self.keep_alive().await?;
+            }
         }
         Ok(())
     }
@@ -265,13 +302,8 @@ impl Follower {
         Ok(())
     }
 
-    /// Renews all leases at the etcd, makes those that are new, and ends those that have ended in the keyspace. Their keys are
-    /// gone by then, or this is done another time: else the etcd would delete them by itself.
-    async fn renew(&mut self) -> anyhow::Result<()> {
-        let there = self.keyspace.leases(&self.leases).await?;
-        for id in there.keys().filter(|id| !self.leases.contains_key(id)).copied().collect::<Vec<_>>() {
-            self.grant(id).await?;
-        }
+    /// Renews all leases at the etcd.
+    async fn keep_alive(&mut self) -> anyhow::Result<()> {
         let renewals: Vec<_> = self.leases.keys().map(|&id| LeaseKeepAliveRequest { id }).collect();
         if !renewals.is_empty() {
             let (requests, stream) = tokio::sync::mpsc::channel(renewals.len());
@@ -286,6 +318,21 @@ impl Follower {
                 answers.message().await?;
             }
         }
+        self.renewed = Instant::now();
+        Ok(())
+    }
+
+    /// Renews all leases at the etcd, makes those that are new, and ends those that have ended in the keyspace. Their keys are
+    /// gone by then, or this is done another time: else the etcd would delete them by itself.
+    async fn renew(&mut self) -> anyhow::Result<()> {
+        let there = self.keyspace.leases(&self.leases).await?;
+        for id in there.keys().filter(|id| !self.leases.contains_key(id)).copied().collect::<Vec<_>>() {
+            self.grant(id).await?;
+            if self.renewed.elapsed() > LEASES_EVERY {
+                self.keep_alive().await?;
+            }
+        }
+        self.keep_alive().await?;
         if self.keyspace.revision().await? > self.revision {
             return Ok(());
         }

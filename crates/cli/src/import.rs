@@ -11,16 +11,18 @@
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, bail};
 use clap::Args;
-use pontoon_cluster::keyspace_name;
+use pontoon_cluster::{keyspace_name, random_id};
+use pontoon_kv::archive::change_hash;
+use pontoon_node::meta::kept_limits;
 use pontoon_proto::etcdserverpb::SnapshotRequest;
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon_proto::v1::restore_client::RestoreClient;
 use pontoon_proto::v1::{
-    Change, FollowRequest, FollowedLease, LookRequest, LookResponse, OpenRequest, Place, UnfinishedRestore,
+    Change, FollowRequest, FollowedLease, LookResponse, OpenRequest, Place, UnfinishedRestore,
 };
 use prost::Message as _;
 use serde::Serialize;
@@ -28,19 +30,22 @@ use tokio::sync::mpsc;
 use tonic::Code;
 
 use super::Global;
-use super::etcd::{Access, Etcd, Member, member};
+use super::etcd::{Access, Etcd, Member, Unavailable, member};
 use super::history::{Forgotten, History, place};
 use super::keyspace_restore::{Aging, restore_from};
 use super::output::{Hex, note};
+use super::saved::definition::{DefinitionArgs, Wanted, describe};
 use super::saved::{Store, addressed};
 use super::scratch::Scratch;
 use super::source::Source;
+use cut_over::CutOverArgs;
+use feed::Feed;
+
+mod cut_over;
+mod feed;
 
 /// Changes are gathered up to so many bytes for one entry of the log.
 const BATCH_BYTES: usize = 512 * 1024;
-
-/// Batches that wait for the keyspace.
-const WAITING_MAX: usize = 16;
 
 /// How often it is looked which leases there are.
 const LEASES_EVERY: Duration = Duration::from_secs(5);
@@ -52,8 +57,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// time.
 const LIVES_WITHIN: Duration = Duration::from_millis(400);
 
-/// How long the etcd may still get writes at the cut-over.
-const QUIET_WITHIN: Duration = Duration::from_secs(10);
+/// The top 16 bits of an attempt number whose next 24 bits identify the source's cluster. Older versions drew all bits.
+const ATTEMPT_MARK: u64 = 0xe7cd;
 
 /// Arguments of `keyspace import`.
 #[derive(Args, Debug)]
@@ -73,13 +78,15 @@ pub(crate) struct ImportArgs {
     #[arg(long)]
     without_users: bool,
 
-    /// How many stores hold it [default: three, or all if there are fewer]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=9))]
-    replicas: Option<u32>,
-
-    /// Open the keyspace as soon as it has everything, without a question: nobody may write to the etcd any more
+    /// Cut over without waiting for Enter; the etcd's clients must have stopped writing
     #[arg(long)]
     cut_over: bool,
+
+    #[command(flatten)]
+    safety: CutOverArgs,
+
+    #[command(flatten)]
+    definition: DefinitionArgs,
 }
 
 #[derive(Serialize)]
@@ -97,6 +104,9 @@ struct Follower<'a> {
     global: &'a Global,
     etcd: Etcd,
     store: Store,
+    feed: Feed,
+    /// The changes up to this revision came with the snapshot.
+    copied: i64,
     /// The last change that is in.
     last: Place,
     /// The keyspace's revision.
@@ -108,38 +118,52 @@ struct Follower<'a> {
 
 /// Copies an etcd, and follows it until the cut-over.
 pub(super) async fn import(args: ImportArgs, global: &Global) -> anyhow::Result<()> {
-    let ImportArgs { name, from, access, without_users, replicas, cut_over } = args;
-    let etcd = Etcd::connect(&from, &access, global.timeout).await.context("the etcd")?;
+    let ImportArgs { name, from, access, without_users, cut_over, safety, definition } = args;
+    let wanted = definition.apply(&name, None)?;
+    let mut etcd = Etcd::connect(&from, &access, global.timeout).await.context("the etcd")?;
+    let cluster = etcd.pin_cluster().await?;
     let store = Store::connect(global).await?;
-    let mut found = look(&store, &name).await?;
-    if found.as_ref().is_some_and(|found| found.restore.is_none() && !found.empty) {
-        bail!("the keyspace {name} exists already; choose another name, or delete it first");
-    }
-    if !found.as_ref().is_some_and(is_followed) {
-        note(&format!("taking a snapshot of {}", etcd.address()));
-        let snapshot = snapshot(&etcd).await.context("the snapshot of the etcd")?;
-        let path = snapshot.path().to_owned();
-        let source = tokio::task::spawn_blocking(move || Source::open(&path, !without_users)).await??;
-        note(&format!("filling the keyspace {name} with revision {}", source.revision()));
-        restore_from(&name, source, replicas, Aging::default(), true, global).await?;
-        found = look(&store, &name).await?;
+    let (mut found, mut early) = (store.look(&name).await?, None);
+    match &found {
+        Some(found) if found.restore.is_none() && !found.empty => {
+            bail!("the keyspace {name} exists already; choose another name, or delete it first")
+        }
+        Some(found) if is_followed(found) => {
+            check_source(&etcd, cluster, found, &name).await?;
+            check_definition(&store, &wanted).await?;
+        }
+        _ => {
+            // The watch begins before the snapshot, so that the etcd may compact during the copy.
+            let before = etcd.revision().await?;
+            let feed = Feed::start(&etcd, before + 1)?;
+            let snapshot = snapshot(&mut etcd, from.len()).await.context("the snapshot of the etcd")?;
+            let path = snapshot.path().to_owned();
+            let source = tokio::task::spawn_blocking(move || Source::open(&path, !without_users)).await??;
+            let copied = source.revision();
+            note(&format!("filling the keyspace {name} with revision {copied}"));
+            let attempt = source_mark(cluster) << 24 | random_id()? & 0xff_ffff;
+            restore_from(&wanted, source, Aging::default(), Some(attempt), global).await?;
+            early = (copied >= before).then_some((feed, copied));
+            found = store.look(&name).await?;
+        }
     }
     let (id, restore) = match found {
         Some(found) if is_followed(&found) => (found.id, found.restore.unwrap_or_default()),
-        _ => bail!("the keyspace {name} was given up or deleted by somebody else; look at what they do"),
+        _ => bail!("the keyspace {name} was given up or deleted by another command"),
     };
-    let mut follower = Follower {
-        name: &name,
-        global,
-        etcd,
-        store,
-        last: Place::default(),
-        revision: 0,
-        pieces: 0,
-        leases: BTreeMap::new(),
+    let (last, revision, pieces) = (restore.last.unwrap_or_default(), restore.revision, restore.pieces);
+    let (feed, copied) = match early {
+        Some(early) => early,
+        // From the last revision again: its transaction may be incomplete in the keyspace.
+        None => (Feed::start(&etcd, revision)?, 0),
     };
-    follower.note(&restore);
-    let (revision, took) = follower.run(cut_over).await?;
+    let leases = BTreeMap::new();
+    let mut follower =
+        Follower { name: &name, global, etcd, store, feed, copied, last, revision, pieces, leases };
+    if !cut_over {
+        follower.follow_until_enter().await?;
+    }
+    let (revision, took) = follower.cut_over(safety).await?;
     let cut_over_ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
     global.output.print(&Imported { keyspace: name.clone(), id: Hex(id), revision, cut_over_ms }, |i| {
         format!(
@@ -153,53 +177,83 @@ fn is_followed(found: &LookResponse) -> bool {
     found.restore.is_some_and(|restore| restore.follows && !restore.given_up)
 }
 
-/// What there is of a keyspace; `None` if there is none.
-async fn look(store: &Store, name: &str) -> anyhow::Result<Option<LookResponse>> {
-    match RestoreClient::new(store.channel.clone()).look(addressed(LookRequest {}, name, None)?).await {
-        Ok(found) => Ok(Some(found.into_inner())),
-        Err(status) if status.code() == Code::NotFound => Ok(None),
-        Err(status) => Err(store.refusal(&status)),
-    }
+/// The top 40 bits of the attempt numbers of imports from a cluster.
+fn source_mark(cluster: u64) -> u64 {
+    ATTEMPT_MARK << 24 | (cluster ^ cluster >> 24 ^ cluster >> 48) & 0xff_ffff
 }
 
-async fn snapshot(etcd: &Etcd) -> anyhow::Result<Scratch> {
+/// Refuses to continue an import from another etcd. Cluster ids alone do not suffice: etcd derives them from its flags.
+async fn check_source(etcd: &Etcd, cluster: u64, found: &LookResponse, name: &str) -> anyhow::Result<()> {
+    let restore = found.restore.unwrap_or_default();
+    let is_same = (restore.attempt >> 48 != ATTEMPT_MARK || restore.attempt >> 24 == source_mark(cluster))
+        && etcd.revision().await? >= restore.revision
+        && has_last_change(etcd, &restore, found.last_change_hash).await?;
+    if !is_same {
+        bail!(
+            "the keyspace {name} was imported from another etcd than {}; name the first one with --from, or delete the keyspace",
+            etcd.address()
+        );
+    }
+    Ok(())
+}
+
+/// Whether the etcd's history has the keyspace's last change. Also `true` if that is compacted or unknown.
+async fn has_last_change(etcd: &Etcd, restore: &UnfinishedRestore, hash: u64) -> anyhow::Result<bool> {
+    let revision = restore.last.unwrap_or_default().revision;
+    if hash == 0 {
+        return Ok(true);
+    }
+    let mut changes = match etcd.in_time(History::open(etcd, revision).await?.next()).await {
+        Ok(Ok(changes)) => changes,
+        Ok(Err(error)) if !error.is::<Forgotten>() => return Err(error),
+        // A compaction to that very revision removes its deletions, and then nothing arrives.
+        _ => return Ok(true),
+    };
+    changes.retain(|change| place(change).revision == revision);
+    Ok(changes.is_empty() || changes.iter().any(|c| change_hash(&c.key, &c.value, c.deleted) == hash))
+}
+
+/// Refuses `--closed` and limits that an import which is continued would ignore.
+async fn check_definition(store: &Store, wanted: &Wanted) -> anyhow::Result<()> {
+    let Wanted { definition, .. } = wanted;
+    if !definition.closed && definition.limits.is_none() {
+        return Ok(());
+    }
+    let name = &definition.name;
+    let described = describe(store, &[name]).await.map_err(|status| store.refusal(&status))?;
+    let (_, there) = described.into_iter().next().unwrap_or_default();
+    if definition.closed && !there.closed {
+        bail!("the import began without --closed; run `pontoon keyspace close {name}`, then this again");
+    }
+    if definition.limits.is_some_and(|limits| kept_limits(&limits) != there.limits) {
+        bail!(
+            "the import began with other limits; change them with `pontoon keyspace limit {name}`, or leave them out here"
+        );
+    }
+    Ok(())
+}
+
+/// Downloads a snapshot. Fails over to the next member if one hangs or breaks the stream.
+async fn snapshot(etcd: &mut Etcd, members: usize) -> anyhow::Result<Scratch> {
+    for _ in 1..members {
+        match download(etcd).await {
+            Err(error) if error.is::<Unavailable>() => note(&format!("{error}; trying the next member")),
+            done => return done,
+        }
+        etcd.reconnect().await?;
+    }
+    download(etcd).await
+}
+
+async fn download(etcd: &Etcd) -> anyhow::Result<Scratch> {
+    note(&format!("taking a snapshot of {}", etcd.address()));
     let mut file = Scratch::new()?;
     let mut client = MaintenanceClient::new(etcd.channel()).max_decoding_message_size(usize::MAX);
     let mut pieces = etcd.answer(client.snapshot(etcd.request(SnapshotRequest {})?)).await?;
-    while let Some(piece) = pieces.message().await.map_err(|status| etcd.refusal(&status))? {
+    while let Some(piece) = etcd.in_time(pieces.message()).await?.map_err(|status| etcd.refusal(&status))? {
         file.write_all(&piece.blob).with_context(Scratch::trouble)?;
     }
     Ok(file)
-}
-
-/// A batch of changes, or why there are no more.
-type Batch = anyhow::Result<Vec<Change>>;
-
-/// Watches the etcd from a change on, and gives all that come after it.
-fn watch(etcd: &Etcd, after: Place, revision: i64) -> mpsc::Receiver<Batch> {
-    let (batches, receiver) = mpsc::channel(WAITING_MAX);
-    let etcd = etcd.clone();
-    tokio::spawn(async move {
-        let follow = async {
-            // The transaction may be in by half.
-            let mut history = History::open(&etcd, after.revision.max(revision)).await?;
-            loop {
-                let mut changes = history.next().await?;
-                changes.retain(|change| {
-                    let place = place(change);
-                    (place.revision, place.number) > (after.revision, after.number)
-                });
-                if !changes.is_empty() && batches.send(Ok(changes)).await.is_err() {
-                    return anyhow::Ok(());
-                }
-            }
-        };
-        if let Err(error) = follow.await {
-            // Nobody listens any more, or hears it.
-            let _ = batches.send(Err(error)).await;
-        }
-    });
-    receiver
 }
 
 /// Tells when the user presses Enter; never, if there is nobody.
@@ -225,70 +279,63 @@ impl Follower<'_> {
         self.pieces = restore.pieces;
     }
 
-    /// Follows until the cut-over; the revision then, and how long that took.
-    async fn run(&mut self, cut_over: bool) -> anyhow::Result<(i64, Duration)> {
-        let mut batches = watch(&self.etcd, self.last, self.revision);
-        if cut_over {
-            return self.cut_over(&mut batches).await;
-        }
+    async fn follow_until_enter(&mut self) -> anyhow::Result<()> {
         note(&format!(
-            "the keyspace {} follows from revision {}; when nobody writes to the etcd any more, press Enter to cut over, or run \
-             this again with --cut-over",
+            "the keyspace {} follows from revision {}; stop the etcd's clients, then press Enter to cut over, or run this again \
+             with --cut-over",
             self.name, self.revision
         ));
         let mut answer = question();
         let mut leases = tokio::time::interval(LEASES_EVERY);
+        leases.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                batch = batches.recv() => self.take(batch, &mut batches).await?,
+                changes = self.next_changes() => self.take(changes?).await?,
                 _ = leases.tick() => {
-                    // The next look may find what this one does not.
+                    // The next poll makes up for it.
                     if let Err(error) = self.look_at_leases(false).await {
-                        tracing::debug!(%error, "the leases are looked at later");
-                        let _ = self.etcd.log_in().await;
+                        tracing::debug!(%error, "the leases are polled later");
+                        let _ = self.etcd.reconnect().await;
                     }
                 }
-                _ = answer.recv() => return self.cut_over(&mut batches).await,
+                _ = answer.recv() => return Ok(()),
             }
         }
     }
 
-    /// Takes over what has come, or connects anew.
-    async fn take(
-        &mut self,
-        batch: Option<Batch>,
-        batches: &mut mpsc::Receiver<Batch>,
-    ) -> anyhow::Result<()> {
-        let error = match batch {
-            Some(Ok(mut changes)) => {
-                let mut bytes: usize = changes.iter().map(Change::encoded_len).sum();
-                while bytes < BATCH_BYTES
-                    && let Ok(Ok(more)) = batches.try_recv()
-                {
-                    bytes += more.iter().map(Change::encoded_len).sum::<usize>();
-                    changes.extend(more);
+    /// Returns the source's revision. Logs in again or fails over once if needed.
+    async fn source_revision(&mut self) -> anyhow::Result<i64> {
+        if let Ok(revision) = self.etcd.revision().await {
+            return Ok(revision);
+        }
+        self.etcd.reconnect().await?;
+        self.etcd.revision().await
+    }
+
+    /// Waits for changes that the keyspace lacks. Cancel safe.
+    async fn next_changes(&mut self) -> anyhow::Result<Vec<Change>> {
+        loop {
+            let mut changes = self.feed.next().await.map_err(|error| {
+                if !error.is::<Forgotten>() {
+                    return error;
                 }
-                return self.send_changes(changes).await;
+                error.context(format!(
+                    "the keyspace {} cannot go on; delete it, and import it again",
+                    self.name
+                ))
+            })?;
+            changes.retain(|change| {
+                let Place { revision, number } = place(change);
+                revision > self.copied && (revision, number) > (self.last.revision, self.last.number)
+            });
+            if !changes.is_empty() {
+                return Ok(changes);
             }
-            Some(Err(error)) => error,
-            None => anyhow!("the watch has ended"),
-        };
-        if error.is::<Forgotten>() {
-            return Err(error.context(format!(
-                "the keyspace {} cannot go on; delete it, and import it again",
-                self.name
-            )));
         }
-        note(&format!("the etcd is out of reach ({error:#}); trying again"));
-        while self.etcd.reconnect().await.is_err() {
-            tokio::time::sleep(PAUSE).await;
-        }
-        *batches = watch(&self.etcd, self.last, self.revision);
-        Ok(())
     }
 
     /// Sends changes in entries of a bearable size.
-    async fn send_changes(&mut self, changes: Vec<Change>) -> anyhow::Result<()> {
+    async fn take(&mut self, changes: Vec<Change>) -> anyhow::Result<()> {
         let mut part = Vec::new();
         let mut bytes = 0;
         for change in changes {
@@ -367,36 +414,6 @@ impl Follower<'_> {
         Ok(())
     }
 
-    /// Takes over all there is, and opens the keyspace; nothing may have been written meanwhile.
-    async fn cut_over(&mut self, batches: &mut mpsc::Receiver<Batch>) -> anyhow::Result<(i64, Duration)> {
-        // What takes long is done before anybody waits.
-        self.etcd.log_in().await?;
-        self.look_at_leases(false).await?;
-        let asked = Instant::now();
-        loop {
-            let began = Instant::now();
-            let revision = self.etcd.revision().await?;
-            while self.revision < revision {
-                let batch = batches.recv().await;
-                self.take(batch, batches).await?;
-            }
-            self.look_at_leases(true).await?;
-            if self.etcd.revision().await? == revision {
-                let opened = self.open().await?;
-                let took = began.elapsed();
-                self.tell_late_writes(revision).await;
-                return Ok((opened, took));
-            }
-            if asked.elapsed() > QUIET_WITHIN {
-                bail!(
-                    "the etcd still gets writes, which would be lost; stop whoever writes to it, and run this again: the \
-                     keyspace {} follows until then",
-                    self.name
-                );
-            }
-        }
-    }
-
     async fn open(&mut self) -> anyhow::Result<i64> {
         loop {
             let request = addressed(OpenRequest { pieces: self.pieces }, self.name, None)?;
@@ -405,24 +422,12 @@ impl Follower<'_> {
                 Err(status) if status.code() == Code::Unavailable => {
                     self.find_store().await;
                     // It may have been opened all the same.
-                    if look(&self.store, self.name).await?.is_some_and(|found| found.restore.is_none()) {
+                    if self.store.look(self.name).await?.is_some_and(|found| found.restore.is_none()) {
                         return Ok(self.revision);
                     }
                 }
                 Err(status) => return Err(self.store.refusal(&status)),
             }
-        }
-    }
-
-    async fn tell_late_writes(&self, revision: i64) {
-        if let Ok(now) = self.etcd.revision().await
-            && now > revision
-        {
-            note(&format!(
-                "the etcd got {} more writes after the cut-over, which the keyspace {} does not have; stop whoever writes there",
-                now - revision,
-                self.name
-            ));
         }
     }
 }

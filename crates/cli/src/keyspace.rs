@@ -21,6 +21,7 @@ use super::import::ImportArgs;
 use super::limits::{LimitArgs, Limits, Taken};
 use super::output::or_dash;
 use super::placed::Placed;
+use super::saved::definition::DefinitionArgs;
 use super::source::Source;
 use super::{deletion, export, import, keyspace_restore, limits, many, relocate, saved};
 
@@ -102,11 +103,13 @@ pub(crate) enum KeyspaceCommand {
         /// Leave the users and roles of an etcd out, so that nobody has to log in
         #[arg(long)]
         without_users: bool,
-        /// How many stores hold it [default: three, or all if there are fewer]
-        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=9))]
-        replicas: Option<u32>,
+        /// Accept an etcd file without a checksum, such as a copy of member/snap/db
+        #[arg(long)]
+        skip_hash_check: bool,
         #[command(flatten)]
         aging: keyspace_restore::Aging,
+        #[command(flatten)]
+        definition: DefinitionArgs,
     },
     /// Make a keyspace from a running etcd, and follow it until the cut-over; if it is broken off, run it again
     Import(Box<ImportArgs>),
@@ -200,9 +203,13 @@ pub(crate) async fn run(command: KeyspaceCommand, global: &Global) -> anyhow::Re
         KeyspaceCommand::Save { name, to, format, user } => {
             saved::save(&name, &to, format, user.as_deref(), global).await
         }
-        KeyspaceCommand::Restore { name, from, without_users, replicas, aging } => {
+        KeyspaceCommand::Restore { name, from, without_users, skip_hash_check, aging, definition } => {
             let source = Source::open(&from, !without_users)?;
-            keyspace_restore::restore(&name, source, replicas, aging, global).await
+            if !skip_hash_check {
+                source.require_checksum()?;
+            }
+            let wanted = definition.apply(&name, source.definition())?;
+            keyspace_restore::restore(wanted, source, aging, global).await
         }
         KeyspaceCommand::Import(args) => import::import(*args, global).await,
         KeyspaceCommand::Export(args) => export::export(*args, global).await,

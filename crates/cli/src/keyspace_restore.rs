@@ -9,27 +9,35 @@
 //! | after the restore was given up | the same | deletes the keyspace, begins anew |
 //!
 //! A restore that goes on is left alone: it is watched for a moment, and given up only if it has not moved since.
+//!
+//! The keyspace has its definition before it has any data, so a closed keyspace is never readable by strangers.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::{anyhow, bail};
+use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
 use pontoon_cluster::random_id;
 use pontoon_node::DriverStep;
+use pontoon_proto::metadata::ALLOW_FEWER_STORES;
 use pontoon_proto::v1::admin_client::AdminClient;
+use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
+use pontoon_proto::v1::limits_client::LimitsClient;
+use pontoon_proto::v1::operators_client::OperatorsClient;
 use pontoon_proto::v1::restore_client::RestoreClient;
 use pontoon_proto::v1::{
-    CreateKeyspaceRequest, DeleteKeyspaceRequest, FillRequest, FillResponse, GiveUpRequest, LookRequest,
-    LookResponse, UnfinishedRestore,
+    CloseKeyspaceRequest, CreateManyRequest, DeleteKeyspaceRequest, FillRequest, FillResponse, GiveUpRequest,
+    KeyspaceOutcome, LookResponse, NewKeyspace, SetLimitsRequest, UnfinishedRestore,
 };
 use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Request, Status};
+use tonic::metadata::MetadataValue;
+use tonic::{Request, Response, Status};
 
 use super::Global;
 use super::connect::Line;
 use super::output::Hex;
+use super::saved::definition::{Wanted, describe};
 use super::saved::{Store, addressed};
 use super::source::Source;
 use super::told::Told;
@@ -40,6 +48,10 @@ const WATCHED: Duration = Duration::from_secs(3);
 
 /// How often others may come first.
 const ATTEMPTS: usize = 3;
+
+/// How long a new keyspace may take to elect a leader, and how often it is polled.
+const READY_WITHIN: Duration = Duration::from_secs(30);
+const POLL: Duration = Duration::from_millis(50);
 
 /// What clients are to notice that have seen later revisions than the saved one.
 #[derive(Args, Clone, Copy, Debug, Default)]
@@ -68,12 +80,13 @@ pub(super) struct Restored {
     bytes: u64,
     /// Of what came from an etcd, as `etcdctl endpoint hashkv` shows it there.
     etcd_hash: Option<u32>,
+    closed: bool,
 }
 
 /// One restore.
 struct Restore<'a> {
     name: &'a str,
-    replicas: u32,
+    wanted: &'a Wanted,
     /// Tells what is done here from what others do at the same time.
     attempt: u64,
     aging: Aging,
@@ -84,16 +97,18 @@ struct Restore<'a> {
 
 /// Makes a keyspace from a saved one, and says so.
 pub(super) async fn restore(
-    name: &str,
+    wanted: Wanted,
     from: Source,
-    replicas: Option<u32>,
     aging: Aging,
     global: &Global,
 ) -> anyhow::Result<()> {
-    let restored = restore_from(name, from, replicas, aging, false, global).await?;
+    let restored = restore_from(&wanted, from, aging, None, global).await?;
     global.output.print(&restored, |r| {
-        let what =
-            format!("keyspace {} with id {} is restored, at revision {}", r.keyspace, r.id, r.revision);
+        let access = if r.closed { "closed" } else { "open" };
+        let what = format!(
+            "keyspace {} with id {} is restored, at revision {}, and {access}",
+            r.keyspace, r.id, r.revision
+        );
         match r.etcd_hash {
             Some(hash) => format!("{what}; etcd's hash of it is {hash}"),
             None => what,
@@ -101,21 +116,23 @@ pub(super) async fn restore(
     })
 }
 
-/// Makes a keyspace from a saved one. If it `goes_on`, it serves nobody yet, but takes what changes at its source.
+/// Creates a keyspace without data, or gives an existing empty one the definition.
+pub(super) async fn create_empty(wanted: &Wanted, global: &Global) -> anyhow::Result<()> {
+    Restore::new(wanted, Aging::default(), None, global).await?.claim().await.map(drop)
+}
+
+/// Makes a keyspace from a saved one. With `import`, an attempt number, it serves no clients yet and takes the changes of its source.
 pub(super) async fn restore_from(
-    name: &str,
+    wanted: &Wanted,
     from: Source,
-    replicas: Option<u32>,
     aging: Aging,
-    goes_on: bool,
+    import: Option<u64>,
     global: &Global,
 ) -> anyhow::Result<Restored> {
     let (saved, etcd_hash) = (from.revision(), from.etcd_hash());
-    let store = Store::connect(global).await?;
-    let (replicas, attempt) = (replicas.unwrap_or(0), random_id()?);
-    let restore = Restore { name, replicas, attempt, aging, goes_on, store, global };
-    let failures = global.failures();
-    let id = failures.around_async(DriverStep::ClaimKeyspace, restore.claim()).await?;
+    let restore = Restore::new(wanted, aging, import, global).await?;
+    let (name, failures) = (restore.name, global.failures());
+    let (id, closed) = failures.around_async(DriverStep::ClaimKeyspace, restore.claim()).await?;
     let filled = async {
         match restore.fill(from).await? {
             Ok(filled) => Ok(filled),
@@ -137,10 +154,29 @@ pub(super) async fn restore_from(
         revision: filled.revision,
         bytes: filled.bytes,
         etcd_hash,
+        closed,
     })
 }
 
-impl Restore<'_> {
+impl<'a> Restore<'a> {
+    async fn new(
+        wanted: &'a Wanted,
+        aging: Aging,
+        import: Option<u64>,
+        global: &'a Global,
+    ) -> anyhow::Result<Self> {
+        let (store, attempt) = (Store::connect(global).await?, import.map_or_else(random_id, Ok)?);
+        Ok(Self {
+            name: &wanted.definition.name,
+            wanted,
+            attempt,
+            aging,
+            goes_on: import.is_some(),
+            store,
+            global,
+        })
+    }
+
     fn admin(&self) -> AdminClient<Line> {
         AdminClient::new(self.store.channel.clone())
     }
@@ -150,31 +186,40 @@ impl Restore<'_> {
     }
 
     /// Waits for an answer as long as the user wants to.
-    async fn in_time<T>(
-        &self,
-        call: impl Future<Output = Result<tonic::Response<T>, Status>>,
-    ) -> Result<T, Status> {
+    async fn in_time<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Status> {
         match tokio::time::timeout(self.global.timeout, call).await {
-            Ok(answer) => answer.map(tonic::Response::into_inner),
+            Ok(answer) => answer.map(Response::into_inner),
             Err(_elapsed) => Err(Status::unavailable(format!("no answer within {:?}", self.global.timeout))),
         }
     }
 
-    /// Makes the keyspace, or takes over what an earlier restore has left; its id.
-    async fn claim(&self) -> anyhow::Result<u64> {
+    /// Creates the keyspace, or takes over what an earlier restore has left. Returns its id, and whether it is closed.
+    async fn claim(&self) -> anyhow::Result<(u64, bool)> {
+        let (name, mut definition) = (self.name, self.wanted.definition.clone());
         for _ in 0..ATTEMPTS {
-            let create = CreateKeyspaceRequest { name: self.name.to_owned(), replicas: self.replicas };
-            let taken = match self.in_time(self.admin().create_keyspace(create)).await {
-                Ok(made) => return Ok(made.keyspace.unwrap_or_default().id),
-                Err(status) if status.code() == Code::AlreadyExists => self.store.refusal(&status),
-                Err(status) => return Err(self.store.refusal(&status)),
-            };
-            let found = self.look().await?;
+            let outcome = self.create(&definition).await?;
+            if outcome.error.is_empty() && !outcome.unchanged {
+                self.wait_until_it_serves(outcome.id).await?;
+                return Ok((outcome.id, definition.closed));
+            }
+            if outcome.id == 0 {
+                let hint = if definition.closed { "; --open restores a closed keyspace as open" } else { "" };
+                bail!("the keyspace {name} cannot be created: {}{hint}", outcome.error);
+            }
+            let taken = || anyhow!("{name:?} exists already (id {}); choose another name", Hex(outcome.id));
+            let found = self.store.look(name).await?.ok_or_else(taken)?;
+            if found.restore.is_none() && !found.empty {
+                return Err(taken());
+            }
+            // An operator may have prepared the keyspace. What replaces it must not be more accessible.
+            let described =
+                describe(&self.store, &[name]).await.map_err(|status| self.store.refusal(&status))?;
+            let (_, there) = described.into_iter().next().unwrap_or_default();
+            definition.closed |= there.closed;
+            definition.limits = there.limits.or(definition.limits);
             let Some(unfinished) = found.restore else {
-                if found.empty {
-                    return Ok(found.id);
-                }
-                return Err(taken);
+                self.define(&definition, &there).await?;
+                return Ok((found.id, definition.closed));
             };
             if unfinished.follows && !unfinished.given_up {
                 bail!(
@@ -198,9 +243,59 @@ impl Restore<'_> {
         bail!("others restore the keyspace {} at the same time; look at what they do", self.name)
     }
 
+    async fn create(&self, definition: &NewKeyspace) -> anyhow::Result<KeyspaceOutcome> {
+        let mut request =
+            Request::new(tokio_stream::once(CreateManyRequest { keyspaces: vec![definition.clone()] }));
+        if self.wanted.allow_fewer_stores {
+            request.metadata_mut().insert(ALLOW_FEWER_STORES, MetadataValue::from_static("true"));
+        }
+        let created = async {
+            let mut responses = KeyspacesClient::new(self.store.channel.clone()).create_many(request).await?;
+            responses.get_mut().message().await.map(Response::new)
+        };
+        let response = self.in_time(created).await.map_err(|status| self.store.refusal(&status))?;
+        response
+            .and_then(|mut response| response.outcomes.pop())
+            .context("the store has ended its response early")
+    }
+
+    /// Closes and limits an existing empty keyspace as the definition says.
+    async fn define(&self, definition: &NewKeyspace, there: &NewKeyspace) -> anyhow::Result<()> {
+        // Without `..`: a field that is added to the definition must be applied too. Replicas are fixed at creation.
+        let NewKeyspace { name, replicas: _, limits, closed } = definition.clone();
+        let line = || self.store.channel.clone();
+        if closed && !there.closed {
+            let request = CloseKeyspaceRequest { name: name.clone(), open: false };
+            let closed = self.in_time(OperatorsClient::new(line()).close_keyspace(request)).await;
+            closed
+                .map_err(|status| self.store.refusal(&status))
+                .context("the keyspace must be closed, or restored with --open")?;
+        }
+        if limits != there.limits {
+            let request = SetLimitsRequest { name, change: limits };
+            let limited = self.in_time(LimitsClient::new(line()).set_limits(request)).await;
+            limited.map_err(|status| self.store.refusal(&status))?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the name resolves to the new keyspace, and not to a deleted predecessor on another store.
+    async fn wait_until_it_serves(&self, id: u64) -> anyhow::Result<()> {
+        let begun = Instant::now();
+        loop {
+            match self.look().await {
+                Ok(found) if found.id == id => return Ok(()),
+                Ok(_) if begun.elapsed() > READY_WITHIN => {
+                    bail!("another keyspace {} has replaced the new one", self.name)
+                }
+                Err(error) if begun.elapsed() > READY_WITHIN => return Err(error),
+                _ => tokio::time::sleep(POLL).await,
+            }
+        }
+    }
+
     async fn look(&self) -> anyhow::Result<LookResponse> {
-        let found = self.in_time(self.client().look(addressed(LookRequest {}, self.name, None)?)).await;
-        found.map_err(|status| self.store.refusal(&status))
+        self.store.look(self.name).await?.with_context(|| format!("there is no keyspace {}", self.name))
     }
 
     async fn give_up(&self, unfinished: &UnfinishedRestore) -> anyhow::Result<()> {
@@ -263,6 +358,6 @@ impl Restore<'_> {
         let request: Request<_> = addressed(ReceiverStream::new(stream), self.name, None)?;
         let answer = self.client().fill(request).await;
         reading.await??;
-        Ok(answer.map(tonic::Response::into_inner))
+        Ok(answer.map(Response::into_inner))
     }
 }

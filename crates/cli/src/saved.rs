@@ -5,20 +5,30 @@ use std::io::{ErrorKind, Read as _, Write as _};
 use std::path::Path;
 
 use anyhow::{Context as _, bail};
+use bytes::Bytes;
 use clap::ValueEnum;
-use pontoon_cluster::Endpoint;
+use futures_util::stream::BoxStream;
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use pontoon_cluster::{Endpoint, OperatorToken};
 use pontoon_etcd_file::{EtcdFile, FileError};
+use pontoon_node::meta::AUDIT_NAME;
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use pontoon_proto::etcdserverpb::{AuthenticateRequest, SnapshotRequest, SnapshotResponse};
+use pontoon_proto::etcdserverpb::{AuthenticateRequest, SnapshotRequest};
 use pontoon_proto::metadata::{KEYSPACE, SNAPSHOT_FORMAT, SNAPSHOT_FORMAT_ETCD, SNAPSHOT_FORMAT_PONTOON};
+use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
+use pontoon_proto::v1::restore_client::RestoreClient;
+use pontoon_proto::v1::{LookRequest, LookResponse, NewKeyspace, SaveRequest};
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use serde::Serialize;
 use tonic::metadata::MetadataValue;
-use tonic::{Request, Status, Streaming};
+use tonic::{Code, Request, Status};
 
 use super::Global;
 use super::connect::{Dialer, Line, refusal};
+use super::output::note;
+
+pub(super) mod definition;
 
 /// What a saved state begins with.
 pub(super) const MAGIC: [u8; 4] = *b"PNKV";
@@ -112,9 +122,25 @@ impl Store {
         }
     }
 
+    /// Returns a keyspace's id and restore status, or `None` if there is no such keyspace.
+    pub(super) async fn look(&self, name: &str) -> anyhow::Result<Option<LookResponse>> {
+        let (mut client, timeout) = (RestoreClient::new(self.channel.clone()), self.dialer.timeout());
+        match tokio::time::timeout(timeout, client.look(addressed(LookRequest {}, name, None)?)).await {
+            Ok(Ok(found)) => Ok(Some(found.into_inner())),
+            Ok(Err(status)) if status.code() == Code::NotFound => Ok(None),
+            Ok(Err(status)) => Err(self.refusal(&status)),
+            Err(_elapsed) => bail!("{}: no response within {timeout:?}", self.address),
+        }
+    }
+
     pub(super) fn refusal(&self, status: &Status) -> anyhow::Error {
         refusal(&self.dialer, &self.address, status)
     }
+}
+
+/// Whether the caller lacks the role for a call, or the store is too old for it.
+pub(super) fn is_denied(status: &Status) -> bool {
+    matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated | Code::Unimplemented)
 }
 
 pub(super) fn addressed<T>(message: T, name: &str, token: Option<&str>) -> anyhow::Result<Request<T>> {
@@ -188,7 +214,13 @@ pub(super) async fn save(
     user: Option<&str>,
     global: &Global,
 ) -> anyhow::Result<()> {
-    let bytes = save_to(name, to, format, user, global).await?;
+    if to.exists() {
+        bail!(
+            "{} exists already; a saved keyspace never replaces a file; remove it or name another",
+            to.display()
+        );
+    }
+    let bytes = Download::as_client(name, format, user, global).await?.save_to(to).await?;
     let mut saved = Saved {
         keyspace: name.to_owned(),
         file: to.display().to_string(),
@@ -212,21 +244,28 @@ pub(super) async fn save(
     })
 }
 
-/// The state of a keyspace, as a store sends it.
-pub(super) struct Pieces {
+/// A keyspace's state on its way from a store.
+pub(super) struct Download {
     store: Store,
-    stream: Streaming<SnapshotResponse>,
+    name: String,
+    format: Format,
+    /// Each chunk with an estimate of the total length.
+    chunks: BoxStream<'static, Result<(Bytes, u64), Status>>,
+    /// The caller has shown credentials that a closed keyspace may have admitted.
+    has_credentials: bool,
 }
 
-impl Pieces {
-    pub(super) async fn ask(
+impl Download {
+    /// Reads as one of the keyspace's clients, subject to its limits and its users.
+    pub(super) async fn as_client(
         name: &str,
         format: Format,
         user: Option<&str>,
         global: &Global,
     ) -> anyhow::Result<Self> {
         let store = Store::connect(global).await?;
-        let token = match user {
+        // The audit trail has no users, and refuses logins.
+        let token = match user.filter(|_| name != AUDIT_NAME) {
             Some(user) => store.log_in(name, user).await?,
             None => None,
         };
@@ -234,16 +273,99 @@ impl Pieces {
         request.metadata_mut().insert(SNAPSHOT_FORMAT, MetadataValue::from_static(format.name()));
         let answer = MaintenanceClient::new(store.channel.clone()).snapshot(request).await;
         let stream = answer.map_err(|status| store.refusal(&status))?.into_inner();
-        Ok(Self { store, stream })
+        let chunks = stream.map_ok(|chunk| (chunk.blob, chunk.remaining_bytes)).boxed();
+        let has_credentials = global.cert.is_some()
+            || global.token.is_some()
+            || global.token_file.is_some()
+            || token.is_some_and(|token| OperatorToken::is_meant(&token));
+        Ok(Self { store, name: name.to_owned(), format, chunks, has_credentials })
     }
 
-    pub(super) async fn next(&mut self) -> anyhow::Result<Option<SnapshotResponse>> {
-        self.stream.message().await.map_err(|status| self.store.refusal(&status))
+    /// Reads as the cluster, past the keyspace's limits and users. Falls back to [`Self::as_client`] if the caller may not.
+    pub(super) async fn as_cluster(name: &str, user: Option<&str>, global: &Global) -> anyhow::Result<Self> {
+        let store = Store::connect(global).await?;
+        let request = SaveRequest { name: name.to_owned(), operators: false };
+        let stream = match KeyspacesClient::new(store.channel.clone()).save(request).await {
+            Ok(stream) => stream.into_inner(),
+            Err(status) if status.code() == Code::PermissionDenied => {
+                let fallback = Self::as_client(name, Format::Pontoon, user, global).await;
+                return fallback.with_context(|| status.message().to_owned());
+            }
+            Err(status) if is_denied(&status) => {
+                return Self::as_client(name, Format::Pontoon, user, global).await;
+            }
+            Err(status) => return Err(store.refusal(&status)),
+        };
+        let chunks = stream.map_ok(|chunk| (chunk.data, chunk.total_bytes)).boxed();
+        Ok(Self { store, name: name.to_owned(), format: Format::Pontoon, chunks, has_credentials: true })
+    }
+
+    /// Returns the next bytes as the store sends them, and an estimate of the total length.
+    pub(super) async fn next(&mut self) -> anyhow::Result<Option<(Bytes, u64)>> {
+        self.chunks.try_next().await.map_err(|status| self.store.refusal(&status))
+    }
+
+    /// Passes the file of Pontoon's format to `put`, with the definition and an estimate of the length. Returns its revision.
+    pub(super) async fn write(
+        mut self,
+        mut put: impl AsyncFnMut(Bytes, u64) -> anyhow::Result<()>,
+    ) -> anyhow::Result<i64> {
+        let mut passing = Passing::default();
+        while let Some((bytes, estimate)) = self.next().await? {
+            put(passing.look(&bytes), estimate).await?;
+        }
+        let revision = passing.revision()?;
+        // After the data: a keyspace that was closed before its last write is saved as closed.
+        put(passing.ending(&self.definition().await?), 0).await?;
+        Ok(revision)
+    }
+
+    async fn definition(&self) -> anyhow::Result<NewKeyspace> {
+        let name = &self.name;
+        match definition::describe(&self.store, &[name]).await {
+            Ok(found) if !found.is_empty() => return Ok(found[0].1.clone()),
+            Err(status) if !is_denied(&status) => return Err(self.store.refusal(&status)),
+            _ => {}
+        }
+        let access = if self.has_credentials { "as closed" } else { "as open" };
+        note(&format!("you may not describe the keyspace {name}; it is saved {access}, without its limits"));
+        Ok(NewKeyspace { closed: self.has_credentials, ..NewKeyspace::default() })
+    }
+
+    /// Writes the file; returns its length.
+    pub(super) async fn save_to(mut self, to: &Path) -> anyhow::Result<u64> {
+        let (shown, format) = (to.display(), self.format);
+        // Under another name until it is complete and checked.
+        let mut part = to.as_os_str().to_owned();
+        part.push(".part");
+        let part = std::path::PathBuf::from(part);
+        let writing = || format!("cannot write {}", part.display());
+        let mut file = File::create(&part).with_context(writing)?;
+        let written = async {
+            if format == Format::Pontoon {
+                self.write(async |bytes, _| file.write_all(&bytes).with_context(writing)).await?;
+            } else {
+                while let Some((bytes, _)) = self.next().await? {
+                    file.write_all(&bytes).with_context(writing)?;
+                }
+            }
+            file.sync_all().with_context(writing)?;
+            format.check(&part)?;
+            std::fs::rename(&part, to)
+                .with_context(|| format!("cannot rename {} to {shown}", part.display()))?;
+            sync_name(to).with_context(|| format!("cannot sync the directory of {shown}"))?;
+            anyhow::Ok(file.metadata()?.len())
+        };
+        let written = written.await;
+        if written.is_err() {
+            let _ = std::fs::remove_file(&part);
+        }
+        written
     }
 }
 
 /// Checks a saved state while it goes by.
-pub(super) struct Passing {
+struct Passing {
     sum: Context,
     /// What may be the sum of all before it.
     last: Vec<u8>,
@@ -257,60 +379,32 @@ impl Default for Passing {
 }
 
 impl Passing {
-    pub(super) fn look(&mut self, piece: &[u8]) {
+    /// Takes the next bytes, and returns those that are known not to belong to the checksum.
+    fn look(&mut self, piece: &[u8]) -> Bytes {
         let missing = HEAD_BYTES.saturating_sub(self.head.len());
         self.head.extend_from_slice(&piece[..missing.min(piece.len())]);
         self.last.extend_from_slice(piece);
         let body = self.last.len().saturating_sub(SHA256_OUTPUT_LEN);
         self.sum.update(&self.last[..body]);
-        self.last.drain(..body);
+        let rest = self.last.split_off(body);
+        std::mem::replace(&mut self.last, rest).into()
+    }
+
+    /// Returns the end of the file: the definition and a checksum that covers it.
+    fn ending(mut self, definition: &NewKeyspace) -> Bytes {
+        let mut ending = definition::blocks(definition);
+        self.sum.update(&ending);
+        ending.extend_from_slice(self.sum.finish().as_ref());
+        ending.into()
     }
 
     /// The revision of what went by.
-    pub(super) fn revision(self) -> anyhow::Result<i64> {
-        if self.sum.finish().as_ref() != self.last {
+    fn revision(&self) -> anyhow::Result<i64> {
+        if self.sum.clone().finish().as_ref() != self.last {
             bail!("what the store has sent is damaged: its checksum is wrong; try again");
         }
         pontoon_kv::saved_revision(&self.head).context("what the store has sent is no keyspace")
     }
-}
-
-/// Saves a keyspace; returns the file's length.
-pub(super) async fn save_to(
-    name: &str,
-    to: &Path,
-    format: Format,
-    user: Option<&str>,
-    global: &Global,
-) -> anyhow::Result<u64> {
-    let shown = to.display();
-    if to.exists() {
-        bail!("{shown} exists already; a saved keyspace never replaces a file; remove it or name another");
-    }
-    let mut pieces = Pieces::ask(name, format, user, global).await?;
-    // Under another name until it is whole and checked.
-    let mut part = to.as_os_str().to_owned();
-    part.push(".part");
-    let part = std::path::PathBuf::from(part);
-    let writing = || format!("cannot write {}", part.display());
-    let mut file = File::create(&part).with_context(writing)?;
-    let written = async {
-        let mut bytes = 0;
-        while let Some(piece) = pieces.next().await? {
-            file.write_all(&piece.blob).with_context(writing)?;
-            bytes += piece.blob.len() as u64;
-        }
-        file.sync_all().with_context(writing)?;
-        format.check(&part)?;
-        std::fs::rename(&part, to).with_context(|| format!("cannot rename {} to {shown}", part.display()))?;
-        sync_name(to).with_context(|| format!("cannot sync the directory of {shown}"))?;
-        anyhow::Ok(bytes)
-    };
-    let written = written.await;
-    if written.is_err() {
-        let _ = std::fs::remove_file(&part);
-    }
-    written
 }
 
 /// Makes the name of a new file durable.
@@ -366,7 +460,7 @@ mod tests {
         let whole = sealed(&body);
         let revision = |bytes: &[u8], piece: usize| {
             let mut passing = Passing::default();
-            bytes.chunks(piece).for_each(|piece| passing.look(piece));
+            bytes.chunks(piece).for_each(|piece| drop(passing.look(piece)));
             passing.revision()
         };
         for piece in [1, 31, 32, 33, 100, 5000] {
@@ -374,5 +468,19 @@ mod tests {
             assert!(revision(&whole[..whole.len() - 1], piece).is_err(), "{piece}");
         }
         assert!(revision(b"", 1).is_err());
+    }
+
+    #[test]
+    fn a_file_carries_its_definition_unless_that_is_the_default() {
+        let mut body = vec![0; 1024];
+        body[..4].copy_from_slice(&MAGIC);
+        let default = NewKeyspace { name: "a".into(), replicas: 3, ..NewKeyspace::default() };
+        let closed = NewKeyspace { replicas: 5, closed: true, ..NewKeyspace::default() };
+        for (saved, expected) in [(default, None), (closed.clone(), Some(closed))] {
+            let mut passing = Passing::default();
+            let file = file(&[passing.look(&sealed(&body)), passing.ending(&saved)].concat());
+            let length = check(file.path()).expect("intact");
+            assert_eq!(definition::read(file.path(), length).expect("readable"), (expected, 1024));
+        }
     }
 }

@@ -3,7 +3,7 @@
 //! They are in `TMPDIR`, and have no name there: nothing is left of them, however this process ends.
 
 use std::fs::File;
-use std::io::{self, Seek as _, SeekFrom, Write};
+use std::io::{self, Write};
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 
@@ -43,14 +43,8 @@ impl Scratch {
         if path.starts_with("/dev/fd") { "what was fetched".to_owned() } else { path.display().to_string() }
     }
 
-    pub(super) fn length(&self) -> io::Result<u64> {
-        Ok(self.file.metadata()?.len())
-    }
-
-    /// Forgets what was written.
-    pub(super) fn clear(&mut self) -> io::Result<()> {
-        self.file.set_len(0)?;
-        self.file.seek(SeekFrom::Start(0)).map(drop)
+    pub(super) fn file(&self) -> &File {
+        &self.file
     }
 }
 
@@ -71,10 +65,7 @@ mod tests {
     #[test]
     fn it_is_read_by_its_path_while_it_lives() {
         let mut scratch = Scratch::new().expect("a file");
-        scratch.write_all(b"before").expect("writes");
-        scratch.clear().expect("cleared");
         scratch.write_all(b"now").expect("writes");
-        assert_eq!(scratch.length().expect("its length"), 3);
         for _ in 0..2 {
             assert_eq!(std::fs::read(scratch.path()).expect("reads"), b"now");
         }

@@ -4,20 +4,24 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use pontoon_etcd_file::EtcdFile;
+use pontoon_kv::archive::{Contents, ContentsHasher};
+use pontoon_proto::v1::NewKeyspace;
 
-use super::saved::{CHUNK_BYTES, MAGIC, check, read_up_to, revision};
+use super::saved::{CHUNK_BYTES, MAGIC, check, definition, read_up_to, revision};
 use super::scratch::Scratch;
 
 /// A checked source.
 pub(super) enum Source {
     Saved {
         path: PathBuf,
-        /// Without the sum.
+        /// Without the definition and the sum.
         length: u64,
         revision: i64,
+        /// `None` if it is the default one, or the file is of an older version.
+        definition: Option<NewKeyspace>,
     },
     Etcd {
         path: PathBuf,
@@ -37,11 +41,8 @@ impl Source {
         };
         let shown = Scratch::shown(path);
         if !path.is_dir() && is_saved().with_context(|| format!("cannot read {shown}"))? {
-            return Ok(Self::Saved {
-                path: path.to_owned(),
-                length: check(path)?,
-                revision: revision(path)?,
-            });
+            let (definition, length) = definition::read(path, check(path)?)?;
+            return Ok(Self::Saved { path: path.to_owned(), length, revision: revision(path)?, definition });
         }
         let checked = || {
             let file = EtcdFile::open(path)?;
@@ -50,6 +51,36 @@ impl Source {
             anyhow::Ok(Self::Etcd { path: path.to_owned(), file, users, hash })
         };
         checked().with_context(|| format!("{shown} cannot be restored"))
+    }
+
+    /// Refuses an etcd file without a checksum, as `etcdutl snapshot restore` does. A data directory has none.
+    pub(super) fn require_checksum(&self) -> anyhow::Result<()> {
+        match self {
+            Self::Etcd { path, file, .. } if !file.has_checksum() && !path.is_dir() => bail!(
+                "{} has no checksum: it is a truncated snapshot, or a member's database that may lack the last writes; name the \
+                 member's data directory, or accept the file with --skip-hash-check",
+                Scratch::shown(path)
+            ),
+            _ => Ok(()),
+        }
+    }
+
+    /// The definition that was saved with it.
+    pub(super) fn definition(&self) -> Option<NewKeyspace> {
+        match self {
+            Self::Saved { definition, .. } => definition.clone(),
+            Self::Etcd { .. } => None,
+        }
+    }
+
+    /// Reads it once and summarises it.
+    pub(super) fn contents(&self) -> anyhow::Result<Contents> {
+        let (mut hasher, mut fed) = (ContentsHasher::new(self.revision()), Ok(()));
+        self.read(&mut |bytes| {
+            fed = hasher.feed(&bytes);
+            fed.is_ok()
+        })?;
+        Ok(fed.and_then(|()| hasher.finish())?)
     }
 
     /// The revision that it is of.

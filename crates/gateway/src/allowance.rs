@@ -11,6 +11,7 @@ use http_body::{Frame, SizeHint};
 use pontoon_flow::Class;
 use pontoon_kv::Limited;
 use pontoon_kv::keyspace::FoundKeyspace;
+use pontoon_node::meta::OperatorRole;
 use pontoon_proto::metadata::AS_LEADER;
 use pontoon_tls::ConnectionInfo;
 use tonic::Status;
@@ -18,6 +19,7 @@ use tonic::body::Body;
 use tower::Service;
 
 use crate::borrowing::Borrowing;
+use crate::callers::Caller;
 use crate::turns::Turns;
 
 /// What a store asks another one on behalf of clients that it has counted itself. Whoever pretends to be a store gains no more
@@ -35,6 +37,13 @@ pub(crate) fn limited(found: Option<&FoundKeyspace>) -> Option<(FoundKeyspace, A
 /// Whether a request may wait for another client: locks and elections do. That costs the store nothing, however long it takes.
 pub(crate) fn waits(request: &Request<Body>) -> bool {
     request.uri().path().starts_with("/v3")
+}
+
+/// Whether an operator restores or imports the keyspace. That is the cluster's work, so the tenant's limits do not apply.
+fn is_restore(request: &Request<Body>) -> bool {
+    let caller = request.extensions().get::<Caller>();
+    request.uri().path().starts_with("/pontoon.v1.Restore/")
+        && caller.is_some_and(|caller| matches!(caller.role, OperatorRole::Operator | OperatorRole::Admin))
 }
 
 fn admit(found: &FoundKeyspace, limited: &Limited, request: &Request<Body>) -> Result<(), Status> {
@@ -61,6 +70,10 @@ pub(crate) async fn serve<S>(
 where
     S: Service<Request<Body>, Response = Response<Body>>,
 {
+    if is_restore(&request) {
+        request.extensions_mut().insert(found);
+        return inner.call(request).await;
+    }
     if limited.is_shared() && !limited.set_asked(true) {
         borrowing.note(&found.0);
     }

@@ -44,6 +44,9 @@ pub struct LookResponse {
     /// Nobody has written to the keyspace.
     #[prost(bool, tag = "3")]
     pub empty: bool,
+    /// While the keyspace follows a source: a hash of the key and value of its last change, which identifies the source. 0 otherwise.
+    #[prost(fixed64, tag = "4")]
+    pub last_change_hash: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GiveUpRequest {
@@ -4418,6 +4421,24 @@ pub mod turns_server {
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SaveRequest {
+    /// The keyspace's name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Stream the cluster's operators and their token hashes instead of a keyspace. The encoding is private to `pontoon restore`.
+    #[prost(bool, tag = "2")]
+    pub operators: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SaveResponse {
+    /// The next bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub data: ::prost::bytes::Bytes,
+    /// An estimate of the total length in bytes.
+    #[prost(uint64, tag = "2")]
+    pub total_bytes: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MoveRequest {
     /// The keyspace's name.
     #[prost(string, tag = "1")]
@@ -4438,7 +4459,7 @@ pub struct MoveResponse {
     #[prost(fixed64, tag = "2")]
     pub from: u64,
 }
-/// A keyspace that is to be made.
+/// The definition of a keyspace: everything about it except its contents. Backups store it, and restores create the keyspace from it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NewKeyspace {
     /// A DNS label: lower-case letters, digits and inner hyphens, at most 63 of them.
@@ -4712,7 +4733,8 @@ pub mod keyspaces_client {
         /// Makes many keyspaces. Each request is answered by one response, in their order, when the cluster has decided on all that it
         /// names; what cannot be made does not keep the others from being made. They take writes from then on: the first one waits for
         /// the keyspace's leader. May be repeated: what exists as it is asked for is fine. FAILED_PRECONDITION when a store of the
-        /// cluster is of a version that does not know what is asked for.
+        /// cluster is of a version that does not know what is asked for. With the metadata `pontoon-allow-fewer-stores`, `replicas` may
+        /// exceed the number of stores: the keyspace gets the missing replicas when stores join.
         pub async fn create_many(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::CreateManyRequest>,
@@ -4796,6 +4818,33 @@ pub mod keyspaces_client {
         ) -> std::result::Result<tonic::Response<super::MoveResponse>, tonic::Status> {
             crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Keyspaces/Move").await
         }
+        /// Streams a keyspace in the format of `pontoon keyspace save`, for a backup. The keyspace's limits do not apply, and the state
+        /// includes every write acknowledged before the call. PERMISSION_DENIED when the keyspace has authentication enabled, or the
+        /// operators are requested, and the caller is neither a logged-in admin nor the store's own user on a Unix socket.
+        /// FAILED_PRECONDITION while the keyspace is being restored or imported.
+        pub async fn save(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SaveRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::SaveResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/pontoon.v1.Keyspaces/Save",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("pontoon.v1.Keyspaces", "Save"));
+            self.inner.server_streaming(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -4845,7 +4894,8 @@ pub mod keyspaces_server {
         /// Makes many keyspaces. Each request is answered by one response, in their order, when the cluster has decided on all that it
         /// names; what cannot be made does not keep the others from being made. They take writes from then on: the first one waits for
         /// the keyspace's leader. May be repeated: what exists as it is asked for is fine. FAILED_PRECONDITION when a store of the
-        /// cluster is of a version that does not know what is asked for.
+        /// cluster is of a version that does not know what is asked for. With the metadata `pontoon-allow-fewer-stores`, `replicas` may
+        /// exceed the number of stores: the keyspace gets the missing replicas when stores join.
         async fn create_many(
             &self,
             request: tonic::Request<tonic::Streaming<super::CreateManyRequest>>,
@@ -4882,6 +4932,20 @@ pub mod keyspaces_server {
             &self,
             request: tonic::Request<super::MoveRequest>,
         ) -> std::result::Result<tonic::Response<super::MoveResponse>, tonic::Status>;
+        /// Server streaming response type for the Save method.
+        type SaveStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::SaveResponse, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Streams a keyspace in the format of `pontoon keyspace save`, for a backup. The keyspace's limits do not apply, and the state
+        /// includes every write acknowledged before the call. PERMISSION_DENIED when the keyspace has authentication enabled, or the
+        /// operators are requested, and the caller is neither a logged-in admin nor the store's own user on a Unix socket.
+        /// FAILED_PRECONDITION while the keyspace is being restored or imported.
+        async fn save(
+            &self,
+            request: tonic::Request<super::SaveRequest>,
+        ) -> std::result::Result<tonic::Response<Self::SaveStream>, tonic::Status>;
     }
     /// Every store serves it on its client listeners, as it does `Admin`.
     #[derive(Debug)]
@@ -5149,6 +5213,52 @@ pub mod keyspaces_server {
                     crate::unary::answer(limits, req, move |request| async move {
                         <T as Keyspaces>::r#move(&inner, request).await
                     })
+                }
+                "/pontoon.v1.Keyspaces/Save" => {
+                    #[allow(non_camel_case_types)]
+                    struct SaveSvc<T: Keyspaces>(pub Arc<T>);
+                    impl<
+                        T: Keyspaces,
+                    > tonic::server::ServerStreamingService<super::SaveRequest>
+                    for SaveSvc<T> {
+                        type Response = super::SaveResponse;
+                        type ResponseStream = T::SaveStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SaveRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Keyspaces>::save(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SaveSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
                 }
                 _ => {
                     Box::pin(async move {

@@ -1,42 +1,33 @@
-//! Filling a cluster: what restores have in common, whatever their files come from.
+//! Restores a log from its file.
 
 use std::path::Path;
 
 use anyhow::bail;
-use pontoon_proto::v1::operators_client::OperatorsClient;
 use pontoon_proto::v1::{
-    AppendLogRequest, CreateClosedKeyspaceRequest, CreateLogRequest, DescribeKeyspaceRequest,
-    DescribeLogRequest, ListLogsRequest, ListStoresRequest, ReadLogRequest, StoreState,
+    AppendLogRequest, CreateLogRequest, DescribeLogRequest, ListLogsRequest, ListStoresRequest,
+    ReadLogRequest, StoreState,
 };
 use pontoon_raft_core::types::EntryId;
 
 use super::super::Global;
-use super::super::connect::{Repeat, ask, ask_any};
+use super::super::connect::{Repeat, ask};
+use super::super::output::note;
 use super::log_file::Entries;
 
-/// How many stores there are that take replicas; at least one.
-pub(super) async fn members(global: &Global) -> anyhow::Result<u32> {
+/// The number of replicas to create a log with. On too few stores it gets the default, which grows to three as stores join.
+async fn possible_replicas(name: &str, wanted: u32, global: &Global) -> anyhow::Result<u32> {
     let stores =
         ask(global, Repeat::Harmless, async |client| client.list_stores(ListStoresRequest {}).await).await?;
     let members = stores.stores.iter().filter(|store| store.state() == StoreState::Member).count();
-    Ok(u32::try_from(members).unwrap_or(u32::MAX).max(1))
-}
-
-/// The revision of a keyspace.
-pub(super) async fn revision(name: &str, global: &Global) -> anyhow::Result<i64> {
-    let request = DescribeKeyspaceRequest { name: name.to_owned() };
-    let described =
-        ask(global, Repeat::Harmless, async |client| client.describe_keyspace(request.clone()).await).await?;
-    Ok(described.revision)
-}
-
-/// Makes a keyspace that is closed to strangers.
-pub(super) async fn create_closed(name: &str, replicas: u32, global: &Global) -> anyhow::Result<()> {
-    let request = CreateClosedKeyspaceRequest { name: name.to_owned(), replicas };
-    let created = ask_any(global, Repeat::MightDoItTwice, async |line| {
-        OperatorsClient::new(line).create_closed_keyspace(request.clone()).await
-    });
-    created.await.map(drop)
+    if wanted as usize <= members {
+        return Ok(wanted);
+    }
+    if wanted != 3 {
+        note(&format!(
+            "log {name} had {wanted} replicas and the cluster has {members} stores; it gets up to three"
+        ));
+    }
+    Ok(0)
 }
 
 /// Restores a log; whether that had been done before.
@@ -44,6 +35,7 @@ pub(super) async fn log(name: &str, path: &Path, replicas: u32, global: &Global)
     let listed =
         ask(global, Repeat::Harmless, async |client| client.list_logs(ListLogsRequest {}).await).await?;
     if listed.logs.iter().all(|log| log.name != name) {
+        let replicas = possible_replicas(name, replicas, global).await?;
         let create = CreateLogRequest { name: name.to_owned(), replicas };
         ask(global, Repeat::MightDoItTwice, async |client| client.create_log(create.clone()).await).await?;
     }

@@ -8,6 +8,7 @@ use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use pontoon_archive::{Catalogue, SavedGroup};
 use pontoon_storage::disk::make_directory;
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
@@ -18,8 +19,9 @@ use super::unusable;
 
 pub(super) const MANIFEST: &str = "MANIFEST";
 pub(super) const PROGRESS: &str = "PROGRESS";
-/// The version of all of it. A newer one is refused.
-const FORMAT: u32 = 1;
+/// The version of the manifest; a newer one is refused. Version 1 has no catalogue.
+const FORMAT: u32 = 2;
+const PROGRESS_FORMAT: u32 = 1;
 
 /// What a group is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,6 +32,10 @@ pub(super) enum Kind {
 }
 
 impl Kind {
+    pub(super) fn of(group: &SavedGroup) -> Self {
+        if group.is_log { Self::Log } else { Self::Keyspace }
+    }
+
     pub(super) const fn noun(self) -> &'static str {
         match self {
             Self::Keyspace => "keyspace",
@@ -55,7 +61,7 @@ pub(super) struct GroupEntry {
     pub(super) file: String,
     /// A keyspace's revision, or the index of a log's last entry.
     pub(super) last: u64,
-    /// etcd's hash of the keyspace as of that revision.
+    /// etcd's hash of the keyspace as of that revision; only in version 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) kv_hash: Option<u32>,
     pub(super) bytes: u64,
@@ -72,6 +78,9 @@ pub(super) struct Manifest {
     /// When it was whole.
     pub(super) at: String,
     pub(super) groups: Vec<GroupEntry>,
+    /// The definitions of the groups and the operators, encoded as in a continuous backup, in hexadecimal.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    catalogue: String,
     /// SHA-256 of this document without this field.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(super) sha256: String,
@@ -103,12 +112,39 @@ pub(super) fn is_in(dir: &Path) -> bool {
 }
 
 impl Manifest {
-    pub(super) fn new(cluster: u64, groups: Vec<GroupEntry>) -> Self {
+    pub(super) fn new(cluster: u64, groups: Vec<GroupEntry>, catalogue: &Catalogue) -> Self {
         let at = humantime::format_rfc3339_seconds(std::time::SystemTime::now()).to_string();
         let (pontoon, cluster) = (env!("CARGO_PKG_VERSION").to_owned(), Hex(cluster).to_string());
-        let mut manifest = Self { format: FORMAT, pontoon, cluster, at, groups, sha256: String::new() };
+        let catalogue = hex(&catalogue.to_bytes());
+        let mut manifest =
+            Self { format: FORMAT, pontoon, cluster, at, groups, catalogue, sha256: String::new() };
         manifest.sha256 = manifest.sum();
         manifest
+    }
+
+    /// Whether it records limits, and which keyspaces are closed.
+    pub(super) fn has_definitions(&self) -> bool {
+        !self.catalogue.is_empty()
+    }
+
+    /// Returns the definitions, in the order of the groups, and the operators.
+    pub(super) fn catalogue(&self) -> anyhow::Result<Catalogue> {
+        if !self.has_definitions() {
+            let group = |entry: &GroupEntry| SavedGroup {
+                name: entry.name.clone(),
+                is_log: entry.kind == Kind::Log,
+                replicas: entry.replicas,
+                ..SavedGroup::default()
+            };
+            return Ok(Catalogue { groups: self.groups.iter().map(group).collect(), ..Catalogue::default() });
+        }
+        let byte = |digits: &[u8]| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok();
+        let bytes: Option<Vec<u8>> = self.catalogue.as_bytes().chunks(2).map(byte).collect();
+        let catalogue = bytes.and_then(|bytes| Catalogue::from_bytes(&bytes));
+        let names = self.groups.iter().map(|entry| &entry.name);
+        let catalogue =
+            catalogue.filter(|catalogue| catalogue.groups.iter().map(|group| &group.name).eq(names));
+        catalogue.context("MANIFEST is damaged: its catalogue does not match its files")
     }
 
     fn sum(&self) -> String {
@@ -145,6 +181,15 @@ impl Manifest {
     /// # Errors
     /// It is not there, of a newer version, or damaged, or a file is.
     pub(super) fn load(dir: &Path) -> anyhow::Result<Self> {
+        let manifest = Self::read(dir)?;
+        for group in &manifest.groups {
+            group.check(&dir.join(&group.file), &dir.display())?;
+        }
+        Ok(manifest)
+    }
+
+    /// Reads it without checking the files.
+    pub(super) fn read(dir: &Path) -> anyhow::Result<Self> {
         let path = dir.join(MANIFEST);
         let bytes = match fs::read(&path) {
             Ok(bytes) => bytes,
@@ -165,11 +210,7 @@ impl Manifest {
                 return Err(anyhow::Error::new(error).context(format!("cannot read {}", path.display())));
             }
         };
-        let manifest = Self::parse(&bytes, &dir.display())?;
-        for group in &manifest.groups {
-            group.check(&dir.join(&group.file), &dir.display())?;
-        }
-        Ok(manifest)
+        Self::parse(&bytes, &dir.display())
     }
 
     /// Reads it from the bytes that `place` has.
@@ -202,6 +243,22 @@ impl Manifest {
 }
 
 impl GroupEntry {
+    /// The entry of a group's file, which has this length and SHA-256.
+    pub(super) fn new(group: &SavedGroup, last: u64, (bytes, sha256): (u64, String)) -> Self {
+        let (kind, name, id) = (Kind::of(group), group.name.clone(), Hex(group.id).to_string());
+        Self {
+            kind,
+            file: kind.file(&name),
+            name,
+            id,
+            replicas: group.replicas,
+            last,
+            kv_hash: None,
+            bytes,
+            sha256,
+        }
+    }
+
     /// Checks a group's file, from its first byte to its last.
     ///
     /// # Errors
@@ -228,7 +285,7 @@ struct Begun {
 /// The text of `PROGRESS`: what it is the progress of, and a line for each file that is done.
 pub(super) fn progress_text(cluster: u64, done: &[GroupEntry]) -> serde_json::Result<String> {
     let mut text =
-        serde_json::to_string(&Begun { format: FORMAT, cluster: Hex(cluster).to_string() })? + "\n";
+        serde_json::to_string(&Begun { format: PROGRESS_FORMAT, cluster: Hex(cluster).to_string() })? + "\n";
     for entry in done {
         text += &(serde_json::to_string(entry)? + "\n");
     }
@@ -251,7 +308,7 @@ pub(super) fn parse_progress(
     let Some(first) = lines.next() else { return Ok(Vec::new()) };
     let found: Begun = serde_json::from_str(first).map_err(damaged)?;
     let cluster = Hex(cluster).to_string();
-    if (found.format, &found.cluster) != (FORMAT, &cluster) {
+    if (found.format, &found.cluster) != (PROGRESS_FORMAT, &cluster) {
         return Err(unusable(
             place,
             &format!(
@@ -390,15 +447,15 @@ mod tests {
         assert_eq!(progress.done(Kind::Log, "one", 8), None, "a namesake");
         assert_eq!(progress.done(Kind::Log, "two", 7), None, "it is not what was written");
 
-        let manifest = Manifest::new(1, vec![one]);
+        let manifest = Manifest::new(1, vec![one], &Catalogue::default());
         manifest.save(dir).expect("writes");
         progress.remove().expect("removes");
         assert_eq!(Manifest::load(dir).expect("whole"), manifest);
         let text = fs::read_to_string(dir.join(MANIFEST)).expect("reads");
         fs::write(dir.join(MANIFEST), text.replace("\"last\": 9", "\"last\": 8")).expect("writes");
         assert!(refused(dir).contains("checksum is wrong"));
-        fs::write(dir.join(MANIFEST), text.replace("\"format\": 1", "\"format\": 2")).expect("writes");
-        assert!(refused(dir).contains("this build knows 1"));
+        fs::write(dir.join(MANIFEST), text.replace("\"format\": 2", "\"format\": 3")).expect("writes");
+        assert!(refused(dir).contains("this build knows 2"));
         fs::write(dir.join(MANIFEST), &text).expect("writes");
         fs::write(dir.join("log-one"), "oné").expect("writes");
         assert!(refused(dir).contains("log-one is damaged"));

@@ -3,23 +3,34 @@
 //! As soon as there is an admin, everybody has to log in. So admins are added with a lesser role first; then the one whose token this
 //! command has becomes an admin, and makes the others admins. Owners come last, when there is something to own.
 
+use std::collections::HashMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use pontoon_archive::SavedGroup;
 use pontoon_cluster::UsageError;
 use pontoon_node::meta::{OperatorRecord, OperatorRole as Role, Operators};
 use pontoon_proto::v1::operators_client::OperatorsClient;
 use pontoon_proto::v1::{AddOperatorRequest, AddTokenRequest, ListOperatorsRequest, NewToken, OperatorRole};
+use tonic::Code;
 
 use super::super::Global;
 use super::super::connect::{Repeat, ask_any};
 use super::super::login::Login;
+use super::super::output::note;
+use super::super::saved::Store;
+
+/// Whether the cluster has an admin, without whom no keyspace can be closed.
+pub(super) async fn has_admin(global: &Global) -> anyhow::Result<bool> {
+    let store = Store::connect(global).await?;
+    match OperatorsClient::new(store.channel.clone()).list_operators(ListOperatorsRequest {}).await {
+        Ok(listed) => Ok(listed.into_inner().login_needed),
+        Err(status) if status.code() == Code::PermissionDenied => Ok(true),
+        Err(status) => Err(store.refusal(&status)),
+    }
+}
 
 /// The operators of a cluster that is restored.
 pub(super) struct Returning {
     operators: Operators,
-    /// The names of groups, by id.
-    groups: Vec<(u64, String)>,
     /// The admin whose token this command has.
     own: Option<String>,
 }
@@ -37,7 +48,7 @@ fn role(record: &OperatorRecord) -> OperatorRole {
 impl Returning {
     /// # Errors
     /// There were admins, and none of them restores.
-    pub(super) fn new(operators: Operators, groups: &[SavedGroup], global: &Global) -> anyhow::Result<Self> {
+    pub(super) fn new(operators: Operators, global: &Global) -> anyhow::Result<Self> {
         let token = Login::new(global)?.token_id().and_then(|id| operators.tokens.get(&id));
         let owner = token.and_then(|token| operators.by_name.get(&token.operator));
         let own = owner.filter(|owner| owner.role() == Role::Admin).map(|owner| owner.name.clone());
@@ -48,12 +59,11 @@ impl Returning {
             )
             .into());
         }
-        let groups = groups.iter().map(|group| (group.id, group.name.clone())).collect();
-        Ok(Self { operators, groups, own })
+        Ok(Self { operators, own })
     }
 
-    /// Whether there is an admin, without whom nothing can be closed.
-    pub(super) fn can_close(&self) -> bool {
+    /// Whether an admin is among them.
+    pub(super) fn has_admin(&self) -> bool {
         self.own.is_some()
     }
 
@@ -74,47 +84,61 @@ impl Returning {
             if is_there(&record.name, role) {
                 continue;
             }
-            if role == OperatorRole::Admin {
+            let first = if role == OperatorRole::Admin { OperatorRole::Operator } else { role };
+            if self.add(record, request(record, first), global).await? && role == OperatorRole::Admin {
                 admins.push(record);
             }
-            let first = if role == OperatorRole::Admin { OperatorRole::Operator } else { role };
-            self.add(record, first, global).await?;
         }
         admins.sort_by_key(|record| Some(&record.name) != self.own.as_ref());
         for record in admins {
-            let request = AddOperatorRequest { replace: true, ..self.request(record, OperatorRole::Admin) };
+            let request = AddOperatorRequest { replace: true, ..request(record, OperatorRole::Admin) };
             send(request, global).await?;
         }
         Ok(())
     }
 
-    /// Adds the owners of what was restored.
-    pub(super) async fn come_last(&self, global: &Global) -> anyhow::Result<()> {
+    /// Adds the owners of the restored groups, whose new names are given by their saved ids.
+    pub(super) async fn come_last(
+        &self,
+        names: &HashMap<u64, String>,
+        global: &Global,
+    ) -> anyhow::Result<()> {
         for record in self.operators.by_name.values().filter(|record| record.role() == Role::Owner) {
-            self.add(record, OperatorRole::Owner, global).await?;
+            let groups: Vec<_> = record.owns.iter().filter_map(|id| names.get(id)).cloned().collect();
+            if groups.is_empty() {
+                note(&format!(
+                    "the owner {} is left out: none of its keyspaces and logs was restored",
+                    record.name
+                ));
+                continue;
+            }
+            self.add(record, AddOperatorRequest { groups, ..request(record, OperatorRole::Owner) }, global)
+                .await?;
         }
         Ok(())
     }
 
-    fn request(&self, record: &OperatorRecord, role: OperatorRole) -> AddOperatorRequest {
-        let owned = self.groups.iter().filter(|(id, _)| record.owns.contains(id));
-        AddOperatorRequest {
-            name: record.name.clone(),
-            role: role.into(),
-            groups: owned.map(|(_, name)| name.clone()).collect(),
-            certificates: record.certificates.clone(),
-            ..AddOperatorRequest::default()
-        }
-    }
-
-    async fn add(&self, record: &OperatorRecord, role: OperatorRole, global: &Global) -> anyhow::Result<()> {
+    /// Adds an operator with its tokens. Returns `false` if it could not log in, and is left out.
+    async fn add(
+        &self,
+        record: &OperatorRecord,
+        request: AddOperatorRequest,
+        global: &Global,
+    ) -> anyhow::Result<bool> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
         let own =
             self.operators.tokens.iter().filter(|(_, t)| t.operator == record.name && t.is_good(now_ms));
         let mut tokens =
             own.map(|(id, t)| NewToken { id: *id, sha256: t.sha256.clone().into(), ends_ms: t.ends_ms });
-        let request = AddOperatorRequest { token: tokens.next(), ..self.request(record, role) };
+        let request = AddOperatorRequest { token: tokens.next(), ..request };
+        if request.token.is_none() && request.certificates.is_empty() {
+            note(&format!(
+                "the operator {} is left out: it has no valid token and no certificate",
+                record.name
+            ));
+            return Ok(false);
+        }
         send(request, global).await?;
         for token in tokens {
             let request = AddTokenRequest { operator: record.name.clone(), token: Some(token) };
@@ -123,8 +147,13 @@ impl Returning {
             })
             .await?;
         }
-        Ok(())
+        Ok(true)
     }
+}
+
+fn request(record: &OperatorRecord, role: OperatorRole) -> AddOperatorRequest {
+    let (name, certificates) = (record.name.clone(), record.certificates.clone());
+    AddOperatorRequest { name, role: role.into(), certificates, ..AddOperatorRequest::default() }
 }
 
 async fn send(request: AddOperatorRequest, global: &Global) -> anyhow::Result<()> {

@@ -39,6 +39,15 @@ pub(crate) struct Access {
 }
 
 impl Access {
+    /// These flags, with those of `other` where none is given.
+    pub(super) fn or(self, other: Self) -> Self {
+        Self {
+            endpoint_url: self.endpoint_url.or(other.endpoint_url),
+            region: self.region.or(other.region),
+            encryption_key: self.encryption_key.or(other.encryption_key),
+        }
+    }
+
     pub(super) fn open(&self, place: Place) -> anyhow::Result<Bucket> {
         let place = place.with(self.endpoint_url.as_deref(), self.region.as_deref());
         let place = place.map_err(|error| UsageError::new(format!("--endpoint-url: {error}")))?;

@@ -1,258 +1,304 @@
-//! `pontoon restore`: what `pontoon backup` wrote, into a cluster that has none of it.
+//! `pontoon restore`: a one-off or a continuous backup, into a cluster that has none of its groups.
 //!
-//! It may be killed at any moment and is then run again. A keyspace that is there already and has exactly what was saved, by
-//! etcd's hash, counts as restored; a log that begins as the saved one is filled up. Whatever else is in the way is left
-//! alone and named.
-
-use std::collections::HashMap;
-use std::io::Write as _;
-use std::path::{Path, PathBuf};
+//! It may be killed at any point and run again. An existing keyspace counts as restored if it has the saved keys and users at
+//! the saved revision, and a log that begins like the saved one is completed. Any other group of the same name is left alone
+//! and reported.
 
 use anyhow::{Context as _, bail};
 use clap::Args;
-use futures_util::TryStreamExt as _;
-use pontoon_bucket::Bucket;
+use pontoon_archive::SavedGroup;
+use pontoon_cluster::{UsageError, keyspace_name};
+use pontoon_kv::archive::{Contents, ContentsHasher};
 use pontoon_node::DriverStep;
-use pontoon_proto::v1::restore_client::RestoreClient;
-use pontoon_proto::v1::{CreateKeyspaceRequest, LookRequest};
+use pontoon_node::meta::AUDIT_NAME;
 use serde::Serialize;
-use tonic::Code;
 
-use super::super::connect::{Repeat, ask};
+use super::super::Global;
+use super::super::keyspace_restore::{Aging, create_empty, restore_from};
 use super::super::output::note;
-use super::super::saved::{Store, addressed};
-use super::super::scratch::Scratch;
+use super::super::saved::definition::Wanted;
+use super::super::saved::{Download, Store};
 use super::super::source::Source;
 use super::super::told::Told;
-use super::super::{Global, keyspace_restore};
-use super::fill::{log, members};
-use super::manifest::{GroupEntry, Kind, MANIFEST, Manifest, PROGRESS};
+use super::fill;
+use super::manifest::{Kind, Manifest};
 use super::moment::{self, MomentArgs};
+use super::operators::{Returning, has_admin};
 use super::place::{Access, Target};
-use super::unusable;
+use super::shelf::{Backup, Data, Local, Shelf, check_lengths, read_manifest};
 
 /// Arguments of `restore`.
 #[derive(Args, Debug)]
 pub(crate) struct RestoreArgs {
-    /// What `backup` wrote: a directory, or s3://BUCKET/PREFIX (also gs://, az://)
+    /// The backup: a directory, or s3://BUCKET/PREFIX (also gs://, az://)
     #[arg(value_name = "DIR|URL")]
     from: Target,
+
+    /// Restore only this keyspace
+    #[arg(long, value_name = "NAME", value_parser = keyspace_name)]
+    keyspace: Option<String>,
+
+    /// Its new name [default: the one it had]
+    #[arg(long, value_name = "NAME", value_parser = keyspace_name, requires = "keyspace")]
+    rename: Option<String>,
+
+    /// Do not restore the operators
+    #[arg(long, conflicts_with = "keyspace")]
+    without_operators: bool,
+
+    /// Restore closed keyspaces as open
+    #[arg(long)]
+    open: bool,
+
+    /// Log in as this user to compare a keyspace that has authentication enabled; an admin needs none
+    #[arg(long, value_name = "NAME:PASSWORD")]
+    user: Option<String>,
 
     #[command(flatten)]
     access: Access,
 
     #[command(flatten)]
     moment: MomentArgs,
-
-    /// Log in as this user where a keyspace that an earlier run restored has users: NAME:PASSWORD
-    #[arg(long, value_name = "NAME:PASSWORD")]
-    user: Option<String>,
 }
 
 #[derive(Serialize)]
 struct Done {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    history: Option<String>,
     cluster_saved: String,
     keyspaces: usize,
     logs: usize,
     /// Groups that an earlier run had restored.
     kept: usize,
+    /// Keyspaces and logs of which the backup has nothing. They are not created.
+    empty: Vec<String>,
+    groups: Vec<Reached>,
+}
+
+/// The state to which a group was restored.
+#[derive(Serialize)]
+struct Reached {
+    kind: Kind,
+    name: String,
+    /// Of a log, the index of its last entry in the saved cluster.
+    revision: i64,
+    /// That revision was committed by this time.
+    time: String,
+    /// Later revisions up to this one may also precede `--at`.
+    uncertain_until: Option<i64>,
+    closed: bool,
+}
+
+impl Reached {
+    fn new(group: &SavedGroup, name: String, data: &Data) -> Self {
+        let (revision, time) = data.reaches();
+        let uncertain_until = match data {
+            Data::Pieces(_, point) => point.uncertain_until,
+            Data::File(..) => None,
+        };
+        Self { kind: Kind::of(group), name, revision, time, uncertain_until, closed: group.is_closed }
+    }
+}
+
+/// Opens the backup and checks all that can be checked before anything is created.
+async fn open(args: &RestoreArgs) -> anyhow::Result<Backup> {
+    let keyspace = args.keyspace.as_deref();
+    let (shelf, manifest) = match &args.from {
+        Target::Directory(dir) => {
+            args.access.check_unused()?;
+            args.moment.check_unused()?;
+            (Shelf::Directory(dir.clone()), Manifest::load(dir)?)
+        }
+        Target::Storage(place) => {
+            let bucket = args.access.open(place.clone())?;
+            if let Some(backup) = moment::select(&bucket, &args.moment, keyspace).await? {
+                return Ok(backup);
+            }
+            let manifest = read_manifest(&bucket).await?;
+            args.moment.check_unused()?;
+            check_lengths(&bucket, &manifest).await?;
+            (Shelf::Storage(bucket), manifest)
+        }
+    };
+    if !manifest.has_definitions() {
+        note(
+            "this backup of an older version does not record limits or which keyspaces were closed; to keep one closed, create it closed first",
+        );
+    }
+    Backup::one_off(&shelf, manifest, keyspace)
+}
+
+/// Makes sure that no closed keyspace comes back open, unless `--open` asks for it.
+async fn settle_access(
+    backup: &mut Backup,
+    open: bool,
+    gets_admin: bool,
+    global: &Global,
+) -> anyhow::Result<()> {
+    if open {
+        backup.groups.iter_mut().for_each(|(group, _)| group.is_closed = false);
+    }
+    if gets_admin || backup.groups.iter().all(|(group, _)| !group.is_closed) || has_admin(global).await? {
+        return Ok(());
+    }
+    if backup.groups.len() > 1 && backup.groups.iter().any(|(group, _)| group.name == AUDIT_NAME) {
+        note("the audit trail is left out: this cluster has no admin, so it cannot be closed");
+        backup.groups.retain(|(group, _)| group.name != AUDIT_NAME);
+    }
+    let Some((closed, _)) = backup.groups.iter().find(|(group, _)| group.is_closed) else { return Ok(()) };
+    Err(UsageError::new(format!(
+        "the keyspace {} was closed, and this cluster has no admin to keep it so; add one first (`pontoon operator add NAME --role \
+         admin`), or restore closed keyspaces as open with --open",
+        closed.name
+    ))
+    .into())
+}
+
+/// A free name for the saved audit trail. The new cluster writes its own.
+fn audit_name(backup: &Backup) -> String {
+    let names = (1..)
+        .map(|n| if n == 1 { format!("{AUDIT_NAME}-before") } else { format!("{AUDIT_NAME}-before-{n}") });
+    let is_free = |name: &String| backup.groups.iter().all(|(group, _)| group.name != *name);
+    names.take(backup.groups.len() + 1).find(is_free).unwrap_or_default()
 }
 
 /// Fills a cluster.
 pub(crate) async fn restore(args: RestoreArgs, global: &Global) -> anyhow::Result<()> {
-    // All of it is checked before there is anything that would have to be taken back.
-    let (shelf, manifest) = match args.from {
-        Target::Directory(dir) => {
-            args.access.check_unused()?;
-            args.moment.check_unused()?;
-            let manifest = Manifest::load(&dir)?;
-            (Shelf::Directory(dir), manifest)
-        }
-        Target::Storage(place) => {
-            let bucket = args.access.open(place)?;
-            if moment::restore(&bucket, &args.moment, global).await?.is_some() {
-                return Ok(());
-            }
-            args.moment.check_unused()?;
-            let manifest = look_up(&bucket).await?;
-            (Shelf::Storage(bucket), manifest)
-        }
-    };
-    let members = members(global).await?;
-    let told = Told::begin(global, "restore", "", &shelf.shown());
-    let failures = global.failures();
-    let mut kept = 0;
-    for (n, group) in manifest.groups.iter().enumerate() {
-        note(&format!("{} of {}: {} {}", n + 1, manifest.groups.len(), group.kind.noun(), group.name));
-        // As many as it had, or as there are stores.
-        let replicas = group.replicas.clamp(1, members);
-        told.at(n as u64, manifest.groups.len() as u64, "keyspaces");
+    let mut backup = open(&args).await?;
+    let operators = backup.operators.take().filter(|_| args.keyspace.is_none() && !args.without_operators);
+    let operators = Returning::new(operators.unwrap_or_default(), global)?;
+    settle_access(&mut backup, args.open, operators.has_admin(), global).await?;
+    // An admin must exist before a keyspace can be closed.
+    operators.come_first(global).await?;
+    let (told, failures) = (Told::begin(global, "restore", "", &backup.place), global.failures());
+    let (total, mut kept, mut groups) = (backup.groups.len(), 0, Vec::new());
+    for (n, (group, data)) in backup.groups.iter().enumerate() {
+        let noun = Kind::of(group).noun();
+        note(&format!("{} of {total}: {noun} {}", n + 1, group.name));
+        told.at(n as u64, total as u64, "keyspaces");
+        let name = match &args.rename {
+            Some(name) => name.clone(),
+            None if group.name == AUDIT_NAME => audit_name(&backup),
+            None => group.name.clone(),
+        };
         let restored = async {
-            let file = shelf.file(group).await?;
-            match group.kind {
-                Kind::Keyspace => keyspace(group, file.path(), replicas, args.user.as_deref(), global).await,
-                Kind::Log => log(&group.name, file.path(), replicas, global).await,
+            let file = data.fetch(group).await?;
+            if group.is_log {
+                return fill::log(&name, file.path(), group.replicas, global).await;
             }
+            let wanted = Wanted::as_saved(&name, group.definition());
+            keyspace(&wanted, source(&file, data)?, args.user.as_deref(), global).await
         };
         let was_there = failures.around_async(DriverStep::RestoreGroup, restored).await;
         kept += usize::from(was_there.with_context(|| {
-            format!("{} {}: not everything is restored; run it again to go on", group.kind.noun(), group.name)
+            format!("{noun} {}: not everything is restored; run it again to go on", group.name)
         })?);
+        groups.push(Reached::new(group, name, data));
     }
-    let count = |kind| manifest.groups.iter().filter(|g| g.kind == kind).count();
-    let done = Done {
-        cluster_saved: manifest.cluster.clone(),
-        keyspaces: count(Kind::Keyspace),
-        logs: count(Kind::Log),
-        kept,
-    };
-    global.output.print(&done, |d| {
+    let names =
+        backup.groups.iter().zip(&groups).map(|((group, _), reached)| (group.id, reached.name.clone()));
+    operators.come_last(&names.collect(), global).await?;
+    let logs = groups.iter().filter(|group| group.kind == Kind::Log).count();
+    let Backup { history, cluster: cluster_saved, empty, .. } = backup;
+    report(&Done { history, cluster_saved, keyspaces: total - logs, logs, kept, empty, groups }, global)
+}
+
+fn report(done: &Done, global: &Global) -> anyhow::Result<()> {
+    if !done.empty.is_empty() {
+        note(&format!(
+            "warning: not restored, because the backup has nothing of them at that point (they were new, or being imported, or \
+             their objects were deleted): {}",
+            done.empty.join(", ")
+        ));
+    }
+    for Reached { name, revision, uncertain_until, .. } in &done.groups {
+        if let Some(last) = uncertain_until {
+            note(&format!(
+                "warning: {name} is restored at revision {revision}; later revisions up to {last} may also precede --at, as the \
+                 backup lacks their exact commit times; choose one with --keyspace and --at REVISION"
+            ));
+        }
+    }
+    global.output.print(done, |d| {
+        let line = |g: &Reached| {
+            format!("{} {} is at revision {}, as of {}\n", g.kind.noun(), g.name, g.revision, g.time)
+        };
+        let lines: String = d.groups.iter().map(line).collect();
         format!(
-            "what cluster {} had is restored: {} keyspaces, {} logs",
+            "{lines}what cluster {} had is restored: {} keyspaces, {} logs",
             d.cluster_saved, d.keyspaces, d.logs
         )
     })
 }
 
-/// Where the files are.
-enum Shelf {
-    Directory(PathBuf),
-    Storage(Bucket),
-}
-
-/// A file on this machine.
-enum Local {
-    Kept(PathBuf),
-    Fetched(Scratch),
-}
-
-impl Local {
-    fn path(&self) -> &Path {
-        match self {
-            Self::Kept(path) => path,
-            Self::Fetched(file) => file.path(),
+fn source(file: &Local, data: &Data) -> anyhow::Result<Source> {
+    let path = file.path();
+    match data {
+        Data::File(..) => Source::open(path, true),
+        Data::Pieces(_, point) => {
+            let (length, revision) = (std::fs::metadata(path)?.len(), point.plan.revision);
+            Ok(Source::Saved { path: path.to_owned(), length, revision, definition: None })
         }
     }
 }
 
-impl Shelf {
-    fn shown(&self) -> String {
-        match self {
-            Self::Directory(dir) => dir.display().to_string(),
-            Self::Storage(bucket) => bucket.place().to_string(),
-        }
-    }
-
-    /// A group's file, which was checked.
-    async fn file(&self, group: &GroupEntry) -> anyhow::Result<Local> {
-        let bucket = match self {
-            Self::Directory(dir) => return Ok(Local::Kept(dir.join(&group.file))),
-            Self::Storage(bucket) => bucket,
-        };
-        let mut file = Scratch::new()?;
-        let mut reading = bucket.read(&group.file).await?;
-        while let Some(bytes) = reading.next().await? {
-            file.write_all(&bytes).with_context(Scratch::trouble)?;
-        }
-        group.check(file.path(), bucket.place())?;
-        Ok(Local::Fetched(file))
-    }
-}
-
-/// Finds a backup in object storage. Each file's length is checked now, all else when it is fetched.
-async fn look_up(bucket: &Bucket) -> anyhow::Result<Manifest> {
-    let place = bucket.place();
-    let Some(text) = bucket.get(MANIFEST).await? else {
-        let why = if bucket.get(PROGRESS).await?.is_some() {
-            "this backup is not complete (it has no MANIFEST); finish it by running `pontoon backup` with this URL again"
-        } else {
-            "there is no backup; name a URL to which `pontoon backup` or `serve --backup-to` wrote"
-        };
-        return Err(unusable(place, why));
-    };
-    let manifest = Manifest::parse(&text, place)?;
-    let listed = bucket.list("", None).map_ok(|listed| (listed.name, listed.bytes));
-    let lengths: HashMap<_, _> = listed.try_collect().await?;
-    let is_there = |group: &&GroupEntry| lengths.get(&group.file) == Some(&bucket.stored_bytes(group.bytes));
-    if let Some(group) = manifest.groups.iter().find(|group| !is_there(group)) {
-        let why = format!(
-            "{} is missing, or has another length; nothing was restored, use another copy",
-            group.file
-        );
-        return Err(unusable(place, &why));
-    }
-    Ok(manifest)
-}
-
-/// Restores a keyspace; whether that had been done before.
+/// Restores a keyspace. Returns whether an earlier run had done so.
 async fn keyspace(
-    group: &GroupEntry,
-    path: &Path,
-    replicas: u32,
+    wanted: &Wanted,
+    source: Source,
     user: Option<&str>,
     global: &Global,
 ) -> anyhow::Result<bool> {
-    let before = find(group, user, global).await?;
-    if before == Found::Restored {
-        return Ok(true);
+    let (name, revision, saved) = (&wanted.definition.name, source.revision(), source.contents()?);
+    let found = Store::connect(global).await?.look(name).await?;
+    let exists = found.is_some_and(|found| found.restore.is_none());
+    if exists {
+        let there = contents(name, revision, user, global)
+            .await
+            .context("it exists already, and cannot be compared")?;
+        if !there.is_blank {
+            if has(&there, &saved) {
+                return Ok(true);
+            }
+            bail!(
+                "it exists already, and does not have the saved keys and users at revision {revision} (or has compacted that \
+                 revision); delete it, or restore with --keyspace and --rename"
+            );
+        }
     }
-    if group.last > 1 {
-        keyspace_restore::restore_from(
-            &group.name,
-            Source::open(path, true)?,
-            Some(replicas),
-            keyspace_restore::Aging::default(),
-            false,
-            global,
-        )
-        .await?;
-    } else if before == Found::Nothing {
-        // Nobody has ever written to it: that is not what a restore can tell from one that was broken off.
-        let create = CreateKeyspaceRequest { name: group.name.clone(), replicas };
-        ask(global, Repeat::MightDoItTwice, async |client| client.create_keyspace(create.clone()).await)
-            .await?;
+    if saved.is_blank {
+        return create_empty(wanted, global).await.map(|()| exists);
     }
-    match (group.kv_hash, hash(group, user, global).await?) {
-        (Some(saved), Some(restored)) if saved != restored => bail!(
-            "it is not what was saved: its hash as of revision {} is {restored}, and was {saved}; delete it, and tell those \
-             who make Pontoon",
-            group.last
-        ),
-        _ => Ok(false),
+    restore_from(wanted, source, Aging::default(), None, global).await?;
+    match contents(name, revision, user, global).await {
+        // Its clients may have compacted it already.
+        Ok(there) if there.keys.is_some() && there.keys != saved.keys => {
+            bail!("it differs from the backup at revision {revision}; delete it, and report this as a bug")
+        }
+        Ok(_) => {}
+        Err(error) => {
+            note(&format!("keyspace {name} is restored, and was not read back for comparison: {error:#}"))
+        }
     }
+    Ok(false)
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Found {
-    /// There is no such keyspace.
-    Nothing,
-    /// There is one, which an earlier run has filled.
-    Restored,
-    /// There is one, and it is not known to be what was saved.
-    Something,
+/// Whether a keyspace has what was saved. Users that were added to a keyspace that had none do not count.
+fn has(there: &Contents, saved: &Contents) -> bool {
+    there.keys.is_some() && there.keys == saved.keys && (saved.users.is_none() || there.users == saved.users)
 }
 
-async fn find(group: &GroupEntry, user: Option<&str>, global: &Global) -> anyhow::Result<Found> {
-    let store = Store::connect(global).await?;
-    let look =
-        RestoreClient::new(store.channel.clone()).look(addressed(LookRequest {}, &group.name, None)?).await;
-    let found = match look {
-        Ok(found) => found.into_inner(),
-        Err(status) if status.code() == Code::NotFound => return Ok(Found::Nothing),
-        Err(status) => return Err(store.refusal(&status)),
-    };
-    if found.restore.is_some() || (found.empty && group.last > 1) {
-        return Ok(Found::Something);
+/// Reads a keyspace of the cluster and summarises it as of a revision.
+async fn contents(
+    name: &str,
+    revision: i64,
+    user: Option<&str>,
+    global: &Global,
+) -> anyhow::Result<Contents> {
+    let (mut download, mut hasher) =
+        (Download::as_cluster(name, user, global).await?, ContentsHasher::new(revision));
+    while let Some((bytes, _)) = download.next().await? {
+        hasher.feed(&bytes)?;
     }
-    let same = group.kv_hash.is_some() && hash(group, user, global).await? == group.kv_hash;
-    Ok(if same { Found::Restored } else { Found::Something })
-}
-
-/// The keyspace's hash as of the revision that was saved; `None` if there is none, or it has users and nobody logs in.
-async fn hash(group: &GroupEntry, user: Option<&str>, global: &Global) -> anyhow::Result<Option<u32>> {
-    let revision = i64::try_from(group.last).unwrap_or(i64::MAX);
-    match super::hash_at(&group.name, revision, user, global).await {
-        Err(_) if user.is_none() => Ok(None),
-        hash => hash,
-    }
+    Ok(hasher.finish()?)
 }

@@ -5,48 +5,28 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
+use pontoon_archive::SavedGroup;
 use pontoon_bucket::{Bucket, Upload};
 use pontoon_node::DriverStep;
-use pontoon_proto::etcdserverpb::SnapshotResponse;
 use ring::digest::{Context, SHA256};
 
 use super::super::Global;
 use super::super::output::{Hex, note};
-use super::super::saved::{Format, Passing, Pieces};
+use super::super::saved::Download;
 use super::super::told::Told;
 use super::manifest::{GroupEntry, Kind, MANIFEST, Manifest, PROGRESS, hex, parse_progress, progress_text};
-use super::{Group, hash_at, log_file, unusable};
+use super::{complete, log_file, skip_or_fail, unusable};
 
 /// How often the progress is noted.
 const NOTED_EVERY: Duration = Duration::from_secs(5);
-
-/// A file on its way, and its checksum.
-struct Sending {
-    upload: Upload,
-    sum: Context,
-    bytes: u64,
-}
-
-impl Sending {
-    fn new(upload: Upload) -> Self {
-        Self { upload, sum: Context::new(&SHA256), bytes: 0 }
-    }
-
-    async fn write(&mut self, bytes: Bytes) -> anyhow::Result<()> {
-        self.sum.update(&bytes);
-        self.bytes += bytes.len() as u64;
-        Ok(self.upload.write(bytes).await?)
-    }
-}
 
 /// Saves these groups; what came of it, and how many files an earlier run had written.
 pub(super) async fn backup(
     bucket: &Bucket,
     cluster: u64,
-    groups: &[Group],
+    groups: &[SavedGroup],
     user: Option<&str>,
     global: &Global,
 ) -> anyhow::Result<(Manifest, usize)> {
@@ -70,24 +50,19 @@ pub(super) async fn backup(
     let (mut entries, mut kept, mut noted) = (Vec::new(), 0, Instant::now());
     for (n, group) in groups.iter().enumerate() {
         told.at(n as u64, groups.len() as u64, "keyspaces");
-        let id = Hex(group.id).to_string();
-        let is_this = |e: &&GroupEntry| e.kind == group.kind && e.name == group.name && e.id == id;
+        let (id, kind) = (Hex(group.id).to_string(), Kind::of(group));
+        let is_this = |e: &&GroupEntry| e.kind == kind && e.name == group.name && e.id == id;
         if let Some(entry) = earlier.iter().rev().find(is_this) {
             entries.push(entry.clone());
             kept += 1;
             continue;
         }
-        note(&format!("{} of {}: {} {}", n + 1, groups.len(), group.kind.noun(), group.name));
+        note(&format!("{} of {}: {} {}", n + 1, groups.len(), kind.noun(), group.name));
         let saved = async {
-            let saved = save(bucket, group, user, global).await;
-            let entry = saved.with_context(|| {
-                format!(
-                    "{} {}: the backup is not complete; run it again to go on",
-                    group.kind.noun(),
-                    group.name
-                )
-            })?;
-            entries.push(entry);
+            match save(bucket, group, user, global).await {
+                Ok(entry) => entries.push(entry),
+                Err(error) => skip_or_fail(group, error, global).await?,
+            }
             if noted.elapsed() >= NOTED_EVERY {
                 noted = Instant::now();
                 bucket.put(PROGRESS, progress_text(cluster, &entries)?.into()).await?;
@@ -104,7 +79,7 @@ pub(super) async fn backup(
     // What an earlier run saved of groups that were deleted since is no part of it.
     let gone = earlier.iter().filter(|e| entries.iter().all(|entry| entry.file != e.file));
     bucket.delete(gone.map(|entry| entry.file.clone()).collect()).await?;
-    let manifest = Manifest::new(cluster, entries);
+    let manifest = complete(cluster, groups, entries, global).await?;
     let written = async { anyhow::Ok(bucket.put(MANIFEST, manifest.text()?.into()).await?) };
     failures.around_async(DriverStep::WriteManifest, written).await?;
     bucket.delete(vec![PROGRESS.to_owned()]).await?;
@@ -113,63 +88,26 @@ pub(super) async fn backup(
 
 async fn save(
     bucket: &Bucket,
-    group: &Group,
+    group: &SavedGroup,
     user: Option<&str>,
     global: &Global,
 ) -> anyhow::Result<GroupEntry> {
-    let file = group.kind.file(&group.name);
-    let (sending, last) = match group.kind {
-        Kind::Keyspace => keyspace(bucket, &file, &group.name, user, global).await?,
-        Kind::Log => log(bucket, &file, &group.name, global).await?,
+    let file = Kind::of(group).file(&group.name);
+    let (mut upload, mut sum, mut length) = (None::<Upload>, Context::new(&SHA256), 0);
+    let mut put = async |bytes: Bytes, estimate: u64| {
+        sum.update(&bytes);
+        length += bytes.len() as u64;
+        anyhow::Ok(upload.get_or_insert_with(|| bucket.upload(&file, estimate)).write(bytes).await?)
     };
-    let Sending { upload, sum, bytes } = sending;
-    upload.finish().await?;
-    let kv_hash = match group.kind {
-        Kind::Keyspace => hash_at(&group.name, i64::try_from(last)?, user, global).await?,
-        Kind::Log => None,
+    let last = if group.is_log {
+        log_file::read(&group.name, global, async |bytes| put(bytes.into(), 0).await).await
+    } else {
+        Download::as_cluster(&group.name, user, global).await?.write(put).await.map(i64::unsigned_abs)
     };
-    Ok(group.saved(file, last, kv_hash, (bytes, hex(sum.finish().as_ref()))))
-}
-
-/// Sends a keyspace's state; all but the last step, and its revision.
-async fn keyspace(
-    bucket: &Bucket,
-    file: &str,
-    name: &str,
-    user: Option<&str>,
-    global: &Global,
-) -> anyhow::Result<(Sending, u64)> {
-    let mut pieces = Pieces::ask(name, Format::Pontoon, user, global).await?;
-    let Some(first) = pieces.next().await? else { bail!("the store has sent nothing; try again") };
-    let mut sending = Sending::new(bucket.upload(file, first.remaining_bytes));
-    let mut passing = Passing::default();
-    let sent = async {
-        let mut piece = Some(first);
-        while let Some(SnapshotResponse { blob, .. }) = piece {
-            passing.look(&blob);
-            sending.write(blob).await?;
-            piece = pieces.next().await?;
-        }
-        passing.revision()
-    };
-    match sent.await {
-        Ok(revision) => Ok((sending, revision.unsigned_abs())),
-        Err(error) => {
-            sending.upload.abort().await;
-            Err(error)
-        }
+    match upload {
+        Some(upload) if last.is_ok() => _ = upload.finish().await?,
+        Some(upload) => upload.abort().await,
+        None => {}
     }
-}
-
-/// Sends a log's entries; all but the last step, and the last one's index.
-async fn log(bucket: &Bucket, file: &str, name: &str, global: &Global) -> anyhow::Result<(Sending, u64)> {
-    let mut sending = Sending::new(bucket.upload(file, 0));
-    let read = log_file::read(name, global, async |bytes| sending.write(bytes.into()).await).await;
-    match read {
-        Ok(last) => Ok((sending, last)),
-        Err(error) => {
-            sending.upload.abort().await;
-            Err(error)
-        }
-    }
+    Ok(GroupEntry::new(group, last?, (length, hex(sum.finish().as_ref()))))
 }

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 
 use bytes::BytesMut;
 
-use crate::mvcc::control::is_restored;
+use crate::mvcc::control::{Control, is_restored};
 use crate::mvcc::frames::{
     Frame, Header, Parser, TAG_CONTROL, TAG_LEASE, TAG_VERSION, bad, check_version, put_end, put_frame,
 };
@@ -15,6 +15,18 @@ use crate::mvcc::writer::{attached_record, lease_of_record, lease_record};
 
 /// What is gathered before it is written.
 const WRITTEN_BYTES: usize = 256 * 1024;
+
+/// The TTL of a lease that was granted and ended within one piece, so that no piece records its own.
+const UNKNOWN_TTL_SECONDS: i64 = 60;
+
+/// Users and roles, as records.
+type Users = BTreeMap<Vec<u8>, Vec<u8>>;
+
+fn is_auth_enabled(users: &Users) -> io::Result<bool> {
+    let mut control = Control::default();
+    users.iter().try_for_each(|(key, value)| control.load(key, value).map_err(bad))?;
+    Ok(control.auth.is_enabled())
+}
 
 /// A saved state that is being put together. It is in no need of memory for values; of keys it remembers those that have a lease.
 #[derive(Debug)]
@@ -32,7 +44,11 @@ pub struct Joined<W> {
     /// Whether it has all leases and users, and what is there of them.
     is_complete: bool,
     leases: BTreeMap<i64, i64>,
-    users: BTreeMap<Vec<u8>, Vec<u8>>,
+    users: Users,
+    /// Leases and users at the start of the current piece, if it replaces them.
+    previous: (BTreeMap<i64, i64>, Users),
+    /// The state lies before the end of the last piece, where leases and users are not recorded.
+    is_mid_piece: bool,
     /// The lease of each key that has one.
     attached: HashMap<Vec<u8>, i64>,
 }
@@ -54,6 +70,8 @@ impl<W: Write> Joined<W> {
             is_complete: false,
             leases: BTreeMap::new(),
             users: BTreeMap::new(),
+            previous: Default::default(),
+            is_mid_piece: false,
             attached: HashMap::new(),
         }
     }
@@ -62,10 +80,16 @@ impl<W: Write> Joined<W> {
     pub fn begin(&mut self, is_complete: bool) {
         self.parser = Parser::default();
         self.is_complete = is_complete;
-        if is_complete {
-            self.leases.clear();
-            self.users.clear();
-        }
+        self.previous = if is_complete {
+            (std::mem::take(&mut self.leases), std::mem::take(&mut self.users))
+        } else {
+            Default::default()
+        };
+    }
+
+    /// Declares that the state lies before the end of the last piece, even if that piece has no later versions.
+    pub fn set_mid_piece(&mut self) {
+        self.is_mid_piece = true;
     }
 
     /// Takes bytes of the piece.
@@ -101,6 +125,7 @@ impl<W: Write> Joined<W> {
             TAG_VERSION => {
                 // Two leaders may have shipped the same.
                 let revision = keys::revision_of(key).map_err(bad)?;
+                self.is_mid_piece |= revision.main > self.revision;
                 if revision <= self.last || revision.main > self.revision {
                     return Ok(());
                 }
@@ -142,12 +167,22 @@ impl<W: Write> Joined<W> {
     /// # Errors
     /// It cannot be written.
     pub fn finish(mut self) -> io::Result<W> {
-        let leases = std::mem::take(&mut self.leases);
+        let mut leases = std::mem::take(&mut self.leases);
+        if self.is_mid_piece {
+            let (previous_leases, previous_users) = std::mem::take(&mut self.previous);
+            // A key's lease may have ended by the end of the piece. Without it, the key would never expire.
+            for id in self.attached.values() {
+                leases.entry(*id).or_insert_with(|| *previous_leases.get(id).unwrap_or(&UNKNOWN_TTL_SECONDS));
+            }
+            // Authentication was disabled at an unknown point of the piece: keep the stricter state.
+            if is_auth_enabled(&previous_users)? && !is_auth_enabled(&self.users)? {
+                self.users = previous_users;
+            }
+        }
         for (id, ttl) in &leases {
             let (key, value) = lease_record(*id, *ttl);
             self.put(TAG_LEASE, &key, &value)?;
         }
-        // At a revision in the midst of a piece, the lease of a key may have ended by the piece's end.
         let mut attached: Vec<_> = std::mem::take(&mut self.attached).into_iter().collect();
         attached.retain(|(_, lease)| leases.contains_key(lease));
         attached.sort_unstable();

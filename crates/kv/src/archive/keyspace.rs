@@ -8,14 +8,16 @@ use fjall::{Iter, Readable as _};
 use pontoon_node::state_machine::SnapshotReader as _;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::Moment;
+use super::{Moment, change_hash};
 use crate::error::StoreError;
 use crate::mvcc::compaction;
 use crate::mvcc::control::{Control, auth_records};
-use crate::mvcc::frames::{Header, ImageReader, Put, Source, TAG_CONTROL, TAG_LEASE, TAG_VERSION};
+use crate::mvcc::frames::{
+    Header, ImageReader, Parser, Put, Source, TAG_CONTROL, TAG_LEASE, TAG_VERSION, bad,
+};
 use crate::mvcc::keys;
 use crate::mvcc::picture::Picture;
-use crate::mvcc::records::Revision;
+use crate::mvcc::records::{Revision, Version};
 use crate::mvcc::state::Keyspace;
 use crate::mvcc::writer::{lease_of_record, lease_record};
 
@@ -88,7 +90,7 @@ impl Source for Records {
 type Other = (u8, Vec<u8>, Vec<u8>);
 
 /// Leases, users and roles, in order. Which keys belong to a lease follows from the versions.
-fn others(picture: &Picture<'_>) -> Result<Vec<Other>, StoreError> {
+fn others(picture: &Picture<'_>, control: &Control) -> Result<Vec<Other>, StoreError> {
     let Picture { tables, snapshot, slot, .. } = picture;
     let mut found = Vec::new();
     // Records of leases begin alike, before those of their keys.
@@ -101,7 +103,6 @@ fn others(picture: &Picture<'_>) -> Result<Vec<Other>, StoreError> {
             found.push((TAG_LEASE, suffix.to_vec(), value.to_vec()));
         }
     }
-    let control = Control::open(snapshot, tables, *slot)?;
     found.extend(auth_records(&control.auth).into_iter().map(|(key, value)| (TAG_CONTROL, key, value)));
     Ok(found)
 }
@@ -129,14 +130,42 @@ impl Keyspace {
     /// What has changed since a mark; all there is without one, or where the past was compacted too far meanwhile.
     ///
     /// # Errors
-    /// The engine fails, or the state was lost and is not back yet.
+    /// The engine fails, the state was lost and is not back yet, or a restore into the keyspace is unfinished.
     pub fn shipment(&self, since: Option<&KeyspaceMark>) -> Result<Shipment, StoreError> {
+        let (shipment, is_restoring) = self.read_since(since)?;
+        // A restore sets the final revision first. A piece cut now would claim versions that are not there yet.
+        if is_restoring { Err(StoreError::withheld()) } else { Ok(shipment) }
+    }
+
+    /// Returns the [`change_hash`] of the last change, which belongs to `revision`; 0 if there is no such change.
+    pub(crate) fn last_change_hash(&self, revision: i64) -> std::io::Result<u64> {
+        let before = KeyspaceMark { moment: Moment::default(), revision: revision - 1, others: None };
+        let (mut shipment, _) = self.read_since(Some(&before)).map_err(std::io::Error::other)?;
+        let (mut parser, mut hash) = (Parser::default(), 0);
+        while let Some(bytes) = shipment.read()? {
+            parser.feed(&bytes);
+            parser.header()?;
+            while let Some(frame) = parser.next()? {
+                if frame.tag != TAG_VERSION {
+                    return Ok(hash);
+                }
+                let version = Version::decode(frame.value()).map_err(bad)?;
+                let is_meant = keys::revision_of(frame.key()).map_err(bad)?.main == revision;
+                hash = if is_meant { change_hash(version.key, version.value, version.deletion) } else { 0 };
+            }
+        }
+        Ok(hash)
+    }
+
+    /// Returns the changes since a mark, and whether a restore is unfinished in the same snapshot.
+    fn read_since(&self, since: Option<&KeyspaceMark>) -> Result<(Shipment, bool), StoreError> {
         let picture = self.picture()?;
         let (meta, slot) = (&picture.meta, picture.slot);
+        let control = Control::open(&picture.snapshot, picture.tables, slot)?;
         let cursor = compaction::cursor(&picture.snapshot, picture.tables, slot)?.revision;
         // What compactions have removed had happened before the mark, or a deletion may be missing.
         let since = since.filter(|mark| cursor.main <= mark.revision && mark.revision <= meta.revision);
-        let others = others(&picture)?;
+        let others = others(&picture, &control)?;
         let sum = hash(&others);
         let is_complete = since.is_none_or(|mark| mark.others != Some(sum));
         let header = Header {
@@ -151,7 +180,7 @@ impl Keyspace {
         let (first, last) = (keys::history_key(slot, first), keys::history_key(slot, last));
         let versions = picture.snapshot.range(&picture.tables.history, &first[..]..=&last[..]);
         let records = Records { versions, others: if is_complete { others } else { Vec::new() }.into_iter() };
-        Ok(Shipment {
+        let shipment = Shipment {
             mark: KeyspaceMark {
                 moment: Moment { term: meta.term.0, index: meta.applied.0 },
                 revision: meta.revision,
@@ -162,6 +191,7 @@ impl Keyspace {
             is_complete,
             is_needed: is_complete || since.is_none_or(|mark| mark.revision < meta.revision),
             reader: ImageReader::new(picture.tables, &header, records),
-        })
+        };
+        Ok((shipment, control.restore().is_some()))
     }
 }

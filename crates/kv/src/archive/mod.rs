@@ -1,15 +1,18 @@
-//! States in pieces: what a keyspace or a log was at one moment, and what changed from then on. Whoever keeps all pieces has the state
-//! at the end of each.
+//! Keyspaces and logs for backups: full states, incremental pieces, and the code that joins and compares them.
 
+mod contents;
 mod joined;
 mod keyspace;
 mod log;
+mod saved;
 #[cfg(test)]
 mod tests;
 
+pub use contents::{Contents, ContentsHasher, change_hash};
 pub use joined::Joined;
 pub use keyspace::{KeyspaceMark, Shipment};
 pub use log::{LOG_MAGIC, LogShipment};
+pub use saved::SavedState;
 
 /// A moment in the life of a group. Later ones are greater, whoever leads, also after a recovery that has lost entries: its terms are
 /// higher by far.

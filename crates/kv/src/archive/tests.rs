@@ -175,3 +175,59 @@ fn a_past_that_is_compacted_away_is_shipped_anew() {
     joined.feed(&second.bytes[..second.bytes.len() - 1]).unwrap();
     assert!(joined.end().is_err());
 }
+
+#[test]
+fn a_key_keeps_a_lease_that_ended_later_in_the_same_piece() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_engine, mut machine) = open(dir.path());
+    let grant = |id| Command::LeaseGrant(LeaseGrantRequest { ttl: 600, id });
+    apply(&mut machine, &grant(7));
+    let first = ship(&machine, None).unwrap();
+    apply(&mut machine, &grant(8));
+    apply(&mut machine, &put(1, 7));
+    apply(&mut machine, &put(2, 8));
+    for id in [7, 8] {
+        apply(&mut machine, &Command::LeaseRevoke(LeaseRevokeRequest { id }));
+    }
+    let second = ship(&machine, Some(&first.mark)).unwrap();
+    let fresh = tempfile::tempdir().unwrap();
+    let (_other, mut restored) = open(fresh.path());
+    restore(&join(&[first, second], 3), &mut restored);
+    let keyspace = restored.keyspace();
+    for (id, key) in [(7, "k1"), (8, "k2")] {
+        assert_eq!(keyspace.keys_of_lease(id, &mut keyspace.answers().meter()).unwrap(), [key]);
+    }
+    assert_eq!(keyspace.leases().ids(), [7, 8]);
+}
+
+#[test]
+fn no_piece_is_cut_during_a_restore() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_engine, mut machine) = open(dir.path());
+    let first = ship(&machine, None).unwrap();
+    apply(
+        &mut machine,
+        &Command::Restore(RestoreStep::Begin { revision: 50, compact_revision: -1, attempt: 1 }),
+    );
+    assert!(machine.keyspace().shipment(Some(&first.mark)).is_err());
+}
+
+#[test]
+fn contents_tell_keyspaces_of_the_same_revision_apart() {
+    let contents = |values: &[i64], revision| {
+        let dir = tempfile::tempdir().unwrap();
+        let (_engine, mut machine) = open(dir.path());
+        values.iter().for_each(|n| apply(&mut machine, &put(*n, 0)));
+        let (mut saved, mut hasher) = (machine.keyspace().saved().unwrap(), ContentsHasher::new(revision));
+        while let Some(bytes) = saved.read().unwrap() {
+            hasher.feed(&bytes).unwrap();
+        }
+        hasher.finish().unwrap()
+    };
+    let saved = contents(&[1, 2], 3);
+    assert!(saved.keys.is_some() && !saved.is_blank);
+    assert_eq!(contents(&[1, 2, 18], 3), saved, "later writes do not count");
+    assert_ne!(contents(&[1, 19], 3).keys, saved.keys);
+    assert_eq!(contents(&[1], 3).keys, None);
+    assert!(contents(&[], 1).is_blank);
+}

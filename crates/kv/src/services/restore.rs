@@ -204,9 +204,20 @@ impl<C: Consensus> Restore for EtcdServices<C> {
     async fn look(&self, request: Request<LookRequest>) -> Result<Response<LookResponse>, Status> {
         let keyspace = self.keyspace(&request)?;
         self.read_barrier(&keyspace).await?;
+        let restore = keyspace.unfinished_restore();
+        let mut last_change_hash = 0;
+        if let Some(last) = restore.filter(|restore| restore.follows).and_then(|restore| restore.last) {
+            let keyspace = Arc::clone(&keyspace);
+            let hashed = tokio::task::spawn_blocking(move || keyspace.last_change_hash(last.revision)).await;
+            last_change_hash =
+                hashed.map_err(std::io::Error::other).and_then(|hash| hash).map_err(|error| {
+                    Status::unavailable(format!("pontoon: the state cannot be read: {error}"))
+                })?;
+        }
         Ok(Response::new(LookResponse {
             id: keyspace.group().0,
-            restore: keyspace.unfinished_restore(),
+            restore,
+            last_change_hash,
             empty: keyspace.revision() == 1,
         }))
     }

@@ -16,27 +16,27 @@ use tonic::Request;
 use crate::cluster::{Cluster, PATIENCE};
 
 /// Where the commands find what they need.
-struct Stage {
-    server: Server,
+pub(crate) struct Stage {
+    pub(crate) server: Server,
     /// Goes last.
     _directory: tempfile::TempDir,
 }
 
 impl Stage {
-    fn new() -> Option<Self> {
+    pub(crate) fn new() -> Option<Self> {
         let directory = tempfile::tempdir().expect("a directory");
         let server = Server::start(directory.path())?;
         Some(Self { server, _directory: directory })
     }
 
     /// A cluster of so many stores that does not run yet.
-    fn cluster(&self, stores: usize, flags: &[&str]) -> Cluster {
+    pub(crate) fn cluster(&self, stores: usize, flags: &[&str]) -> Cluster {
         let mut cluster = Cluster::new(stores, flags);
         cluster.environment.extend(self.server.environment());
         cluster
     }
 
-    fn run(&self, cluster: &Cluster, args: &[&str]) -> (Option<i32>, Value, String) {
+    pub(crate) fn run(&self, cluster: &Cluster, args: &[&str]) -> (Option<i32>, Value, String) {
         let output = Command::new(env!("CARGO_BIN_EXE_pontoon"))
             .args(args)
             .args(["--output", "json", "--timeout", "20s", "--endpoints", &cluster.endpoint(0)])
@@ -47,20 +47,20 @@ impl Stage {
         (output.status.code(), document, String::from_utf8_lossy(&output.stderr).into_owned())
     }
 
-    fn done(&self, cluster: &Cluster, args: &[&str]) -> Value {
+    pub(crate) fn done(&self, cluster: &Cluster, args: &[&str]) -> Value {
         let (code, document, error) = self.run(cluster, args);
         assert_eq!(code, Some(0), "{args:?}: {error}");
         document
     }
 }
 
-fn of<T>(keyspace: &str, message: T) -> Request<T> {
+pub(crate) fn of<T>(keyspace: &str, message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.metadata_mut().insert("pontoon-keyspace", keyspace.parse().expect("ASCII"));
     request
 }
 
-async fn put(cluster: &Cluster, keyspace: &str, n: usize, lease: i64) -> i64 {
+pub(crate) async fn put(cluster: &Cluster, keyspace: &str, n: usize, lease: i64) -> i64 {
     let mut kv = KvClient::new(cluster.channel(0).await);
     let key = format!("k{}", n % 17);
     let put = PutRequest { key: key.into(), value: vec![b'x'; 10 * n].into(), lease, ..Default::default() };
@@ -68,13 +68,13 @@ async fn put(cluster: &Cluster, keyspace: &str, n: usize, lease: i64) -> i64 {
 }
 
 /// etcd's hash of a keyspace as of a revision; 0: of now.
-async fn hash(cluster: &Cluster, keyspace: &str, revision: i64) -> u32 {
+pub(crate) async fn hash(cluster: &Cluster, keyspace: &str, revision: i64) -> u32 {
     let mut client = MaintenanceClient::new(cluster.channel(0).await);
     client.hash_kv(of(keyspace, HashKvRequest { revision })).await.expect("a hash").into_inner().hash
 }
 
 /// Waits until a keyspace is in the bucket up to a revision, or a log up to an index.
-async fn shipped(stage: &Stage, cluster: &Cluster, (kind, name): (&str, &str), revision: i64) {
+pub(crate) async fn shipped(stage: &Stage, cluster: &Cluster, (kind, name): (&str, &str), revision: i64) {
     let begun = Instant::now();
     let pieces = || {
         let described = stage.done(cluster, &[kind, "describe", name]);
@@ -98,7 +98,7 @@ async fn shipped(stage: &Stage, cluster: &Cluster, (kind, name): (&str, &str), r
 }
 
 /// Waits until the bucket knows that a keyspace or a log is there: the registry is written down every second.
-async fn catalogued(stage: &Stage, name: &str) {
+pub(crate) async fn catalogued(stage: &Stage, name: &str) {
     let begun = Instant::now();
     loop {
         let objects = stage.server.objects();
@@ -175,7 +175,7 @@ async fn a_cluster_that_has_lost_all_disks_comes_back_from_the_bucket_alone() {
             stage.done(&cluster, &["log", "append", "orders", &format!("order {n}")]);
         }
         match n {
-            // Only what comes after the first shipment can be had revision by revision.
+            // So that incremental pieces follow.
             0 => shipped(&stage, &cluster, ("keyspace", "tenant"), revision).await,
             // Whoever led is gone, and comes back.
             30 => {

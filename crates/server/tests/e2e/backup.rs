@@ -48,7 +48,7 @@ async fn put(cluster: &Cluster, keyspace: &str, n: usize) {
 }
 
 /// A keyspace that asks for a user.
-async fn guard(cluster: &Cluster, keyspace: &str) {
+pub(crate) async fn guard(cluster: &Cluster, keyspace: &str) {
     let mut auth = AuthClient::new(cluster.channel(0).await);
     let (name, password) = USER.split_once(':').expect("both");
     let user = AuthUserAddRequest { name: name.into(), password: password.into(), ..Default::default() };

@@ -133,7 +133,10 @@ async fn a_running_etcd_is_followed_until_the_cut_over() {
     let (code, _, err) = pontoon(&cluster, &["keyspace", "restore", "copy", "--from", "/dev/null"]);
     assert_eq!(code, Some(1), "{err}");
 
-    let out = done(&cluster, &["keyspace", "import", "copy", "--from", &from, "--cut-over"]);
+    let out = done(
+        &cluster,
+        &["keyspace", "import", "copy", "--from", &from, "--cut-over", "--quiet-for=0s", "--watch-for=0s"],
+    );
     assert!(out.contains("takes over at revision 58"), "{out}");
     assert_eq!(hash(&cluster, 0, "copy").await, hash(&etcd, 0, "default").await);
     let mut client = LeaseClient::new(cluster.channel(0).await);
@@ -202,7 +205,17 @@ async fn leases_keep_their_rest_and_etcds_may_ask_who_comes() {
 
     let from = format!("https://{}", etcd.endpoint(0));
     let import = |more: &[&str]| {
-        let args = ["keyspace", "import", "copy", "--cut-over", "--without-users", "--from", &from];
+        let args = [
+            "keyspace",
+            "import",
+            "copy",
+            "--cut-over",
+            "--quiet-for=0s",
+            "--watch-for=0s",
+            "--without-users",
+            "--from",
+            &from,
+        ];
         pontoon(&cluster, &[&args[..], more].concat())
     };
     let (ca, foreign) = (shown(&ca), shown(&foreign));

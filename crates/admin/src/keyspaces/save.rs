@@ -1,0 +1,145 @@
+//! `Keyspaces.Save`: reads a keyspace for a backup, as the cluster and not as one of the keyspace's clients.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+use pontoon_cluster::answers;
+use pontoon_gateway::Caller;
+use pontoon_kv::Keyspace;
+use pontoon_node::meta::{GroupKind, GroupRecord, OperatorRole};
+use pontoon_proto::metadata::FORWARDED;
+use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
+use pontoon_proto::v1::{SaveRequest, SaveResponse};
+use pontoon_tls::ConnectionInfo;
+use prost::Message as _;
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, mpsc};
+use tonic::{Extensions, Request, Status};
+
+use crate::bulk::Answers;
+use crate::{AdminService, PATIENCE};
+
+/// Limits concurrent streams: each holds a thread and a snapshot of the engine. Further calls wait.
+static STREAMS: Semaphore = Semaphore::const_new(4);
+/// A client that reads nothing for this long is cut off, which releases the snapshot.
+const STALL_MAX: Duration = Duration::from_secs(60);
+/// How often a replica that is still opening is polled.
+const POLL: Duration = Duration::from_millis(20);
+const CHUNK_BYTES: usize = 256 * 1024;
+
+impl AdminService {
+    /// Whether the caller has proven to be an admin. Before the first admin exists, anonymous callers have that role too.
+    fn is_proven_admin(&self, extensions: &Extensions) -> bool {
+        let is_admin = extensions.get::<Caller>().is_some_and(|caller| caller.role == OperatorRole::Admin);
+        let is_own_user = extensions.get::<ConnectionInfo>().is_some_and(|connection| connection.is_own_user);
+        is_own_user || (is_admin && self.registry().operators.ask_for_login())
+    }
+
+    pub(super) async fn save_stream(
+        &self,
+        mut request: Request<SaveRequest>,
+    ) -> Result<Answers<SaveResponse>, Status> {
+        // Before the registry catches up: it must not lend a new admin's authority to an anonymous caller.
+        let is_admin = self.is_proven_admin(request.extensions());
+        let SaveRequest { name, operators } = request.get_ref().clone();
+        if operators {
+            return self.save_operators(is_admin).await;
+        }
+        let record = self.group_of(request.extensions(), GroupKind::Kv, &name).await?;
+        if record.voters().all(|voter| voter.store != self.node.store().0) {
+            if request.metadata().contains_key(FORWARDED) {
+                return Err(Status::unavailable(format!("the keyspace {name:?} is moving; try again")));
+            }
+            let mut client = KeyspacesClient::new(self.dialer.channel(&self.voter_address(&record)?)?);
+            self.relay.pass_on(&mut request).await;
+            return Ok(client.save(request).await?.into_inner().boxed());
+        }
+        let keyspace = self.up_to_date(&record).await?;
+        let permit = STREAMS.acquire().await.map_err(|error| Status::internal(error.to_string()))?;
+        let check = || {
+            if keyspace.is_auth_enabled() && !is_admin {
+                return Err(Status::permission_denied(format!(
+                    "the keyspace {name:?} has authentication enabled; only an admin reads it without its root password"
+                )));
+            }
+            if keyspace.unfinished_restore().is_some() {
+                return Err(Status::failed_precondition(format!("the keyspace {name:?} is being restored")));
+            }
+            Ok(())
+        };
+        // On both sides of the snapshot, as either condition may begin or end concurrently.
+        check()?;
+        let mut saved = keyspace.saved().map_err(unreadable)?;
+        check()?;
+        let (sender, mut receiver) = mpsc::channel(2);
+        let work = self.engine.works().begin("save", record.group, "");
+        let (runtime, total_bytes) = (Handle::current(), keyspace.size_bytes());
+        tokio::task::spawn_blocking(move || {
+            let (_permit, mut sent) = (permit, 0);
+            while let Some(read) = saved.read().transpose() {
+                sent += read.as_ref().map_or(0, |data| data.len() as u64);
+                work.at(sent, total_bytes.max(sent), "bytes");
+                let response = read.map(|data| SaveResponse { data, total_bytes }).map_err(unreadable);
+                let is_error = response.is_err();
+                if runtime.block_on(sender.send_timeout(response, STALL_MAX)).is_err() || is_error {
+                    break;
+                }
+            }
+        });
+        Ok(stream::poll_fn(move |cx| receiver.poll_recv(cx)).boxed())
+    }
+
+    async fn save_operators(&self, is_admin: bool) -> Result<Answers<SaveResponse>, Status> {
+        if !is_admin {
+            return Err(Status::permission_denied("only an admin reads the operators"));
+        }
+        self.catch_up().await;
+        let encoded = self.registry().operators.encode_to_vec();
+        let total_bytes = encoded.len() as u64;
+        let chunk = |data| SaveResponse { data: Bytes::copy_from_slice(data), total_bytes };
+        let chunks: Vec<_> = encoded.chunks(CHUNK_BYTES).map(chunk).collect();
+        Ok(stream::iter(chunks).map(Ok).boxed())
+    }
+
+    /// Returns the client address of a store with a voter of the group, preferably one that is reachable.
+    fn voter_address(&self, record: &GroupRecord) -> Result<String, Status> {
+        let (registry, links) = (self.registry(), self.node.transport().links());
+        let stores = record.voters().filter_map(|voter| registry.stores.get(&voter.store));
+        let store = stores
+            .filter(|store| !store.client_address.is_empty())
+            .min_by_key(|store| !links.iter().any(|link| link.store == store.id() && answers(link)));
+        store.map(|store| store.client_address.clone()).ok_or_else(|| {
+            Status::unavailable(format!(
+                "no store of {:?} has announced its address yet; try again",
+                record.name
+            ))
+        })
+    }
+
+    /// Opens the local replica, and waits until it has applied every acknowledged write.
+    async fn up_to_date(&self, record: &GroupRecord) -> Result<Arc<Keyspace>, Status> {
+        let ready = async {
+            loop {
+                self.awake(record.id()).await;
+                if self.node.read_barrier(record.id()).await.is_ok()
+                    && let Some(keyspace) = self.directory.keyspace(record.id())
+                {
+                    return keyspace;
+                }
+                tokio::time::sleep(POLL).await;
+            }
+        };
+        tokio::time::timeout(PATIENCE, ready).await.map_err(|_elapsed| {
+            Status::unavailable(format!(
+                "the keyspace {:?} has no quorum or is not open yet; try again",
+                record.name
+            ))
+        })
+    }
+}
+
+fn unreadable(error: impl std::fmt::Display) -> Status {
+    Status::unavailable(format!("pontoon: the state cannot be read: {error}"))
+}

@@ -1,0 +1,144 @@
+//! Uploads a catalogue whenever definitions or operators change. Only the leader of the registry does.
+//!
+//! Each catalogue is named by the time of the change, not of the upload. It waits in a queue during an outage.
+
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant};
+
+use pontoon_bucket::{Bucket, BucketError};
+use pontoon_node::meta::{META_GROUP, Registry};
+use tokio::sync::mpsc;
+
+use super::{Archivist, RETRY, TICK, Trouble};
+use crate::catalogue::{Catalogue, GoneGroup};
+use crate::{cleaning, now_ms};
+
+/// Changes that wait for the bucket. When the queue is full, later changes are merged and get a later time.
+const QUEUED_MAX: usize = 256;
+/// The longest interval between checks of the newest catalogue, which also prune deleted groups.
+const CLEANED_EVERY_MAX: Duration = Duration::from_secs(3600);
+
+/// The registry from a time on.
+struct Change {
+    at_ms: u64,
+    registry: Arc<Registry>,
+    /// It is the first since this store became the leader.
+    is_first: bool,
+}
+
+/// What the uploader knows of the bucket.
+#[derive(Default)]
+struct Uploaded {
+    /// The time of the newest catalogue.
+    at_ms: u64,
+    gone: Vec<GoneGroup>,
+}
+
+impl Archivist {
+    pub(super) async fn keep_catalogues(&self, bucket: &Bucket, trouble: &Trouble) {
+        let (sender, receiver) = mpsc::channel(QUEUED_MAX);
+        tokio::join!(self.observe_registry(sender), self.upload_catalogues(bucket, receiver, trouble));
+    }
+
+    async fn observe_registry(&self, changes: mpsc::Sender<Change>) {
+        let mut last: Option<(Arc<Registry>, Catalogue)> = None;
+        while let Ok(slot) = changes.reserve().await {
+            // A new leader may not have applied the latest entries yet.
+            if !self.node.leads(META_GROUP)
+                || (last.is_none() && self.node.read_barrier(META_GROUP).await.is_err())
+            {
+                last = None;
+                tokio::time::sleep(TICK).await;
+                continue;
+            }
+            let registry = Arc::clone(&self.registry.borrow());
+            if last.as_ref().is_none_or(|(known, _)| !Arc::ptr_eq(known, &registry)) {
+                let catalogue = Catalogue::new(&registry);
+                if last.as_ref().is_none_or(|(_, known)| *known != catalogue) {
+                    slot.send(Change {
+                        at_ms: now_ms(),
+                        registry: Arc::clone(&registry),
+                        is_first: last.is_none(),
+                    });
+                }
+                last = Some((registry, catalogue));
+            }
+            tokio::time::sleep(RETRY).await;
+        }
+    }
+
+    async fn upload_catalogues(
+        &self,
+        bucket: &Bucket,
+        mut changes: mpsc::Receiver<Change>,
+        trouble: &Trouble,
+    ) {
+        let report = |result: &Result<(), BucketError>| {
+            *trouble.lock().unwrap_or_else(PoisonError::into_inner) =
+                result.as_ref().err().map(ToString::to_string);
+            result.is_ok()
+        };
+        let (mut uploaded, mut newest) = (Uploaded::default(), None);
+        let (period, mut cleaned) = (self.check_period().min(CLEANED_EVERY_MAX), None::<Instant>);
+        loop {
+            if let Ok(change) = tokio::time::timeout(RETRY, changes.recv()).await {
+                let Some(change) = change else { return };
+                while !report(&uploaded.add(bucket, &change).await) {
+                    tokio::time::sleep(RETRY).await;
+                }
+                newest = Some(change.registry);
+            } else if !self.node.leads(META_GROUP) {
+                report(&Ok(()));
+                continue;
+            }
+            if let Some(registry) = &newest
+                && changes.is_empty()
+                && self.node.leads(META_GROUP)
+                && cleaned.is_none_or(|at| at.elapsed() > period)
+                && report(&self.clean(bucket, &mut uploaded, registry).await)
+            {
+                cleaned = Some(Instant::now());
+            }
+        }
+    }
+
+    /// Prunes deleted groups. Uploads the newest catalogue again if that changes it, or if it is missing or damaged.
+    async fn clean(
+        &self,
+        bucket: &Bucket,
+        uploaded: &mut Uploaded,
+        newest: &Registry,
+    ) -> Result<(), BucketError> {
+        let registry = Arc::clone(&self.registry.borrow());
+        cleaning::gone(bucket, &registry, &mut uploaded.gone, self.oldest_ms()).await?;
+        let (name, expected) = (Catalogue::object(uploaded.at_ms), uploaded.encode(newest));
+        if bucket.get(&name).await?.is_none_or(|stored| stored != expected) {
+            bucket.put(&name, expected.into()).await?;
+        }
+        Ok(())
+    }
+}
+
+impl Uploaded {
+    fn encode(&self, registry: &Registry) -> Vec<u8> {
+        Catalogue { gone: self.gone.clone(), ..Catalogue::new(registry) }.to_bytes()
+    }
+
+    async fn add(&mut self, bucket: &Bucket, change: &Change) -> Result<(), BucketError> {
+        if change.is_first
+            && let Some(at_ms) = Catalogue::times(bucket).await?.pop()
+        {
+            // Losing the list of gone groups only delays their pruning.
+            let stored = bucket.get(&Catalogue::object(at_ms)).await?;
+            let gone = stored.and_then(|bytes| Catalogue::from_bytes(&bytes)).unwrap_or_default().gone;
+            // After an outage, the newest one may be that of a later leader, and this one must not supersede it.
+            let is_late = now_ms().saturating_sub(change.at_ms) > 5 * RETRY.as_millis() as u64;
+            *self = Self { at_ms: if is_late { self.at_ms } else { at_ms }, gone };
+        }
+        // Names ascend even if the previous leader's clock is ahead.
+        let at_ms = change.at_ms.max(self.at_ms + 1);
+        bucket.put(&Catalogue::object(at_ms), self.encode(&change.registry).into()).await?;
+        self.at_ms = at_ms;
+        Ok(())
+    }
+}

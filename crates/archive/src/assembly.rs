@@ -1,0 +1,176 @@
+//! Downloads the pieces of a restore point and joins them into one saved keyspace or log.
+
+use std::io::{self, ErrorKind, Write};
+
+use bytes::{Buf as _, BytesMut};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use pontoon_bucket::{Bucket, BucketError};
+use pontoon_kv::archive::{Joined, LOG_MAGIC};
+use pontoon_proto::v1::LogEntry;
+use prost::Message as _;
+
+use crate::catalogue::SavedGroup;
+use crate::envelope::{PieceReader, damaged};
+use crate::piece::{Kind, Piece};
+use crate::restore_point::RestorePoint;
+
+/// Pieces up to this length are downloaded concurrently, and larger ones are streamed.
+const SMALL_BYTES: u64 = 256 * 1024;
+const CONCURRENT_DOWNLOADS: usize = 32;
+/// No log entry is larger. A greater length is damage.
+const ENTRY_BYTES_MAX: usize = 4 << 20;
+
+/// Why a restore point cannot be assembled.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum AssemblyError {
+    /// A piece is missing or damaged, or the bucket cannot be read.
+    #[error(transparent)]
+    Bucket(#[from] BucketError),
+    /// The output cannot be written.
+    #[error(transparent)]
+    Output(io::Error),
+}
+
+/// Writes a group's state at a restore point to `out`: a keyspace as `Restore.Fill` takes it, or a log file.
+///
+/// # Errors
+/// A piece is missing or damaged, or `out` fails. What was written by then must be discarded.
+pub async fn assemble<W: Write>(
+    bucket: &Bucket,
+    group: &SavedGroup,
+    point: &RestorePoint,
+    mut out: W,
+) -> Result<W, AssemblyError> {
+    let (pieces, revision) = (&point.plan.pieces, point.plan.revision);
+    if group.is_log {
+        out.write_all(LOG_MAGIC).map_err(AssemblyError::Output)?;
+        let mut log = JoinedLog {
+            out,
+            until: revision.unsigned_abs(),
+            last: 0,
+            buffer: BytesMut::new(),
+            has_magic: false,
+        };
+        feed_all(bucket, group.id, pieces, &mut log).await?;
+        return Ok(log.out);
+    }
+    let mut joined =
+        Joined::new(out, revision, pieces.last().map_or(-1, |(piece, _)| piece.compact_revision));
+    if point.is_mid_piece {
+        joined.set_mid_piece();
+    }
+    feed_all(bucket, group.id, pieces, &mut joined).await?;
+    joined.finish().map_err(AssemblyError::Output)
+}
+
+/// Takes pieces in order. Errors of the kind `InvalidData` mean damage.
+trait Joiner {
+    fn begin_piece(&mut self, piece: &Piece);
+    fn feed_piece(&mut self, bytes: &[u8]) -> io::Result<()>;
+    fn end_piece(&mut self, piece: &Piece) -> io::Result<()>;
+}
+
+impl<W: Write> Joiner for Joined<W> {
+    fn begin_piece(&mut self, piece: &Piece) {
+        self.begin(piece.kind != Kind::Changes);
+    }
+
+    fn feed_piece(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.feed(bytes)
+    }
+
+    fn end_piece(&mut self, _: &Piece) -> io::Result<()> {
+        self.end()
+    }
+}
+
+/// Writes each entry of a log once, although pieces may overlap.
+struct JoinedLog<W> {
+    out: W,
+    /// The index of the last entry to write.
+    until: u64,
+    last: u64,
+    buffer: BytesMut,
+    has_magic: bool,
+}
+
+fn invalid(why: impl ToString) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, why.to_string())
+}
+
+impl<W: Write> Joiner for JoinedLog<W> {
+    fn begin_piece(&mut self, _: &Piece) {
+        self.has_magic = false;
+    }
+
+    fn feed_piece(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.buffer.extend_from_slice(bytes);
+        if !self.has_magic {
+            if self.buffer.len() < LOG_MAGIC.len() {
+                return Ok(());
+            }
+            if !self.buffer.starts_with(LOG_MAGIC) {
+                return Err(invalid("it is not a log"));
+            }
+            self.buffer.advance(LOG_MAGIC.len());
+            self.has_magic = true;
+        }
+        loop {
+            let mut rest = &self.buffer[..];
+            let length = match prost::decode_length_delimiter(&mut rest) {
+                Ok(length) if length <= ENTRY_BYTES_MAX => length,
+                // A varint has up to ten bytes.
+                Err(_) if self.buffer.len() < 10 => return Ok(()),
+                _ => return Err(invalid("an entry's length is out of bounds")),
+            };
+            let Some(encoded) = rest.get(..length) else { return Ok(()) };
+            let index = LogEntry::decode(encoded).map_err(invalid)?.index;
+            let framed_bytes = self.buffer.len() - rest.len() + length;
+            let framed = self.buffer.split_to(framed_bytes);
+            if self.last < index && index <= self.until {
+                self.last = index;
+                self.out.write_all(&framed)?;
+            }
+        }
+    }
+
+    fn end_piece(&mut self, piece: &Piece) -> io::Result<()> {
+        if !self.has_magic
+            || !self.buffer.is_empty()
+            || self.last < piece.revision.unsigned_abs().min(self.until)
+        {
+            return Err(invalid(format_args!("it ends at entry {}", self.last)));
+        }
+        Ok(())
+    }
+}
+
+async fn feed_all(
+    bucket: &Bucket,
+    group: u64,
+    pieces: &[(Piece, u64)],
+    joiner: &mut impl Joiner,
+) -> Result<(), AssemblyError> {
+    // A large piece is alone in its run, so that its download does not idle behind others.
+    for run in pieces.chunk_by(|a, b| a.1 <= SMALL_BYTES && b.1 <= SMALL_BYTES) {
+        let open = |&(piece, _): &(Piece, u64)| async move {
+            let mut reader = PieceReader::open(bucket, piece.object(group)).await?;
+            reader.prefetch(SMALL_BYTES as usize + 1).await?;
+            Ok::<_, BucketError>((piece, reader))
+        };
+        let mut opened = stream::iter(run).map(open).buffered(CONCURRENT_DOWNLOADS);
+        while let Some((piece, mut reader)) = opened.try_next().await? {
+            let failed = |error: io::Error| match error.kind() {
+                ErrorKind::InvalidData => damaged(bucket, &piece.object(group), error).into(),
+                _ => AssemblyError::Output(error),
+            };
+            joiner.begin_piece(&piece);
+            while let Some(bytes) = reader.next().await? {
+                joiner.feed_piece(&bytes).map_err(failed)?;
+            }
+            joiner.end_piece(&piece).map_err(failed)?;
+        }
+    }
+    Ok(())
+}

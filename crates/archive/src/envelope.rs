@@ -1,0 +1,193 @@
+//! The frame around each piece: commit times in front, a checksum behind.
+//!
+//! ```text
+//!   "PNOB" version=1  length:4  header  check:8    the header is a protobuf; `check` begins its SHA-256
+//!   payload                                        a keyspace's image or a log's entries
+//!   sum:32                                         the SHA-256 of the object's name and all bytes before
+//! ```
+//! Objects of older stores consist of the payload alone.
+
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use pontoon_bucket::{Bucket, BucketError, Reading};
+use prost::Message;
+use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN, digest};
+
+use crate::timeline::Sample;
+
+const MAGIC: &[u8; 4] = b"PNOB";
+const VERSION: u8 = 1;
+const PREFIX_BYTES: usize = MAGIC.len() + 1 + 4;
+const CHECK_BYTES: usize = 8;
+const HEADER_BYTES_MAX: usize = 1 << 20;
+
+/// What a piece records in addition to its name.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(crate) struct Header {
+    /// When its changes were committed, in order.
+    #[prost(message, repeated, tag = "1")]
+    pub(crate) timeline: Vec<Sample>,
+    /// The bucket had nothing of the group before.
+    #[prost(bool, tag = "2")]
+    pub(crate) is_first: bool,
+}
+
+/// The running checksum of an object.
+pub(crate) struct Checksum(Context);
+
+impl Checksum {
+    fn new(name: &str) -> Self {
+        let mut sum = Context::new(&SHA256);
+        sum.update(name.as_bytes());
+        Self(sum)
+    }
+
+    /// Begins the object `name`, and returns its first bytes.
+    pub(crate) fn begin(name: &str, header: &Header) -> (Self, Bytes) {
+        let header = header.encode_to_vec();
+        let mut start = BytesMut::from(&MAGIC[..]);
+        start.put_u8(VERSION);
+        start.put_u32_le(header.len() as u32);
+        start.put_slice(&header);
+        start.put_slice(&digest(&SHA256, &header).as_ref()[..CHECK_BYTES]);
+        let mut sum = Self::new(name);
+        sum.add(&start);
+        (sum, start.freeze())
+    }
+
+    pub(crate) fn add(&mut self, payload: &[u8]) {
+        self.0.update(payload);
+    }
+
+    /// Returns the object's last bytes.
+    pub(crate) fn finish(self) -> Bytes {
+        Bytes::copy_from_slice(self.0.finish().as_ref())
+    }
+}
+
+/// Reads a piece and checks it. The payload is intact only once [`Self::next`] has returned `None`.
+pub(crate) struct PieceReader {
+    bucket: Bucket,
+    name: String,
+    reading: Reading,
+    buffer: BytesMut,
+    /// `None` for an object without an envelope.
+    pub(crate) header: Option<Header>,
+    sum: Option<Checksum>,
+}
+
+/// The error for an object that fails a check.
+pub(crate) fn damaged(bucket: &Bucket, name: &str, why: impl std::fmt::Display) -> BucketError {
+    bucket.unusable(format!(
+        "{name} is damaged ({why}); replace it from another copy, or delete it so that restores and running stores bypass it"
+    ))
+}
+
+impl PieceReader {
+    pub(crate) async fn open(bucket: &Bucket, name: String) -> Result<Self, BucketError> {
+        let reading = bucket.read(&name).await?;
+        let (bucket, buffer) = (bucket.clone(), BytesMut::new());
+        let mut reader = Self { bucket, name, reading, buffer, header: None, sum: None };
+        if reader.fill(PREFIX_BYTES).await? && reader.buffer.starts_with(MAGIC) {
+            reader.read_header().await?;
+        }
+        Ok(reader)
+    }
+
+    fn damaged(&self, why: &str) -> BucketError {
+        damaged(&self.bucket, &self.name, why)
+    }
+
+    /// Buffers at least `bytes` bytes. Returns `false` if the object ends before.
+    async fn fill(&mut self, bytes: usize) -> Result<bool, BucketError> {
+        while self.buffer.len() < bytes {
+            let Some(more) = self.reading.next().await? else { return Ok(false) };
+            self.buffer.extend_from_slice(&more);
+        }
+        Ok(true)
+    }
+
+    async fn read_header(&mut self) -> Result<(), BucketError> {
+        let mut fields = &self.buffer[MAGIC.len()..];
+        let (version, length) = (fields.get_u8(), fields.get_u32_le() as usize);
+        if version != VERSION {
+            let name = &self.name;
+            return Err(self
+                .bucket
+                .unusable(format!("{name} has format {version}: use a newer build, or it is damaged")));
+        }
+        if length > HEADER_BYTES_MAX || !self.fill(PREFIX_BYTES + length + CHECK_BYTES).await? {
+            return Err(self.damaged("its header is truncated"));
+        }
+        let start = self.buffer.split_to(PREFIX_BYTES + length + CHECK_BYTES);
+        let (header, check) = start[PREFIX_BYTES..].split_at(length);
+        let is_intact = digest(&SHA256, header).as_ref().starts_with(check);
+        let header = Header::decode(header).ok().filter(|_| is_intact);
+        self.header = Some(header.ok_or_else(|| self.damaged("the checksum of its header is wrong"))?);
+        self.sum.insert(Checksum::new(&self.name)).add(&start);
+        Ok(())
+    }
+
+    /// Returns the next bytes of the payload, or `None` at its end.
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, BucketError> {
+        let held_back = if self.sum.is_some() { SHA256_OUTPUT_LEN } else { 0 };
+        if self.fill(held_back + 1).await? {
+            let payload = self.buffer.split_to(self.buffer.len() - held_back).freeze();
+            if let Some(sum) = &mut self.sum {
+                sum.add(&payload);
+            }
+            return Ok(Some(payload));
+        }
+        let stored = self.buffer.split();
+        if self.sum.take().is_some_and(|sum| sum.finish() != stored) {
+            return Err(self.damaged("its checksum is wrong"));
+        }
+        Ok(None)
+    }
+
+    /// Buffers up to `bytes` bytes ahead, so that several small objects download concurrently.
+    pub(crate) async fn prefetch(&mut self, bytes: usize) -> Result<(), BucketError> {
+        self.fill(bytes).await.map(drop)
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    pub(crate) fn bucket() -> Bucket {
+        Bucket::in_memory(&"s3://bucket/prefix".parse().expect("a place"), None)
+    }
+
+    pub(crate) fn object(name: &str, header: &Header, payload: &[u8]) -> Vec<u8> {
+        let (mut sum, start) = Checksum::begin(name, header);
+        sum.add(payload);
+        [&start[..], payload, &sum.finish()[..]].concat()
+    }
+
+    async fn read(name: &str, object: &[u8]) -> Result<Vec<u8>, BucketError> {
+        let bucket = bucket();
+        bucket.put(name, Bytes::copy_from_slice(object)).await?;
+        let (mut reader, mut payload) = (PieceReader::open(&bucket, name.to_owned()).await?, Vec::new());
+        while let Some(bytes) = reader.next().await? {
+            payload.extend_from_slice(&bytes);
+        }
+        Ok(payload)
+    }
+
+    #[tokio::test]
+    async fn every_changed_byte_truncation_and_rename_is_detected() {
+        let header =
+            Header { timeline: vec![Sample { from_ms: 1, at_ms: 2, revision: 3, index: 4 }], is_first: true };
+        let intact = object("a", &header, b"payload");
+        assert_eq!(read("a", &intact).await.expect("intact"), b"payload");
+        assert!(read("b", &intact).await.is_err());
+        // With a damaged magic it passes as a bare payload, whose own magic then fails.
+        for at in MAGIC.len()..intact.len() {
+            let mut changed = intact.clone();
+            changed[at] ^= 1;
+            assert!(read("a", &changed).await.is_err(), "byte {at}");
+            assert!(at < PREFIX_BYTES || read("a", &intact[..at]).await.is_err(), "cut at {at}");
+        }
+        assert_eq!(read("a", b"PNLG\x01 and entries").await.expect("bare"), b"PNLG\x01 and entries");
+    }
+}

@@ -1,0 +1,323 @@
+//! Finds the pieces that restore a group to a time or a revision.
+
+use pontoon_bucket::{Bucket, BucketError};
+use pontoon_kv::archive::Moment;
+
+use crate::chain::Chain;
+use crate::envelope::{Header, PieceReader};
+use crate::format_time;
+use crate::piece::{Kind, Piece, pieces};
+use crate::timeline::Sample;
+
+/// Changes of this last interval before the requested time may be missing without a warning.
+const RESOLUTION_MS: u64 = 1000;
+/// A group that is first sampled this soon after the requested time was new then, and is restored as of that sample.
+const NEW_MS: u64 = 2000;
+/// The same for a first piece without commit times.
+const NEW_WITHOUT_TIMES_MS: u64 = 10_000;
+
+/// The point to restore to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Until {
+    /// The latest one.
+    Now,
+    /// The state at this time, in milliseconds since 1970.
+    Time(u64),
+    /// The state at this revision of a keyspace.
+    Revision(i64),
+}
+
+/// The pieces to join, beginning with a full copy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Plan {
+    /// In order, with their lengths.
+    pub pieces: Vec<(Piece, u64)>,
+    /// The revision to stop at.
+    pub revision: i64,
+}
+
+/// A state of a group that the bucket can restore.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RestorePoint {
+    /// How to assemble it.
+    pub plan: Plan,
+    /// A time by which this state was committed, in milliseconds since 1970.
+    pub at_ms: u64,
+    /// Later revisions up to this one may also precede the requested time: their commit times were not recorded.
+    pub uncertain_until: Option<i64>,
+    /// The state lies before the end of the last piece.
+    pub(crate) is_mid_piece: bool,
+}
+
+impl RestorePoint {
+    /// The state at the end of the last of these pieces.
+    pub(crate) fn end_of(pieces: Vec<(Piece, u64)>) -> Self {
+        let (revision, at_ms) = pieces.last().map_or((0, 0), |(piece, _)| (piece.revision, piece.at_ms));
+        Self { plan: Plan { pieces, revision }, at_ms, uncertain_until: None, is_mid_piece: false }
+    }
+
+    /// The state at a sample of the last of these pieces. `None` if a full copy has compacted it away.
+    fn at_sample(pieces: Vec<(Piece, u64)>, sample: &Sample) -> Option<Self> {
+        let (last, _) = *pieces.last()?;
+        let (revision, is_mid_piece) = (sample.revision.min(last.revision), sample.index < last.at.index);
+        let plan = Plan { pieces, revision };
+        contains(&last, revision).then_some(Self {
+            plan,
+            at_ms: sample.at_ms,
+            uncertain_until: None,
+            is_mid_piece,
+        })
+    }
+}
+
+/// Whether the path that ends with `piece` still has the versions of an earlier revision.
+fn contains(piece: &Piece, revision: i64) -> bool {
+    piece.kind != Kind::Whole || piece.compact_revision <= revision
+}
+
+/// Why a point cannot be restored.
+#[derive(Debug, thiserror::Error)]
+pub enum PlanError {
+    /// The bucket cannot be read.
+    #[error(transparent)]
+    Bucket(#[from] BucketError),
+    /// It precedes the oldest full copy.
+    #[error("the backup does not reach back to that point; the oldest restore point is {oldest}")]
+    TooOld {
+        /// The time of that copy.
+        oldest: String,
+    },
+    /// The backup has not reached that revision.
+    #[error("the backup goes up to revision {last}; ask for one up to that")]
+    TooNew {
+        /// The newest revision.
+        last: i64,
+    },
+    /// A piece is missing.
+    #[error(
+        "changes after {last} are missing in the bucket; restore with --at {last} to do without what came later"
+    )]
+    Gap {
+        /// The time of the last piece before the gap.
+        last: String,
+    },
+}
+
+/// As [`locate`], without the time.
+///
+/// # Errors
+/// As for [`locate`].
+pub async fn plan(bucket: &Bucket, group: u64, until: Until) -> Result<Option<Plan>, PlanError> {
+    Ok(locate(bucket, group, until).await?.map(|point| point.plan))
+}
+
+/// Finds a restore point of a group. Returns `None` if the group had not been uploaded by then.
+///
+/// # Errors
+/// That point cannot be restored, or the bucket cannot be read.
+pub async fn locate(bucket: &Bucket, group: u64, until: Until) -> Result<Option<RestorePoint>, PlanError> {
+    let wholes = pieces(bucket, group, Kind::Whole, Moment::default()).await?;
+    let Some(first) = wholes.first() else {
+        if Chain::load(bucket, group, &[]).await?.links.is_empty() {
+            return Ok(None);
+        }
+        return Err(bucket.unusable(format!("every full copy in groups/{group:016x} is missing")).into());
+    };
+    let precedes = |(piece, _): &(Piece, u64)| match until {
+        Until::Now => true,
+        Until::Time(ms) => piece.at_ms <= ms,
+        Until::Revision(revision) => piece.revision <= revision,
+    };
+    let Some(start) = wholes.iter().rposition(precedes) else {
+        return within_first(bucket, group, *first, until).await;
+    };
+    match from_wholes(bucket, group, &wholes[start..], until).await {
+        // The incremental pieces may bypass a full copy that was uploaded concurrently with them.
+        Err(PlanError::Gap { .. }) if start > 0 => {
+            from_wholes(bucket, group, &wholes[start - 1..], until).await
+        }
+        other => other,
+    }
+    .map(Some)
+}
+
+async fn header(bucket: &Bucket, group: u64, piece: &Piece) -> Result<Option<Header>, BucketError> {
+    Ok(PieceReader::open(bucket, piece.object(group)).await?.header)
+}
+
+/// Finds a point before the end of the oldest full copy, in the history that the copy retains.
+async fn within_first(
+    bucket: &Bucket,
+    group: u64,
+    first: (Piece, u64),
+    until: Until,
+) -> Result<Option<RestorePoint>, PlanError> {
+    let (piece, mut point) = (first.0, RestorePoint::end_of(vec![first]));
+    let too_old = PlanError::TooOld { oldest: format_time(piece.at_ms) };
+    let ms = match until {
+        Until::Time(ms) => ms,
+        Until::Revision(revision) if contains(&piece, revision) => {
+            point.plan.revision = revision;
+            return Ok(Some(point));
+        }
+        _ => return Err(too_old),
+    };
+    match header(bucket, group, &piece).await? {
+        None if piece.at_ms <= ms.saturating_add(NEW_WITHOUT_TIMES_MS) => Ok(Some(point)),
+        Some(Header { timeline, is_first: true }) => {
+            let was_new = || timeline.first().filter(|sample| sample.at_ms <= ms.saturating_add(NEW_MS));
+            let Some(sample) = timeline.iter().rfind(|sample| sample.at_ms <= ms).or_else(was_new) else {
+                return Ok(None);
+            };
+            let mut point = RestorePoint::at_sample(vec![first], sample).ok_or(too_old)?;
+            point.uncertain_until = uncertain_until(&point, &timeline, ms);
+            Ok(Some(point))
+        }
+        _ => Err(too_old),
+    }
+}
+
+/// The highest revision beyond `point` that may have been committed more than the resolution before `ms`.
+fn uncertain_until(point: &RestorePoint, timeline: &[Sample], ms: u64) -> Option<i64> {
+    let may_precede = |sample: &&Sample| sample.from_ms.max(point.at_ms).saturating_add(RESOLUTION_MS) < ms;
+    let revision = timeline.iter().filter(may_precede).map(|sample| sample.revision).max();
+    revision.filter(|revision| *revision > point.plan.revision)
+}
+
+/// Finds a point at or after the first of these full copies.
+async fn from_wholes(
+    bucket: &Bucket,
+    group: u64,
+    wholes: &[(Piece, u64)],
+    until: Until,
+) -> Result<RestorePoint, PlanError> {
+    let chain = Chain::load(bucket, group, wholes).await?;
+    let links = &chain.links;
+    let precedes = |piece: &Piece| match until {
+        Until::Now => true,
+        Until::Time(ms) => piece.at_ms <= ms,
+        Until::Revision(revision) => piece.revision <= revision,
+    };
+    // The first full copy qualifies, as the caller chose it so.
+    let n = links.iter().rposition(|link| link.is_reachable && precedes(&link.piece)).unwrap_or(0);
+    let (base, mut point) = (links[n].piece, RestorePoint::end_of(chain.path(n)));
+    let later = || (n + 1..links.len()).filter(|m| links[*m].piece.at > base.at);
+    let next = later().find(|m| links[*m].is_reachable);
+    let gap = PlanError::Gap { last: format_time(base.at_ms) };
+    match until {
+        Until::Revision(revision) if revision == base.revision => {
+            // Later pieces of this revision changed only leases or users. The first is closest to the revision's commit.
+            let first = links.iter().position(|link| link.is_reachable && link.piece.revision == revision);
+            Ok(RestorePoint::end_of(chain.path(first.unwrap_or(n))))
+        }
+        Until::Revision(revision) => match next.filter(|m| contains(&links[*m].piece, revision)) {
+            Some(m) => {
+                let (pieces, piece) = (chain.path(m), links[m].piece);
+                let timeline = header(bucket, group, &piece).await?.unwrap_or_default().timeline;
+                let at_ms = timeline.iter().find(|s| s.revision >= revision).map_or(piece.at_ms, |s| s.at_ms);
+                Ok(RestorePoint {
+                    plan: Plan { pieces, revision },
+                    at_ms,
+                    uncertain_until: None,
+                    is_mid_piece: true,
+                })
+            }
+            None if later().next().is_none() => Err(PlanError::TooNew { last: base.revision }),
+            None => Err(gap),
+        },
+        _ if later().any(|m| precedes(&links[m].piece)) => Err(gap),
+        Until::Now => Ok(point),
+        Until::Time(ms) => {
+            let Some(m) = later().next() else { return Ok(point) };
+            // An unreachable piece counts only if no reachable one covers the same moment.
+            let m = next.filter(|next| links[*next].piece.at == links[m].piece.at).unwrap_or(m);
+            let piece = links[m].piece;
+            let header = if links[m].is_reachable { header(bucket, group, &piece).await? } else { None };
+            let end =
+                Sample { from_ms: 0, at_ms: piece.at_ms, revision: piece.revision, index: piece.at.index };
+            let timeline = header.map_or_else(|| vec![end], |header| header.timeline);
+            let sample = timeline.iter().rfind(|sample| sample.at_ms <= ms && sample.index > base.at.index);
+            if let Some(within) = sample.and_then(|sample| RestorePoint::at_sample(chain.path(m), sample)) {
+                point = within;
+            }
+            point.uncertain_until = uncertain_until(&point, &timeline, ms);
+            Ok(point)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Kind::{Changes, Complete, Whole};
+    use super::*;
+    use crate::envelope::tests::{bucket, object};
+    use crate::piece::tests::piece;
+
+    /// Stores a piece with samples of `(from, at)` seconds; the revision is `at`.
+    async fn put(bucket: &Bucket, piece: Piece, is_first: bool, samples: &[(u64, u64)]) {
+        let sample = |&(from, at): &(u64, u64)| Sample {
+            from_ms: 1000 * from,
+            at_ms: 1000 * at,
+            revision: at.cast_signed(),
+            index: at,
+        };
+        let (name, header) =
+            (piece.object(7), Header { timeline: samples.iter().map(sample).collect(), is_first });
+        bucket.put(&name, object(&name, &header, b"").into()).await.expect("stored");
+    }
+
+    async fn found(bucket: &Bucket, until: Until) -> Result<Option<(i64, Option<i64>)>, String> {
+        let point = locate(bucket, 7, until).await.map_err(|error| error.to_string())?;
+        Ok(point.map(|point| (point.plan.revision, point.uncertain_until)))
+    }
+
+    #[tokio::test]
+    async fn a_time_inside_an_outage_gives_the_revision_of_that_time() {
+        let bucket = bucket();
+        put(&bucket, piece(Whole, 0, 10), true, &[(0, 8), (9, 10)]).await;
+        put(&bucket, piece(Changes, 10, 100), false, &[(19, 20), (49, 50), (99, 100)]).await;
+        // A new leader does not know when the changes of its predecessor were committed.
+        put(&bucket, piece(Complete, 100, 200), false, &[(0, 200)]).await;
+        for (seconds, expected) in [
+            (5, None),
+            (7, Some((8, None))),
+            (9, Some((8, None))),
+            (15, Some((10, None))),
+            (70, Some((50, None))),
+            (100, Some((100, None))),
+            (150, Some((100, Some(200)))),
+            (999, Some((200, None))),
+        ] {
+            assert_eq!(found(&bucket, Until::Time(1000 * seconds)).await, Ok(expected), "{seconds}");
+        }
+        for revision in [2, 10, 33, 100, 200] {
+            assert_eq!(found(&bucket, Until::Revision(revision)).await, Ok(Some((revision, None))));
+        }
+        assert!(found(&bucket, Until::Revision(201)).await.is_err_and(|e| e.contains("up to revision 200")));
+    }
+
+    #[tokio::test]
+    async fn a_gap_is_reported_and_does_not_affect_points_around_it() {
+        let bucket = bucket();
+        for piece in [piece(Whole, 0, 10), piece(Changes, 10, 20), piece(Changes, 25, 30)] {
+            put(&bucket, piece, false, &[]).await;
+        }
+        for until in [Until::Now, Until::Time(30_000), Until::Revision(22)] {
+            assert!(
+                found(&bucket, until).await.is_err_and(|e| e.contains("1970-01-01T00:00:20")),
+                "{until:?}"
+            );
+        }
+        assert_eq!(found(&bucket, Until::Time(20_000)).await, Ok(Some((20, None))));
+        assert_eq!(found(&bucket, Until::Time(27_000)).await, Ok(Some((20, Some(30)))));
+        assert_eq!(found(&bucket, Until::Revision(15)).await, Ok(Some((15, None))));
+        assert!(found(&bucket, Until::Time(9000)).await.is_err_and(|e| e.contains("does not reach back")));
+        put(&bucket, piece(Whole, 0, 40), false, &[]).await;
+        assert_eq!(found(&bucket, Until::Now).await, Ok(Some((40, None))));
+        // Incremental pieces that bypass the newest full copy.
+        put(&bucket, piece(Whole, 0, 45), false, &[]).await;
+        put(&bucket, piece(Changes, 40, 50), false, &[]).await;
+        assert_eq!(found(&bucket, Until::Now).await, Ok(Some((50, None))));
+    }
+}

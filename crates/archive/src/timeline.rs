@@ -1,0 +1,89 @@
+//! When changes were committed. Raft entries carry no time, so the leader samples each changed group on every tick.
+//!
+//! The samples wait here during an outage and travel with the next piece. A restore to a time inside the outage finds its
+//! revision by them.
+
+use prost::Message;
+
+/// Bounds the memory of a long outage. Beyond it, neighbouring samples are merged.
+const SAMPLES_MAX: usize = 1024;
+
+/// The group reached this position between two times, in milliseconds since 1970.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub(crate) struct Sample {
+    /// The last time at which the group was seen at the previous position; 0 if this store did not lead it then.
+    #[prost(uint64, tag = "1")]
+    pub(crate) from_ms: u64,
+    #[prost(uint64, tag = "2")]
+    pub(crate) at_ms: u64,
+    /// The keyspace's revision, or the index of the log's last entry.
+    #[prost(int64, tag = "3")]
+    pub(crate) revision: i64,
+    /// The applied index. It also moves with leases and users.
+    #[prost(uint64, tag = "4")]
+    pub(crate) index: u64,
+}
+
+/// The samples of one group that are not uploaded yet.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Timeline {
+    samples: Vec<Sample>,
+    /// The applied index of the newest sample, uploaded or not.
+    index: Option<u64>,
+}
+
+impl Timeline {
+    /// Records a sample, if the group has moved.
+    pub(crate) fn observe(&mut self, mut sample: Sample) {
+        match self.index.replace(sample.index) {
+            Some(index) if index == sample.index => return,
+            Some(_) => {}
+            None => sample.from_ms = 0,
+        }
+        if self.samples.len() >= SAMPLES_MAX {
+            self.merge_closest();
+        }
+        self.samples.push(sample);
+    }
+
+    /// Merges the two neighbours that together span the shortest time, so that the resolution degrades evenly.
+    fn merge_closest(&mut self) {
+        let span = |n: &usize| self.samples[n + 1].at_ms.saturating_sub(self.samples[*n].from_ms);
+        if let Some(n) = (0..self.samples.len() - 1).min_by_key(span) {
+            let from_ms = self.samples.remove(n).from_ms;
+            self.samples[n].from_ms = from_ms;
+        }
+    }
+
+    /// Drops the samples up to an applied index, which is in the bucket.
+    pub(crate) fn uploaded(&mut self, index: u64) {
+        self.samples.retain(|sample| sample.index > index);
+        self.samples.shrink_to_fit();
+    }
+
+    pub(crate) fn samples(&self) -> &[Sample] {
+        &self.samples
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_outage_costs_resolution_and_no_more_memory() {
+        let mut timeline = Timeline::default();
+        for n in 1..=5000 {
+            let sample =
+                Sample { from_ms: 400 * n, at_ms: 400 * (n + 1), revision: n.cast_signed(), index: n };
+            timeline.observe(sample);
+            timeline.observe(Sample { at_ms: u64::MAX, ..sample });
+        }
+        let samples = timeline.samples();
+        assert_eq!((samples.len(), samples[0].from_ms), (SAMPLES_MAX, 0));
+        assert!(samples.windows(2).all(|pair| pair[1].from_ms == pair[0].at_ms));
+        assert!(samples[1..].iter().all(|sample| sample.at_ms - sample.from_ms <= 4000));
+        timeline.uploaded(4999);
+        assert_eq!(timeline.samples().len(), 1);
+    }
+}

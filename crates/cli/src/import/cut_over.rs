@@ -1,0 +1,191 @@
+//! The cut-over: makes sure that no client writes to the source any more, opens the keyspace, and watches for late writes.
+//!
+//! Keys that the source deletes because their lease has ended are no client writes: leases expire there once the clients have left.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use clap::Args;
+use pontoon_proto::etcdserverpb::alarm_request::AlarmAction;
+use pontoon_proto::etcdserverpb::kv_client::KvClient;
+use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use pontoon_proto::etcdserverpb::{AlarmRequest, AlarmType, RangeRequest};
+use pontoon_proto::v1::Change;
+use tokio::time::{Instant, timeout_at};
+
+use super::Follower;
+use crate::history::place;
+use crate::output::note;
+use crate::units;
+
+/// Longer than the 10 s at which kubelets renew their leases.
+const QUIET_DEFAULT: Duration = Duration::from_secs(15);
+/// A fence stops puts only, so deletions still need a quiet period.
+const QUIET_FENCED: Duration = Duration::from_secs(1);
+/// A write later than this after the start of the cut-over fails it.
+const WRITERS_STOP_WITHIN: Duration = Duration::from_secs(10);
+
+/// How the cut-over makes sure that no write is lost.
+#[derive(Args, Clone, Copy, Debug)]
+pub(crate) struct CutOverArgs {
+    /// Make the etcd refuse puts from the cut-over on, by raising its NOSPACE alarm; `etcdctl alarm disarm` undoes that
+    #[arg(long)]
+    fence: bool,
+
+    /// Open the keyspace only after the etcd has had no write for this long [default: 15s, or 1s with --fence]
+    #[arg(long, value_name = "D", value_parser = units::duration)]
+    quiet_for: Option<Duration>,
+
+    /// Watch the etcd for this long after the cut-over, and fail if it gets a write
+    #[arg(long, value_name = "D", default_value = "10s", value_parser = units::duration)]
+    watch_for: Duration,
+}
+
+fn after(duration: Duration) -> Instant {
+    // Longer overflows the clock, and never ends either.
+    Instant::now() + duration.min(Duration::from_secs(1 << 30))
+}
+
+fn shown(change: &Change) -> String {
+    format!(
+        "key \"{}\" at revision {}",
+        change.key[..change.key.len().min(200)].escape_ascii(),
+        place(change).revision
+    )
+}
+
+impl Follower<'_> {
+    /// Opens the keyspace. Returns its revision, and the time from the last check of the source until it was open.
+    pub(super) async fn cut_over(&mut self, args: CutOverArgs) -> anyhow::Result<(i64, Duration)> {
+        // The slow part comes before the fence.
+        let revision = self.source_revision().await?;
+        while self.revision < revision {
+            let changes = self.next_changes().await?;
+            self.take(changes).await?;
+        }
+        self.source_revision().await?;
+        self.look_at_leases(false).await?;
+        let fence = if args.fence { Some(self.etcd.header().await?.member_id) } else { None };
+        if let Some(member) = fence {
+            self.alarm(AlarmAction::Activate, member).await.context("cannot fence the etcd")?;
+            note("the etcd is fenced: it refuses puts until `etcdctl alarm disarm`");
+        }
+        let quiet = args.quiet_for.unwrap_or(if args.fence { QUIET_FENCED } else { QUIET_DEFAULT });
+        let checked = match (self.wait_until_quiet(quiet).await, fence) {
+            (Err(error), Some(member)) => {
+                match self.alarm(AlarmAction::Deactivate, member).await {
+                    Ok(()) => note("the fence is removed"),
+                    Err(error) => {
+                        note(&format!("the etcd stays fenced ({error:#}); run `etcdctl alarm disarm`"))
+                    }
+                }
+                return Err(error);
+            }
+            (checked, _) => checked?,
+        };
+        let revision = self.open().await?;
+        let took = checked.elapsed();
+        note(&format!(
+            "the keyspace {} is open at revision {revision}; watching the etcd for late writes for {:?}",
+            self.name, args.watch_for
+        ));
+        self.fail_on_late_write(args.watch_for).await?;
+        Ok((revision, took))
+    }
+
+    async fn alarm(&self, action: AlarmAction, member_id: u64) -> anyhow::Result<()> {
+        let request = AlarmRequest { action: action.into(), member_id, alarm: AlarmType::Nospace.into() };
+        let mut client = MaintenanceClient::new(self.etcd.channel());
+        self.etcd.answer(client.alarm(self.etcd.request(request)?)).await.map(drop)
+    }
+
+    /// Follows until the source has had no client write for `quiet` and the keyspace has everything. Returns when the last
+    /// check began.
+    async fn wait_until_quiet(&mut self, quiet: Duration) -> anyhow::Result<Instant> {
+        note(&format!("waiting until the etcd has had no write for {quiet:?}"));
+        let (gives_up, mut quiet_at) = (after(WRITERS_STOP_WITHIN), after(quiet));
+        loop {
+            let changes = match timeout_at(quiet_at, self.next_changes()).await {
+                Ok(changes) => changes?,
+                Err(_elapsed) => {
+                    let began = Instant::now();
+                    if self.source_revision().await? <= self.revision {
+                        self.look_at_leases(true).await?;
+                        if self.source_revision().await? <= self.revision {
+                            return Ok(began);
+                        }
+                    }
+                    self.next_changes().await?
+                }
+            };
+            let write = self.client_write(&changes).await;
+            self.take(changes).await?;
+            match write {
+                Some(write) if Instant::now() > gives_up => bail!(
+                    "the etcd still gets writes ({write}), which would be lost; stop its clients or use --fence, and run this \
+                     again: the keyspace {} stays unopened until then",
+                    self.name
+                ),
+                Some(_) => quiet_at = after(quiet),
+                None => {}
+            }
+        }
+    }
+
+    async fn fail_on_late_write(&mut self, watched: Duration) -> anyhow::Result<()> {
+        let (mut ends, mut seen, mut last) = (after(watched), self.revision, None);
+        loop {
+            match (timeout_at(ends, self.feed.next()).await, last) {
+                (Ok(changes), _) => {
+                    let mut changes = changes
+                        .context("the keyspace is open, but the etcd cannot be checked for late writes")?;
+                    changes.retain(|change| place(change).revision > self.revision);
+                    seen = changes.last().map_or(seen, |change| place(change).revision);
+                    if let Some(write) = self.client_write(&changes).await {
+                        bail!(
+                            "the etcd got a write after the cut-over ({write}), which the open keyspace {} lacks; stop the etcd's \
+                             clients, and list what is missing with `etcdctl watch --prefix '' --rev {}`",
+                            self.name,
+                            self.revision + 1
+                        );
+                    }
+                }
+                (Err(_elapsed), None) => {
+                    // The watch may lag. An etcd that was shut down takes no more writes.
+                    last = Some(self.source_revision().await.unwrap_or(seen));
+                    ends = after(self.etcd.timeout());
+                }
+                (Err(_elapsed), Some(last)) => bail!(
+                    "the etcd has reached revision {last} after the cut-over, and the open keyspace {} is at {}",
+                    self.name,
+                    self.revision
+                ),
+            }
+            if last.is_some_and(|last| seen >= last) {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Describes the first change that a client made. A change that cannot be classified counts as one.
+    async fn client_write(&self, changes: &[Change]) -> Option<String> {
+        if let Some(put) = changes.iter().find(|change| !change.deleted) {
+            return Some(shown(put));
+        }
+        for transaction in changes.chunk_by(|a, b| place(a).revision == place(b).revision) {
+            if !self.is_lease_end(&transaction[0]).await.unwrap_or(false) {
+                return Some(shown(&transaction[0]));
+            }
+        }
+        None
+    }
+
+    /// Whether a deleted key was attached to a lease that has ended.
+    async fn is_lease_end(&self, deletion: &Change) -> anyhow::Result<bool> {
+        let (key, revision) = (deletion.key.clone(), place(deletion).revision - 1);
+        let before = self.etcd.request(RangeRequest { key, revision, ..RangeRequest::default() })?;
+        let mut client = KvClient::new(self.etcd.channel()).max_decoding_message_size(usize::MAX);
+        let lease = self.etcd.answer(client.range(before)).await?.kvs.first().map_or(0, |kv| kv.lease);
+        Ok(lease != 0 && self.etcd.life(lease).await?.1.is_none())
+    }
+}

@@ -1,0 +1,143 @@
+//! The changes of the source, in order and without gaps, across failovers of its members.
+//!
+//! A task reads the watch as fast as the source sends, and buffers in a temporary file. So a compaction of the source cannot
+//! overtake the import while it copies the snapshot or waits for the keyspace.
+
+use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use pontoon_proto::v1::{Change, FollowRequest};
+use prost::Message as _;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+
+use super::{BATCH_BYTES, PAUSE};
+use crate::etcd::Etcd;
+use crate::history::{Forgotten, History, place};
+use crate::output::note;
+use crate::scratch::Scratch;
+
+/// After this long without a change, the member is probed: a hung one keeps its watch open.
+const PROBED_AFTER: Duration = Duration::from_secs(2);
+
+/// The offset and length of a batch in the file.
+type Extent = (u64, usize);
+
+struct Spool {
+    file: Scratch,
+    /// The batches that were written and not read yet.
+    unread: AtomicUsize,
+}
+
+/// The reading end. Dropping it ends the watch.
+pub(super) struct Feed {
+    spool: Arc<Spool>,
+    extents: mpsc::UnboundedReceiver<Extent>,
+    /// Ends only with an error.
+    watcher: JoinHandle<anyhow::Error>,
+}
+
+impl Drop for Feed {
+    fn drop(&mut self) {
+        self.watcher.abort();
+    }
+}
+
+impl Feed {
+    /// Starts at the revision `from`.
+    pub(super) fn start(etcd: &Etcd, from: i64) -> anyhow::Result<Self> {
+        let spool = Arc::new(Spool { file: Scratch::new()?, unread: AtomicUsize::new(0) });
+        // An extent takes 16 bytes; the changes themselves are in the file.
+        let (sender, extents) = mpsc::unbounded_channel();
+        let watcher =
+            Watcher { etcd: etcd.clone(), next: from, spool: Arc::clone(&spool), offset: 0, sender };
+        Ok(Self { spool, extents, watcher: tokio::spawn(watcher.run()) })
+    }
+
+    /// Waits for the next complete transactions. Cancel safe. Must not be called again after an error.
+    pub(super) async fn next(&mut self) -> anyhow::Result<Vec<Change>> {
+        let Some(first) = self.extents.recv().await else { return Err((&mut self.watcher).await?) };
+        let (mut batch, mut bytes, mut extent) = (FollowRequest::default(), 0, Some(first));
+        while let Some((offset, length)) = extent {
+            let mut encoded = vec![0; length];
+            self.spool
+                .file
+                .file()
+                .read_exact_at(&mut encoded, offset)
+                .context("cannot read the buffered changes")?;
+            self.spool.unread.fetch_sub(1, Ordering::Release);
+            batch.merge(&encoded[..])?;
+            bytes += length;
+            extent = (bytes < BATCH_BYTES).then(|| self.extents.try_recv().ok()).flatten();
+        }
+        Ok(batch.changes)
+    }
+}
+
+struct Watcher {
+    etcd: Etcd,
+    /// The first revision that is not in the file yet.
+    next: i64,
+    spool: Arc<Spool>,
+    offset: u64,
+    sender: mpsc::UnboundedSender<Extent>,
+}
+
+impl Watcher {
+    async fn run(mut self) -> anyhow::Error {
+        let mut history = None;
+        loop {
+            match self.read(&mut history).await {
+                Ok(changes) => {
+                    if let Err(error) = self.append(changes) {
+                        return error;
+                    }
+                }
+                Err(error) if error.is::<Forgotten>() => return error,
+                Err(error) => {
+                    note(&format!("the etcd is out of reach ({error:#}); trying again"));
+                    history = None;
+                    tokio::time::sleep(PAUSE).await;
+                    while self.etcd.reconnect().await.is_err() {
+                        tokio::time::sleep(PAUSE).await;
+                    }
+                }
+            }
+        }
+    }
+
+    async fn read(&self, history: &mut Option<History>) -> anyhow::Result<Vec<Change>> {
+        let history = match history {
+            Some(history) => history,
+            None => history.insert(History::open(&self.etcd, self.next).await?),
+        };
+        let probing = async {
+            loop {
+                tokio::time::sleep(PROBED_AFTER).await;
+                if let Err(error) = self.etcd.revision().await {
+                    return error;
+                }
+            }
+        };
+        tokio::select! {
+            changes = history.next() => changes,
+            error = probing => Err(error),
+        }
+    }
+
+    fn append(&mut self, changes: Vec<Change>) -> anyhow::Result<()> {
+        self.next = changes.last().map_or(self.next, |last| place(last).revision + 1);
+        // The file is reused whenever the reader has caught up.
+        if self.spool.unread.fetch_add(1, Ordering::Acquire) == 0 {
+            self.offset = 0;
+        }
+        let encoded = FollowRequest { changes, ..FollowRequest::default() }.encode_to_vec();
+        self.spool.file.file().write_all_at(&encoded, self.offset).with_context(Scratch::trouble)?;
+        self.sender.send((self.offset, encoded.len()))?;
+        self.offset += encoded.len() as u64;
+        Ok(())
+    }
+}

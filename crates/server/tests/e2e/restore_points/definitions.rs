@@ -1,0 +1,145 @@
+//! One-off backups run as the cluster, and restores preserve definitions.
+
+use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest};
+use pontoon_proto::v1::SaveRequest;
+use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
+use tonic::Code;
+
+use super::{Cli, text};
+use crate::backup::guard;
+use crate::cluster::Cluster;
+
+async fn put(cluster: &Cluster, cli: &Cli, keyspace: &str, value: &str) {
+    let put = PutRequest { key: "k".into(), value: value.to_owned().into(), ..PutRequest::default() };
+    cluster.kv(0).await.put(cli.request(keyspace, put)).await.expect("writes");
+}
+
+async fn get(cluster: &Cluster, cli: &Cli, keyspace: &str) -> Result<usize, Code> {
+    let range = cli.request(keyspace, RangeRequest { key: "k".into(), ..RangeRequest::default() });
+    cluster
+        .kv(0)
+        .await
+        .range(range)
+        .await
+        .map(|found| found.into_inner().kvs.len())
+        .map_err(|status| status.code())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_passes_limits_and_logins_and_restores_every_definition() {
+    let cluster = Cluster::start(2, &[]);
+    let admin = Cli::at(&cluster, 0).add_operator(&cluster, "ann", &["--role=admin"]);
+    admin.done(&["keyspace", "create", "closed", "--closed", "--replicas=2", "--watches=77", "--class=gold"]);
+    // One replica each: the store that is asked lacks at least one of them.
+    for name in ["slow", "users-only"] {
+        admin.done(&["keyspace", "create", name, "--replicas=1"]);
+    }
+    put(&cluster, &admin, "closed", "secret").await;
+    put(&cluster, &admin, "slow", &"x".repeat(1 << 20)).await;
+    admin.done(&["keyspace", "limit", "slow", "--traffic=16KiB/s", "--requests=1/s", "--connections=1"]);
+    guard(&cluster, "users-only").await;
+    let owner = admin.add_operator(&cluster, "tess", &["--role=owner", "--owns=closed"]);
+    let dir = cluster.beside("backup");
+    admin.done(&["backup", text(&dir)]);
+    // A megabyte against the tenant's limit would lock it out for a minute.
+    assert_eq!(get(&cluster, &admin, "slow").await, Ok(1));
+    admin.done(&["backup", "verify", text(&dir)]);
+    let listed = admin.done(&["backup", "list", text(&dir)]);
+    assert!(listed["groups"][0]["name"] == "closed" && listed["groups"][0]["closed"] == true, "{listed}");
+
+    let other = Cluster::start(1, &[]);
+    let stranger = Cli::at(&other, 0);
+    stranger.refused(&["restore", text(&dir)], "give the token");
+    stranger.refused(&["restore", text(&dir), "--without-operators"], "closed was closed");
+    let file = dir.join("keyspace-closed");
+    stranger.refused(&["keyspace", "restore", "copy", "--from", text(&file)], "--open");
+    assert_eq!(stranger.done(&["keyspace", "list"])["keyspaces"].as_array().map(Vec::len), Some(1));
+    stranger.done(&["keyspace", "restore", "opened", "--from", text(&file), "--open"]);
+    assert_eq!(get(&other, &stranger, "opened").await, Ok(1));
+
+    let (new_admin, new_owner) =
+        (stranger.clone().with_token(&admin.token), stranger.clone().with_token(&owner.token));
+    new_admin.done(&["restore", text(&dir)]);
+    new_admin.done(&["restore", text(&dir), "--keyspace=closed", "--rename=renamed"]);
+    new_admin.done(&["keyspace", "restore", "copy", "--from", text(&file)]);
+    for (saved, restored) in
+        [("closed", "closed"), ("closed", "renamed"), ("closed", "copy"), ("slow", "slow")]
+    {
+        assert_eq!(new_admin.definition(restored), admin.definition(saved), "{restored}");
+    }
+    for name in ["closed", "renamed", "copy", "pontoon-audit-before"] {
+        assert_eq!(get(&other, &stranger, name).await, Err(Code::NotFound), "{name}");
+    }
+    assert_eq!(get(&other, &new_owner, "closed").await, Ok(1));
+    assert_eq!(get(&other, &stranger, "users-only").await, Err(Code::InvalidArgument), "it needs a login");
+    assert_eq!(new_admin.done(&["restore", text(&dir)])["kept"], 5);
+
+    // The second generation has two audit trails.
+    let second = other.beside("second");
+    new_admin.done(&["backup", text(&second)]);
+    let restored = new_admin.done(&["restore", text(&second)]);
+    assert!(restored.to_string().contains("pontoon-audit-before-2"), "{restored}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_an_admin_reads_past_a_tenants_login() {
+    let cluster = Cluster::start(1, &[]);
+    let nobody = Cli::at(&cluster, 0);
+    nobody.done(&["keyspace", "create", "tenant"]);
+    guard(&cluster, "tenant").await;
+    let save = async |cli: &Cli, operators| {
+        let request = cli.request("tenant", SaveRequest { name: "tenant".into(), operators });
+        KeyspacesClient::new(cluster.channel(0).await)
+            .save(request)
+            .await
+            .map(drop)
+            .map_err(|status| status.code())
+    };
+    for operators in [false, true] {
+        assert_eq!(save(&nobody, operators).await, Err(Code::PermissionDenied), "before there is an admin");
+    }
+    let dir = cluster.beside("backup");
+    nobody.refused(&["backup", text(&dir)], "--exclude tenant");
+    assert_eq!(nobody.done(&["backup", text(&dir), "--exclude=tenant"])["keyspaces"], 1);
+    let admin = nobody.add_operator(&cluster, "ann", &["--role=admin"]);
+    let operator = admin.add_operator(&cluster, "otto", &["--role=operator"]);
+    for operators in [false, true] {
+        assert_eq!(save(&nobody, operators).await, Err(Code::Unauthenticated));
+        assert_eq!(save(&operator, operators).await, Err(Code::PermissionDenied));
+        assert_eq!(save(&admin, operators).await, Ok(()));
+    }
+    // An operator falls back to the tenant's login.
+    operator.done(&["backup", text(&cluster.beside("by-operator")), "--user=root:secret"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_is_repeatable_and_tells_a_namesake_apart() {
+    let Some(stage) = crate::archive::Stage::new() else { return };
+    let url = stage.server.url("b");
+    let mut cluster = stage.cluster(1, &["--backup-to", &url]);
+    cluster.restart_all();
+    let cli = Cli::at(&cluster, 0);
+    let names = ["a", "b", "c", "tenant"];
+    for name in names {
+        cli.done(&["keyspace", "create", name]);
+        put(&cluster, &cli, name, "saved").await;
+    }
+    for name in names {
+        crate::archive::shipped(&stage, &cluster, ("keyspace", name), 2).await;
+    }
+    crate::archive::catalogued(&stage, "tenant").await;
+    cli.done(&["keyspace", "create", "namesake"]);
+    put(&cluster, &cli, "namesake", "other").await;
+    cli.refused(&["restore", &url, "--keyspace=tenant", "--rename=namesake"], "exists already");
+    // One store cannot hold the three replicas yet.
+    cli.done(&["restore", &url, "--keyspace=tenant", "--rename=copy"]);
+    assert_eq!(cli.definition("copy")[1], 3);
+    drop(cluster);
+
+    // With four stores, the one that is asked lacks some keyspaces.
+    let mut other = stage.cluster(4, &[]);
+    other.restart_all();
+    let cli = Cli::at(&other, 0);
+    let first = cli.done(&["restore", &url]);
+    assert_eq!(cli.done(&["restore", &url])["kept"], first["keyspaces"]);
+}

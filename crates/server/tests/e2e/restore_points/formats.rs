@@ -1,0 +1,47 @@
+//! Backups that earlier builds wrote: `tests/golden/backup-N` has a one-off and a continuous backup of each format.
+//!
+//! In both, the keyspace `tenant` has a limit of 77 watches and the values `v1` to `v3` of the key `k`, and the log `orders` has
+//! the entries `first` and `second`.
+
+use std::path::Path;
+
+use pontoon_bucket::Bucket;
+use pontoon_proto::etcdserverpb::RangeRequest;
+
+use super::{Cli, files, text};
+use crate::archive::Stage;
+use crate::cluster::Cluster;
+
+async fn restores(from: &str, environment: &[(&'static str, &'static str)], has_limits: bool) {
+    let mut cluster = Cluster::start(1, &[]);
+    cluster.environment.extend(environment);
+    let cli = Cli::at(&cluster, 0);
+    cli.done(&["backup", "verify", from]);
+    cli.done(&["restore", from]);
+    for (revision, value) in [(2, "v1"), (0, "v3")] {
+        let range =
+            cli.request("tenant", RangeRequest { key: "k".into(), revision, ..RangeRequest::default() });
+        assert_eq!(cluster.kv(0).await.range(range).await.expect("reads").into_inner().kvs[0].value, value);
+    }
+    assert_eq!(cli.definition("tenant")[2].to_string().contains("77"), has_limits, "{from}");
+    assert_eq!(cli.done(&["log", "read", "orders"])["entries"].as_array().map(Vec::len), Some(2));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backups_of_every_format_restore() {
+    for format in [1, 2] {
+        let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/golden/backup-{format}"));
+        restores(text(&golden.join("one-off")), &[], format > 1).await;
+        let Some(stage) = Stage::new() else { continue };
+        let (url, environment) = (stage.server.url("b"), stage.server.environment());
+        let variable =
+            |name: &str| environment.iter().find(|(known, _)| *known == name).map(|(_, v)| (*v).to_owned());
+        let bucket = Bucket::open(&url.parse().expect("a place"), None, &variable).expect("opens");
+        let objects = golden.join("continuous");
+        for path in files(&objects, "") {
+            let name = text(path.strip_prefix(&objects).expect("below it"));
+            bucket.put(name, std::fs::read(&path).expect("an object").into()).await.expect("stored");
+        }
+        restores(&url, &environment, true).await;
+    }
+}

@@ -1,0 +1,168 @@
+//! Imports and exports that must not lose or expose data. A Pontoon store stands in for the etcd.
+
+use std::io::{BufRead as _, BufReader, Lines};
+use std::process::{Child, ChildStderr, Stdio};
+use std::time::Duration;
+
+use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
+use pontoon_proto::etcdserverpb::{CompactionRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest};
+
+use super::{Cli, text};
+use crate::cluster::Cluster;
+use crate::saved::hash;
+
+const AT_ONCE: [&str; 3] = ["--cut-over", "--quiet-for=0s", "--watch-for=0s"];
+
+/// An import in the background. It is killed when dropped.
+pub(super) struct Import {
+    child: Child,
+    notes: Lines<BufReader<ChildStderr>>,
+}
+
+impl Import {
+    pub(super) fn start(cli: &Cli, name: &str, from: &str, flags: &[&str]) -> Self {
+        let mut command = cli.command(&[&["keyspace", "import", name, "--from", from], flags].concat());
+        let mut child =
+            command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("runs");
+        Self { notes: BufReader::new(child.stderr.take().expect("piped")).lines(), child }
+    }
+
+    #[track_caller]
+    pub(super) fn until_it_says(&mut self, part: &str) {
+        let before: Vec<_> =
+            self.notes.by_ref().map_while(Result::ok).take_while(|line| !line.contains(part)).collect();
+        let has_failed = before.last().is_some_and(|line| line.contains("error:"));
+        assert!(!has_failed, "{part}: {before:?}");
+    }
+
+    /// Returns the exit code and the rest of the standard error.
+    pub(super) fn finish(mut self) -> (Option<i32>, String) {
+        let rest: Vec<_> = self.notes.by_ref().map_while(Result::ok).collect();
+        (self.child.wait().expect("ends").code(), rest.join("\n"))
+    }
+}
+
+impl Drop for Import {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+async fn pair() -> (Cluster, Cluster, Cli) {
+    let (etcd, cluster) = (Cluster::start(1, &[]), Cluster::start(1, &[]));
+    etcd.put(0, "k", "first").await;
+    let cli = Cli::at(&cluster, 0);
+    (etcd, cluster, cli)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slow_writer_prevents_the_cut_over() {
+    let (etcd, _cluster, cli) = pair().await;
+    let import = Import::start(&cli, "copy", &etcd.endpoint(0), &["--cut-over"]);
+    let finished = tokio::task::spawn_blocking(|| import.finish());
+    while !finished.is_finished() {
+        etcd.put(0, "heartbeat", "alive").await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    let (code, notes) = finished.await.expect("no panic");
+    assert!(code == Some(1) && notes.contains("still gets writes (key \"heartbeat\""), "{code:?} {notes}");
+    assert_eq!(cli.done(&["keyspace", "describe", "copy"])["restore"]["follows"], true);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_late_write_fails_the_import_and_the_end_of_a_lease_does_not() {
+    let (etcd, _cluster, cli) = pair().await;
+    let mut leases = LeaseClient::new(etcd.channel(0).await);
+    leases.lease_grant(LeaseGrantRequest { id: 7, ttl: 600 }).await.expect("a lease");
+    etcd.kv(0)
+        .await
+        .put(PutRequest { key: "session".into(), lease: 7, ..PutRequest::default() })
+        .await
+        .expect("writes");
+    let mut import =
+        Import::start(&cli, "copy", &etcd.endpoint(0), &["--cut-over", "--quiet-for=0s", "--watch-for=10m"]);
+    import.until_it_says("is open at revision 3");
+    leases.lease_revoke(LeaseRevokeRequest { id: 7 }).await.expect("ends");
+    etcd.put(0, "late", "lost").await;
+    let (code, notes) = import.finish();
+    assert!(
+        code == Some(1) && notes.contains("after the cut-over (key \"late\" at revision 5)"),
+        "{code:?} {notes}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_does_not_continue_from_another_etcd() {
+    let (mut etcd, cluster, cli) = pair().await;
+    Import::start(&cli, "copy", &etcd.endpoint(0), &[]).until_it_says("follows from");
+    // Other store names give another cluster id.
+    let other = Cluster::start(2, &[]);
+    other.put(0, "k", "first").await;
+    let import =
+        |from: &str, why| cli.refused(&["keyspace", "import", "copy", "--cut-over", "--from", from], why);
+    import(&other.endpoint(0), "imported from another etcd");
+    // Founded again with the same flags, it has the same cluster id.
+    etcd.kill(0);
+    std::fs::remove_dir_all(etcd.data_dir(0)).expect("wiped");
+    etcd.restart_all();
+    etcd.put(0, "k", "second").await;
+    import(&etcd.endpoint(0), "imported from another etcd");
+    drop(cluster);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_survives_a_hung_member_and_a_compaction_during_the_copy() {
+    let (etcd, cluster, cli) = pair().await;
+    for n in 0..20 {
+        etcd.put(0, &format!("k{n}"), &"x".repeat(500_000)).await;
+    }
+    // It accepts connections and never responds.
+    let hung = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let from = format!("{},{}", hung.local_addr().expect("an address"), etcd.endpoint(0));
+    let mut import = Import::start(&cli, "copy", &from, &AT_ONCE);
+    import.until_it_says("filling the keyspace");
+    cluster.signal(0, "STOP");
+    for n in 0..5 {
+        etcd.put(0, "during", &n.to_string()).await;
+    }
+    etcd.kv(0).await.compact(CompactionRequest { revision: 27, physical: true }).await.expect("compacts");
+    cluster.signal(0, "CONT");
+    let (code, notes) = import.finish();
+    assert_eq!(code, Some(0), "{notes}");
+    let compact = cli.request("copy", CompactionRequest { revision: 27, physical: true });
+    cluster.kv(0).await.compact(compact).await.expect("compacts");
+    assert_eq!(hash(&cluster, 0, "copy").await, hash(&etcd, 0, "default").await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_is_closed_from_the_start_and_an_export_does_not_drop_users_silently() {
+    let (etcd, cluster, cli) = pair().await;
+    crate::backup::guard(&cluster, "default").await;
+    let empty = Cluster::start(1, &[]);
+    let export =
+        ["keyspace", "export", "default", "--once", "--user=root:secret", "--to", &empty.endpoint(0)];
+    cli.refused(&export, "lacks the keyspace's users root");
+    cli.done(&[&export[..], &["--without-users"]].concat());
+
+    let admin = cli.add_operator(&cluster, "ann", &["--role=admin"]);
+    let import = ["keyspace", "import", "copy", "--closed", "--requests=1/s", "--from", &etcd.endpoint(0)];
+    admin.done(&[&import[..], &AT_ONCE].concat());
+    assert_eq!(admin.definition("copy")[0], true);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn files_and_directories_of_etcd_are_not_mistaken() {
+    let cluster = Cluster::start(1, &[]);
+    let (cli, member) = (Cli::at(&cluster, 0), cluster.beside("etcd"));
+    let snapshot = concat!(env!("CARGO_MANIFEST_DIR"), "/../etcd-file/tests/files/etcd-3.5.30.snapshot");
+    let (snapshot, database) = (std::fs::read(snapshot).expect("a snapshot"), member.join("member/snap/db"));
+    std::fs::create_dir_all(member.join("member/snap")).expect("a directory");
+    std::fs::write(&database, &snapshot[..snapshot.len() - 32]).expect("written");
+    cli.refused(&["keyspace", "restore", "a", "--from", text(&database)], "--skip-hash-check");
+    cli.done(&["keyspace", "restore", "a", "--from", text(&database), "--skip-hash-check"]);
+    let mut store = cluster.spawn_elsewhere(&member);
+    assert_eq!(store.wait_exit(), Some(2));
+    assert!(store.log().contains("data directory of an etcd"), "{}", store.log());
+    cli.done(&["keyspace", "restore", "b", "--from", text(&member)]);
+}

@@ -1,0 +1,267 @@
+//! A seeded random history under bucket faults and store kills, restored at random points and compared with a model.
+//!
+//! `PONTOON_SEED=N cargo test --test e2e restore_points::model` chooses another history.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pontoon_bucket::testing::Fault;
+use pontoon_proto::etcdserverpb::auth_client::AuthClient;
+use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
+use pontoon_proto::etcdserverpb::{
+    AuthRoleAddRequest, AuthRoleListRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseLeasesRequest,
+    LeaseRevokeRequest, PutRequest, RangeRequest,
+};
+use serde_json::Value;
+use tonic::Status;
+
+use super::{Cli, now};
+use crate::archive::Stage;
+use crate::cluster::{Cluster, retry};
+
+const NAMES: [&str; 2] = ["a", "b"];
+const ROUNDS: usize = 10;
+const STEPS_PER_ROUND: usize = 8;
+
+/// SplitMix64.
+struct Random(u64);
+
+impl Random {
+    fn below(&mut self, bound: usize) -> usize {
+        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let z = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        ((z ^ (z >> 31)) % bound as u64) as usize
+    }
+}
+
+/// The value and the lease of each key.
+type Keys = BTreeMap<String, (String, i64)>;
+
+#[derive(Default)]
+struct Model {
+    keys: Keys,
+    leases: BTreeSet<i64>,
+    roles: BTreeSet<String>,
+    /// The keys at each acknowledged revision.
+    history: BTreeMap<i64, Keys>,
+}
+
+impl Model {
+    fn revision(&self) -> i64 {
+        self.history.last_key_value().map_or(1, |(revision, _)| *revision)
+    }
+
+    /// A write that was retried may have made two revisions, which have the same keys.
+    fn at(&self, revision: i64) -> &Keys {
+        self.history.range(revision..).next().expect("a revision of the history").1
+    }
+}
+
+/// Accepts the refusal that the retry of an executed request gets.
+fn or_done<T>(result: Result<T, Status>, refusal: &str) -> Result<(), String> {
+    match result {
+        Err(status) if !status.message().contains(refusal) => Err(status.to_string()),
+        _ => Ok(()),
+    }
+}
+
+/// Returns a keyspace's revision and keys.
+async fn read(cluster: &Cluster, cli: &Cli, name: &str) -> (i64, Keys) {
+    let all = RangeRequest { key: "k".into(), range_end: "l".into(), ..RangeRequest::default() };
+    let range = || async {
+        cluster.kv(0).await.range(cli.request(name, all.clone())).await.map_err(|e| e.to_string())
+    };
+    let found = retry("a read", range).await.into_inner();
+    let string = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let keys = found.kvs.iter().map(|kv| (string(&kv.key), (string(&kv.value), kv.lease))).collect();
+    (found.header.expect("a header").revision, keys)
+}
+
+async fn leases(cluster: &Cluster, cli: &Cli, name: &str) -> BTreeSet<i64> {
+    let listed = LeaseClient::new(cluster.channel(0).await)
+        .lease_leases(cli.request(name, LeaseLeasesRequest {}))
+        .await;
+    listed.expect("leases").into_inner().leases.iter().map(|lease| lease.id).collect()
+}
+
+/// Applies one random, idempotent operation to the cluster and the model.
+async fn step(cluster: &Cluster, cli: &Cli, name: &str, model: &mut Model, random: &mut Random) {
+    let (channel, key, id) =
+        (cluster.channel(0).await, format!("k{}", random.below(8)), 1 + random.below(3) as i64);
+    let lessor = || LeaseClient::new(channel.clone());
+    match random.below(10) {
+        0 => {
+            let delete =
+                DeleteRangeRequest { key: key.clone().into(), range_end: "k6".into(), ..Default::default() };
+            let call = || async { cluster.kv(0).await.delete_range(cli.request(name, delete.clone())).await };
+            retry("a deletion", || async { call().await.map_err(|e| e.to_string()) }).await;
+            model.keys.retain(|other, _| *other < key || other.as_str() >= "k6");
+        }
+        1 | 2 if model.leases.insert(id) => {
+            let grant = || cli.request(name, LeaseGrantRequest { id, ttl: 6000 });
+            retry("a grant", || async { or_done(lessor().lease_grant(grant()).await, "already exists") })
+                .await;
+        }
+        1 | 2 => {
+            let revoke = || cli.request(name, LeaseRevokeRequest { id });
+            retry("a revocation", || async {
+                or_done(lessor().lease_revoke(revoke()).await, "lease not found")
+            })
+            .await;
+            model.leases.remove(&id);
+            model.keys.retain(|_, (_, lease)| *lease != id);
+        }
+        3 => {
+            let add = || cli.request(name, AuthRoleAddRequest { name: key.clone() });
+            let auth = || AuthClient::new(channel.clone());
+            retry("a role", || async { or_done(auth().role_add(add()).await, "already exists") }).await;
+            model.roles.insert(key);
+        }
+        _ => {
+            let (value, lease) =
+                (random.below(1 << 30).to_string(), if model.leases.contains(&id) { id } else { 0 });
+            let put = PutRequest {
+                key: key.clone().into(),
+                value: value.clone().into(),
+                lease,
+                ..Default::default()
+            };
+            let call = || async { cluster.kv(0).await.put(cli.request(name, put.clone())).await };
+            retry("a put", || async { call().await.map_err(|e| e.to_string()) }).await;
+            model.keys.insert(key, (value, lease));
+        }
+    }
+    let (revision, keys) = read(cluster, cli, name).await;
+    assert_eq!(keys, model.keys);
+    model.history.insert(revision, keys);
+}
+
+/// Repeats an idempotent command until a quorum is back.
+async fn until_done(cli: &Cli, args: &[&str]) {
+    retry("a command", || async {
+        let (code, _, error) = cli.run(args);
+        if code == Some(0) { Ok(()) } else { Err(error) }
+    })
+    .await;
+}
+
+/// Waits until `backup list` shows a keyspace at a revision.
+async fn until_listed(cli: &Cli, url: &str, name: &str, revision: i64) {
+    retry("the upload", || async {
+        let (_, listed, error) = cli.run(&["backup", "list", url]);
+        let has = |group: &Value| {
+            group["name"] == name && group["ranges"][0]["last_revision"].as_i64() >= Some(revision)
+        };
+        let is_there = listed["groups"].as_array().is_some_and(|groups| groups.iter().any(has));
+        if is_there { Ok(()) } else { Err(format!("{name} at {revision}: {listed} {error}")) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn random_histories_restore_whatever_the_bucket_does() {
+    let seed = std::env::var("PONTOON_SEED").map_or(1, |seed| seed.parse().expect("a number"));
+    eprintln!("repeat with: PONTOON_SEED={seed} cargo test --test e2e restore_points::model");
+    let (mut random, Some(stage)) = (Random(seed), Stage::new()) else { return };
+    let (proxy, url) = (stage.server.proxy().await, stage.server.url("b"));
+    let mut cluster = stage.cluster(3, &["--backup-to", &proxy.url("b")]);
+    cluster.restart_all();
+    let cli = Cli::at(&cluster, 0).add_operator(&cluster, "ann", &["--role=admin"]);
+    let mut models = NAMES.map(|_| Model { history: [(1, Keys::new())].into(), ..Model::default() });
+    for name in NAMES {
+        cli.done(&["keyspace", "create", name]);
+        until_listed(&cli, &url, name, 1).await;
+    }
+    // A time, and for each keyspace the revision that was in the bucket by then and the one that was committed.
+    let (mut points, mut uploaded) = (Vec::new(), [1; NAMES.len()]);
+    let faults = [
+        Fault::None,
+        Fault::LostResponse,
+        Fault::LostResponse,
+        Fault::Refused,
+        Fault::Down,
+        Fault::Throttled,
+    ];
+    for _ in 0..ROUNDS {
+        let fault = faults[random.below(faults.len())];
+        proxy.set(fault);
+        for _ in 0..STEPS_PER_ROUND {
+            let n = random.below(NAMES.len());
+            step(&cluster, &cli, NAMES[n], &mut models[n], &mut random).await;
+        }
+        let (name, watches) =
+            (NAMES[random.below(NAMES.len())], format!("--watches={}", 10 + random.below(90)));
+        match random.below(3) {
+            0 => until_done(&cli, &["keyspace", "limit", name, &watches]).await,
+            1 => until_done(&cli, &["keyspace", ["close", "open"][random.below(2)], name]).await,
+            _ => {}
+        }
+        if matches!(fault, Fault::None | Fault::LostResponse) {
+            for (n, name) in NAMES.iter().enumerate() {
+                uploaded[n] = models[n].revision();
+                until_listed(&cli, &url, name, uploaded[n]).await;
+            }
+        } else {
+            retry("the fault hits", || async {
+                (proxy.injected() > 2).then_some(()).ok_or_else(String::new)
+            })
+            .await;
+        }
+        points.push((now(), uploaded, models.each_ref().map(Model::revision)));
+        if random.below(3) == 0 {
+            let store = random.below(3);
+            cluster.kill(store);
+            cluster.restart(store);
+        }
+    }
+    proxy.set(Fault::None);
+    // Once a last put and a last keyspace are in the bucket, so are all earlier leases, roles and definitions.
+    let mut definitions = Vec::new();
+    for (name, model) in NAMES.iter().zip(&mut models) {
+        let put = || cli.request(name, PutRequest { key: "last".into(), ..PutRequest::default() });
+        retry("a put", || async { cluster.kv(0).await.put(put()).await.map_err(|e| e.to_string()) }).await;
+        model.history.insert(read(&cluster, &cli, name).await.0, model.keys.clone());
+        until_listed(&cli, &url, name, model.revision()).await;
+        definitions.push(cli.definition(name));
+    }
+    cli.done(&["keyspace", "create", "last"]);
+    until_listed(&cli, &url, "last", 1).await;
+    drop(cluster);
+    cli.done(&["backup", "verify", &url]);
+
+    let mut other = stage.cluster(1, &[]);
+    other.restart_all();
+    let cli = Cli::at(&other, 0).with_token(&cli.token);
+    cli.done(&["restore", &url]);
+    for ((name, model), definition) in NAMES.iter().zip(&models).zip(definitions) {
+        assert_eq!(read(&other, &cli, name).await, (model.revision(), model.keys.clone()), "{name}");
+        assert_eq!(leases(&other, &cli, name).await, model.leases, "{name}");
+        let roles = AuthClient::new(other.channel(0).await)
+            .role_list(cli.request(name, AuthRoleListRequest {}))
+            .await;
+        assert_eq!(BTreeSet::from_iter(roles.expect("roles").into_inner().roles), model.roles, "{name}");
+        assert_eq!(cli.definition(name), definition, "{name}");
+    }
+    for (round, (time, uploaded, committed)) in points.iter().enumerate() {
+        let n = random.below(NAMES.len());
+        let revision = 1 + random.below(models[n].revision() as usize) as i64;
+        let wanted =
+            [(time.clone(), uploaded[n]..=committed[n]), (revision.to_string(), revision..=revision)];
+        for (kind, (at, expected)) in wanted.into_iter().enumerate() {
+            let copy = format!("copy-{round}-{kind}");
+            let restored =
+                cli.done(&["restore", &url, "--keyspace", NAMES[n], "--rename", &copy, "--at", &at]);
+            let (revision, keys) = read(&other, &cli, &copy).await;
+            assert!(
+                expected.contains(&revision) && restored["groups"][0]["revision"] == revision,
+                "{at}: {restored}"
+            );
+            assert_eq!(&keys, models[n].at(revision), "{} at {at}", NAMES[n]);
+            let leases = leases(&other, &cli, &copy).await;
+            assert!(
+                keys.values().all(|(_, lease)| *lease == 0 || leases.contains(lease)),
+                "{at}: {keys:?} {leases:?}"
+            );
+        }
+    }
+}
