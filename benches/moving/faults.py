@@ -94,7 +94,8 @@ def import_with_faults(stage):
     for step, victim in itertools.product(steps, ["command", "etcd", "pontoon"]):
         name = f"{step.split()[0]}-{victim}"
         writer = Writer(etcd)
-        command = stage.command(target, "keyspace", "import", name, "--from", f"http://{etcd.client}")
+        command = stage.command(target, "keyspace", "import", name, "--from", f"http://{etcd.client}",
+                                "--quiet-for", "0s", "--watch-for", "0s")
         first = Command(command)
         assert first.wait_for(step if step != "cut-over" else "follows from"), first.said
         if step == "cut-over":

@@ -75,9 +75,10 @@ class Run:
         copying.wait()
 
     def live(self, target):
-        """The clients go on writing while the keyspace follows, and stop for the cut-over."""
+        """The clients write while the keyspace follows, and stop for the cut-over. The pause excludes the quiet period."""
         command, begun = self.stage.command, time.monotonic()
-        following = subprocess.Popen(command(target, "keyspace", "import", "live", "--from", f"http://{self.source.client}"),
+        following = subprocess.Popen(command(target, "keyspace", "import", "live", "--from", f"http://{self.source.client}",
+                                             "--quiet-for", "0s", "--watch-for", "0s"),
                                      stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
         for line in following.stderr:
             if "follows from revision" in line:

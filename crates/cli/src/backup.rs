@@ -43,10 +43,12 @@ mod moment;
 mod operators;
 mod place;
 mod restore;
+mod rewind;
 mod shelf;
 mod upload;
 
 pub(super) use restore::{RestoreArgs, restore};
+pub(super) use rewind::{RewindArgs, rewind};
 
 /// Arguments of `backup`.
 #[derive(Args, Debug)]

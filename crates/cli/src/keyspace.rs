@@ -1,5 +1,6 @@
 //! `pontoon keyspace`: makes, lists and describes keyspaces; the other commands have files of their own.
 
+use std::io::Write as _;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, bail};
@@ -14,6 +15,7 @@ use pontoon_proto::v1::{
 use serde::Serialize;
 
 use super::Global;
+use super::backup::{RewindArgs, rewind};
 use super::connect::{Repeat, ask, ask_any};
 use super::export::ExportArgs;
 use super::health::Names;
@@ -22,6 +24,7 @@ use super::limits::{LimitArgs, Limits, Taken};
 use super::output::or_dash;
 use super::placed::Placed;
 use super::saved::definition::DefinitionArgs;
+use super::scratch::Scratch;
 use super::source::Source;
 use super::{deletion, export, import, keyspace_restore, limits, many, relocate, saved};
 
@@ -111,6 +114,22 @@ pub(crate) enum KeyspaceCommand {
         #[command(flatten)]
         definition: DefinitionArgs,
     },
+    /// Copy a live keyspace, with its history, leases, users and definition
+    Clone {
+        /// The keyspace to copy
+        #[arg(value_parser = keyspace_name)]
+        name: String,
+        /// The copy's name
+        #[arg(value_parser = keyspace_name)]
+        new_name: String,
+        /// Log in as this user where the keyspace has authentication enabled; an admin needs none
+        #[arg(long, value_name = "NAME:PASSWORD")]
+        user: Option<String>,
+        #[command(flatten)]
+        definition: DefinitionArgs,
+    },
+    /// Write an earlier state of a keyspace as new revisions, while its clients and watchers keep running
+    Rewind(Box<RewindArgs>),
     /// Make a keyspace from a running etcd, and follow it until the cut-over; if it is broken off, run it again
     Import(Box<ImportArgs>),
     /// Keep an etcd at the state of a keyspace, for a way back
@@ -211,6 +230,15 @@ pub(crate) async fn run(command: KeyspaceCommand, global: &Global) -> anyhow::Re
             let wanted = definition.apply(&name, source.definition())?;
             keyspace_restore::restore(wanted, source, aging, global).await
         }
+        KeyspaceCommand::Clone { name, new_name, user, definition } => {
+            let mut file = Scratch::new()?;
+            let download = saved::Download::as_cluster(&name, user.as_deref(), global).await?;
+            download.write(async |bytes, _| file.write_all(&bytes).with_context(Scratch::trouble)).await?;
+            let source = Source::open(file.path(), true)?;
+            let wanted = definition.apply(&new_name, source.definition())?;
+            keyspace_restore::restore(wanted, source, keyspace_restore::Aging::default(), global).await
+        }
+        KeyspaceCommand::Rewind(args) => rewind(*args, global).await,
         KeyspaceCommand::Import(args) => import::import(*args, global).await,
         KeyspaceCommand::Export(args) => export::export(*args, global).await,
         KeyspaceCommand::Delete(args) => deletion::delete(args, global).await,

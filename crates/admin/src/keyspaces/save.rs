@@ -16,7 +16,7 @@ use pontoon_tls::ConnectionInfo;
 use prost::Message as _;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc};
-use tonic::{Extensions, Request, Status};
+use tonic::{Request, Status};
 
 use crate::bulk::Answers;
 use crate::{AdminService, PATIENCE};
@@ -29,25 +29,32 @@ const STALL_MAX: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(20);
 const CHUNK_BYTES: usize = 256 * 1024;
 
-impl AdminService {
-    /// Whether the caller has proven to be an admin. Before the first admin exists, anonymous callers have that role too.
-    fn is_proven_admin(&self, extensions: &Extensions) -> bool {
-        let is_admin = extensions.get::<Caller>().is_some_and(|caller| caller.role == OperatorRole::Admin);
-        let is_own_user = extensions.get::<ConnectionInfo>().is_some_and(|connection| connection.is_own_user);
-        is_own_user || (is_admin && self.registry().operators.ask_for_login())
-    }
+/// The name under which the store's own user is passed on to another store.
+const OWN_USER: &str = "unix-socket";
 
+impl AdminService {
     pub(super) async fn save_stream(
         &self,
         mut request: Request<SaveRequest>,
     ) -> Result<Answers<SaveResponse>, Status> {
-        // Before the registry catches up: it must not lend a new admin's authority to an anonymous caller.
-        let is_admin = self.is_proven_admin(request.extensions());
+        let is_own_user = request.extensions().get::<ConnectionInfo>().is_some_and(|info| info.is_own_user);
+        if let Some(caller) = request.extensions_mut().get_mut::<Caller>().filter(|_| is_own_user) {
+            caller.name = OWN_USER.into();
+        }
+        // Before the first admin exists, anonymous callers have that role too, and no name.
+        let role =
+            request.extensions().get::<Caller>().filter(|c| !c.name.is_empty()).map(|caller| caller.role);
+        let is_admin = role == Some(OperatorRole::Admin);
         let SaveRequest { name, operators } = request.get_ref().clone();
         if operators {
             return self.save_operators(is_admin).await;
         }
         let record = self.group_of(request.extensions(), GroupKind::Kv, &name).await?;
+        if role.is_none() && self.registry().operators.ask_for_login() {
+            return Err(Status::unauthenticated(
+                "the cluster has got an admin since this call began; log in",
+            ));
+        }
         if record.voters().all(|voter| voter.store != self.node.store().0) {
             if request.metadata().contains_key(FORWARDED) {
                 return Err(Status::unavailable(format!("the keyspace {name:?} is moving; try again")));

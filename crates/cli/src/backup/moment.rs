@@ -21,11 +21,11 @@ pub(super) const LISTED_AT_ONCE: usize = 32;
 pub(crate) struct MomentArgs {
     /// Restore to this time, `2026-12-21 14:03:00` (UTC) or `10m ago`, or with --keyspace to a revision [default: the latest]
     #[arg(long, value_name = "TIME|REVISION", value_parser = moment)]
-    at: Option<At>,
+    pub(super) at: Option<At>,
 
     /// The history to use, if the bucket has several; `backup list` shows them
     #[arg(long, value_name = "NAME")]
-    history: Option<String>,
+    pub(super) history: Option<String>,
 }
 
 impl MomentArgs {
@@ -48,7 +48,7 @@ pub(crate) enum At {
     Revision(i64),
 }
 
-fn moment(text: &str) -> Result<At, String> {
+pub(super) fn moment(text: &str) -> Result<At, String> {
     let text = text.trim();
     if let Ok(revision) = text.parse() {
         return if revision > 0 { Ok(At::Revision(revision)) } else { Err("revisions begin with 1".into()) };

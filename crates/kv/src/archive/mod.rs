@@ -3,6 +3,7 @@
 mod contents;
 mod joined;
 mod keyspace;
+mod live_keys;
 mod log;
 mod saved;
 #[cfg(test)]
@@ -11,6 +12,7 @@ mod tests;
 pub use contents::{Contents, ContentsHasher, change_hash};
 pub use joined::Joined;
 pub use keyspace::{KeyspaceMark, Shipment};
+pub use live_keys::LiveKeys;
 pub use log::{LOG_MAGIC, LogShipment};
 pub use saved::SavedState;
 

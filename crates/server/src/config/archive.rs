@@ -1,4 +1,4 @@
-//! The flags of the backup that follows the cluster.
+//! The flags of the continuous backup.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,13 +10,13 @@ use pontoon_cluster::UsageError;
 
 /// The flags of `pontoon serve` about it; the same on every store.
 #[derive(Args, Clone, Debug, Default)]
-#[command(next_help_heading = "Backup that follows the cluster")]
+#[command(next_help_heading = "Continuous backup")]
 pub(crate) struct ArchiveArgs {
     /// Ship every change to object storage, at most a second behind: s3://BUCKET/PREFIX (also gs://, az://)
     #[arg(long, value_name = "URL")]
     pub(crate) backup_to: Option<Place>,
 
-    /// For so long every moment can be restored
+    /// Keep restore points for this long
     #[arg(long, value_name = "D", default_value = "7d", value_parser = units::backup_keep)]
     pub(crate) backup_keep: Duration,
 

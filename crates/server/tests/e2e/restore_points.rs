@@ -14,6 +14,7 @@ mod formats;
 mod migration;
 mod model;
 mod real_etcd;
+mod rewind;
 
 /// Runs commands against one store, with a token if there is one.
 #[derive(Clone)]

@@ -1,0 +1,97 @@
+//! `keyspace rewind`, from the keyspace's history and from a backup.
+
+use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
+use pontoon_proto::etcdserverpb::watch_client::WatchClient;
+use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
+use pontoon_proto::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest, WatchCreateRequest, WatchRequest,
+};
+use serde_json::json;
+use tokio_stream::StreamExt as _;
+
+use super::{Cli, now};
+use crate::archive::{Stage, catalogued, shipped};
+use crate::cluster::Cluster;
+
+async fn pairs(cluster: &Cluster, prefix: &str) -> Vec<(bytes::Bytes, bytes::Bytes)> {
+    cluster.range(0, prefix, false).await.kvs.into_iter().map(|kv| (kv.key, kv.value)).collect()
+}
+
+async fn revision(cluster: &Cluster) -> i64 {
+    cluster.range(0, "a", false).await.header.expect("a header").revision
+}
+
+async fn delete_prefix_a(cluster: &Cluster) {
+    let delete =
+        DeleteRangeRequest { key: "a/".into(), range_end: "a0".into(), ..DeleteRangeRequest::default() };
+    cluster.kv(0).await.delete_range(delete).await.expect("deletes");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rewind_brings_keys_back_as_new_revisions() {
+    let cluster = Cluster::start(1, &[]);
+    let cli = Cli::at(&cluster, 0);
+    // More than a page and a transaction hold.
+    for n in 0..300 {
+        cluster.put(0, &format!("a/{n:03}"), &n.to_string()).await;
+    }
+    let (then, expected) = (revision(&cluster).await.to_string(), pairs(&cluster, "a/").await);
+    delete_prefix_a(&cluster).await;
+    for (key, value) in [("a/000", "0"), ("a/001", "changed"), ("a/new", "x"), ("b", "outside")] {
+        cluster.put(0, key, value).await;
+    }
+    let grant = LeaseGrantRequest { id: 7, ttl: 6000 };
+    LeaseClient::new(cluster.channel(0).await).lease_grant(grant).await.expect("a lease");
+    let lock = PutRequest { key: "a/lock".into(), lease: 7, ..PutRequest::default() };
+    cluster.kv(0).await.put(lock).await.expect("writes");
+    let (before, damaged) = (revision(&cluster).await, pairs(&cluster, "a/").await);
+
+    let rewind = ["keyspace", "rewind", "default", "--prefix=a/", "--to", &then];
+    let planned = cli.done(&[&rewind[..], &["--dry-run"]].concat());
+    assert_eq!(planned["put"].as_array().map(Vec::len), Some(299));
+    assert_eq!((&planned["deleted"], &planned["leased"]), (&json!(["a/new"]), &json!(["a/lock"])));
+    assert_eq!(revision(&cluster).await, before);
+
+    let create = WatchCreateRequest { key: "a/299".into(), ..WatchCreateRequest::default() };
+    let requests =
+        tokio_stream::once(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) });
+    let watch =
+        WatchClient::new(cluster.channel(0).await).watch(requests.chain(tokio_stream::pending())).await;
+    let mut watch = watch.expect("watches").into_inner();
+    assert!(watch.message().await.expect("open").expect("a response").created);
+    cli.done(&rewind);
+    let seen = watch.message().await.expect("open").expect("a response").events.remove(0).kv.expect("a key");
+    assert!(seen.value == "299" && seen.mod_revision > before, "{seen:?}");
+    assert_eq!(pairs(&cluster, "a/").await, [expected, vec![("a/lock".into(), "".into())]].concat());
+    assert_eq!(pairs(&cluster, "b").await.len(), 1);
+
+    cli.done(&["keyspace", "rewind", "default", "--to", &before.to_string()]);
+    assert_eq!(pairs(&cluster, "a/").await, damaged);
+    cli.refused(&["keyspace", "rewind", "default", "--to", "5m ago"], "--backup");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_compacted_state_comes_from_the_backup() {
+    let Some(stage) = Stage::new() else { return };
+    let url = stage.server.url("b");
+    let mut cluster = stage.cluster(1, &["--backup-to", &url]);
+    cluster.restart_all();
+    let cli = Cli::at(&cluster, 0);
+    for (key, value) in [("a/1", "old"), ("a/1", "one"), ("a/2", "two"), ("b", "outside")] {
+        cluster.put(0, key, value).await;
+    }
+    shipped(&stage, &cluster, ("keyspace", "default"), 5).await;
+    catalogued(&stage, "default").await;
+    let (then, expected) = (now(), pairs(&cluster, "a/").await);
+    delete_prefix_a(&cluster).await;
+    cluster.put(0, "b", "later").await;
+    cluster.kv(0).await.compact(CompactionRequest { revision: 7, physical: true }).await.expect("compacts");
+    cli.refused(&["keyspace", "rewind", "default", "--to=5"], "--backup");
+    let rewound =
+        cli.done(&["keyspace", "rewind", "default", "--prefix=a/", "--to", &then, "--backup", &url]);
+    assert_eq!(rewound["to_revision"], 5);
+    assert_eq!(
+        (pairs(&cluster, "a/").await, &pairs(&cluster, "b").await[0].1[..]),
+        (expected, &b"later"[..])
+    );
+}
