@@ -1,5 +1,6 @@
 //! `pontoon keyspace`: makes, lists and describes keyspaces; the other commands have files of their own.
 
+use std::io::Write as _;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, bail};
@@ -14,6 +15,7 @@ use pontoon_proto::v1::{
 use serde::Serialize;
 
 use super::Global;
+use super::backup::{RewindArgs, rewind};
 use super::connect::{Repeat, ask, ask_any};
 use super::export::ExportArgs;
 use super::health::Names;
@@ -21,6 +23,8 @@ use super::import::ImportArgs;
 use super::limits::{LimitArgs, Limits, Taken};
 use super::output::or_dash;
 use super::placed::Placed;
+use super::saved::definition::DefinitionArgs;
+use super::scratch::Scratch;
 use super::source::Source;
 use super::status::Size;
 use super::{deletion, export, import, keyspace_restore, limits, many, relocate, saved};
@@ -103,12 +107,30 @@ pub(crate) enum KeyspaceCommand {
         /// Leave the users and roles of an etcd out, so that nobody has to log in
         #[arg(long)]
         without_users: bool,
-        /// How many stores hold it [default: three, or all if there are fewer]
-        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=9))]
-        replicas: Option<u32>,
+        /// Accept an etcd file without a checksum, such as a copy of member/snap/db
+        #[arg(long)]
+        skip_hash_check: bool,
         #[command(flatten)]
         aging: keyspace_restore::Aging,
+        #[command(flatten)]
+        definition: DefinitionArgs,
     },
+    /// Copy a live keyspace, with its history, leases, users and definition
+    Clone {
+        /// The keyspace to copy
+        #[arg(value_parser = keyspace_name)]
+        name: String,
+        /// The copy's name
+        #[arg(value_parser = keyspace_name)]
+        new_name: String,
+        /// Log in as this user where the keyspace has authentication enabled; an admin needs none
+        #[arg(long, value_name = "NAME:PASSWORD")]
+        user: Option<String>,
+        #[command(flatten)]
+        definition: DefinitionArgs,
+    },
+    /// Write an earlier state of a keyspace as new revisions, while its clients and watchers keep running
+    Rewind(Box<RewindArgs>),
     /// Make a keyspace from a running etcd, and follow it until the cut-over; if it is broken off, run it again
     Import(Box<ImportArgs>),
     /// Keep an etcd at the state of a keyspace, for a way back
@@ -203,10 +225,23 @@ pub(crate) async fn run(command: KeyspaceCommand, global: &Global) -> anyhow::Re
         KeyspaceCommand::Save { name, to, format, user } => {
             saved::save(&name, &to, format, user.as_deref(), global).await
         }
-        KeyspaceCommand::Restore { name, from, without_users, replicas, aging } => {
+        KeyspaceCommand::Restore { name, from, without_users, skip_hash_check, aging, definition } => {
             let source = Source::open(&from, !without_users)?;
-            keyspace_restore::restore(&name, source, replicas, aging, global).await
+            if !skip_hash_check {
+                source.require_checksum()?;
+            }
+            let wanted = definition.apply(&name, source.definition())?;
+            keyspace_restore::restore(wanted, source, aging, global).await
         }
+        KeyspaceCommand::Clone { name, new_name, user, definition } => {
+            let mut file = Scratch::new()?;
+            let download = saved::Download::as_cluster(&name, user.as_deref(), global).await?;
+            download.write(async |bytes, _| file.write_all(&bytes).with_context(Scratch::trouble)).await?;
+            let source = Source::open(file.path(), true)?;
+            let wanted = definition.apply(&new_name, source.definition())?;
+            keyspace_restore::restore(wanted, source, keyspace_restore::Aging::default(), global).await
+        }
+        KeyspaceCommand::Rewind(args) => rewind(*args, global).await,
         KeyspaceCommand::Import(args) => import::import(*args, global).await,
         KeyspaceCommand::Export(args) => export::export(*args, global).await,
         KeyspaceCommand::Delete(args) => deletion::delete(args, global).await,
