@@ -49,7 +49,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     for store in 1..=3 {
         let (log, _) = LogStore::open(&data.path().join(store.to_string()), Options::default())?;
         let links = TransportConfig::new(1, StoreId(store), format!("n{store}"));
-        let node = Node::start(NodeConfig::new(StoreId(store)), store, log, links)?;
+        let node = Node::start(NodeConfig::new(StoreId(store)), 0, log, links)?;
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
         addresses.push((StoreId(store), listener.local_addr()?.to_string()));
         let server = pontoon_transport::server_builder().add_service(node.transport().peer_service());

@@ -33,7 +33,7 @@
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let (me, data) = (StoreId(1), tempfile::tempdir()?);
 //! let (log, _) = LogStore::open(data.path(), Options::default())?;
-//! let node = Node::start(NodeConfig::new(me), 1, log, TransportConfig::new(1, me, "n1"))?;
+//! let node = Node::start(NodeConfig::new(me), 0, log, TransportConfig::new(1, me, "n1"))?;
 //! let voters = [ReplicaId { store: me, number: 1 }];
 //! node.open_group(GroupId(7), &voters, Box::new(Counter(0, LogIndex::ZERO)))?;
 //! assert_eq!(node.propose(GroupId(7), Bytes::from_static(b"+++")).await?, "3");

@@ -9,6 +9,7 @@ mod link_timers;
 mod lost_state;
 mod membership;
 mod relayed_commands;
+mod replies;
 mod retention;
 mod silent_groups;
 mod support;

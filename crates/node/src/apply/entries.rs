@@ -40,11 +40,26 @@ pub(super) struct Part {
 /// What is left to apply.
 pub(super) type Rest = Option<Range<LogIndex>>;
 
+/// Replies are matched to entries by position, so a wrong count would give callers the replies of other entries.
+fn check_replies(method: &str, entries: &[Committed], replies: &[Bytes]) -> Result<(), MachineError> {
+    if replies.len() == entries.len() {
+        return Ok(());
+    }
+    Err(MachineError::new(format!(
+        "`{method}` returned {} replies for {} entries; return one reply for each entry, also for an entry without a command",
+        replies.len(),
+        entries.len()
+    )))
+}
+
 impl Part {
     /// Returns whether the machine has a use for that.
     pub(super) fn prepare(&mut self, applier: &mut Applier) -> Result<bool, MachineError> {
         let began = Instant::now();
         self.prepared = applier.machine.prepare(&self.entries)?.map(|replies| (replies, began.elapsed()));
+        if let Some((replies, _)) = &self.prepared {
+            check_replies("prepare", &self.entries, replies)?;
+        }
         Ok(self.prepared.is_some())
     }
 
@@ -119,7 +134,9 @@ impl Applying {
             Some(prepared) => applier.machine.publish().map(|()| prepared)?,
             None => {
                 let began = Instant::now();
-                (applier.machine.apply(&part.entries)?, began.elapsed())
+                let replies = applier.machine.apply(&part.entries)?;
+                check_replies("apply", &part.entries, &replies)?;
+                (replies, began.elapsed())
             }
         };
         self.times.applies.record(took);

@@ -1,8 +1,9 @@
 //! A node is put together: its apply workers, its transport and its shards.
 
+use std::hash::{BuildHasher as _, RandomState};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use pontoon_raft_core::{BRIEF_PROMISE_MS, GroupMap};
 use pontoon_storage::LogStore;
@@ -40,10 +41,13 @@ use crate::waking::Waking;
 const ELASTIC_PART: usize = 4;
 
 impl Node {
-    /// Starts the runtime of one store on the current tokio runtime. `origin` must be unique to this run of this store
-    /// (draw it from the system's randomness): it keeps entry ids apart. Writes one note to the log, which counts the
-    /// start, and waits for the disk; nothing else should have been written since the log was opened, so that peers hear
-    /// how far it was then.
+    /// Starts the runtime of one store on the current tokio runtime.
+    ///
+    /// `origin` may be any value, a constant included. The node mixes it with the system's randomness to get the prefix of
+    /// this run's entry ids.
+    ///
+    /// Records the start in the log and waits for the disk. Write nothing else to the log between opening it and this call:
+    /// peers are told the position at which the log was opened.
     ///
     /// # Errors
     /// A thread cannot be started, the start cannot be noted, or peers have refused this directory for good.
@@ -53,6 +57,8 @@ impl Node {
         log: LogStore,
         mut transport: TransportConfig,
     ) -> Result<Self, StartError> {
+        // A prefix that an earlier run used would match new proposals with the entries that are replayed from the log.
+        let origin = RandomState::new().hash_one((origin, config.store.0, SystemTime::now()));
         let lineages = Arc::new(Lineages::begin(&log, origin)?);
         transport.identity = Some(lineages.identity());
         let config = Arc::new(config);

@@ -2,7 +2,7 @@
 #![allow(dead_code, reason = "each test binary uses a part")]
 
 use std::future::Future;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -149,17 +149,15 @@ fn voters(n: u64) -> Vec<ReplicaId> {
     (1..=n).map(|s| ReplicaId { store: StoreId(s), number: 1 }).collect()
 }
 
-/// Different in every start of every store, as the entry ids must be.
-static ORIGIN: AtomicU64 = AtomicU64::new(1);
-
 async fn start(
     id: StoreId,
     voters: &[ReplicaId],
     disk: MemoryDisk,
+    options: Options,
     listener: TcpListener,
     configure: impl Fn(&mut NodeConfig),
 ) -> Store {
-    let store = start_empty(id, disk, listener, configure).await;
+    let store = start_empty(id, disk, options, listener, configure).await;
     open(&store.node, GROUP, voters, &store.applied).await;
     store
 }
@@ -168,10 +166,11 @@ async fn start(
 async fn start_empty(
     id: StoreId,
     disk: MemoryDisk,
+    options: Options,
     listener: TcpListener,
     configure: impl Fn(&mut NodeConfig),
 ) -> Store {
-    let (log, _) = LogStore::open_on(Arc::new(disk.clone()), options()).expect("the disk is fine");
+    let (log, _) = LogStore::open_on(Arc::new(disk.clone()), options).expect("the disk is fine");
     let mut config = NodeConfig::new(id);
     config.shards = 2;
     config.election_timer_ms = 300;
@@ -179,7 +178,7 @@ async fn start_empty(
     configure(&mut config);
     let mut links = TransportConfig::new(1, id, format!("n{id}"));
     links.election_timer_ms = config.election_timer_ms;
-    let node = Node::start(config, ORIGIN.fetch_add(1, Ordering::Relaxed), log, links).expect("threads");
+    let node = Node::start(config, 0, log, links).expect("threads");
     let server = pontoon_transport::server_builder()
         .add_service(node.transport().peer_service())
         .serve_with_incoming(pontoon_transport::incoming(listener));
@@ -223,11 +222,23 @@ impl Cluster {
 
     /// The same, with other settings.
     pub(crate) async fn start_with(n: u64, configure: impl Fn(&mut NodeConfig)) -> Self {
+        Self::start_with_log(n, options(), configure).await
+    }
+
+    /// The same, with other options for the log store.
+    pub(crate) async fn start_with_log(
+        n: u64,
+        options: Options,
+        configure: impl Fn(&mut NodeConfig),
+    ) -> Self {
         let (mut stores, mut addresses) = (Vec::new(), Vec::new());
         for id in 1..=n {
             let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
             addresses.push((StoreId(id), listener.local_addr().expect("it is bound").to_string()));
-            stores.push(start(StoreId(id), &voters(n), MemoryDisk::new(), listener, &configure).await);
+            stores.push(
+                start(StoreId(id), &voters(n), MemoryDisk::new(), options.clone(), listener, &configure)
+                    .await,
+            );
         }
         let cluster = Self { stores, addresses };
         for store in &cluster.stores {
@@ -242,7 +253,7 @@ impl Cluster {
         let id = StoreId(self.stores.len() as u64 + 1);
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         self.addresses.push((id, listener.local_addr().expect("it is bound").to_string()));
-        self.stores.push(start_empty(id, MemoryDisk::new(), listener, |_| ()).await);
+        self.stores.push(start_empty(id, MemoryDisk::new(), options(), listener, |_| ()).await);
         for store in &self.stores {
             self.introduce(store);
         }
@@ -294,7 +305,7 @@ impl Cluster {
         let id = self.stores.remove(at).id;
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         self.addresses[at].1 = listener.local_addr().expect("it is bound").to_string();
-        let store = start(id, &voters(self.addresses.len() as u64), disk, listener, |_| ()).await;
+        let store = start(id, &voters(self.addresses.len() as u64), disk, options(), listener, |_| ()).await;
         self.stores.insert(at, store);
         for store in &self.stores {
             self.introduce(store);
