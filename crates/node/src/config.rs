@@ -14,7 +14,7 @@ pub struct NodeConfig {
     /// This store.
     pub store: StoreId,
     /// How many shards step groups. More than the cores there are gains nothing; with fewer, a burst in one group
-    /// delays more of the others. Default: the cores, at most 8.
+    /// delays more of the others. Default: half the cores, at most 8.
     pub shards: usize,
     /// How many threads apply committed entries. A group's entries are always applied by the same one. Default: the
     /// cores, at most 4.
@@ -41,14 +41,14 @@ pub struct NodeConfig {
     pub compact_after_entries: u64,
     /// What a follower that was briefly away finds in the log rather than needing a snapshot, in bytes. Default 4 MiB.
     pub keep_bytes: u64,
-    /// A leader keeps at most this much of the log for a slow follower; past it, the follower gets a snapshot.
-    /// Default 64 MiB.
+    /// A leader keeps at most this much of the log for a slow follower; past it, the follower gets a snapshot. After
+    /// a snapshot the leader also keeps up to twice what was written during the transfer. Default 64 MiB.
     pub keep_bytes_for_slow_follower: u64,
     /// A group that has had nothing to do for this long stops its timers and heartbeats; up to thirty times sooner while
     /// hundreds are awake, which is before its next heartbeat. Default 3 s.
     pub quiesce_after: Option<Duration>,
     /// What flow control governs; it can be switched while the store runs. Off: a slow follower is sent what its connection takes.
-    /// Default: elastic work only.
+    /// Default: all work.
     pub flow: FlowMode,
     /// The token pools for each destination store; can be changed while the store runs.
     pub flow_limits: FlowLimits,

@@ -80,6 +80,8 @@ pub(crate) struct GroupHost {
     pub(crate) synced_total: u64,
     /// Snapshots that are being sent, by their index: the log from there on is kept for their receivers.
     pub(crate) sending: Vec<(ReplicaId, LogIndex)>,
+    /// Followers that have received a snapshot and still lag; see `catch_up.rs`.
+    pub(crate) catching_up: Vec<CatchUp>,
     pub(crate) election: Option<Box<Election>>,
     /// The leader or the host has asked this replica to lead, and it has not stood since.
     pub(crate) asked_to_lead: bool,
@@ -222,6 +224,7 @@ impl GroupHost {
             synced_for: LogIndex::ZERO,
             synced_total: 0,
             sending: Vec::new(),
+            catching_up: Vec::new(),
             election: None,
             asked_to_lead: false,
             hand_over: HandOver::default(),
@@ -333,6 +336,15 @@ impl MemberRequest {
             }
         }
     }
+}
+
+/// A follower for which the leader keeps its log after a snapshot.
+#[derive(Debug)]
+pub(crate) struct CatchUp {
+    pub(crate) replica: ReplicaId,
+    pub(crate) snapshot: LogIndex,
+    /// The leader stops keeping the log when the follower lags by more.
+    pub(crate) lag_bytes_max: u64,
 }
 
 /// How many bytes the log holds, and roughly where. Sizes are those of [`Entry::size_bytes`].

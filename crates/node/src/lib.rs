@@ -69,6 +69,7 @@ mod activity;
 mod apply;
 mod beats;
 mod budget;
+mod catch_up;
 mod clock;
 pub mod config;
 mod crash_points;

@@ -15,6 +15,7 @@ use pontoon_raft_core::types::{LogIndex, Role, Term};
 use pontoon_storage::{Batch, GroupWrite};
 
 use crate::apply::{Restore, Work};
+use crate::catch_up;
 use crate::digest::LogDigest;
 use crate::flow::Happened;
 use crate::group_host::{Election, GroupHost};
@@ -159,7 +160,9 @@ impl Shard {
                 // Nobody may be listening.
                 let _ = self.member_events.send((group, done));
             }
-            if let Some(meta) = compaction(host, &self.config) {
+            if let Some(planned) = compaction(host, &self.config)
+                && let Some(meta) = catch_up::limit(host, &self.config, planned)
+            {
                 writes = true;
                 host.note_cut(&meta);
                 write.compact = Some(meta);

@@ -26,6 +26,7 @@ use tokio::time::Instant;
 
 use crate::activity::Activity;
 use crate::apply::{ApplyHandle, Done, Work};
+use crate::catch_up;
 use crate::clock::Clock;
 use crate::config::NodeConfig;
 use crate::digest::LogDigest;
@@ -337,10 +338,13 @@ impl Shard {
                 Done::Failed => self.on(group, |host| host.core.persist_failed()),
                 Done::SnapshotMade { to, meta, reader } => self.send_snapshot(group, to, meta, reader),
             },
-            Input::SnapshotSent { group, to, ok } => self.on(group, |host| {
-                host.sending.retain(|(replica, _)| *replica != to);
-                host.core.snapshot_sent(now, to, ok);
-            }),
+            Input::SnapshotSent { group, to, ok } => {
+                let config = Arc::clone(&self.config);
+                self.on(group, |host| {
+                    catch_up::snapshot_sent(host, &config, to, ok);
+                    host.core.snapshot_sent(now, to, ok);
+                });
+            }
             Input::Unreachable { store, groups } => {
                 for group in groups {
                     self.on(group, |host| {

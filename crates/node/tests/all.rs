@@ -1,5 +1,6 @@
 //! Nodes from outside. One program for all of them: each further one would be compiled and linked with everything again.
 
+mod catch_up;
 mod destroyed;
 mod disk;
 mod doubt;

@@ -1,0 +1,117 @@
+//! A follower that needs a snapshot while clients write.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::time::Duration;
+
+use bytes::Bytes;
+use pontoon_node::state_machine::{Committed, MachineError, SnapshotReader, SnapshotSink, StateMachine};
+use pontoon_raft_core::types::{GroupId, LogIndex, ReplicaId};
+
+use crate::support::{self, Cluster, until};
+
+const GROUP: GroupId = GroupId(8);
+
+#[derive(Default)]
+struct State {
+    applied: AtomicU64,
+    snapshots_staged: AtomicU64,
+    /// A snapshot transfer does not finish until the test sets this.
+    may_finish: AtomicBool,
+}
+
+/// A machine whose whole state is its applied index, and always durable.
+struct Machine(Arc<State>);
+
+impl StateMachine for Machine {
+    fn applied(&self) -> LogIndex {
+        LogIndex(self.0.applied.load(SeqCst))
+    }
+    fn apply(&mut self, batch: &[Committed]) -> Result<Vec<Bytes>, MachineError> {
+        self.0.applied.store(batch.last().expect("a batch is not empty").index.0, SeqCst);
+        Ok(vec![Bytes::new(); batch.len()])
+    }
+    fn sync(&mut self) -> Result<LogIndex, MachineError> {
+        Ok(self.applied())
+    }
+    fn snapshot(&mut self) -> Result<Box<dyn SnapshotReader>, MachineError> {
+        Ok(Box::new(Self(Arc::clone(&self.0))))
+    }
+    fn stage(&mut self, _: LogIndex) -> Result<Box<dyn SnapshotSink>, MachineError> {
+        self.0.snapshots_staged.fetch_add(1, SeqCst);
+        Ok(Box::new(Self(Arc::clone(&self.0))))
+    }
+    fn activate(&mut self, index: LogIndex) -> Result<(), MachineError> {
+        self.0.applied.store(index.0, SeqCst);
+        Ok(())
+    }
+}
+
+impl SnapshotReader for Machine {
+    fn read(&mut self) -> std::io::Result<Option<Bytes>> {
+        Ok(None)
+    }
+}
+
+impl SnapshotSink for Machine {
+    fn write(&mut self, _: Bytes) -> std::io::Result<()> {
+        Ok(())
+    }
+    fn finish(self: Box<Self>) -> std::io::Result<()> {
+        // The count is 1 when the test has failed and dropped everything else.
+        while !self.0.may_finish.load(SeqCst) && Arc::strong_count(&self.0) > 1 {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        Ok(())
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_during_a_snapshot_transfer_do_not_cause_another_snapshot() {
+    let mut options = support::options();
+    options.segment_bytes = 8 << 20;
+    let cluster = Cluster::start_with_log(3, options, |config| {
+        (config.compact_after_bytes, config.keep_bytes) = (256 << 10, 256 << 10);
+        config.keep_bytes_for_slow_follower = 512 << 10;
+        // A new leader would not know of the snapshot, so a busy machine must not cause an election.
+        config.election_timer_ms = 5_000;
+    })
+    .await;
+    let voters: Vec<_> =
+        cluster.stores.iter().map(|store| ReplicaId { store: store.id, number: 1 }).collect();
+    let open = async |at: usize| {
+        let (node, voters, state) =
+            (cluster.stores[at].node.clone(), voters.clone(), Arc::<State>::default());
+        let machine = Box::new(Machine(Arc::clone(&state)));
+        let open = move || node.open_group(GROUP, &voters, machine);
+        tokio::task::spawn_blocking(open).await.expect("no panic").expect("the group opens");
+        state
+    };
+    let write_mib = async |mib: usize| {
+        let command = Bytes::from(vec![7; 32 << 10]);
+        for _ in 0..mib * 32 {
+            until("a write", || async { cluster.stores[0].node.propose(GROUP, command.clone()).await.ok() })
+                .await;
+        }
+    };
+    let (first, _second) = (open(0).await, open(1).await);
+    write_mib(4).await;
+    let log_starts_at = |at: usize| cluster.stores[at].node.log().group(GROUP).expect("open").first_index;
+    until("compaction", || async { (log_starts_at(0).min(log_starts_at(1)).0 > 10).then_some(()) }).await;
+
+    let late = open(2).await;
+    until("a snapshot", || async { (late.snapshots_staged.load(SeqCst) > 0).then_some(()) }).await;
+    write_mib(12).await;
+    let staged = late.snapshots_staged.load(SeqCst);
+    late.may_finish.store(true, SeqCst);
+    write_mib(2).await;
+    let goal = first.applied.load(SeqCst);
+    until("the catch-up", || async { (late.applied.load(SeqCst) >= goal).then_some(()) }).await;
+    assert_eq!(late.snapshots_staged.load(SeqCst), staged);
+    until("compaction afterwards", || async {
+        write_mib(1).await;
+        (log_starts_at(0).min(log_starts_at(1)).0 > goal).then_some(())
+    })
+    .await;
+    cluster.stop().await;
+}
