@@ -214,8 +214,8 @@ pub(crate) struct MemoryArguments {
     /// Time from compaction to compaction, so that history is not what grows; 0: never.
     #[arg(long, value_name = "SECONDS", default_value_t = 5)]
     pub(crate) compact_every: u64,
-    /// How long the follower may take to catch up.
-    #[arg(long, value_name = "SECONDS", default_value_t = 120)]
+    /// How long the follower may take to catch up while the load continues.
+    #[arg(long, value_name = "SECONDS", default_value_t = 600)]
     pub(crate) catch_up_seconds: u64,
 }
 

@@ -1,4 +1,4 @@
-//! How the stores' memory behaves while one follower is stopped.
+//! Measures the memory of every store while a follower is stopped and while it catches up. The load runs throughout.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -12,10 +12,27 @@ use super::client::Connection;
 use super::cluster::{Cluster, STORES};
 use super::failover::leader;
 
-/// Time from line to line.
-const EVERY: Duration = Duration::from_secs(10);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+const PRINT_INTERVAL: Duration = Duration::from_secs(5);
+/// The baseline phase lasts as long as the stop, and at most this long.
+const BASELINE_MAX: Duration = Duration::from_secs(30);
+/// Sampling continues for this long after the catch-up, while the follower flushes and deletes its old state.
+const SETTLE: Duration = Duration::from_secs(10);
+/// The follower has caught up when it has the revision that the leader had this long ago.
+const LAG_MAX: Duration = Duration::from_millis(500);
 
-/// Runs the load and prints the figures; whether the follower caught up.
+/// The targets: a store's growth over its baseline peak, and the throughput during the catch-up relative to the baseline.
+const GROWTH_MIB_MAX: f64 = 64.0;
+const THROUGHPUT_RATIO_MIN: f64 = 0.8;
+
+/// The measurements of one phase.
+struct Phase {
+    /// The highest RssAnon of each store.
+    peak_mib: [f64; STORES],
+    puts_per_second: f64,
+}
+
+/// Runs the benchmark and prints its figures. Returns whether the follower caught up and, for Pontoon, the targets were met.
 pub(crate) async fn run(arguments: &MemoryArguments) -> anyhow::Result<bool> {
     let mut cluster = Cluster::start(&arguments.cluster).await?;
     tokio::time::sleep(cluster.election_timeout()).await;
@@ -37,82 +54,108 @@ pub(crate) async fn run(arguments: &MemoryArguments) -> anyhow::Result<bool> {
         _ if index == stopped => "stopped",
         _ => "follower",
     };
-    let heads =
-        (0..STORES).map(|index| format!("{:>18}", format!("{} {}", cluster.stores[index].name, role(index))));
-    println!("{:>22}{}{:>14}", "", heads.collect::<String>(), "puts/s");
+    let names: Vec<_> =
+        (0..STORES).map(|index| format!("{} {}", cluster.stores[index].name, role(index))).collect();
+    println!(
+        "{:>22}{}{:>14}",
+        "",
+        names.iter().map(|name| format!("{name:>18}")).collect::<String>(),
+        "puts/s"
+    );
     line(&cluster, "before the load", None)?;
 
-    let done = Arc::new(AtomicU64::new(0));
-    let load = load(&cluster, arguments, stopped, &done);
-    let warm_up = Duration::from_secs(arguments.warm_up.max(1));
-    tokio::time::sleep(warm_up).await;
-    line(&cluster, "warm", Some(done.swap(0, Ordering::Relaxed) as f64 / warm_up.as_secs_f64()))?;
-    // The same for so long with all of them well: what grows then is nobody's fault.
+    let puts = Arc::new(AtomicU64::new(0));
+    let load = load(&cluster, arguments, stopped, &puts);
     let length = Duration::from_secs(arguments.seconds);
-    let control = watch(&cluster, leader, length, "well", &done).await?;
+    measure(&cluster, "warm-up", &puts, |time| time.as_secs() >= arguments.warm_up).await?;
+    let baseline = measure(&cluster, "baseline", &puts, |time| time >= length.min(BASELINE_MAX)).await?;
     cluster.stop(stopped)?;
-    let growth = watch(&cluster, leader, length, "stopped", &done).await?;
-    println!(
-        "the leader's RssAnon grew by {control:.1} MiB with all well, and by {growth:.1} MiB with one stopped"
-    );
-    drop(load);
-    line(&cluster, "load ended", None)?;
-
-    let mut connection = open(&cluster.stores[leader].client).await?;
-    let goal = connection.revision(None).await.map_err(|error| anyhow::anyhow!("{}", error.text()))?;
+    let outage = measure(&cluster, "stopped", &puts, |time| time >= length).await?;
     cluster.go_on(stopped)?;
-    let start = Instant::now();
-    let limit = Duration::from_secs(arguments.catch_up_seconds);
-    let caught_up = loop {
-        if start.elapsed() > limit {
-            break None;
-        }
-        if let Ok(mut connection) = open(&cluster.stores[stopped].client).await
-            && connection.revision(None).await.is_ok_and(|revision| revision >= goal)
-        {
-            break Some(start.elapsed());
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    };
-    match caught_up {
-        Some(took) => println!("caught up with revision {goal} {:.2} s after SIGCONT", took.as_secs_f64()),
-        None => println!("NOT caught up with revision {goal} within {limit:?}"),
-    }
-    line(&cluster, "caught up", None)?;
-    tokio::time::sleep(EVERY).await;
-    line(&cluster, "10 s later", None)?;
-    if caught_up.is_none() {
+
+    let (start, limit) = (Instant::now(), Duration::from_secs(arguments.catch_up_seconds));
+    let probe =
+        tokio::spawn(until_caught_up([leader, stopped].map(|index| cluster.stores[index].client.clone())));
+    let catch_up =
+        measure(&cluster, "catching up", &puts, |time| probe.is_finished() || time >= limit).await?;
+    let (caught_up, took) = (probe.is_finished(), start.elapsed());
+    probe.abort();
+    let settled = measure(&cluster, "afterwards", &puts, |time| time >= SETTLE).await?;
+    drop(load);
+
+    if caught_up {
+        println!("caught up {:.1} s after SIGCONT", took.as_secs_f64());
+    } else {
+        println!("NOT caught up within {limit:?}");
         cluster.keep();
         println!("data directories and logs: {}", cluster.dir().display());
     }
-    Ok(caught_up.is_some())
+    let mut is_met = true;
+    let mut verdict = |holds: bool| {
+        is_met &= holds;
+        if holds { "met" } else { "MISSED" }
+    };
+    for (index, name) in names.iter().enumerate() {
+        let [before, during_stop] = [&baseline, &outage].map(|phase| phase.peak_mib[index]);
+        let afterwards = catch_up.peak_mib[index].max(settled.peak_mib[index]);
+        let growth = during_stop.max(afterwards) - before;
+        println!(
+            "{name}: peak RssAnon {before:.0} MiB at baseline, {during_stop:.0} during the stop, {afterwards:.0} after it; \
+             growth {growth:.0} MiB (at most {GROWTH_MIB_MAX}: {})",
+            verdict(growth <= GROWTH_MIB_MAX)
+        );
+    }
+    let ratio = catch_up.puts_per_second / baseline.puts_per_second;
+    println!(
+        "puts/s: {:.0} at baseline, {:.0} during the stop, {:.0} during the catch-up; ratio {ratio:.2} (at least {THROUGHPUT_RATIO_MIN}: {})",
+        baseline.puts_per_second,
+        outage.puts_per_second,
+        catch_up.puts_per_second,
+        verdict(ratio >= THROUGHPUT_RATIO_MIN)
+    );
+    Ok(caught_up && (is_met || arguments.cluster.etcd.is_some()))
 }
 
-async fn open(address: &str) -> anyhow::Result<Connection> {
-    let connection = Connection::open(address, Duration::from_secs(5)).await;
-    connection.map_err(|error| anyhow::anyhow!("{}", error.text()))
+async fn revision(address: &str) -> Option<i64> {
+    Connection::open(address, Duration::from_secs(5)).await.ok()?.revision(None).await.ok()
 }
 
-/// Lets the load run, with a line every now and then. Returns how far the leader's memory got beyond what it was, in MiB.
-async fn watch(
-    cluster: &Cluster,
-    leader: usize,
-    length: Duration,
-    what: &str,
-    done: &AtomicU64,
-) -> anyhow::Result<f64> {
-    let (start, first) = (Instant::now(), mib(cluster, leader, "RssAnon:")?);
-    let (mut most, mut told) = (first, Instant::now());
-    while start.elapsed() < length {
-        tokio::time::sleep(Duration::from_secs(1).min(length.saturating_sub(start.elapsed()))).await;
-        most = most.max(mib(cluster, leader, "RssAnon:")?);
-        if told.elapsed() + Duration::from_millis(500) >= EVERY || start.elapsed() >= length {
-            let rate = done.swap(0, Ordering::Relaxed) as f64 / told.elapsed().as_secs_f64();
-            line(cluster, &format!("{:.0} s {what}", start.elapsed().as_secs_f64()), Some(rate))?;
-            told = Instant::now();
+/// Returns when the follower lags by at most [`LAG_MAX`].
+async fn until_caught_up([leader, follower]: [String; 2]) {
+    loop {
+        let goal = revision(&leader).await;
+        tokio::time::sleep(LAG_MAX).await;
+        if goal.is_some() && revision(&follower).await >= goal {
+            return;
         }
     }
-    Ok(most - first)
+}
+
+/// Samples all stores until `is_over` accepts the elapsed time, and prints a line every [`PRINT_INTERVAL`].
+async fn measure(
+    cluster: &Cluster,
+    name: &str,
+    puts: &AtomicU64,
+    is_over: impl Fn(Duration) -> bool,
+) -> anyhow::Result<Phase> {
+    let now = || (Instant::now(), puts.load(Ordering::Relaxed));
+    let rate_since = |(time, count): (Instant, u64)| (now().1 - count) as f64 / time.elapsed().as_secs_f64();
+    let (start, mut printed, mut peak_mib) = (now(), now(), [0.0_f64; STORES]);
+    loop {
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        for (index, peak) in peak_mib.iter_mut().enumerate() {
+            *peak = peak.max(mib(cluster, index, "RssAnon:")?);
+        }
+        let elapsed = start.0.elapsed();
+        let ends = is_over(elapsed);
+        if ends || printed.0.elapsed() >= PRINT_INTERVAL {
+            line(cluster, &format!("{:.0} s {name}", elapsed.as_secs_f64()), Some(rate_since(printed)))?;
+            printed = now();
+        }
+        if ends {
+            return Ok(Phase { peak_mib, puts_per_second: rate_since(start) });
+        }
+    }
 }
 
 /// A line of a store's `/proc/PID/status`, in MiB.
