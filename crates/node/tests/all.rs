@@ -1,5 +1,6 @@
 //! Nodes from outside. One program for all of them: each further one would be compiled and linked with everything again.
 
+mod catch_up;
 mod destroyed;
 mod disk;
 mod doubt;
@@ -9,6 +10,7 @@ mod link_timers;
 mod lost_state;
 mod membership;
 mod relayed_commands;
+mod replies;
 mod retention;
 mod silent_groups;
 mod support;
