@@ -258,7 +258,8 @@ pub fn routes(admin: AdminService, etcd: &EtcdServices<NodeConsensus>) -> Routes
         .add_service(etcd.election())
         .add_service(etcd.lock())
         .add_service(etcd.maintenance())
-        .add_service(etcd.restore());
+        // An import carries values of any size that the source allowed.
+        .add_service(etcd.restore().max_decoding_message_size(64 << 20));
     reflection::add_to(routes.into_axum_router()).into()
 }
 

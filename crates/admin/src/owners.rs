@@ -18,9 +18,10 @@ pub(crate) fn whole_cluster() -> Status {
 }
 
 /// Of a store no more than what can explain a keyspace on it.
-fn report(report: api::StoreHealth, stores: &[u64]) -> api::StoreHealth {
+fn report(report: api::StoreHealth, stores: &[u64], group_id: u64) -> api::StoreHealth {
     let mut latencies = report.latencies;
-    latencies.retain(|latency| latency.what == "sync");
+    let own_queue = pontoon_cluster::diagnosis::Explanation::queue_latency_name(group_id);
+    latencies.retain(|latency| latency.what == "sync" || latency.what == own_queue);
     let mut unreached = report.unreached;
     unreached.retain(|store| stores.contains(store));
     api::StoreHealth {
@@ -45,7 +46,7 @@ pub(crate) fn health(answer: api::HealthResponse) -> api::HealthResponse {
         cluster: answer.cluster,
         store: answer.store,
         stores: answer.stores.into_iter().filter(|store| holds(store.store)).map(store).collect(),
-        reports: reports.map(|told| report(told, &group.stores)).collect(),
+        reports: reports.map(|told| report(told, &group.stores, group.group_id)).collect(),
         silent: answer.silent.into_iter().filter(|silent| holds(silent.store)).collect(),
         group: Some(group),
         ..Default::default()

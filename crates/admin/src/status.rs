@@ -101,7 +101,7 @@ impl AdminService {
         troubles.extend(self.node.differing().into_values());
         troubles.extend(self.node.log().no_space().map(|no_space| no_space.to_string()));
         troubles.extend(self.files.warnings());
-        troubles.extend(self.exposure.warning());
+        troubles.extend(self.exposure.warnings());
         let past = restart::past();
         if past.restarts > 0 {
             troubles.push(format!(

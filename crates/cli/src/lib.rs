@@ -259,11 +259,11 @@ enum Tool {
     Kick(members::KickArgs),
     /// Show the replicas that are on their way between stores
     Moves(members::MovesArgs),
-    /// Write every keyspace and every log of the cluster to a directory; if it is broken off, run it again
+    /// Back up every keyspace and log to a directory or a bucket, or list or verify a backup
     Backup(backup::BackupArgs),
-    /// Make every keyspace and every log that `backup` wrote, in a cluster that has none of them
+    /// Restore a one-off or a continuous backup
     Restore(backup::RestoreArgs),
-    /// Make, list, describe, save, restore, import, export and delete keyspaces, and bring deleted ones back
+    /// Create, list, describe, save, restore, clone, rewind, import, export, delete and undelete keyspaces
     #[command(subcommand)]
     Keyspace(keyspace::KeyspaceCommand),
     /// Make, list, describe and delete logs, append to them, read and follow them

@@ -285,7 +285,11 @@ fn open_machine(
             (Box::new(machine), hosted)
         }
         GroupKind::Kv | GroupKind::Meta => {
-            let machine = engine.open_keyspace(record.id())?;
+            let mut machine = engine.open_keyspace(record.id())?;
+            // Deleting a keyspace needs its record in the audit log.
+            if record.name == pontoon_node::meta::AUDIT_NAME {
+                machine.admit_all_on_full_disk();
+            }
             let hosted = Hosted::Kv(machine.keyspace());
             (Box::new(machine), hosted)
         }

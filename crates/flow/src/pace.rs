@@ -24,6 +24,11 @@ const BACKLOG_SECONDS: u64 = 300;
 const STRAIN_MICROS: u64 = 50_000;
 /// ... up to so many times: a follower that never comes back is worse.
 const STRAIN_MAX: u64 = 10;
+/// A store with at most this many regular commands per second is lightly loaded. Its few samples are too noisy to steer by, and it
+/// has capacity to spare ...
+const LIGHT_COMMANDS_PER_SECOND: u64 = 1_000;
+/// ... so its queues drain at this rate at least, in bytes per second, while its mean latency stays below twice the baseline.
+const LIGHT_RATE_MIN: u64 = 48 << 20;
 /// The least while there are none: some background commands begin in any case.
 const COMMANDS_RATE_MIN: u64 = 256 << 10;
 /// What a background command is charged beside its bytes. It costs every store a turn, however small it is.
@@ -185,7 +190,10 @@ impl Pace {
             let seconds = BACKLOG_SECONDS * self.recent.clamp(STRAIN_MICROS, STRAIN_MAX * STRAIN_MICROS)
                 / STRAIN_MICROS;
             let more = growth.saturating_add(growth / 4).saturating_add(backlog / seconds);
-            more.saturating_add(RATE_MIN).min(RATE_MAX)
+            let is_stuck = disturbed && self.commands == 0;
+            let is_light = self.commands.saturating_mul(1000) <= LIGHT_COMMANDS_PER_SECOND * judged_ms
+                && self.recent <= self.usual.micros().saturating_mul(2).min(STRAIN_MICROS);
+            more.saturating_add(if is_light && !is_stuck { LIGHT_RATE_MIN } else { RATE_MIN }).min(RATE_MAX)
         } else {
             COMMANDS_RATE_MIN
         };
@@ -327,6 +335,28 @@ mod tests {
             let took = now - start;
             assert!(took < seconds * 1_000, "{backlog} bytes took {took} ms");
         }
+    }
+
+    /// Returns the mean rate over a minute with 200 commands per second, whose latency in microseconds `took` gives by the time.
+    fn rate_under_light_load(took: impl Fn(u64) -> u64) -> u64 {
+        let (mut pace, mut spent) = (Pace::default(), 0);
+        (0..5_000).step_by(5).for_each(|now| pace.pass(now, 1, 1_000));
+        for now in (5_000..65_000).step_by(5) {
+            pace.pass(now, 1, took(now));
+            pace.has_queues(1 << 30);
+            spent += pace.allowance();
+            pace.spend(pace.allowance());
+            pace.is_short();
+        }
+        spent / 60
+    }
+
+    #[test]
+    fn under_light_load_noise_does_not_slow_a_backlog_but_a_real_slowdown_does() {
+        let noisy = rate_under_light_load(|now| if now / 160 % 2 == 0 { 2_200 } else { 1_000 });
+        assert!(noisy > 40 << 20, "{noisy} bytes per second");
+        let slow = rate_under_light_load(|_| 100_000);
+        assert!(slow < 8 << 20, "{slow} bytes per second");
     }
 
     #[test]

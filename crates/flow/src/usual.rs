@@ -13,6 +13,11 @@ pub struct Usual {
 }
 
 impl Usual {
+    /// The baseline latency in microseconds; 0 before the first command.
+    pub(crate) fn micros(&self) -> u64 {
+        self.micros.unwrap_or(0)
+    }
+
     /// A stretch of time is over, in which so many regular commands were answered, which took so long together. `working`: what
     /// could disturb them went on meanwhile. Returns whether it did.
     pub fn judge(&mut self, commands: u64, micros: u64, working: bool) -> bool {

@@ -20,7 +20,6 @@ use tower::Service;
 
 use crate::borrowing::Borrowing;
 use crate::callers::Caller;
-use crate::turns::Turns;
 
 /// What a store asks another one on behalf of clients that it has counted itself. Whoever pretends to be a store gains no more
 /// than these two.
@@ -32,11 +31,6 @@ pub(crate) fn limited(found: Option<&FoundKeyspace>) -> Option<(FoundKeyspace, A
     let found = found?;
     let limited = found.0.limited()?;
     Some((found.clone(), limited))
-}
-
-/// Whether a request may wait for another client: locks and elections do. That costs the store nothing, however long it takes.
-pub(crate) fn waits(request: &Request<Body>) -> bool {
-    request.uri().path().starts_with("/v3")
 }
 
 /// Whether an operator restores or imports the keyspace. That is the cluster's work, so the tenant's limits do not apply.
@@ -63,7 +57,7 @@ fn admit(found: &FoundKeyspace, limited: &Limited, request: &Request<Body>) -> R
 pub(crate) async fn serve<S>(
     found: FoundKeyspace,
     limited: Arc<Limited>,
-    (turns, borrowing): (Turns, Borrowing),
+    borrowing: Borrowing,
     mut inner: S,
     mut request: Request<Body>,
 ) -> Result<Response<Body>, S::Error>
@@ -80,8 +74,6 @@ where
     if let Err(refused) = admit(&found, &limited, &request) {
         return Ok(refused.into_http());
     }
-    let place =
-        if waits(&request) { None } else { Some((limited.turn().await, turns.serving(&found.0, &request))) };
     request.extensions_mut().insert(found);
     let counted = |body| {
         let limited = Arc::clone(&limited);
@@ -92,10 +84,6 @@ where
         pontoon_node::with_class(Class::Elastic, served).await?
     } else {
         served.await?
-    };
-    let response = match place {
-        Some((_turn, serving)) => serving.end(response),
-        None => response,
     };
     Ok(response.map(counted))
 }

@@ -14,6 +14,7 @@ use pontoon_kv::keyspace::{AuthorityLayer, BoundKeyspace, BoundKeyspaceLayer};
 use pontoon_node::Node;
 use pontoon_node::meta::{DEFAULT_GROUP, Registry};
 use pontoon_proto::metadata::KEYSPACE;
+use pontoon_proto::v1::turns_server::TurnsServer;
 use pontoon_tls::{Places, ServerTls};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
@@ -46,6 +47,7 @@ use crate::stage::Stages;
 use crate::times::{RequestTimes, TimesLayer};
 use crate::tls::{CertificateLayer, Tls};
 use crate::traces::{LogSpan, Traces};
+use crate::turns::Turns;
 use crate::vouch::Vouchers;
 use crate::work_class::WorkClassLayer;
 
@@ -263,7 +265,7 @@ impl ClientServer {
             .services
             .add_service(etcd.watch())
             .add_service(etcd.lease())
-            .add_service(self.forward.turns())
+            .add_service(TurnsServer::new(Turns::default()))
             .add_service(health_service);
         let routes = Routes::from(services.into_axum_router().merge(self.pages));
         let times = TimesLayer { times: self.times, traces: self.traces };

@@ -8,14 +8,14 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use http::Request;
 use pontoon_cluster::NodeConsensus;
 use pontoon_http2::Answer;
 use pontoon_kv::keyspace::{BoundKeyspace, note_authority};
-use pontoon_kv::{Answered, Direct, Keyspace, SmallCall};
+use pontoon_kv::{Answered, Direct, Keyspace, SmallCall, outcome};
 use pontoon_proto::metadata::KEYSPACE;
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::body::Body;
@@ -32,6 +32,9 @@ use crate::sending::send;
 use crate::tenancy::Permit;
 use crate::times::TimesLayer;
 use crate::tls::CertificateLayer;
+
+/// A call that has waited this long is authorized again. A revocation takes longer than this to commit.
+const RECHECK_AFTER: Duration = Duration::from_micros(100);
 
 /// What the layers are asked by; the service has them all.
 pub(crate) struct Express {
@@ -128,6 +131,12 @@ impl Express {
                     };
                     let queue = self.times.times.fair_queue();
                     permit = queue.admit(&keyspace, call.into(), &head.request, &come).await?;
+                    // Access may have been revoked while the call waited for its message or in the queue.
+                    if began.elapsed() >= RECHECK_AFTER && !self.guard.passes(&head.request, keyspace.group())
+                    {
+                        let status = tonic::Status::unavailable("pontoon: access has changed; retry");
+                        return Err(outcome::mark(status, outcome::NOT_EXECUTED));
+                    }
                     self.keys.answer_small(call, keyspace, &head.request, come).await
                 });
                 match limit {

@@ -12,7 +12,7 @@ mod response;
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use http::{HeaderValue, Request, Response};
@@ -25,7 +25,6 @@ use pontoon_proto::metadata::{
     DIALLED, FORWARDED, KEYSPACE, OPERATOR, SNAPSHOT_FORMAT, SNAPSHOT_FORMAT_ETCD, SNAPSHOT_FORMAT_PONTOON,
     VOUCHED,
 };
-use pontoon_proto::v1::turns_server::TurnsServer;
 use pontoon_raft_core::types::{GroupId, StoreId};
 use tokio::sync::watch;
 use tonic::Status;
@@ -44,7 +43,6 @@ use crate::layers::assign_tenant;
 use crate::lookup::Lookups;
 use crate::receiving::ReceivingLayer;
 use crate::stage::{Stage, Stages};
-use crate::turns::{Serving, Turns};
 use crate::vouch::Vouchers;
 
 /// To a store that has the keyspace, and onward if it has just lost it. (Versions that pass calls for the leader on do that once
@@ -73,7 +71,6 @@ struct Shared {
     vouchers: Vouchers,
     lookups: Lookups,
     channels: Channels,
-    turns: Turns,
     borrowing: Borrowing,
 }
 
@@ -87,21 +84,11 @@ impl ForwardLayer {
         vouchers: Vouchers,
     ) -> Self {
         let lookups = Lookups::new(node.clone(), registry.clone());
-        let (turns, borrowing) = (Turns::default(), Borrowing::default());
-        Self(Arc::new(Shared {
-            node,
-            directory,
-            registry,
-            stages,
-            vouchers,
-            lookups,
-            channels,
-            turns,
-            borrowing,
-        }))
+        let borrowing = Borrowing::default();
+        Self(Arc::new(Shared { node, directory, registry, stages, vouchers, lookups, channels, borrowing }))
     }
 
-    /// Shares out what keyspaces may take, on this store and among all of them, until it is dropped.
+    /// Divides the rate limits of keyspaces among the stores, until it is dropped.
     pub(crate) fn share_out(&self) -> impl Future<Output = ()> + Send + use<> {
         let shared = &self.0;
         let others = Others {
@@ -110,11 +97,7 @@ impl ForwardLayer {
             channels: shared.channels.clone(),
             relay: Relay::from(shared.vouchers.clone()),
         };
-        let turns = (shared.turns.clone().share_out(), shared.turns.clone().ask_others(others.clone()));
-        let borrowing = shared.borrowing.clone().run(others);
-        async move {
-            tokio::join!(turns.0, turns.1, borrowing);
-        }
+        shared.borrowing.clone().run(others)
     }
 
     /// The keyspace of a call for keys; `None`: it is not here, or has limits.
@@ -123,16 +106,6 @@ impl ForwardLayer {
         let keyspace =
             with_name(request.headers(), request.extensions(), |name| directory.find(name)).ok()??;
         keyspace.limited().is_none().then_some(keyspace)
-    }
-
-    /// A call for keys begins that goes past the layers.
-    pub(crate) fn begin<B>(&self, request: &Request<B>, keyspace: &Arc<Keyspace>) -> Serving {
-        self.0.turns.serving(keyspace, request)
-    }
-
-    /// What other stores ask.
-    pub(crate) fn turns(&self) -> TurnsServer<Turns> {
-        TurnsServer::new(self.0.turns.clone())
     }
 }
 
@@ -181,11 +154,6 @@ fn not_executed(message: impl Into<String>) -> Status {
 }
 
 impl Shared {
-    /// Who shares out what keyspaces with limits may take.
-    fn sharing(&self) -> (Turns, Borrowing) {
-        (self.turns.clone(), self.borrowing.clone())
-    }
-
     /// Where a request goes, by what is known here.
     fn route<B>(&self, request: &Request<B>) -> Route {
         let path = request.uri().path();
@@ -409,14 +377,12 @@ where
                 if let Some((found, limited)) = allowance::limited(found.as_ref()) {
                     let clone = self.inner.clone();
                     let inner = std::mem::replace(&mut self.inner, clone);
-                    let sharing = self.shared.sharing();
-                    let served = allowance::serve(found, limited, sharing, inner, request);
+                    let borrowing = self.shared.borrowing.clone();
+                    let served = allowance::serve(found, limited, borrowing, inner, request);
                     return ForwardFuture::Elsewhere(Box::pin(served));
                 }
-                let served = found.as_ref().filter(|_| !allowance::waits(&request));
-                let serving = served.map(|found| self.shared.turns.serving(&found.0, &request));
                 note(found, &mut request);
-                return ForwardFuture::Here(Box::pin(self.inner.call(request)), serving);
+                return ForwardFuture::Here(Box::pin(self.inner.call(request)));
             }
             Route::Refused(status) => {
                 return ForwardFuture::Elsewhere(Box::pin(async move { Ok(status.into_http()) }));
@@ -446,7 +412,7 @@ where
                 Route::Refused(status) => Ok(status.into_http()),
                 Route::Here(found) => match allowance::limited(found.as_ref()) {
                     Some((found, limited)) => {
-                        allowance::serve(found, limited, shared.sharing(), inner, request).await
+                        allowance::serve(found, limited, shared.borrowing.clone(), inner, request).await
                     }
                     None => {
                         note(found, &mut request);
@@ -462,7 +428,7 @@ where
 
 /// See [`ForwardLayer`].
 pub(crate) enum ForwardFuture<F, E> {
-    Here(Pin<Box<F>>, Option<Serving>),
+    Here(Pin<Box<F>>),
     Elsewhere(Pin<Box<dyn Future<Output = Result<Response<Body>, E>> + Send>>),
 }
 
@@ -473,13 +439,7 @@ where
     type Output = Result<Response<Body>, E>;
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         match &mut *self {
-            Self::Here(future, serving) => {
-                let response = ready!(future.as_mut().poll(cx));
-                Poll::Ready(match serving.take() {
-                    Some(serving) => response.map(|response| serving.end(response)),
-                    None => response,
-                })
-            }
+            Self::Here(future) => future.as_mut().poll(cx),
             Self::Elsewhere(future) => future.as_mut().poll(cx),
         }
     }

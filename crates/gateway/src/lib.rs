@@ -65,7 +65,7 @@ mod turns;
 mod vouch;
 mod work_class;
 
-pub use audit::{Audited, Auditor};
+pub use audit::{Audited, Auditor, Record};
 pub use callers::{Caller, Relay};
 pub use client_server::{ClientServer, Door, Inside, Listener, Served};
 pub use connections::serve_peers;

@@ -81,6 +81,7 @@ const RIGHTS: &[(&str, Least, Owners)] = &[
     ("/pontoon.v1.Keyspaces/Move", OperatorByQuorum, No),
     ("/pontoon.v1.Keyspaces/Retire", OperatorByQuorum, No),
     ("/pontoon.v1.Keyspaces/RetireMany", OperatorByQuorum, No),
+    ("/pontoon.v1.Keyspaces/Save", OperatorByQuorum, No),
     ("/pontoon.v1.Keyspaces/Undelete", OperatorByQuorum, No),
     ("/pontoon.v1.Limits/CreateWithin", OperatorByQuorum, No),
     ("/pontoon.v1.Limits/GetLimits", Viewer, Own),

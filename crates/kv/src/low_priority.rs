@@ -1,5 +1,5 @@
-//! Reads for keyspaces that step back for others. They run on a thread of their own, of low priority: a list of thousands of keys takes
-//! a processor for a hundredth of a second, and quick requests of other keyspaces should not find it taken.
+//! A low-priority thread for the long reads of scan-heavy keyspaces. A list of thousands of keys takes a core for about
+//! 10 ms, and short requests of other keyspaces should not wait for it.
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -47,7 +47,7 @@ fn start() -> Option<Sender<Work>> {
     let (queue, work) = channel();
     let runtime = Handle::try_current().ok();
     let serve = move || {
-        // A read may begin another one, and then its keyspace need not step back any more.
+        // A read may begin another one, which may have to run on the runtime.
         let _entered = runtime.as_ref().map(Handle::enter);
         serve(&work);
     };

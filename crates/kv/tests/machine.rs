@@ -408,6 +408,7 @@ fn keyspaces_of_one_engine_do_not_see_each_other() {
 
 /// What it sends counts, and streams wait for it, while others suffer.
 #[test]
+#[expect(deprecated, reason = "programs may still use the throttle")]
 fn a_keyspace_that_steps_back_pauses_after_much_was_sent() {
     let dir = tempfile::tempdir().unwrap();
     let (_engine, machine) = open(dir.path());

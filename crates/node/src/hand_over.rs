@@ -24,6 +24,7 @@ use pontoon_raft_core::types::{Entry, GroupId, Payload, ReplicaId, StoreId};
 use pontoon_storage::{GroupLog, LogStore, Space};
 
 use crate::digest::LogDigest;
+use crate::state_machine::Admitted;
 
 static REFUSED: LogDigest = LogDigest::new("this store should not lead further groups, and nobody else does");
 
@@ -38,23 +39,16 @@ const ADMITTED_BYTES_MAX: u32 = 1 << 20;
 const COMMAND_OVERHEAD_BYTES: usize = 64;
 
 /// Admission of the commands that free space, on a disk that is nearly full.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Admission {
-    /// See [`StateMachine::admitted_on_full_disk`](crate::state_machine::StateMachine::admitted_on_full_disk).
-    pub(crate) test: fn(&Bytes) -> bool,
+    pub(crate) commands: Admitted,
     admitted_bytes: u32,
-}
-
-impl Default for Admission {
-    fn default() -> Self {
-        Self { test: |_| false, admitted_bytes: 0 }
-    }
 }
 
 impl Admission {
     /// Whether a leader may propose `command`. Charges it to the budget if so.
     pub(crate) fn admits(&mut self, command: &Bytes) -> bool {
-        let admits = self.admitted_bytes < ADMITTED_BYTES_MAX && (self.test)(command);
+        let admits = self.admitted_bytes < ADMITTED_BYTES_MAX && self.commands.includes(command);
         if admits {
             let bytes = u32::try_from(command.len() + COMMAND_OVERHEAD_BYTES).unwrap_or(u32::MAX);
             self.admitted_bytes = self.admitted_bytes.saturating_add(bytes);
@@ -63,7 +57,7 @@ impl Admission {
     }
 
     fn needs_space(&self, entry: &Entry) -> bool {
-        matches!(&entry.payload, Payload::Command(command) if !(self.test)(command))
+        matches!(&entry.payload, Payload::Command(command) if !self.commands.includes(command))
     }
 }
 
@@ -188,10 +182,11 @@ impl HandOver {
             return;
         }
         let timer = core.election_timer_ms();
-        let others = other_voters(core);
+        let stays = !lost && matches!(self.admission.commands, Admitted::All);
+        let others = if stays { Vec::new() } else { other_voters(core) };
         // The best one first, then each.
         if others.is_empty() || self.asked > others.len() {
-            if self.room != Room::Refused && REFUSED.tells() {
+            if !stays && self.room != Room::Refused && REFUSED.tells() {
                 let why = if lost { "its state is lost" } else { "no room" };
                 tracing::warn!(%group, why, "this store should not lead, and nobody else does");
             }

@@ -23,6 +23,29 @@ pub struct Committed {
     pub wants_reply: bool,
 }
 
+/// The commands that a group accepts on a disk that is nearly full, up to 1 MiB in ten election timeouts.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub enum Admitted {
+    /// None: the leader hands its leadership over, or rejects commands.
+    #[default]
+    None,
+    /// Those that pass this test, if no other replica takes the leadership. It should pass commands that free space.
+    Some(fn(&Bytes) -> bool),
+    /// All, and the leader stays. For small groups that an operator needs in order to free space.
+    All,
+}
+
+impl Admitted {
+    pub(crate) fn includes(self, command: &Bytes) -> bool {
+        match self {
+            Self::None => false,
+            Self::Some(test) => test(command),
+            Self::All => true,
+        }
+    }
+}
+
 /// Takes the result of [`StateMachine::start_sync`].
 pub type SyncDone = Box<dyn FnOnce(Result<LogIndex, MachineError>) + Send>;
 
@@ -75,10 +98,9 @@ pub trait StateMachine: Send + 'static {
         done(self.sync());
     }
 
-    /// Returns a test for the commands that the leader still accepts when its disk is nearly full: those that free space.
-    /// By default it accepts none.
-    fn admitted_on_full_disk(&self) -> fn(&Bytes) -> bool {
-        |_| false
+    /// The commands that the leader still accepts when its disk is nearly full. None by default.
+    fn admitted_on_full_disk(&self) -> Admitted {
+        Admitted::None
     }
 
     /// A consistent image of the state as of `applied()`; cheap to make, and read while later entries are applied.

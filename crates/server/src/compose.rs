@@ -24,7 +24,7 @@ use pontoon_gateway::files::Files;
 use pontoon_gateway::health::Measured;
 use pontoon_gateway::lately::Lately;
 use pontoon_gateway::{
-    ClientServer, Door, Exposure, Relay, RequestTimes, Served, Stage, Stages, Tls, Traces, Trail,
+    ClientServer, Door, Exposure, FairQueue, Relay, RequestTimes, Served, Stage, Stages, Tls, Traces, Trail,
     TrailWriter, health, keep_secret,
 };
 use pontoon_kv::{Engine, EtcdServices, UpkeepStats};
@@ -247,7 +247,7 @@ impl Store {
     ) -> anyhow::Result<()> {
         let (node, engine, config) = (&self.node, &self.engine, &self.config);
         let upkeep = Arc::new(UpkeepStats::default());
-        let times = RequestTimes::default();
+        let times = RequestTimes::with_fair_queue(FairQueue::new(config.fair_queueing));
         let lately = Lately::new(node.clone(), times.clone());
         self.background(Arc::clone(&lately).watch());
         let measured = Measured {

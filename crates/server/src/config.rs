@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clap::{Args, ValueEnum};
+use clap::builder::BoolishValueParser;
+use clap::{ArgAction, Args, ValueEnum};
 use pontoon_cli::units::{self, Quota, Retained};
 use pontoon_cluster::data_dir::{Bootstrap, InitialStore};
 use pontoon_cluster::{ClientListener, Endpoint, HostPort, NamedAddress, UsageError, identity, store_name};
@@ -99,6 +100,11 @@ pub(crate) struct ServeArgs {
     #[arg(long, value_name = "off|elastic|all", default_value = pontoon_flow::Mode::default().name())]
     #[arg(value_parser = units::flow_mode)]
     pub(crate) flow_control: pontoon_flow::Mode,
+
+    /// Queue the requests of busy keyspaces by weight, so that they do not delay other keyspaces
+    #[arg(long, value_name = "on|off", default_value = "on", action = ArgAction::Set, hide_possible_values = true)]
+    #[arg(value_parser = BoolishValueParser::new())]
+    pub(crate) fair_queueing: bool,
 
     /// Allow `pontoon failure-test` to make this store fail; for tests, never for production
     #[arg(long)]
@@ -225,6 +231,7 @@ pub(crate) struct Config {
     /// Memory for large answers.
     pub(crate) answers_bytes_max: u64,
     pub(crate) memory_budget: u64,
+    pub(crate) fair_queueing: bool,
     /// With more replicas than this, idle keyspaces stay dormant after a start.
     pub(crate) dormant_above: usize,
     /// Reads may trust the clock.
@@ -337,6 +344,7 @@ impl Config {
                 ..Limits::default()
             },
             answers_bytes_max: args.answers_bytes_max,
+            fair_queueing: args.fair_queueing,
             memory_budget: args.memory.budget(),
             dormant_above: args.dormant_above,
             lease_reads: args.lease_reads,

@@ -26,6 +26,8 @@ pub(super) struct Keyspace {
     size: Option<u64>,
     sizes: Option<Sizes>,
     keys: Option<u64>,
+    /// Its requests that waited in fair queues during the last minute, and their highest p99 in microseconds.
+    queued: (u64, u64),
     quota: u64,
     revision: Option<i64>,
     compacted: Option<i64>,
@@ -173,6 +175,12 @@ async fn details(service: &Service, caller: &Caller, name: &str) -> Result<Detai
     Ok(Details { described, status, limits: limits.ok().map(|limits| limits.into_inner().into()) })
 }
 
+fn queued(health: &api::HealthResponse, group_id: u64) -> (u64, u64) {
+    let name = diagnosis::Explanation::queue_latency_name(group_id);
+    let waits = health.reports.iter().flat_map(|report| &report.latencies).filter(|wait| wait.what == name);
+    waits.fold((0, 0), |(count, p99), wait| (count + wait.window_count, wait.p99_us.max(p99)))
+}
+
 pub(super) async fn keyspace(State(site): State<Site>, asked: Asked) -> Answered<Keyspace> {
     let (caller, name) = (&asked.caller, asked.query.text("keyspace"));
     let question = api::HealthRequest { alone: false, group: name.to_owned() };
@@ -209,6 +217,7 @@ pub(super) async fn keyspace(State(site): State<Site>, asked: Asked) -> Answered
         size: holds.map(|replica| replica.size_bytes),
         sizes: described.as_ref().and_then(|described| described.size).map(Sizes::from),
         keys: described.as_ref().and_then(|described| described.keys),
+        queued: queued(&health, group.group_id),
         quota: holds.map_or(0, |replica| replica.quota_bytes),
         revision: described.as_ref().map(|described| described.revision),
         compacted: described.as_ref().map(|described| described.compact_revision),

@@ -1,7 +1,7 @@
 //! Whether all is well, what is not, and how the stores are.
 
 use axum::extract::State;
-use pontoon_cluster::diagnosis::{self, Problem, Severity};
+use pontoon_cluster::diagnosis::{self, Explanation, Problem, Severity};
 use pontoon_proto::v1::{self as api, HealthRequest};
 use serde::Serialize;
 
@@ -44,6 +44,8 @@ struct Report {
     write_p99: u64,
     read_p99: u64,
     sync_p99: u64,
+    /// Of the requests that waited in the fair queue during the last minute.
+    queue_p99: u64,
     restarts: u64,
     restart_reason: String,
 }
@@ -69,6 +71,7 @@ fn report(told: &api::StoreHealth) -> Report {
         write_p99: p99("write"),
         read_p99: p99("read"),
         sync_p99: p99("sync"),
+        queue_p99: p99(Explanation::QUEUE_LATENCY),
         restarts: told.restarts,
         restart_reason: told.restart_reason.clone(),
     }

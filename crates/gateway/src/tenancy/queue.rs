@@ -118,7 +118,7 @@ impl FairQueue {
         let (tenant, weight) = (keyspace.group(), keyspace.weight());
         let request = fair::Request { tenant, weight, kind, cost, bytes: message.len() as u64 };
         let (entered, is_scan_heavy) = self.enter(request);
-        set_low_priority(keyspace, is_scan_heavy);
+        keyspace.set_low_priority(is_scan_heavy);
         entered.permit().await.map(Some)
     }
 
@@ -177,14 +177,6 @@ impl FairQueue {
     fn reject(&self) -> Status {
         self.0.waits.record_rejection();
         outcome::mark(outcome::too_many_requests(), outcome::NOT_EXECUTED)
-    }
-}
-
-/// Moves the keyspace's long reads to the low-priority thread, or back. A keyspace reads there while it has a concurrency limit;
-/// this one is too high to delay a request.
-fn set_low_priority(keyspace: &Keyspace, is_low: bool) {
-    if keyspace.steps_back() != is_low {
-        keyspace.set_pace(is_low.then_some(1e6));
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 use pontoon_node::state_machine::{
-    Committed as Entry, MachineError, SnapshotReader, SnapshotSink, StateMachine, SyncDone,
+    Admitted, Committed as Entry, MachineError, SnapshotReader, SnapshotSink, StateMachine, SyncDone,
 };
 use pontoon_proto::etcdserverpb::{
     AlarmResponse, AlarmType, AuthDisableResponse, CompactionRequest, CompactionResponse, LeaseGrantRequest,
@@ -45,6 +45,7 @@ pub struct KeyspaceMachine {
     broken: bool,
     /// The image that is being received, if any.
     staging: Option<StagingFlag>,
+    admitted: Admitted,
 }
 
 /// Stands for an answer that is too large to be remembered.
@@ -98,6 +99,7 @@ impl KeyspaceMachine {
             restored: None,
             broken: false,
             staging: None,
+            admitted: Admitted::Some(frees_space),
         };
         if machine.writer.lease_count() > 0 {
             machine.load_leases(None)?;
@@ -106,6 +108,12 @@ impl KeyspaceMachine {
         machine.engine.note_open(&machine.shared);
         machine.compact_in_background();
         Ok(machine)
+    }
+
+    /// Makes the keyspace accept all commands on a disk that is nearly full, not only those that free space. For a small
+    /// keyspace without which no space can be freed, such as the audit log. Call it before the group is opened.
+    pub fn admit_all_on_full_disk(&mut self) {
+        self.admitted = Admitted::All;
     }
 
     /// The handle for reads.
@@ -484,8 +492,8 @@ impl StateMachine for KeyspaceMachine {
         }
     }
 
-    fn admitted_on_full_disk(&self) -> fn(&Bytes) -> bool {
-        frees_space
+    fn admitted_on_full_disk(&self) -> Admitted {
+        self.admitted
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotReader>, MachineError> {

@@ -20,7 +20,7 @@ use crate::lost_state::{LOST, LostState};
 use crate::meta::META_GROUP;
 use crate::shard::Input;
 use crate::shared::GroupShared;
-use crate::state_machine::{MachineError, StateMachine};
+use crate::state_machine::{Admitted, MachineError, StateMachine};
 
 /// Fewer than the core's default: with hundreds of groups awake their heartbeats take a good part of a store's time, and a dead store
 /// is noticed by its links.
@@ -235,8 +235,8 @@ impl Node {
         let mut host =
             GroupHost::new(core, Arc::clone(&shared), state.snapshot.index, size, meta.term, restored, flow);
         // The registry is small, and deleting a keyspace goes through it.
-        host.hand_over.admission.test =
-            if group == META_GROUP { |_| true } else { machine.admitted_on_full_disk() };
+        host.hand_over.admission.commands =
+            if group == META_GROUP { Admitted::All } else { machine.admitted_on_full_disk() };
         host.lost = lost.then(|| Box::new(LostState::new(until, now)));
         let inbox = inner.shards[shared.shard].clone();
         // Fails only while the node stops.

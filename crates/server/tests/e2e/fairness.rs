@@ -97,3 +97,9 @@ async fn an_older_store_that_polls_for_waits_gets_no_reason_to_throttle() {
         turns.get_waits(GetWaitsRequest { beside_large: true }).await.expect("still served").into_inner();
     assert_eq!((waits.tenants, waits.requests, waits.slow), (0, 0, 0));
 }
+
+#[test]
+fn the_flag_turns_fair_queueing_off() {
+    let cluster = Cluster::start(1, &["--fair-queueing", "off"]);
+    assert_eq!(metric(&cluster, "pontoon_fair_queue_window"), Ok(0.0));
+}

@@ -2,7 +2,7 @@
 
 import { fromBase64, get } from "../api.js";
 import { el, said } from "../dom.js";
-import { ago, bytes, count, perSecond, plural, span } from "../format.js";
+import { ago, bytes, count, latency, perSecond, plural, span } from "../format.js";
 import { cause, facts, gauge, link, problems, prose, section, sentence, state, table } from "../parts.js";
 import { keyText } from "./keys.js";
 
@@ -93,6 +93,7 @@ export const keyspace = {
         it.sizes && ["Size on disk", bytes(it.sizes.physical), el("small", null, ` ${bytes(it.sizes.reclaimable)} reclaimable`)],
         it.sizes && ["Keys", count(it.keys)],
         ["Revision", count(it.revision), it.compacted > 0 && el("small", null, ` history since ${count(it.compacted)}`)],
+        it.queued?.[0] > 0 && ["Queued in the last minute", plural(it.queued[0], "request"), el("small", null, ` p99 ${latency(it.queued[1])}`)],
         ...limits(it.limits),
         ["Replicas wanted", count(it.replicas_wanted)],
         ["Election timer", span(it.timer_ms)],

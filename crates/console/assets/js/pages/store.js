@@ -34,6 +34,7 @@ export const store = {
         one.sizes && ["Logical size", bytes(one.sizes.logical)],
         one.sizes && ["Size on disk", bytes(one.sizes.physical), el("small", null, ` ${bytes(one.sizes.reclaimable)} reclaimable`)],
         ["Sync of the log, p99", latency(one.sync_p99)],
+        one.queue_p99 > 0 && ["Wait in the fair queue, p99", latency(one.queue_p99)],
         one.restarts > 0 && ["Started itself anew", `${count(one.restarts)} times; lately because `, said(one.restart_reason, { name: "span" })],
       ]),
       section("The last hour", line

@@ -135,6 +135,7 @@ impl Limited {
     ///
     /// # Cancel safety
     /// Who is dropped while he waits has taken nothing.
+    #[deprecated(note = "the server uses fair queueing instead of this throttle")]
     pub async fn turn(&self) -> Option<Turn> {
         Some(Arc::clone(self.pace.as_ref()?).turn().await)
     }
@@ -211,6 +212,8 @@ impl Limited {
 /// Of one keyspace on this store.
 #[derive(Debug, Default)]
 pub(crate) struct Allowance {
+    /// Set by fair queueing for a keyspace whose scans compete with other keyspaces.
+    is_low_priority: AtomicBool,
     is_limited: AtomicBool,
     limited: RwLock<Option<Arc<Limited>>>,
     watches: AtomicUsize,
@@ -287,6 +290,7 @@ impl Keyspace {
     }
 
     /// From now on so many of its requests are served at a time, on average, and the others wait; `None`: all.
+    #[deprecated(note = "the server uses fair queueing instead of this throttle")]
     pub fn set_pace(&self, at_a_time: Option<f64>) {
         match (&self.pace(), at_a_time) {
             (None, None) => return,
@@ -321,6 +325,7 @@ impl Keyspace {
 
     /// A request was served, which took longer than usual if `is_slow`. Returns whether [`Keyspace::take_served`] is to be called:
     /// this is the first since then.
+    #[deprecated(note = "the server uses fair queueing instead of this throttle")]
     pub fn note_served(&self, took: Duration, is_slow: bool) -> bool {
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         let slow = u64::from(is_slow);
@@ -328,6 +333,7 @@ impl Keyspace {
     }
 
     /// So many bytes of a long answer are sent. Returns the same.
+    #[deprecated(note = "the server uses fair queueing instead of this throttle")]
     pub fn note_sent(&self, bytes: usize) -> bool {
         let sent_micros = pace::sent_micros(bytes);
         if let Some(pace) = self.pace() {
@@ -337,6 +343,7 @@ impl Keyspace {
     }
 
     /// What it took since the last time.
+    #[deprecated(note = "the server uses fair queueing instead of this throttle")]
     pub fn take_served(&self) -> Served {
         self.allowance.service.take()
     }
@@ -347,13 +354,21 @@ impl Keyspace {
 
     /// Whether it steps back for others.
     #[must_use]
+    #[deprecated(note = "the server uses fair queueing instead of this throttle")]
     pub fn steps_back(&self) -> bool {
         self.pace().is_some()
     }
 
-    /// Runs a read that may take long where it stalls no other request; at low priority while the keyspace steps back for others.
+    /// Selects whether the keyspace's long reads run on the low-priority thread.
+    pub fn set_low_priority(&self, is_low: bool) {
+        if self.allowance.is_low_priority.load(Ordering::Relaxed) != is_low {
+            self.allowance.is_low_priority.store(is_low, Ordering::Relaxed);
+        }
+    }
+
+    /// Runs a read that may take long on a thread where it stalls no other request.
     pub(crate) fn run_long_read(&self, read: impl FnOnce() + Send + 'static) {
-        if self.steps_back() {
+        if self.allowance.is_low_priority.load(Ordering::Relaxed) || self.pace().is_some() {
             self.tables.low_priority.run(read);
         } else {
             tokio::task::spawn_blocking(read);
@@ -362,6 +377,7 @@ impl Keyspace {
 
     /// How long a stream waits before it looks again whether it may go on, while the keyspace steps back for others; `None`: it may.
     #[must_use]
+    #[deprecated(note = "the server uses fair queueing instead of this throttle")]
     pub fn pause(&self) -> Option<Duration> {
         self.pace()?.pause()
     }
