@@ -95,6 +95,11 @@ bench-pair *arguments:
     cargo build --profile dist --locked -p pontoon-server
     benches/beside-etcd/pair.py --etcd "$(command -v etcd)" {{arguments}}
 
+# The state engine: overwrite, large, rebuild, renew or reads. Minutes each; see `--help`.
+bench-storage *arguments:
+    cargo build --profile dist --locked -p pontoon-server
+    benches/beside-etcd/storage.py {{arguments}}
+
 # Every schedule of small groups of the real consensus core, each model for so many seconds at most.
 explore seconds="120" *models:
     cargo build --release --locked -p pontoon-sim --bin pontoon-explore

@@ -54,7 +54,7 @@ def servers(
 
 def start(arguments: argparse.Namespace, endpoints: Sequence[str], *words: object) -> subprocess.Popen[str]:
     command = [arguments.pontoon, "--output", "json", "--timeout", "300s", "--endpoints", ",".join(endpoints)]
-    return subprocess.Popen([*command, *map(str, words)], stdout=subprocess.PIPE, text=True)
+    return subprocess.Popen([*command, *map(str, words)], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
 def load(arguments: argparse.Namespace, endpoints: Sequence[str], *words: object) -> subprocess.Popen[str]:
@@ -62,9 +62,9 @@ def load(arguments: argparse.Namespace, endpoints: Sequence[str], *words: object
 
 
 def finish(process: subprocess.Popen[str]) -> Json:
-    output = process.communicate()[0]
+    output, errors = process.communicate()
     if process.returncode:
-        raise SystemExit(f"storage.py: {process.args!r} failed")
+        raise SystemExit(f"storage.py: {process.args!r} failed: {errors}")
     result: Json = json.loads(output)
     return result
 

@@ -1588,7 +1588,7 @@ pub struct StoreHealth {
     /// The backups that follow what it leads.
     #[prost(message, repeated, tag = "26")]
     pub backups: ::prost::alloc::vec::Vec<FollowingBackup>,
-    /// Who may use the admin API by the network without a login, and what to do; empty: nobody.
+    /// Security warnings with what to do, one per line: an open admin API or peer port, an admin token that expires.
     #[prost(string, tag = "27")]
     pub exposed: ::prost::alloc::string::String,
     /// The size of the state of all its groups; absent from stores of earlier releases.
@@ -1681,7 +1681,8 @@ pub struct Usage {
 /// How long something takes, over the last minute.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Latency {
-    /// "write" and "read": requests of clients that change or read keys. "sync": of the log's disk.
+    /// "write" and "read": requests of clients that change or read keys. "sync": of the log's disk. "queue": waits in the fair queue.
+    /// "queue/GROUP_ID": the same for each of the 20 keyspaces that waited longest.
     #[prost(string, tag = "1")]
     pub what: ::prost::alloc::string::String,
     /// How often, in all and since the store was started.
@@ -4194,7 +4195,7 @@ pub mod turns_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// What stores ask each other, so that a tenant who floods through one of them steps back for those whose clients are at another.
+    /// Deprecated. Stores of earlier releases poll this service to steer their throttle; current stores always respond with zeros.
     #[derive(Debug, Clone)]
     pub struct TurnsClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -4310,7 +4311,7 @@ pub mod turns_server {
             tonic::Status,
         >;
     }
-    /// What stores ask each other, so that a tenant who floods through one of them steps back for those whose clients are at another.
+    /// Deprecated. Stores of earlier releases poll this service to steer their throttle; current stores always respond with zeros.
     #[derive(Debug)]
     pub struct TurnsServer<T> {
         inner: Arc<T>,
