@@ -68,7 +68,7 @@ scale *flags:
 mixed commit *flags:
     deploy/mixed-build {{commit}} {{flags}}
 
-# What programs use of the library crates is still there: a comparison with the first released commit.
+# What programs use of the library crates is still there: a comparison with each released commit.
 api:
     .ci/check-api
 
