@@ -32,7 +32,6 @@ use crate::timeline::{Sample, Timeline};
 use crate::{cleaning, history, now_ms};
 
 mod catalogues;
-mod checks;
 
 /// How often groups are looked at. With the time that an upload takes, changes are in the bucket within a second.
 const TICK: Duration = Duration::from_millis(400);
@@ -46,6 +45,8 @@ const LARGE_BYTES: u64 = 4 << 20;
 const RETRY: Duration = Duration::from_secs(1);
 /// A request that has been retried for this long is reported as a failure, although its retries go on.
 const STALLED_AFTER: Duration = Duration::from_secs(15);
+/// The longest interval between checks that the history exists.
+const IDENTITY_CHECKED_EVERY: Duration = Duration::from_secs(10);
 /// Groups that are checked and pruned at a time.
 const CHECKED_AT_ONCE: usize = 2;
 /// Some group is checked at least this often, however few there are.
@@ -146,7 +147,6 @@ impl Archivist {
             tokio::select! {
                 () = shipping.run() => {}
                 () = self.keep_catalogues(&bucket, &trouble) => {}
-                () = self.check_dormant(&bucket) => {}
                 () = self.until_emptied(&bucket) => {}
             }
             tracing::error!(
@@ -178,6 +178,17 @@ impl Archivist {
                 told = trouble;
             }
             tokio::time::sleep(RETRY).await;
+        }
+    }
+
+    /// Returns when the history has been deleted from the bucket.
+    async fn until_emptied(&self, bucket: &Bucket) {
+        loop {
+            tokio::time::sleep(self.check_period().min(IDENTITY_CHECKED_EVERY)).await;
+            // Uploads report an unreachable bucket.
+            if matches!(history::exists(bucket).await, Ok(false)) {
+                return;
+            }
         }
     }
 

@@ -141,7 +141,7 @@ pub(super) async fn import(args: ImportArgs, global: &Global) -> anyhow::Result<
             let source = tokio::task::spawn_blocking(move || Source::open(&path, !without_users)).await??;
             let copied = source.revision();
             note(&format!("filling the keyspace {name} with revision {copied}"));
-            let attempt = source_mark(cluster) << 24 | random_id()? & 0xff_ffff;
+            let attempt = (source_mark(cluster) << 24) | (random_id()? & 0xff_ffff);
             restore_from(&wanted, source, Aging::default(), Some(attempt), global).await?;
             early = (copied >= before).then_some((feed, copied));
             found = store.look(&name).await?;
@@ -179,7 +179,7 @@ fn is_followed(found: &LookResponse) -> bool {
 
 /// The top 40 bits of the attempt numbers of imports from a cluster.
 fn source_mark(cluster: u64) -> u64 {
-    ATTEMPT_MARK << 24 | (cluster ^ cluster >> 24 ^ cluster >> 48) & 0xff_ffff
+    (ATTEMPT_MARK << 24) | ((cluster ^ (cluster >> 24) ^ (cluster >> 48)) & 0xff_ffff)
 }
 
 /// Refuses to continue an import from another etcd. Cluster ids alone do not suffice: etcd derives them from its flags.

@@ -113,8 +113,13 @@ impl Source {
             Self::Saved { path, length, .. } => {
                 read_saved(path, *length, give).with_context(|| format!("cannot read {}", path.display()))
             }
-            Self::Etcd { path, file, users, .. } => pontoon_kv::saved_from_etcd(file, *users, give)
-                .with_context(|| format!("cannot read {}", path.display())),
+            Self::Etcd { path, file, users, .. } => {
+                // A single value may be larger than a gRPC message.
+                let mut split =
+                    |bytes: Bytes| bytes.chunks(CHUNK_BYTES).all(|chunk| give(bytes.slice_ref(chunk)));
+                pontoon_kv::saved_from_etcd(file, *users, &mut split)
+                    .with_context(|| format!("cannot read {}", path.display()))
+            }
         }
     }
 }

@@ -185,28 +185,3 @@ async fn deleted_and_compacted_keyspaces_are_pruned() {
     })
     .await;
 }
-
-#[tokio::test(flavor = "multi_thread")]
-async fn dormant_keyspaces_get_into_a_backup_that_is_enabled_later() {
-    let Some(stage) = Stage::new() else { return };
-    let (mut cluster, url) = (stage.cluster(1, &["--dormant-above", "1"]), stage.server.url("b"));
-    cluster.restart_all();
-    let cli = Cli::at(&cluster, 0);
-    for name in ["a", "b", "c"] {
-        cli.done(&["keyspace", "create", name]);
-        put(&cluster, name, 1, 0).await;
-    }
-    cluster.signal(0, "TERM");
-    cluster.wait_exit(0);
-    cluster.restart_all();
-    assert_eq!(metric(&cluster, "pontoon_groups_dormant "), 3.0);
-    cluster.kill(0);
-    cluster.extra_mut().extend(["--backup-to".to_owned(), url]);
-    cluster.restart_all();
-    // Without a request, which would wake them.
-    retry("a full copy of each keyspace", || async {
-        let wholes = files(&stage.server.objects().join("b"), "/whole/");
-        if wholes.len() >= 4 { Ok(()) } else { Err(format!("{wholes:?}")) }
-    })
-    .await;
-}

@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 
 use pontoon_etcd_file::EtcdFile;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
-use pontoon_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest};
+use pontoon_proto::etcdserverpb::{CompactionRequest, PutRequest, RangeRequest};
 use tonic::transport::Channel;
 
 use super::migration::Import;
@@ -57,7 +57,14 @@ impl Etcd {
                 "--listen-peer-urls",
                 &peer,
             ])
-            .args(["--heartbeat-interval", "20", "--election-timeout", "200"])
+            .args([
+                "--heartbeat-interval",
+                "20",
+                "--election-timeout",
+                "200",
+                "--max-request-bytes",
+                "6291456",
+            ])
             .stderr(Stdio::null())
             .spawn()
             .expect("starts");
@@ -87,15 +94,23 @@ async fn etcd_compacts_saved_files_around_the_size_of_a_branch_page() {
         if ![123, 124, 125, 246, 247].contains(&leaves) {
             continue;
         }
+        // The compaction then empties most of the last leaf, which makes etcd rebalance it.
+        cluster.put(0, &format!("k{leaves:03}"), "small").await;
         let file = cluster.beside(&format!("{leaves}.snapshot"));
         Cli::at(&cluster, 0).done(&["keyspace", "save", "default", "--format=etcd", "--to", text(&file)]);
         let (_etcd, mut kv) = Etcd::start(&cluster.beside(&format!("{leaves}.etcd")), Some(&file)).await;
-        retry("a put", || put(&kv, "first")).await;
-        let all =
-            DeleteRangeRequest { key: "k".into(), range_end: "l".into(), ..DeleteRangeRequest::default() };
-        let deleted = kv.delete_range(all).await.expect("deletes").into_inner();
-        assert_eq!(deleted.deleted, leaves);
-        let revision = deleted.header.expect("a header").revision;
+        let count = || async {
+            let all = RangeRequest {
+                key: "k".into(),
+                range_end: "l".into(),
+                count_only: true,
+                ..Default::default()
+            };
+            kv.clone().range(all).await.map_err(|e| e.to_string())
+        };
+        let counted = retry("a read", count).await.into_inner();
+        assert_eq!(counted.count, leaves);
+        let revision = counted.header.expect("a header").revision;
         let compacted = kv.compact(CompactionRequest { revision, physical: true }).await;
         compacted.unwrap_or_else(|status| panic!("{leaves} leaves: {status}"));
         assert_eq!(put(&kv, "last").await, Ok(revision + 1), "{leaves} leaves");
@@ -138,4 +153,22 @@ async fn the_directory_of_a_killed_member_has_its_last_write_or_is_refused() {
         Ok(file) => assert_eq!(file.revision(), revision),
         Err(error) => assert!(error.to_string().contains("only in the log"), "{error}"),
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_value_larger_than_a_grpc_message_is_imported() {
+    if !is_available() {
+        return;
+    }
+    let cluster = Cluster::start(1, &[]);
+    let (etcd, mut kv) = Etcd::start(&cluster.beside("etcd"), None).await;
+    retry("a put", || put(&kv, "k")).await;
+    let large = PutRequest { key: "large".into(), value: vec![7; 5 << 20].into(), ..PutRequest::default() };
+    kv.put(large.clone()).await.expect("writes");
+    let at_once = ["--cut-over", "--quiet-for=0s", "--watch-for=0s"];
+    Cli::at(&cluster, 0)
+        .done(&[&["keyspace", "import", "default", "--from", &etcd.url][..], &at_once].concat());
+    let range = RangeRequest { key: large.key, ..RangeRequest::default() };
+    let found = cluster.kv(0).await.max_decoding_message_size(usize::MAX).range(range).await;
+    assert!(found.expect("reads").into_inner().kvs[0].value == large.value);
 }
