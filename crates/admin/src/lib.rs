@@ -162,6 +162,15 @@ impl AdminService {
         if let Some(refused) = operators::protect_audit_log(&self.registry(), &change) {
             return Ok(refused);
         }
+        if self.exposure.closes_new_keyspaces()
+            && let Some(reply) = self.create_closed_instead(&change).await?
+        {
+            return Ok(reply);
+        }
+        self.propose(change).await
+    }
+
+    async fn propose(&self, change: meta_command::Change) -> Result<pontoon_node::meta::MetaReply, Status> {
         change_registry(&self.node, change).await.map_err(|error| match error {
             ProposeError::Overloaded { .. } | ProposeError::NoSpace { .. } => Status::resource_exhausted(error.to_string()),
             ProposeError::TimedOut => Status::unavailable(format!(

@@ -89,6 +89,32 @@ impl AdminService {
         known.map_err(|lacking| Status::failed_precondition(lacking.to_string()))
     }
 
+    /// If the change would create an open keyspace, creates a closed one in its place.
+    pub(super) async fn create_closed_instead(
+        &self,
+        change: &meta_command::Change,
+    ) -> Result<Option<MetaReply>, Status> {
+        use meta_command::Change;
+        let (create, limits) = match change {
+            Change::CreateGroup(create) => (create, None),
+            Change::CreateGroupWithin(within) => (&within.create, Some(within.limits)),
+            _ => return Ok(None),
+        };
+        if create.kind() != GroupKind::Kv {
+            return Ok(None);
+        }
+        self.know_operators()?;
+        let reply = self.propose(Change::CreateClosedGroup(create.clone())).await?;
+        match limits.filter(|_| reply.is_done()) {
+            Some(change) => {
+                let limited =
+                    self.propose(Change::LimitGroup(meta_command::LimitGroup { group: reply.group, change }));
+                Ok(Some(MetaReply { error: limited.await?.error, ..reply }))
+            }
+            None => Ok(Some(reply)),
+        }
+    }
+
     async fn change_operators(&self, change: meta_command::Change) -> Result<(), Status> {
         self.know_operators()?;
         match self.change(change).await? {

@@ -41,6 +41,10 @@ pub(crate) struct DevArgs {
     #[arg(value_parser = clap::value_parser!(u32).range(0..=10_000))]
     keyspaces: u32,
 
+    /// Use mutual TLS, an admin and closed keyspaces, as `pontoon init` sets them up
+    #[arg(long)]
+    secure: bool,
+
     /// Start a store that died again
     #[arg(long)]
     restart: bool,
@@ -119,6 +123,8 @@ async fn dev(args: DevArgs, global: &Global) -> anyhow::Result<()> {
     let plan = Plan::new(&args, home.path(), global)?;
     plan.check_ports()?;
     std::fs::create_dir_all(home.path()).with_context(|| format!("creating {}", home.path().display()))?;
+    plan.write_credentials()?;
+    let dialer = plan.dialer(global)?;
     note(&format!(
         "starting {} stores in {}, logs in {}",
         args.nodes,
@@ -128,7 +134,7 @@ async fn dev(args: DevArgs, global: &Global) -> anyhow::Result<()> {
 
     let mut children = Children::start(&plan)?;
     let up = tokio::select! {
-        up = ready::all_answer(&plan, global.timeout) => up,
+        up = ready::all_answer(&plan, &dialer) => up,
         death = children.next_death() => Err(died_at_start(&death)),
         () = stop.said() => {
             note("told to stop before the cluster was up");
@@ -140,7 +146,7 @@ async fn dev(args: DevArgs, global: &Global) -> anyhow::Result<()> {
     // From now on a store may die: the others go on.
     let made = match up {
         Ok(()) => {
-            let making = ready::make_keyspaces(&plan, &keyspaces, global.timeout);
+            let making = ready::make_keyspaces(&plan, &keyspaces, &dialer);
             supervise(&mut children, &mut stop, args.restart, making).await
         }
         Err(error) => Err(error),

@@ -35,6 +35,7 @@ mod health;
 mod history;
 mod identity;
 mod import;
+mod init;
 mod inspect;
 mod keys;
 mod keyspace;
@@ -161,7 +162,7 @@ pub struct Global {
     pub(crate) cacert: Option<std::path::PathBuf>,
 
     /// Show this certificate to stores that ask for one (PEM)
-    #[arg(long, global = true, value_name = "FILE", requires_all = ["key", "cacert"])]
+    #[arg(long, global = true, value_name = "FILE", requires = "key")]
     pub(crate) cert: Option<std::path::PathBuf>,
 
     /// Private key of --cert (PEM)
@@ -233,6 +234,8 @@ enum Command<S: Args, B: Subcommand> {
 /// What needs no store of its own.
 #[derive(Debug, Subcommand)]
 enum Tool {
+    /// Write the certificates and configuration files of a new, secure cluster
+    Init(init::InitArgs),
     /// Make a data directory that is a new cluster of one store
     CreateCluster(prepare::CreateArgs),
     /// Make a data directory that joins a running cluster when it is started
@@ -359,16 +362,7 @@ pub fn parse<S: Args, B: Subcommand>(
     let (command, origins) = layers::apply(Cli::<S, B>::command(), &Sources { args: given, env })?;
     let parsed =
         command.try_get_matches_from(args).and_then(|matches| Cli::<S, B>::from_arg_matches(&matches));
-    let parsed = parsed.map(|mut cli| {
-        if matches!(cli.command, Command::Serve(_)) {
-            let typed = given.iter().filter_map(|arg| arg.to_str()?.strip_prefix("--")?.split('=').next());
-            let typed: Vec<_> = typed.filter(|flag| !flag.is_empty()).collect();
-            let serve = S::augment_args(clap::Command::new("serve"));
-            cli.warnings = layers::unused_by_serve(&serve, &origins, &typed);
-        }
-        cli
-    });
-    parsed.map_err(|error| match error.kind() {
+    let mut cli = parsed.map_err(|error| match error.kind() {
         ErrorKind::DisplayHelp
         | ErrorKind::DisplayVersion
         | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => Stop::Show(error),
@@ -385,7 +379,17 @@ pub fn parse<S: Args, B: Subcommand>(
             }
             Stop::Usage(line)
         }
-    })
+    })?;
+    let typed = given.iter().take_while(|arg| *arg != "--");
+    let typed: Vec<_> = typed.filter_map(|arg| arg.to_str()?.strip_prefix("--")?.split('=').next()).collect();
+    if matches!(cli.command, Command::Serve(_)) {
+        let serve = S::augment_args(clap::Command::new("serve"));
+        cli.warnings = layers::unused_by_serve(&serve, &origins, &typed);
+    } else if typed.contains(&"cert") && cli.global.cacert.is_none() {
+        // Not clap's `requires`, which does not count a value from the file or the environment.
+        return Err(Stop::Usage("--cert is given without --cacert, which turns TLS on; give both".into()));
+    }
+    Ok(cli)
 }
 
 /// clap's message without its usage block: what is wrong, the rule, a tip, and where to read on.
@@ -451,6 +455,7 @@ impl<S: Args, B: Subcommand> Cli<S, B> {
 
 fn run(tool: Tool, global: &Global) -> anyhow::Result<ExitCode> {
     match tool {
+        Tool::Init(args) => init::run(&args, global),
         Tool::CreateCluster(args) => prepare::create(args, global),
         Tool::JoinCluster(args) => prepare::join(args, global),
         Tool::Inspect(args) => inspect::run(&args, global),

@@ -1,4 +1,4 @@
-//! Security warnings of one store, for its log and for `pontoon status`.
+//! What one store exposes to the network, and the warnings about that for its log and for `pontoon status`.
 
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -23,6 +23,7 @@ pub struct Exposure {
     addresses: Arc<[String]>,
     certificates: bool,
     peer_port: Option<(String, Tls)>,
+    closes_new_keyspaces: bool,
     registry: watch::Receiver<Arc<Registry>>,
 }
 
@@ -30,13 +31,31 @@ impl Exposure {
     /// Of these addresses, without those of the loopback interface. `certificates`: clients have to show one.
     #[must_use]
     pub fn new(addresses: Vec<String>, certificates: bool, registry: watch::Receiver<Arc<Registry>>) -> Self {
-        Self { addresses: addresses.into(), certificates, peer_port: None, registry }
+        Self {
+            addresses: addresses.into(),
+            certificates,
+            peer_port: None,
+            closes_new_keyspaces: false,
+            registry,
+        }
     }
 
     /// Adds the peer port; `None` if it listens on the loopback interface.
     #[must_use]
     pub fn with_peer_port(self, address: Option<String>, tls: &Tls) -> Self {
         Self { peer_port: address.map(|address| (address, tls.clone())), ..self }
+    }
+
+    /// Sets whether keyspaces that are created through this store are closed even if the request does not ask for that.
+    #[must_use]
+    pub fn closing_new_keyspaces(self, closes_new_keyspaces: bool) -> Self {
+        Self { closes_new_keyspaces, ..self }
+    }
+
+    /// See [`Exposure::closing_new_keyspaces`].
+    #[must_use]
+    pub fn closes_new_keyspaces(&self) -> bool {
+        self.closes_new_keyspaces
     }
 
     /// What the registry says.

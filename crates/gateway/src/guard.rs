@@ -68,9 +68,12 @@ struct Shared {
     current: watch::Sender<bool>,
     /// When the first one began to wait.
     asked: OnceLock<Instant>,
-    /// When each operator, keyspace and call was last recorded.
-    accesses: Mutex<HashMap<(Arc<str>, String, String), Instant>>,
+    /// When each access was last recorded.
+    accesses: Mutex<HashMap<Access, Instant>>,
 }
+
+/// An operator, a keyspace and a call.
+type Access = (Arc<str>, String, String);
 
 impl GuardLayer {
     pub(crate) fn new(node: Node, registry: watch::Receiver<Arc<Registry>>, vouchers: Vouchers) -> Self {

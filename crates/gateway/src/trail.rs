@@ -28,6 +28,7 @@ use crate::audit::{self, Audited, Auditor, Record};
 use crate::client_server::Inside;
 use format::{Class, Stage};
 
+mod first_admin;
 mod format;
 mod keyspace;
 

@@ -89,6 +89,7 @@ struct Store {
     stages: Stages,
     links: Option<ClientTls>,
     exposure: Exposure,
+    trail: Arc<Trail>,
     tasks: Tasks,
     stop: CancellationToken,
     peers: PeerServer,
@@ -172,6 +173,7 @@ impl Store {
             ),
             links: tls.links.clone(),
             exposure: exposure::of(&config, &tls, registry.clone()),
+            trail,
             config,
             header,
             own,
@@ -191,7 +193,7 @@ impl Store {
         ));
         let (others, joins_as) = store.meets(&known, granted.as_ref());
         let pages = (listeners.metrics, listeners.console);
-        store.serve_clients(listeners.clients, pages, tls, files, directory, (trail, writer))?;
+        store.serve_clients(listeners.clients, pages, tls, files, directory, writer)?;
         let first_steps =
             FirstSteps { progress, reconciler, machine, registry_lost, known, others, joins_as };
         Ok((store, first_steps))
@@ -243,7 +245,7 @@ impl Store {
         tls: Tls,
         files: Files,
         directory: Arc<KeyspaceDirectory>,
-        (trail, writer): (Arc<Trail>, TrailWriter),
+        writer: TrailWriter,
     ) -> anyhow::Result<()> {
         let (node, engine, config) = (&self.node, &self.engine, &self.config);
         let upkeep = Arc::new(UpkeepStats::default());
@@ -323,8 +325,8 @@ impl Store {
             places: files.clients,
         };
         let server = ClientServer::new(served, &tls).timed_by(times);
-        let server = server.allowing(config.cors.clone(), config.host_whitelist.clone());
-        let server = server.traced_by(self.traces()?).audited_by(trail);
+        let server = server.allowing(config.access.cors.clone(), config.access.host_whitelist.clone());
+        let server = server.traced_by(self.traces()?).audited_by(Arc::<Trail>::clone(&self.trail));
         self.background(writer.run(server.inside(AUDIT_NAME)));
         let page = self.console(&server, &tls);
         let serve = |listener, tls, pages| {
@@ -400,6 +402,9 @@ impl Store {
         if met {
             // That takes as long as there are replicas, and needs nobody else.
             self.stages.reached(Stage::Serves, Duration::MAX).await;
+        }
+        if let Some(name) = &self.config.access.initial_admin {
+            self.trail.add_first_admin(name).await;
         }
         for warning in self.exposure.warnings() {
             tracing::warn!("{warning}");

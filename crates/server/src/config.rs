@@ -13,8 +13,8 @@ use pontoon_gateway::{AuditLines, TlsConfig};
 use pontoon_kv::{Limits, Retention};
 use pontoon_node::Failures;
 
+mod access;
 mod archive;
-mod browsers;
 mod tls;
 
 /// The name of a store that was given none and starts alone, as in etcd.
@@ -156,7 +156,7 @@ pub(crate) struct ServeArgs {
     pub(crate) no_console: bool,
 
     #[command(flatten)]
-    pub(crate) browsers: browsers::BrowserArgs,
+    pub(crate) access: access::AccessArgs,
 
     #[command(flatten)]
     pub(crate) archive: archive::ArchiveArgs,
@@ -210,10 +210,8 @@ pub(crate) struct Config {
     pub(crate) listen_console: Option<HostPort>,
     /// There is no web console.
     pub(crate) no_console: bool,
-    /// The origins of web pages that may use the client ports.
-    pub(crate) cors: Vec<String>,
-    /// The host names that plaintext HTTP requests may name.
-    pub(crate) host_whitelist: Vec<String>,
+    /// The first admin, closed keyspaces, and web pages.
+    pub(crate) access: access::AccessArgs,
     /// What clients may do, in each keyspace.
     pub(crate) limits: Limits,
     /// How much of the past each keyspace keeps; `None`: all that nobody compacts.
@@ -323,8 +321,7 @@ impl Config {
             metrics_listen: args.metrics_listen,
             listen_console: args.listen_console,
             no_console: args.no_console,
-            cors: args.browsers.cors,
-            host_whitelist: args.browsers.host_whitelist,
+            access: args.access.checked(args.tls.tls_client_auth)?,
             limits: Limits {
                 quota_bytes: args.quota_backend_bytes.0,
                 watch_progress_interval: args.watch_progress_interval,

@@ -36,6 +36,7 @@ mod connect;
 mod files;
 mod gathered;
 mod greeting;
+pub mod issue;
 mod places;
 mod reload;
 #[cfg(feature = "testing")]

@@ -3,12 +3,18 @@
 use std::io::ErrorKind;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::ValueEnum;
 use pontoon_cluster::{HostPort, UsageError};
 
 use super::{DevArgs, Global};
+use crate::connect::Dialer;
+use crate::init::{self, Setup};
+
+/// The lifetime of the certificates of `--secure`. Each run issues new ones.
+const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(365 * 86_400);
 
 /// etcd's client port, so that its tools find the first store without being told.
 pub(super) const DEFAULT_BASE_PORT: u16 = 2379;
@@ -60,6 +66,8 @@ pub(super) struct Plan {
     /// Holds everything.
     pub(super) home: PathBuf,
     pub(super) stores: Vec<StorePlan>,
+    /// With `--secure`, the directory of the certificates.
+    pub(super) credentials: Option<PathBuf>,
 }
 
 impl Plan {
@@ -77,6 +85,13 @@ impl Plan {
                 there.len(),
                 args.nodes,
                 there.len()
+            )));
+        }
+        let credentials = std::path::absolute(home.join("credentials"))?;
+        if credentials.exists() && !args.secure {
+            bail!(UsageError::new(format!(
+                "--data-dir {} holds a cluster that asks for logins; give --secure or another directory",
+                home.display()
             )));
         }
         let port = |i: u8, offset: u16| HostPort::loopback(args.base_port + offset + distance(i));
@@ -103,6 +118,11 @@ impl Plan {
             if let Some(filter) = &global.log {
                 flag("log", filter.clone());
             }
+            if args.secure {
+                for (flag, value) in Setup::settings(&Setup::store_dir(&credentials, &name(i))) {
+                    arguments.extend([format!("--{flag}")].into_iter().chain(value));
+                }
+            }
             arguments.extend_from_slice(&args.flags);
             let log = home.join(format!("{}.log", name(i)));
             let log_begin = std::fs::metadata(&log).map_or(0, |log| log.len());
@@ -112,7 +132,31 @@ impl Plan {
             program: std::env::current_exe().context("finding this binary")?,
             home: home.to_owned(),
             stores: stores.collect::<anyhow::Result<_>>()?,
+            credentials: args.secure.then_some(credentials),
         })
+    }
+
+    /// Issues the certificates of `--secure`. The CAs of an earlier run are kept.
+    pub(super) fn write_credentials(&self) -> anyhow::Result<()> {
+        let Some(dir) = &self.credentials else { return Ok(()) };
+        let store =
+            |store: &StorePlan| init::Store { name: store.name.clone(), client: store.client.clone() };
+        let stores: Vec<_> = self.stores.iter().map(store).collect();
+        let setup = Setup { dir, stores: &stores, domain: None, lifetime: CERTIFICATE_LIFETIME };
+        setup.write_certificates()?;
+        setup.write_admin_config()
+    }
+
+    /// The directory of the admin's files, with `--secure`.
+    pub(super) fn admin_dir(&self) -> Option<PathBuf> {
+        self.credentials.as_deref().map(Setup::admin_dir)
+    }
+
+    /// Connects to the stores, as the admin if there is one.
+    pub(super) fn dialer(&self, global: &Global) -> Result<Dialer, UsageError> {
+        let Some(dir) = self.admin_dir() else { return Ok(Dialer::plain(global.timeout)) };
+        let [cacert, cert, key] = ["ca.pem", "admin.pem", "admin.key"].map(|file| Some(dir.join(file)));
+        Dialer::new(&Global { cacert, cert, key, token: None, token_file: None, ..global.clone() })
     }
 
     /// Checks that every port is free, before anything is started.

@@ -26,10 +26,10 @@ const TRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Waits until every store answers a linearizable read, which takes a leader and a majority, exactly as a
 /// write does.
-pub(super) async fn all_answer(plan: &Plan, timeout: Duration) -> anyhow::Result<()> {
+pub(super) async fn all_answer(plan: &Plan, dialer: &Dialer) -> anyhow::Result<()> {
     let all_answer = async {
         for store in &plan.stores {
-            while !(has_said_so(store) && answers(&store.client, timeout).await) {
+            while !(has_said_so(store) && answers(&store.client, dialer).await) {
                 tokio::time::sleep(RETRY).await;
             }
         }
@@ -42,10 +42,10 @@ pub(super) async fn all_answer(plan: &Plan, timeout: Duration) -> anyhow::Result
 }
 
 /// Makes those keyspaces that do not exist. A store may die meanwhile: another one is asked then.
-pub(super) async fn make_keyspaces(plan: &Plan, names: &[String], timeout: Duration) -> anyhow::Result<()> {
+pub(super) async fn make_keyspaces(plan: &Plan, names: &[String], dialer: &Dialer) -> anyhow::Result<()> {
     let mut stores = plan.stores.iter().cycle().take(TRIES).peekable();
     while let Some(store) = stores.next() {
-        let made = create_keyspaces(&Dialer::plain(timeout), &store.client.clone().into(), names).await;
+        let made = create_keyspaces(dialer, &store.client.clone().into(), names).await;
         match made {
             Err(error) if stores.peek().is_some() => {
                 note(&format!("{error:#}; the next store is asked for the rest"));
@@ -70,12 +70,12 @@ fn has_said_so(store: &StorePlan) -> bool {
     said().is_ok_and(|said| said.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"ready name=")))
 }
 
-async fn answers(address: &HostPort, timeout: Duration) -> bool {
+async fn answers(address: &HostPort, dialer: &Dialer) -> bool {
     let read = async {
-        let mut client = KvClient::new(Dialer::plain(timeout).channel(&address.clone().into()).await.ok()?);
+        let mut client = KvClient::new(dialer.channel(&address.clone().into()).await.ok()?);
         client.range(RangeRequest { key: "pontoon-dev".into(), ..RangeRequest::default() }).await.ok()
     };
-    matches!(tokio::time::timeout(timeout, read).await, Ok(Some(_)))
+    matches!(tokio::time::timeout(dialer.timeout(), read).await, Ok(Some(_)))
 }
 
 #[cfg(test)]

@@ -1,15 +1,15 @@
 //! Prints the running stores, and commands to try next.
 
 use std::fmt::Write as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use pontoon_cluster::HostPort;
 use serde::Serialize;
 
 use super::plan::{DEFAULT_BASE_PORT, Plan};
-use crate::outlet;
 use crate::output::{OutputFormat, or_dash, table};
+use crate::{init, outlet};
 
 #[derive(Serialize)]
 struct Summary<'a> {
@@ -17,6 +17,8 @@ struct Summary<'a> {
     temporary: bool,
     stores: Vec<StoreSummary<'a>>,
     keyspaces: &'a [String],
+    /// With `--secure`, the configuration file that logs in as the admin.
+    admin_config: Option<PathBuf>,
 }
 
 #[derive(Serialize)]
@@ -48,7 +50,9 @@ pub(super) fn print(
         data_dir: &store.data_dir,
         log: &store.log,
     });
-    let summary = Summary { data_dir: &plan.home, temporary, stores: stores.collect(), keyspaces };
+    let admin_config = plan.admin_dir().map(|dir| dir.join(init::CONFIG));
+    let summary =
+        Summary { data_dir: &plan.home, temporary, stores: stores.collect(), keyspaces, admin_config };
     // The cluster goes on, whoever reads this.
     outlet::stdout().line(&output.text(&summary, |summary| text(plan, summary, took))?);
     Ok(())
@@ -92,7 +96,10 @@ fn text(plan: &Plan, summary: &Summary<'_>, took: Duration) -> String {
         took.as_secs_f64(),
         summary.data_dir.display()
     ));
-    line(format_args!("  open http://{}/ in a browser", first.metrics));
+    match &summary.admin_config {
+        Some(config) => line(format_args!("  export PONTOON_CONFIG={}", config.display())),
+        None => line(format_args!("  open http://{}/ in a browser", first.metrics)),
+    }
     line(format_args!("  {pontoon} put greeting hello{endpoints}"));
     line(format_args!("  {pontoon} get greeting --endpoints {}", last.client));
     line(format_args!("  {pontoon} status{endpoints}"));
@@ -101,12 +108,24 @@ fn text(plan: &Plan, summary: &Summary<'_>, took: Duration) -> String {
         line(format_args!("  kill -9 {pid}    # {} dies, the others go on", first.name));
     }
     line(format_args!("\netcd's tools and clients work too:"));
-    line(format_args!("  ETCDCTL_API=3 etcdctl --endpoints={all} endpoint status -w table"));
-    line(format_args!("\nA keyspace has its own keys and revisions; a host name can begin with its name:"));
+    let tls = |dir: PathBuf| {
+        format!(" --cacert={0}/ca.pem --cert={0}/admin.pem --key={0}/admin.key", dir.display())
+    };
+    let tls = plan.admin_dir().map(tls).unwrap_or_default();
+    line(format_args!("  ETCDCTL_API=3 etcdctl --endpoints={all}{tls} endpoint status -w table"));
+    // No certificate can cover `*.localhost`: a wildcard needs two labels after it.
+    let by_host = summary.admin_config.is_none();
+    let hint = if by_host { "; a host name can begin with its name" } else { "" };
+    line(format_args!("\nA keyspace has its own keys and revisions{hint}:"));
     if summary.keyspaces.is_empty() {
         line(format_args!("  {pontoon} keyspace create {keyspace}{endpoints}"));
     }
-    line(format_args!("  {pontoon} put greeting 'only here' --endpoints {keyspace}.localhost:{port}"));
+    let named = if by_host {
+        format!("--endpoints {keyspace}.localhost:{port}")
+    } else {
+        format!("--keyspace {keyspace}")
+    };
+    line(format_args!("  {pontoon} put greeting 'only here' {named}"));
     line(format_args!("  {pontoon} get greeting --keyspace {keyspace}{endpoints}"));
     line(format_args!("\nCtrl-C stops all."));
     text.truncate(text.trim_end().len());

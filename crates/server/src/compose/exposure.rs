@@ -19,5 +19,7 @@ pub(super) fn of(config: &Config, tls: &Tls, registry: watch::Receiver<Arc<Regis
     let serving: Vec<_> = if config.listen_admin.is_empty() { clients.collect() } else { admin.collect() };
     let addresses = serving.into_iter().filter(|address| !address.is_loopback()).map(ToString::to_string);
     let peer_port = (!config.listen_peer.is_loopback()).then(|| config.listen_peer.to_string());
-    Exposure::new(addresses.collect(), config.tls.client_auth, registry).with_peer_port(peer_port, tls)
+    Exposure::new(addresses.collect(), config.tls.client_auth, registry)
+        .with_peer_port(peer_port, tls)
+        .closing_new_keyspaces(config.access.close_new_keyspaces)
 }

@@ -8,7 +8,8 @@ use pontoon_proto::peer::v1::membership_client::MembershipClient;
 use pontoon_tls::{Certificate, ClientTls};
 use tonic::transport::Endpoint;
 
-use crate::cluster::{Cluster, free_ports};
+use crate::cluster::free_ports;
+use crate::security::init::{Process, three_ports};
 
 fn page() -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/src/kubernetes.md");
@@ -60,30 +61,25 @@ async fn the_page_on_kubernetes_gives_a_control_plane_its_etcd() {
     }
     let page = page();
     let shell = blocks(&page, "sh");
-    let [store_files, serve, first_admin, own_files] = shell[..] else {
-        panic!("{} blocks of commands", shell.len())
-    };
+    let [init, serve, log_in, own_files] = shell[..] else { panic!("{} blocks of commands", shell.len()) };
     let directory = tempfile::tempdir().expect("a directory");
     let at = |file: &str| directory.path().join(file).display().to_string();
+    let program = format!("pontoon() {{ '{}' --timeout 60s \"$@\"; }}\n", env!("CARGO_BIN_EXE_pontoon"));
     let run = |script: &str| {
-        done(Command::new("sh").args(["-ec", script]).current_dir(directory.path()));
+        done(Command::new("sh").args(["-ec", &format!("{program}{script}")]).current_dir(directory.path()));
     };
-    run(&store_files.replace("IP:10.0.0.1,", "IP:127.0.0.1,"));
-
-    // Addresses and directories are this machine's; everything about certificates is the page's.
-    let words: Vec<_> = serve.split_whitespace().filter(|word| *word != "\\").collect();
-    let tls = words.iter().position(|word| word.starts_with("--tls")).expect("certificates");
-    let flags: Vec<_> = words[tls..].iter().map(|word| word.replace("/etc/pontoon", &at(""))).collect();
-    let help = text(&done(Command::new(env!("CARGO_BIN_EXE_pontoon")).args(["serve", "--help"])).stdout);
-    for flag in words[..tls].iter().filter(|word| word.starts_with("--")) {
-        assert!(help.contains(&format!("{flag} ")), "`pontoon serve` does not know {flag}");
-    }
-    let mut cluster = Cluster::new(3, &flags.iter().map(String::as_str).collect::<Vec<_>>());
-    cluster.restart_all();
-    // One shell, since the later commands use the variables of the first ones.
-    let program = format!("pontoon() {{ '{}' --timeout 60s \"$@\"; }}", env!("CARGO_BIN_EXE_pontoon"));
-    let first_admin = first_admin.replace("10.0.0.1:2379", &cluster.endpoint(0));
-    run(&[&program, &first_admin, own_files, &own_files.replace("control-a", "control-b")].join("\n"));
+    // The addresses are this machine's, so the stores' files are used in place; everything else is the page's.
+    let ports = [(); 3].map(|()| three_ports());
+    let local = |init: String, n: usize| {
+        init.replace(&format!("10.0.0.{}", n + 1), &format!("127.0.0.1:{}", ports[n]))
+    };
+    run(&(0..3).fold(init.to_owned(), local));
+    let mut stores = ["n1", "n2", "n3"].map(|name| {
+        let serve = serve.replace("/etc/pontoon", &at(&format!("pontoon-cluster/stores/{name}")));
+        Process::start(&serve.split_whitespace().skip(1).collect::<Vec<_>>())
+    });
+    stores.iter_mut().for_each(Process::wait_ready);
+    run(&[log_in, own_files, &own_files.replace("control-a", "control-b")].join("\n"));
 
     let copied = |to: &str| {
         let row = page.lines().find(|line| line.contains(&format!("| `{to}` |"))).expect("it is copied");
@@ -93,7 +89,7 @@ async fn the_page_on_kubernetes_gives_a_control_plane_its_etcd() {
     assert_eq!(files.iter().map(|(field, _)| *field).collect::<Vec<_>>(), ["caFile", "certFile", "keyFile"]);
     let [ca, cert, key] = [0, 1, 2].map(|n| copied(files[n].1));
     let ask = |host: &str, store: usize, path: &str, body: Option<&str>| {
-        let port = cluster.stores[store].client;
+        let port = ports[store];
         let mut curl = Command::new("curl");
         curl.args(["-s", "--max-time", "60", "--cacert", &ca, "--cert", &cert, "--key", &key]);
         curl.args(["--resolve", &format!("{host}:{port}:127.0.0.1")]);
@@ -128,8 +124,9 @@ async fn the_page_on_kubernetes_gives_a_control_plane_its_etcd() {
         assert!(refused.contains("bound to the keyspaces control-a"), "{path}: {refused}");
     }
     let tenant = Certificate { chain: cert.clone().into(), key: key.clone().into() };
-    let tls = ClientTls::load(at("peer-ca.pem").into(), Some(tenant)).expect("usable files");
-    let peer_port = Endpoint::from_shared(format!("http://127.0.0.1:{}", cluster.stores[0].peer));
+    let tls =
+        ClientTls::load(at("pontoon-cluster/ca/peer-ca.pem").into(), Some(tenant)).expect("usable files");
+    let peer_port = Endpoint::from_shared(format!("http://127.0.0.1:{}", ports[0] + 1));
     let peer_port = pontoon_tls::lazy_channel(&peer_port.expect("an address"), Some(tls));
     MembershipClient::new(peer_port).join(JoinRequest::default()).await.expect_err("the handshake fails");
 }

@@ -12,6 +12,7 @@ use tonic::transport::{Channel, Endpoint};
 use crate::cluster::{Cluster, retry};
 
 mod audit_log;
+pub(crate) mod init;
 mod joins;
 mod revocation;
 mod settings;

@@ -1,13 +1,22 @@
-//! The flags that restrict what web pages can do on the client ports.
+//! The flags that restrict access to the client ports.
 
 use std::net::IpAddr;
 
 use clap::Args;
-use pontoon_cluster::HostPort;
+use pontoon_cluster::{HostPort, UsageError};
+use pontoon_node::meta::check_operator_name;
 
-/// `--cors` and `--host-whitelist`, with etcd's names and defaults.
+/// The flags of `pontoon serve` about access. `--cors` and `--host-whitelist` have etcd's names and defaults.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct BrowserArgs {
+pub(crate) struct AccessArgs {
+    /// If the cluster never had an admin, add one that logs in with client certificates of this common name, and close `default`
+    #[arg(long, value_name = "NAME", value_parser = operator_name)]
+    pub(crate) initial_admin: Option<String>,
+
+    /// Close every keyspace that is created through this store, as with `keyspace create --closed`
+    #[arg(long)]
+    pub(crate) close_new_keyspaces: bool,
+
     /// Origins of web pages that may use the client ports, such as `https://ui.example`; `*`: all; `none`: no page
     #[arg(long, value_name = "ORIGIN,..", value_delimiter = ',', default_value = "*", value_parser = origin)]
     pub(crate) cors: Vec<String>,
@@ -15,6 +24,22 @@ pub(crate) struct BrowserArgs {
     /// Host names that HTTP requests without TLS may name, against DNS rebinding; `*.DOMAIN`: all below it; `*`: all
     #[arg(long, value_name = "HOST,..", value_delimiter = ',', default_value = "*", value_parser = host)]
     pub(crate) host_whitelist: Vec<String>,
+}
+
+impl AccessArgs {
+    /// Checks the flags against `--tls-client-auth`.
+    pub(crate) fn checked(self, client_auth: bool) -> Result<Self, UsageError> {
+        if self.initial_admin.is_some() && !client_auth {
+            return Err(UsageError::new(
+                "--initial-admin is given without --tls-client-auth; that admin logs in with a client certificate; give both",
+            ));
+        }
+        Ok(self)
+    }
+}
+
+fn operator_name(name: &str) -> Result<String, String> {
+    check_operator_name(name).map(|()| name.to_owned())
 }
 
 /// Parses an origin into the form in which browsers send it. No browser sends `none`.

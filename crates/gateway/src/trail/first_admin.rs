@@ -1,0 +1,79 @@
+//! `--initial-admin`: the stores of a new cluster add its first admin themselves, and record that.
+//!
+//! Every store does so, and each step can be repeated. The audit keyspace is created last and marks the end, so a later
+//! `keyspace open default` or `operator remove` is not undone at the next start.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use pontoon_cluster::{change_registry, now_ms};
+use pontoon_node::meta::meta_command::{Change, CloseGroup, PutOperator};
+use pontoon_node::meta::{AUDIT_NAME, DEFAULT_GROUP, META_GROUP, OperatorRecord, OperatorRole, Registry};
+use pontoon_proto::v1::{self as api, AddOperatorRequest};
+use pontoon_transport::FEATURE_OPERATORS;
+use prost::Message as _;
+
+use super::Trail;
+use crate::audit::{self, Audited};
+
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// Failed attempts between two warnings.
+const WARNING_INTERVAL: u64 = 40;
+
+fn is_needed(registry: &Registry, name: &str) -> bool {
+    let operators = &registry.operators;
+    // The admin exists if another store is ahead, or if this one stopped between the steps.
+    let is_unfinished = operators.by_name.len() == 1
+        && operators.by_name.contains_key(name)
+        && !registry.is_closed(DEFAULT_GROUP);
+    let has_audit_log = registry.group_named(AUDIT_NAME).is_some_and(|group| registry.is_closed(group.id()));
+    !has_audit_log && (!operators.ask_for_login() || is_unfinished)
+}
+
+impl Trail {
+    /// Adds an admin that logs in with client certificates of this common name, and closes `default`, unless the cluster has or had an
+    /// admin. Retries until that is done.
+    pub async fn add_first_admin(&self, name: &str) {
+        let mut failures = 0_u64;
+        while let Err(error) = self.try_first_admin(name).await {
+            failures += 1;
+            if failures.is_multiple_of(WARNING_INTERVAL) {
+                tracing::warn!(%error, "--initial-admin cannot be added yet; retrying");
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    async fn try_first_admin(&self, name: &str) -> anyhow::Result<()> {
+        let (node, registry) = (&self.log.node, &self.log.registry);
+        // A restart must not need a quorum.
+        if !is_needed(&registry.borrow(), name) {
+            return Ok(());
+        }
+        node.read_barrier(META_GROUP).await?;
+        if !is_needed(&registry.borrow(), name) {
+            return Ok(());
+        }
+        node.all_know(&registry.borrow(), FEATURE_OPERATORS)?;
+        let (name, certificates) = (name.to_owned(), vec![name.to_owned()]);
+        let request = AddOperatorRequest {
+            name: name.clone(),
+            role: api::OperatorRole::Admin.into(),
+            certificates: certificates.clone(),
+            ..AddOperatorRequest::default()
+        };
+        let audited =
+            Audited::new(None, None, "/pontoon.v1.Operators/AddOperator", request.encode_to_vec().into());
+        let operator =
+            OperatorRecord { name, role: OperatorRole::Admin as i32, owns: Vec::new(), certificates };
+        let put = PutOperator { operator: Some(operator), at_ms: now_ms(), ..PutOperator::default() };
+        for change in
+            [Change::PutOperator(put), Change::CloseGroup(CloseGroup { group: DEFAULT_GROUP.0, open: false })]
+        {
+            let reply = change_registry(node, change).await?;
+            ensure!(reply.is_done(), reply.error);
+        }
+        audit::finish(self, audited.into()).await;
+        Ok(())
+    }
+}

@@ -1,0 +1,137 @@
+//! `pontoon init` and `pontoon dev --secure`. `control_planes.rs` runs `init` for three stores, as the guide does.
+
+use std::io::{BufRead as _, BufReader};
+use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+use serde_json::Value;
+
+use super::Cli;
+use crate::cluster::{PATIENCE, free_ports, retry};
+
+/// A process that is killed when the test ends.
+pub(crate) struct Process(Child);
+
+impl Process {
+    pub(crate) fn start(args: &[&str]) -> Self {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_pontoon"));
+        Self(
+            command
+                .args(args)
+                .stdin(Stdio::null())
+                .stdout(Stdio::piped())
+                .args(["--log", "error"])
+                .spawn()
+                .expect("the binary runs"),
+        )
+    }
+
+    /// Waits for the `ready` line of a store.
+    pub(crate) fn wait_ready(&mut self) {
+        let (stdout, (send, received)) = (self.0.stdout.take().expect("piped"), std::sync::mpsc::channel());
+        std::thread::spawn(move || send.send(BufReader::new(stdout).lines().next()));
+        let line = received.recv_timeout(PATIENCE).expect("a line in time");
+        assert!(matches!(&line, Some(Ok(line)) if line.starts_with("ready ")), "{line:?}");
+    }
+
+    fn serve(config: &Path) -> Self {
+        let mut store = Self::start(&["serve", "--config", config.to_str().expect("a printable path")]);
+        store.wait_ready();
+        store
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// The first of three free ports in a row.
+pub(crate) fn three_ports() -> u16 {
+    let rows = std::iter::repeat_with(|| free_ports(3));
+    rows.take(1000).find(|ports| ports[2] == ports[0] + 2).expect("three free ports in a row")[0]
+}
+
+fn with_config(config: &Path) -> Cli {
+    Cli {
+        flags: vec!["--timeout=60s".into(), format!("--config={}", config.display())],
+        token: String::new(),
+    }
+}
+
+fn is_closed(admin: &Cli, keyspace: &str) -> bool {
+    let described = admin.run(&["keyspace", "describe", keyspace, "--output=json"]);
+    serde_json::from_str::<Value>(&described).expect("JSON")["closed"] == true
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn init_sets_up_a_cluster_that_is_secure_from_its_first_start() {
+    let home = tempfile::tempdir().expect("a directory");
+    let dir = home.path().join("cluster");
+    let (out_dir, store) =
+        (format!("--out-dir={}", dir.display()), format!("n1=127.0.0.1:{}", three_ports()));
+    let init = |more: &[&str]| {
+        Command::new(env!("CARGO_BIN_EXE_pontoon")).arg("init").args([&out_dir, &store]).args(more).output()
+    };
+    let init = |more: &[&str]| init(more).expect("the binary runs").status.code();
+    assert_eq!(init(&["--renew"]), Some(2), "there is nothing to renew");
+    assert_eq!(init(&[]), Some(0));
+    assert_eq!(init(&[]), Some(2), "the CAs are not overwritten");
+    for key in ["ca/ca.key", "ca/peer-ca.key", "admin/admin.key", "stores/n1/peer.key"] {
+        assert_eq!(dir.join(key).metadata().expect("written").permissions().mode() & 0o777, 0o600, "{key}");
+    }
+
+    let config = dir.join("stores/n1/pontoon.toml");
+    let running = Process::serve(&config);
+    let admin = with_config(&dir.join("admin/pontoon.toml"));
+    admin.run(&["keyspace", "create", "plain"]);
+    assert!(admin.run(&["keyspace", "create", "limited", "--storage=4MiB"]).contains("limited"));
+    assert!(admin.run(&["keyspace", "describe", "limited", "--output=json"]).contains("4194304"));
+    assert!(["default", "plain", "limited"].iter().all(|name| is_closed(&admin, name)));
+    admin.record("AddOperator", "admin", "Ok").await;
+    // A store's certificate is of the same CA, and is no login.
+    let mut other = admin.clone();
+    other.flags.extend(["cert=store.pem", "key=store.key"].map(|flag| {
+        let (flag, file) = flag.split_once('=').expect("a file");
+        format!("--{flag}={}", dir.join("stores/n1").join(file).display())
+    }));
+    assert!(other.fail(&["status"]).contains("log in"));
+    assert!(other.fail(&["put", "k", "v"]).contains("there is no keyspace"));
+
+    // Renewed certificates belong to the same CAs, and a restart does not repeat the first steps.
+    admin.run(&["keyspace", "open", "default"]);
+    let read = |file: &str| std::fs::read(dir.join(file)).expect("written");
+    let before = (read("ca/ca.pem"), read("admin/admin.pem"));
+    assert_eq!(init(&["--renew"]), Some(0));
+    assert!(read("ca/ca.pem") == before.0 && read("admin/admin.pem") != before.1);
+    drop(running);
+    let _running = Process::serve(&config);
+    assert!(!is_closed(&admin, "default"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dev_runs_a_secure_cluster() {
+    let (home, port) = (tempfile::tempdir().expect("a directory"), three_ports());
+    let (data_dir, base_port) =
+        (format!("--data-dir={}", home.path().display()), format!("--base-port={port}"));
+    let flags =
+        ["dev", "--nodes=1", "--keyspaces=1", "--output=json", "--timeout=60s", &data_dir, &base_port];
+    let mut dev = Process::start(&[&flags[..], &["--secure"]].concat());
+    let stdout = dev.0.stdout.as_mut().expect("piped");
+    let summary: Value =
+        serde_json::Deserializer::from_reader(stdout).into_iter().next().expect("a summary").expect("JSON");
+    let admin = with_config(Path::new(summary["admin_config"].as_str().expect("a path")));
+    admin.run(&["put", "k", "v", "--keyspace=ks-1"]);
+    assert!(is_closed(&admin, "default") && is_closed(&admin, "ks-1"));
+    assert!(Cli::at(&format!("127.0.0.1:{port}")).fail(&["status"]).contains("--cacert"));
+    drop(dev);
+    retry("the end of the store", || async {
+        TcpListener::bind(("127.0.0.1", port)).map_err(|e| e.to_string())
+    })
+    .await;
+    assert!(Cli { flags: Vec::new(), token: String::new() }.fail(&flags).contains("give --secure"));
+}
