@@ -263,7 +263,7 @@ impl Shipping<'_> {
             let Some((term, _)) = node.leadership(id).filter(|(_, leader)| *leader == Some(node.store()))
             else {
                 // Of what was led and is gone nothing is known any more.
-                if !self.groups.get(&id).is_some_and(|known| known.busy.is_some()) {
+                if self.groups.get(&id).is_none_or(|known| known.busy.is_none()) {
                     self.groups.remove(&id);
                     self.pending.remove(&id);
                 }

@@ -17,7 +17,6 @@ use pontoon_http2::Answer;
 use pontoon_kv::keyspace::{BoundKeyspace, note_authority};
 use pontoon_kv::{Answered, Direct, Keyspace, SmallCall, outcome};
 use pontoon_proto::metadata::KEYSPACE;
-use tokio::sync::OwnedSemaphorePermit;
 use tonic::body::Body;
 use tower_http::classify::{ClassifiedResponse, ClassifyResponse as _, GrpcErrorsAsFailures};
 use tower_http::trace::{DefaultOnFailure, OnFailure as _};
@@ -61,7 +60,6 @@ pub(crate) struct Head {
 pub(crate) struct Passing {
     call: SmallCall,
     keyspace: Arc<Keyspace>,
-    place: OwnedSemaphorePermit,
 }
 
 /// The call of a request that is for keys, and shows nothing that a layer would have to look at.
@@ -107,14 +105,14 @@ impl Express {
         }
         let keyspace =
             self.forward.find(request).filter(|found| self.guard.passes(request, found.group()))?;
-        Some(Passing { call, keyspace, place: self.admission.admit()? })
+        Some(Passing { call, keyspace })
     }
 
     /// Has a request answered.
     pub(crate) fn answer(
         self: Arc<Self>,
         head: Arc<Head>,
-        Passing { call, keyspace, place }: Passing,
+        Passing { call, keyspace }: Passing,
         request: pontoon_http2::Request,
         answer: Answer,
     ) -> BoxFuture<'static, ()> {
@@ -159,7 +157,6 @@ impl Express {
                 other => (other.unwrap_or_else(Answered::from), answer),
             };
             self.send(answered, began, permit, answer).await;
-            drop(place);
         })
     }
 

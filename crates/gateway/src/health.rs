@@ -60,6 +60,7 @@ pub fn routes(
     ours.register_collector(Box::new(NodeMetrics(node.clone())));
     ours.register_collector(Box::new(AdminMetrics(exposure)));
     ours.register_collector(Box::new(BackupMetrics(engine.clone())));
+    ours.register_collector(Box::new(crate::admission::metrics::AdmissionMetrics));
     ours.register_collector(Box::new(measured));
     let shared = Arc::new(Side { node, engine, metrics, stages });
     Router::new()

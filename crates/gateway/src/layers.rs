@@ -11,7 +11,6 @@ use std::time::Duration;
 use http::{HeaderValue, Request, Response};
 use http_body::{Body, Frame, SizeHint};
 use pontoon_kv::outcome;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Sleep;
 use tonic::Status;
 use tower::{Layer, Service};
@@ -42,7 +41,6 @@ const HEADER_ENTRY_BYTES: usize = 100;
 pub(crate) struct AdmissionLayer {
     slots: Arc<Pool>,
     reserved: Arc<Pool>,
-    fast_path: Arc<Semaphore>,
 }
 
 /// Returns the number of slots that a request takes.
@@ -85,13 +83,7 @@ impl AdmissionLayer {
         Self {
             slots: Pool::new(requests_max, LIGHT_SLOTS, &metrics::REQUESTS),
             reserved: Pool::new(RESERVED_SLOTS, LIGHT_SLOTS, &metrics::RESERVED_REQUESTS),
-            fast_path: Arc::new(Semaphore::new(requests_max)),
         }
-    }
-
-    /// Applies the store-wide limit to the fast path. `http2.rs` then checks the shares with [`AdmissionLayer::try_take`].
-    pub(crate) fn admit(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.fast_path).try_acquire_owned().ok()
     }
 
     /// Takes `slots` if the account's shares allow it. A failure is not counted as a rejection.

@@ -6,7 +6,7 @@
 //! | `connections.rs` | what a connection speaks; HTTP/1.1 |
 //! | `http2.rs` | HTTP/2: which way a request takes |
 //! | `express.rs`, `shortcut.rs` | ordinary calls for keys, past the layers; all others for keys, past the router |
-//! | `layers.rs` | admission, deadlines |
+//! | `admission.rs`, `layers.rs` | shares of request slots and memory for connections and tenants; deadlines |
 //! | `work_class.rs` | how urgent a request is |
 //! | `allowance.rs` | limits of a keyspace |
 //! | `tenancy.rs`, `tenancy/` | fair queueing among keyspaces |
@@ -22,6 +22,7 @@
 //! | `forward.rs`, `lookup.rs` | requests for keyspaces that are elsewhere, or not known here yet |
 //! | `json.rs` | etcd's JSON gateway: what is not gRPC becomes gRPC, before the other layers |
 //! | `rights.rs`, `guard.rs`, `callers.rs`, `outlived.rs` | which calls are for operators, and who sends them |
+//! | `access.rs`, `access/` | the authorization decision, repeated for each message; audited changes; CORS |
 //! | `closed.rs` | keyspaces that are closed to strangers |
 //! | `exposure.rs` | says when strangers may use the admin API |
 //! | `audit.rs`, `trail.rs`, `request_text.rs` | calls that change the cluster are told, and written down |

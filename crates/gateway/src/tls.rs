@@ -24,6 +24,10 @@ use crate::vouch::Vouchers;
 /// What etcd's HTTP gateway marks requests with.
 const GATEWAY: &str = crate::json::GATEWAY_METADATA;
 
+/// The largest window that HTTP/2 allows. It covers the windows of all streams on a connection (`channels.rs` opens at most
+/// 1,000), so stalled streams cannot block the others.
+const CONNECTION_WINDOW_BYTES: u32 = u32::MAX >> 1;
+
 /// How often new certificates are looked for.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -111,6 +115,7 @@ impl StoreDialer {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .map_err(|error| Status::internal(format!("the address {address}: {error}")))?
             .connect_timeout(Duration::from_secs(2))
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
             .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
             .keep_alive_while_idle(true);

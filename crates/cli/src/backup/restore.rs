@@ -277,7 +277,7 @@ async fn keyspace(
         }
         Ok(_) => {}
         Err(error) => {
-            note(&format!("keyspace {name} is restored, and was not read back for comparison: {error:#}"))
+            note(&format!("keyspace {name} is restored, and was not read back for comparison: {error:#}"));
         }
     }
     Ok(false)

@@ -76,7 +76,7 @@ impl Follower<'_> {
                 match self.alarm(AlarmAction::Deactivate, member).await {
                     Ok(()) => note("the fence is removed"),
                     Err(error) => {
-                        note(&format!("the etcd stays fenced ({error:#}); run `etcdctl alarm disarm`"))
+                        note(&format!("the etcd stays fenced ({error:#}); run `etcdctl alarm disarm`"));
                     }
                 }
                 return Err(error);

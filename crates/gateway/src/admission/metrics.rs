@@ -19,7 +19,6 @@ pub(crate) static RECEIVE_TIMEOUTS: AtomicU64 = AtomicU64::new(0);
 #[derive(Debug)]
 pub(crate) struct PoolStats {
     /// The value of the label `pool`.
-    #[cfg_attr(not(test), expect(dead_code, reason = "not registered yet"))]
     name: &'static str,
     pub(super) used: AtomicUsize,
     pub(super) rejected: AtomicU64,
@@ -33,7 +32,6 @@ impl PoolStats {
 
 /// Exports the statistics of all pools.
 #[derive(Debug)]
-#[cfg_attr(not(test), expect(dead_code, reason = "not registered yet"))]
 pub(crate) struct AdmissionMetrics;
 
 impl Collector for AdmissionMetrics {

@@ -40,7 +40,7 @@ impl Random {
         let n = self.below(20_000);
         let mut key = vec![(n % 4) as u8 * 85; if n % 4 == 1 { 700 } else { 1 }];
         key.extend_from_slice(&(n as u16).to_be_bytes());
-        key.resize(key.len() + if n % 997 == 0 { 20_000 } else { 0 }, 0xff);
+        key.resize(key.len() + if n.is_multiple_of(997) { 20_000 } else { 0 }, 0xff);
         key
     }
 }
@@ -302,7 +302,7 @@ fn a_checkpoint_that_meets_a_full_disk_is_retried_and_commits_go_on() {
     let (mut random, mut model, mut appended) = (Random(5), Model::new(), 0);
     let db = Database::create(dir.path(), Options { write_buffer_bytes: 64 << 20, ..SMALL }).unwrap();
     let mut write = || {
-        (0..20).for_each(|_| _ = db.commit(&random_batch(&mut random, &mut model, &mut appended)).unwrap())
+        (0..20).for_each(|_| _ = db.commit(&random_batch(&mut random, &mut model, &mut appended)).unwrap());
     };
     write();
     db.persist().unwrap();

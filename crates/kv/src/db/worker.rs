@@ -131,7 +131,7 @@ impl Worker {
             match catch_unwind(AssertUnwindSafe(|| work(self))) {
                 Ok(Ok(done)) => return Some(done),
                 Ok(Err(error)) => {
-                    self.shared.health.fail(&format!("cannot write {}: {error}", self.shared.dir.display()))
+                    self.shared.health.fail(&format!("cannot write {}: {error}", self.shared.dir.display()));
                 }
                 Err(_) => self.shared.health.fail("its thread kv-checkpoint panicked"),
             }

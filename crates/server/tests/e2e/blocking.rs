@@ -78,7 +78,6 @@ fn anonymous_mib(cluster: &Cluster) -> u64 {
 /// The margin is for the allocator and for buffers that grow by doubling.
 fn assert_memory_is_bounded(cluster: &Cluster, mib_before: u64) {
     let growth = anonymous_mib(cluster).saturating_sub(mib_before);
-    println!("the store grew by {growth} MiB");
     assert!(growth < POOL_MIB * 3 / 2, "the store grew by {growth} MiB");
 }
 
@@ -263,7 +262,6 @@ async fn assert_lease_is_renewed(channel: Channel, keyspace: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the connection window of StoreDialer::channel"]
 async fn stalled_forwarded_watches_do_not_block_other_forwarded_calls() {
     let (cluster, store, [stalled, other]) = forwarding_store().await;
     assert_served(cluster.channel(store).await, &stalled, 1).await;

@@ -330,7 +330,7 @@ pub(crate) async fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     );
     match largest {
         Some(planes) => {
-            println!("the largest count tried that keeps the p99 under {P99_MS_MAX} ms: {planes}")
+            println!("the largest count tried that keeps the p99 under {P99_MS_MAX} ms: {planes}");
         }
         None => println!("no count tried keeps the p99 under {P99_MS_MAX} ms"),
     }

@@ -114,7 +114,7 @@ async fn a_bound_certificate_is_no_peer_and_changes_no_members() {
     curl.arg("--cert").arg(&tenant.chain).arg("--key").arg(&tenant.key);
     match curl.arg(format!("https://127.0.0.1:{}/metrics", store.client)).output() {
         Ok(page) => {
-            assert!(text(&page.stdout).contains("the metrics cover all keyspaces"), "{}", text(&page.stdout))
+            assert!(text(&page.stdout).contains("the metrics cover all keyspaces"), "{}", text(&page.stdout));
         }
         Err(_) => eprintln!("SKIPPED /metrics: there is no curl"),
     }

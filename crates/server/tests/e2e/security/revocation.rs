@@ -284,3 +284,24 @@ async fn a_connection_ends_when_its_certificate_expires() {
     end(watch).await;
     KvClient::new(channel).put(put("late")).await.expect_err("the certificate has expired");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_fast_path_refuses_a_message_for_a_keyspace_that_was_closed_meanwhile() {
+    let cluster = Cluster::start(1, &[]);
+    let (anonymous, channel) = (Cli::at(&cluster.endpoint(0)), cluster.channel(0).await);
+    let admin = anonymous.add_admin();
+    admin.run(&["keyspace", "create", "tenant-a"]);
+    let mut kv = KvClient::new(channel.clone());
+    kv.put(anonymous.request(put("k"), "tenant-a")).await.expect("it is open");
+    let (caller, mut calls) = ((&anonymous, "tenant-a"), Vec::new());
+    for sent in [Sent::Headers, Sent::Message] {
+        calls.push(Held::open(&channel, caller, "/etcdserverpb.KV/Range", &get("k"), sent).await);
+        calls.push(Held::open(&channel, caller, "/etcdserverpb.KV/Put", &put("late"), sent).await);
+    }
+    admin.run(&["keyspace", "close", "tenant-a"]);
+    for call in calls {
+        let (what, code) = call.complete().await;
+        assert_ne!(code, Code::Ok, "{what}");
+    }
+    assert_eq!(kv.range(admin.request(get("late"), "tenant-a")).await.expect("an admin").get_ref().count, 0);
+}
