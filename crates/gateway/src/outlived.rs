@@ -15,11 +15,12 @@ const REQUEST_STREAMS: [&str; 5] = [
 ];
 
 /// Other calls without a bound on their duration: the response is a stream, or waits for another client.
-const LONG_RESPONSES: [&str; 7] = [
+const LONG_RESPONSES: [&str; 8] = [
     "/etcdserverpb.KV/RangeStream",
     "/etcdserverpb.Maintenance/Snapshot",
     "/pontoon.v1.Admin/TailLog",
     "/pontoon.v1.Keyspaces/DescribeMany",
+    "/pontoon.v1.Keyspaces/Save",
     "/v3electionpb.Election/Campaign",
     "/v3electionpb.Election/Observe",
     "/v3lockpb.Lock/Lock",

@@ -19,12 +19,16 @@ impl Collector for BackupMetrics {
         let help = "For how long the oldest change has been missing in the backup that follows what this store leads";
         let name = "backup_behind_seconds";
         ConstGauge::new(behind).encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
+        let help =
+            "The Unix time up to which everything that this store leads can be restored from that backup";
+        let restorable = encoder.encode_descriptor(
+            "backup_restorable_timestamp_seconds",
+            help,
+            None,
+            MetricType::Gauge,
+        )?;
         if !works.is_empty() {
-            let help =
-                "The Unix time up to which everything that this store leads can be restored from that backup";
-            let name = "backup_restorable_timestamp_seconds";
-            let restorable = ConstGauge::new(pontoon_cluster::now_ms() as f64 / 1000.0 - behind);
-            restorable.encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
+            ConstGauge::new(pontoon_cluster::now_ms() as f64 / 1000.0 - behind).encode(restorable)?;
         }
         let help = "1 while that backup does not go on; the log and `pontoon status` say why";
         let fails = ConstGauge::new(f64::from(fails));

@@ -37,13 +37,12 @@ async fn filled() -> Cluster {
 
 /// Kills these stores with all that they have applied in their files. (Told to stop, they would hand their leaderships over.)
 async fn kill(cluster: &mut Cluster, stores: &[usize]) {
-    // The engine keeps the last few KiB in memory.
-    for n in 0..8 {
-        cluster.put(stores[0], &format!("filler/{n}"), &"x".repeat(3000)).await;
-    }
+    cluster.put(stores[0], "filler/0", "x").await;
     for i in stores {
         cluster.range(*i, "filler/", false).await;
     }
+    // No dirty pages: the engine has checkpointed.
+    until_metric(cluster, stores, "pontoon_state_write_buffer_bytes", 0).await;
     stores.iter().for_each(|i| cluster.signal(*i, "STOP"));
     stores.iter().for_each(|i| cluster.kill(*i));
 }
