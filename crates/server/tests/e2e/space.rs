@@ -206,10 +206,9 @@ async fn deleting_and_compacting_recover_from_full_disks_without_a_restart() {
     }
 
     // With an admin, a deletion needs its record in the audit log.
-    let admin = run(&cluster, &["operator", "add", "ann", "--role", "admin"]);
     let token = cluster.beside("token");
-    fs::write(&token, admin["token"].as_str().expect("a token")).expect("written");
     let login = ["--token-file", token.to_str().expect("UTF-8")];
+    run(&cluster, &["operator", "add", "ann", "--role", "admin", "--save-token", login[1]]);
     run(&cluster, &[&["keyspace", "create", "audited"], &login[..]].concat());
     disks.iter().for_each(|disk| disk.fill(0));
     until_rejected(&cluster).await;
