@@ -26,6 +26,8 @@ pub(crate) const ANSWER_MS: u64 = 3_000;
 /// So many election timers without a leader, and a replica without a state stands for election after all: it may have the only log
 /// that can win. It leads until somebody else has that log.
 const TIMERS_WITHOUT_LEADER: u64 = 4;
+/// Groups further back in the queue for a turn all get this position.
+const POSITION_MAX: usize = 200;
 
 /// One replica without its state.
 #[derive(Debug)]
@@ -78,12 +80,13 @@ struct Waiting {
 }
 
 impl Turns {
-    /// Takes the turn, or keeps it, until `until`. Else: how many wait.
+    /// Takes the turn, or keeps it, until `until`. Otherwise returns the group's position among those that wait, from 1 to
+    /// `POSITION_MAX`. The caller retries sooner the lower it is, so that a free turn is taken quickly.
     pub(crate) fn take(&self, group: GroupId, now: u64, until: u64) -> Result<(), usize> {
         let mut waiting = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if waiting.turn.is_some_and(|(of, until)| of != group && now < until) {
             waiting.waits.insert(group);
-            return Err(waiting.waits.len());
+            return Err(waiting.waits.range(..=group).take(POSITION_MAX).count());
         }
         waiting.waits.remove(&group);
         waiting.turn = Some((group, until));
@@ -113,5 +116,17 @@ mod tests {
         assert_eq!(turns.take(one, 210, 300), Err(1));
         turns.leave(two);
         assert_eq!(turns.take(one, 211, 300), Ok(()));
+    }
+
+    #[test]
+    fn the_first_group_in_a_long_queue_retries_soonest() {
+        let turns = Turns::default();
+        assert_eq!(turns.take(GroupId(1), 0, 100), Ok(()));
+        for group in 2..=1_000 {
+            assert!(turns.take(GroupId(group), 0, 100).is_err());
+        }
+        assert_eq!(turns.take(GroupId(2), 1, 100), Err(1));
+        assert_eq!(turns.take(GroupId(3), 1, 100), Err(2));
+        assert_eq!(turns.take(GroupId(1_000), 1, 100), Err(POSITION_MAX));
     }
 }

@@ -16,10 +16,8 @@ use crate::shard::{Input, Shard, mark};
 /// How long a snapshot that has begun may take before it is asked for again. One that takes longer goes on all the same: its sender
 /// sends no second one meanwhile.
 const RECEIVE_MS: u64 = 60_000;
-/// A group that waits for its turn looks again after so many milliseconds for each one that waits ...
-const TURN_MS: u64 = 20;
-/// ... and after this at the latest.
-const TURN_MS_MAX: u64 = 2_000;
+/// A group that waits for its turn retries after this many milliseconds times its position in the queue.
+const TURN_MS: u64 = 10;
 /// How often it is said that a state does not come.
 const TELL_MS: u64 = 60_000;
 
@@ -85,7 +83,7 @@ pub(crate) fn look(
             transport.want_state(leader.store, StateWanted { group, from: own, to: leader, at_least });
             lost.next_at = now + ANSWER_MS;
         }
-        Err(waiting) => lost.next_at = now + (waiting as u64 * TURN_MS).clamp(TURN_MS, TURN_MS_MAX),
+        Err(position) => lost.next_at = now + position as u64 * TURN_MS,
     }
 }
 
