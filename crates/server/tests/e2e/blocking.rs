@@ -2,7 +2,6 @@
 
 mod raw;
 
-use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
 
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
@@ -297,7 +296,6 @@ async fn idle_forwarded_streams_do_not_use_up_the_connection_to_another_store() 
             client.read();
         }
     }
-    println!("error codes of reset streams: {:?}", client.reset.values().collect::<BTreeSet<_>>());
     assert_served(cluster.channel(store).await, &idle, 1).await;
     assert_lease_is_renewed(cluster.channel(store).await, &other).await;
 }
