@@ -163,6 +163,8 @@ def large(arguments: argparse.Namespace) -> None:
                     rate, p99 = (statistics.median(one[of] for one in figures) for of in ["ops_per_s", "p99_us"])
                     print(f"{kind} {name}: {rate:.0f}/s, p99 {p99 / 1000:.1f} ms", flush=True)
         print(f"peak memory of a store: {max(cluster.memory(n, 'VmHWM') for n in range(3)):.0f} MiB")
+        finish(start(arguments, cluster.clients, "put", "x", "1", "--keyspace", "bench-0"))
+        left = metric(cluster.clients[0], "pontoon_keyspace_bytes") - metric(cluster.clients[0], "pontoon_keyspace_bytes_largest")
         cluster.processes[0].kill()
         cluster.processes[0].wait()
         began = time.monotonic()
@@ -173,10 +175,8 @@ def large(arguments: argparse.Namespace) -> None:
         print(f"from a start after kill -9 to a linearizable read: {time.monotonic() - began:.1f} s")
         began, cpu = time.monotonic(), processor_seconds(cluster)
         finish(start(arguments, cluster.clients, "keyspace", "delete", "bench-0", "--grace", "0", "--yes"))
-        left = metric(cluster.clients[0], "pontoon_keyspace_bytes")
-        while max(size(path / "kv") for path in directories) > 2 * left + 64 * MIB:
-            time.sleep(0.5)
-            left = metric(cluster.clients[0], "pontoon_keyspace_bytes_largest") if left > 1e9 else left
+        while max(size(path / "kv") for path in directories) > left + 64 * MIB:
+            time.sleep(0.1)
         cpu = (processor_seconds(cluster) - cpu) / 3
         print(f"deleted: the space is back after {time.monotonic() - began:.1f} s, {cpu:.1f} s of CPU per store")
 
@@ -298,7 +298,7 @@ def main() -> None:
     parser.add_argument("--values", choices=VALUES, default="mixed", help="overwrite: the sizes of the values")
     parser.add_argument("--keyspaces", type=int, default=1, help="overwrite, rebuild: how many share the load")
     parser.add_argument("--settle", type=int, default=60, help="overwrite: seconds between the load and the last sample")
-    parser.add_argument("--keys", type=int, default=5_000_000, help="large: keys of 2 KiB; needs 7 kB of disk for each")
+    parser.add_argument("--keys", type=int, default=5_000_000, help="large: keys of 2 KiB; needs 2 kB of disk for each")
     parser.add_argument("--rounds", type=int, default=5, help="large, renew: figures are medians of the rounds")
     arguments = parser.parse_args()
     benchmarks[arguments.benchmark](arguments)
