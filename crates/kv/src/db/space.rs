@@ -13,7 +13,7 @@ const BALLAST_BYTES: u64 = 8 << 20;
 /// The reserve, in addition to four write buffers: room for the Raft log and for cleaning.
 const RESERVE_BYTES: u64 = 64 << 20;
 
-/// Below this, followers stop accepting entries, and the ballast is deleted.
+/// Below this, followers stop accepting entries.
 const ALMOST_NONE_BYTES: u64 = 32 << 20;
 
 /// Writes resume only with this much more than the reserve, so that a store at the limit does not flap.
@@ -82,7 +82,10 @@ impl FreeSpace {
         }
         let path = self.dir.join(BALLAST);
         match (self.level, self.has_ballast) {
-            (Space::AlmostNone, Some(true)) => self.has_ballast = Some(fs::remove_file(path).is_err()),
+            // As late as possible: a process that is still filling the disk would take the freed space too.
+            (_, Some(true)) if is_out_of_space || self.free_bytes == 0 => {
+                self.has_ballast = Some(fs::remove_file(path).is_err());
+            }
             (Space::Enough, Some(false)) => {
                 let Ok(file) = File::create(&path) else { return };
                 self.has_ballast =

@@ -210,8 +210,14 @@ async fn deleting_and_compacting_recover_from_full_disks_without_a_restart() {
     let login = ["--token-file", token.to_str().expect("UTF-8")];
     run(&cluster, &["operator", "add", "ann", "--role", "admin", "--save-token", login[1]]);
     run(&cluster, &[&["keyspace", "create", "audited"], &login[..]].concat());
-    disks.iter().for_each(|disk| disk.fill(0));
+    retry("the ballast", || async {
+        disks.iter().all(|disk| disk.0.join("BALLAST").exists()).then_some(()).ok_or("missing".to_owned())
+    })
+    .await;
+    // Another process fills the disks, slowly enough for the stores to notice.
+    disks.iter().for_each(|disk| disk.fill(16 * MIB));
     until_rejected(&cluster).await;
+    disks.iter().for_each(|disk| disk.fill(0));
     run(&cluster, &[&["keyspace", "delete", "other", "--grace", "0", "--yes"], &login[..]].concat());
     for (store, disk) in disks.iter().enumerate() {
         until_below(&cluster, store, MIB).await;
