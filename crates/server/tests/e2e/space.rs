@@ -211,7 +211,11 @@ async fn deleting_and_compacting_recover_from_full_disks_without_a_restart() {
     run(&cluster, &["operator", "add", "ann", "--role", "admin", "--save-token", login[1]]);
     run(&cluster, &[&["keyspace", "create", "audited"], &login[..]].concat());
     retry("the ballast", || async {
-        disks.iter().all(|disk| disk.0.join("BALLAST").exists()).then_some(()).ok_or("missing".to_owned())
+        disks
+            .iter()
+            .all(|disk| disk.0.join("BALLAST").exists())
+            .then_some(())
+            .ok_or_else(|| "missing".to_owned())
     })
     .await;
     // Another process fills the disks, slowly enough for the stores to notice.
