@@ -1,4 +1,4 @@
-//! Which pieces of a group can be reached from a full copy, and by which path.
+//! Finds the pieces of a group that are reachable from a full copy, and the path to each.
 
 use std::collections::BTreeMap;
 

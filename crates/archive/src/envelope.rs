@@ -20,7 +20,7 @@ const PREFIX_BYTES: usize = MAGIC.len() + 1 + 4;
 const CHECK_BYTES: usize = 8;
 const HEADER_BYTES_MAX: usize = 1 << 20;
 
-/// What a piece records in addition to its name.
+/// The metadata that a piece stores in addition to its name.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct Header {
     /// When its changes were committed, in order.

@@ -1,4 +1,4 @@
-//! What the bucket can restore of a group, and whether its objects are intact. Needs no cluster.
+//! Lists a group's restore points in the bucket and verifies its objects. Needs no cluster.
 
 use futures_util::{StreamExt as _, stream};
 use pontoon_bucket::{Bucket, BucketError};

@@ -129,7 +129,7 @@ impl Server {
     }
 }
 
-/// What a [`Proxy`] does to requests.
+/// The behaviour of a [`Proxy`] towards requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Fault {
     /// Forwards them.

@@ -25,7 +25,7 @@ use super::{Global, units};
 const ADMIN: &str = "admin";
 /// The name of each configuration file.
 pub(crate) const CONFIG: &str = "pontoon.toml";
-/// Where the directory of a store is to be copied on its machine, and where it keeps its data there.
+/// The configuration directory and the data directory on a store's machine.
 const INSTALL_DIR: &str = "/etc/pontoon";
 const DATA_DIR: &str = "/var/lib/pontoon";
 const CLIENT_PORT: u16 = 2379;

@@ -1,4 +1,4 @@
-//! What one store exposes to the network, and the warnings about that for its log and for `pontoon status`.
+//! A store's network exposure, and the security warnings for its log and for `pontoon status`.
 
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};

@@ -26,7 +26,7 @@ struct Change {
     is_first: bool,
 }
 
-/// What the uploader knows of the bucket.
+/// The uploader's view of the bucket.
 #[derive(Default)]
 struct Uploaded {
     /// The time of the newest catalogue.

@@ -28,7 +28,7 @@ pub(super) struct Backup {
     pub(super) empty: Vec<String>,
 }
 
-/// Where a group's contents are.
+/// The location of a group's contents.
 pub(super) enum Data {
     /// In a file of a one-off backup, which was complete at this time.
     File(Shelf, GroupEntry, String),
@@ -36,7 +36,7 @@ pub(super) enum Data {
     Pieces(Bucket, RestorePoint),
 }
 
-/// Where the files of a one-off backup are.
+/// The location of a one-off backup's files.
 #[derive(Clone)]
 pub(super) enum Shelf {
     Directory(PathBuf),

@@ -26,7 +26,7 @@ const MAGIC: &[u8; 7] = b"PNDEFN\0";
 const VERSION: u8 = 1;
 /// The length, the magic and the version.
 const END_BYTES: usize = 4 + MAGIC.len() + 1;
-/// What a keyspace wants that was created without a number.
+/// The replica count of a keyspace that was created without one.
 const REPLICAS_DEFAULT: u32 = 3;
 
 /// The flags that override a saved definition.

@@ -14,13 +14,13 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Advice, fadvise};
 use xxhash_rust::xxh3::Xxh3;
 
-/// What a record of the journal begins with. A batch is a start, its items, and an end.
+/// The tag that begins a journal record. A batch is a start, its items, and an end.
 const START: u8 = 1;
 const ITEM: u8 = 2;
 const END: u8 = 3;
 const CLEAR: u8 = 4;
 
-/// What an end ends with.
+/// The trailer of an end record.
 const MAGIC: [u8; 4] = *b"FJL\x03";
 
 const BUFFER_BYTES: usize = 64 << 10;
@@ -80,7 +80,7 @@ fn leave_memory(path: &Path) -> io::Result<()> {
     Ok(fadvise(&file, 0, None, Advice::DontNeed)?)
 }
 
-/// Where the first batch begins that is not whole, and the sequence number of the one before.
+/// Returns the offset of the first incomplete batch, and the sequence number of the batch before it.
 fn whole_batches(file: &File) -> io::Result<(u64, Option<u64>)> {
     // It counts what is read: to ask the file would be a system call for each batch.
     let mut journal = BufReader::with_capacity(BUFFER_BYTES, file).take(u64::MAX);
