@@ -28,8 +28,8 @@ use tonic::{Response, Status};
 use crate::error::{AnswerFault, EtcdError};
 use crate::shares::{Holder, Permit, SharedPool};
 
-/// The uncharged part of each response. At the store's limit of 50,000 concurrent requests that could be 3 GiB, but a
-/// typical response has a few hundred bytes.
+/// The first bytes of each response, which are not charged to a memory pool. At the store's limit of 50,000
+/// concurrent requests that could be 3 GiB, but a typical response has a few hundred bytes.
 pub(crate) const FREE_BYTES: usize = 64 << 10;
 
 /// The amount taken from the pool at a time, so that not every key touches the semaphore.
@@ -41,11 +41,12 @@ const UNIT_BYTES: usize = 1 << 10;
 /// The memory charged per key of a response, in addition to its key and value.
 pub(crate) const KEY_OVERHEAD_BYTES: usize = 128;
 
-/// The streams' pool is the response budget divided by this, and at least `STREAMS_BYTES_MIN`.
+/// The memory pool for data queued on streams is the response budget divided by this, and at least
+/// `STREAMS_BYTES_MIN`.
 const STREAMS_PART: usize = 4;
 const STREAMS_BYTES_MIN: usize = 4 << 20;
 
-/// The private budget of each stream.
+/// The bytes that each stream may queue without using the shared pool.
 const STREAM_BYTES: usize = 64 << 10;
 
 /// The size of one permit of the streams' pool: about one small event.
@@ -54,7 +55,8 @@ const STREAM_UNIT_BYTES: usize = 256;
 /// The longest wait for memory, which is a little below clients' usual timeout.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// The store's memory for large answers. Clones share it.
+/// The store's memory pools for large responses, and the keyspace whose share is charged. Clones share the
+/// pools.
 #[derive(Clone)]
 pub(crate) struct Answers(Arc<Pools>, GroupId);
 
@@ -108,7 +110,8 @@ impl AnswerCharge {
         self.rest.as_ref().map_or(0, |rest| rest.queue().pieces.iter().map(Bytes::len).sum())
     }
 
-    /// Frees those bytes. The body then ends with an error.
+    /// Frees the bytes of a pre-encoded response that have not been sent yet. Its body then ends with an
+    /// error.
     pub fn throw_away(&self) {
         if let Some(rest) = &self.rest {
             rest.throw_away();
@@ -122,7 +125,8 @@ impl fmt::Debug for AnswerCharge {
     }
 }
 
-/// The unsent rest of an encoded response, whose end may still be being read.
+/// The unsent chunks of an encoded response. The database read that produces its last chunks may still be
+/// running.
 #[derive(Default)]
 pub(crate) struct Rest(Mutex<Queue>);
 
@@ -262,7 +266,7 @@ impl Answers {
         }
         let taken = self.0.reads.acquire(meter.holder, units(bytes));
         match tokio::time::timeout(self.0.wait_max, taken).await {
-            // The pool is never closed.
+            // `None` would mean that the pool was closed, which never happens.
             Ok(Some(permit)) => meter.charge = Some(Charge { permit }),
             Ok(None) | Err(_) => return Err(AnswerFault::Full { wanted: bytes }),
         }
@@ -354,7 +358,8 @@ impl Meter {
         self.grow(bytes, 1)
     }
 
-    /// If the pool is empty, the error asks the caller to retry with `times` the current size.
+    /// Charges `bytes` more. If the pool is empty, the error tells the caller to wait for `times` the
+    /// response's current size before it retries.
     fn grow(&mut self, bytes: usize, times: usize) -> Result<(), AnswerFault> {
         self.used = self.used.saturating_add(bytes);
         if self.used > self.bytes_max {
@@ -447,7 +452,8 @@ impl Reply {
         std::mem::replace(&mut self.meter, self.answers.meter_applied())
     }
 
-    /// Records that part of the reply is missing, which makes the rest unnecessary.
+    /// Records that part of the reply did not fit in memory. The client gets an error, so the rest need not
+    /// be built.
     pub(crate) fn leave_out(&mut self) {
         self.left_out = true;
         self.meter = self.answers.meter_applied();

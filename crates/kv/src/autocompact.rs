@@ -15,7 +15,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 /// The revision of a keyspace that was never written to, and so has nothing to compact.
 const NEW: i64 = 1;
 
-/// The number of samples per interval.
+/// The number of times per compaction interval that the keyspace's revision is sampled.
 const SAMPLES: u32 = 10;
 
 /// The history that automatic compaction retains.
@@ -36,7 +36,8 @@ impl Retention {
         }
     }
 
-    /// Whether a keyspace at `revision`, compacted to `compacted`, needs no further compaction until it changes.
+    /// Whether a keyspace at `revision`, compacted to `compacted`, needs no further compaction until it is
+    /// written again.
     pub(crate) fn is_settled(self, revision: i64, compacted: i64) -> bool {
         let wanted = match self {
             Self::Revisions(n) => revision.saturating_sub(n),
@@ -46,12 +47,12 @@ impl Retention {
     }
 }
 
-/// The state of one keyspace.
+/// The automatic compaction state of one keyspace.
 #[derive(Debug, Default)]
 pub(crate) struct AutoCompact {
     /// The time and revision of each sample.
     samples: VecDeque<(Instant, i64)>,
-    /// The time of the last attempt, or of the first check.
+    /// The time of the last attempt to compact, or of the first check.
     last: Option<Instant>,
     /// The previous value of `last`, restored if the attempt fails.
     before: Option<Instant>,

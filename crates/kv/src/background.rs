@@ -1,4 +1,5 @@
-//! Runs slow work in small steps: removing compacted versions, and clearing dead slots.
+//! Runs slow work on a background thread, in small steps: removing compacted versions, and deleting the
+//! records of replaced or destroyed states.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -12,14 +13,16 @@ use crate::error::StoreError;
 use crate::mvcc::{keys, slot};
 use crate::tables::{EngineOptions, Tables};
 
-/// While clients write, a job pauses this many times as long as its last step took, unless it is behind.
+/// While clients write, a job pauses this many times as long as its last step took, unless its work is piling
+/// up.
 const PAUSE_FACTOR: u32 = 15;
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 
-/// Dropping a range costs about this fraction of removing its records one by one.
+/// Dropping a range of records is about this many times cheaper than removing them one by one.
 const RANGE_RECORDS_FACTOR: u64 = 64;
 
-/// A cleared slot starts a thorough cleaning if it took more than this fraction of the live bytes.
+/// After deleting a state that took more than 1/N of the database's live bytes, the engine cleans all
+/// segments with garbage to return the space.
 const THOROUGH_CLEANING_DIVISOR: u64 = 1024;
 
 /// Work that is done in steps.
@@ -55,11 +58,12 @@ pub(crate) fn remove_first(
     tables.db.commit(&batch).map(|_| true)
 }
 
-/// Removes all records of a slot, its meta records last, and returns their space to the file system.
+/// A job that deletes all records with one key prefix (slot), its metadata records last, and returns their
+/// space to the file system.
 #[derive(Debug)]
 pub(crate) struct Clear {
     slot: u64,
-    /// The bytes of the slot's pages before the first step.
+    /// The size of the records' pages before the first step.
     bytes: Option<u64>,
 }
 

@@ -1,11 +1,12 @@
-//! Group commit: the keyspaces that are applied in one round share one batch, and so one copy of each page they touch.
+//! Group commit: the keyspaces that an apply worker processes together share one write batch, and so one copy
+//! of each page that they touch.
 
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use crate::db::Batch;
 use crate::error::StoreError;
 
-/// The batch that keyspaces share. Each hands in all its changes or none.
+/// The write batch that keyspaces share. Each keyspace adds either all of its changes or none.
 #[derive(Default)]
 pub(crate) struct Common(Mutex<(Batch, Ticket)>);
 
@@ -20,7 +21,8 @@ impl Common {
         ticket.clone()
     }
 
-    /// Commits the ticket's batch by `commit`, unless another keyspace has done so. Returns the number of the commit.
+    /// Commits the shared batch that the ticket belongs to by calling `commit`, unless another keyspace has
+    /// done so. Returns the number of the commit.
     pub(crate) fn settle(
         &self,
         ticket: Ticket,

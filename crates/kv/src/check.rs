@@ -1,4 +1,5 @@
-//! Checks of requests before anything is proposed: pure functions of the request, with etcd's rules in etcd's order.
+//! Validates requests before anything is proposed. The checks are pure functions of the request, and apply
+//! etcd's rules in etcd's order.
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
@@ -16,8 +17,8 @@ use crate::mvcc::records::KEY_BYTES_MAX;
 pub struct Limits {
     /// The largest request, in bytes of its encoding. etcd's default is 1.5 MiB, and its clients are built around it.
     pub request_bytes_max: usize,
-    /// The most operations (and compares) in one transaction, nested ones counted along the deepest path. etcd's
-    /// default is 128.
+    /// The maximum number of operations (and comparisons) in one transaction. Nested transactions count along
+    /// the deepest path. etcd's default is 128.
     pub txn_ops_max: usize,
     /// The size ([`Keyspace::size_bytes`](crate::Keyspace::size_bytes)) above which a keyspace rejects puts; `None`: no
     /// quota. etcd's default is 2 GiB.
@@ -25,10 +26,11 @@ pub struct Limits {
     /// The interval of progress notifications. Default 5 s. A shorter one sends more messages to idle watchers; with a longer one
     /// a watcher that reconnects replays more history.
     pub watch_progress_interval: Duration,
-    /// The most watchers of one stream. Default 65,536; clients put all that they watch on a few streams, often one.
+    /// The maximum number of watchers on one stream. Default: 65,536, because clients put all their watchers
+    /// on a few streams, often one.
     pub stream_watchers_max: usize,
-    /// The most watchers of a store. Default 262,144: some hundred megabytes. One whose `key` and `range_end` are long
-    /// counts once more for each KiB of them.
+    /// The maximum number of watchers on a store. Default: 262,144, which takes a few hundred megabytes. A
+    /// watcher counts once more for each KiB of its `key` and `range_end`.
     pub watchers_max: usize,
     /// The lifetime of a login token. Default one day. A shorter one cuts off clients that do not log in again; a longer one keeps
     /// a stolen token valid for longer.
@@ -55,12 +57,15 @@ impl Limits {
         self.quota_bytes.is_none_or(|quota| size.saturating_add(more) <= quota)
     }
 
-    /// Returns whether `size` warrants the NOSPACE alarm. Below this threshold only a large request fails to fit. The
-    /// alarm also clears below it, so that it does not flap with each request.
+    /// Returns whether a keyspace of `size` bytes is close enough to its quota to raise the NOSPACE alarm.
+    /// Below this threshold, only a large request fails to fit. The alarm clears only below it, so that it
+    /// does not flap with each request.
     pub(crate) fn is_full(&self, size: u64) -> bool {
         self.quota_bytes.is_some_and(|quota| size > quota / 16 * 15)
     }
 
+    /// Checks the encoded size of a request.
+    ///
     /// # Errors
     /// The request is over the limit.
     pub(crate) fn check_size(&self, bytes: usize) -> Result<(), EtcdError> {
@@ -78,7 +83,8 @@ pub(crate) fn check_range(r: &RangeRequest) -> Result<(), EtcdError> {
     Ok(())
 }
 
-/// etcd has no bound on keys beside the request's; our engine has one. Also checked when the command is applied.
+/// Checks the length of a key. etcd limits only the size of the request, but our engine also limits keys. The
+/// check is repeated when the command is applied.
 pub(crate) fn check_key_len(key: &[u8]) -> Result<(), EtcdError> {
     if key.len() > KEY_BYTES_MAX { Err(EtcdError::RequestTooLarge) } else { Ok(()) }
 }
@@ -109,7 +115,7 @@ pub(crate) fn check_txn(r: &TxnRequest, ops_max: usize) -> Result<(), EtcdError>
 
 fn check_ops(r: &TxnRequest, ops_max: usize) -> Result<(), EtcdError> {
     let ops = r.compare.len().max(r.success.len()).max(r.failure.len());
-    // A nested transaction gets the operations that this one leaves.
+    // A nested transaction may have as many operations as this one leaves of the limit.
     let left = ops_max.checked_sub(ops).ok_or(EtcdError::TooManyOps)?;
     if r.compare.iter().any(|c| c.key.is_empty()) {
         return Err(EtcdError::EmptyKey);
@@ -255,7 +261,8 @@ mod tests {
             ["a", "c", "e", "f", "g", "h"].map(|key| merged(key).is_ok()),
             [false, false, false, true, false, true]
         );
-        // Literally: nothing lies between "a" and a zero byte.
+        // The range end "\0" is taken literally here, as in etcd, so the deleted range is empty and does not
+        // contain "b".
         assert_eq!(check(vec![put("b"), delete("a", "\0")]), Ok(()));
         assert_eq!(check(vec![nested(vec![put("a")], vec![put("a")])]), Ok(()));
         assert_eq!(check(vec![nested(vec![put("a")], vec![]), put("a")]), duplicate);

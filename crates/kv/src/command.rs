@@ -23,16 +23,17 @@ const KIND_COMPACT: u8 = 4;
 const KIND_LEASE_GRANT: u8 = 5;
 const KIND_LEASE_REVOKE: u8 = 6;
 const KIND_LEASE_EXPIRE: u8 = 7;
-/// An idempotency key, then a complete command; see `write_id.rs`.
+/// A wrapper: an idempotency key, followed by a complete command; see `write_id.rs`.
 pub(crate) const KIND_NAMED: u8 = 8;
-/// The auth revision and a user's name, then a complete command.
+/// A wrapper: the auth revision and the name of the authenticated user, followed by a complete command.
 const KIND_OF_USER: u8 = 9;
 const KIND_ALARM: u8 = 10;
 const KIND_QUOTA: u8 = 11;
 const KIND_AUTO_COMPACT: u8 = 12;
 const KIND_AUTH: u8 = 13;
 const KIND_RESTORE: u8 = 14;
-/// An encoded author with its length, then a complete command, which may be of [`KIND_OF_USER`]. Needs `FEATURE_AUTHORS`.
+/// A wrapper: the writer's identity and time (`mvcc/author.rs`) with a length prefix, followed by a complete
+/// command, which may be of [`KIND_OF_USER`]. Proposed only if all stores have `FEATURE_AUTHORS`.
 const KIND_AUTHORED: u8 = 20;
 
 const REPLY_OK: u8 = 0;
@@ -185,7 +186,7 @@ pub enum RestoreStep {
     Piece {
         /// Counts from 0. Repeating a chunk that is already applied has no effect.
         number: u64,
-        /// Complete frames of a snapshot.
+        /// Complete records in the snapshot format of `mvcc/frames.rs`.
         frames: Bytes,
     },
     /// The last step, which makes the keyspace available.
@@ -200,12 +201,13 @@ pub enum RestoreStep {
         /// The number of chunks that the caller saw. A restore that has progressed since then is not aborted.
         pieces: u64,
     },
-    /// Ends the chunks; live changes of the source follow. This step and the next need `FEATURE_FOLLOWS` on all stores.
+    /// Marks the end of the chunks in an import that then replicates the live changes of its source. This
+    /// step and the next need `FEATURE_FOLLOWS` on all stores.
     GoOn {
         /// The number of chunks.
         pieces: u64,
     },
-    /// Changes of the source, as an encoded `pontoon.v1.FollowRequest`.
+    /// Live changes from the source of an import, as an encoded `pontoon.v1.FollowRequest`.
     Follow(Bytes),
 }
 
@@ -251,7 +253,7 @@ impl RestoreStep {
             return Err(EtcdError::UnknownCommand);
         }
         match bytes.get_u8() {
-            // Older logs have no attempt id.
+            // Entries that older releases wrote lack the attempt id, and have 16 bytes.
             1 if matches!(bytes.len(), 16 | 24) => {
                 let (revision, compact_revision) = (bytes.get_i64_le(), bytes.get_i64_le());
                 let attempt = if bytes.is_empty() { 0 } else { bytes.get_u64_le() };
@@ -281,7 +283,7 @@ pub(crate) fn of_caller(caller: &Caller, command: Bytes) -> Bytes {
     out.freeze()
 }
 
-/// Reverses [`of_caller`].
+/// Splits a command into its authenticated user, if [`of_caller`] prepended one, and the command itself.
 fn split_caller(command: &Bytes) -> Result<(Caller, Bytes), EtcdError> {
     let [FORMAT, KIND_OF_USER, rest @ ..] = &command[..] else {
         return Ok((Caller::Nobody, command.clone()));

@@ -15,8 +15,8 @@ use tonic::{Request, Status, Streaming};
 
 use crate::error::outcome;
 
-/// The time within which a store that has just become ready connects to its peers. A member removal that would be
-/// refused for lack of connected stores is checked again after it.
+/// The time that a store needs to connect to its peers after it has become ready. If a member removal would
+/// be refused because too few stores are connected, it is checked again after this delay.
 pub const DIALLED_AGAIN: Duration = Duration::from_secs(1);
 
 /// The client-visible status of a group's replica on this store.
@@ -52,7 +52,7 @@ pub struct MemberInfo {
 /// The reason why a leadership transfer failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MoveLeaderError {
-    /// The target is no voter of the group.
+    /// The target is not a voter of the group.
     #[error("the target is no voter of the group")]
     BadTarget,
     /// The leader changed, or the target did not take over in time.
@@ -135,8 +135,8 @@ pub trait Consensus: Send + Sync + 'static {
         true
     }
 
-    /// Returns the `HOST:PORT` at which a client that reached the group through `dialled` finds it on `store`. With `None` the member
-    /// list repeats the dialled host.
+    /// Returns the `HOST:PORT` to list for `store` in the member list of a client that reached the keyspace
+    /// through the address `dialled`. With `None`, the member list repeats the dialled host.
     fn member_address(&self, group: GroupId, store: StoreId, dialled: &str) -> Option<String> {
         let _ = (group, store, dialled);
         None
@@ -164,10 +164,10 @@ pub trait Consensus: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Checks that every store of the cluster can read versions with authors.
+    /// Checks that every store of the cluster can read key versions that record who wrote them.
     ///
     /// # Errors
-    /// Names a store that may not.
+    /// Names a store that may be too old.
     fn all_know_authors(&self) -> Result<(), Lacking> {
         Ok(())
     }

@@ -16,7 +16,8 @@ const MARK: &str = "CREATING";
 /// The directory for the quarantined files of a damaged engine.
 pub(crate) const DAMAGED: &str = "damaged";
 
-/// Entries that are never removed: a mount point's own, and the quarantine of `set_aside.rs`.
+/// Directory entries that are never removed: `lost+found`, and the quarantined files of a damaged engine
+/// (`set_aside.rs`).
 const LEFT_ALONE: [&str; 2] = ["lost+found", DAMAGED];
 
 /// A creation in progress. [`Creation::done`] removes the marker.
@@ -84,7 +85,7 @@ mod tests {
         fs::write(dir.join("keyspaces/1"), "half").unwrap();
         fs::write(dir.join("0.jnl"), "half").unwrap();
         fs::create_dir(dir.join("lost+found")).unwrap();
-        // Killed here.
+        // Simulate a crash during the creation.
         drop(creation);
         let creation = Creation::begin(&dir).unwrap().expect("it is half made");
         assert_eq!(names(), [MARK, "lost+found"]);

@@ -96,8 +96,8 @@ impl Database {
     /// Opens the database in `dir` at its last checkpoint. Reads the manifest and no pages.
     pub(crate) fn open(dir: &Path, options: Options) -> Result<Self, StoreError> {
         let manifest = Manifest::read(dir)?;
-        // A process that was killed may have renamed the manifest without syncing. The segments of the one before are
-        // deleted below, so this one has to be durable first.
+        // Sync the directory first. A process that was killed may have renamed the manifest without syncing,
+        // and the segments of the previous manifest are deleted below.
         sync(dir)?;
         Self::start(dir, options, manifest)
     }
@@ -181,8 +181,8 @@ impl Database {
         self.wake();
     }
 
-    /// Starts a thorough cleaning, and calls `done` when the garbage of all commits so far has left the disk, except in
-    /// segments where it is less than a sixteenth.
+    /// Starts to clean all segments that are at least a sixteenth garbage. Calls `done` when the garbage of
+    /// all commits so far has left the disk, except in segments with less than that.
     pub(crate) fn reclaim(&self, done: impl FnOnce(Result<(), StoreError>) + Send + 'static) {
         self.shared.requests().reclaims.push(Box::new(done));
         self.wake();

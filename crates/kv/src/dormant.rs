@@ -1,4 +1,5 @@
-//! Dormant states: those that are not opened at startup, because they have no work until a client uses them.
+//! Dormant states: keyspaces and logs that are not opened at startup, because they have no work until a
+//! client uses them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use crate::mvcc::picture::Picture;
 use crate::mvcc::slot::{Cursor, SlotState};
 use crate::mvcc::{compaction, keys};
 
-/// The slots that have records in a table. Reads one record of each.
+/// Returns the slots (key prefixes of states) that have records in a table. Reads one record per slot.
 fn slots_in(snapshot: &Snapshot, table: Table) -> Result<BTreeSet<u64>, StoreError> {
     let (mut slots, mut from) = (BTreeSet::new(), Some(0));
     while let Some(first) = from.map(keys::slot_prefix)
@@ -54,7 +55,8 @@ impl Engine {
                 continue;
             }
             let cursor = if compacted > 0 { compaction::cursor(&snapshot, slot)? } else { Cursor::default() };
-            // The cursor stops before the compacted revision.
+            // The removal of compacted versions deliberately stops just before the compacted revision, so it
+            // is complete at `compacted - 1`.
             let is_removed = compaction::left(slot, cursor.revision, compacted - 1).is_none();
             if is_removed && stays_closed(meta.group, meta.applied) {
                 self.dormant().insert(meta.group, meta.written_bytes.saturating_sub(cursor.freed_bytes));

@@ -30,9 +30,9 @@ pub(crate) fn machine_error(group: GroupId, e: StoreError) -> MachineError {
 struct Inner {
     tables: Arc<Tables>,
     background: Background,
-    /// The next unused slot number.
+    /// The next unused slot, the key prefix of one group's state.
     next_slot: Mutex<u64>,
-    /// The slots that may hold received snapshots, by group.
+    /// The slots (key prefixes) that may hold snapshots received from a leader, by group.
     images: Mutex<BTreeSet<(GroupId, u64)>>,
     /// The states that were not opened at startup, with their sizes.
     dormant: Mutex<BTreeMap<GroupId, u64>>,
@@ -74,12 +74,14 @@ impl Engine {
             next_slot = next_slot.max(slot + 1);
             let garbage = match meta.state {
                 SlotState::Staging | SlotState::Dead => true,
-                // A staged snapshot is obsolete if the live state has overtaken it. Otherwise it waits to be activated.
+                // A received snapshot that was never activated is obsolete if the live state has overtaken
+                // it. Otherwise it is kept for activation.
                 SlotState::Staged => live.get(&meta.group).is_some_and(|applied| *applied >= meta.applied),
                 SlotState::Live => false,
             };
             if garbage {
-                // Marked dead first: clearing takes several steps, and a half-cleared slot must never be used.
+                // Mark the state as dead before deleting it. That takes several steps, and a half-deleted
+                // state must never be used.
                 meta.state = SlotState::Dead;
                 tables.put_slot(slot, &meta)?;
                 background.submit(Clear::new(slot));
@@ -174,7 +176,8 @@ impl Engine {
                 batch.remove(Table::Meta, slot::group_key(*group));
             }
             tables.db.commit(&batch)?;
-            // Before the checkpoint, which on a full disk may fit only without the dirty pages of these slots.
+            // Start deleting the records before the checkpoint. On a full disk, the checkpoint may fit only
+            // without their dirty pages.
             for slot in dead {
                 self.submit(Clear::new(slot));
             }
@@ -258,7 +261,7 @@ impl Engine {
         self.0.background.submit(job);
     }
 
-    /// Calls `done` with the applied index of `meta` when `commit` is durable.
+    /// Calls `done` with the applied index of `meta` when the database commit `commit` is durable.
     pub(crate) fn start_sync(&self, meta: &SlotMeta, commit: u64, done: SyncDone) {
         let (group, applied) = (meta.group, meta.applied);
         self.tables().db.when_durable(commit, move |synced| {
@@ -320,12 +323,13 @@ impl Engine {
         self.0.dormant.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records that a snapshot is being written to a slot, whose meta record already exists.
+    /// Records that a received snapshot is being written under the key prefix `slot`, whose metadata record
+    /// already exists.
     pub(crate) fn note_image(&self, group: GroupId, slot: u64) {
         self.0.images.lock().unwrap_or_else(PoisonError::into_inner).insert((group, slot));
     }
 
-    /// The slots with a group's received snapshots, complete or not.
+    /// Returns the slots (key prefixes) that hold a group's received snapshots, complete or not.
     pub(crate) fn images_of(&self, group: GroupId) -> Result<Vec<(u64, SlotMeta)>, StoreError> {
         let mut noted = self.0.images.lock().unwrap_or_else(PoisonError::into_inner);
         let slots: Vec<_> = noted.range((group, 0)..=(group, u64::MAX)).map(|(_, slot)| *slot).collect();
@@ -341,7 +345,7 @@ impl Engine {
         Ok(images)
     }
 
-    /// Allocates an unused slot. The caller must write its meta record first.
+    /// Allocates an unused slot (key prefix). The caller must write its metadata record before any other.
     pub(crate) fn take_slot(&self) -> u64 {
         let mut next: MutexGuard<'_, u64> = self.0.next_slot.lock().unwrap_or_else(PoisonError::into_inner);
         let slot = *next;

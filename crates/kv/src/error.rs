@@ -29,8 +29,8 @@ pub mod outcome {
         status
     }
 
-    /// The error for overload: RESOURCE_EXHAUSTED with etcd's message, and a retry delay. The conditions that hold up
-    /// commands take about half a second to change.
+    /// The error for overload: RESOURCE_EXHAUSTED with etcd's message, and a suggested retry delay. The
+    /// conditions that delay commands take about half a second to change.
     #[must_use]
     pub fn too_many_requests() -> Status {
         let mut status = Status::resource_exhausted("etcdserver: too many requests");
@@ -90,15 +90,15 @@ pub enum EtcdError {
     /// The idempotency key (`pontoon-eid`) is older than the deduplication window. This attempt was not executed;
     /// whether an earlier one was is unknown.
     WriteIdExpired = 32,
-    /// The idempotency key has a position that the keyspace has not reached.
+    /// The idempotency key contains a log position that the keyspace has not reached.
     WriteIdAhead = 33,
     /// An earlier attempt was executed, and its response was too large to be stored.
     AnswerNotKept = 34,
     /// The command was executed, and its response exceeded the store's memory budget.
     AnswerTooLarge = 35,
-    /// Authentication is to be enabled, and there is no user `root`.
+    /// Authentication cannot be enabled, because there is no user `root`.
     RootUserNotExist = 40,
-    /// Authentication is to be enabled, and the user `root` lacks the role `root`.
+    /// Authentication cannot be enabled, because the user `root` lacks the role `root`.
     RootRoleNotExist = 41,
     /// A user of that name exists.
     UserAlreadyExists = 42,
@@ -142,7 +142,7 @@ pub enum EtcdError {
     NotEmpty = 61,
     /// A step of a restore is invalid, missing or out of order.
     RestorePiece = 62,
-    /// The restore that was to be aborted has finished or progressed.
+    /// A restore cannot be aborted, because it has finished or progressed since the caller checked.
     RestoreGoesOn = 63,
     /// A step of a restore that has been aborted.
     RestoreGivenUp = 64,
@@ -406,7 +406,7 @@ impl From<std::io::Error> for StoreError {
     }
 }
 
-/// A state that this store cannot read although the engine is intact.
+/// The reason why this store cannot read a group's state, although the engine is intact.
 #[derive(Debug, thiserror::Error)]
 enum Withheld {
     #[error("pontoon: this store fetches the state anew from another one; ask another store, or try again")]
@@ -421,7 +421,7 @@ impl StoreError {
         std::io::Error::new(std::io::ErrorKind::ResourceBusy, Withheld::Lost).into()
     }
 
-    /// A read that was in flight while its replica was destroyed.
+    /// The error for a read that was in flight while its replica was destroyed.
     pub(crate) fn removed() -> Self {
         std::io::Error::new(std::io::ErrorKind::ResourceBusy, Withheld::Removed).into()
     }
@@ -465,7 +465,8 @@ impl StoreError {
                 is_wrong || e.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())
             }
             fjall::Error::Locked | fjall::Error::Poisoned | fjall::Error::KeyspaceDeleted => false,
-            // That includes version errors: `format.rs` has already rejected newer formats.
+            // All other errors indicate damage. That includes version errors, because `format.rs` has already
+            // rejected newer formats.
             _ => true,
         }
     }
@@ -474,9 +475,9 @@ impl StoreError {
 /// The reason why a response was not built.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AnswerFault {
-    /// It would exceed the store's whole budget for responses.
+    /// The response would exceed the store's whole memory budget for responses.
     TooLarge { bytes_max: usize },
-    /// It would exceed its keyspace's limit on response size.
+    /// The response would exceed its keyspace's limit on response size.
     OverLimit { bytes_max: usize },
     /// The pool is empty. A retry should first wait for `wanted` bytes.
     Full { wanted: usize },

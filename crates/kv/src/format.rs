@@ -1,8 +1,9 @@
 //! The files that identify the engine's directory: `TABLES`, `version` and `lock`.
 //!
-//! `TABLES` is text: a first line with the format version, further lines, and the CRC-32C of those in hexadecimal.
-//! Every release since it exists refuses a version that it does not know. Older ones read only `version`, which is
-//! fjall's marker, so the current format puts something there that fjall rejects.
+//! `TABLES` is text: a first line with the format version, further lines, and the CRC-32C of those lines in
+//! hexadecimal. Every release that knows this file refuses an unknown version. Older releases, which stored
+//! the state in the fjall database, read only fjall's marker file `version`. The current format therefore
+//! writes a value there that fjall rejects.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write as _};
@@ -20,7 +21,8 @@ const FJALL: &str = "pontoon tables 1, engine 3";
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Format {
     Current,
-    /// A fjall database, with the lines of `TABLES` that list its tables. The first release wrote no such file.
+    /// The format of earlier releases: a database of the `fjall` crate. Holds the lines of `TABLES` that list
+    /// its tables; the first release wrote no such file.
     Fjall(Option<String>),
 }
 
@@ -57,8 +59,8 @@ pub(crate) fn write_version(dir: &Path) -> io::Result<()> {
     replace(dir, VERSION, CURRENT)
 }
 
-/// Fails if `version` is missing or wrong. Setting a damaged engine aside moves that file first, so an interrupted move
-/// is found here.
+/// Fails if the file `version` is missing or wrong. Quarantining a damaged engine moves that file first, so
+/// this also detects an interrupted quarantine.
 pub(crate) fn check_version(dir: &Path) -> Result<(), StoreError> {
     let path = dir.join(VERSION);
     if fs::read(&path).map_err(|error| StoreError::at(&path, &error))? != CURRENT.as_bytes() {

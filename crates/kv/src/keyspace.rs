@@ -34,7 +34,8 @@ pub struct BoundKeyspace(pub Arc<str>);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DialledHost(pub Authority);
 
-/// A request extension that overrides the first label of the [`DialledHost`].
+/// A request extension that says what the dialled host name stands for. It overrides the default, which takes
+/// the host's first label as the keyspace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HostMeaning {
     /// The host names a store or the whole cluster, and selects no keyspace.
@@ -111,7 +112,7 @@ pub fn keyspace_of_host(host: &str) -> Option<&str> {
             && l.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
     };
     let (first, rest) = host.split_once('.')?;
-    // `localhost.localdomain` is this machine, as `localhost` is.
+    // `localhost.localdomain` means this machine, like `localhost`, and selects no keyspace.
     let names_one = !first.eq_ignore_ascii_case("localhost") && label(first) && rest.split('.').all(label);
     names_one.then_some(first)
 }
@@ -125,8 +126,8 @@ fn selected_by_host(extensions: &Extensions) -> Option<&str> {
     }
 }
 
-/// Returns the name that an error may use for the request's keyspace `name`. A caller that only knows an alias must learn neither the
-/// name nor that the alias exists.
+/// Returns the name that an error message may use for the request's keyspace `name`. A caller that dialled a
+/// host alias must learn neither the keyspace's name nor that the alias exists.
 #[must_use]
 pub fn name_in_errors<'a>(headers: &HeaderMap, extensions: &'a Extensions, name: &'a str) -> &'a str {
     let is_named = headers.contains_key(KEYSPACE_METADATA) || extensions.get::<BoundKeyspace>().is_some();
@@ -360,7 +361,8 @@ mod tests {
         // A client that names the keyspace in the metadata can use any address.
         metadata.insert(KEYSPACE_METADATA, "named".parse().unwrap());
         assert_eq!(url(&metadata, &extensions), "https://10.0.0.7:2379");
-        // The exception: a forwarding store added that metadata.
+        // If a forwarding store added the keyspace metadata, the address that the client dialled still
+        // applies.
         metadata.insert(DIALLED_METADATA, "tenant.db.example".parse().unwrap());
         assert_eq!(url(&metadata, &extensions), "https://tenant.db.example:2379");
         metadata.insert(DIALLED_METADATA, "no address".parse().unwrap());

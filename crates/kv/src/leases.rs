@@ -20,8 +20,8 @@ struct Lease {
     ttl_seconds: i64,
     /// Meaningful only while this store leads.
     deadline: Instant,
-    /// The term in which its expiry was proposed. During that term the proposal may still commit, even after a reported
-    /// failure, so the lease is not renewed any more.
+    /// The term in which the lease's expiry was proposed. During that term the proposal may still commit,
+    /// even after a reported failure, so the lease is no longer renewed.
     ending: Option<Term>,
 }
 
@@ -30,8 +30,8 @@ struct Lease {
 pub(crate) enum Renewal {
     /// Renewed for this TTL in seconds.
     Renewed(i64),
-    /// It has expired and its revocation is in flight. The outcome is known once that commits or the leader changes;
-    /// retry after [`Leases::changes`].
+    /// The lease has expired, and its revocation is in flight. The outcome is known once that commits or the
+    /// leader changes; retry after [`Leases::changes`].
     Ending,
     /// There is no such lease.
     Unknown,
@@ -46,8 +46,8 @@ pub(crate) struct Leases {
     queue: BTreeSet<(Instant, i64)>,
     /// The term in which this store leads.
     leading: Option<Term>,
-    /// The term in which imported deadlines are valid. Its leader keeps them, because no earlier leader can have
-    /// renewed a lease.
+    /// The term in which an import from etcd finished. The leader of that term keeps the imported deadlines,
+    /// because no earlier leader can have renewed a lease.
     taken_over: Option<Term>,
     /// Notified of events that may resolve a [`Renewal::Ending`].
     changes: Arc<Notify>,
@@ -70,7 +70,8 @@ impl Leases {
         self.follow();
     }
 
-    /// After [`Leases::load`]: sets the deadlines of an import that finished in `term`. None exceeds the full TTL.
+    /// Sets the lease deadlines of an import that finished in `term`, capped at each lease's TTL. Call it
+    /// after [`Leases::load`].
     pub(crate) fn take_over(&mut self, deadlines: impl IntoIterator<Item = (i64, Instant)>, term: Term) {
         for (id, deadline) in deadlines {
             if let Some(lease) = self.granted.get_mut(&id) {
@@ -85,7 +86,7 @@ impl Leases {
         Arc::clone(&self.changes)
     }
 
-    /// A grant was applied.
+    /// Adds a lease whose grant was applied.
     pub(crate) fn granted(&mut self, id: i64, ttl_seconds: i64, now: Instant) {
         let deadline = after(now, ttl_seconds);
         self.granted.insert(id, Lease { ttl_seconds, deadline, ending: None });
@@ -94,7 +95,7 @@ impl Leases {
         }
     }
 
-    /// A revocation, or an expiry, was applied.
+    /// Removes a lease whose revocation or expiry was applied.
     pub(crate) fn ended(&mut self, id: i64) {
         if let Some(lease) = self.granted.remove(&id) {
             self.queue.remove(&(lease.deadline, id));
@@ -145,8 +146,9 @@ impl Leases {
         self.changes.notify_waiters();
     }
 
-    /// Restarts a lease's TTL, unless it has expired. Its revocation may be in flight then, and a renewed lease must
-    /// not be lost. As in etcd, such a renewal waits for the outcome.
+    /// Restarts a lease's TTL, unless it has expired. An expired lease's revocation may be in flight, and a
+    /// client must not be told that it was renewed and then lose it. As in etcd, such a renewal waits for the
+    /// outcome.
     pub(crate) fn renew(&mut self, id: i64, now: Instant) -> Renewal {
         let Some(lease) = self.granted.get_mut(&id) else { return Renewal::Unknown };
         if lease.ending.is_some() || lease.deadline <= now {
@@ -274,7 +276,7 @@ mod tests {
         assert_eq!(leases.take_expired(t + seconds(4), 9), [1]);
         assert_eq!(leases.take_expired(t + seconds(20), 9), [2], "never more than its TTL");
         assert_eq!(leases.take_expired(t + seconds(32), 9), [3]);
-        // A leader of another term cannot know whether an earlier one renewed them.
+        // A leader of a later term cannot know whether an earlier leader renewed the imported leases.
         let mut leases = opened();
         leases.lead(Term(4), t + seconds(1));
         assert_eq!(leases.time_to_live(1, t + seconds(1)), Some((10, seconds(10))));
@@ -304,16 +306,16 @@ mod tests {
         );
         assert_eq!(leases.take_expired(t + seconds(10), 9), [1]);
         assert_eq!(leases.renew(1, t + seconds(10)), Renewal::Ending);
-        // The attempt may have failed, or may still be in flight.
+        // The proposal to revoke the lease reported an error, but may still commit.
         leases.not_ended(1, t + seconds(11));
         assert_eq!(leases.renew(1, t + seconds(11)), Renewal::Ending);
         assert_eq!(leases.time_to_live(1, t + seconds(11)), Some((10, Duration::ZERO)));
-        // A brief loss of leadership within the term does not forget the proposal.
+        // A brief loss of leadership within the term does not clear the pending revocation.
         leases.follow();
         leases.lead(Term(1), t + seconds(11));
         assert_eq!(leases.renew(1, t + seconds(11)), Renewal::Ending);
         assert_eq!(leases.take_expired(t + seconds(12), 9), [1]);
-        // In another term that command has no effect.
+        // In another term, the proposed expiry has no effect, so the lease can be renewed again.
         leases.lead(Term(3), t + seconds(12));
         assert_eq!(leases.renew(1, t + seconds(13)), Renewal::Renewed(10));
         assert_eq!(leases.take_expired(t + seconds(22), 9), [0; 0]);

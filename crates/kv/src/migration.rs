@@ -34,7 +34,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) fn migrate(dir: &Path, list: Option<&str>, limits: db::Options) -> Result<(), StoreError> {
     inventory::check(dir, list)?;
     let last_batch = journal::prepare(dir)?;
-    // fjall's assertions are about the contents of its files.
+    // fjall panics on damaged files, so treat a panic as an error.
     let copied = catch_unwind(AssertUnwindSafe(|| copy(dir, last_batch, limits)));
     copied.unwrap_or_else(|_| Err(StoreError::damaged("fjall panicked while reading it"))).map_err(|error| {
         match &error {
@@ -105,7 +105,7 @@ fn copy(dir: &Path, last_batch: Option<u64>, limits: db::Options) -> Result<(), 
     new.persist()?;
     let (before_mib, after_mib) = (old.disk_space()? >> 20, new.disk_usage().physical_bytes >> 20);
     drop(new);
-    // fjall's lock is still held.
+    // Write the new format marker while fjall's lock still keeps other processes out.
     format::write_marker(dir)?;
     tracing::info!(records, before_mib, after_mib, elapsed = ?began.elapsed(), "migrated the key-value engine to format 2");
     Ok(())
@@ -117,7 +117,8 @@ pub(crate) fn remove_old_files(dir: &Path) -> io::Result<()> {
     if !tables.try_exists()? {
         return Ok(());
     }
-    // The commit point has to be durable first, even if the process that reached it was killed before its sync.
+    // Make the new format marker durable before deleting the old files. The process that wrote it may have
+    // been killed before its sync.
     sync(dir)?;
     format::write_version(dir)?;
     for journal in journal::files(dir)? {

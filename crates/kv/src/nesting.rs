@@ -10,7 +10,8 @@ use pontoon_proto::etcdserverpb::{RequestOp, ResponseOp, TxnRequest, TxnResponse
 use prost::encoding::{self, DecodeContext, WireType, decode_key};
 use prost::{DecodeError, Message};
 
-/// The most transactions below the outermost one. Replicas decode commands by it, so it must not depend on a store's settings.
+/// The maximum nesting depth below the outermost transaction. Replicas decode commands with this limit, so it
+/// must not depend on a store's settings.
 pub(crate) const DEPTH_MAX: usize = 128;
 
 /// The depth that prost decodes, and so the limit of stores without `FEATURE_DEEP_TXNS`.
@@ -19,7 +20,7 @@ pub(crate) const PROST_DEPTH_MAX: usize = 49;
 const SUCCESS_FIELD: u32 = 2;
 const FAILURE_FIELD: u32 = 3;
 const RESPONSES_FIELD: u32 = 3;
-/// The nested transaction of a `RequestOp` or `ResponseOp`.
+/// The protobuf field number of the nested transaction in a `RequestOp` or `ResponseOp`.
 const TXN_FIELD: u32 = 4;
 
 #[derive(Debug, PartialEq, Eq)]

@@ -17,14 +17,14 @@ use pontoon_storage::disk::make_directory;
 use crate::creation::{DAMAGED, sync};
 use crate::error::StoreError;
 
-/// The marker file.
+/// The marker file that makes the next start verify all pages.
 const SUSPECT: &str = "SUSPECT";
 
 /// This file is moved first and checked at each start, so a half-moved engine is never taken for an intact one.
 const FIRST: &str = "version";
 
-/// Quarantines the engine's files in `dir`. Files of an earlier quarantine take precedence, because they are from the
-/// last time that the store had all its data.
+/// Quarantines the engine's files in `dir`. If files of an earlier quarantine exist, those are kept instead,
+/// because they are from the last time that the store had all its data.
 ///
 /// # Errors
 /// An I/O error. The call may be retried.
@@ -67,11 +67,13 @@ pub(crate) fn forget(dir: &Path) -> io::Result<()> {
     sync(dir)
 }
 
-/// Writes the marker, with the `error` that the engine failed with.
+/// Writes the marker file that makes the next start verify the engine, with the `error` that the engine
+/// failed with.
 pub(crate) fn suspect(dir: &Path, error: &StoreError) {
     let leave = || {
         let mut file = File::create(dir.join(SUSPECT))?;
-        // A record that does not decode still has a valid checksum, so verifying the pages would not find it.
+        // Record the damage as certain if a record does not decode. Its checksum is still valid, so verifying
+        // the pages would not find it.
         let certain = matches!(error, StoreError::Damaged { .. });
         writeln!(file, "{}\n{error}", if certain { "damaged" } else { "failed" })?;
         file.sync_all()?;
@@ -92,7 +94,7 @@ pub(crate) fn marked(dir: &Path) -> Result<bool, StoreError> {
         Err(e) => Err(e.into()),
         Ok(text) => match String::from_utf8_lossy(&text).split_once('\n') {
             Some(("damaged", what)) => Err(StoreError::damaged(what.trim_end())),
-            // Includes a truncated marker.
+            // Any other content, including a truncated marker, requires verification.
             _ => Ok(true),
         },
     }
@@ -123,7 +125,7 @@ mod tests {
             fs::write(path, text).unwrap();
         };
         let read = |name: &str| fs::read_to_string(dir.path().join(DAMAGED).join(name)).unwrap();
-        // A crash after the first file was moved.
+        // Simulate a crash after the first file was moved to the quarantine.
         write("damaged/version", "one");
         write("segments/1.seg", "one");
         set_aside(dir.path()).unwrap();

@@ -8,10 +8,11 @@ use pontoon_raft_core::types::GroupId;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::futures::TaskLocalFuture;
 
-/// The store's pool exceeds the share of one keyspace by this fraction.
+/// The store's memory pool is 1/N larger than the share of one keyspace, so that one keyspace cannot exhaust
+/// it.
 const RESERVE_DIVISOR: usize = 4;
 
-/// A connection's share is this fraction of its keyspace's share.
+/// A connection may use 1/N of its keyspace's share.
 const CONNECTION_DIVISOR: usize = 2;
 
 tokio::task_local! {
@@ -110,7 +111,8 @@ impl SharedPool {
         if let Some(share) = shares.get(&holder).and_then(Weak::upgrade) {
             return share;
         }
-        // Drop unused shares before the map grows. The reservation amortizes the scan.
+        // Drop unused shares before the map would grow. Reserving capacity afterwards amortizes the cost of
+        // this scan.
         if shares.len() == shares.capacity() {
             shares.retain(|_, share| share.strong_count() > 0);
             let live = shares.len();

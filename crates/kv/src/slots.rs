@@ -1,5 +1,6 @@
-//! The lifecycle of slots, for keyspaces and logs alike: creating a group's first one, staging a snapshot, and
-//! activating it.
+//! The lifecycle of slots, the key prefixes under which copies of a group's state are stored: creating a
+//! group's first slot, staging a received snapshot in a new one, and activating it. Keyspaces and logs both
+//! use this.
 
 use pontoon_raft_core::types::{GroupId, LogIndex};
 
@@ -67,7 +68,8 @@ pub(crate) fn discard_overtaken(
 ) -> Result<(), StoreError> {
     let tables = engine.tables();
     for (slot, mut meta) in engine.images_of(group)? {
-        // A newer staged snapshot stays until one is activated, because the log may already be compacted up to it.
+        // Keep a staged snapshot that is newer than the live state until one is activated, because the log
+        // may already be compacted up to it.
         if meta.state == SlotState::Staged && meta.applied <= applied {
             meta.state = SlotState::Dead;
             tables.put_slot(slot, &meta)?;
@@ -77,7 +79,8 @@ pub(crate) fn discard_overtaken(
     Ok(())
 }
 
-/// A slot that has become live, and the slots that it made obsolete.
+/// The result of activating a snapshot: the slot (key prefix) that has become live, and the slots that it
+/// made obsolete.
 pub(crate) struct Activated {
     pub(crate) slot: u64,
     pub(crate) meta: SlotMeta,
@@ -85,7 +88,7 @@ pub(crate) struct Activated {
 }
 
 impl Activated {
-    /// Clears the obsolete slots. Call it once readers use the new one.
+    /// Deletes the records of the obsolete states in the background. Call it once readers use the new state.
     pub(crate) fn clear_outdated(self, engine: &Engine) {
         for slot in self.outdated {
             engine.submit(Clear::new(slot));
@@ -105,7 +108,8 @@ pub(crate) fn activate(
     let staged = |(_, m): &(u64, SlotMeta)| m.state == SlotState::Staged && m.applied == index;
     let Some((slot, mut meta)) = engine.images_of(group)?.into_iter().find(staged) else {
         if old_meta.applied >= index {
-            // It was activated just before a crash, which kept the caller from recording that.
+            // The snapshot was already activated, just before a crash that kept the caller from recording
+            // that.
             return Ok(None);
         }
         return Err(StoreError::damaged(format!("no finished image as of entry {index} is staged")));

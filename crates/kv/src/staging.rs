@@ -1,4 +1,5 @@
-//! Receives a snapshot from another store into a fresh slot. `mvcc/frames.rs` describes the format.
+//! Receives a snapshot from another store, and writes it under a fresh key prefix (slot). `mvcc/frames.rs`
+//! describes the format.
 
 use std::io;
 use std::sync::Arc;

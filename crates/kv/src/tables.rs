@@ -67,7 +67,7 @@ impl EngineOptions {
         let bytes = bytes.max(Self::MEMORY_BUDGET_MIN);
         // The Raft log asks for a checkpoint every 16 MiB, so a larger buffer would rarely fill.
         let write_buffer_bytes = (bytes / 8).min(16 << 20);
-        // The fourth buffer is for the cleaner.
+        // Reserve four write buffers: commits may fill three, and the segment cleaner needs one.
         Self { write_buffer_bytes, cache_bytes: bytes - 4 * write_buffer_bytes, ..self }
     }
 }
@@ -88,7 +88,7 @@ pub(crate) struct Tables {
     pub(crate) low_priority: LowPriority,
     /// The limits of keyspaces that have none of their own. Set when background maintenance starts.
     pub(crate) default_limits: OnceLock<Limits>,
-    /// Declared after `db`, so that it is released after the last checkpoint.
+    /// The directory lock. It is declared after `db`, so that it is released after the last checkpoint.
     _lock: File,
 }
 
@@ -99,7 +99,8 @@ impl Tables {
         let limits = db::Options {
             cache_bytes: options.cache_bytes,
             write_buffer_bytes: options.write_buffer_bytes,
-            // The other half is for files that readers hold after their eviction.
+            // The cache of open files gets half of the limit. The other half is for files that readers still
+            // hold after the cache has evicted them.
             open_files_max: table_files_max(limit) / 2,
         };
         let (lock, db) = match Creation::begin(dir)? {
@@ -138,7 +139,7 @@ impl Tables {
         self.snapshot().get(table, key)
     }
 
-    /// Commits the record of a slot by itself.
+    /// Commits a slot's metadata record in a batch of its own.
     pub(crate) fn put_slot(&self, slot: u64, meta: &SlotMeta) -> Result<(), StoreError> {
         let mut batch = Batch::default();
         batch.insert(Table::Meta, slot::meta_key(slot), meta.encode());
@@ -149,7 +150,7 @@ impl Tables {
         self.get(Table::Meta, slot::meta_key(slot))?.map(|bytes| SlotMeta::decode(&bytes)).transpose()
     }
 
-    /// The live slot of a group.
+    /// Returns the slot (key prefix) of a group's live state, with its metadata.
     pub(crate) fn live_slot(&self, group: GroupId) -> Result<Option<(u64, SlotMeta)>, StoreError> {
         let Some(record) = self.get(Table::Meta, slot::group_key(group))? else { return Ok(None) };
         let slot = slot::decode_group(&record)?;
@@ -159,7 +160,7 @@ impl Tables {
         Ok(Some((slot, meta)))
     }
 
-    /// All slots.
+    /// Returns all slots (key prefixes of stored states) with their metadata.
     pub(crate) fn slots(&self) -> Result<Vec<(u64, SlotMeta)>, StoreError> {
         let mut slots = Vec::new();
         for record in self.snapshot().prefix(Table::Meta, [slot::META_PREFIX]) {

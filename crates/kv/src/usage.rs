@@ -18,7 +18,7 @@ pub struct KeyspaceUsage {
     pub keys: u64,
     /// The bytes of all retained versions, before compression. The quota applies to this.
     pub logical_bytes: u64,
-    /// The bytes of its pages on disk or on their way there, plus `reclaimable_bytes`.
+    /// The bytes of the state's pages, on disk or not yet checkpointed, plus `reclaimable_bytes`.
     pub physical_bytes: u64,
     /// Its share of the engine's garbage. Keyspaces share files, so the garbage is divided in proportion to their pages.
     pub reclaimable_bytes: u64,

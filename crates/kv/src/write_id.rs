@@ -17,7 +17,7 @@ use crate::command::{FORMAT, KIND_NAMED};
 /// The idempotency key of a write. All its attempts carry the same one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WriteId {
-    /// An entry that the keyspace had applied before the first attempt.
+    /// A log index that the keyspace had applied before the first attempt.
     pub position: LogIndex,
     /// Chosen at random by the client.
     pub nonce: u64,

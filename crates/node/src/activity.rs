@@ -63,7 +63,8 @@ impl Activity {
         });
     }
 
-    /// Updates the counts after a group's leader has moved from `before` to `now`.
+    /// Updates the number of groups that each store leads, after one group's leader has moved from `before`
+    /// to `now`.
     pub(crate) fn led(&self, before: Option<StoreId>, now: Option<StoreId>) {
         let mut leaders = lock(&self.leaders);
         if let Some(count) = before.and_then(|store| leaders.get_mut(&store)) {

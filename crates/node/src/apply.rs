@@ -40,12 +40,14 @@ use crate::state_machine::{MachineError, SnapshotReader, SnapshotSink, StateMach
 use crate::times::NodeTimes;
 use crate::vitals::FailureMonitor;
 
-/// The maximum number of queued work items that run between two batches of a backlog.
+/// The maximum number of queued work items that a worker handles before it applies the next batch of a
+/// lagging group's committed entries.
 const WORK_BETWEEN_BATCHES_MAX: usize = 64;
-/// Prepared entries are published when there are this many, even if more work is queued. This bounds the added
-/// latency of the first one.
+/// A worker publishes (makes visible) the entries that its state machines have prepared once there are this
+/// many, even if more work is queued. This bounds the added latency of the first entry.
 const PREPARED_ENTRIES_MAX: usize = 64;
-/// A heavy state machine is not offloaded if no light one has applied anything for this long.
+/// A slow state machine is moved to the slow-apply thread only to protect fast ones. It stays on the worker
+/// if no fast state machine has applied anything for this long.
 const LIGHT_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 static STOPPED: LogDigest = LogDigest::new("further replicas stop: their state machines failed");
@@ -57,7 +59,7 @@ pub(crate) struct Applier {
     pub(crate) machine: Box<dyn StateMachine>,
     /// Reports to the group's shard.
     pub(crate) report: Arc<dyn Fn(Done) + Send + Sync>,
-    /// Describes the state as of `shared.applied()`.
+    /// The snapshot metadata (index, term, configuration) of the state at its applied index.
     pub(crate) meta: SnapshotMeta,
     pub(crate) weight: Weight,
 }
@@ -66,7 +68,8 @@ pub(crate) struct Applier {
 #[derive(Clone, Debug)]
 pub(crate) struct Restore {
     pub(crate) meta: SnapshotMeta,
-    /// The commands that the snapshot may include; see [`Waiters::give_up`](crate::proposals::Waiters::give_up).
+    /// The local proposals that were in flight when the snapshot arrived, and that it may therefore include;
+    /// see [`Waiters::give_up`](crate::proposals::Waiters::give_up).
     pub(crate) attempts: Vec<(EntryId, u64)>,
 }
 
@@ -99,11 +102,11 @@ pub(crate) enum Work {
     GiveUp(GroupId, LogIndex),
     /// Drop the state machine, then drop the sender to signal completion.
     Close(GroupId, Option<tokio::sync::oneshot::Sender<()>>),
-    /// All work of one round, batched so that the worker is woken once.
+    /// All work from one iteration of a shard's event loop, batched so that the worker is woken once.
     Round(Vec<Self>),
     /// End the thread after the work that is already queued.
     Stop,
-    /// An offloaded state machine returns, with the range that it still has to apply.
+    /// The slow-apply thread hands a state machine back, with the index range that remains to be applied.
     Returned(Box<Applier>, Result<Remainder, MachineError>),
 }
 
@@ -207,7 +210,7 @@ impl ApplyHandle {
         let _ = self.queues[worker].send(work);
     }
 
-    /// Sends each worker its share of a round's work.
+    /// Sends the work items of one event-loop iteration to their workers, as one message per worker.
     pub(crate) fn send_all(&self, mut round: Vec<(usize, Work)>) {
         while let Some(&(worker, _)) = round.first() {
             let own = round.extract_if(.., |(other, _)| *other == worker).map(|(_, work)| work);
@@ -220,18 +223,19 @@ struct Worker {
     applying: Applying,
     vitals: Arc<FailureMonitor>,
     groups: GroupMap<Box<Applier>>,
-    /// The groups with a backlog, one index range each, in round-robin order.
+    /// The groups that have committed entries left to apply, with one index range each, in round-robin order.
     backlogs: VecDeque<(GroupId, Range<LogIndex>)>,
-    /// Batches that are prepared but not published. They wait only for other groups' work that is already queued.
+    /// Batches that state machines have prepared but not yet published (made visible). They are published
+    /// together once the work that is already queued for other groups is done.
     prepared: Vec<(GroupId, ApplyBatch)>,
     aside: Sender<Offloaded>,
     /// The worker's own queue. The reference is weak, so that the worker does not keep the queue open.
     home: (Weak<[Sender<Work>]>, usize),
-    /// The groups whose state machines are offloaded, and the work deferred until they return.
+    /// The groups whose state machines are on the slow-apply thread, and the work deferred until they return.
     offloaded: GroupMap<Vec<Work>>,
-    /// The light state machine that last applied entries, and when.
+    /// The fast state machine that last applied entries, and when; see `LIGHT_IDLE_TIMEOUT`.
     light_at: Option<(GroupId, Instant)>,
-    /// The worker exits as soon as all offloaded state machines have returned.
+    /// The worker is stopping: it exits as soon as the slow-apply thread has returned all its state machines.
     stops: bool,
 }
 
@@ -299,7 +303,8 @@ impl Worker {
                 let report = Arc::clone(&applier.report);
                 applier.machine.start_sync(Box::new(move |synced| {
                 let index = synced.unwrap_or_else(|error| {
-                    // Not fatal: the log is kept. A broken state machine reports its failure at the next `apply`.
+                    // A failed sync is not fatal, because the log is kept. A broken state machine reports its
+                    // failure at the next `apply`.
                     if UNSYNCED.tells() {
                         tracing::warn!(%group, error = &error as &dyn std::error::Error, "a state cannot be synced now");
                     }
@@ -382,14 +387,16 @@ impl Worker {
                 }
                 applier.shared.stop(StopReason::MachineFailed);
                 (applier.report)(Done::Failed);
-                // Notify the host only after the drop, so that it can open a new state machine.
+                // Drop the state machine before reporting the failure, so that the application can then open
+                // a new one.
                 let _ = end(applier);
                 self.vitals.replica_stopped(group);
             }
         }
     }
 
-    /// Applies a group's backlog first, if `work` is for that group and must be ordered after it.
+    /// Applies a group's remaining committed entries now, if `work` is for that group and must be ordered
+    /// after them.
     fn finish_before(&mut self, work: &Work) {
         let is_before = |group: GroupId| match work {
             // A sync covers whatever has been applied so far, so it need not wait.
@@ -430,7 +437,8 @@ impl Worker {
             Ok(())
         });
         let Some((is_prepared, part)) = read else { return };
-        // A batch that was not prepared is applied immediately, after the prepared ones.
+        // A batch that could not be prepared is applied immediately, after the batches that other groups
+        // have prepared.
         self.prepared.push((group, part));
         if !is_prepared
             || self.prepared.iter().map(|(_, part)| part.entries()).sum::<usize>() >= PREPARED_ENTRIES_MAX
@@ -445,7 +453,8 @@ impl Worker {
         }
     }
 
-    /// Like [`Worker::with`], and queues the remaining range that `f` returns.
+    /// Runs `f` on a group like [`Worker::with`]. `f` returns the index range that remains to be applied,
+    /// which is queued.
     fn with_remainder(
         &mut self,
         group: GroupId,

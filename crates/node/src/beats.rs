@@ -16,8 +16,8 @@ impl Shard {
     pub(crate) fn receive(&mut self, now: u64, group: GroupId, message: Message) {
         let Some(host) = self.groups.get_mut(&group) else {
             if let Some(message) = self.dormant.receive(group, message) {
-                // The group is not open here. Vote requests are kept, and the sender retries anything else that
-                // matters.
+                // The group is not open on this store. Buffer the message if it is a vote request. Raft
+                // retransmits any other message that matters.
                 self.early.keep(now, group, message);
             }
             return;
@@ -52,7 +52,8 @@ impl Shard {
             host.core.set_quiesce_after(self.config.quiesce_after_ms(self.timers.count()));
             let is_quiet = is_quiet(host, now, disk);
             if regain::postpones_election(host, now) {
-                // Let other replicas campaign first.
+                // This replica has lost its state, so its election is postponed to let other replicas
+                // campaign first.
             } else if !self.failures.is_armed() || !self.failures.postpones_election(host, now) {
                 host.hand_over.tick(&mut host.core, group, now, disk, &self.linked);
             }
@@ -60,8 +61,9 @@ impl Shard {
         }
     }
 
-    /// After a message or a tick, sends the group's heartbeats on the fast path, or marks it dirty. `is_quiet` is the
-    /// result of [`is_quiet`] from before the event.
+    /// Finishes a message or a tick. If it produced only heartbeats, sends them directly; otherwise marks the
+    /// group for full processing at the end of this event-loop iteration. `is_quiet` is the result of
+    /// [`is_quiet`] from before the event.
     fn after_beat(&mut self, group: GroupId, is_quiet: bool) {
         let Some(host) = self.groups.get_mut(&group) else { return };
         let outgoing = &mut self.outgoing;
@@ -74,7 +76,8 @@ impl Shard {
     }
 }
 
-/// Returns whether the group has no pending work outside its core.
+/// Returns whether the group has no pending work outside its Raft core, and so may use the heartbeat fast
+/// path.
 fn is_quiet(host: &GroupHost, now: u64, disk: DiskHealth) -> bool {
     !host.dirty
         && !host.in_doubt

@@ -9,7 +9,8 @@ use pontoon_raft_core::types::{LogIndex, ReplicaId, SnapshotMeta};
 use crate::config::NodeConfig;
 use crate::group_host::{CatchUp, GroupHost};
 
-/// A compaction that stops at such a follower must free at least this much.
+/// A compaction that is shortened to keep entries for a catching-up follower is skipped unless it frees at
+/// least this many bytes.
 const COMPACTION_BYTES_MIN: u64 = 1 << 20;
 
 /// Returns the approximate size of the log after `index`.

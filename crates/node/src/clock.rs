@@ -20,7 +20,8 @@ impl Clock {
 
     /// Converts a time of this clock to an `Instant`.
     pub(crate) fn instant(&self, at: u64) -> Instant {
-        // Cap at one year ahead to avoid overflow. The shard recomputes its deadline then.
+        // Cap the deadline at one year from now, so that `Instant` cannot overflow. A caller that wakes then
+        // recomputes its deadline.
         self.origin + Duration::from_millis(at.min(self.now() + 365 * 86_400_000))
     }
 }

@@ -50,13 +50,15 @@ pub struct NodeConfig {
     /// groups in a shard are active, the delay shrinks by up to a factor of 30, to less than one heartbeat interval.
     /// `None` disables quiescence. Default: 3 s.
     pub quiesce_after: Option<Duration>,
-    /// The classes of work that are subject to flow control. With `Off`, only its connection limits what a slow
-    /// follower is sent. Can be changed at run time. Default: `All`.
+    /// The classes of writes that flow control throttles: regular (client writes), elastic (bulk and
+    /// background writes), both or neither. With `Off`, only the connection limits what a slow follower is
+    /// sent. Can be changed at run time. Default: `All`.
     pub flow: FlowMode,
-    /// The size of the token pools for each destination store. Can be changed at run time.
+    /// The sizes of the flow-control token pools, which bound the bytes in flight to each follower's store.
+    /// Can be changed at run time.
     pub flow_limits: FlowLimits,
-    /// The apply backlog above which a replica on this store stops reporting entries as admitted, which applies
-    /// backpressure to its leader.
+    /// The backlog of unapplied entries above which a follower on this store stops returning flow-control
+    /// tokens to its leader, which applies backpressure.
     pub flow_backlog: BacklogLimits,
     /// Failure injection for tests. Default: disabled.
     pub failures: Arc<Failures>,

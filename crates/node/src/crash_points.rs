@@ -42,7 +42,7 @@ steps! {
     ReserveStore = "reserve-store",
     /// Registry: a non-voting store is allowed to vote (etcd's `MemberPromote`).
     PromoteStore = "promote-store",
-    /// Registry: a stopped store gets a new address (etcd's `MemberUpdate`).
+    /// Registry: the address of a stopped store is changed (etcd's `MemberUpdate`).
     ReaddressStore = "readdress-store",
     /// Registry: a store asks to leave.
     LeaveStore = "leave-store",
@@ -70,7 +70,8 @@ steps! {
     ReplicaRemoved = "replica-removed",
     /// Registry: a recovery is recorded.
     RecordRecovery = "record-recovery",
-    /// Registry: the secret that signs forwarded identities is replaced.
+    /// Registry: the secret is replaced with which stores sign a client's identity when they forward its
+    /// request.
     ReplaceVouchSecret = "replace-vouch-secret",
     /// A group's leader is asked to add a replica.
     AskToAdd = "ask-to-add",
@@ -100,27 +101,29 @@ steps! {
     ForgetJoin = "forget-join",
     /// A removed store records that it was removed.
     NoteGone = "note-gone",
-    /// Recovery: a survivor records the lost stores.
+    /// Recovery from quorum loss: a surviving store records which stores are lost.
     GiveUpStores = "give-up-stores",
-    /// Recovery: a survivor's groups get their new configurations.
+    /// Recovery from quorum loss: the groups on a surviving store get their new configurations.
     RecoverGroups = "recover-groups",
-    /// Recovery: the survivor with the most up-to-date registry gets its configurations and the recovery record.
+    /// Recovery from quorum loss: the store with the most up-to-date registry log gets its new configurations
+    /// and the record of the recovery.
     RecoverRegistry = "recover-registry",
-    /// Recovery: a survivor's audit log gets its entry.
+    /// Recovery from quorum loss: the recovery is written to a surviving store's audit log.
     NoteRecovery = "note-recovery",
     /// A restore creates or takes over its keyspace, before sending data.
     ClaimKeyspace = "claim-keyspace",
-    /// A restore fills its keyspace. At the `after` point, the keyspace serves requests.
+    /// A restore writes the backup's data into its keyspace. At the `after` point, the keyspace serves
+    /// requests.
     FillKeyspace = "fill-keyspace",
-    /// A backup saves a group. At the `after` point, that is recorded.
+    /// A backup saves one group. At the `after` point, the backup has recorded that group as saved.
     SaveGroup = "save-group",
     /// A backup writes the manifest that completes it.
     WriteManifest = "write-manifest",
     /// A cluster restore creates and fills a group.
     RestoreGroup = "restore-group",
-    /// A restore aborts an interrupted one.
+    /// A restore aborts an earlier restore that was interrupted.
     GiveUpRestore = "give-up-restore",
-    /// A restore deletes the remains of an interrupted one.
+    /// A restore deletes the data that an earlier, interrupted restore left behind.
     DeleteUnfinished = "delete-unfinished",
 }
 
@@ -146,7 +149,8 @@ impl DriverStep {
             Change::ReplaceVouchSecret(_) => Self::ReplaceVouchSecret,
             Change::RetireGroup(_) => Self::RetireGroup,
             Change::UndeleteGroup(_) => Self::UndeleteGroup,
-            // These operations consist of a single change.
+            // These operations consist of a single registry change, so they have no intermediate step to
+            // crash at.
             Change::PutOperator(_)
             | Change::RemoveOperator(_)
             | Change::AddToken(_)

@@ -47,7 +47,8 @@ impl LogDigest {
             let end = move || {
                 thread::sleep(period);
                 let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-                // A new period may have started meanwhile, and logged this one's summary.
+                // While this thread slept, another message may have started a new period and logged the old
+                // period's summary.
                 if state.0.is_some_and(|begun| begun.elapsed() >= period) {
                     self.sum_up(&mut state);
                     state.0 = None;

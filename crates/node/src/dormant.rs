@@ -1,8 +1,9 @@
-//! Dormant replicas, which stay on disk after a start and are opened on demand.
+//! Dormant replicas: replicas that a store leaves on disk when it starts, and opens on demand.
 //!
-//! A dormant replica has applied its whole log. It has no core and no state machine and sends nothing, so to Raft it
-//! is a replica that starts late. Every message wakes it, except a quiesce heartbeat that matches its term and log,
-//! which an open replica would not answer either. The host opens woken replicas, and they then receive the messages
+//! A dormant replica has applied its whole log. It has no Raft core and no state machine and sends nothing,
+//! so to Raft it is a replica that starts late. Every message wakes it, except the heartbeat with which a
+//! leader suspends (quiesces) an idle group, if that matches the replica's term and log; an open replica
+//! would not respond to it either. The application opens woken replicas, and they then receive the messages
 //! that were buffered meanwhile.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -26,7 +27,8 @@ pub enum Need {
     Now,
 }
 
-/// A buffered quiesce heartbeat.
+/// The heartbeat with which a leader suspended (quiesced) the idle group. It is kept, and delivered when the
+/// replica is opened.
 #[derive(Clone, Copy, Debug)]
 struct QuiesceHeartbeat {
     from: ReplicaId,
@@ -51,9 +53,11 @@ struct Needed {
 #[derive(Debug, Default)]
 struct State {
     replicas: BTreeMap<GroupId, Replica>,
-    /// Separate from `replicas`, which is much larger.
+    /// The replicas that were woken and are not open yet. They have their own map because `replicas` is much
+    /// larger.
     needed: BTreeMap<GroupId, Needed>,
-    /// Woken replicas that the host has not taken yet, indexed by [`Need`].
+    /// The woken replicas that the application has not yet fetched with `take_woken`, in one queue per
+    /// [`Need`].
     woken: [VecDeque<GroupId>; 2],
     kept_bytes: u64,
 }
@@ -105,7 +109,8 @@ impl Dormant {
         self.lock().replicas.range(from..).take(most).map(|(group, replica)| (*group, replica.last)).collect()
     }
 
-    /// Returns the term and the store of the leader that quiesced a replica.
+    /// Returns a dormant replica's term and its leader's store, as known from the heartbeat that quiesced the
+    /// group.
     pub(crate) fn leader(&self, group: GroupId) -> Option<(Term, StoreId)> {
         let state = self.lock();
         let replica = state.replicas.get(&group)?;
@@ -152,7 +157,8 @@ impl Dormant {
             Body::PreVote(_) | Body::RequestVote(_) => Need::Now,
             _ => Need::Soon,
         };
-        // The quiesce heartbeat is stale. Replaying it would make the replica deny its vote for an election timeout.
+        // A newer message makes the buffered quiesce heartbeat stale. If it were delivered later, the replica
+        // would assume a live leader and deny its vote for an election timeout.
         replica.quiesced_by = None;
         let bytes = size_bytes(&message);
         let kept = &mut needed.entry(group).or_default().kept;

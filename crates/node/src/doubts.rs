@@ -8,11 +8,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use pontoon_raft_core::types::GroupId;
 use pontoon_storage::LogStore;
 
-/// The recovery progress of one store.
+/// Tracks which groups of a store have yet to recover from the possible loss of the log's last acknowledged
+/// record.
 #[derive(Debug)]
 pub(crate) struct Doubts {
     log: LogStore,
-    /// Whether replicas start in doubt.
+    /// Whether the log may have lost its last record, so that replicas must start in recovery ("in doubt").
     doubt: AtomicBool,
     /// The groups that were in the log at the start and have not recovered yet, whether open or not. A group whose
     /// creation record was lost never voted or acknowledged, so it needs no recovery.
@@ -36,7 +37,7 @@ impl Doubts {
         doubts
     }
 
-    /// Returns whether a replica that is opened now starts in doubt.
+    /// Returns whether a replica that is opened now must assume that its log has lost an acknowledged record.
     pub(crate) fn in_doubt(&self) -> bool {
         self.doubt.load(Ordering::Acquire)
     }
@@ -65,7 +66,8 @@ impl Doubts {
                     "all groups are up to date again: the doubt about the log's last record is settled"
                 );
             }
-            // The log store has failed, and each shard learns that from its own writes.
+            // The log store has failed. Logging suffices here, because each shard detects the failure at its
+            // next write.
             Err(error) => tracing::error!(%error, "cannot record that the store is no longer in doubt"),
         });
     }

@@ -178,7 +178,8 @@ pub enum ControlError {
         /// The number of entries that the leader has not sent to it yet.
         entries: u64,
     },
-    /// The target gave up leadership earlier because it could not reach all voters.
+    /// The target of a leader transfer stepped down earlier because a partial partition cut it off from some
+    /// voters.
     #[error("the target could not reach all voters when it last led group {group}")]
     PartlyPartitioned {
         /// The group.
@@ -216,7 +217,8 @@ pub enum StartError {
     /// A thread cannot be started.
     #[error("cannot start a thread")]
     Thread(#[from] std::io::Error),
-    /// The start cannot be recorded, or the data directory is fenced.
+    /// The store cannot write its start counter, or its data directory is fenced (permanently rejected by the
+    /// cluster).
     #[error(transparent)]
     Lineage(#[from] LineageError),
 }
@@ -292,7 +294,7 @@ pub enum OpenGroupError {
         /// The core's error message.
         reason: String,
     },
-    /// The first record could not be written.
+    /// The log record that creates the replica could not be written.
     #[error("group {group}: cannot write its first record; the log store has failed")]
     NotWritten {
         /// The group.
@@ -307,8 +309,8 @@ mod tests {
 
     use super::*;
 
-    /// Follows each response of the leader's store to its status, its effect on the attempt, and the caller's error.
-    /// The error must not claim more than the status proves.
+    /// For each response that a leader's store can give to a forwarded command, checks the command status,
+    /// the retry state and the caller's error. The error may say "not executed" only if the status proves it.
     #[test]
     fn each_response_of_the_leader_maps_to_a_consistent_status() {
         let leader = None;

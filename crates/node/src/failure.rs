@@ -205,21 +205,22 @@ impl Failures {
         Ok(done)
     }
 
-    /// Aborts the process if this crash point is armed.
+    /// Marks that execution has reached `point`, and aborts the process if a test has armed that crash point.
     pub fn reach(&self, point: CrashPoint) {
         if self.armed.load(Ordering::Relaxed) == Injection::Crash(point).code() {
             self.die(point);
         }
     }
 
-    /// Returns the time left of `ANSWERED_AFTER`.
+    /// Returns how much longer a crash must wait, so that the client that armed it gets its response first.
     pub(crate) fn unanswered(&self) -> Duration {
         let asked_at = *self.asked_at.lock().unwrap_or_else(PoisonError::into_inner);
         asked_at.map_or(Duration::ZERO, |at| ANSWERED_AFTER.saturating_sub(at.elapsed()))
     }
 
-    /// Aborts the process once the arming client has had time to get its response. This thread blocks until then, so
-    /// no code after the crash point runs. Its other tasks move to another thread.
+    /// Aborts the process, once the client that armed the crash has had time to get its response. The calling
+    /// thread blocks until then, so no code after the crash point runs. Tokio moves the thread's other tasks
+    /// to another thread.
     fn die(&self, test: impl fmt::Display) -> ! {
         let wait = || std::thread::sleep(self.unanswered());
         match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {

@@ -1,9 +1,13 @@
-//! Connects the shards to `pontoon-flow`, which makes the flow-control decisions: feeds the controllers of the groups
-//! that this store leads, applies their send credits, and produces the followers' admission reports.
+//! Replication flow control: connects the shards to `pontoon-flow`, which makes the decisions.
 //!
-//! One pass over a leading group calls [`GroupFlow::begin`] (leadership and follower states), [`Gate::passes`] for
-//! each waiting command, [`GroupFlow::plan`] (send credits), the core's `ready`, and [`GroupFlow::end`] (appended and
-//! sent entries).
+//! A leader takes *tokens* (bytes) from a pool for each follower's store when it sends entries. The follower
+//! returns them with an *admission report*, which says how much of the log it has absorbed. A *send credit*
+//! is the number of bytes that the Raft core may send to one follower. *Regular* commands are client writes;
+//! *elastic* commands are bulk or background writes, which yield to them.
+//!
+//! Each time a shard processes a group that this store leads, it calls [`GroupFlow::begin`] (leadership and
+//! follower states), [`Gate::passes`] for each waiting command, [`GroupFlow::plan`] (send credits), the
+//! core's `ready`, and [`GroupFlow::end`] (appended and sent entries).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -25,32 +29,36 @@ use pontoon_transport::{FEATURE_REPORTS, Report};
 use crate::line::WaitQueue;
 use crate::shared::GroupShared;
 
-/// The polling interval of a group whose commands wait for tokens, in milliseconds, in addition to wake-ups.
+/// A group whose commands wait for flow-control tokens is woken when tokens are returned, and also polls at
+/// this interval, in milliseconds.
 const POLL_INTERVAL_MS: u64 = 50;
-/// The mean entry size of a send queue is estimated from this many of its first entries.
+/// The number of entries sampled to estimate the mean size of the entries that a follower has yet to be sent.
 const SAMPLE_ENTRIES: u64 = 1_000;
-/// The context of a read that has no reader; see [`GroupFlow::announce_commit`].
+/// The context id of a read-index request that no client made, and that only triggers heartbeats; see
+/// [`GroupFlow::announce_commit`].
 const COMMIT_READ_CONTEXT: u64 = u64::MAX;
 
 /// The flow-control state that all shards of a store share.
 #[derive(Debug)]
 pub(crate) struct Flow {
     pools: Mutex<Pools>,
-    /// A copy of the pools' mode, to be read without the lock.
+    /// A copy of the flow-control mode in `pools`, which can be read without taking the lock.
     mode: AtomicU8,
-    /// The number of completed regular commands and their total latency in microseconds, followed by both values as
-    /// of the last `pass`. The latter change only under the pools' lock.
+    /// The number of completed client writes. The next three fields hold their total latency in microseconds,
+    /// and both values as of the last call of `pass`. Those two copies change only under the lock of `pools`.
     answered: AtomicU64,
     answered_micros: AtomicU64,
     passed: AtomicU64,
     passed_micros: AtomicU64,
-    /// The time of the last `pass`.
+    /// The time at which `pass` last updated the rate limit of background writes.
     passed_at: AtomicU64,
-    /// A copy of the deadline for the next `pass`, or `u64::MAX` if there is none.
+    /// The time by which `pass` must be called again, or `u64::MAX` for never. Copied from `pools`, to be
+    /// read without the lock.
     next_pass: AtomicU64,
-    /// The stores that send admission reports.
+    /// The peer stores that support flow control, and so report how much of a leader's log they have
+    /// absorbed.
     reporting: RwLock<BTreeSet<StoreId>>,
-    /// The wait queue of commands that lack tokens.
+    /// The wait queue of commands that lack flow-control tokens.
     pub(crate) queue: WaitQueue,
 }
 
@@ -73,7 +81,8 @@ impl Flow {
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, Pools> {
-        // A panic under the lock is a broken invariant of the pools, and fails the store through its shard.
+        // Poisoning can be ignored: a panic under this lock ends the panicking shard, and that fails the
+        // whole store.
         self.pools.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -81,7 +90,7 @@ impl Flow {
         Mode::ALL[usize::from(self.mode.load(Ordering::Relaxed))]
     }
 
-    /// Sets the mode. The caller must then mark every group dirty.
+    /// Sets the flow-control mode. The caller must then make the shards process every group again.
     pub(crate) fn set_mode(&self, mode: Mode) {
         self.lock().set_mode(mode);
         let at = Mode::ALL.iter().position(|known| *known == mode).unwrap_or_default();
@@ -104,7 +113,8 @@ impl Flow {
         (self.answered.load(Ordering::Relaxed), self.answered_micros.load(Ordering::Relaxed))
     }
 
-    /// Advances the rate limit of elastic work; called in each round. Returns the groups that can now proceed.
+    /// Updates the rate limit of elastic (bulk and background) writes. Called in each iteration of a shard's
+    /// event loop. Returns the groups that the limit no longer blocks.
     pub(crate) fn pass(&self, now: u64) -> BTreeSet<GroupId> {
         if self.mode() == Mode::Off || self.passed_at.swap(now, Ordering::Relaxed) == now {
             return BTreeSet::new();
@@ -133,7 +143,8 @@ impl Flow {
         }
     }
 
-    /// Records whether a store's disk hangs. Groups that waited for that store are processed in the next round.
+    /// Records whether a peer's disk is stalled. Groups that waited for tokens from that peer are processed
+    /// again in the next event-loop iteration.
     pub(crate) fn note_disk(&self, store: StoreId, hangs: bool) {
         self.lock().set_stalled(store, hangs);
     }
@@ -163,9 +174,10 @@ pub struct FlowView {
     pub limits: Limits,
     /// Tokens that were returned without having been taken. Anything but 0 is a bug.
     pub unaccounted_bytes: u64,
-    /// The rate limit of elastic work: new commands, and catch-up traffic to lagging followers.
+    /// The rate limit of elastic (low-priority) traffic: bulk and background commands, and entries for
+    /// lagging followers.
     pub elastic_bytes_per_second: u64,
-    /// The pools of each destination.
+    /// The token pools of each store that this one replicates to.
     pub stores: Vec<StoreView>,
 }
 
@@ -174,21 +186,23 @@ pub struct FlowView {
 pub(crate) struct GroupFlow {
     /// Set while this replica leads and flow control is on.
     controller: Option<Box<Controller>>,
-    /// Tracks how much of the leader's log this replica has admitted.
+    /// Tracks how much of the leader's log this replica has absorbed, which it reports to return the leader's
+    /// tokens.
     log: LogTracker,
-    /// The time of the last admission report.
+    /// The time at which this follower last sent its leader a flow-control report.
     reported_at: u64,
-    /// The send credits last given to the core.
+    /// The number of bytes that the Raft core was last allowed to send to each follower.
     credits: BTreeMap<ReplicaId, Option<u64>>,
-    /// Elastic entries that were proposed since the last `Ready`.
+    /// The index ranges of the elastic (low-priority) entries that were proposed since the core's last
+    /// `Ready`.
     elastic: Vec<Range<LogIndex>>,
     /// The time of the next poll, while commands wait for tokens.
     poll_at: Option<u64>,
-    /// The log index of the configuration that the controller has.
+    /// The log index of the group configuration that `controller` was last given.
     configured_at: LogIndex,
-    /// Fast path: so far, the current pass has changed nothing for the controller.
+    /// Enables a fast path: since `begin`, nothing has happened that the controller needs to know.
     is_unchanged: bool,
-    /// The window of large commands in flight.
+    /// Limits the large commands in flight, so that they do not block small ones.
     berths: Berths,
     /// The commit index that `announce_commit` last announced.
     announced_commit: LogIndex,
@@ -220,7 +234,8 @@ impl GroupFlow {
         }
     }
 
-    /// Returns whether reads must trigger heartbeat rounds despite a lease, for [`GroupFlow::announce_commit`].
+    /// Returns whether a read must trigger heartbeats even under a leader lease, because
+    /// [`GroupFlow::announce_commit`] relies on them to spread the commit index.
     pub(crate) fn needs_heartbeats(&self) -> bool {
         self.berths.is_busy()
     }
@@ -232,12 +247,13 @@ impl GroupFlow {
         }
     }
 
-    /// Starts an admission pass over the waiting commands of one origin.
+    /// Prepares to admit the waiting commands of one origin: this store's callers, or other stores.
     pub(crate) fn look(&mut self, from: Origin) -> Turn {
         self.berths.look(from)
     }
 
-    /// Undoes the admission of commands that the core rejected.
+    /// Releases the flow-control capacity of commands that were admitted, but that the Raft core then
+    /// rejected.
     pub(crate) fn not_begun(&mut self) {
         self.berths.not_begun();
     }
@@ -247,8 +263,8 @@ impl GroupFlow {
         [asks, self.poll_at].into_iter().flatten().min()
     }
 
-    /// Returns whether a follower should repeat its admission report, which it does periodically with a heartbeat
-    /// response.
+    /// Returns whether this follower should send its last flow-control report again. It does so periodically,
+    /// with a heartbeat response, in case the report was lost.
     pub(crate) fn repeats_report(&self, now: u64) -> bool {
         now >= self.reported_at.saturating_add(ASK_AFTER_MS) && self.log.admitted().is_some()
     }
@@ -270,7 +286,7 @@ impl GroupFlow {
         self.log.applied(index);
     }
 
-    /// Records the classes of the commands that were proposed at `range`.
+    /// Records the flow-control classes of the commands that were appended at the indexes in `range`.
     pub(crate) fn note_proposed(&mut self, range: Range<LogIndex>, classes: impl Iterator<Item = Class>) {
         for (index, class) in (range.start.0..range.end.0).zip(classes) {
             if class == Class::Elastic {
@@ -287,7 +303,8 @@ impl GroupFlow {
         self.poll_at = Some(now + POLL_INTERVAL_MS);
     }
 
-    /// Drops an idle controller when the group quiesces. The next activity creates a new one.
+    /// Drops the flow controller, if it is idle, when the group suspends its heartbeats (quiesces). The
+    /// group's next activity creates a new controller.
     pub(crate) fn quiesce(&mut self) {
         if self.controller.take_if(|controller| controller.is_idle()).is_some() {
             self.credits = BTreeMap::new();
@@ -295,7 +312,7 @@ impl GroupFlow {
         self.log.shrink_to_fit();
     }
 
-    /// Returns the group's tokens when it is closed.
+    /// Returns the group's flow-control tokens to the pools when the group is closed.
     pub(crate) fn close(&mut self, group: GroupId, flow: &Flow) {
         let mut pools = flow.lock();
         match self.controller.take() {
@@ -304,7 +321,8 @@ impl GroupFlow {
         }
     }
 
-    /// Handles a follower's admission report. Groups that it unblocks are added to the pools' wake list.
+    /// Handles a follower's report of how much of the log it has absorbed, which returns tokens to the pools.
+    /// The pools record the groups that this unblocks.
     pub(crate) fn reported(&mut self, pools: &mut Pools, now: u64, from: ReplicaId, admitted: Admitted) {
         if let Some(controller) = &mut self.controller {
             controller.admitted(pools, now, from, admitted);
@@ -328,7 +346,8 @@ impl GroupFlow {
 }
 
 impl GroupFlow {
-    /// Starts a pass: creates or closes the controller after a leadership change, and updates its follower states.
+    /// The first flow-control step when a shard processes the group. Creates or closes the controller after a
+    /// leadership change, and tells it the state of each follower.
     pub(crate) fn begin(
         &mut self,
         core: &mut Group<GroupLog>,
@@ -366,7 +385,8 @@ impl GroupFlow {
         });
         let configured_at = core.configuration_index();
         self.is_unchanged = self.configured_at == configured_at && {
-            // A follower that sends no reports is `Uncontrolled`, which never matches, so it takes the slow path.
+            // Fast path if no follower's state has changed. A follower without flow control has the state
+            // `Uncontrolled`, which this comparison never produces, so its group takes the slow path.
             let followers = core.followers().map(|follower| match follower.state {
                 Sends::Replicate => (follower.id, FollowerState::Replicate { next: follower.next_index }),
                 Sends::Probe | Sends::Snapshot => (follower.id, FollowerState::Probe),
@@ -391,13 +411,14 @@ impl GroupFlow {
         }
         drop(pools);
         if controller.asks(now) {
-            // Heartbeat responses carry reports, so a quiesced group does not hold tokens for long.
+            // Followers attach flow-control reports to heartbeat responses, so a group that goes idle gets
+            // its tokens back soon.
             controller.asked(now);
             core.wake(now);
         }
     }
 
-    /// Gives the core a send credit for each follower.
+    /// Tells the Raft core how many bytes it may send to each follower.
     pub(crate) fn plan(&mut self, core: &mut Group<GroupLog>, flow: &Flow, now: u64) {
         let Some(controller) = &mut self.controller else { return };
         self.is_unchanged &= controller.next_index() == core.last_index().next();
@@ -406,7 +427,7 @@ impl GroupFlow {
         }
         let credits = &mut self.credits;
         let tell = |replica, credit: Option<u64>| {
-            // Repeat an unchanged credit too, because the core may have used it up.
+            // Set a positive send credit again even if it is unchanged, because the core may have used it up.
             if credits.insert(replica, credit) != Some(credit) || credit.is_some_and(|bytes| bytes > 0) {
                 core.send_credit(now, replica, credit);
             }
@@ -414,7 +435,8 @@ impl GroupFlow {
         controller.plan(&mut flow.lock(), !self.elastic.is_empty(), tell);
     }
 
-    /// Ends a pass. Returns a follower's admission report, if one is due, and adds unblocked groups to `wakes`.
+    /// The last flow-control step when a shard processes the group. On a follower, returns the report to send
+    /// to the leader, if one is due. Adds the groups that returned tokens unblock to `wakes`.
     pub(crate) fn end(
         &mut self,
         core: &Group<GroupLog>,
@@ -433,7 +455,8 @@ impl GroupFlow {
             controller.appended(&mut pools, &effects.appended);
             let fresh = effects.appended.first().map_or(LogIndex(u64::MAX), |entry| entry.index);
             for (to, range) in &effects.sent {
-                // Entries from the send queue may differ in size from the ones being written now.
+                // Older entries that a lagging follower is sent may differ in size from the entries that are
+                // being written now.
                 if range.start < fresh {
                     let bytes = log.size_bytes(effects.group, range.clone());
                     controller.set_mean_entry_bytes(bytes / (range.end.0 - range.start.0).max(1));
@@ -463,7 +486,7 @@ impl GroupFlow {
     }
 }
 
-/// Decides which waiting commands are admitted in one pass.
+/// Decides which of a group's waiting commands flow control admits, each time the shard processes the group.
 #[derive(Debug, Default)]
 pub(crate) struct Gate {
     commit: LogIndex,

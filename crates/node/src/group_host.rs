@@ -23,30 +23,32 @@ use crate::readers::ReadResult;
 use crate::shared::GroupShared;
 use crate::timers::Timer;
 
-/// The distance between marks in the running total of log bytes. It bounds both their number and the error of a
-/// compaction point.
+/// [`LogSize`] records the running total of log bytes at intervals of this many bytes. The interval bounds
+/// both the number of these marks and the error of a compaction point that is computed from them.
 const MARK_BYTES: u64 = 256 << 10;
 
-/// The readers of one round, which share one read-index request.
+/// The reads that arrived in one event-loop iteration, and share one read-index request.
 #[derive(Debug)]
 pub(crate) struct ReadBatch {
     pub(crate) context: u64,
     pub(crate) readers: Vec<oneshot::Sender<ReadResult>>,
 }
 
-/// One group of a shard.
+/// A shard's state for one group.
 pub(crate) struct GroupHost {
     pub(crate) core: Group<GroupLog>,
     pub(crate) shared: Arc<GroupShared>,
-    /// Whether the group is on the shard's list of groups to process in this round.
+    /// Whether the group is on the shard's list of groups to process at the end of this event-loop iteration.
     pub(crate) dirty: bool,
     /// The time of the next tick.
     pub(crate) timer: Timer,
-    /// Commands that arrived in this round, or wait for a leader; the callers are in `shared.waiters`.
+    /// Local commands that have just arrived, or that wait for a leader. Their callers are in
+    /// `shared.waiters`.
     pub(crate) arrived: Vec<EntryId>,
     /// Commands that other stores forwarded.
     pub(crate) relayed: Vec<RelayedCommand>,
-    /// Forwarded commands that wait for tokens or for a leader transfer. Their senders see them as in progress.
+    /// Commands forwarded by other stores that wait for flow-control tokens or for a leader transfer. A
+    /// sender that asks about one is told that it is in progress.
     pub(crate) held: Vec<RelayedCommand>,
     /// Tracks the commands that this store forwarded to remote leaders.
     pub(crate) relay: Relay,
@@ -55,14 +57,15 @@ pub(crate) struct GroupHost {
     /// The leader's latest write of entries that is not durable yet. While there is one, new commands are buffered
     /// for the next write (group commit), so batches grow with the sync latency.
     pub(crate) appending: Option<Ticket>,
-    /// Callers of reads that arrived in this round.
+    /// The callers of reads for which no read index has been requested yet.
     pub(crate) readers: Vec<oneshot::Sender<ReadResult>>,
     /// Read-index requests in flight.
     pub(crate) reads: Vec<ReadBatch>,
     pub(crate) next_read_context: u64,
     /// The time to retry commands and reads that found no leader.
     pub(crate) retry_at: Option<u64>,
-    /// A log reset that is being written. The snapshot is activated once the ticket is durable.
+    /// A received snapshot, and the ticket of the write that resets the log to it. The snapshot replaces the
+    /// state once that write is durable.
     pub(crate) restoring: Option<Box<(Ticket, Restore)>>,
     /// The log begins after this entry.
     pub(crate) begins_after: LogIndex,
@@ -73,27 +76,30 @@ pub(crate) struct GroupHost {
     pub(crate) syncing: bool,
     /// The state machine is durable up to this index.
     pub(crate) synced: LogIndex,
-    /// Entries up to this index are in the log store's oldest segments, where compacting them is cheaper than keeping
-    /// them.
+    /// Entries up to this index are in the log store's oldest segments, which it is about to recycle.
+    /// Compacting these entries is cheaper than having the log store copy them.
     pub(crate) expiring: LogIndex,
-    /// The value of `expiring` when the last sync was requested.
+    /// The value of `expiring` when the state machine was last asked to sync.
     pub(crate) synced_for: LogIndex,
-    /// The value of `size.total()` when the last sync was requested.
+    /// The running total of log bytes when the state machine was last asked to sync.
     pub(crate) synced_total: u64,
     /// Outgoing snapshots and their indexes. The log after each index is retained for the receiver.
     pub(crate) sending: Vec<(ReplicaId, LogIndex)>,
     /// Followers that have received a snapshot and still lag; see `catch_up.rs`.
     pub(crate) catching_up: Vec<CatchUp>,
     pub(crate) election: Option<Box<Election>>,
-    /// The leader or the host has asked this replica to lead, and it has not campaigned since.
+    /// The leader or the application has asked this replica to take over leadership, and it has not
+    /// campaigned since.
     pub(crate) asked_to_lead: bool,
-    /// The replica may have started in doubt, and has not yet been reported to `Doubts` as recovered.
+    /// The replica may have started with a log that lost its last record, and the store-wide tracker
+    /// (`Doubts`) has not yet been told that it has recovered.
     pub(crate) in_doubt: bool,
     pub(crate) hand_over: HandOver,
     /// Set while the state machine's state is missing or incomplete.
     pub(crate) lost: Option<Box<LostState>>,
     pub(crate) flow: GroupFlow,
-    /// The latest term whose leadership this replica has recorded in the log store, for the offline checker.
+    /// The latest term for which this replica has recorded in the log store that it was the leader. The
+    /// offline log checker uses these records.
     pub(crate) led: Term,
     /// The last entry that this leader appended for a forwarded command.
     pub(crate) relayed_upto: LogIndex,
@@ -101,7 +107,7 @@ pub(crate) struct GroupHost {
     pub(crate) failure_handed_over: Term,
     /// Tracks membership steps for crash points. Only set if failure injection is enabled.
     pub(crate) failure_members: Option<Box<MemberSteps>>,
-    /// The group is quiesced, and has released its spare buffer capacity.
+    /// The group is idle (quiesced), and has released its spare buffer capacity.
     is_shrunk: bool,
 }
 
@@ -110,14 +116,15 @@ pub(crate) struct GroupHost {
 pub(crate) struct RelayedCommand {
     pub(crate) from: StoreId,
     pub(crate) command: RelayedProposal,
-    /// Its share of the receive budget. Released once the command has a `slot`.
+    /// The command's share of the transport's memory budget for received messages. Released once the command
+    /// has a `slot`, which accounts for its memory instead.
     pub(crate) permit: Option<Arc<ReceivePermit>>,
-    /// Its slot in the wait queue, while it waits for tokens.
+    /// The command's slot in the wait queue, while it waits for flow-control tokens.
     pub(crate) slot: Option<QueueSlot>,
 }
 
-/// The state kept of a closed replica. A replica that moves away may return, and other stores then still see the same
-/// process.
+/// The counters that a shard keeps after it closes a replica. If the group later gets a replica on this store
+/// again, peers still see the same process, so the new replica must continue these counters.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClosedReplica {
     /// The sequence number of the last command that it forwarded.
@@ -128,11 +135,12 @@ pub(crate) struct ClosedReplica {
     read_context: u64,
 }
 
-/// The number of peer processes for which a group keeps a ledger. An evicted process ended that many restarts ago,
-/// and its connections with it.
+/// The number of peer processes for which a group remembers the commands that they forwarded. By the time a
+/// process is evicted, it has long exited and its connections are closed.
 const LEDGERS_MAX: usize = 16;
 
-/// The ledgers of one group, one for each peer process that forwarded commands to it, least recently used first.
+/// Records which forwarded commands a group's leader has accepted, so that it can tell a sender whether a
+/// command arrived. There is one ledger per sending process, least recently used first.
 #[derive(Debug)]
 pub(crate) struct Ledgers {
     /// The ledgers do not cover terms up to this one, in which an earlier run of this store may have accepted
@@ -142,7 +150,7 @@ pub(crate) struct Ledgers {
 }
 
 impl Ledgers {
-    /// Returns the ledger for the process of `store` that generated `id`.
+    /// Returns the record of forwarded commands for the process of `store` that generated `id`.
     pub(crate) fn of(&mut self, store: StoreId, id: EntryId) -> &mut Ledger {
         // The upper half of an id identifies the process that generated it.
         let key = (store, (id.0 >> 64) as u64);
@@ -190,7 +198,8 @@ impl Election {
 }
 
 impl GroupHost {
-    /// `restored` is the term recovered from the log store, or the maximum term if the log may have lost it.
+    /// Creates the state of an opened group. `restored` is the term recovered from the log store, or the
+    /// maximum term if the log may have lost its last record.
     pub(crate) fn new(
         core: Group<GroupLog>,
         shared: Arc<GroupShared>,
@@ -201,7 +210,8 @@ impl GroupHost {
         flow: GroupFlow,
     ) -> Self {
         Self {
-            // Always set: even a replica that recovered while it started must be reported to `Doubts`.
+            // Always starts as `true`, so that the store-wide tracker (`Doubts`) is also told about a replica
+            // that finished its recovery while it was being opened.
             in_doubt: true,
             core,
             shared,
@@ -355,7 +365,8 @@ pub(crate) struct CatchUp {
 /// [`Entry::size_bytes`].
 #[derive(Debug, Default)]
 pub(crate) struct LogSize {
-    /// (index, total including it), about every [`MARK_BYTES`].
+    /// Marks, about every [`MARK_BYTES`]: a log index, and the running total of bytes up to and including
+    /// that entry.
     marks: VecDeque<(LogIndex, u64)>,
     total: u64,
     start: u64,
@@ -376,7 +387,8 @@ impl LogSize {
         while self.marks.back().is_some_and(|(index, _)| *index >= from) {
             self.marks.pop_back();
         }
-        // This also drops the bytes after the last remaining mark, an error of at most `MARK_BYTES`.
+        // Truncation resets the total to the last remaining mark, which undercounts the log by at most
+        // `MARK_BYTES`.
         self.total = self.marks.back().map_or(self.start, |(_, at)| *at);
     }
 
@@ -420,7 +432,8 @@ mod tests {
 
     use super::*;
 
-    /// Commands that the previous process accepted are in the log, but not in the ledgers.
+    /// Commands that the store accepted before it restarted are in its log, but not in its in-memory ledgers.
+    /// It must therefore not claim that a command of those terms never arrived.
     #[test]
     fn a_store_that_restarted_denies_nothing_of_the_terms_before() {
         let at = RelayNumber { number: 1, floor: 1 };

@@ -29,12 +29,12 @@ use crate::state_machine::Admitted;
 static REFUSED: LogDigest =
     LogDigest::new("no other store takes over further groups that this store should not lead");
 
-/// After an unsuccessful search, the leader tries again after this many election timeouts, because a voter may have
-/// space by then.
+/// If no voter takes over from a leader whose disk is full, the leader tries again after this many election
+/// timeouts, because a voter may have space by then.
 const ASK_AGAIN_TIMERS: u64 = 10;
 
-/// On a full disk, a leader admits this many bytes of commands between two searches for another leader. They take space in
-/// the log too.
+/// A leader whose disk is full still accepts commands that free space, such as deletes. They take space in
+/// the log too, so it accepts only this many bytes of them between two searches for a successor.
 const ADMITTED_BYTES_MAX: u32 = 1 << 20;
 
 /// The log's overhead for one command, roughly.
@@ -86,7 +86,8 @@ impl DiskHealth {
     pub(crate) fn declines(self, core: &Group<GroupLog>, admission: &Admission, body: &Body) -> bool {
         match body {
             Body::TimeoutNow => self.hangs(core) || self.space != Space::Enough,
-            // The remaining space is for votes and for commands that free space. The leader sends the others again later.
+            // The disk is nearly full, and the remaining space is reserved for votes and for commands that
+            // free space. Drop appends with other entries; the leader sends them again later.
             Body::AppendEntries(append) => {
                 self.space == Space::AlmostNone
                     && matches!(&append.entries, Entries::Inline(entries) if entries.iter().any(|e| admission.needs_space(e)))
@@ -120,7 +121,7 @@ pub(crate) struct HandOver {
     pub(crate) hold_until: Option<u64>,
     /// Failure injection has postponed an election until this time.
     pub(crate) postponed_until: Option<u64>,
-    /// The current hang has been logged.
+    /// Whether the current disk stall has been logged.
     hang_logged: bool,
 }
 
@@ -144,7 +145,8 @@ impl HandOver {
         }
         let timer = core.election_timer_ms();
         if !core.is_leader() {
-            // Its vote could not be persisted, so the election would start at the worst time: when the disk recovers.
+            // Do not campaign while the disk is stalled. The replica could not persist its own vote, so the
+            // election would begin only when the disk recovers, and would then disrupt a working leader.
             self.hold_until = Some(now + (timer / 4).max(1));
             return;
         }
@@ -159,8 +161,8 @@ impl HandOver {
         }
     }
 
-    /// Searches for a successor if this replica leads and either lacks disk space or has `lost` its state
-    /// (`lost_state.rs`). Called in each round in which the group is dirty.
+    /// Transfers leadership to another voter if this replica leads and either lacks disk space or has `lost`
+    /// its state (`lost_state.rs`). Called each time the shard processes the group.
     pub(crate) fn find_successor(
         &mut self,
         core: &mut Group<GroupLog>,

@@ -9,7 +9,8 @@ use crate::group_host::GroupHost;
 use crate::shard::Shard;
 
 impl Shard {
-    /// For a new group, `is_first` tells whether this store's replica should be its first leader.
+    /// Adds a replica to this shard. For a new group, `is_first` says whether this replica should be its
+    /// first leader.
     pub(crate) fn open(&mut self, now: u64, mut host: Box<GroupHost>, is_first: Option<bool>) {
         let group = host.shared.id;
         if let Some(closed) = self.closed.remove(&group) {

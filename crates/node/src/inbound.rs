@@ -175,7 +175,7 @@ impl Inbound for Delivery {
         match staged.recv() {
             Ok(Ok(sink)) => {
                 let shard = self.shards[shard_of(group, self.shards.len())].clone();
-                // Fails only while the node stops, here and below.
+                // This send and the following ones fail only while the node stops.
                 let _ = shard.send(Input::SnapshotStarted { group });
                 Ok(Box::new(Watched { sink, _end: End { group, shard } }))
             }
@@ -224,13 +224,14 @@ pub(crate) fn worker_of(group: GroupId, workers: usize) -> usize {
 /// Reads entries for the transport when it builds a frame.
 pub(crate) struct LogEntries {
     pub(crate) log: LogStore,
-    /// See [`Node::say_leads`](crate::Node::say_leads).
+    /// The number of groups that this store leads, which the transport advertises to peers.
     pub(crate) leads: Arc<AtomicU64>,
 }
 
 impl LogEntries {
-    /// Returns `entries` unless the message is stale. The term is checked after the read: a truncation in between
-    /// would have changed the term at `last`, and equal terms at one index imply equal logs up to it.
+    /// Returns the `entries` that were read for an append message, unless the log was truncated after the
+    /// message was built. The term is checked after the read: a truncation would have changed the term at
+    /// `last`, and equal terms at one index imply equal logs up to it.
     fn of_term(
         &self,
         group: GroupId,

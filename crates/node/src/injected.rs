@@ -92,7 +92,8 @@ impl Failures {
         false
     }
 
-    /// The hook for each dirty group: transfers leadership if that test is armed.
+    /// The hook that runs each time a shard processes a group: transfers leadership if that failure test is
+    /// armed.
     pub(crate) fn look(&self, host: &mut GroupHost, now: u64) {
         if self.is(FailureTest::TransferLeadership) {
             hand_over_once(host, now, FailureTest::TransferLeadership);
@@ -224,7 +225,7 @@ fn step_of(before: &Configuration, new: &Configuration) -> Option<DriverStep> {
     }
 }
 
-/// A summary of one round's messages to one store.
+/// A summary of the messages that one event-loop iteration sends to one store, used to choose a crash point.
 #[derive(Debug, Default)]
 pub(crate) struct Sends {
     /// The groups that send entries.

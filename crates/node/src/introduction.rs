@@ -1,4 +1,5 @@
-//! The node's side of [`crate::lineage`]: the start-up handshake with the other stores, and fencing.
+//! The node's API for [`crate::lineage`]: the start-up handshake with the other stores, and the permanent
+//! rejection (fencing) of a wiped or copied data directory.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +13,8 @@ use crate::node::Node;
 /// A restarted store waits an election timeout plus this margin for peers that reject it. That is long enough for
 /// them to drop the dead connection of its previous process, and for one more attempt.
 const PEER_WAIT_MARGIN: Duration = Duration::from_secs(3);
-/// The cap on the election timeout in that wait. By then the connection's keep-alive has detected a dead process.
+/// The largest election timeout that a restarted store uses to compute its wait for peers. After this long, a
+/// peer's keep-alive has detected that the store's previous process is dead.
 const PEER_WAIT_TIMER_MAX: Duration = Duration::from_secs(12);
 
 impl Node {
@@ -43,7 +45,8 @@ impl Node {
             lineages.introduce(to).await?;
         }
         if lineages.is_fenced() {
-            // The host learns of it from `fenced`.
+            // A peer has permanently rejected this directory. Never return: the application learns of it from
+            // `fenced`.
             std::future::pending::<()>().await;
         }
         Ok(())
@@ -60,7 +63,8 @@ impl Node {
                         && l.direction == Direction::Outbound
                         && l.lane == Lane::Control
                         && l.attempts > 0
-                        // A store that has rejected this one may fence it at the next attempt, so keep waiting.
+                        // A peer that has rejected this store may make the rejection permanent at the next
+                        // attempt, so keep waiting.
                         && l.last_error_kind != Some(LinkErrorKind::Rejected)
                 })
             };
@@ -78,8 +82,9 @@ impl Node {
         self.lineages().fenced().await
     }
 
-    /// Passes the registry's record of a store to the lineage check: its lineage (0 if unknown) and its latest start.
-    /// The record of this store itself may fence it. May block on disk I/O.
+    /// Passes on what the registry knows about a store, for the detection of wiped or copied data
+    /// directories: the directory's id (`lineage`, 0 if unknown) and its start counter. If the record is
+    /// about this store and shows that its directory is stale, the store is fenced. May block on disk I/O.
     pub fn learn_start(&self, store: StoreId, lineage: u64, start: u64) {
         self.lineages().learn(self.store(), store, lineage, start);
         if self.lineages().is_fenced() {

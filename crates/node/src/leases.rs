@@ -36,8 +36,8 @@ impl Leases {
         self.are_on.load(Ordering::Relaxed)
     }
 
-    /// Enables leases on a replica that is being opened. `was_silent` means that it has not responded to any leader
-    /// since this process started.
+    /// Enables leader leases on a replica that is being opened. `was_silent` means that the replica has not
+    /// responded to any leader since this process started.
     pub(crate) fn open(&self, core: &mut Group<GroupLog>, now: u64, was_silent: bool) {
         if self.are_on() {
             core.promise_briefly(now, !was_silent || now < BRIEF_PROMISE_MS);

@@ -25,12 +25,12 @@ const REGULAR_STANDING_MS_MAX: u64 = 500;
 /// The maximum wait of a large command, in milliseconds. On a slow link, large commands start one at a time
 /// ([`pontoon_flow::Berths`]), and callers time out after five seconds.
 const LARGE_MS_MAX: u64 = 4_000;
-/// The maximum wait of an elastic command, in milliseconds. It is not urgent, but should be rejected before its
-/// caller times out.
+/// The maximum wait of an elastic (low-priority) command, in milliseconds. Such a command is not urgent, but
+/// should be rejected before its caller times out.
 const ELASTIC_MS_MAX: u64 = 4_000;
 /// The memory that a waiting command costs in addition to its data: its call's stream, tasks and buffers.
 const OVERHEAD_BYTES: usize = 8 << 10;
-/// The capacity of the queue per class, including that overhead.
+/// The capacity of the queue for each class of commands, including `OVERHEAD_BYTES` per command.
 const CAPACITY_BYTES: PerClass<usize> = PerClass { regular: 64 << 20, elastic: 16 << 20 };
 /// The separate capacity for large regular commands, so that they do not displace small ones.
 const LARGE_CAPACITY_BYTES: usize = 64 << 20;
@@ -183,7 +183,8 @@ mod tests {
         assert!(begins(&mut first, 1_000));
         assert!(begins(&mut second, 1_900));
         assert!(begins(&mut first, 1_000 + REGULAR_MS_MAX), "it has time");
-        // Now the queue is standing, so commands older than the shorter limit are rejected.
+        // The queue has now been non-empty for longer than `REGULAR_MS_MAX`, so the shorter wait limit
+        // applies.
         let late = 1_001 + REGULAR_MS_MAX;
         assert!(!begins(&mut first, late) && first.is_none());
         assert!(!begins(&mut second, late) && second.is_none());

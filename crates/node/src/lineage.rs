@@ -76,11 +76,11 @@ mod given_up;
 
 pub use given_up::give_up_stores;
 
-/// The key of the log store's metadata record (note) about this directory.
+/// The key under which the log store keeps this data directory's own record: its id and its start counter.
 const OWN_NOTE: &str = "lineage";
-/// The format version, which is the first byte of each note.
+/// The format version, which is the first byte of each record that this module stores.
 const NOTE_VERSION: u8 = 1;
-/// The first byte of a fencing mark in the note.
+/// In the directory's own record, the tag that marks it as permanently rejected by a peer.
 const REFUSED: u8 = 1;
 const REMOVED: u8 = 2;
 /// The delay before a store first logs that it waits for its first-start handshake. Stores that start together have
@@ -89,7 +89,7 @@ const FIRST_WAIT_LOG_DELAY: Duration = Duration::from_secs(2);
 /// The interval at which that message is repeated.
 const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The lineage records cannot be read or written, or they forbid this start.
+/// The identity records of the data directory cannot be read or written, or they forbid this start.
 #[derive(Debug, thiserror::Error)]
 pub enum LineageError {
     /// A record cannot be written.
@@ -101,7 +101,7 @@ pub enum LineageError {
         /// The record's key.
         key: String,
     },
-    /// The directory was fenced during an earlier run.
+    /// The cluster permanently rejected (fenced) this data directory during an earlier run.
     #[error("this data directory was refused for good: {reason}")]
     Fenced {
         /// The reason given by the rejecting store.
@@ -122,7 +122,7 @@ pub struct Fenced {
     pub removed: bool,
 }
 
-/// A directory's record about itself.
+/// A data directory's persistent identity: its random id (lineage) and its start counter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct OwnRecord {
     lineage: u64,
@@ -138,13 +138,13 @@ struct FenceMark {
     removed: bool,
 }
 
-/// The record about another store.
+/// The identity of another store's data directory and process, as last seen by this store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct PeerRecord {
     lineage: u64,
-    /// The latest start.
+    /// The highest start counter seen from that store.
     start: u64,
-    /// The process of that start, or 0 if the start is known only from the registry.
+    /// The random id of the process that made that start, or 0 if the start is known only from the registry.
     incarnation: u64,
     /// The last batch that the store reported as durable.
     reached: u64,
@@ -187,7 +187,8 @@ impl Mismatch {
     }
 }
 
-/// Applies the rule to a process's `claim`. Returns the updated record of its store, or `None` if nothing is known.
+/// Checks the identity that a connecting process claims against the record of its store, by the rule in the
+/// module documentation. Returns the updated record, or `None` if there is neither a record nor a claim.
 fn check_claim(known: Option<PeerRecord>, claim: Option<Claim>) -> Result<Option<PeerRecord>, Mismatch> {
     let (known, claim) = match (known, claim) {
         (None, None) => return Ok(None),
@@ -209,7 +210,8 @@ fn check_claim(known: Option<PeerRecord>, claim: Option<Claim>) -> Result<Option
         return Err(Mismatch::SameStart { start });
     }
     if !is_seen && in_doubt {
-        // It declares that it may have lost data, and its replicas do not count until they have recovered.
+        // The process declares that its log may have lost data. It is safe to accept, because its replicas do
+        // not count towards quorums until they have recovered.
         return Ok(Some(next));
     }
     if !is_seen && opened_at < known.reached {
@@ -219,8 +221,8 @@ fn check_claim(known: Option<PeerRecord>, claim: Option<Claim>) -> Result<Option
     Ok(Some(next))
 }
 
-/// The maximum number of threads that wait to write a peer's record: two lanes each for 16 peers. More would
-/// accumulate only while the disk hangs, and would exhaust the blocking pool.
+/// The maximum number of threads that wait to write a peer's record: two connections each for 16 peers. More
+/// would accumulate only while the disk hangs, and would exhaust tokio's blocking pool.
 const PENDING_CHECKS_MAX: usize = 32;
 
 /// One of the `PENDING_CHECKS_MAX` permits.
@@ -254,7 +256,8 @@ pub(crate) struct Lineages {
     pending_checks: AtomicUsize,
     /// The stores that have accepted this one since it started.
     accepted_by: watch::Sender<BTreeSet<StoreId>>,
-    /// Set immediately; `fenced` is set once the mark is durable.
+    /// Set as soon as this store is permanently rejected. `fenced` is set later, once the rejection is on
+    /// disk.
     is_fenced: AtomicBool,
     fenced: watch::Sender<Option<Fenced>>,
     /// The stores that a recovery from quorum loss declared lost.
@@ -272,8 +275,9 @@ struct Peers {
     refused: BTreeMap<StoreId, String>,
 }
 
-/// Sets a new directory's lineage to `random`, and does nothing if it has one. Call it before writing anything else:
-/// a log without a lineage is assumed to come from an older release, and skips the first-start handshake.
+/// Gives a new data directory the id (lineage) `random`, and does nothing if it has one. Call it before
+/// writing anything else: a log without an id is assumed to come from an older release, and skips the
+/// first-start handshake with the other stores.
 ///
 /// # Errors
 /// The record cannot be written.
@@ -285,8 +289,8 @@ pub fn create_lineage(log: &LogStore, random: u64) -> Result<(), LineageError> {
     Ok(())
 }
 
-/// Returns whether the directory was made for a new cluster and has not been accepted by all other founders yet. Such a directory has
-/// never voted or acknowledged anything.
+/// Returns whether the directory was made for a new cluster and has not yet been accepted by all other
+/// initial members. Such a directory has never voted or acknowledged anything.
 #[must_use]
 pub fn awaits_introduction(log: &LogStore) -> bool {
     matches!(read_own(log), Ok(Some(own)) if !own.introduced)
@@ -307,7 +311,8 @@ pub fn create_joining_lineage(log: &LogStore, random: u64) -> Result<u64, Lineag
 }
 
 impl Lineages {
-    /// Durably increments the start counter. `random` becomes the lineage of a directory that has none.
+    /// Durably increments the directory's start counter. A directory without an id (lineage) gets `random` as
+    /// its id.
     pub(crate) fn begin(log: &LogStore, random: u64) -> Result<Self, LineageError> {
         let opened_at = log.durable_batch().0;
         let known = OwnRecord { lineage: random.max(1), start: 0, introduced: true, fenced: None };
@@ -317,7 +322,8 @@ impl Lineages {
         }
         let given_up = given_up::read(log)?;
         let in_doubt = log.in_doubt();
-        // The possibly lost record may be that of the previous start, so skip a number.
+        // If the log may have lost its last record, that record may have been the previous increment of this
+        // counter. Add 2, so that no start number is used twice.
         own.start = own.start.saturating_add(if in_doubt { 2 } else { 1 });
         write_own(log, &own)?;
         let identity = Identity { lineage: own.lineage, start: own.start, opened_at, in_doubt };
@@ -350,7 +356,8 @@ impl Lineages {
         self.peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// See [`pontoon_transport::Inbound::meet`]. Blocks on disk I/O for an unknown store.
+    /// Checks a peer's handshake; see [`pontoon_transport::Inbound::meet`]. Blocks on disk I/O for an unknown
+    /// store.
     pub(crate) fn meet(&self, from: StoreId, claim: Option<Claim>) -> Result<(), Unwelcome> {
         let known = self.known(from).map_err(|error| retryable(error.to_string()))?;
         if known.is_none() {
@@ -360,7 +367,8 @@ impl Lineages {
         self.record_result(from, check_claim(known, claim)).map(|_| ())
     }
 
-    /// See [`pontoon_transport::Inbound::admit`]. Blocks on the disk.
+    /// Checks and records a peer's process before its first Raft message; see
+    /// [`pontoon_transport::Inbound::admit`]. Blocks on disk I/O.
     pub(crate) fn admit(&self, from: StoreId, claim: Option<Claim>) -> Result<(), Unwelcome> {
         let Some(_permit) = CheckPermit::take(&self.pending_checks) else {
             return Err(retryable("too many handshakes wait for this store's disk".to_owned()));
@@ -368,7 +376,8 @@ impl Lineages {
         let _one_at_a_time = self.check_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let known = self.known(from).map_err(|error| retryable(error.to_string()))?;
         if let Some(next) = self.record_result(from, check_claim(known, claim))? {
-            // Persist even if only the reach has grown: this store may have restarted and lost the in-memory value.
+            // Persist the record even if only the peer's durable log position has grown: this store may have
+            // restarted and lost the value that it had in memory.
             self.remember(from, next)
                 .map_err(|error| retryable(format!("cannot record the peer: {error}")))?;
             self.keep(from, next);
@@ -395,7 +404,8 @@ impl Lineages {
     }
 
     fn unwelcome(&self, mismatch: Mismatch) -> Unwelcome {
-        // Before its own first-start handshake, this store may be the one that has lost data.
+        // Until the other stores have accepted this directory once, this store may be the one that was wiped,
+        // so its rejections are not final.
         let final_ = mismatch.is_final() && self.is_introduced();
         Unwelcome { final_, reason: mismatch.to_string() }
     }
@@ -408,8 +418,8 @@ impl Lineages {
         self.log.put_note(&key, &note)
     }
 
-    /// Persists a peer's last reported reach after its connection is lost, in case this store restarts before the
-    /// peer returns.
+    /// Persists the last durable log position that a peer reported, after its connection is lost, in case
+    /// this store restarts before the peer returns.
     pub(crate) fn lost(self: &Arc<Self>, store: StoreId) {
         let this = Arc::clone(self);
         // The caller is a task of the transport, which must not wait for the disk.
@@ -423,8 +433,8 @@ impl Lineages {
         });
     }
 
-    /// Updates the in-memory record. Keeps a higher reach that arrived during the write, unless the peer has
-    /// restarted in doubt with a shorter log.
+    /// Updates the in-memory record of a peer. Keeps a higher log position that the peer reported while the
+    /// record was being written, unless the peer has restarted and declared that it lost the tail of its log.
     fn keep(&self, store: StoreId, mut next: PeerRecord) {
         let mut peers = self.peers();
         if let Some(present) = peers.known.get(&store)
@@ -445,15 +455,16 @@ impl Lineages {
         decode_known(&note).map(Some).ok_or(LineageError::Unreadable { key })
     }
 
-    /// See [`pontoon_transport::Inbound::reached`].
+    /// Records the last batch that a peer has made durable in its log; see
+    /// [`pontoon_transport::Inbound::reached`].
     pub(crate) fn reached(&self, from: StoreId, batch: u64) {
         if let Some(known) = self.peers().known.get_mut(&from) {
             known.reached = known.reached.max(batch);
         }
     }
 
-    /// Merges the registry's record of `store`: its lineage and its latest start. Waits for a check in progress,
-    /// which may be writing to disk.
+    /// Merges what the registry knows about `store`: the id of its data directory (lineage) and its start
+    /// counter. Waits for a handshake check in progress, which may be writing to disk.
     pub(crate) fn learn(self: &Arc<Self>, own: StoreId, store: StoreId, lineage: u64, start: u64) {
         if lineage == 0 {
             return;
@@ -473,7 +484,8 @@ impl Lineages {
             Ok(Some(known)) if known.lineage == lineage => {
                 self.keep(store, PeerRecord { reached: known.reached, ..heard });
             }
-            // A majority accepted a different lineage from the one that this store saw first; the registry wins.
+            // The registry, and therefore a majority, has a different directory id for this peer than the one
+            // that this store saw first. The registry wins.
             Ok(Some(_)) => {
                 self.peers().known.insert(store, heard);
             }
@@ -482,7 +494,7 @@ impl Lineages {
         }
     }
 
-    /// See [`pontoon_transport::Inbound::link_up`].
+    /// Records that the store `by` has accepted this one; see [`pontoon_transport::Inbound::link_up`].
     pub(crate) fn accepted(&self, by: StoreId) {
         self.accepted_by.send_if_modified(|stores| stores.insert(by));
     }
@@ -531,7 +543,8 @@ impl Lineages {
         noted.await.unwrap_or(Ok(()))
     }
 
-    /// Fences this store, and records that in the directory so that it never starts again.
+    /// Marks this store as permanently rejected, and records that in its data directory so that it never
+    /// starts again.
     pub(crate) fn fence(self: &Arc<Self>, fenced: Fenced) {
         self.is_fenced.store(true, Ordering::Release);
         let this = Arc::clone(self);
@@ -553,12 +566,12 @@ impl Lineages {
         tokio::task::spawn_blocking(note);
     }
 
-    /// Returns whether this store is fenced.
+    /// Returns whether the cluster has permanently rejected this store.
     pub(crate) fn is_fenced(&self) -> bool {
         self.is_fenced.load(Ordering::Acquire)
     }
 
-    /// Waits until this store is fenced.
+    /// Waits until the cluster has permanently rejected this store.
     pub(crate) async fn fenced(&self) -> Fenced {
         let mut fenced = self.fenced.subscribe();
         let found = fenced.wait_for(Option::is_some).await;
@@ -574,7 +587,8 @@ impl Lineages {
         *self.removed.lock().unwrap_or_else(PoisonError::into_inner) = removed;
     }
 
-    /// See [`pontoon_transport::Inbound::removed`].
+    /// Returns the reason why `store` was removed from the cluster, if it was; see
+    /// [`pontoon_transport::Inbound::removed`].
     pub(crate) fn removed(&self, store: StoreId) -> Option<String> {
         if self.given_up.contains(&store) {
             return Some(given_up::REASON.to_owned());
@@ -582,7 +596,7 @@ impl Lineages {
         self.removed.lock().unwrap_or_else(PoisonError::into_inner).get(&store).cloned()
     }
 
-    /// See [`pontoon_transport::Inbound::advertised`].
+    /// Records the address that a peer advertises; see [`pontoon_transport::Inbound::advertised`].
     pub(crate) fn advertise(&self, from: StoreId, address: &str) {
         self.advertised.send_if_modified(|known| {
             let changed = known.get(&from).is_none_or(|known| known != address);

@@ -58,7 +58,7 @@ impl Timers {
 }
 
 impl LinkTimers {
-    /// Starts to update this transport.
+    /// Sets the transport whose probe interval follows the shortest election timeout.
     pub(crate) fn attach(&self, transport: &Transport) {
         let timers = self.lock();
         if self.0.transport.set(transport.clone()).is_ok() {

@@ -21,12 +21,14 @@ use crate::digest::LogDigest;
 /// Rate-limited, because a store may lose thousands of states at once.
 pub(crate) static LOST: LogDigest = LogDigest::new("further replicas have lost or discarded their state");
 
-/// The time that a leader has to start a requested snapshot, in milliseconds. Then the next group gets the permit.
+/// The time that a leader has to start sending a requested snapshot, in milliseconds. After that, the next
+/// group on this store may request its snapshot.
 pub(crate) const SNAPSHOT_START_TIMEOUT_MS: u64 = 3_000;
 /// After this many election timeouts without a leader, a replica without state campaigns anyway, because its log may
 /// be the only one that can win. It leads until another replica has that log.
 const TIMERS_WITHOUT_LEADER: u64 = 4;
-/// Groups further back in the queue for the permit all get this position.
+/// The cap on a group's position in the queue to request a snapshot. The retry delay grows with the position,
+/// so this bounds it.
 const POSITION_MAX: usize = 200;
 
 /// The recovery progress of a replica without state.
@@ -36,11 +38,12 @@ pub(crate) struct LostState {
     pub(crate) until: LogIndex,
     /// A snapshot that has arrived, kept until the log reaches its index.
     pub(crate) snapshot: Option<SnapshotMeta>,
-    /// The time of the next step.
+    /// The time at which the replica next checks its recovery, and may request a snapshot.
     pub(crate) next_at: u64,
     /// The time of the last message from the leader.
     pub(crate) heard_at: u64,
-    /// The replicas that have requested this one's state, and when. They have lost theirs too.
+    /// The replicas that have requested a snapshot from this one, and when. Their requests show that they
+    /// have lost their state too.
     pub(crate) others: BTreeMap<ReplicaId, u64>,
     /// The time of the next warning that the state is still missing.
     pub(crate) warn_at: u64,

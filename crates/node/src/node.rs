@@ -1,4 +1,4 @@
-//! [`Node`], the handle through which the host proposes, reads and manages groups.
+//! [`Node`], the handle through which the application proposes commands, reads, and manages groups.
 
 mod control;
 mod failed;
@@ -82,7 +82,8 @@ struct Inner {
     /// Serializes the opening of groups, so that no group is opened twice.
     opening: Mutex<()>,
     proposals: Arc<Budget>,
-    /// A second, smaller budget that elastic commands must also fit in, so that they cannot crowd out regular ones.
+    /// A second, smaller memory budget that elastic (low-priority) commands must also fit in, so that they
+    /// cannot crowd out client writes.
     elastic: Arc<Budget>,
     flow: Arc<Flow>,
     features: Arc<Features>,
@@ -263,7 +264,8 @@ impl Node {
         shared.waiters.lock().insert(id, Waiter::new(reply, class, data));
         let _guard = WaiterGuard { shared, id };
         if let Some(reason) = shared.stopped() {
-            // The group stopped between the first check and the insertion, so it has not failed this waiter.
+            // The group stopped after the first check but before this waiter was registered, so nothing else
+            // will fail the waiter.
             return Err(ProposeError::Stopped { reason });
         }
         inner.shards[shared.shard]
@@ -328,8 +330,8 @@ impl Node {
         }
     }
 
-    /// Returns a group's term and leader from a cache, so they may be slightly stale. Returns `None` if the group is
-    /// not open here, unless it is dormant and knows its leader.
+    /// Returns a group's term and leader from a cache, so they may be slightly stale. Returns `None` if the
+    /// group is not open here, unless its replica is dormant (not loaded yet) and knows its leader.
     #[must_use]
     pub fn leadership(&self, group: GroupId) -> Option<(u64, Option<StoreId>)> {
         match self.shared(group) {
@@ -436,7 +438,8 @@ impl Node {
         let peers: std::collections::BTreeSet<_> =
             self.inner.transport.links().into_iter().map(|link| link.store).collect();
         for shard in self.inner.shards.iter() {
-            // Process all groups again. Messages that the injection dropped are treated like those of a broken link.
+            // Make the shards process all groups again. Messages that the injected failure dropped are
+            // retransmitted, as after a broken connection.
             let _ = shard.send(Input::FlowSwitched);
             for store in peers.iter().filter(|_| test.is_none()) {
                 let _ = shard.send(Input::LinkUp { store: *store });

@@ -1,11 +1,11 @@
-//! The messages of a round.
+//! The messages that a shard sends at the end of one event-loop iteration.
 
 use pontoon_raft_core::message::{AppendReply, Body, Message};
 use pontoon_raft_core::types::{GroupId, StoreId};
 use pontoon_transport::{Parcel, Report};
 
-/// A round's messages by destination, so that each send queue is locked once. There are few stores, so a list
-/// suffices.
+/// The outgoing messages of one event-loop iteration, grouped by destination so that each send queue is
+/// locked once. There are few stores, so a list suffices.
 #[derive(Default)]
 pub(crate) struct Outgoing {
     pub(crate) by_store: Vec<(StoreId, Vec<Parcel>)>,
@@ -25,8 +25,8 @@ impl Outgoing {
         }
     }
 
-    /// Adds an admission report. It is piggybacked on an outgoing acknowledgement of the same index, which is the
-    /// common case.
+    /// Adds a follower's flow-control report. If an append response for the same index is outgoing, which is
+    /// the common case, the report is piggybacked on it.
     pub(crate) fn report(&mut self, report: Report) {
         let Report { group, to, admitted, .. } = report;
         let upto = admitted.upto;

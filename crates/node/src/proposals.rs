@@ -73,9 +73,10 @@ impl Waiters {
         under_way.map(|(id, waiter)| (*id, waiter.number)).collect()
     }
 
-    /// Fails the commands that a received snapshot, whose last entry has `term`, may include. `attempts` were in
-    /// flight when it arrived. Their outcome is unknown, so their callers get `TimedOut` and they are not retried.
-    /// Attempts made since then are ordered after the snapshot.
+    /// Fails the waiting commands that a received snapshot may include. `attempts` are the commands that were
+    /// in flight when it arrived, and `term` is that of its last entry. Their outcome is unknown, so their
+    /// callers get `TimedOut` and they are not retried. Commands proposed since then are ordered after the
+    /// snapshot, and keep waiting.
     pub(crate) fn give_up(&self, attempts: &[(EntryId, u64)], term: Term) {
         let mut waiters = self.lock();
         for (id, number) in attempts {
@@ -110,7 +111,8 @@ pub(crate) struct EntryIds {
 }
 
 impl EntryIds {
-    /// `origin` must be unique to this run of this store.
+    /// Creates a generator whose ids have the prefix `origin`, which must be unique to this run of this
+    /// store.
     pub(crate) fn new(origin: u64) -> Self {
         Self { origin, next: AtomicU64::new(1) }
     }

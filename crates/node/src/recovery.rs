@@ -31,8 +31,8 @@ use pontoon_storage::{Batch, GroupWrite};
 
 use crate::meta::MetaCommand;
 
-/// The distance of an epoch from all earlier terms: more elections than the lost majority can have held unseen, and
-/// far too few to exhaust the terms.
+/// A recovery raises the group's term by this much. That is more than the number of elections that the lost
+/// majority can have held unseen, and far too little to exhaust the terms.
 pub const EPOCH_STEP: u64 = 1 << 20;
 
 /// The surviving state of a group on one store.
@@ -129,13 +129,14 @@ impl Walk {
 /// The recovery plan for one group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// Its voters that survive can elect a leader by themselves.
+    /// The surviving voters are a quorum, so the group needs no recovery.
     Intact,
-    /// It gets a new configuration.
+    /// The group has lost its quorum, and gets a new configuration.
     Forced(Box<Forced>),
     /// No replica survives, so the group can only be deleted.
     Gone,
-    /// These surviving stores have voters of the group. Their directories are needed to find the most up-to-date log.
+    /// No plan can be made yet. These surviving stores have voters of the group, and their data directories
+    /// are needed to find the most up-to-date log.
     Missing(BTreeSet<StoreId>),
 }
 
@@ -231,7 +232,8 @@ impl Forced {
             .collect();
         GroupWrite {
             group,
-            // As if it had been elected, so that no other replica leads in this term.
+            // Record a vote for this replica, as if it had been elected, so that no other replica can lead in
+            // this term.
             hard_state: Some(HardState { term: self.epoch, voted_for: Some(self.best.replica) }),
             entries,
             leads: Some(self.epoch),

@@ -18,7 +18,8 @@ use crate::shard::{Shard, mark};
 /// The time after which a snapshot that has started to arrive is requested again. A slower transfer still continues,
 /// because its sender starts no second one meanwhile.
 const SNAPSHOT_RECEIVE_TIMEOUT_MS: u64 = 60_000;
-/// A group that waits for the permit retries after this many milliseconds times its position in the queue.
+/// Only one group per store may request a snapshot at a time. A waiting group retries after this many
+/// milliseconds times its position in the queue.
 const PERMIT_RETRY_MS: u64 = 10;
 /// The interval between warnings that the state is still missing.
 const WARN_INTERVAL_MS: u64 = 60_000;
@@ -105,8 +106,8 @@ fn warn_still_waiting(core: &Group<GroupLog>, lost: &LostState, group: GroupId, 
 }
 
 impl Shard {
-    /// Inspects a message for a replica without state. It keeps a snapshot even if the core, whose log is intact,
-    /// needs none.
+    /// Inspects a Raft message for a replica that has lost its state. If the message is a snapshot, records
+    /// it for activation, even though the Raft core, whose log is intact, would ignore it.
     pub(crate) fn note_for_lost(host: &mut GroupHost, now: u64, message: &Message) {
         let leader = host.core.leader();
         let Some(lost) = &mut host.lost else { return };
@@ -151,7 +152,7 @@ impl Shard {
             return;
         }
         let is_known = to == host.core.id() && host.core.configuration().members().contains(&from);
-        // The replica repeats a request that is ignored.
+        // It is safe to ignore the request in these cases, because the replica repeats it.
         if !is_known
             || !host.core.is_leader()
             || host.shared.applied() < at_least

@@ -11,18 +11,21 @@ use crate::config::NodeConfig;
 use crate::group_host::GroupHost;
 use crate::shard::Shard;
 
-/// The number of entries retained before the applied index, unless they exceed `keep_bytes` or are expiring.
+/// The number of entries retained before the applied index. Fewer are retained if they exceed `keep_bytes`,
+/// or lie in log segments that are about to be recycled.
 const KEEP_ENTRIES: u64 = 5_000;
 
 /// A compaction that drops fewer entries and fewer bytes than these limits is not worth a log record.
 const COMPACTION_ENTRIES_MIN: u64 = 1_000;
 const COMPACTION_BYTES_MIN: u64 = 1 << 20;
 
-/// The lower limit for entries in the oldest segments. A segment is recycled only when no group needs it, so a group
-/// that is catching up should release segments as it goes.
+/// The smallest worthwhile compaction, in bytes, for entries in the log store's oldest segments. It is low
+/// because a segment is recycled only when no group needs it, so a group that is catching up should release
+/// segments as it goes.
 const COMPACTION_EXPIRING_BYTES_MIN: u64 = 256 << 10;
 
-/// A group with fewer bytes than this in the oldest segments lets the log store copy them instead.
+/// A group with fewer bytes than this in the log store's oldest segments does not compact them. The log store
+/// copies these entries when it recycles the segments.
 const EXPIRING_BYTES_MIN: u64 = 2 << 10;
 
 impl Shard {

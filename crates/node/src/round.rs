@@ -26,7 +26,8 @@ use crate::routing::{ask_relayed, finish_read, route_commands, start_reads};
 use crate::shard::{Input, Shard, mark, set_timer};
 
 impl Shard {
-    /// Processes the dirty groups, then writes, sends and applies once for all of them.
+    /// Ends an event-loop iteration: processes each group that had an event, then submits the log writes,
+    /// messages and apply work of all of them together.
     pub(crate) fn finish_round(&mut self, now: u64) {
         let mut batch = Batch::default();
         let mut tickets = Vec::new();
@@ -52,7 +53,8 @@ impl Shard {
             }
             let mean = host.size.mean_entry_bytes();
             host.flow.begin(&mut host.core, &host.shared, mean, &self.flow, now);
-            // Captured before more commands are routed, because those are ordered after the snapshot.
+            // If a snapshot has replaced the log, record the commands in flight now, before more are routed:
+            // the snapshot may include only these.
             let came = host.core.first_index() > host.begins_after.next();
             let attempts = if came { host.shared.waiters.attempts() } else { Vec::new() };
             if !self.failed {
@@ -60,9 +62,11 @@ impl Shard {
                 let lost = host.lost.is_some();
                 host.hand_over.find_successor(&mut host.core, group, now, disk, lost);
                 if host.core.rests() && !(host.arrived.is_empty() && host.readers.is_empty()) {
-                    // Its election timer has been suspended since the start, and it knows no leader.
+                    // The replica was opened with its election timer suspended, and does not know a leader
+                    // yet.
                     if lost || armed || disk.hangs(&host.core) {
-                        // Let other replicas campaign first; see `Shard::tick_groups`.
+                        // This replica would make a poor leader now. Only restart its timer, so that other
+                        // replicas campaign first; see `Shard::tick_groups`.
                         host.core.wake(now);
                     } else {
                         host.core.seek_leader(now);
@@ -75,7 +79,7 @@ impl Shard {
                 ask_relayed(host, &self.transport, now);
                 start_reads(host, now);
             } else {
-                // All waiters were failed when the store failed.
+                // The store has failed, and every waiting caller has already received an error.
                 host.relay = Relay::default();
             }
             let mut write = GroupWrite { group, ..GroupWrite::default() };
@@ -94,7 +98,8 @@ impl Shard {
                 note_state_change(host, &change, now);
                 if !host.arrived.is_empty() {
                     route(host);
-                    // If this leader appended the commands, another pass writes them.
+                    // If routing appended commands to this leader's log, process the group again to write
+                    // them.
                     if host.core.has_ready() {
                         mark(&mut self.dirty, host);
                     }
@@ -115,7 +120,8 @@ impl Shard {
                 }
                 host.note_appended(persist.truncate_from, &persist.entries);
                 if host.lost.is_some() {
-                    // Entries that wait for the state must not throttle the leader. They are applied in bulk later.
+                    // A replica that has lost its state cannot apply entries yet. Report them to flow control
+                    // as applied, so that they do not throttle the leader. They are applied in bulk later.
                     host.flow.note_applied(host.core.last_index());
                 }
                 effects.appended(&host.flow, &persist.entries);
@@ -135,8 +141,8 @@ impl Shard {
                 }
                 if let Body::InstallSnapshot(_) = message.body {
                     if host.lost.is_some() {
-                        // There is no state to snapshot. The core asks again after the next heartbeat, or the next
-                        // leader sends one.
+                        // This leader has lost its state, so it cannot take a snapshot. The core asks again
+                        // after the next heartbeat, or the next leader sends the snapshot.
                         host.core.snapshot_sent(now, message.to, false);
                     } else if !host.sending.iter().any(|(replica, _)| *replica == message.to) {
                         host.sending.push((message.to, LogIndex::ZERO));
@@ -230,7 +236,8 @@ impl Shard {
 static LEADERSHIP: LogDigest = LogDigest::new("further groups have another term or leader");
 static MEMBERS: LogDigest = LogDigest::new("further membership changes finished");
 
-/// Returns the term to record with a leader's first entry in it. The entries alone do not show which store led.
+/// Returns the current term if this replica leads and has not yet recorded that in the log store. The log
+/// entries alone do not show which store led a term.
 fn note_leader(host: &mut GroupHost) -> Option<Term> {
     let term = host.core.term();
     (std::mem::replace(&mut host.led, term) != term).then_some(term)

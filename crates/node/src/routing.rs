@@ -42,7 +42,8 @@ pub(crate) fn route_commands(
     }
     host.flow.announce_commit(&mut host.core, now);
     if host.core.is_leader() && host.appending.is_some() {
-        // They join the next write. The completion of the current one marks the group dirty again.
+        // A log write is in flight, so these commands join the next one (group commit). The group is
+        // processed again when the write completes.
         return;
     }
     let mut gate = Gate::at(host.core.commit_index());
@@ -124,7 +125,8 @@ pub(crate) fn route_commands(
             }
         }
     } else {
-        // A quiesced follower has no election timer. Restart it, so that it detects a dead leader.
+        // The follower of an idle (quiesced) group has no election timer. Restart the timer, so that it
+        // detects a dead leader.
         host.core.wake(now);
         let mut look = QueuePass::new(&flow.queue, now);
         // Set once the send queue to the leader's store is too full for large commands. They wait here, and small
@@ -229,7 +231,8 @@ fn take_relayed(
     for relayed in std::mem::take(&mut host.relayed) {
         let (from, p) = (relayed.from, &relayed.command);
         let ledger = host.ledgers.of(from, p.id);
-        // Only in the term that the forwarding store saw; see `Attempt`.
+        // Accept a forwarded command only in the term that the sender saw, so that a retry cannot apply it
+        // twice; see `Attempt`.
         let leads = is_leader && p.term == term;
         let verdict =
             if p.asks { ledger.asked(p.term, p.at, leads) } else { ledger.receive(p.term, p.at, leads) };
@@ -286,7 +289,7 @@ fn take_relayed(
         prerequisite: None,
     });
     match host.core.propose(now, proposals) {
-        // The forwarding store learns the outcome from its own log.
+        // No response is needed: the forwarding store learns the outcome when it applies the entry itself.
         Ok(range) => {
             host.relayed_upto = range.end.prev();
             host.flow.note_proposed(range, begin.iter().map(|held| held.command.class));
@@ -312,10 +315,11 @@ pub(crate) fn ask_relayed(host: &mut GroupHost, transport: &Transport, now: u64)
     };
     let due = host.relay.due(now, timer, is_open);
     if due.ask.iter().any(|(_, of, _)| *of == term) {
-        // The leader has not responded about these since they were sent or last queried.
+        // The leader has not responded about some forwarded commands since they were sent or last queried.
         host.core.leader_does_not_answer(now);
     }
-    // The log will show the outcome of attempts in earlier terms.
+    // Query only commands that were forwarded in this term. The log will show the outcome of those from
+    // earlier terms.
     for (id, of, at) in due.ask.into_iter().filter(|(_, of, _)| *of == term) {
         let data = bytes::Bytes::new();
         let class = Class::Regular;

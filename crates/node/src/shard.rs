@@ -50,12 +50,14 @@ use crate::waking::Waking;
 
 static SNAPSHOTS: LogDigest = LogDigest::new("sends further snapshots");
 
-/// The maximum number of inputs per round: enough to fill a disk sync, and few enough that timers fire on time.
+/// The maximum number of inputs per event-loop iteration: enough to make good use of a disk sync, and few
+/// enough that timers fire on time.
 const ROUND_INPUTS_MAX: usize = 1024;
-/// The maximum number of passes over the dirty groups in one round.
+/// Processing a group can create more work for it. One event-loop iteration processes the groups with pending
+/// work at most this many times.
 const PASSES_PER_ROUND: usize = 4;
-/// The maximum number of groups ticked per round. The heartbeats of all groups are due together, and commands should
-/// not queue behind all of them.
+/// The maximum number of groups ticked per event-loop iteration. The heartbeats of all groups are due
+/// together, and commands should not queue behind all of them.
 const TICKS_PER_ROUND: usize = 256;
 
 /// An event for a shard.
@@ -106,7 +108,7 @@ pub(crate) enum Input {
     LinkUp {
         store: StoreId,
     },
-    /// Flow-control reports: remote followers have admitted entries.
+    /// Flow-control reports, in which remote followers say how much of the log they have absorbed.
     Reports {
         reports: Vec<Report>,
     },
@@ -128,7 +130,7 @@ pub(crate) enum Input {
         reason: String,
         answer: oneshot::Sender<Result<(), ControlError>>,
     },
-    /// Tokens are available for these waiting groups.
+    /// Flow-control tokens have become available for these waiting groups.
     TokensFor {
         groups: Vec<GroupId>,
     },
@@ -194,25 +196,27 @@ pub(crate) struct Shard {
     pub(crate) flow: Arc<Flow>,
     pub(crate) leases: Arc<Leases>,
     pub(crate) failures: Arc<Failures>,
-    /// Groups of any shard for which tokens have become available.
+    /// Groups, of this or any other shard, to wake because flow-control tokens have become available for
+    /// them.
     pub(crate) wakes: BTreeSet<GroupId>,
     /// The values are boxed, so that the map's spare capacity costs little.
     pub(crate) groups: GroupMap<Box<GroupHost>>,
-    /// A few bytes for each group that this process has closed.
+    /// The counters of each replica that this process has closed, in case the group is opened here again.
     pub(crate) closed: GroupMap<ClosedReplica>,
     pub(crate) timers: Timers,
     pub(crate) dirty: Vec<GroupId>,
-    /// The messages to send at the end of the round.
+    /// The messages to send at the end of this event-loop iteration.
     pub(crate) outgoing: Outgoing,
-    /// Receive-budget permits for this round's messages, held until its write is durable. A follower with a slow disk
-    /// thus applies backpressure instead of buffering in memory.
+    /// The transport's memory permits for the messages received in this iteration, held until their log write
+    /// is durable. A follower with a slow disk thus applies backpressure instead of buffering in memory.
     pub(crate) permits: Vec<Arc<ReceivePermit>>,
-    /// The log store's segment at the last [`Shard::check_segments`].
+    /// The segment that the log store was writing to at the last [`Shard::check_segments`].
     pub(crate) segment: u32,
     pub(crate) doubts: Arc<Doubts>,
     /// Lets one group with a lost state request a snapshot at a time.
     pub(crate) snapshot_permit: Arc<SnapshotPermit>,
-    /// The connected stores. A group can quiesce without waiting for followers on other stores.
+    /// The connected stores. An idle group suspends its heartbeats without waiting for followers on
+    /// disconnected stores.
     pub(crate) linked: BTreeSet<StoreId>,
     /// Pending notifications to groups about a store's loss or return.
     pub(crate) waking: Waking,
@@ -224,7 +228,7 @@ pub(crate) struct Shard {
     pub(crate) activity: Arc<Activity>,
     /// Publishes the results of membership changes.
     pub(crate) member_events: broadcast::Sender<(GroupId, ServerChangeDone)>,
-    /// See [`Node::news`](crate::Node::news).
+    /// Counts leader and membership changes across all groups of the store.
     pub(crate) news: Arc<AtomicU64>,
     pub(crate) failed: bool,
 }
@@ -285,10 +289,10 @@ impl Shard {
             self.wake_some(now);
             self.start_some(now, disk);
             self.tick_groups(now, disk, TICKS_PER_ROUND);
-            // The inputs may have returned tokens without marking any group dirty.
+            // The inputs may have returned flow-control tokens that other groups are waiting for.
             self.wake_token_waiters(now);
-            // Processing a group can make it dirty again, for example when its leader appends a command. A few passes
-            // suffice, and the rest waits for the next round.
+            // Processing a group can create more work for it, for example when its leader appends a command.
+            // A few passes suffice, and the rest waits for the next iteration of the loop.
             for _ in 0..PASSES_PER_ROUND {
                 if self.dirty.is_empty() && self.outgoing.is_empty() {
                     break;
@@ -443,7 +447,7 @@ impl Shard {
         }
     }
 
-    /// Runs `f` on a group and marks it dirty.
+    /// Runs `f` on a group, and marks the group for processing at the end of this event-loop iteration.
     pub(crate) fn on(&mut self, group: GroupId, f: impl FnOnce(&mut GroupHost)) {
         if let Some(host) = self.groups.get_mut(&group) {
             f(host);
@@ -467,7 +471,8 @@ impl Shard {
                 host.restoring.take_if(|restoring| restoring.0 <= ticket).map(|it| *it)
             {
                 self.failures.crash_if(FailureTest::CrashBeforeSendingInstallSnapshotReply);
-                // Before notifying the core, which may then release entries that follow the snapshot.
+                // Queue the snapshot's activation before notifying the core, which may then release the
+                // entries that follow the snapshot for applying.
                 self.apply.send(host.shared.worker, Work::Activate(group, restore));
             }
             host.core.persisted(now, ticket);
@@ -563,8 +568,9 @@ fn transfer(host: &mut GroupHost, now: u64, to: Option<StoreId>) -> Result<(), C
         Some(store) => {
             let replica = peers_on(host, store).first().copied();
             let to = replica.ok_or(ControlError::TargetHasNoReplica { group, store })?;
-            // The group accepts no commands until the target has caught up, and flow control may drain its send queue
-            // slowly. A follower that keeps up has been sent everything by now.
+            // Reject a leader transfer to a lagging target. The group would accept no commands until the
+            // target had caught up, which flow control may slow down. A follower that keeps up has been sent
+            // every entry by now.
             let next = host.core.last_index().next();
             let lacks = host.core.followers().find(|follower| follower.id == to);
             let lacks = lacks.map_or(0, |follower| next.0.saturating_sub(follower.next_index.0));

@@ -11,7 +11,7 @@ use crate::error::{ProposeError, ReadError, StopReason};
 use crate::proposals::Waiters;
 use crate::readers::{ReadResult, Readers};
 
-/// The origin of `now_ms`.
+/// The instant from which `now_ms` counts.
 static BEGAN: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 fn now_ms() -> u64 {
@@ -27,11 +27,12 @@ pub(crate) struct GroupShared {
     /// The apply worker that owns its state machine.
     pub(crate) worker: usize,
     pub(crate) waiters: Waiters,
-    /// Written by the apply worker after the state machine has the entries.
+    /// The applied index. The apply worker writes it after the state machine has the entries.
     applied: AtomicU64,
-    /// Written by the shard; for status calls.
+    /// The commit index. The shard writes it, and status calls read it.
     commit: AtomicU64,
-    /// Written by the shard; for response headers, which need no more than a recent value.
+    /// The current term. The shard writes it, and it is read for response headers, for which a recent value
+    /// suffices.
     term: AtomicU64,
     /// Written by the shard: the leader's store, 0 if unknown.
     leader: AtomicU64,
@@ -207,7 +208,7 @@ mod tests {
         std::thread::sleep(Duration::from_millis(2));
         let waited = shared.leaderless_for().expect("none is known");
         assert!(waited >= Duration::from_millis(2), "{waited:?}");
-        // An inconclusive election does not reset the time.
+        // An election without a winner does not reset the time since the group lost its leader.
         shared.set_leadership(2, None);
         assert!(shared.leaderless_for() >= Some(waited));
         shared.set_leadership(3, Some(StoreId(1)));

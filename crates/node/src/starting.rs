@@ -27,20 +27,23 @@ use crate::meta::META_GROUP;
 /// election that completes, and halved when one times out.
 const CONCURRENT_ELECTIONS_INITIAL: usize = 16;
 const CONCURRENT_ELECTIONS_MAX: usize = 256;
-/// An election times out after this many election timeouts, and its replica suspends its timer again.
+/// An election that this module started is abandoned after this many election timeouts. Its replica then
+/// suspends its timer and is queued again.
 const ELECTION_DEADLINE_TIMERS: u64 = 2;
-/// New groups are left to their designated leader for this many election timeouts after the last one was opened.
+/// Other stores leave the election of a new group to its designated first leader for this many election
+/// timeouts, counted from the last group that was opened.
 const NEW_GROUP_DELAY_TIMERS: u64 = 10;
-/// The polling interval, in milliseconds.
+/// The interval at which a shard checks whether it can start more elections, in milliseconds.
 const POLL_INTERVAL_MS: u64 = 5;
 /// The polling interval while no quorum is reachable.
 const NO_QUORUM_POLL_INTERVAL_MS: u64 = 100;
 
-/// Early vote requests are dropped after this many milliseconds without a new one.
+/// Buffered vote requests for groups that are not open yet are dropped after this many milliseconds without a
+/// new request.
 const EARLY_MS_MAX: u64 = 10_000;
-/// The maximum number of groups with early vote requests, at a few hundred bytes each.
+/// The maximum number of unopened groups for which vote requests are buffered, at a few hundred bytes each.
 const EARLY_GROUPS_MAX: usize = 20_000;
-/// The maximum number of early vote requests per group, one per candidate.
+/// The maximum number of buffered vote requests per unopened group, one per candidate.
 const EARLY_OF_GROUP_MAX: usize = 4;
 /// The maximum number of groups that `Node::take_asked` reports.
 const ASKED_MAX: usize = 4096;
@@ -93,18 +96,20 @@ impl Starting {
         } else {
             self.others.push_back(group);
         }
-        // The previous leader needs as long to start as this store, plus the time for its elections.
+        // Delay the elections of groups that another store should lead. That store needs as long to start as
+        // this one, plus the time for its elections.
         let timers = if is_first.is_some() { NEW_GROUP_DELAY_TIMERS } else { ELECTION_DEADLINE_TIMERS };
         self.others_at = self.others_at.max(now + timers * core.election_timer_ms());
     }
 
-    /// Queues a dormant replica that was opened on demand, ahead of all others.
+    /// Queues the election of a replica that was opened on demand, ahead of all others.
     pub(crate) fn add_needed(&mut self, group: GroupId) {
         self.own.push_front(group);
     }
 
     fn add_own(&mut self, group: GroupId) {
-        // The meta group goes first, because the registry may be the only source of the other groups.
+        // The meta group is elected first, because a store may learn of its other groups only from the
+        // registry that this group replicates.
         if group == META_GROUP { self.own.push_front(group) } else { self.own.push_back(group) }
     }
 
@@ -190,7 +195,8 @@ impl EarlyVotes {
             return;
         }
         if now > self.at + EARLY_MS_MAX || self.requests.len() >= EARLY_GROUPS_MAX {
-            // The buffered requests are for replicas that are not going to be opened.
+            // No vote request has arrived for a while, so the buffered ones are for replicas that will not be
+            // opened.
             self.requests = GroupMap::default();
         }
         self.at = now;

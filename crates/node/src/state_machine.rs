@@ -23,7 +23,8 @@ pub struct Committed {
     pub wants_reply: bool,
 }
 
-/// The commands that a group accepts on a disk that is nearly full, up to 1 MiB in ten election timeouts.
+/// The commands that a group still accepts when its leader's disk is nearly full. The leader accepts at most
+/// 1 MiB of them per ten election timeouts.
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub enum Admitted {
@@ -33,8 +34,8 @@ pub enum Admitted {
     /// Commands that satisfy this predicate, if no other replica takes over. It should accept commands that free
     /// space.
     Some(fn(&Bytes) -> bool),
-    /// All commands, and the leader does not step down. For small groups that an operator needs in order to free
-    /// space.
+    /// All commands, and the leader does not step down. Meant for small groups that must accept writes before
+    /// an operator can free space.
     All,
 }
 

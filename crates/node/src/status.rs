@@ -25,8 +25,8 @@ pub struct GroupStatus {
     pub now_ms: u64,
     /// The number of local proposals that wait for their outcome.
     pub waiting_commands: usize,
-    /// On a leader, a description of flow control: each follower's send queue and the entries that it has not
-    /// admitted.
+    /// On a leader, a description of flow control: for each follower, the entries that wait to be sent and
+    /// those that it has not reported as absorbed.
     pub flow: Option<String>,
 }
 

@@ -9,8 +9,9 @@ use crate::shard::{Input, Shard, mark};
 use crate::starting::has_quorum;
 use crate::waking::{StoreEvent, lose_leader};
 
-/// The maximum number of groups without a quorum to skip per round. There may be a hundred thousand of them, ahead of
-/// groups that have one.
+/// When a shard looks for elections to start, it skips at most this many groups that lack a reachable quorum
+/// per event-loop iteration. There may be a hundred thousand of them, queued ahead of groups that have a
+/// quorum.
 const UNREACHED_MAX: usize = 1024;
 
 impl Shard {
@@ -29,7 +30,8 @@ impl Shard {
             if host.core.is_quiesced() {
                 self.waking.add(host.shared.id, true, StoreEvent::LeaderLost { store, refused });
             } else {
-                // Its timer is running anyway, and the core staggers the elections.
+                // Notify an active group immediately. Its election timer is running anyway, and the Raft core
+                // staggers the elections.
                 lose_leader(host, now, refused);
                 mark(&mut self.dirty, host);
             }
@@ -46,11 +48,11 @@ impl Shard {
         }
     }
 
-    /// Marks the next batch of groups with pending events dirty.
+    /// Marks the next batch of groups with undelivered store events for processing.
     pub(crate) fn wake_some(&mut self, now: u64) {
         for group in self.waking.step(now) {
             match self.groups.get_mut(&group) {
-                // `finish_round` delivers the events.
+                // `finish_round` delivers the pending events when it processes the group.
                 Some(host) => mark(&mut self.dirty, host),
                 None => drop(self.waking.take(group)),
             }
@@ -79,7 +81,8 @@ impl Shard {
             }
             mark(&mut self.dirty, host);
             if host.lost.is_some() || self.failures.is_armed() {
-                // Its election may have to be postponed; see `Shard::tick_groups`.
+                // This replica may have to postpone its election, so only start its timer; see
+                // `Shard::tick_groups`.
                 host.core.wake(now);
             } else {
                 host.core.seek_leader(now);
@@ -109,11 +112,12 @@ impl Shard {
         }
     }
 
-    /// Wakes the quiesced groups that this store leads, so that they transfer leadership.
+    /// Wakes the idle (quiesced) groups that this store leads, so that they move leadership away from its
+    /// stalled disk.
     pub(crate) fn disk_hangs(&mut self) {
         self.waking.hangs = true;
         for host in self.groups.values() {
-            // An active group detects the hang at its next tick.
+            // Only quiesced groups need to be woken. An active group detects the disk stall at its next tick.
             if host.core.is_leader() && host.core.is_quiesced() {
                 self.waking.add(host.shared.id, true, StoreEvent::DiskHangs);
             }

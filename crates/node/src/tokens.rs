@@ -1,4 +1,5 @@
-//! Handles returned tokens, and wakes the groups that waited for them on any shard.
+//! Handles the flow-control tokens that followers return, and wakes the groups that waited for them on any
+//! shard.
 
 use pontoon_raft_core::types::GroupId;
 use pontoon_transport::Report;
@@ -7,7 +8,7 @@ use crate::inbound::shard_of;
 use crate::shard::{Input, Shard, mark};
 
 impl Shard {
-    /// Handles admission reports from remote followers.
+    /// Handles flow-control reports, in which remote followers say how much of the log they have absorbed.
     pub(crate) fn reports(&mut self, now: u64, reports: Vec<Report>) {
         let mut pools = self.flow.lock();
         for report in reports {
@@ -20,7 +21,7 @@ impl Shard {
         self.wakes.append(&mut pools.take_wakes());
     }
 
-    /// Marks a group of this shard dirty, because tokens are available for it.
+    /// Marks a group of this shard for processing, because flow-control tokens have become available for it.
     pub(crate) fn tokens_for(&mut self, group: GroupId) {
         match self.groups.get_mut(&group) {
             Some(host) => mark(&mut self.dirty, host),
@@ -28,7 +29,7 @@ impl Shard {
         }
     }
 
-    /// Wakes the groups for which tokens have become available.
+    /// Wakes the groups for which flow-control tokens have become available.
     pub(crate) fn wake_token_waiters(&mut self, now: u64) {
         self.wakes.append(&mut self.flow.pass(now));
         let shards = self.shards.len();

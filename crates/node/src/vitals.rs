@@ -1,11 +1,12 @@
 //! Tracks fatal errors of replicas and of the whole store.
 //!
-//! - **A replica** whose state machine fails or panics stops alone. It no longer takes part in its group, and if it
-//!   led, it asks its most up-to-date follower to take over. The host is notified (`Node::stopped_replicas`) and
-//!   reopens it (`Node::reset_group`): the failure may have been transient, and the log is intact.
-//! - **The store** fails when a shared component does: the log, a shard, an apply worker, or a part of the host
-//!   (`Node::give_up`). It immediately gives up all leaderships and stops taking part in any group. The host should
-//!   restart the process (`Node::until_failed`).
+//! - **A replica** whose state machine fails or panics stops alone. It no longer takes part in its group, and
+//!   if it led, it asks its most up-to-date follower to take over. The application is notified
+//!   (`Node::stopped_replicas`) and reopens it (`Node::reset_group`): the failure may have been transient,
+//!   and the log is intact.
+//! - **The store** fails when a shared component does: the log, a shard, an apply worker, or a part of the
+//!   application (`Node::give_up`). It immediately gives up all leaderships and stops taking part in any
+//!   group. The application should restart the process (`Node::until_failed`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -19,7 +20,7 @@ pub(crate) struct FailureMonitor {
     /// The first fatal error of the store.
     pub(crate) failed: watch::Sender<Option<Arc<str>>>,
     pub(crate) stopped: watch::Sender<BTreeSet<GroupId>>,
-    /// The groups whose replicas the host has found to diverge, each with a description.
+    /// The groups whose replicas the application has found to hold different states, each with a description.
     pub(crate) differing: Mutex<BTreeMap<GroupId, String>>,
 }
 
@@ -41,7 +42,7 @@ impl FailureMonitor {
         self.stopped.send_if_modified(|stopped| stopped.insert(group));
     }
 
-    /// Clears that record, because the replica was reopened or closed.
+    /// Clears a group's state machine failure, because the replica was reopened or closed.
     pub(crate) fn replica_settled(&self, group: GroupId) {
         self.stopped.send_if_modified(|stopped| stopped.remove(&group));
     }

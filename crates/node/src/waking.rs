@@ -39,9 +39,9 @@ pub(crate) struct Waking {
     news: HashMap<GroupId, Vec<StoreEvent>>,
     /// The time of the next step.
     at: u64,
-    /// Whether the disk hung at the last `Shard::check_disk`.
+    /// Whether the local disk was stalled at the last `Shard::check_disk`.
     pub(crate) hangs: bool,
-    /// This shard detected the hang, so it also logs the recovery.
+    /// Whether this shard detected the disk stall, and so is the one that logs the recovery.
     pub(crate) found_out: bool,
 }
 
@@ -56,7 +56,7 @@ impl Waking {
         if waiting.is_empty() {
             if quiesced { &mut self.quiesced } else { &mut self.awake }.push_back(group);
         }
-        // A flapping link repeats the same event.
+        // Skip duplicates: a flapping connection produces the same event repeatedly.
         if !waiting.contains(&news) {
             waiting.push(news);
         }
@@ -107,8 +107,8 @@ impl Waking {
                         }
                     }
                 }
-                // Its heartbeats resume immediately, and detect the lost quorum or the hanging disk
-                // (`HandOver::tick`).
+                // Wake the leader. Its heartbeats resume immediately, and it detects the lost quorum or the
+                // stalled disk at its next tick (`HandOver::tick`).
                 StoreEvent::QuorumLost | StoreEvent::DiskHangs => {
                     if host.core.is_leader() {
                         host.core.wake(now);
@@ -142,7 +142,7 @@ mod tests {
             waking.add(GroupId(group), true, down);
         }
         waking.add(GroupId(5000), false, StoreEvent::LinkUp { store: StoreId(2) });
-        // This group receives a request.
+        // A group that receives a request takes its events without waiting for its step.
         assert_eq!(waking.take(GroupId(900)), [down, refused]);
         let (mut now, mut told, mut steps) = (0, Vec::new(), 0);
         while let Some(at) = waking.next() {

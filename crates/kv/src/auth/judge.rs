@@ -27,10 +27,11 @@ pub(crate) fn judge_command(
         Command::Txn(r) => judge_txn(auth, caller, r, keys_of),
         Command::LeaseRevoke(r) => lease_keys(auth, caller, r.id, keys_of),
         Command::Auth(_) => Ok(auth.permit_admin(caller)?),
-        // etcd accepts these from any client, although alarms and compactions disrupt other users.
+        // At apply time these commands need an authenticated user, but no permission, as in etcd. The KV
+        // service requires the root role before it proposes a compaction.
         Command::Compact(_) | Command::LeaseGrant(_) => Ok(auth.permit_user(caller)?),
         Command::Alarm(_) => Ok(auth.permit_admin(caller)?),
-        // Stores propose these, not clients.
+        // These commands need no check, because only stores propose them.
         Command::LeaseExpire { .. }
         | Command::Quota { .. }
         | Command::AutoCompact { .. }

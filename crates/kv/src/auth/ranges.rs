@@ -112,7 +112,8 @@ mod tests {
         prop::collection::vec(0u8..4, 0..3)
     }
 
-    /// All keys of up to four bytes from five values, which include one between any two bounds.
+    /// Returns all keys of up to four bytes over five byte values. That includes a key between any two range
+    /// bounds that the test uses.
     fn keys() -> Vec<Vec<u8>> {
         let mut all = vec![vec![]];
         for length in 0..4 {

@@ -120,7 +120,7 @@ impl AuthStore {
     ) -> Self {
         let name = |name: &[u8]| String::from_utf8_lossy(name).into_owned();
         let user = |mut user: User| {
-            // Lookups use binary search.
+            // Sort the roles, because they are looked up by binary search.
             user.roles.sort_unstable();
             (name(&user.name), Arc::new(user))
         };
@@ -201,7 +201,7 @@ impl AuthStore {
                     return Ok(touched);
                 }
                 self.enabled = false;
-                // Invalidates all tokens, including those that were never used.
+                // Clearing the signing secret invalidates all tokens, including those that were never used.
                 self.secret = Secret([0; SECRET_BYTES]);
             }
             AuthChange::UserAdd(r) => touched.push(self.add_user(r)?),

@@ -31,7 +31,8 @@ enum Kind {
 /// A list of changes, applied in order.
 #[derive(Debug, Default)]
 pub(crate) struct Batch {
-    /// Each with the lengths of its two arguments, which follow each other in `arguments`.
+    /// Each change has its table, its kind and the lengths of its two arguments, which are stored
+    /// consecutively in `arguments`.
     changes: Vec<(Table, Kind, usize, usize)>,
     arguments: Vec<u8>,
 }

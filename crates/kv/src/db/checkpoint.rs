@@ -15,8 +15,9 @@ use super::snapshot::State;
 use super::table::Table;
 use crate::creation::sync;
 
-/// From this many dirty bytes on, values get segments of their own. They outlive the other pages, so mixed segments
-/// would all have to be cleaned. Below it, one file saves a sync.
+/// A checkpoint with at least this many dirty bytes writes the pages of values to separate segments. They
+/// outlive the other pages, so mixed segments would all have to be cleaned. A smaller checkpoint uses one
+/// file, which saves a sync.
 const SEPARATE_VALUES_BYTES: u64 = 256 << 10;
 
 /// Bytes of stored pages that the trees no longer refer to, by segment.
@@ -38,7 +39,8 @@ impl Released {
 }
 
 pub(super) struct Checkpoint<'a> {
-    /// Keeps the written pages alive and shared: their addresses in memory identify them, and no commit changes them.
+    /// The snapshot that is being written. Holding it keeps its pages alive and shared, so no commit changes
+    /// them in place, and their memory addresses identify them.
     frozen: &'a State,
     writer: SegmentWriter<'a>,
     written: HashMap<*const Page, (Address, Totals)>,
@@ -73,7 +75,8 @@ impl<'a> Checkpoint<'a> {
         sync(self.frozen.segments.dir())?;
         let mut segments = before.clone();
         for (segment, bytes) in &released.by_segment {
-            // Deleting files by a wrong count would lose data.
+            // Check the live-byte count of the segment. Files are deleted when it reaches zero, so a wrong
+            // count would lose data.
             let usage = segments.get_mut(segment).filter(|usage| usage.live >= *bytes);
             let usage =
                 usage.ok_or_else(|| io::Error::other(format!("segment {segment} is released twice")))?;
@@ -127,8 +130,9 @@ impl<'a> Checkpoint<'a> {
         Ok((address, totals))
     }
 
-    /// Replaces the written pages in `latest` by their addresses. Pages that a commit has replaced since the snapshot
-    /// are not found there, and are added to `released`.
+    /// Replaces the in-memory pages of the `latest` state that this checkpoint has written by their disk
+    /// addresses. A written page that a commit has replaced meanwhile is already garbage, and is added to
+    /// `released`.
     pub(super) fn install(mut self, latest: &mut State, released: &mut Released) {
         latest.roots.iter_mut().for_each(|root| self.install_in(root));
         for (address, _) in self.written.values() {

@@ -13,7 +13,7 @@ use super::snapshot::State;
 use super::table::Table;
 use crate::error::StoreError;
 
-/// Garbage that is always tolerated, in addition to half of the live bytes.
+/// Routine cleaning starts when the garbage exceeds half of the live bytes plus this much.
 const SLACK_BYTES: u64 = 16 << 20;
 
 /// Routine cleaning picks segments that are at least a quarter garbage, and so copies at most three bytes for each that
@@ -35,7 +35,7 @@ pub(super) fn sums(segments: &BTreeMap<u64, Usage>) -> (u64, u64) {
     segments.values().fold((0, 0), |(live, garbage), usage| (live + usage.live, garbage + usage.garbage()))
 }
 
-/// Whether garbage grows faster than paced cleaning removes it.
+/// Whether garbage has accumulated faster than rate-limited cleaning removes it.
 pub(super) fn is_behind(segments: &BTreeMap<u64, Usage>) -> bool {
     let (live, garbage) = sums(segments);
     garbage > live / 4 * 3 + 4 * SLACK_BYTES

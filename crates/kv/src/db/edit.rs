@@ -19,8 +19,8 @@ const BRANCH_KEY_BYTES_MAX: usize = 8 << 10;
 /// A branch with fewer children is merged with a sibling, if both fit into one.
 const CHILDREN_MIN: usize = CHILDREN_MAX / 8;
 
-/// A stored leaf of values is appended to only below this size. Otherwise a store with thousands of active keyspaces
-/// would rewrite the last leaf of each at every checkpoint.
+/// A leaf of values that is already on disk is appended to only while it is below this size. Otherwise a
+/// store with thousands of active keyspaces would rewrite the last leaf of each at every checkpoint.
 const STORED_APPEND_BYTES_MAX: usize = 1 << 10;
 
 /// The new right siblings of a page that was split, in order, each with its lower bound.
@@ -139,7 +139,8 @@ impl Editor<'_> {
             |leaf: &Page| leaf.entries.bytes() > self.table.leaf_bytes_max() && leaf.entries.len() > 1;
         let mut siblings = Vec::new();
         if self.table.holds_values() {
-            // The records after the new one belong to other slots. A split there lets this slot append from now on.
+            // The records after the new one belong to other keyspaces (slots). Splitting right after it lets
+            // this keyspace append to its own leaf from now on.
             let (Ok(at) | Err(at)) = found;
             for cut in [at + 1, at] {
                 if is_full(leaf) && (1..leaf.entries.len()).contains(&cut) {

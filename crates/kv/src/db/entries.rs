@@ -138,7 +138,8 @@ impl Entries {
         let data = std::mem::take(&mut self.data);
         let (data, spare) = match data.try_into_mut() {
             Ok(own) if own.capacity() - own.len() >= extra => return own,
-            // A second insert in one batch: more are likely to follow.
+            // The buffer is already unshared, so this batch has inserted into the page before. Reserve extra
+            // space, because more inserts are likely to follow.
             Ok(own) => (own.freeze(), (self.bytes / 2).min(8 << 10)),
             Err(shared) => (shared, 0),
         };

@@ -1,4 +1,4 @@
-//! Whether the database can go on, and whether its files may be damaged.
+//! Tracks whether the database has failed, and whether its files may be damaged.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::set_aside;
 pub(crate) struct Health {
     dir: PathBuf,
     failed: watch::Sender<Option<Arc<str>>>,
-    /// Mirrors `failed` for the commit path.
+    /// Whether `failed` is set, in a form that is cheap to read on every commit.
     has_failed: AtomicBool,
     is_suspect: AtomicBool,
 }

@@ -22,11 +22,11 @@ pub(super) const NEW_FILE: &str = "MANIFEST.new";
 
 const MAGIC: &[u8; 5] = b"PNMF\x01";
 
-/// The bytes of one segment.
+/// The space usage of one segment file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Usage {
     pub(super) len: u64,
-    /// The part that the checkpoint refers to.
+    /// The bytes of the segment that the checkpoint still refers to. The rest is garbage.
     pub(super) live: u64,
 }
 
@@ -39,7 +39,7 @@ impl Usage {
 #[derive(Debug)]
 pub(super) struct Manifest {
     pub(super) next_segment: u64,
-    /// All of them stored.
+    /// The root of each table. All of them are on disk.
     pub(super) roots: Roots,
     pub(super) segments: BTreeMap<u64, Usage>,
 }

@@ -55,7 +55,7 @@ impl SubAssign for Totals {
 
 #[derive(Clone, Debug)]
 pub(super) enum Link {
-    /// Changed since the last checkpoint. All ancestors of a dirty page are dirty.
+    /// A page in memory that has changed since the last checkpoint. All ancestors of a dirty page are dirty.
     Dirty(Arc<Page>),
     Stored(Address),
 }
@@ -130,7 +130,8 @@ impl Page {
         }
     }
 
-    /// Appends all but the children, whose addresses only the checkpoint knows.
+    /// Encodes the page without its child references. The checkpoint appends those, because only it knows
+    /// their addresses.
     pub(super) fn encode_entries(&self, out: &mut Vec<u8>) {
         out.push(self.height);
         self.entries.encode(out);

@@ -32,7 +32,7 @@ const SEGMENT_BYTES: u64 = 8 << 20;
 /// Pages go to the disk in writes of this size. One large write at the end would delay the syncs of the Raft log.
 const WRITE_BYTES: usize = 256 << 10;
 
-/// Proof that a segment file still exists: it is deleted only after the last snapshot has dropped its pin.
+/// Keeps a segment file from being deleted: it is deleted only after the last snapshot has dropped its pin.
 #[derive(Debug, Default)]
 pub(super) struct Pin;
 
@@ -52,14 +52,14 @@ impl Weighter<(u64, u32), Arc<Page>> for ByMemory {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Caching {
     Fill,
-    /// For scans of values, which would evict everything else.
+    /// Do not cache the page. Used for scans of values, which would evict everything else.
     Bypass,
 }
 
 /// Reads pages from the segment files of one database.
 pub(super) struct Segments {
     dir: PathBuf,
-    /// By segment and offset. Segment numbers are never reused.
+    /// The page cache, keyed by segment and offset. Segment numbers are never reused.
     pages: Cache<(u64, u32), Arc<Page>, ByMemory>,
     files: Cache<u64, Arc<File>>,
     next_number: AtomicU64,
@@ -215,7 +215,8 @@ impl<'a> SegmentWriter<'a> {
         if let (Some(file), Some((_, end))) = (&mut self.open, self.created.last()) {
             file.write_all(&self.buffer)?;
             let len = self.buffer.len() as u64;
-            // For dirty pages this advice starts the writeback and keeps them cached. It is only a hint.
+            // On dirty pages, `fadvise` starts the kernel's writeback and leaves them cached. It is only a
+            // hint, so errors are ignored.
             if let Some(len) = NonZeroU64::new(len) {
                 let _ = fadvise(&*file, end - len.get(), Some(len), Advice::DontNeed);
             }

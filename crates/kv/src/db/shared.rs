@@ -29,9 +29,9 @@ pub(super) type Callback = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
 pub(super) struct Requests {
     /// The latest commit that a checkpoint holds.
     pub(super) durable: u64,
-    /// Callbacks, each with the commit that it waits for.
+    /// Callbacks that wait for a checkpoint, each with the commit that must be durable.
     pub(super) syncs: Vec<(u64, Callback)>,
-    /// A thread is blocked on one of `syncs`.
+    /// Whether a thread is blocked until one of the callbacks in `syncs` runs.
     pub(super) is_urgent: bool,
     pub(super) reclaims: Vec<Callback>,
     pub(super) space_report: Option<SpaceReport>,
@@ -43,10 +43,11 @@ pub(super) struct Shared {
     pub(super) write_buffer_bytes: u64,
     pub(super) health: Health,
     latest: RwLock<Arc<State>>,
-    /// The write lock. Holds the pages released since the snapshot of the last checkpoint.
+    /// The database's write lock. It guards the list of on-disk pages that have become garbage since the last
+    /// checkpoint began.
     released: Mutex<Released>,
     requests: Mutex<Requests>,
-    /// Signalled, with `requests`, after each attempt at a checkpoint.
+    /// Signalled after each attempt at a checkpoint. Used with the mutex `requests`.
     pub(super) checkpointed: Condvar,
     /// The next checkpoint starts at this many dirty bytes.
     pub(super) checkpoint_bytes: AtomicU64,
@@ -54,7 +55,7 @@ pub(super) struct Shared {
     pub(super) is_worker_idle: AtomicBool,
     /// The last checkpoint failed because the disk is full.
     pub(super) is_out_of_space: AtomicBool,
-    /// As of the last checkpoint, without the counters.
+    /// The disk usage as of the last checkpoint, without the read and write counters.
     pub(super) usage: Mutex<DiskUsage>,
 }
 

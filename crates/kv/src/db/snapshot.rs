@@ -34,7 +34,8 @@ impl State {
         }
     }
 
-    /// Descends from `child` to a leaf, and returns what `visit` makes of it. `choose` picks the child of each branch.
+    /// Descends from `child` to a leaf, and returns the result of calling `visit` on it. `choose` picks the
+    /// child of each branch.
     fn descend<T>(
         &self,
         child: &Child,
@@ -148,7 +149,8 @@ impl Snapshot {
         Ok(totals)
     }
 
-    /// Returns the bytes of the pages, stored or dirty, that hold the records of the slot with this key prefix.
+    /// Returns the size of the pages, on disk or in memory, that hold one keyspace's records. `slot_prefix`
+    /// is their key prefix.
     pub(crate) fn page_bytes(&self, slot_prefix: &[u8]) -> Result<u64, StoreError> {
         let mut bytes = 0;
         for table in Table::BY_SLOT {
@@ -175,8 +177,8 @@ impl Snapshot {
         self.0.descend(root, &mut choose, |leaf, _| Some(leaf.entries.shared_key(rank.get() as usize)))
     }
 
-    /// Returns the record at an offset from the beginning of a table, in logarithmic time. Its leaf is not added to the page
-    /// cache, because samples do not come back to it.
+    /// Returns the record at an offset from the beginning of a table, in logarithmic time. Used for sampling,
+    /// which does not read the same leaf again, so the leaf is not added to the page cache.
     pub(crate) fn record_at(
         &self,
         table: Table,
@@ -222,7 +224,7 @@ pub(crate) type Record<'a> = (&'a [u8], &'a [u8]);
 pub(crate) struct Iter {
     state: Arc<State>,
     table: Table,
-    /// Taken by the first step, which seeks to it.
+    /// The start of the range. The first call of `next` takes it and seeks to it.
     start: Option<Bound<Vec<u8>>>,
     end: Bound<Vec<u8>>,
     /// The pages from the root to the current leaf, each with the position of its next entry.

@@ -6,20 +6,22 @@ use std::path::{Path, PathBuf};
 use pontoon_storage::{Space, SpaceReport};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
-/// The name of the ballast file. Freeing space takes a checkpoint, and a checkpoint needs space first.
+/// The name of the ballast file, which reserves disk space and is deleted when the disk is full. Deleting
+/// data needs a checkpoint, and a checkpoint needs free space.
 pub(super) const BALLAST: &str = "BALLAST";
 const BALLAST_BYTES: u64 = 8 << 20;
 
-/// The reserve, in addition to four write buffers: room for the Raft log and for cleaning.
+/// The free space below which the store rejects writes, in addition to four write buffers. It leaves space
+/// for the Raft log and for segment cleaning.
 const RESERVE_BYTES: u64 = 64 << 20;
 
-/// Below this, followers stop accepting entries.
+/// With less free space than this, followers stop accepting entries.
 const ALMOST_NONE_BYTES: u64 = 32 << 20;
 
 /// Writes resume only with this much more than the reserve, so that a store at the limit does not flap.
 const HYSTERESIS_BYTES: u64 = 16 << 20;
 
-/// The engine's files on one store.
+/// The disk usage of a store's key-value engine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DiskUsage {
@@ -49,7 +51,7 @@ pub(super) struct FreeSpace {
     pub(super) level: Space,
     pub(super) free_bytes: u64,
     pub(super) capacity_bytes: u64,
-    /// `None` if the file system cannot allocate one.
+    /// Whether the ballast file exists; `None` if the file system cannot allocate it.
     has_ballast: Option<bool>,
 }
 
@@ -82,7 +84,8 @@ impl FreeSpace {
         }
         let path = self.dir.join(BALLAST);
         match (self.level, self.has_ballast) {
-            // As late as possible: a process that is still filling the disk would take the freed space too.
+            // Delete the ballast file as late as possible: a process that is still filling the disk would
+            // take the freed space too.
             (_, Some(true)) if is_out_of_space || self.free_bytes == 0 => {
                 self.has_ballast = Some(fs::remove_file(path).is_err());
             }

@@ -17,7 +17,7 @@ impl Table {
     pub(crate) const ALL: [Self; 7] =
         [Self::Meta, Self::Current, Self::History, Self::Index, Self::Lease, Self::Once, Self::Control];
 
-    /// The tables whose keys begin with a slot.
+    /// The tables whose keys begin with a slot, the prefix that identifies one group's state.
     pub(crate) const BY_SLOT: [Self; 6] =
         [Self::Current, Self::History, Self::Index, Self::Lease, Self::Once, Self::Control];
 
@@ -33,7 +33,8 @@ impl Table {
         }
     }
 
-    /// Whether the table holds the values: each slot appends to it, and never overwrites a record.
+    /// Whether the table holds the values. Each keyspace appends to such a table, and never overwrites a
+    /// record.
     pub(super) fn holds_values(self) -> bool {
         self == Self::History
     }

@@ -1,4 +1,4 @@
-//! The database against a model, and its promises about space, memory and crashes.
+//! Compares the database with a model, and tests its guarantees about space, memory and crashes.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -10,7 +10,7 @@ const SMALL: Options = Options { cache_bytes: 64 << 10, write_buffer_bytes: 0, o
 
 type Model = BTreeMap<(Table, Vec<u8>), Vec<u8>>;
 
-/// splitmix64.
+/// A splitmix64 random number generator.
 struct Random(u64);
 
 impl Random {
@@ -149,7 +149,7 @@ fn random_changes_match_a_model_through_checkpoints_cleaning_and_restarts() {
         for round in 0..400 {
             let commit = db.commit(&random_batch(&mut random, &mut model, &mut appended)).unwrap();
             match random.below(40) {
-                // These run concurrently with the next commits.
+                // Checkpoints and cleaning that are started here run concurrently with the next commits.
                 0..4 => db.when_durable(commit, |_| ()),
                 4 => db.reclaim(|_| ()),
                 5 => db.persist().unwrap(),
@@ -283,7 +283,7 @@ fn a_flipped_bit_or_a_missing_file_is_damage_and_never_wrong_data() {
             flipped[random.below(intact.len() as u64) as usize] ^= 1 << random.below(8);
             fs::write(&path, flipped).unwrap();
             match Database::open(dir.path(), SMALL).and_then(|db| db.snapshot().verify().map(|()| db)) {
-                // The bit was in garbage.
+                // The flipped bit was in a page that is no longer used, so the contents must be intact.
                 Ok(db) => assert!(contents(&db.snapshot()) == model),
                 Err(error) => found += u32::from(error.is_damage()),
             }

@@ -31,57 +31,63 @@ const CHECKPOINT_AGE_MAX: Duration = Duration::from_secs(5);
 /// A checkpoint also starts when there has been no commit for this long, so that an idle store has nothing to replay.
 const QUIET: Duration = Duration::from_millis(400);
 
-/// Groups that want to truncate their Raft logs share a checkpoint: it starts this long after the last one at the earliest.
+/// The minimum interval between checkpoints that are requested to compact a Raft log, so that many groups
+/// share one.
 const SYNC_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Dropped pages trigger a checkpoint at this size. Their space is returned only after one.
+/// A checkpoint starts when this many bytes of on-disk pages have become garbage, because their space is
+/// returned only after a checkpoint.
 const RELEASED_BYTES_MAX: u64 = 64 << 20;
 
-/// The pause between two steps of cleaning, unless it is behind. Limits cleaning to about 80 MB/s.
+/// The pause between two steps of segment cleaning, which limits it to about 80 MB/s. It is skipped while
+/// garbage piles up.
 const CLEANING_PAUSE: Duration = Duration::from_millis(5);
 
 /// One cleaning pass copies a sixteenth of the live bytes at most, but at least this much.
 const PASS_BYTES_MIN: u64 = 32 << 20;
 
-/// A thorough cleaning starts only after this multiple of the last one's duration, so that a tenant who calls
-/// `Defragment` in a loop cannot keep the disk busy.
+/// A full cleaning starts only after a pause of this multiple of the previous one's duration, so that a
+/// tenant that calls `Defragment` in a loop cannot keep the disk busy.
 const THOROUGH_PAUSE_FACTOR: u32 = 3;
 
-/// How long a thorough cleaning waits for snapshots that pin emptied segments, before it reports its end.
+/// The maximum time that a full cleaning waits for snapshots to release the emptied segments, before it
+/// reports completion.
 const PINNED_WAIT_MAX: Duration = Duration::from_secs(5);
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const BUSY_POLL: Duration = Duration::from_millis(100);
 const IDLE_POLL: Duration = Duration::from_secs(5);
 
-/// A thorough cleaning in progress.
+/// A full cleaning in progress, as `Defragment` requests: it rewrites every segment that is at least a
+/// sixteenth garbage.
 struct Thorough {
     callbacks: Vec<Callback>,
     began: Instant,
-    /// The segments that it may still pick. `None` until its first checkpoint.
+    /// The segments that the cleaning may still rewrite. `None` until its first checkpoint.
     candidates: Option<BTreeSet<u64>>,
-    /// When it ran out of victims.
+    /// The time at which no segments were left to rewrite.
     cleaned: Option<Instant>,
 }
 
 pub(super) struct Worker {
     shared: Arc<Shared>,
-    /// As of the last checkpoint.
+    /// The size and live bytes of each segment, as of the last checkpoint.
     segments: BTreeMap<u64, Usage>,
-    /// Segments that the last checkpoint does not need and a snapshot may still read, with their lengths.
+    /// Segments that the last checkpoint no longer needs but that a snapshot may still read, with their
+    /// lengths.
     retired: Vec<(u64, u64, Arc<Pin>)>,
     space: FreeSpace,
     last_checkpoint: Instant,
-    /// When the worker first saw a commit that is not durable.
+    /// The time at which the worker first saw a commit that is not durable.
     changed: Option<Instant>,
     /// The latest commit, and when the worker first saw it.
     latest: (u64, Instant),
-    /// Cleaning needs a checkpoint to go on.
+    /// Whether segment cleaning needs a checkpoint to continue.
     wants_checkpoint: bool,
-    /// The usage has changed since victims were last picked.
+    /// Whether the segments' usage has changed since segments were last picked for cleaning.
     may_plan: bool,
     pass: Option<Pass>,
-    /// Victims of a pass that met a damaged page. They are left alone.
+    /// Segments whose cleaning hit a damaged page. They are not picked again.
     unreadable: BTreeSet<u64>,
     thorough: Option<Thorough>,
     next_thorough: Instant,
@@ -110,7 +116,7 @@ impl Worker {
     }
 
     pub(super) fn run(mut self) {
-        // Without permission it runs at the normal priority.
+        // If the priority cannot be changed, the thread runs at the normal one.
         let _ = rustix::process::setpriority_process(None, NICE);
         while !self.shared.requests().stop {
             let pause = self.guarded(Self::step).unwrap_or(IDLE_POLL);
@@ -125,7 +131,7 @@ impl Worker {
         });
     }
 
-    /// Runs `work`, unless the database has failed. An error or a panic is its failure.
+    /// Runs `work`, unless the database has failed. An error or a panic in `work` fails the database.
     fn guarded<T>(&mut self, work: impl FnOnce(&mut Self) -> io::Result<T>) -> Option<T> {
         if !self.shared.health.has_failed() {
             match catch_unwind(AssertUnwindSafe(|| work(self))) {
@@ -160,7 +166,8 @@ impl Worker {
         if !self.has_changes() {
             self.wants_checkpoint = false;
         } else if self.is_checkpoint_due() {
-            // Writers that outrun the cleaner pay for it here, through backpressure.
+            // If garbage piles up, run more cleaning steps before the next checkpoint. The delayed checkpoint
+            // applies backpressure to writers.
             let steps =
                 if self.is_behind() { self.shared.write_buffer_bytes / cleaner::STEP_BYTES } else { 0 };
             (0..steps).for_each(|_| self.clean());
@@ -248,7 +255,8 @@ impl Worker {
             }
             Err(error) => return Err(error),
         };
-        // The manifest is renamed, so a failure of any kind is final from here on.
+        // The new manifest has been renamed into place, so any error from here on, even a full disk, fails
+        // the database.
         sync(&shared.dir)?;
 
         let pin = |segment: &u64| frozen.pins.get(segment).cloned().unwrap_or_default();
@@ -261,7 +269,8 @@ impl Worker {
         checkpoint.install(&mut latest, &mut write_lock);
         shared.publish(latest, write_lock);
 
-        // The replicas of a keyspace write the same data. A random threshold keeps their checkpoints apart.
+        // Randomize the size that triggers the next checkpoint. The replicas of a keyspace write the same
+        // data, and would otherwise all checkpoint at once.
         let half = shared.write_buffer_bytes / 2;
         shared.checkpoint_bytes.store(half + RandomState::new().hash_one(0) % half, Ordering::Relaxed);
         shared.is_out_of_space.store(false, Ordering::Release);
@@ -321,13 +330,15 @@ impl Worker {
         }
     }
 
-    /// Starts a cleaning pass if one is needed, and ends a thorough cleaning that has no more victims.
+    /// Starts a cleaning pass if one is needed, and ends a full cleaning that has no segments left to
+    /// rewrite.
     fn plan(&mut self) {
         let is_low = self.space.level != Space::Enough;
         if self.pass.is_some() || !(std::mem::take(&mut self.may_plan) || self.thorough.is_some() || is_low) {
             return;
         }
-        // The copies exist together with their victims for a moment.
+        // Limit the bytes that a pass copies by the free space, because the copies and the original segments
+        // briefly exist together.
         let copy_max =
             (cleaner::sums(&self.segments).0 / 16).max(PASS_BYTES_MIN).min(self.space.free_bytes / 4);
         let is_readable = |segment| !self.unreadable.contains(&segment);

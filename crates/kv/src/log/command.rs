@@ -70,7 +70,8 @@ pub struct Appended {
     pub repeated: bool,
 }
 
-/// The reason why an append was rejected. No applied attempt with this id has appended this entry.
+/// The reason why an append was rejected. Neither this attempt nor an earlier applied one has appended the
+/// entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AppendRefused {
     /// The prerequisite is not the log's last entry.

@@ -42,7 +42,7 @@ impl Source for LogSource {
 /// Writes the entries of a received snapshot.
 #[derive(Default)]
 pub(super) struct LogRecords {
-    /// The last entry according to the header.
+    /// The index of the last entry, according to the snapshot's header.
     promised: LogIndex,
     last: LogIndex,
 }

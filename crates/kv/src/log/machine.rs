@@ -127,7 +127,8 @@ impl LogMachine {
     ) -> Result<Result<Appended, AppendRefused>, StoreError> {
         let Some(append) = Append::decode(command) else { return Ok(Err(AppendRefused::Unknown)) };
         if let Some((index, same)) = self.find(&append)? {
-            // Duplicates are checked first: the prerequisite held when the entry was appended.
+            // A retry is recognized before its prerequisite is checked, because the prerequisite held when
+            // the entry was first appended.
             return Ok(if same {
                 Ok(Appended { index, repeated: true })
             } else {
@@ -248,7 +249,8 @@ impl StateMachine for LogMachine {
 
     fn activate(&mut self, index: LogIndex) -> Result<(), MachineError> {
         if let Err(e) = self.activate_image(index) {
-            // A missing snapshot does not make the engine suspect.
+            // Only this state machine is broken. A missing snapshot does not mean that the engine's files are
+            // damaged.
             self.broken = true;
             return Err(machine_error(self.meta.group, e));
         }

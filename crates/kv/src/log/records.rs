@@ -20,18 +20,18 @@ pub struct LogEntry {
     pub data: Bytes,
 }
 
-/// The index of a log's last entry. A log stores it in the slot's `revision`, which starts at 1 for keyspaces, so an
-/// empty log is recognized by having no bytes.
+/// Returns the index of a log's last entry. Logs reuse the `revision` field of the state's metadata for it.
+/// That field starts at 1, as keyspaces need, so an empty log is recognized by its size of zero bytes.
 pub(super) fn last_of(meta: &SlotMeta) -> LogIndex {
     if meta.written_bytes == 0 { LogIndex::ZERO } else { LogIndex(meta.revision.cast_unsigned()) }
 }
 
-/// The key of an entry in `history`.
+/// The key of an entry in the table `history`.
 pub(super) fn entry_key(slot: u64, index: LogIndex) -> keys::ShortKey {
     keys::history_key(slot, Revision { main: index.0.cast_signed(), sub: 0 })
 }
 
-/// The key of an entry's index in `index`.
+/// The key under which the table `index` maps an entry's id to its index.
 pub(super) fn id_key(slot: u64, id: EntryId) -> Vec<u8> {
     let mut key = keys::slot_prefix(slot).to_vec();
     key.extend_from_slice(&id.0.to_be_bytes());

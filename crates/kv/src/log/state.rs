@@ -120,7 +120,7 @@ impl LogState {
             .map_err(|error| if *self.ended.borrow() { StoreError::removed() } else { error })
     }
 
-    /// Takes a snapshot even while reads are withheld.
+    /// Takes a snapshot of the log even while client reads are blocked because the state was lost.
     pub(super) fn unguarded_image(&self) -> Result<ImageReader<LogSource>, StoreError> {
         Ok(LogSource::image(&self.unguarded_picture()?))
     }

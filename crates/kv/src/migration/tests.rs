@@ -1,4 +1,5 @@
-//! Migrations of directories that fjall writes here the way the releases did. `tests/golden.rs` has real ones.
+//! Tests the migration on fjall databases that are written here the way earlier releases wrote them.
+//! `tests/golden.rs` uses directories from real releases.
 
 use std::path::PathBuf;
 

@@ -35,11 +35,12 @@ pub struct KeyspaceMachine {
     shared: Arc<Keyspace>,
     writer: Writer,
     replies: BytesMut,
-    /// A compaction was applied in this batch.
+    /// Whether the current batch has applied a compaction.
     compacted: bool,
     /// The leases granted and revoked in this batch.
     lease_changes: Vec<LeaseChange>,
-    /// The term in which a restore finished in this batch. Its leases still have to be loaded into the lessor.
+    /// The term in which a restore finished, if the current batch finished one. The restored leases still
+    /// have to be loaded into the lessor.
     restored: Option<Term>,
     /// An engine failure left a batch half applied in memory, so no further entry may be applied.
     broken: bool,
@@ -224,9 +225,11 @@ impl KeyspaceMachine {
         let Some(id) = id else { return self.execute(&command, entry, entry.wants_reply) };
         match self.writer.judge(id, entry.index)? {
             Verdict::New => {
-                // The response becomes part of the state, so every replica builds it, even if no client waits there.
+                // The response is stored for retries, which makes it part of the replicated state. Every
+                // replica therefore builds it, even if no client waits there.
                 let answer = self.execute(&command, entry, true)?;
-                // Stores differ in whether they had memory for a large response, but all agree that it is not stored.
+                // Some stores may lack the memory for a large response. The state stays identical, because no
+                // store keeps a response of that size.
                 let left_out = self.writer.reply.left_out;
                 self.writer.remember(id, entry.index, if left_out { &NOT_KEPT } else { &answer });
                 self.writer.commit_soon |= self.writer.once.is_large();
@@ -296,7 +299,7 @@ impl KeyspaceMachine {
                 self.reply_done(wants_reply)
             }
             Command::AutoCompact { revision } => {
-                // A client may have compacted further in the meantime.
+                // Ignore the error: a client may have compacted further in the meantime.
                 let _ = self.compact(&CompactionRequest { revision, physical: false });
                 self.reply_done(wants_reply)
             }
@@ -514,7 +517,8 @@ impl StateMachine for KeyspaceMachine {
 
     fn activate(&mut self, index: LogIndex) -> Result<(), MachineError> {
         if let Err(e) = self.activate_image(index) {
-            // A missing snapshot does not make the engine suspect.
+            // Only this state machine is broken. A missing snapshot does not mean that the engine's files are
+            // damaged.
             self.broken = true;
             return Err(machine_error(self.writer.meta.group, e));
         }

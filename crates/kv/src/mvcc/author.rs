@@ -25,7 +25,7 @@ const FLAG_LEASE_EXPIRED: u8 = 1;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ClientIdentity {
-    /// The name of the operator or owner.
+    /// The name of the admin API user (operator) or keyspace owner that the client authenticated as.
     pub operator: Option<Arc<str>>,
     /// The common name of the client certificate.
     pub certificate: Option<Arc<str>>,

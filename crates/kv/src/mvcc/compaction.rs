@@ -25,17 +25,17 @@ const STEP_BYTES_PER_RECORD: usize = 4 << 10;
 /// The compaction state of a keyspace that is shared with the background thread.
 #[derive(Debug)]
 pub(crate) struct Physical {
-    /// The live slot.
+    /// The slot (key prefix) of the keyspace's live state.
     pub(crate) slot: AtomicU64,
-    /// The logical compaction revision, once its record is written.
+    /// The revision that clients have compacted to, once that is committed to the database.
     pub(crate) wanted: AtomicI64,
     /// The revision up to which old versions have been removed.
     done: Told<i64>,
     awaited: AtomicUsize,
-    /// A slot, and the bytes of the versions that were removed from it.
+    /// A slot (key prefix), and the bytes of the versions that were removed from it.
     freed: Mutex<(u64, u64)>,
-    /// A slot, its target revision, and the progress of the scan for that target. The scan ends beyond the stored
-    /// cursor.
+    /// The progress of the scan for removable versions: the slot, the target revision, and the position
+    /// reached. That position may be beyond the cursor that is stored in the database.
     seen: Mutex<(u64, i64, Revision)>,
 }
 
@@ -51,7 +51,8 @@ impl Physical {
         }
     }
 
-    /// Switches to another live slot.
+    /// Switches to another slot (key prefix), after a snapshot or an empty state has replaced the keyspace's
+    /// state.
     pub(crate) fn moved(&self, slot: u64, wanted: i64, freed_bytes: u64) {
         *self.freed.lock().unwrap_or_else(PoisonError::into_inner) = (slot, freed_bytes);
         self.slot.store(slot, Ordering::Release);
@@ -159,7 +160,8 @@ fn remove_some(tables: &Tables, physical: &Physical, records_max: usize) -> Resu
     let mut batch = Batch::default();
     let mut index_key = Vec::new();
     let mut more = false;
-    // A slot that is being cleared must not get a cursor again: its number may be reused after a restart.
+    // Stop if this state has been replaced and is being deleted. Writing its cursor would leave a stale
+    // record under a key prefix that may be reused after a restart.
     let is_live = meta_in(&snapshot, slot)?.is_some_and(|meta| meta.state == SlotState::Live);
     let mut at = cursor.revision.max(physical.seen(slot, wanted));
     if let Some(left) = left(slot, at, wanted).filter(|_| is_live) {

@@ -1,8 +1,8 @@
-//! The hash that replicas compare: that of the whole state as of exactly one log entry.
+//! Consistency checks between replicas: hashes a keyspace's whole state as of exactly one log entry.
 //!
-//! Replicas are at different log positions at any time. The caller therefore names an entry, possibly a future one, and
-//! each replica takes a read snapshot when it has applied exactly that entry. The snapshot is cheap. Hashing it is
-//! throttled, so that it does not slow clients.
+//! Replicas are at different log positions at any time. The caller therefore names an entry, possibly a
+//! future one, and each replica takes a read snapshot when it has applied exactly that entry. The snapshot is
+//! cheap. Hashing it is throttled, so that it does not slow clients.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError};
@@ -77,7 +77,8 @@ impl Keyspace {
         let now = self.freeze()?;
         let frozen = match now.meta.applied.cmp(&index) {
             std::cmp::Ordering::Equal => return Ok(Some(now)),
-            // The apply worker may have taken the snapshot since the mark was set.
+            // The state is past the requested entry, but the apply worker may have taken the snapshot there
+            // after the request was registered.
             std::cmp::Ordering::Greater => frozen.try_recv().ok(),
             std::cmp::Ordering::Less => {
                 // Holding a snapshot while waiting would pin old segment files.
@@ -98,7 +99,8 @@ impl Keyspace {
         self.mark.index.load(Ordering::Relaxed) == index.0
     }
 
-    /// Called by the apply worker after each commit. Notifies the waiting caller if its mark was set too late.
+    /// Called by the apply worker after each commit. If a caller asked for a snapshot at an entry that had
+    /// already been applied, tells it so.
     pub(crate) fn pass_mark(&self, applied: LogIndex) {
         let marked = self.mark.index.load(Ordering::SeqCst);
         if marked != 0 && marked < applied.0 {
@@ -107,7 +109,8 @@ impl Keyspace {
         }
     }
 
-    /// Called by the apply worker when the marked entry is committed.
+    /// Takes the snapshot that a caller has requested. The apply worker calls this right after it has
+    /// committed the requested entry.
     pub(crate) fn take_marked(&self) -> Result<(), StoreError> {
         self.mark.index.store(0, Ordering::Relaxed);
         let waits = self.mark.waits.lock().unwrap_or_else(PoisonError::into_inner).take();

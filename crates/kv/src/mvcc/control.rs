@@ -39,7 +39,7 @@ const ALARMS_MAX: usize = 64;
 pub(crate) struct Restore {
     /// The number of chunks applied.
     pub(crate) pieces: u64,
-    /// The last change applied.
+    /// The revision of the last key version that the restore has written.
     pub(crate) last: Revision,
     /// The keyspace's revision after the restore.
     pub(crate) revision: i64,
@@ -64,7 +64,7 @@ impl Restore {
         out.extend_from_slice(&self.revision.to_le_bytes());
         out.extend_from_slice(&self.compact_revision.to_le_bytes());
         out.extend_from_slice(&self.attempt.to_le_bytes());
-        // The second bit is set only in clusters where all stores support it.
+        // The `follows` bit is set only in clusters where all stores support it.
         out.push(u8::from(self.given_up) | u8::from(self.follows) << 1);
         out
     }
@@ -76,7 +76,7 @@ impl Restore {
         let (revision, rest) = rest.split_first_chunk()?;
         let (compact_revision, rest) = rest.split_first_chunk()?;
         let (attempt, flags) = match rest {
-            // The older format, without an attempt id.
+            // Older releases wrote no attempt id.
             [] => ([0; 8], 0),
             rest => {
                 let (attempt, rest) = rest.split_first_chunk()?;
@@ -101,16 +101,17 @@ impl Restore {
 /// The origin of an alarm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Raised {
-    /// A client, which also has to deactivate it.
+    /// A client raised the alarm, and a client has to deactivate it.
     ByClient,
-    /// The quota. The alarm clears automatically when the keyspace has shrunk.
+    /// The keyspace exceeded its quota. The alarm clears automatically when the keyspace has shrunk.
     ByQuota,
 }
 
-/// A change to a record: its key without the slot prefix, and its new value, or `None` to remove it.
+/// A change to a control record: its key without the keyspace's prefix, and its new value, or `None` to
+/// remove it.
 pub(crate) type Write = (Vec<u8>, Option<Vec<u8>>);
 
-/// The control state as of one log entry.
+/// A keyspace's alarms, users, roles and restore progress as of one log entry.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Control {
     /// Keyed by alarm type and store.
@@ -145,7 +146,7 @@ impl Control {
         Arc::clone(&NONE)
     }
 
-    /// Reads the records of a slot.
+    /// Reads the control records of the state with the key prefix `slot`.
     pub(crate) fn open(reader: &Snapshot, slot: u64) -> Result<Arc<Self>, StoreError> {
         let mut control = Self::none();
         for item in reader.prefix(Table::Control, keys::slot_prefix(slot)) {
@@ -220,7 +221,8 @@ impl Control {
         (vec![KIND_RESTORE], restore.map(|r| r.encode()))
     }
 
-    /// The revision up to which authors came from a restored file, which its supplier could have edited. 0 if none did.
+    /// The revision up to which the recorded authors of writes came from a restored file, and so could have
+    /// been forged by its supplier. 0 if none did.
     pub(crate) fn restored_authors(&self) -> i64 {
         self.restored_authors
     }
@@ -285,7 +287,7 @@ impl Control {
     }
 }
 
-/// All records of users and roles: their keys without the slot, and their values.
+/// Returns all records of users and roles: their keys without the keyspace's prefix, and their values.
 pub(crate) fn auth_records(auth: &AuthStore) -> Vec<(Vec<u8>, Vec<u8>)> {
     let users = auth.users().into_iter().map(AuthRecord::User);
     let roles = auth.roles().into_iter().map(AuthRecord::Role);
@@ -368,7 +370,7 @@ mod tests {
         let mut again = Control::default();
         again.load(&key, &value).unwrap();
         assert_eq!(again.restore(), Some(restore));
-        // The older format, without an attempt id.
+        // The record still loads in the format of older releases, which has no attempt id.
         again.load(&key, &value[..36]).unwrap();
         assert_eq!(again.restore(), Some(Restore { attempt: 0, given_up: false, follows: false, ..restore }));
         for length in (0..value.len()).filter(|length| *length != 36) {

@@ -12,7 +12,7 @@ use bytes::Bytes;
 /// The number of concurrent paginated lists that are cached. Beyond it, some pages are counted again.
 const LISTS_MAX: usize = 16;
 
-/// Longer keys are not worth the memory.
+/// Counts are not cached for ranges whose keys are longer than this, to save memory.
 const KEYS_BYTES_MAX: usize = 1 << 10;
 
 /// A page that a client will probably request.

@@ -14,14 +14,14 @@ use crate::mvcc::records::{self, KeyRange, Revision, Version};
 use crate::mvcc::state::Keyspace;
 use crate::mvcc::{compaction, keys};
 
-/// The size of one page of events that the hub reads.
+/// The size of one page of events that is read for all up-to-date watchers.
 const PAGE_BYTES: usize = 512 << 10;
 
 /// A page for watchers that catch up ends after skipping this many bytes of other keys' changes. That bounds the time
 /// of one read.
 const SKIPPED_BYTES_MAX: usize = 8 << 20;
 
-/// The same limit where [`next_change`] can skip the rest.
+/// Replaces `SKIPPED_BYTES_MAX` when [`next_change`] can use the index to jump to the next matching change.
 const SKIPPED_BYTES_MAX_WITH_INDEX: usize = 128 << 10;
 
 /// With more watchers than this, a page is not filtered: testing each change against all of them would cost more.
@@ -78,7 +78,7 @@ fn page(
         compact_revision: meta.compact_revision,
     };
     let after = Revision { main: from.max(1) - 1, sub: u32::MAX };
-    // The events before the index `whole` belong to complete revisions.
+    // `whole` is the number of events that belong to completely read revisions.
     let (mut bytes, mut skipped, mut whole, mut last) = (0, 0, 0, 0);
     let mut changes =
         picture.snapshot.range(Table::History, compaction::between(picture.slot, after, meta.revision));
@@ -128,7 +128,8 @@ fn event(
     Ok(event)
 }
 
-/// The hub's task: reads new events for its followers, until there are none or the replica is closed.
+/// The task that reads new events for a keyspace's up-to-date watchers, until there are none or the replica
+/// is closed.
 pub(crate) async fn follow(keyspace: Arc<Keyspace>) {
     let (mut revision, mut ended) = (keyspace.subscribe(), keyspace.ended());
     while let Some((from, with_prev)) = keyspace.hub.wanted() {

@@ -213,7 +213,7 @@ fn an_invalid_chunk_is_rejected_entirely() {
     restore(&mut new, &steps[1]).unwrap();
     let RestoreStep::Piece { frames, .. } = &steps[2] else { panic!() };
     let mut bad = vec![frames.slice(..frames.len() - 1)];
-    // A duplicate version, an alarm, an invalid lease record, an unknown tag.
+    // Invalid chunks: a duplicate version, an alarm, an invalid lease record and an unknown tag.
     bad.push([&frames[..], frames].concat().into());
     for (tag, key, value) in [
         (TAG_CONTROL, &b"a\0\0\0\x01\0\0\0\0\0\0\0\x01"[..], &b"\x01"[..]),
@@ -288,7 +288,7 @@ fn a_keyspaces_leases_are_bounded() {
     let dir = tempfile::tempdir().unwrap();
     let (_engine, mut machine) = open(dir.path());
     apply(&mut machine, &Command::Restore(begin(1, -1, 1))).unwrap();
-    // All but one, without a command for each.
+    // Create all but one of the allowed leases through a restore, which is faster than a command for each.
     let mut frames = BytesMut::new();
     let all = writer::LEASES_MAX as i64;
     for id in 2..=all {
@@ -378,10 +378,10 @@ fn a_keyspace_that_goes_on_takes_each_change_of_its_source_once() {
     assert_eq!(apply(&mut copy, &follow(before.last, &disordered, false)), Err(EtcdError::RestorePiece));
     assert_eq!(apply(&mut copy, &put("k1", "mine", 0)), Err(EtcdError::Restoring));
 
-    // All of this outlives a restart.
+    // The followed changes survive a restart.
     drop((engine, copy));
     let (_engine, mut copy) = open(dirs[1].path());
-    // The remaining lease times do not, so they are sent again.
+    // The leases' remaining times do not survive a restart, so the importer sends them again.
     apply(&mut copy, &follow(before.last, &changes, true)).unwrap();
     let pieces = state(&copy).pieces;
     assert_eq!(

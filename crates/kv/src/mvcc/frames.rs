@@ -58,7 +58,7 @@ pub(crate) struct Header {
     pub(crate) revision: i64,
     /// The compacted revision, or -1 if there was no compaction.
     pub(crate) compact_revision: i64,
-    /// The position up to which compacted versions are absent from the stream.
+    /// The position up to which compacted versions have been removed, and so are absent from the stream.
     pub(crate) cursor: Revision,
 }
 

@@ -33,7 +33,7 @@ const SLEEP_RATIO: u32 = 30;
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 
 impl<'a> Throttle<'a> {
-    /// Does not throttle.
+    /// Returns a throttle that never sleeps.
     pub(crate) fn quick() -> Self {
         Self { sleep_ratio: 0, began: Instant::now(), steps: 0, given_up: None }
     }
@@ -92,7 +92,7 @@ pub(crate) fn fold(hash: u64) -> u32 {
     (hash ^ (hash >> 32)) as u32
 }
 
-/// The hash of the versions up to a revision which is not compacted.
+/// Hashes the key versions up to a revision, which must not be compacted.
 pub(crate) fn versions(
     picture: &Picture<'_>,
     upto: i64,
@@ -192,7 +192,8 @@ mod tests {
     use crate::engine::Engine;
     use crate::tables::EngineOptions;
 
-    /// Otherwise replicas seem to differ after a rolling upgrade, and the keyspace stops accepting writes.
+    /// Older releases do not store value lengths. If the hash covered them, replicas would seem to differ
+    /// after a rolling upgrade, and the keyspace would stop accepting writes.
     #[test]
     fn a_missing_value_length_does_not_change_the_hash() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,11 +1,13 @@
-//! Reads new events once and fans them out to all watchers that are caught up, called followers.
+//! The watch hub: reads new events once, and fans them out to all watchers that are caught up. This module
+//! calls them *followers* (etcd: synced watchers); they have nothing to do with Raft followers.
 //!
-//! One task per watched keyspace reads new events a page at a time, and puts each watcher's share into its stream's
-//! mailbox. A write therefore costs in proportion to the watchers that it matches, not to all watchers or streams.
+//! One task per watched keyspace reads new events a page at a time, and puts the events that match each
+//! watcher into its stream's mailbox. The cost of a write is therefore proportional to the watchers that it
+//! matches, not to all watchers or streams.
 //!
-//! A watcher that lags, because it starts in the past or its mailbox is full, is not a follower. Its stream reads the
-//! history for it, with backpressure from the client, until it has caught up. The switch between the two modes and its
-//! revision are decided under one lock, so no event is duplicated or lost.
+//! A watcher that lags, because it starts in the past or its mailbox is full, is not served by the hub. Its
+//! stream reads the history for it, with backpressure from the client, until it has caught up. The switch
+//! between the two modes and its revision are decided under one lock, so no event is duplicated or lost.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -19,11 +21,11 @@ use tokio::sync::Notify;
 use super::interest::Interests;
 use crate::answers::{AnswerCharge, StreamMemory};
 
-/// The most event bytes queued for one stream, or one page if that is larger. A watcher that exceeds it stops
-/// following.
+/// The maximum bytes of events queued for one stream, or one page if that is larger. A watcher that exceeds
+/// it is dropped from the hub, and catches up from the history.
 const MAILBOX_BYTES_MAX: usize = 1 << 20;
-/// The most memory of all shares of one page; many watchers may match the same keys. Watchers beyond it read the page
-/// themselves.
+/// The maximum memory for all watchers' copies of one page of events; many watchers may match the same keys.
+/// Watchers beyond the limit read the page themselves.
 const SHARES_BYTES_MAX: usize = 32 << 20;
 
 /// The events of complete revisions, in order.
@@ -99,8 +101,8 @@ pub(crate) struct Mailbox {
 #[derive(Debug, Default)]
 pub(crate) struct Held {
     pub(crate) deliveries: Vec<Delivery>,
-    /// Watchers that have stopped following, each with the first revision that it has not been sent. Their earlier
-    /// deliveries must be sent first.
+    /// Watchers that the hub has dropped because they lag, each with the first revision that it has not been
+    /// sent. Their earlier deliveries must be sent first.
     pub(crate) lagging: Vec<(u64, i64)>,
     bytes: usize,
 }
@@ -131,11 +133,11 @@ impl Mailbox {
     }
 }
 
-/// The followers of one keyspace.
+/// Distributes one keyspace's new events to its up-to-date watchers.
 #[derive(Debug, Default)]
 pub(crate) struct Hub {
     state: Mutex<State>,
-    /// Notified when the last follower leaves.
+    /// Notified when the hub's last watcher leaves.
     pub(super) deserted: Notify,
 }
 
@@ -147,7 +149,7 @@ struct State {
     next: i64,
     interests: Interests<Arc<Follower>>,
     followers: usize,
-    /// The number of followers that need previous versions.
+    /// The number of the hub's watchers that asked for previous versions (`prev_kv`).
     with_prev: usize,
     /// Mailboxes to notify once a revision has been distributed.
     waiting: Vec<(i64, Arc<Mailbox>)>,
@@ -158,15 +160,16 @@ struct State {
 pub(crate) enum Followed {
     /// The watcher will get all events from its revision on.
     Yes,
-    /// As `Yes`, and the caller must start [`follow`](super::events::follow).
+    /// The watcher has joined as the hub's first, so the caller must start the reading task,
+    /// [`follow`](super::events::follow).
     First,
     /// The hub is ahead of the watcher, which has to read the history first.
     Behind,
 }
 
 impl Hub {
-    /// Adds a follower, if it has been sent everything that the hub has distributed. `current` is a revision of this
-    /// keyspace that the caller read earlier.
+    /// Adds a watcher to the hub, if it has been sent everything that the hub has distributed so far.
+    /// `current` is a revision of this keyspace that the caller read earlier.
     pub(crate) fn follow(&self, follower: &Arc<Follower>, current: i64) -> Followed {
         let mut state = lock(&self.state);
         let next = if state.runs { state.next } else { current + 1 };
@@ -181,7 +184,7 @@ impl Hub {
         if mem::replace(&mut state.runs, true) { Followed::Yes } else { Followed::First }
     }
 
-    /// Removes a watcher, if it is a follower.
+    /// Removes a watcher from the hub, if the hub serves it.
     pub(crate) fn leave(&self, follower: &Arc<Follower>) {
         let mut state = lock(&self.state);
         state.remove(follower);
@@ -190,8 +193,9 @@ impl Hub {
         }
     }
 
-    /// Returns the revision up to which this mailbox's stream has taken all events of its followers, if that is at
-    /// least `wanted`. Returns `None` while events are queued or unread; the mailbox is notified when that changes.
+    /// For progress notifications: returns the revision up to which this mailbox's stream has taken all
+    /// events from the hub, if that is at least `wanted`. Returns `None` while events are queued or unread;
+    /// the mailbox is notified when that changes.
     pub(crate) fn settled(&self, mailbox: &Arc<Mailbox>, wanted: i64) -> Option<i64> {
         let mut state = lock(&self.state);
         if state.runs && state.next <= wanted {
@@ -206,8 +210,8 @@ impl Hub {
         (state.runs && held.deliveries.is_empty() && held.lagging.is_empty()).then(|| state.next - 1)
     }
 
-    /// Returns the next revision to read, and whether previous versions are needed. `None` ends the task: there are no
-    /// followers.
+    /// Returns the next revision to read, and whether previous versions are needed. Returns `None`, which
+    /// ends the reading task, if the hub has no watchers.
     pub(super) fn wanted(&self) -> Option<(i64, bool)> {
         let mut state = lock(&self.state);
         state.runs = state.followers > 0;
@@ -241,8 +245,8 @@ impl Hub {
             });
         }
         for mut share in shares.into_values() {
-            // A watcher that needs previous versions may have joined after a read without them began. It rereads the
-            // page.
+            // A watcher that needs previous versions may have joined while the page was being read without
+            // them. Such a watcher reads the page again itself.
             let complete = share.is_whole && (with_prev || !share.follower.interest.prev_kv);
             if !complete || !share.deliver(page.next - 1) {
                 state.remove(&share.follower);
@@ -259,7 +263,7 @@ impl Hub {
         });
     }
 
-    /// Makes all followers lag from this revision on.
+    /// Drops all watchers from the hub. They read the history themselves, from this revision on.
     pub(super) fn send_all_off(&self, from: i64) {
         lock(&self.state).send_off(from);
     }
@@ -277,7 +281,8 @@ impl Share {
         Self { follower: Arc::clone(follower), events: Vec::new(), is_whole: true }
     }
 
-    /// Queues the share in its mailbox. Returns false, and changes nothing, if that is full.
+    /// Queues these events in the watcher's mailbox. Returns false, and changes nothing, if the mailbox is
+    /// full.
     fn deliver(&mut self, revision: i64) -> bool {
         let bytes = self.events.iter().map(Page::bytes).sum::<usize>();
         let mut held = lock(&self.follower.mailbox.held);

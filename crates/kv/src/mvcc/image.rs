@@ -86,7 +86,8 @@ pub(crate) struct KeyspaceRecords {
     last: Revision,
     /// Only used to validate the records of `control` as they arrive.
     control: Control,
-    /// The batch's final record in `current` for each key, which may have several versions in one batch.
+    /// Each key's last record in this batch for the table `current`. A key may have several versions in one
+    /// batch.
     currents: BTreeMap<Vec<u8>, Option<Current>>,
     key: Vec<u8>,
 }

@@ -11,7 +11,7 @@ use super::records::KeyRange;
 #[derive(Debug)]
 pub(crate) struct Interests<T> {
     ones: HashMap<Bytes, Vec<T>>,
-    /// Sorted by start and end and free of duplicates, when `settled`.
+    /// The watched ranges. While `settled` is true, they are sorted by start and end, and free of duplicates.
     ranges: Vec<Range<T>>,
     /// The sorted ranges form an implicit balanced tree. This holds the greatest end in the subtree rooted at each
     /// position.

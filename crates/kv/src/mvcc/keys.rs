@@ -37,7 +37,8 @@ impl AsRef<[u8]> for ShortKey {
     }
 }
 
-/// The prefix of all keys of a slot: the length of its number in bytes, then those bytes.
+/// Returns the prefix of all keys of one group's state: the length of the slot number in bytes, then those
+/// bytes.
 pub(crate) fn slot_prefix(slot: u64) -> ShortKey {
     let number = slot.to_be_bytes();
     let zeros = (slot.leading_zeros() / 8) as usize;
@@ -47,7 +48,7 @@ pub(crate) fn slot_prefix(slot: u64) -> ShortKey {
     key
 }
 
-/// The slot that a key begins with.
+/// Returns the slot number that a key begins with.
 pub(crate) fn slot_of(key: &[u8]) -> Result<u64, StoreError> {
     let number = key.split_first().and_then(|(&len, rest)| rest.get(..usize::from(len)));
     let slot = number.map(|bytes| bytes.iter().fold(0, |slot, byte| slot << 8 | u64::from(*byte)));
@@ -55,7 +56,7 @@ pub(crate) fn slot_of(key: &[u8]) -> Result<u64, StoreError> {
         .ok_or_else(|| StoreError::damaged("a key names no slot"))
 }
 
-/// A key without its slot.
+/// Returns a key without its slot prefix.
 pub(crate) fn after_slot(key: &[u8]) -> &[u8] {
     key.split_first().and_then(|(&len, rest)| rest.get(usize::from(len)..)).unwrap_or_default()
 }
@@ -95,14 +96,15 @@ pub(crate) fn lease_key(slot: u64, kind: u8, id: i64) -> ShortKey {
     key
 }
 
-/// Writes the key of `current` into `out`.
+/// Writes into `out` the key under which the table `current` holds the latest version of the user key `key`.
 pub(crate) fn current_key(out: &mut Vec<u8>, slot: u64, key: &[u8]) {
     out.clear();
     out.extend_from_slice(&slot_prefix(slot));
     out.extend_from_slice(key);
 }
 
-/// Appends `key` so that order is kept and no key is a prefix of another: 0 becomes 0, 255.
+/// Appends `key` with each zero byte escaped as 0, 255. That preserves the order of keys, and lets a
+/// terminator follow unambiguously.
 fn escape(out: &mut Vec<u8>, key: &[u8]) {
     let mut rest = key;
     while let Some(at) = rest.iter().position(|&b| b == 0) {
@@ -116,7 +118,8 @@ fn escape(out: &mut Vec<u8>, key: &[u8]) {
 /// The terminator of a key in `index`. It sorts before any continuation of the key.
 const END_OF_KEY: [u8; 2] = [0, 1];
 
-/// Writes slot and escaped key, without the end mark: a bound in `index` for keys at or after `key`.
+/// Writes the slot prefix and the escaped key without its terminator. The result is a lower bound in the
+/// table `index` for the keys at or after `key`.
 pub(crate) fn index_bound(out: &mut Vec<u8>, slot: u64, key: &[u8]) {
     out.clear();
     out.extend_from_slice(&slot_prefix(slot));
@@ -202,7 +205,7 @@ mod tests {
             key_of_index(&mut plain, &x).unwrap();
             prop_assert_eq!(&plain, &a);
             prop_assert_eq!(revision_of(&x).unwrap(), r);
-            // A bound without the end mark splits keys exactly.
+            // A bound without the terminator separates the keys below `b` exactly from the others.
             index_bound(&mut y, slot, &b);
             prop_assert_eq!(x >= y, a >= b);
         }

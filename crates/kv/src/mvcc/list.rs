@@ -35,8 +35,9 @@ const RECORDS_AT_A_TIME: u32 = 64;
 /// For fewer records, point lookups are cheaper than starting a scan.
 const WALK_MIN: usize = 8;
 
-/// A scan earns the right to skip `PASSED_EACH` records for each needed one, up to `PASSED_MAX`. When that runs out,
-/// the rest are fetched by point lookups, each of which costs about as much as skipping ten.
+/// A scan of the history may skip `PASSED_EACH` unneeded records for each needed one, and may save up at most
+/// `PASSED_MAX` such skips. When none is left, the remaining records are fetched by point lookups, each of
+/// which costs about as much as skipping ten records.
 const PASSED_EACH: u32 = 4;
 const PASSED_MAX: u32 = 64;
 
@@ -165,10 +166,10 @@ pub(crate) fn find(
 }
 
 impl List {
-    /// Reads the records, and encodes them as `kvs`.
+    /// Reads the list's records, and passes them to `sink` encoded as the field `kvs`.
     ///
     /// # Errors
-    /// They exceed the memory budget, or the engine fails.
+    /// The records exceed the memory budget, or the engine fails.
     pub(crate) fn read(&self, sink: &mut dyn Sink) -> Result<(), Fault> {
         let wanted = &self.wanted;
         let mut order: Vec<u32> = (0..u32::try_from(wanted.len()).unwrap_or(u32::MAX)).collect();
@@ -235,7 +236,7 @@ fn fetch(
                 order.next();
                 may_pass = (may_pass + PASSED_EACH).min(PASSED_MAX);
             } else if revision > wanted[place] || may_pass == 0 {
-                // The point lookups below report a missing record.
+                // The scan has ended early. If a record is missing, the point lookups below report that.
                 break;
             } else {
                 may_pass -= 1;

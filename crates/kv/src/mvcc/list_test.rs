@@ -26,7 +26,7 @@ fn put(machine: &mut KeyspaceMachine, key: &str, value: Vec<u8>, lease: i64) {
     apply(machine, &Command::Put(PutRequest { key, value, lease, ..PutRequest::default() }));
 }
 
-/// Buffers and charges a whole list.
+/// A sink that buffers a whole list and charges its memory.
 struct Whole<'m>(Vec<Bytes>, &'m mut Meter);
 
 impl Sink for Whole<'_> {
@@ -62,7 +62,8 @@ fn lists_are_what_a_range_answers() {
     let engine = Engine::open(dir.path(), &EngineOptions::default()).unwrap();
     let mut machine = engine.open_keyspace(GroupId(3)).unwrap();
     apply(&mut machine, &Command::LeaseGrant(LeaseGrantRequest { ttl: 600, id: 7 }));
-    // Keys and revisions in different orders, values of all sizes, and runs of records that a scan must skip.
+    // Write keys whose order differs from their revision order, values of all sizes, and runs of records that
+    // a scan must skip.
     for n in 0..400usize {
         let key = format!("k{:03}", n * 151 % 200);
         put(&mut machine, &key, vec![n as u8; n * n % 5000], if n % 3 == 0 { 7 } else { 0 });

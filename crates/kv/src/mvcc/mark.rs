@@ -17,7 +17,7 @@ pub(crate) struct Frozen {
     pub(crate) meta: SlotMeta,
 }
 
-/// The entry at which a snapshot is to be taken, if any.
+/// The log entry after which the apply worker must take a read snapshot, if a caller has requested one.
 #[derive(Default)]
 pub(crate) struct Mark {
     /// 0 if no snapshot is requested.

@@ -32,7 +32,7 @@ type State = BTreeMap<Bytes, KeyValue>;
 struct Model {
     revision: i64,
     compact: i64,
-    /// Revision, key, value; no value for a deletion.
+    /// Each change has a revision, a key and a value. A deletion has no value.
     changes: Vec<(i64, Bytes, Option<Bytes>)>,
 }
 
@@ -200,7 +200,8 @@ impl Model {
         (succeeded, if succeeded { &r.success } else { &r.failure })
     }
 
-    /// `puts` first, then the ranges, as two passes over the same path.
+    /// Validates the operations that a transaction would execute: its puts if `puts` is set, and otherwise
+    /// its range reads.
     fn judge(&self, state: &State, r: &TxnRequest, puts: bool) -> Result<(), EtcdError> {
         for op in Self::taken(state, r).1 {
             match op.request.as_ref().unwrap() {
@@ -464,7 +465,8 @@ fn read(keyspace: &Keyspace, r: &RangeRequest) -> Result<RangeResponse, EtcdErro
 fn run(steps: Vec<Step>) {
     let mut model = Model::new();
     let mut store = Store::open(tempfile::tempdir().unwrap());
-    // Applies one command at a time and removes at once. Batching and removal speed must make no difference.
+    // A second store applies one command at a time and removes compacted versions immediately. Neither
+    // batching nor the speed of removal may change the result.
     let mut single = Store::open(tempfile::tempdir().unwrap());
     let mut index = LogIndex::ZERO;
     for step in steps {
@@ -578,8 +580,8 @@ async fn a_compaction_that_rests_within_its_last_transaction_goes_on() {
     assert_eq!(left(&store), 1, "the next compaction takes them");
 }
 
-/// With long version chains, historical reads start at milestones. Compactions, deletions, restarts and snapshots add and remove
-/// those.
+/// A key with many versions has an index record (a milestone) at every sixteenth version, where historical
+/// reads start. Compactions, deletions, restarts and snapshots add and remove those records.
 #[test]
 fn long_chains_of_versions_are_read_at_every_revision() {
     let put = |key: &'static [u8], n: usize| {
@@ -599,7 +601,7 @@ fn long_chains_of_versions_are_read_at_every_revision() {
             // Adjacent keys, one of which has few versions.
             _ if n % 3 == 0 => batch.push(put(b"a", n)),
             _ if n % 50 == 1 => batch.push(put(b"b", n)),
-            // Delete the key just after a milestone, and just before the next one.
+            // Delete the key just after an indexed version, and just before the next one.
             17 | 48 => batch.push(delete.clone()),
             70 => batch.push(compact(60)),
             71 => steps.push(Step::Move),

@@ -36,7 +36,7 @@ pub(super) fn next_change(
     if records > RECORDS_MAX.min((meta.revision - from + 1).cast_unsigned()) {
         return Ok(None);
     }
-    // For each changed key its current version, and its first indexed version from `from` on.
+    // For each changed key, collect its current version and its first indexed version at or after `from`.
     let mut changes = Vec::new();
     for range in ranges {
         let mut currents = snapshot.range(Table::Current, current_bounds(*slot, *range));
@@ -64,8 +64,9 @@ pub(super) fn next_change(
     Ok(Some(first))
 }
 
-/// Follows superseded versions back from `change` while they are at or after `from`, but not past an indexed one: the
-/// caller starts from the first of those anyway. Returns `None` if a version has been removed.
+/// Walks a key's versions backwards from `change`, and returns the earliest one at or after `from`. Stops at
+/// a version that is in `index`, because the caller also starts a walk from the first of those. Returns
+/// `None` if compaction has removed a version.
 fn earliest_since(picture: &Picture<'_>, mut change: Revision, from: i64) -> Result<Option<i64>, StoreError> {
     let mut is_start = true;
     loop {

@@ -1,13 +1,14 @@
-//! Deduplicates idempotent writes: stores each one's response under its idempotency key, so that a retry gets the
-//! response and is not executed again.
+//! Deduplicates idempotent writes: stores each one's response under its idempotency key, so that a retry gets
+//! the response and is not executed again.
 //!
-//! This is replicated state like the keys. Only commands change it, in the same engine batch. It is part of snapshots
-//! and hashes, and equal on all replicas after the same entry.
+//! This is replicated state like the keys. Only commands change it, in the same engine batch. It is part of
+//! snapshots and hashes, and equal on all replicas after the same entry.
 //!
-//! Records are kept by *generation*. New records go to the current generation. When that is full it becomes the
-//! previous one, and the one before is dropped. So at least the last [`GENERATION_WRITES_MAX`] writes (or
-//! [`GENERATION_BYTES_MAX`] of them) are kept, and at most twice as many. The *floor* is the entry at which the
-//! previous generation began. A key with an earlier position may belong to a dropped record, and is rejected.
+//! Records are kept by *generation*. New records go to the current generation. When that is full it becomes
+//! the previous one, and the one before is dropped. So at least the last [`GENERATION_WRITES_MAX`] writes (or
+//! [`GENERATION_BYTES_MAX`] of them) are kept, and at most twice as many. The *floor* is the log entry at
+//! which the previous generation began. Each idempotency key contains a log position from before its first
+//! attempt. A key whose position is below the floor may belong to a dropped record, and is rejected.
 //!
 //! | key in the table `once` | value |
 //! |---|---|
@@ -29,13 +30,13 @@ use crate::mvcc::keys;
 use crate::tables::Tables;
 use crate::write_id::{WRITE_ID_BYTES, WriteId};
 
-/// The most writes of a generation. At 20,000 writes/s, more than one keyspace accepts, that covers the last 6 s, which
-/// exceeds a client's default timeout. All replicas must use the same value, so changing it needs a new kind of
-/// command.
+/// The maximum number of writes in one generation of deduplication records. At 20,000 writes/s, more than one
+/// keyspace accepts, that covers the last 6 s, which exceeds a client's default timeout. All replicas must
+/// use the same value, so changing it needs a new kind of command.
 const GENERATION_WRITES_MAX: u64 = 128 * 1024;
 
-/// The most bytes of keys and responses of a generation, which bounds large responses. All replicas must use the same
-/// value.
+/// The maximum bytes of keys and responses in one generation of deduplication records; this limit applies
+/// when responses are large. All replicas must use the same value.
 const GENERATION_BYTES_MAX: u64 = 16 << 20;
 
 /// The largest response that is stored. A typical one has ten bytes; larger ones carry previous values. All replicas
@@ -50,14 +51,15 @@ const SUFFIX_BYTES: usize = 8 + WRITE_ID_BYTES;
 const FORMAT: u8 = 1;
 const WINDOW_BYTES: usize = 1 + 5 * 8;
 
-/// The extent of the two retained generations.
+/// The deduplication window: the extent of the two generations of records that are retained.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Window {
     /// The current generation's number.
     generation: u64,
-    /// The entry that began it.
+    /// The log entry at which the current generation began.
     began: LogIndex,
-    /// The entry that began the previous one. All writes executed since then have records.
+    /// The log entry at which the previous generation began. All idempotent writes executed since then have
+    /// records.
     floor: LogIndex,
     /// The number of records in the current generation.
     writes: u64,
@@ -112,15 +114,16 @@ fn generation_key(slot: u64, generation: u64) -> Vec<u8> {
 /// The decision on a write with an idempotency key.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// Execute it, and call [`Once::remember`].
+    /// The write is new. The caller must execute it, and call [`Once::remember`].
     New,
-    /// It was executed before, with this response.
+    /// The write was executed before, with this response.
     Done(Bytes),
-    /// Its outcome is unknown, or it was executed and its response was not stored.
+    /// The write is rejected: its outcome is unknown, or it was executed and its response was not stored.
     Refused(EtcdError),
 }
 
-/// The write side, owned by a [`Writer`](crate::mvcc::writer::Writer).
+/// Looks up and adds deduplication records while commands are applied. Owned by a
+/// [`Writer`](crate::mvcc::writer::Writer).
 pub(crate) struct Once {
     slot: u64,
     window: Window,
@@ -137,24 +140,25 @@ pub(crate) struct Once {
 impl Once {
     pub(crate) fn open(tables: &Tables, slot: u64) -> Result<Self, StoreError> {
         let window = window(&tables.snapshot(), slot)?;
-        // A restart may have interrupted the removal.
+        // Remove the dropped generations again, because a restart may have interrupted their removal.
         let forgotten = (window.oldest() > 0).then_some(0..window.oldest());
         Ok(Self { slot, window, added: BTreeMap::new(), changed: false, added_bytes: 0, forgotten })
     }
 
-    /// The earliest position that an idempotency key may have.
+    /// The earliest log position that an idempotency key may contain. Older keys are outside the
+    /// deduplication window.
     pub(crate) fn floor(&self) -> LogIndex {
         self.window.floor
     }
 
-    /// Decides on the write of the entry at `index`.
+    /// Decides whether the idempotent write in the entry at `index` is new, a duplicate, or rejected.
     pub(crate) fn judge(&self, tables: &Tables, id: WriteId, index: LogIndex) -> Result<Verdict, StoreError> {
         if let Err(e) = judge_position(id, self.window.floor) {
             return Ok(Verdict::Refused(e));
         }
         if id.position >= index {
-            // No client can know a position that is not applied yet. Accepting it would create a key that never
-            // expires.
+            // The key contains a log position that is not applied yet, which no client can have learned.
+            // Accepting it would create a key that never leaves the deduplication window.
             return Ok(Verdict::Refused(EtcdError::WriteIdAhead));
         }
         let found = |answer: &[u8]| match answer {
@@ -168,7 +172,8 @@ impl Once {
         if let Some(answer) = lookup(self.window.generation)? {
             return Ok(found(&answer));
         }
-        // A write whose position is in the current generation can only have been executed in it.
+        // Search the previous generation only if the key's position is older than the current generation. A
+        // write is always executed after its position.
         if id.position < self.window.began
             && let Some(answer) = lookup(self.window.oldest())?
         {
@@ -219,7 +224,8 @@ impl Once {
     }
 }
 
-/// Checks that all writes executed after the key's position still have records.
+/// Checks that an idempotency key is inside the deduplication window: all writes executed after its log
+/// position still have records.
 pub(crate) fn judge_position(id: WriteId, floor: LogIndex) -> Result<(), EtcdError> {
     if id.position < floor { Err(EtcdError::WriteIdExpired) } else { Ok(()) }
 }
@@ -238,14 +244,14 @@ pub(crate) struct Remembered {
 pub(crate) fn remembered(reader: &Snapshot, slot: u64) -> Result<Remembered, StoreError> {
     let window = window(reader, slot)?;
     let from = Bound::Included(generation_key(slot, window.oldest()));
-    // No generation has this number.
+    // No generation has the number `u64::MAX`, so this bound includes all of them.
     let end = Bound::Excluded(generation_key(slot, u64::MAX));
     let records = reader.range(Table::Once, (from, end));
     Ok(Remembered { window: (window != Window::default()).then_some(window), records })
 }
 
 impl Iterator for Remembered {
-    /// Keys without the slot, and values.
+    /// Each item is a record's key without the slot prefix, and its value.
     type Item = Result<(Bytes, Bytes), StoreError>;
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -259,7 +265,7 @@ impl Iterator for Remembered {
     }
 }
 
-/// Writes a snapshot's record into a slot.
+/// Writes a deduplication record from a received snapshot under the key prefix `slot`.
 pub(crate) fn restore(batch: &mut Batch, slot: u64, suffix: &[u8], value: &[u8]) -> Result<(), StoreError> {
     match suffix.len() {
         0 => drop(Window::decode(value)?),

@@ -1,4 +1,5 @@
-//! Reads a range in parts. Each part uses its own read snapshot, so a slow client pins none.
+//! Reads a range in parts. Each part uses its own read snapshot, so a slow client does not keep a snapshot
+//! open.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use pontoon_proto::etcdserverpb::RangeRequest;
@@ -31,7 +32,7 @@ pub(crate) struct Parts {
 #[derive(Debug)]
 pub(crate) struct Part {
     pub(crate) kvs: Vec<KeyValue>,
-    /// Present in the last part.
+    /// The summary of the whole range, present only in the last part.
     pub(crate) end: Option<End>,
 }
 

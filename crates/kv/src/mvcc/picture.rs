@@ -11,7 +11,7 @@ use crate::mvcc::slot::{self, SlotMeta};
 use crate::mvcc::view::Committed;
 use crate::tables::Tables;
 
-/// A consistent read snapshot of the live slot, with its metadata.
+/// A consistent read snapshot of a group's live state, with its metadata.
 pub(crate) struct Picture<'a> {
     pub(crate) tables: &'a Arc<Tables>,
     pub(crate) snapshot: Snapshot,
@@ -20,7 +20,7 @@ pub(crate) struct Picture<'a> {
 }
 
 impl<'a> Picture<'a> {
-    /// Looks up the group's live slot in `snapshot`.
+    /// Looks up the group's live state in a snapshot of the whole database.
     pub(crate) fn of_group(
         tables: &'a Arc<Tables>,
         snapshot: Snapshot,

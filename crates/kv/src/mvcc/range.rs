@@ -26,7 +26,7 @@ struct Candidate {
     complete: bool,
 }
 
-/// Fewer keys are never worth pruning.
+/// Candidates that the request's limit will cut off are not pruned while there are fewer than this.
 const PRUNE_MIN: usize = 1024;
 
 pub(crate) fn fetch(view: &impl View, found: Found, with_value: bool) -> Result<KeyValue, StoreError> {
@@ -173,7 +173,8 @@ pub(crate) fn evaluate(view: &impl View, r: &RangeRequest, meter: &mut Meter) ->
     // a sort target but no order, etcd sorts after applying the limit.
     let fetch_max = if filtered || order != SortOrder::None || limit == 0 { usize::MAX } else { limit + 1 };
     let by_value = target == SortTarget::Value;
-    // Only a sorted or filtered request collects this many. Pruning at twice the limit keeps its amortized cost low.
+    // Only a sorted or filtered request collects more candidates than its limit. Pruning them when they reach
+    // twice the limit keeps the amortized cost low.
     let prune_at =
         if limit == 0 { usize::MAX } else { limit.saturating_add(1).saturating_mul(2).max(PRUNE_MIN) };
     let known = if fetch_max < usize::MAX { view.quick_count(range)? } else { None };

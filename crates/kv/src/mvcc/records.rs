@@ -27,12 +27,13 @@ pub(crate) struct Revision {
 /// The longest key. Its escaped form in `index` is at most twice as long, which still fits the 64 KiB of older stores.
 pub(crate) const KEY_BYTES_MAX: usize = 32 * 1024 - 64;
 
-/// The size charged for a key in `history`. It is a constant so that sizes agree on all stores, whatever their slot
-/// numbers.
+/// The size that the database key of each version counts towards the keyspace's size. It is a constant so
+/// that sizes agree on all stores, although the lengths of their key prefixes differ.
 pub(crate) const HISTORY_KEY_BYTES: usize = 16;
 
-/// Whether the `version`-th version of a key has an `index` record. The interval trades the steps of a read at an
-/// earlier revision against the share of overwrites that pay for the record. Deletions always have one.
+/// Whether the `version`-th version of a key gets a record in `index`, from which historical reads can start.
+/// A shorter interval speeds up those reads, but more overwrites pay for the extra record. Deletions always
+/// get one.
 pub(crate) fn is_milestone(version: i64) -> bool {
     version % 16 == 0
 }
@@ -57,7 +58,8 @@ impl Current {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         put_varint(out, self.revision.main.cast_unsigned());
         put_varint(out, u64::from(self.revision.sub));
-        // The difference has a shorter encoding than the revision.
+        // Store the difference from the create revision, which has a shorter encoding than the revision
+        // itself.
         put_varint(out, self.revision.main.wrapping_sub(self.create).cast_unsigned());
         put_varint(out, self.version.cast_unsigned());
         put_varint(out, self.lease.cast_unsigned());

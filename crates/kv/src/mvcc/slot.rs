@@ -16,25 +16,25 @@ const CURSOR_PREFIX: u8 = b'c';
 const GROUP_PREFIX: u8 = b'g';
 const FORMAT: u8 = 1;
 
-/// The lifecycle state of a slot.
+/// The lifecycle state of a slot, the key prefix under which one copy of a group's state is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SlotState {
-    /// It is the group's state.
+    /// The slot holds the group's current state.
     Live,
-    /// A snapshot is being written to it. It is garbage after a restart.
+    /// A received snapshot is being written to the slot. It is garbage after a restart.
     Staging,
-    /// It durably holds a complete snapshot, and waits to become live.
+    /// The slot durably holds a complete snapshot, which waits to be activated.
     Staged,
-    /// It is no longer read, and is being cleared.
+    /// The slot is no longer read, and its records are being deleted.
     Dead,
 }
 
-/// The metadata of a slot.
+/// The metadata of one copy of a group's state (a slot).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SlotMeta {
     pub(crate) state: SlotState,
     pub(crate) group: GroupId,
-    /// The last log entry in it.
+    /// The last log entry that the state includes.
     pub(crate) applied: LogIndex,
     /// That entry's term.
     pub(crate) term: Term,
@@ -42,7 +42,8 @@ pub(crate) struct SlotMeta {
     pub(crate) revision: i64,
     /// The logically compacted revision, or -1 if there was no compaction.
     pub(crate) compact_revision: i64,
-    /// Bytes of all versions ever written to the slot; see [`Cursor::freed_bytes`].
+    /// The bytes of all versions ever written to this state. Subtracting [`Cursor::freed_bytes`] gives its
+    /// current size.
     pub(crate) written_bytes: u64,
 }
 
@@ -117,7 +118,7 @@ impl SlotMeta {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Cursor {
     pub(crate) revision: Revision,
-    /// Bytes of the versions that were removed from the slot.
+    /// The bytes of the compacted versions that have been removed so far.
     pub(crate) freed_bytes: u64,
 }
 
@@ -162,12 +163,12 @@ pub(crate) fn cursor_key(slot: u64) -> [u8; 9] {
     key(CURSOR_PREFIX, slot)
 }
 
-/// The key of the record that names a group's live slot.
+/// The key of the record that says which slot (key prefix) holds a group's live state.
 pub(crate) fn group_key(group: GroupId) -> [u8; 9] {
     key(GROUP_PREFIX, group.0)
 }
 
-/// Decodes that record.
+/// Decodes the slot number from the record at [`group_key`].
 pub(crate) fn decode_group(bytes: &[u8]) -> Result<u64, StoreError> {
     let slot = bytes.try_into().ok().map(u64::from_be_bytes);
     slot.ok_or_else(|| StoreError::damaged("meta: a group's record has a wrong length"))

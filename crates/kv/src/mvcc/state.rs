@@ -55,9 +55,9 @@ pub struct Keyspace {
     /// Reads fail until this entry is applied, because the state was lost and is still incomplete.
     withheld_until: AtomicU64,
     term: AtomicU64,
-    /// Idempotency keys with a position before this entry are rejected.
+    /// The start of the deduplication window: idempotency keys with an earlier log position are rejected.
     floor: AtomicU64,
-    /// Bytes of all versions ever written to the live slot.
+    /// The bytes of all versions ever written to the live state.
     written_bytes: AtomicU64,
     revision: Told<i64>,
     recent: Mutex<Recent>,
@@ -111,7 +111,7 @@ impl Keyspace {
         }
     }
 
-    /// Called by the apply worker after a commit.
+    /// Makes a new applied state visible to readers. Called by the apply worker after a commit.
     pub(crate) fn publish(&self, meta: &SlotMeta, floor: LogIndex, control: Option<Arc<Control>>) {
         if let Some(control) = control {
             *self.control.write().unwrap_or_else(PoisonError::into_inner) = control;
@@ -134,7 +134,8 @@ impl Keyspace {
         self.recent().window(Instant::now())
     }
 
-    /// Restarts that window after a snapshot or a restore, whose versions are not recent writes.
+    /// Restarts the window for write rates after a snapshot or a restore, whose versions are not recent
+    /// writes.
     pub(crate) fn reset_recent(&self, revision: i64) {
         *self.recent() = Recent::new(revision, Instant::now());
     }
@@ -175,7 +176,7 @@ impl Keyspace {
         self.applied.load(Ordering::Acquire) < self.withheld_until.load(Ordering::Acquire)
     }
 
-    /// The group that replicates it.
+    /// The Raft group that replicates this keyspace.
     #[must_use]
     pub fn group(&self) -> GroupId {
         self.group
@@ -204,7 +205,7 @@ impl Keyspace {
         LogIndex(self.applied.load(Ordering::Acquire))
     }
 
-    /// The term of that entry.
+    /// The term of the last applied entry.
     #[must_use]
     pub fn term(&self) -> Term {
         Term(self.term.load(Ordering::Acquire))
@@ -226,7 +227,8 @@ impl Keyspace {
         self.control().has_alarm(AlarmType::Nospace)
     }
 
-    /// Whether the quota raised that alarm, which then clears automatically. Otherwise a client raised it.
+    /// Whether the quota raised the NOSPACE alarm, which then clears automatically. Otherwise a client raised
+    /// it.
     #[must_use]
     pub fn is_over_quota(&self) -> bool {
         self.control().is_over_quota()
@@ -267,8 +269,8 @@ impl Keyspace {
         self.unguarded_picture()
     }
 
-    /// Takes a read snapshot even while reads are withheld. Raft snapshots may be of any state that entries were
-    /// applied to.
+    /// Takes a read snapshot even while client reads are blocked because the state is catching up after a
+    /// loss. A Raft snapshot may be taken of any state that entries were applied to.
     pub(crate) fn unguarded_picture(&self) -> Result<Picture<'_>, StoreError> {
         let tables = &self.tables;
         let snapshot = tables.snapshot();
@@ -276,11 +278,13 @@ impl Keyspace {
         if let Some(meta) = compaction::meta_in(&snapshot, slot)?.filter(|m| m.state == SlotState::Live) {
             return Ok(Picture { tables, snapshot, slot, meta });
         }
-        // A replica is closed before it is destroyed. Its missing state is not damage, and a successor's is not its own.
+        // The replica may have been closed and then destroyed. Its missing state is not damage, and a state
+        // found under its group id would belong to a later replica.
         if self.ended.get() {
             return Err(StoreError::removed());
         }
-        // A received snapshot became live between the two reads. The read snapshot itself records which slot is live.
+        // A received snapshot replaced the state between reading the slot number and taking the read
+        // snapshot. Look up the live slot in the read snapshot itself.
         Picture::of_group(tables, snapshot, self.group)
     }
 
@@ -330,7 +334,7 @@ impl Keyspace {
         self.noted(found())
     }
 
-    /// Reads the records of such a list.
+    /// Reads the records of a list that `find_list` returned.
     pub(crate) fn read_list(&self, list: &List, sink: &mut dyn Sink) -> Result<(), Fault> {
         self.noted(list.read(sink))
     }

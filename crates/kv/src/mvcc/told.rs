@@ -9,7 +9,8 @@ use tokio::sync::watch;
 #[derive(Debug)]
 pub(crate) struct Told<T> {
     value: Mutex<T>,
-    /// Accessed with `value` locked, so that a concurrent subscriber misses no change.
+    /// The channel to subscribers. It is accessed with `value` locked, so that a concurrent subscriber misses
+    /// no change.
     listeners: OnceLock<watch::Sender<T>>,
 }
 

@@ -28,7 +28,7 @@ use crate::mvcc::writer::Writer;
 struct Plan<'a> {
     succeeded: bool,
     ops: &'a [RequestOp],
-    /// One for each transaction among `ops`, in order.
+    /// One plan for each nested transaction among `ops`, in order.
     nested: Vec<Self>,
 }
 
@@ -115,7 +115,8 @@ pub(crate) fn execute(w: &mut Writer, r: &TxnRequest) -> Result<TxnResponse, Fau
         judge_range(&w.meta, request)
     })?;
     if past {
-        // A read at a revision uses the committed state, which must include all earlier commands.
+        // Commit the batch first: a read at a given revision uses the committed state, which must include all
+        // earlier commands.
         w.commit()?;
     }
     let responses = run(w, &plan)?;

@@ -1,4 +1,5 @@
-//! Read views of a slot at the current or an earlier revision. `overlay.rs` has the view of an uncommitted batch.
+//! Read views of a keyspace at the current or an earlier revision. `overlay.rs` has the view of an
+//! uncommitted batch.
 
 use std::ops::Bound;
 
@@ -42,7 +43,7 @@ pub(crate) trait View {
     fn record(&self, revision: Revision) -> Result<Bytes, StoreError>;
 }
 
-/// The committed state of one slot.
+/// The committed state of one keyspace, in a snapshot of the database.
 #[derive(Clone, Copy)]
 pub(crate) struct Committed<'a> {
     pub(crate) snapshot: &'a Snapshot,
@@ -88,7 +89,7 @@ pub(super) fn index_bounds(slot: u64, range: KeyRange<'_>) -> Bounds {
         keys::index_bound(&mut out, slot, key);
         out
     };
-    // After every version of the key.
+    // Builds a bound in `index` that sorts after every version of the key.
     let after = |key: &[u8]| {
         let mut out = Vec::with_capacity(32 + key.len());
         keys::index_prefix(&mut out, slot, key);
@@ -183,7 +184,7 @@ pub(crate) struct Past<'a> {
 }
 
 impl Past<'_> {
-    /// The first milestone of the key after this revision, if there is one.
+    /// The key's first version after this revision that has a record in `index`, if there is one.
     fn milestone(&self, key: &[u8]) -> Result<Option<Revision>, StoreError> {
         let mut start = Vec::with_capacity(32 + key.len());
         keys::index_prefix(&mut start, self.committed.slot, key);
@@ -215,7 +216,8 @@ impl Past<'_> {
         }
     }
 
-    /// Finds the visible version of a key, given its first later milestone and its current version.
+    /// Finds the version of a key that is visible at this revision, given its first later version in `index`
+    /// and its current version.
     fn shown(
         &self,
         milestone: Option<Revision>,
@@ -230,7 +232,7 @@ impl Past<'_> {
     }
 }
 
-/// Scans `index`, and yields each key with its first milestone after a revision.
+/// Scans `index`, and yields each key with its first indexed version after a revision.
 struct IndexKeys {
     entries: Iter,
     revision: i64,

@@ -1,4 +1,5 @@
-//! The write side of a slot: collects a batch of changes and commits it atomically with the applied index.
+//! The write side of a keyspace: collects a batch of changes and commits it atomically with the applied
+//! index.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -29,13 +30,13 @@ pub(crate) struct Writer {
     /// Allocated per batch, so that idle keyspaces hold no write buffers.
     pending: Option<Box<Pending>>,
     pub(crate) once: Once,
-    /// Includes the changes of the current command.
+    /// The alarms, users and roles, including the changes of the current command.
     pub(crate) control: Arc<Control>,
     /// Whether `control` has changed since it was last published.
     control_changed: bool,
     /// The number of leases, including the changes of the current command.
     lease_count: u64,
-    /// The shared batch that holds this writer's latest changes.
+    /// The write batch, shared with other keyspaces, that holds this writer's latest changes.
     handed_in: Option<Ticket>,
     /// The number of changes that the current command has made.
     changes: u32,
@@ -43,7 +44,7 @@ pub(crate) struct Writer {
     pub(crate) author: Bytes,
     /// Whether a client waits for the reply. If not, data that only the reply needs is not read.
     pub(crate) wants_reply: bool,
-    /// The memory accounting of that reply.
+    /// The memory accounting of the current command's reply.
     pub(crate) reply: Reply,
     /// Commit right after this command, because later commands look its effects up in the committed state.
     pub(crate) commit_soon: bool,
@@ -106,7 +107,7 @@ pub(crate) fn attached_record(id: i64, key: &[u8]) -> Vec<u8> {
     suffix
 }
 
-/// The keys attached to a lease in a slot, in order.
+/// Returns the keys attached to a lease, in order. `slot` is the keyspace's key prefix.
 pub(crate) fn attached(
     snapshot: &Snapshot,
     slot: u64,
@@ -349,12 +350,13 @@ impl Writer {
         self.attached(id)
     }
 
-    /// Gives mutable access to the in-memory state. Pass each change to [`write_control`](Self::write_control) too.
+    /// Gives mutable access to the in-memory alarms, users and roles. Pass each change to
+    /// [`write_control`](Self::write_control) too.
     pub(crate) fn control_mut(&mut self) -> &mut Control {
         Arc::make_mut(&mut self.control)
     }
 
-    /// Writes records of `control`.
+    /// Adds changed alarm, user, role or restore records to the batch.
     pub(crate) fn write_control(&mut self, writes: Vec<Write>) {
         for (suffix, value) in writes {
             let mut key = keys::slot_prefix(self.slot).to_vec();
@@ -386,7 +388,7 @@ impl Writer {
         self.pending.get_or_insert_default().overlay.keys.insert(key, version.current(revision));
     }
 
-    /// Copies a change from a live source. It must be newer than all existing versions.
+    /// Copies a change from the live source of an import. It must be newer than all existing versions.
     pub(crate) fn follow(
         &mut self,
         revision: Revision,
@@ -445,7 +447,8 @@ impl Writer {
         self.handed_in = Some(self.tables.common.hand_in(changes));
     }
 
-    /// The second half: waits until the shared batch is committed.
+    /// The second half of a shared commit: waits until the batch that [`hand_in`](Self::hand_in) joined is
+    /// committed.
     pub(crate) fn settle(&mut self) -> Result<(), StoreError> {
         if let Some(ticket) = self.handed_in.take() {
             self.last_commit = self.tables.common.settle(ticket, |changes| self.tables.db.commit(changes))?;

@@ -84,7 +84,8 @@ macro_rules! changes {
         impl<C: Consensus> Auth for EtcdServices<C> {
             $(async fn $method(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
                 let $session = self.session(request.metadata(), request.extensions()).await?;
-                // Checked again at apply time. This check keeps unauthorized callers from costing a password hash.
+                // The permission is checked again at apply time. This early check keeps unauthorized callers
+                // from making the store hash a password.
                 $session.permit_admin()?;
                 let ($services, $r) = (self, request.into_inner());
                 let change = $change;

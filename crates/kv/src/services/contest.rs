@@ -88,7 +88,7 @@ pub(super) fn if_made_at(key: &Bytes, revision: i64, then: Op, otherwise: Option
     })
 }
 
-/// Removes the queue entry if the call is cancelled before it reaches the front.
+/// A guard that removes a caller's queue entry if its call is cancelled before the entry reaches the front.
 pub(super) struct Waiting<C: Consensus> {
     services: EtcdServices<C>,
     keyspace: Session,
@@ -148,7 +148,8 @@ impl<C: Consensus> EtcdServices<C> {
         let command = if_made_at(&key, 0, Op::RequestPut(put), Some(Op::RequestRange(get)));
         let done: Result<TxnResponse, Status> = self.propose(keyspace, None, command.encode()).await;
         let done = done.map_err(|status| match status.code() {
-            // etcd's lock and election services call it through a client, and lose the status code there.
+            // Match etcd, whose lock and election services call the KV service through a client and so turn
+            // this status code into UNKNOWN.
             Code::NotFound => Status::unknown(status.message()),
             _ => status,
         })?;
@@ -224,7 +225,7 @@ pub(super) fn permit_queue(session: &Session, name: &[u8]) -> Result<(), Status>
 
 /// Checks that the name leaves space for the rest of the key.
 pub(super) fn check_name(name: &[u8]) -> Result<(), Status> {
-    // A slash and up to 16 hexadecimal digits of the lease id follow it.
+    // The key is the name, a slash, and up to 16 hexadecimal digits of the lease id.
     if name.len() + 17 > crate::mvcc::records::KEY_BYTES_MAX {
         return Err(EtcdError::RequestTooLarge.status());
     }

@@ -152,7 +152,8 @@ impl<C: Consensus> Direct<C> {
         })
     }
 
-    /// Serves a call to a keyspace. `come` is the result of [`SmallCall::read`]. Calls may share one `head`.
+    /// Serves a fast-path call to a keyspace. `come` is the request body as [`SmallCall::read`] returned it.
+    /// `head` holds the request's headers, which several calls may share.
     ///
     /// # Errors
     /// The status to send to the client.

@@ -47,14 +47,15 @@ impl<C: Consensus> Observer<C> {
     async fn next(&mut self) -> Result<LeaderResponse, Status> {
         let mut revisions = self.keyspace.subscribe();
         loop {
-            // Changes after this revision are read from the history.
+            // Record the revision before reading the leader. Changes after it are read from the history.
             let seen = *revisions.borrow_and_update();
             if let Some((leader, from)) = self.following.take() {
                 if let Some(kv) = self.follow(leader, from).await? {
                     return Ok(self.answer(kv));
                 }
                 if self.following.is_none() {
-                    // The leader is gone, and the next one may already exist.
+                    // The election's leader has resigned or expired. Check again at once, because the next
+                    // one may already exist.
                     continue;
                 }
             } else if let Some(kv) = self.services.first(&self.keyspace, nearest(&self.name, None)).await? {

@@ -60,7 +60,8 @@ impl<C: Consensus> EtcdServices<C> {
         check::check_put(&r).map_err(EtcdError::status)?;
         self.make_room(keyspace, id, r.key.len() + r.value.len()).await?;
         let command = Command::encode_put(&r);
-        // The key and value pin their whole receive buffer, and the proposal may wait a long time.
+        // Free the request now: its key and value keep their whole receive buffer alive, and the proposal may
+        // wait a long time.
         drop(r);
         let mut response: PutResponse = self.propose(keyspace, id, command).await?;
         self.complete(keyspace, &mut response.header);
@@ -159,7 +160,8 @@ impl<C: Consensus> Kv for EtcdServices<C> {
         request: Request<CompactionRequest>,
     ) -> Result<Response<CompactionResponse>, Status> {
         let keyspace = self.session(request.metadata(), request.extensions()).await?;
-        // Checked here, not at apply time, where stores of earlier releases accept a compaction from any user.
+        // Compaction needs the root role. That is checked here and not at apply time, where stores of earlier
+        // releases accept a compaction from any user and the replicas would diverge.
         keyspace.permit_admin()?;
         let id = write_id(request.metadata().as_ref())?;
         let r = request.into_inner();

@@ -92,8 +92,8 @@ impl<C: Consensus> EtcdServices<C> {
         }
     }
 
-    /// Starts an idempotent call to the leader. `relays`: this store can forward to a remote leader. `patience`: the
-    /// caller's timeout.
+    /// Starts an idempotent call to the leader. `relays` says whether this store can forward the call to a
+    /// remote leader, and `patience` is the caller's timeout.
     pub(super) fn question(&self, relays: bool, patience: Duration) -> Question {
         let timer = self.consensus().election_timeout();
         Question { relays, timer, until: Instant::now() + patience.min(REQUEST_TIMEOUT + 2 * timer) }
@@ -102,15 +102,16 @@ impl<C: Consensus> EtcdServices<C> {
     /// Returns the store to send the next attempt to.
     ///
     /// # Errors
-    /// No leader is known for one election timeout. A successful election takes less, so this store is partitioned, and
-    /// the client should renew through another one while its lease lasts. Or the leader is remote and this call cannot
-    /// be forwarded.
+    /// - No leader is known for one election timeout. A successful election takes less, so this store is
+    ///   partitioned, and the client should renew its lease through another store before it expires.
+    /// - The leader is remote, and this call cannot be forwarded.
     pub(super) async fn whom_to_ask(
         &self,
         keyspace: &Keyspace,
         question: &Question,
     ) -> Result<StoreId, Status> {
-        // A store that forwarded the call looks for the next leader itself.
+        // A call that another store forwarded here does not wait for a leader. That store looks for the next
+        // leader itself.
         let left = question.until.saturating_duration_since(Instant::now());
         let patience = if question.relays { question.timer.min(left) } else { Duration::ZERO };
         let leader = self.leader_within(keyspace, patience).await?;
@@ -145,7 +146,8 @@ impl<C: Consensus> EtcdServices<C> {
         };
         match answer {
             Err(status) if question.relays && may_ask_again(&status) && Instant::now() < question.until => {
-                // That store may not know yet that it has won or lost the leadership.
+                // Pause before the retry: the store that was asked may not know yet that it has won or lost
+                // the leadership.
                 tokio::time::sleep(POLL_INTERVAL).await;
                 None
             }

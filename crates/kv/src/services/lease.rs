@@ -171,7 +171,8 @@ impl<C: Consensus> EtcdServices<C> {
         Ok(left.map(|(granted, left)| (granted, i64::try_from(left.as_secs()).unwrap_or(i64::MAX))))
     }
 
-    /// Asks a remote leader for the same. On return, this store has applied all keys that the lease had at that time.
+    /// Asks a remote leader for a lease's granted and remaining TTL. On return, this store has applied all
+    /// keys that the lease had at that time.
     async fn time_left_at(
         &self,
         elsewhere: &dyn LeasesElsewhere,
@@ -245,11 +246,12 @@ impl<C: Consensus> Lease for EtcdServices<C> {
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        // Kept to authorize each keep-alive, because users may change while the stream is open.
+        // Keep the credentials to authorize each keep-alive, because users may change while the stream is
+        // open.
         let shown = Shown::by(request.metadata().as_ref(), request.extensions());
         let keyspace = self.session(request.metadata(), request.extensions()).await?;
-        // One request at a time, which applies backpressure to a client that does not read. The first error ends the
-        // stream, and the client reconnects.
+        // Serve one request at a time, which applies backpressure to a client that does not read. The first
+        // error ends the stream, and the client reconnects.
         let needs_leader = needs_leader(request.metadata().as_ref());
         let elsewhere = self.leases_elsewhere(request.metadata());
         let renewals = elsewhere.map(|elsewhere| Renewals::new(keyspace.group(), elsewhere, shown.clone()));
@@ -300,7 +302,7 @@ impl<C: Consensus> Lease for EtcdServices<C> {
         let mut response = LeaseTimeToLiveResponse {
             header: self.header(&keyspace, keyspace.revision()),
             id,
-            // Means that the lease is unknown.
+            // In etcd's API, a TTL of -1 means that the lease is unknown.
             ttl: -1,
             granted_ttl: 0,
             keys: Vec::new(),

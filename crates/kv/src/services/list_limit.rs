@@ -1,7 +1,8 @@
-//! Enforces a keyspace's limit on response size where the response is not buffered before it is sent.
+//! Enforces a keyspace's limit on response size for writes and streamed lists, whose responses are not built
+//! by the ordinary read path.
 //!
-//! A write's response is read at apply time, where all replicas must agree and nothing can be rejected for its size.
-//! Its reads are therefore tried before it is proposed. The real response may be slightly larger.
+//! A write's response is read at apply time, where all replicas must agree and nothing can be rejected for
+//! its size. Its reads are therefore tried before it is proposed. The real response may be slightly larger.
 
 use std::sync::Arc;
 
@@ -68,7 +69,8 @@ pub(super) async fn judge_deletion(session: &Session, r: &DeleteRangeRequest) ->
 }
 
 async fn judge(session: &Session, reads: Vec<TxnRequest>) -> Result<(), Status> {
-    // A caller without permission gets that error when the command is applied.
+    // Skip the size check for a caller without read permission. It gets the permission error when the command
+    // is applied.
     let may = |r: &TxnRequest| {
         judge_txn(&session.control().auth, &session.caller, r, &mut |_| Ok(Vec::new())).is_ok()
     };

@@ -140,7 +140,8 @@ struct Streamer {
     /// Chunks that are read but not handed over yet.
     pieces: Vec<Bytes>,
     has_begun: bool,
-    /// The bytes that remain of the announced length; `None` if it was exceeded.
+    /// The bytes that remain to be sent of the length that the message prefix announced; `None` if more were
+    /// produced.
     left: Option<usize>,
     /// The encoded fields that follow `kvs`.
     end: Bytes,
@@ -168,7 +169,8 @@ impl Sink for Streamer {
 
 impl Drop for Streamer {
     fn drop(&mut self) {
-        // Bytes are missing if the engine failed, or if its tables disagree.
+        // The list must have exactly its announced length. It is shorter if the engine failed, or if its
+        // tables disagree.
         if self.left == Some(0) {
             self.pieces.push(std::mem::take(&mut self.end));
             self.rest.add(self.pieces.drain(..));
@@ -182,7 +184,7 @@ impl Drop for Streamer {
 /// A list that has been read, or is being read.
 struct Begun {
     answer: Arc<Wanted>,
-    /// Its length without the message prefix and the header.
+    /// The list's encoded length, without the gRPC message prefix and the response header.
     len: usize,
     /// The keyspace's revision.
     revision: i64,
@@ -200,7 +202,7 @@ async fn begin(session: &Session, r: RangeRequest) -> Result<(Begun, Meter), Sta
                 meter.add_rest(kvs_len)?;
                 let (rest, len) = (Arc::new(Rest::default()), kvs_len + end.len());
                 let mut streamer = Streamer::new(&rest, kvs_len, end);
-                // Detached: the response body reports a failure.
+                // The read continues in the background. If it fails, the response body ends with an error.
                 let reading = Arc::clone(reader);
                 reader.run_long_read(move || drop(reading.read_list(&list, &mut streamer)));
                 (rest, len)

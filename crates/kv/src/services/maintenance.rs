@@ -20,7 +20,7 @@ use crate::command::Command;
 use crate::consensus::{Consensus, MoveLeaderError};
 use crate::error::{EtcdError, Fault};
 
-/// The version of the storage format that tools may expect behind [`ETCD_VERSION`].
+/// The storage version that `Status` reports, which tools expect to match [`ETCD_VERSION`].
 const STORAGE_VERSION: &str = "3.6.0";
 
 /// How long `Defragment` waits for this replica to catch up with the leader.
@@ -63,7 +63,7 @@ impl<C: Consensus> Maintenance for EtcdServices<C> {
         let keyspace = self.session(request.metadata(), request.extensions()).await?;
         keyspace.permit_user()?;
         let replica = self.consensus().status(keyspace.group()).unwrap_or_default();
-        // Never 0, because etcdctl 3.6 divides by it.
+        // Report a size of at least 1, because etcdctl 3.6 divides by it.
         let size = i64::try_from(keyspace.size_bytes()).unwrap_or(i64::MAX).max(1);
         let reclaimable = keyspace.usage().map_or(0, |usage| usage.reclaimable_bytes.cast_signed());
         let mut errors = Vec::new();
@@ -100,7 +100,8 @@ impl<C: Consensus> Maintenance for EtcdServices<C> {
     ) -> Result<Response<DefragmentResponse>, Status> {
         let keyspace = self.session(request.metadata(), request.extensions()).await?;
         keyspace.permit_admin()?;
-        // A compaction that another store has acknowledged may not be applied here yet. As in etcd, no quorum is needed.
+        // Try to catch up first, because a compaction that another store has acknowledged may not be applied
+        // here yet. As in etcd, the call also works without a quorum.
         let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, self.read_barrier(&keyspace)).await;
         keyspace.reclaim().await.map_err(|error| Fault::from(error).status())?;
         Ok(Response::new(DefragmentResponse { header: None }))

@@ -76,7 +76,7 @@ struct Inner<C> {
     limits: Limits,
     /// Permits for snapshots that are streamed to or from clients.
     snapshots: Arc<Semaphore>,
-    /// Watchers of all streams; see [`Limits::watchers_max`].
+    /// Permits for the watchers of all streams; see [`Limits::watchers_max`].
     watchers: Arc<Semaphore>,
     /// Permits for password hashing, which takes tens of milliseconds of CPU time.
     hashing: Semaphore,

@@ -15,14 +15,14 @@ use crate::consensus::Consensus;
 use crate::error::EtcdError;
 use crate::mvcc::parts::{Part, Parts};
 
-/// A part ends with the key that reaches this size. That amortizes calls and frames, and still lets many clients read
-/// at once.
+/// A part ends with the key at which it reaches this size. That is large enough to amortize calls and frames,
+/// and small enough for many clients to read at once.
 const PART_BYTES: usize = 1 << 20;
 
 /// The part size of a stream that starts while the memory budget for parts is exhausted. Such parts are not charged.
 const SMALL_PART_BYTES: usize = 32 << 10;
 
-/// The charge of a stream with full-size parts: one part, plus the key that ends it.
+/// The memory charged for a stream with full-size parts: one part, plus the key that ends it.
 const CHARGED_BYTES: usize = 2 * PART_BYTES;
 
 /// Rejects sorting and filtering, which need all keys at once.
@@ -69,7 +69,8 @@ impl<C: Consensus> EtcdServices<C> {
             }
         });
         let mut response = Response::new(parts.boxed());
-        // Even an empty charge marks the response as large, so that it is discarded if the client stops reading.
+        // Attach a memory charge even if it is empty. It marks the response as large, so that the listener
+        // discards it if the client stops reading.
         response.extensions_mut().insert(charge.unwrap_or_else(|| AnswerCharge::new(())));
         Ok(response)
     }

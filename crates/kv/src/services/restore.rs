@@ -30,7 +30,7 @@ const PIECE_BYTES: usize = 512 * 1024;
 /// No valid record is larger than the request size limit plus its framing.
 const RECORD_BYTES_MAX: usize = 64 << 20;
 
-/// A step with an unknown outcome is retried. Steps are idempotent.
+/// The maximum number of attempts at a restore step whose outcome is unknown. Steps are idempotent.
 const ATTEMPTS: usize = 5;
 const PAUSE: Duration = Duration::from_millis(500);
 
@@ -58,13 +58,14 @@ struct Filling<'a, C> {
     services: &'a EtcdServices<C>,
     keyspace: &'a Arc<Keyspace>,
     parser: Parser,
-    /// 0 before the first message.
+    /// The id of this restore attempt; 0 before the first message.
     attempt: u64,
-    /// See [`FillRequest`].
+    /// The amount by which the restored revision is raised; see [`FillRequest`].
     bump_revision: u64,
     mark_compacted: bool,
     goes_on: bool,
-    /// A version with an author has been seen, and all stores can read it.
+    /// Set once the file has contained a version that records its author, and all stores were found to
+    /// support that.
     has_authors: bool,
     revision: Option<i64>,
     piece: BytesMut,
@@ -126,7 +127,8 @@ impl<C: Consensus> Filling<'_, C> {
             if !wanted {
                 continue;
             }
-            // A store of an earlier release would reject the piece while the others apply it.
+            // Check that all stores support recorded authors. A store of an earlier release would reject this
+            // chunk while the others apply it.
             if frame.tag == TAG_VERSION
                 && !self.has_authors
                 && Version::decode(frame.value()).is_ok_and(|version| !version.author.is_empty())

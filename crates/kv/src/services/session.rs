@@ -70,7 +70,7 @@ impl Shown {
 pub(super) struct Session {
     pub(super) keyspace: Arc<Keyspace>,
     pub(super) caller: Caller,
-    /// Present if the keyspace recorded authors when the request arrived.
+    /// The identity to record with writes. Present if the keyspace recorded authors when the request arrived.
     pub(super) origin: Option<Box<Origin>>,
 }
 
@@ -88,7 +88,8 @@ impl Origin {
             Caller::User { name, .. } if token_of(metadata).is_some() => Some(Arc::clone(name)),
             _ => None,
         };
-        // Requests on the fast path have no `ClientIdentity`. They never come from an operator or another store.
+        // Requests on the fast path have no `ClientIdentity`. They never come from an admin API user or
+        // another store, so the certificate is their only identity.
         let identity = extensions.get::<ClientIdentity>().cloned().unwrap_or_else(|| ClientIdentity {
             operator: None,
             certificate: extensions.get().map(|CertificateUser(name)| Arc::clone(name)),
@@ -214,7 +215,8 @@ impl<C: Consensus> EtcdServices<C> {
         }
         let shown = Shown::by(metadata, extensions);
         let caller = match self.caller(keyspace, &shown) {
-            // A login through another store may be ahead of this replica.
+            // The token may come from a login through another store, whose state is ahead of this replica's.
+            // Catch up, and check it again.
             Err(EtcdError::InvalidAuthToken | EtcdError::AuthNotEnabled) => {
                 self.read_barrier(keyspace).await?;
                 match self.caller(keyspace, &shown) {

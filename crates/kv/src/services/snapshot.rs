@@ -1,11 +1,13 @@
 //! Streams a keyspace's state to clients, as `etcdctl snapshot save` expects.
 //!
-//! The default format is an etcd database (`etcd/outgoing.rs`). It takes two passes over the state, because its first
-//! pages depend on its end. Clients can request our snapshot format instead (`mvcc/frames.rs`), padded with zeros to a
-//! multiple of 512 bytes. Clients that name the keyspace in the metadata and request no format get it too, because
-//! earlier releases of our commands rely on that.
+//! The default format is an etcd database (`etcd/outgoing.rs`). It takes two passes over the state, because
+//! its first pages depend on its end. Clients can request Pontoon's snapshot format instead
+//! (`mvcc/frames.rs`), padded with zeros to a multiple of 512 bytes. Clients that name the keyspace in the
+//! metadata and request no format get it too, because earlier releases of the `pontoon` commands rely on
+//! that.
 //!
-//! The SHA-256 of all preceding bytes comes last. etcd's client checks the length, and a restore checks the hash.
+//! The SHA-256 of all preceding bytes comes last. etcd's client checks the length, and a restore checks the
+//! hash.
 
 use std::io::{self, Write};
 use std::time::Duration;

@@ -64,13 +64,13 @@ struct Watcher {
     follower: Arc<Follower>,
     fragment: bool,
     progress_notify: bool,
-    /// Whether it got events since the last progress notification.
+    /// Whether the watcher has received events since the last progress notification.
     busy: bool,
-    /// While it lags: the first revision that it has not been sent.
+    /// While the watcher lags: the first revision that it has not been sent.
     next: i64,
     /// The revision that the client requested; 0 for new events only.
     start_revision: i64,
-    /// Its permits under the store's and the keyspace's limits on watchers.
+    /// The watcher's permits under the store's and the keyspace's limits on watchers.
     _place: (OwnedSemaphorePermit, Option<WatcherPermit>, Taken),
 }
 
@@ -85,13 +85,15 @@ struct Stream<C> {
     keyspace: Arc<Keyspace>,
     responses: mpsc::Sender<Charged>,
     mailbox: Arc<Mailbox>,
-    /// Held while a catch-up response is in flight.
+    /// A single permit, held while a page of history for lagging watchers is in flight to the client.
     page_turn: Arc<Semaphore>,
     watchers: BTreeMap<i64, Watcher>,
-    /// Maps a delivery's serial to its watch id. Ids may be reused, serials are not.
+    /// Maps a watcher's serial number, which deliveries carry, to its watch id. Clients may reuse ids, but
+    /// serial numbers are unique.
     serials: HashMap<u64, i64>,
     next_serial: u64,
-    /// The watchers that do not follow the hub.
+    /// The watchers that read the history themselves, because they lag behind the hub that distributes new
+    /// events.
     lagging: BTreeSet<i64>,
     next_id: i64,
     /// The credentials with which the stream was opened. They are checked for each new watcher.
@@ -118,7 +120,7 @@ impl<C: Consensus> Stream<C> {
             let (responses, mailbox) = (self.responses.clone(), Arc::clone(&self.mailbox));
             let page_turn = Arc::clone(&self.page_turn);
             let step = tokio::select! {
-                // Requests first, so that a client can cancel a watcher that is catching up.
+                // Handle the client's requests first, so that it can cancel a watcher that is catching up.
                 biased;
                 request = requests.message(), if asks => match request {
                     Ok(Some(request)) => self.request(request).await,
@@ -302,7 +304,7 @@ impl<C: Consensus> Stream<C> {
         control.auth.permit(&caller, Access::Read, key, range_end)
     }
 
-    /// Creates a follower with a new serial.
+    /// Creates a watcher's registration for the hub, with a new serial number.
     fn follower(&mut self, interest: Interest, from: i64) -> Arc<Follower> {
         let serial = self.next_serial;
         self.next_serial += 1;
@@ -347,8 +349,8 @@ impl<C: Consensus> Stream<C> {
         self.answer_progress().await
     }
 
-    /// Sends one page of history to the lagging watchers, starting at their lowest revision. Those that catch up then
-    /// follow.
+    /// Sends one page of history to the lagging watchers, starting at their lowest revision. Those that catch
+    /// up rejoin the hub.
     async fn catch_up(&mut self) -> Result<(), Gone> {
         let lagging = || self.lagging.iter().filter_map(|id| self.watchers.get(id));
         let Some(from) = lagging().map(|w| w.next).min() else { return Ok(()) };
@@ -358,13 +360,15 @@ impl<C: Consensus> Stream<C> {
             Ok(page) => page,
             Err(status) => return self.end(status).await,
         };
-        // An oversized revision is charged, which leaves less for other streams, but is sent regardless.
+        // A revision that is larger than a page is charged to the streams' memory pool if possible, but is
+        // sent either way.
         let memory = page.events.iter().map(Page::memory).sum::<usize>();
         let charge = Arc::new(self.mailbox.memory.take(memory.saturating_sub(PAGE_BYTES)));
         self.cancel_compacted(&page).await?;
         let ids: Vec<i64> = self.lagging.iter().copied().collect();
         for &id in &ids {
-            // One share at a time: all shares together could take one page per watcher.
+            // Send one watcher's events at a time. Preparing all responses at once could take a page of
+            // memory per watcher.
             let turn = Arc::clone(&self.page_turn).acquire_owned().await;
             let Some(watcher) = self.watchers.get_mut(&id) else { continue };
             let interest = &watcher.follower.interest;
@@ -372,7 +376,7 @@ impl<C: Consensus> Stream<C> {
             let concerns = |kv: &KeyValue| kv.mod_revision >= watcher.next && range.contains(&kv.key);
             let concerning = page.events.iter().filter(|event| event.kv.as_ref().is_some_and(concerns));
             let events: Vec<Event> = concerning.filter_map(|event| interest.share(event)).collect();
-            // A watcher with a later start revision keeps it.
+            // A watcher that starts after this page keeps its start revision.
             watcher.next = watcher.next.max(page.next);
             if !events.is_empty() {
                 watcher.busy = true;
@@ -499,7 +503,8 @@ impl<C: Consensus> Watch for EtcdServices<C> {
         &self,
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        // Credentials are checked for each watcher, and a failure is reported in that watcher's response.
+        // Do not authenticate the stream as a whole. Credentials are checked for each watcher, and a failure
+        // is reported in that watcher's response.
         let keyspace = self.keyspace(&request)?;
         let _ = self.enter(&keyspace, request.metadata().as_ref(), request.extensions()).await?;
         let needs_leader = needs_leader(request.metadata().as_ref());
@@ -524,7 +529,8 @@ impl<C: Consensus> Watch for EtcdServices<C> {
             leader_seen: Instant::now(),
         };
         tokio::spawn(task.run(request.into_inner()));
-        // The connection polls for the next response when it has capacity, so the previous one has been sent.
+        // Release a response's memory charge when the connection polls for the next one. It polls only when
+        // it has capacity, so the previous response has been sent.
         let responses = stream::unfold((taken, None), |(mut taken, charge)| async move {
             drop::<Option<AnswerCharge>>(charge);
             let (response, charge): Charged = taken.recv().await?;

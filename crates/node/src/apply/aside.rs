@@ -10,15 +10,15 @@ use pontoon_raft_core::types::LogIndex;
 
 use super::{Applier, Applying, Work, call};
 
-/// Gives the thread about a third of a normal thread's CPU share. With less, it would hold the locks that state
-/// machines share for too long.
+/// The nice value of the slow-apply thread, which gives it about a third of a normal thread's CPU share. With
+/// less, it would hold the locks that state machines share for too long.
 #[cfg(target_os = "linux")]
 const NICE: i32 = 5;
 
 /// A state machine call that takes longer counts as slow.
 const SLOW_CALL: Duration = Duration::from_micros(300);
-/// A state machine is heavy once its slow calls outnumber its fast ones by this many. A single slow call may just
-/// have been preempted.
+/// A state machine is moved to the slow-apply thread once its slow calls outnumber its fast calls by this
+/// many. One slow call is not enough, because its thread may just have been preempted.
 const HEAVY_WEIGHT: u8 = 3;
 const WEIGHT_MAX: u8 = 6;
 
@@ -36,7 +36,8 @@ impl Weight {
     }
 }
 
-/// An offloaded state machine, the range whose first batch it is to apply, and its worker's queue.
+/// A job for the slow-apply thread: a state machine, the index range of which it applies the first batch, and
+/// the queue of the worker to return it to.
 pub(super) struct Offloaded {
     pub(super) applier: Box<Applier>,
     pub(super) range: Range<LogIndex>,

@@ -38,7 +38,7 @@ pub(super) struct ApplyBatch {
     prepared: Option<(Vec<Bytes>, Duration)>,
 }
 
-/// The range that remains to be applied.
+/// The index range that remains to be applied after a batch, if any.
 pub(super) type Remainder = Option<Range<LogIndex>>;
 
 /// Replies are matched to entries by position, so a wrong count would give callers the replies of other entries.
@@ -54,7 +54,8 @@ fn check_replies(method: &str, entries: &[Committed], replies: &[Bytes]) -> Resu
 }
 
 impl ApplyBatch {
-    /// Returns whether the state machine supports `prepare`.
+    /// Lets the state machine prepare this batch for a later `publish`. Returns `false` if it does not
+    /// support `prepare`.
     pub(super) fn prepare(&mut self, applier: &mut Applier) -> Result<bool, MachineError> {
         let began = Instant::now();
         self.prepared = applier.machine.prepare(&self.entries)?.map(|replies| (replies, began.elapsed()));
@@ -132,10 +133,12 @@ impl Applying {
         Ok(Some(ApplyBatch { entries: batch, end: range.end, prepared: None }))
     }
 
-    /// Applies or publishes a batch, and sends the replies to its waiters.
+    /// Publishes a batch if it was prepared, and otherwise applies it. Then sends the replies to the waiting
+    /// callers.
     pub(super) fn finish(&self, applier: &mut Applier, part: ApplyBatch) -> Result<Remainder, MachineError> {
         let (replies, took) = match part.prepared {
-            // Publishing is shared by all prepared groups, so its time is not charged to this one.
+            // One write publishes the batches of all prepared groups, so its duration is not counted for this
+            // group.
             Some(prepared) => applier.machine.publish().map(|()| prepared)?,
             None => {
                 let began = Instant::now();

@@ -16,7 +16,7 @@ use super::LineageError;
 const NOTE: &str = "given-up";
 const NOTE_VERSION: u8 = 1;
 
-/// The reason that such a store receives.
+/// The reason with which the handshake of a store that was declared lost is rejected.
 pub(super) const REASON: &str = "it was given up for lost when its cluster was recovered without it";
 
 /// Durably records that these stores must never be accepted again.

@@ -25,17 +25,18 @@ fn refusal(lineages: &Lineages, claim: Option<Claim>) -> (bool, String) {
     (unwelcome.final_, unwelcome.reason)
 }
 
-/// Successive starts of one directory, after each kind of crash.
+/// A peer accepts each successive start of one data directory, after each kind of crash.
 #[test]
 fn restarts_are_always_accepted() {
     let peer = begin(&MemoryDisk::new());
     assert_eq!(peer.admit(X, claim(5, 1, 0xa, 0, 3)), Ok(()));
-    // The same process again, on another lane or after a broken connection.
+    // The same process connects again, with a second connection or after a broken one.
     assert_eq!(peer.admit(X, claim(5, 1, 0xa, 0, 9)), Ok(()));
     peer.reached(X, 20);
-    // It was killed after reporting batch 20. Batch 21 was durable, but never reported.
+    // The previous process was killed after it reported log batch 20 as durable. Batch 21 was durable too,
+    // but never reported.
     assert_eq!(peer.admit(X, claim(5, 2, 0xb, 20, 21)), Ok(()));
-    // The starts in between never reached this peer.
+    // The store has started several times without connecting to this peer.
     assert_eq!(peer.admit(X, claim(5, 9, 0xc, 30, 31)), Ok(()));
 }
 
@@ -53,17 +54,20 @@ fn a_store_in_doubt_is_accepted_with_a_shorter_log() {
     assert!(refusal(&peer, claim(5, 2, 0xb, 19, 19)).0, "less, and it does not say so");
     assert!(refusal(&peer, in_doubt(1, 0xb, 19, 19)).0, "a doubt does not make an older start right");
     assert_eq!(peer.admit(X, in_doubt(3, 0xb, 19, 20)), Ok(()));
-    // Another lane of the same process, then the next start after the recovery.
+    // A second connection of the same process is accepted, and so is the store's next start after it has
+    // recovered.
     peer.reached(X, 22);
     assert_eq!(peer.admit(X, in_doubt(3, 0xb, 19, 20)), Ok(()));
     assert!(refusal(&peer, claim(5, 4, 0xc, 21, 21)).0);
     assert_eq!(peer.admit(X, claim(5, 4, 0xc, 22, 22)), Ok(()));
-    // In doubt again, with a log shorter than the reach recorded before the first time.
+    // The store loses its log tail again. Its log is now shorter than the position that the peer recorded
+    // before the first loss.
     assert_eq!(peer.admit(X, in_doubt(6, 0xd, 15, 15)), Ok(()));
     assert_eq!(peer.admit(X, claim(5, 7, 0xe, 16, 16)), Ok(()));
 }
 
-/// A power cut at any point never undoes a start or a reach that was reported to a peer.
+/// A power failure at any point never rolls back a start counter or a log position that was reported to a
+/// peer.
 #[test]
 fn a_restart_after_any_power_cut_is_accepted() {
     let mut disk = MemoryDisk::recording();
@@ -99,7 +103,7 @@ fn a_wiped_directory_is_rejected_permanently() {
     let (is_final, reason) = refusal(&peer, claim(6, 1, 0xb, 0, 1));
     assert!(is_final && reason.contains("known is 0000000000000005"), "{reason}");
     assert_eq!(peer.refused().keys().collect::<Vec<_>>(), [&X]);
-    // Also after the peer restarts.
+    // The rejection still holds after the peer restarts.
     drop(peer);
     let peer = begin(&disk);
     assert!(refusal(&peer, claim(6, 1, 0xb, 0, 1)).0);
@@ -113,14 +117,15 @@ fn an_older_copy_is_refused_by_its_start_or_by_its_reach() {
     let disk = MemoryDisk::new();
     let peer = begin(&disk);
     assert_eq!(peer.admit(X, claim(5, 3, 0xa, 10, 12)), Ok(()));
-    // Copies made before start 2 and before start 3.
+    // Copies of the directory that were made before its second and before its third start are rejected.
     assert!(refusal(&peer, claim(5, 2, 0xb, 8, 9)).1.contains("its start 2, and start 3 is known"));
     assert!(refusal(&peer, claim(5, 3, 0xb, 9, 10)).1.contains("start 3 is known of another process"));
-    // A copy made during start 3, before batch 40.
+    // A copy that was made during the third start, before log batch 40, is rejected too.
     peer.reached(X, 40);
     let (is_final, reason) = refusal(&peer, claim(5, 4, 0xb, 39, 40));
     assert!(is_final && reason.contains("ended with batch 39") && reason.contains("batch 40"), "{reason}");
-    // After the peer restarts, a handshake restores the reach and persists it.
+    // After the peer restarts, the store's next handshake tells it the log position again, and the peer
+    // persists it.
     drop(peer);
     let peer = begin(&disk);
     assert_eq!(peer.admit(X, claim(5, 3, 0xa, 10, 41)), Ok(()));
@@ -148,7 +153,8 @@ async fn the_reach_outlasts_a_restart_after_the_connection_is_lost() {
     assert!(refusal(&begin(&cut), claim(5, 4, 0xb, 39, 40)).0);
 }
 
-/// A copy that one store accepts and another rejects has never acted, so both must still accept the real directory.
+/// A copied directory that one store accepts and another rejects has never voted or acknowledged, so both
+/// stores must still accept the real directory.
 #[test]
 fn a_handshake_alone_does_not_change_the_record() {
     let disk = MemoryDisk::new();
@@ -159,8 +165,8 @@ fn a_handshake_alone_does_not_change_the_record() {
     }
     assert_eq!(peer.admit(X, claim(5, 4, 0xc, 12, 13)), Ok(()), "it acts");
     assert!(peer.meet(X, claim(5, 4, 0xb, 12, 13)).is_err_and(|u| u.final_));
-    // The first lineage seen is persisted immediately, because it may complete the other store's first-start
-    // handshake.
+    // The first directory id that a peer sees for a store is persisted immediately, because this acceptance
+    // may complete that store's first-start handshake.
     let y = StoreId(8);
     assert_eq!(peer.meet(y, claim(6, 1, 0xa, 0, 0)), Ok(()));
     assert!(begin(&disk.copy()).meet(y, claim(7, 1, 0xb, 0, 0)).is_err_and(|u| u.final_));
@@ -220,10 +226,11 @@ async fn registry_records_update_peers_and_fence_an_older_copy() {
     assert!(refusal(&peer, claim(5, 3, 0xa, 0, 0)).1.contains("start 4 is known"));
     assert!(refusal(&peer, claim(6, 9, 0xa, 0, 0)).1.contains("lineage"));
     assert_eq!(peer.admit(X, claim(5, 4, 0xa, 7, 7)), Ok(()));
-    // Replaying older registry records does not roll the start back.
+    // Replaying older registry records does not lower the recorded start counter.
     peer.learn(me, X, 5, 1);
     assert!(refusal(&peer, claim(5, 4, 0xb, 7, 7)).1.contains("another process"));
-    // The registry's record of this start does not fence the store, but one of a later start does.
+    // The store keeps running if the registry has its current start counter. A higher counter shows that this
+    // directory is an old copy, and fences the store.
     peer.learn(me, me, own.lineage, own.start);
     assert!(!peer.is_fenced());
     peer.learn(me, me, own.lineage, own.start + 1);
@@ -241,7 +248,7 @@ fn stores_declared_lost_stay_rejected_after_restarts() {
     assert_eq!(begin(&disk).removed(X), None);
     let log = open(&disk);
     give_up_stores(&log, &BTreeSet::from([X])).expect("noted");
-    // Repeat the same plan, then apply another one.
+    // Declaring the same store lost again changes nothing, and a second recovery adds to the set.
     give_up_stores(&log, &BTreeSet::from([X])).expect("noted");
     give_up_stores(&log, &BTreeSet::from([StoreId(9)])).expect("noted");
     drop(log);

@@ -1,4 +1,4 @@
-//! The host's interface to failures of replicas and of the store; see `vitals.rs`.
+//! The application's interface to failures of single replicas and of the whole store; see `vitals.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError};
@@ -73,7 +73,7 @@ impl Node {
     /// again.
     pub async fn reset_group(&self, group: GroupId) {
         self.close_group(group).await;
-        // Batches complete in order, so an empty one is a barrier.
+        // The log store completes writes in order, so an empty write completes after all earlier ones.
         let (done, written) = tokio::sync::oneshot::channel();
         let last = Box::new(move |_| {
             let _ = done.send(());
@@ -88,7 +88,7 @@ impl Node {
             return Some(format!("the log store has failed: {}", failed.reason));
         }
         let threads = self.threads().lock().unwrap_or_else(PoisonError::into_inner);
-        // `shutdown` takes the threads, and that is not a failure.
+        // The threads are absent after `shutdown`, which is not a failure.
         let (pool, shards) = threads.as_ref()?;
         if shards.iter().any(tokio::task::JoinHandle::is_finished) {
             return Some("a shard task has panicked".to_owned());

@@ -1,4 +1,4 @@
-//! Support for hosts with very many groups: lazily opened replicas (`dormant.rs`) and change tracking
+//! Support for stores with very many groups: lazily opened replicas (`dormant.rs`) and change tracking
 //! (`activity.rs`).
 
 use std::collections::BTreeMap;
@@ -11,8 +11,9 @@ use crate::activity::ChangedGroups;
 use crate::dormant::Need;
 
 impl Node {
-    /// Registers a replica as dormant: the host opens it only when it is [woken](Node::take_woken). `applied` is its
-    /// state machine's applied index. Returns `false` if the replica has pending work, and should be opened now.
+    /// Registers a replica as dormant: it stays on disk, and the application opens it only when it is
+    /// [woken](Node::take_woken). `applied` is its state machine's applied index. Returns `false` if the
+    /// replica has pending work, and should be opened now.
     pub fn leave_dormant(&self, group: GroupId, applied: LogIndex) -> bool {
         let _not_opened = self.inner.opening.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(state) = self.inner.log.group(group) else { return false };
@@ -23,7 +24,8 @@ impl Node {
         is_idle
     }
 
-    /// Returns a dormant replica's last index, or `None` if the replica is open, woken or absent.
+    /// Returns the last log index of a dormant (not loaded) replica, or `None` if the replica is open, woken
+    /// or absent.
     #[must_use]
     pub fn dormant_at(&self, group: GroupId) -> Option<LogIndex> {
         self.inner.dormant.last(group)
@@ -41,13 +43,14 @@ impl Node {
         self.inner.dormant.list(from, most)
     }
 
-    /// Asks the host to open a dormant replica. Returns `false` if the group has none.
+    /// Queues a dormant (not loaded) replica for the application to open. Returns `false` if the group has no
+    /// such replica.
     pub fn wake(&self, group: GroupId, need: Need) -> bool {
         self.inner.dormant.wake(group, need)
     }
 
-    /// Returns up to `most` replicas that the host should open, the most urgent first. A replica may be returned
-    /// twice.
+    /// Returns up to `most` dormant replicas that the application should now open, the most urgent first. A
+    /// replica may be returned twice.
     #[must_use]
     pub fn take_woken(&self, most: usize) -> Vec<GroupId> {
         self.inner.dormant.take_woken(most)

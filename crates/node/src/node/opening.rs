@@ -22,8 +22,8 @@ use crate::shard::Input;
 use crate::shared::GroupShared;
 use crate::state_machine::{Admitted, MachineError, StateMachine};
 
-/// Lower than the core's default: with hundreds of active groups, heartbeats take much of a store's CPU time, and the
-/// links detect a dead store anyway.
+/// The number of heartbeats per election timeout. It is lower than the Raft core's default: with hundreds of
+/// active groups, heartbeats take much of a store's CPU time, and the transport detects a dead store anyway.
 const HEARTBEATS_PER_TIMER: u64 = 5;
 
 /// The size of one read when a log is scanned.
@@ -98,8 +98,8 @@ fn lost_state(
 }
 
 impl Node {
-    /// Returns the groups that were not open here when a remote candidate requested their vote, since the last call.
-    /// A host that opens many replicas should open these first.
+    /// Returns the groups that were not open here when a remote candidate requested their vote, since the
+    /// last call. An application that opens many replicas should open these first.
     #[must_use]
     pub fn take_asked(&self) -> Vec<GroupId> {
         self.inner.asked.take()
@@ -200,7 +200,7 @@ impl Node {
         let config = CoreConfig {
             id: state.replica,
             election_timer_ms: inner.config.election_timer_ms,
-            // Differs between stores, groups and restarts.
+            // The seed of the randomized election timeout must differ between stores, groups and restarts.
             seed: inner.ids.fold() ^ state.replica.store.0.rotate_left(17) ^ group.0,
             quiesce_after_ms: inner.config.quiesce_after_ms(0),
             heartbeats_per_timer: HEARTBEATS_PER_TIMER,
@@ -221,7 +221,8 @@ impl Node {
         let now = inner.clock.now();
         let mut core = Group::new(config, initial, inner.log.reader(group), now)
             .map_err(|source| OpenGroupError::Core { group, reason: source.to_string() })?;
-        // The shard detects dropped commands itself, from `GroupHost::applied_term`.
+        // The core need not report overwritten entries: the shard detects lost commands itself, from
+        // `GroupHost::applied_term`.
         core.ignore_overwritten();
         core.take_turns_from(group.0);
         if lost {
@@ -237,7 +238,8 @@ impl Node {
         let until = state.commit;
         let mut host =
             GroupHost::new(core, Arc::clone(&shared), state.snapshot.index, size, meta.term, restored, flow);
-        // The registry is small, and deleting a keyspace to free space needs a registry write.
+        // The meta group accepts every command even on a full disk: its registry is small, and deleting a
+        // keyspace to free space needs a registry write.
         host.hand_over.admission.commands =
             if group == META_GROUP { Admitted::All } else { machine.admitted_on_full_disk() };
         host.lost = lost.then(|| Box::new(LostState::new(until, now)));
@@ -259,7 +261,8 @@ impl Node {
         let replica = creation
             .replica(self.store())
             .ok_or(OpenGroupError::NotAMember { group, store: self.store() })?;
-        // The log store would treat this write as a violated invariant, and fail permanently.
+        // Refuse to recreate a destroyed replica here. The log store would treat that write as a violated
+        // invariant, and fail permanently.
         if self.inner.log.tombstone(group).is_some_and(|destroyed| replica.number <= destroyed.number) {
             return Err(OpenGroupError::Destroyed { group, replica });
         }

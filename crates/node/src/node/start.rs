@@ -36,7 +36,7 @@ use crate::times::NodeTimes;
 use crate::vitals::FailureMonitor;
 use crate::waking::Waking;
 
-/// Elastic commands may use at most the proposal budget divided by this.
+/// Elastic (low-priority) commands may use at most the proposal budget divided by this.
 const ELASTIC_BUDGET_DIVISOR: usize = 4;
 
 impl Node {
@@ -57,7 +57,8 @@ impl Node {
         log: LogStore,
         mut transport: TransportConfig,
     ) -> Result<Self, StartError> {
-        // A prefix that an earlier run used would match new proposals with the entries that are replayed from the log.
+        // `origin` becomes the prefix of this run's entry ids. If an earlier run had used the same prefix,
+        // new proposals would get the replies of old entries that are replayed from the log.
         let origin = unique_u64((origin, config.store));
         let lineages = Arc::new(Lineages::begin(&log, origin)?);
         transport.identity = Some(lineages.identity());

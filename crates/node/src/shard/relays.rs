@@ -29,7 +29,8 @@ impl Shard {
             };
             if let Some(outcome) = refusal {
                 if p.asks {
-                    // This is a status query, and it is unknown here whether the command was accepted earlier.
+                    // The sender only asks about a command's status, and this store cannot tell whether it
+                    // accepted that command earlier. Send no response.
                     continue;
                 }
                 self.transport.send_proposal_reply(
@@ -40,8 +41,8 @@ impl Shard {
             }
             self.on(p.group, |host| {
                 if host.core.is_leader() {
-                    // The sender is active and expects heartbeats, even if its command waits for tokens and never
-                    // reaches the core.
+                    // Resume the group's heartbeats. The forwarding store expects them, even if its command
+                    // waits for flow-control tokens and never reaches the Raft core.
                     host.core.wake(now);
                 }
                 let permit = Some(Arc::clone(permit));
@@ -69,7 +70,7 @@ impl Shard {
                     host.arrived.push(reply.id);
                     host.retry_at = Some(host.retry_at.map_or(retry_at, |at| at.min(retry_at)));
                 }
-                // This store's own log will show the outcome.
+                // Keep waiting: this store learns the command's outcome from its own copy of the log.
                 Heard::Wait => {
                     host.relay.in_progress(now, reply.id, reply.term, reply.number);
                     let timeout = Duration::from_millis(2 * host.core.election_timer_ms());
@@ -83,7 +84,8 @@ impl Shard {
                 }
             }
             drop(waiters);
-            // Not marked dirty: the retry waits for a new leader or for `retry_at`.
+            // Only set the group's timer, without processing it now. The command is retried when there is a
+            // new leader, or at `retry_at`.
             set_timer(&mut self.timers, host);
         }
     }

@@ -147,7 +147,8 @@ impl StoreBuilder {
             Ok::<_, StoreError>((Node::start(self.node, 0, log, transport)?, cluster_id))
         })
         .await?;
-        // Before serving: the transport rejects stores that it does not know.
+        // Register the peers before serving connections, because the transport rejects stores that it does
+        // not know.
         for (store, address) in &members {
             node.transport().set_peer(*store, address.clone());
         }
@@ -196,7 +197,8 @@ fn open_log(
     let stored_id = log.header().map(|header| header.cluster);
     transport.cluster = configured_id.or(stored_id).unwrap_or(derived_id);
     if stored_id.is_none() {
-        // Before the header: a directory with a header and no lineage would skip the first-start handshake.
+        // Write the directory's id (lineage) before its header. A directory with a header and no id would be
+        // taken for one of an older release, and skip the first-start handshake.
         create_lineage(&log, unique_u64(transport.store))?;
     }
     log.initialize(Header {

@@ -128,7 +128,8 @@ impl<S: MemoryState> StateMachine for MemoryMachine<S> {
             return Err(MachineError::new(format!("no snapshot at index {index} is staged")));
         };
         let applied = restore(index, &snapshot).map_err(|error| cannot("decode", &self.staged, error))?;
-        // Not a rename: the transport may replace the staged file with a newer snapshot at any time.
+        // Write a copy instead of renaming the staged file, which the transport may replace with a newer
+        // snapshot at any time.
         self.current.write(index, &snapshot).map_err(|error| cannot("write", &self.current, error))?;
         *self.shared.lock() = applied;
         Ok(())

@@ -55,8 +55,8 @@ impl<S: MemoryState> Replica<S> {
         loop {
             let barrier = self.node.read_barrier(self.group).await?;
             let applied = self.shared.lock();
-            // Otherwise the state was discarded, or `apply` panicked, after the barrier. The next barrier waits for
-            // the state to be fetched again, or fails.
+            // The index is below the barrier only if the state was discarded, or `apply` panicked, after the
+            // barrier. Then loop: the next barrier waits until the state has been fetched again, or fails.
             if applied.index >= barrier {
                 return Ok(read(&applied.state));
             }

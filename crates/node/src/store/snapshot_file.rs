@@ -58,7 +58,8 @@ impl SnapshotFile {
     /// Replaces the file atomically and durably.
     pub(super) fn write(&self, index: LogIndex, state: &[u8]) -> io::Result<()> {
         fs::create_dir_all(&self.dir)?;
-        // Unconditional: another group's thread may have created the directory and not synced it yet.
+        // Sync the parent even if the directory existed: another group's thread may have created it and not
+        // synced it yet.
         self.dir.parent().map_or(Ok(()), sync_dir)?;
         let header = [*MAGIC, index.0.to_le_bytes()].concat();
         let checksum = crc32c::crc32c_append(crc32c::crc32c(&header), state);

@@ -18,7 +18,8 @@ use super::pace::{self, Pace, Served, Service, Turn};
 use crate::check::Limits;
 use crate::error::outcome;
 
-/// The retry delay for limits that time alone does not lift, because a client has to release something first.
+/// The retry delay that is suggested when a keyspace is at its limit of watchers, leases or connections. Time
+/// alone does not lift these limits: a client has to release something first.
 const RELEASE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The type URL of the error detail that carries a retry delay.
@@ -141,7 +142,7 @@ impl Limited {
         Some(Arc::clone(self.pace.as_ref()?).turn().await)
     }
 
-    /// Whether its writes are elastic, and so yield to all others.
+    /// Whether the keyspace's writes have low priority (the elastic class), and so yield to all others.
     #[must_use]
     pub fn is_background(&self) -> bool {
         self.limits.class() == ServiceClass::Background
@@ -153,7 +154,7 @@ impl Limited {
         &self.limits
     }
 
-    /// Whether it has a limit on traffic, so that request and response bytes must be counted.
+    /// Whether the keyspace has a limit on traffic, so that request and response bytes must be counted.
     #[must_use]
     pub fn counts_bytes(&self) -> bool {
         self.bytes.is_some()
@@ -198,7 +199,7 @@ impl Limited {
         Ok(())
     }
 
-    /// Admits one more item of a counted resource, of which `there_are` exist.
+    /// Checks that one more watcher, lease or connection fits under `limit`, given that `there_are` exist.
     fn admit_one(&self, what: &str, there_are: u64, limit: Option<u64>) -> Result<(), Status> {
         match limit {
             Some(limit) if there_are >= limit => Err(self.refuse(
@@ -242,7 +243,7 @@ impl Allowance {
 /// A permit for one watcher or connection of a keyspace. Dropping it releases the permit.
 #[derive(Debug)]
 pub struct Taken {
-    /// The replica may be closed first.
+    /// The reference is weak, because the replica may be closed before the permit is dropped.
     keyspace: Weak<Keyspace>,
     what: Counted,
 }
@@ -256,7 +257,7 @@ impl Drop for Taken {
 }
 
 impl Keyspace {
-    /// Its limits, if it has any.
+    /// The keyspace's limits, if it has any.
     #[must_use]
     pub fn limited(&self) -> Option<Arc<Limited>> {
         if !self.allowance.is_limited.load(Ordering::Relaxed) {
@@ -277,7 +278,8 @@ impl Keyspace {
     /// Sets the keyspace's limits and whether it records authors. Existing usage may stay above a lowered limit.
     pub fn set_limits(&self, limits: Option<KeyspaceLimits>) {
         let mut limits = limits.unwrap_or_default();
-        // Kept apart, because a keyspace with any limit leaves the fast path.
+        // The flag for recording authors is stored apart from the limits, because a keyspace with any limit
+        // cannot use the fast path.
         self.allowance.records_authors.store(limits.record_authors.take() == Some(true), Ordering::Relaxed);
         if self.limited().map(|limited| limited.limits).unwrap_or_default() == limits {
             return;
@@ -293,19 +295,20 @@ impl Keyspace {
         });
     }
 
-    /// Whether writes proposed through this store record their identity and time.
+    /// Whether writes that are proposed through this store record the client's identity and the time.
     #[must_use]
     pub fn records_authors(&self) -> bool {
         self.allowance.records_authors.load(Ordering::Relaxed)
     }
 
-    /// Limits the mean number of its concurrent requests; further requests wait. `None` removes the limit.
+    /// Limits the keyspace's mean number of concurrent requests; further requests wait. `None` removes the
+    /// limit.
     #[deprecated(note = "the server uses fair queueing instead of this throttle")]
     pub fn set_pace(&self, at_a_time: Option<f64>) {
         match (&self.pace(), at_a_time) {
             (None, None) => return,
             (Some(pace), Some(at_a_time)) => return pace.set(at_a_time),
-            // Releases the waiting requests at once.
+            // When the limit is removed, raise it so high that the waiting requests proceed at once.
             (Some(pace), None) => pace.set(1e6),
             (None, Some(_)) => {}
         }
@@ -323,7 +326,7 @@ impl Keyspace {
         });
     }
 
-    /// Its weight in fair queueing, relative to other keyspaces.
+    /// The keyspace's weight in fair queueing, relative to other keyspaces.
     #[must_use]
     pub fn weight(&self) -> u32 {
         match self.limited().map(|limited| limited.limits.class()) {
@@ -333,8 +336,9 @@ impl Keyspace {
         }
     }
 
-    /// Records a served request; `is_slow` means above the baseline latency. Returns true for the first one since
-    /// [`Keyspace::take_served`], which the caller should then schedule.
+    /// Records a served request; `is_slow` means that it took longer than the baseline latency. Returns true
+    /// for the first request since [`Keyspace::take_served`]; the caller should then schedule the next call
+    /// of that method.
     #[deprecated(note = "the server uses fair queueing instead of this throttle")]
     pub fn note_served(&self, took: Duration, is_slow: bool) -> bool {
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
@@ -362,7 +366,7 @@ impl Keyspace {
         self.limited()?.pace.clone()
     }
 
-    /// Whether it is throttled in favour of other keyspaces.
+    /// Whether the keyspace is throttled in favour of other keyspaces.
     #[must_use]
     #[deprecated(note = "the server uses fair queueing instead of this throttle")]
     pub fn steps_back(&self) -> bool {
@@ -398,13 +402,14 @@ impl Keyspace {
         Limits { quota_bytes: own.or(limits.quota_bytes), ..*limits }
     }
 
-    /// Its quota in bytes, or 0 if it has none. `limits` has the default for keyspaces without their own.
+    /// The keyspace's quota in bytes, or 0 if it has none. `limits` has the default for keyspaces without
+    /// their own.
     #[must_use]
     pub fn quota_bytes(&self, limits: &Limits) -> u64 {
         self.within(limits).quota_bytes.unwrap_or(0)
     }
 
-    /// The limit on the size of a response in bytes, if it has one.
+    /// The keyspace's limit on the size of a response in bytes, if it has one.
     pub(crate) fn list_bytes_max(&self) -> Option<usize> {
         let limited = self.limited()?;
         limited.limits.list_bytes.map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX))
@@ -448,7 +453,8 @@ impl Keyspace {
         limited.admit_one("leases", self.lease_count() as u64, limited.limits.leases)
     }
 
-    /// Its demand on this store. Rates are measured only while it has limits.
+    /// The load that the keyspace's clients put on this store. Rates are measured only while the keyspace has
+    /// limits.
     #[must_use]
     pub fn demand(&self, now: Instant) -> Demand {
         let (requests, bytes) = self.limited().map_or((0, 0), |limited| limited.elsewhere.rates(now));
@@ -456,19 +462,19 @@ impl Keyspace {
         Demand { requests, bytes, watches, connections }
     }
 
-    /// The number of its leases.
+    /// The number of the keyspace's leases.
     #[must_use]
     pub fn lease_count(&self) -> usize {
         self.leases().len()
     }
 
-    /// The number of its watchers on this store.
+    /// The number of the keyspace's watchers on this store.
     #[must_use]
     pub fn watch_count(&self) -> usize {
         self.allowance.watches.load(Ordering::Relaxed)
     }
 
-    /// The number of its connections on this store, tracked only while it has a connection limit.
+    /// The number of the keyspace's connections on this store, tracked only while it has a connection limit.
     #[must_use]
     pub fn connection_count(&self) -> usize {
         self.allowance.connections.load(Ordering::Relaxed)
@@ -476,7 +482,7 @@ impl Keyspace {
 }
 
 impl Limited {
-    /// The number of requests that its limits have rejected.
+    /// The number of requests that the keyspace's limits have rejected.
     #[must_use]
     pub fn refused(&self) -> u64 {
         self.refused.load(Ordering::Relaxed)

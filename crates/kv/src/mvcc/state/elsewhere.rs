@@ -1,4 +1,5 @@
-//! The demand on a keyspace with limits, on this store and on the others that serve it. Limits apply to their sum.
+//! Distributed rate limiting: tracks the load on a keyspace with limits, on this store and on the others that
+//! serve it. The limits apply to the sum.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -14,9 +15,9 @@ pub struct Demand {
     pub requests: u64,
     /// Bytes per second. Rejected requests count with the mean size of admitted ones.
     pub bytes: u64,
-    /// Watchers.
+    /// The number of open watchers.
     pub watches: u64,
-    /// Connections.
+    /// The number of open connections.
     pub connections: u64,
 }
 
@@ -79,7 +80,7 @@ impl Elsewhere {
             [&self.asked, &self.served, &self.bytes].map(|counter| counter.load(Ordering::Relaxed));
         let more = |now: u64, before: u64| now.wrapping_sub(before) as f64;
         let requests = more(asked, last.asked);
-        // Extrapolate the bytes to the rejected requests.
+        // Only admitted requests have a known size. Assume that rejected requests had the same mean size.
         let whole = more(bytes, last.bytes) * (requests / more(served, last.served).max(1.0)).max(1.0);
         let a_second = |n: f64| (n / passed.as_secs_f64()).ceil() as u64;
         *last = Sample { at: now, asked, served, bytes, rates: (a_second(requests), a_second(whole)) };

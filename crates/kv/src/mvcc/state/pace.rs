@@ -23,8 +23,8 @@ const PAUSE_MAX_MIN: Duration = Duration::from_millis(25);
 /// The interval at which a waiting request rechecks the limit, which may change.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The CPU cost of reading and sending a part of a response: per part, and per byte. A rough figure suffices, because
-/// the limit adapts.
+/// The estimated CPU time to read and send one part of a streamed response, in microseconds. The next
+/// constant adds the cost per byte. A rough figure suffices, because the limit adapts.
 const PART_MICROS: u64 = 4;
 const BYTES_A_MICRO: u64 = 200;
 
@@ -67,7 +67,7 @@ impl Service {
     }
 
     pub(super) fn take(&self) -> Served {
-        // Reset first, so that a concurrent addition triggers another sample.
+        // Clear the flag before reading the counters, so that a concurrent request schedules another sample.
         self.is_noted.store(false, Ordering::Relaxed);
         let take = |counter: &AtomicU64| counter.swap(0, Ordering::Relaxed);
         Served {
@@ -150,7 +150,8 @@ impl Pace {
         while let Some(pause) = self.pause() {
             tokio::time::sleep(pause).await;
         }
-        // The keyspace holds one reference, and each of its requests another.
+        // The reference count gives the number of requests: the keyspace holds one reference, and each
+        // request another.
         self.pause_max.store(pause_max(Arc::strong_count(&self) - 1), Ordering::Relaxed);
         let charged = self.usual.load(Ordering::Relaxed);
         self.charge(charged);
@@ -195,7 +196,7 @@ mod tests {
         assert!(lock(&pace.bucket).level > 0.0, "it took less than the millisecond that it was charged");
     }
 
-    /// Otherwise the keyspace seems idle and loses its throttle.
+    /// After a long pause the keyspace would seem idle, and would lose its throttle.
     #[test]
     fn one_slow_request_causes_a_bounded_pause() {
         let pace = Arc::new(Pace::new(0.5));
@@ -206,7 +207,8 @@ mod tests {
         assert!(pause > PAUSE_MAX / 2 && pause < PAUSE_MAX * 2, "{pause:?}");
     }
 
-    /// Otherwise 64 clients at the lowest limit get eight permits per second, and time out.
+    /// Without shorter pauses, 64 clients at the lowest limit would get eight permits per second, and time
+    /// out.
     #[tokio::test]
     async fn pauses_are_shorter_for_a_long_line_and_not_without_end() {
         for clients in [64, 10_000] {
