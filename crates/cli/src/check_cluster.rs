@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
+use pontoon_cluster::recovery::Stopped;
 use pontoon_cluster::{UsageError, one_line};
 use pontoon_raft_core::types::GroupId;
 use pontoon_storage::OpenError;
@@ -15,7 +16,6 @@ use pontoon_storage::records::StoreRecords;
 use serde::Serialize;
 
 use super::Global;
-use super::offline::Stopped;
 use super::output::{Hex, or_dash, report_error, table};
 
 /// Arguments of `check-cluster`.

@@ -7,13 +7,13 @@ use std::process::ExitCode;
 
 use clap::Args;
 use pontoon_cluster::data_dir::is_gone;
+use pontoon_cluster::recovery::Stopped;
 use pontoon_cluster::{JoinNote, UsageError, one_line};
 use pontoon_node::meta::{META_GROUP, StoreRecord, StoreState};
 use pontoon_raft_core::types::ReplicaId;
 use serde::Serialize;
 
 use super::Global;
-use super::offline::Stopped;
 use super::output::{Hex, or_dash, table};
 
 /// Arguments of `inspect`.

@@ -55,7 +55,6 @@ mod made;
 mod many;
 mod members;
 mod memory;
-mod offline;
 mod operator;
 pub mod outlet;
 mod output;

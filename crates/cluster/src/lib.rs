@@ -19,6 +19,7 @@
 //! | `compare.rs`, `compare/` | detects diverged replicas by comparing state hashes |
 //! | `diagnosis.rs`, `diagnosis/` | derives problems from health reports |
 //! | `vitals.rs`, `revive.rs` | fatal-error detection; back-off for reopening failed replicas |
+//! | `recovery.rs`, `recovery/` | recovery from quorum loss, on the directories of stopped stores |
 //! | `consensus.rs` | adapts the node to the consensus interface of the etcd services |
 //! | `reach.rs`, `peers.rs` | finds healthy stores; calls them |
 //! | `identity.rs`, `random.rs` | ids derived from `--initial-cluster`; random ids |
@@ -55,6 +56,7 @@ pub mod privacy;
 mod random;
 mod reach;
 mod reconcile;
+pub mod recovery;
 mod registry;
 pub mod restart;
 mod revive;

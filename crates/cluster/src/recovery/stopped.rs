@@ -1,26 +1,34 @@
-//! Shared by the commands that read the directory of a stopped store.
+//! Reads the data directory of a stopped store.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use pontoon_cluster::UsageError;
-use pontoon_cluster::data_dir::wrong_state;
 use pontoon_node::meta::{GroupKind, META_GROUP, Registry, RegistryMachine};
 use pontoon_node::state_machine::StateMachine as _;
 use pontoon_raft_core::types::{GroupId, Payload};
 use pontoon_storage::records::StoreRecords;
 
+use crate::data_dir::wrong_state;
+use crate::error::UsageError;
+
 /// A stopped store.
-pub(super) struct Stopped {
-    pub(super) dir: PathBuf,
-    pub(super) records: StoreRecords,
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Stopped {
+    /// Its data directory.
+    pub dir: PathBuf,
+    /// The contents of its log store.
+    pub records: StoreRecords,
     /// The store's copy of the registry; empty if the directory holds only a log store.
-    pub(super) registry: Registry,
+    pub registry: Registry,
 }
 
 impl Stopped {
     /// Reads a data directory without changing it.
-    pub(super) fn read(dir: &Path) -> anyhow::Result<Self> {
+    ///
+    /// # Errors
+    /// The directory holds no store, is in use, or is damaged.
+    pub fn read(dir: &Path) -> anyhow::Result<Self> {
         let log = log_directory(dir)?;
         let records = StoreRecords::read(&log, &[META_GROUP]).map_err(wrong_state)?;
         let meta = dir.join("meta");
@@ -34,7 +42,8 @@ impl Stopped {
     }
 
     /// A store's name, or its directory where it has none.
-    pub(super) fn name(&self) -> String {
+    #[must_use]
+    pub fn name(&self) -> String {
         match &self.records.header {
             Some(header) if !header.name.is_empty() => header.name.clone(),
             _ => self.dir.display().to_string(),
@@ -42,7 +51,8 @@ impl Stopped {
     }
 
     /// Names and kinds of groups.
-    pub(super) fn group_names(&self) -> BTreeMap<GroupId, (String, &'static str)> {
+    #[must_use]
+    pub fn group_names(&self) -> BTreeMap<GroupId, (String, &'static str)> {
         let kind = |kind: i32| match GroupKind::try_from(kind) {
             Ok(GroupKind::Meta) => "meta",
             Ok(GroupKind::Kv) => "kv",
