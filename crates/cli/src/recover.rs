@@ -80,12 +80,12 @@ fn text(document: &PlanSummary) -> String {
     let names = |names: &[String]| if names.is_empty() { "none".to_owned() } else { names.join(", ") };
     let mut lines = vec![
         format!("cluster    {}", document.cluster),
-        format!("survive    {}", names(&document.survivors)),
-        format!("given up   {}", names(&document.lost)),
+        format!("survivors  {}", names(&document.survivors)),
+        format!("lost       {}", names(&document.lost)),
         String::new(),
     ];
     let rows = document.groups.iter().map(|group| {
-        let told = match group.fate {
+        let loss = match group.fate {
             GroupFate::Intact => "nothing: its quorum survives".to_owned(),
             GroupFate::Gone => "everything: no replica survives; delete it afterwards".to_owned(),
             GroupFate::Missing => {
@@ -101,18 +101,18 @@ fn text(document: &PlanSummary) -> String {
             or_dash(group.last_term),
             or_dash(group.last_index),
             or_dash(group.uncertain),
-            told,
+            loss,
         ]
     });
     lines.push(table(&["group", "fate", "from", "term>", "last>", "uncertain>", "may be lost"], rows));
     lines.push(String::new());
     match &document.confirm {
-        Some(words) => lines.push(format!(
-            "The stores that are given up can never come back, whatever is on their disks: make sure that none of them runs.\n\
-             To do it, give the same directories to `pontoon recover apply` with --confirm {words}"
+        Some(code) => lines.push(format!(
+            "The lost stores can never rejoin, even with intact disks: make sure that none of them is running.\n\
+             To apply the plan, give the same directories to `pontoon recover apply` with --confirm {code}"
         )),
         None if document.groups.iter().any(|g| g.fate == GroupFate::Missing) => {
-            lines.push("This cannot be done without the directories that are missing.".to_owned());
+            lines.push("The plan cannot be applied without the missing directories.".to_owned());
         }
         None => lines.push("There is nothing to do: start the stores.".to_owned()),
     }
@@ -124,16 +124,16 @@ fn apply(args: &ApplyArgs, global: &Global) -> anyhow::Result<ExitCode> {
     plan.apply(&args.confirm, &args.note, &global.failures())?;
     global.output.print(plan.summary(), |document| {
         let forced = document.groups.iter().filter(|g| g.fate == GroupFate::Forced).count();
-        format!("{forced} groups go on without {}", document.lost.join(", "))
+        format!("{forced} groups continue without {}", document.lost.join(", "))
     })?;
     if !plan.changes_registry() && !plan.summary().lost.is_empty() {
         note(&format!(
-            "the registry is in order and was not changed: start the stores, and kick {}",
+            "the registry has a quorum and was not changed: start the stores, and kick {}",
             plan.summary().lost.join(", ")
         ));
     }
     for gone in plan.summary().groups.iter().filter(|g| g.fate == GroupFate::Gone) {
-        note(&format!("{} is gone with all its replicas: delete it when the cluster runs", gone.group));
+        note(&format!("{} has lost all its replicas: delete it once the cluster runs", gone.group));
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -196,11 +196,11 @@ async fn history(global: &Global) -> anyhow::Result<()> {
                     group.group.clone(),
                     group.last_term.to_string(),
                     group.last_index.to_string(),
-                    if group.may_have_lost { "perhaps" } else { "no" }.to_owned(),
+                    if group.may_have_lost { "possibly" } else { "no" }.to_owned(),
                     recovery.note.clone(),
                 ]
             })
         });
-        table(&["at", "given up", "group", "term>", "last>", "lost writes", "note"], rows)
+        table(&["at", "lost", "group", "term>", "last>", "lost writes", "note"], rows)
     })
 }

@@ -11,11 +11,11 @@ use pontoon_node::{DriverStep, Failures};
 use pontoon_raft_core::types::{EntryId, GroupId, StoreId};
 use pontoon_storage::{Batch, LogStore, Options};
 
-use super::plan::{Plan, refuse};
+use super::plan::{Plan, usage_error};
 use crate::data_dir::wrong_state;
 use crate::random::random_entry_id;
 
-/// The file in a survivor's data directory that lists the applied plans, one JSON document per line.
+/// The file in a survivor's data directory that lists the applied plans, one JSON summary per line.
 const RECORD_FILE: &str = "RECOVERIES";
 
 impl Plan {
@@ -32,8 +32,8 @@ impl Plan {
 /// The registry commands to append after the meta group's new configuration.
 fn commands(plan: &Plan, note: &str) -> anyhow::Result<Vec<(EntryId, MetaCommand)>> {
     let at_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-    let document = &plan.document;
-    let names: BTreeMap<_, _> = document.groups.iter().map(|g| (g.group_id, g.group.clone())).collect();
+    let summary = &plan.summary;
+    let names: BTreeMap<_, _> = summary.groups.iter().map(|g| (g.group_id, g.group.clone())).collect();
     let group = |(id, forced): (&GroupId, &Forced)| RecoveredGroup {
         group: id.0,
         name: names.get(&id.0).cloned().unwrap_or_default(),
@@ -45,8 +45,8 @@ fn commands(plan: &Plan, note: &str) -> anyhow::Result<Vec<(EntryId, MetaCommand
     let record = RecoveryRecord {
         at_ms: u64::try_from(at_ms).unwrap_or(u64::MAX),
         note: note.to_owned(),
-        lost: document.lost.clone(),
-        survivors: document.survivors.clone(),
+        lost: summary.lost.clone(),
+        survivors: summary.survivors.clone(),
         groups: plan.forced.iter().map(group).collect(),
     };
     let kick = |store: &StoreId| {
@@ -57,15 +57,13 @@ fn commands(plan: &Plan, note: &str) -> anyhow::Result<Vec<(EntryId, MetaCommand
 }
 
 fn apply(plan: &Plan, confirm: &str, note: &str, failures: &Failures) -> anyhow::Result<()> {
-    let Some(words) = &plan.document.confirm else {
-        return Err(refuse(
-            "there is nothing to apply, or it cannot be done; `pontoon recover plan` shows why",
-        ));
+    let Some(code) = &plan.summary.confirm else {
+        return Err(usage_error("the plan is empty or cannot be applied; `pontoon recover plan` shows why"));
     };
-    if words != confirm {
-        return Err(refuse(format!(
-            "--confirm {confirm} is not of this plan; `pontoon recover plan` with the same directories shows what would be done now, \
-             and its words"
+    if code != confirm {
+        return Err(usage_error(format!(
+            "--confirm {confirm} is not of this plan; run `pontoon recover plan` with the same directories, which \
+             prints the current plan and its confirmation code"
         )));
     }
     let commands = commands(plan, note)?;
@@ -77,7 +75,7 @@ fn apply(plan: &Plan, confirm: &str, note: &str, failures: &Failures) -> anyhow:
     for (group, forced) in &plan.forced {
         let now = logs.get(&forced.best.replica.store).and_then(|log| log.group(*group));
         if now.is_none_or(|now| now.last_index != forced.best.last_index) {
-            return Err(refuse(format!(
+            return Err(usage_error(format!(
                 "group {group} has changed since the plan was made: a store was started meanwhile; stop it, and plan again"
             )));
         }
@@ -100,11 +98,11 @@ fn apply(plan: &Plan, confirm: &str, note: &str, failures: &Failures) -> anyhow:
             .with_context(|| format!("{}", plan.directories[&store].display()))?;
     }
     drop(logs);
-    let line = serde_json::to_string(&plan.document)?;
+    let line = serde_json::to_string(&plan.summary)?;
     for dir in plan.directories.values() {
         failures
             .around(DriverStep::NoteRecovery, || record(dir, &line))
-            .with_context(|| format!("cannot record it in {}", dir.display()))?;
+            .with_context(|| format!("cannot record the recovery in {}", dir.display()))?;
     }
     Ok(())
 }

@@ -75,7 +75,7 @@ pub struct PlanSummary {
 /// A recovery plan, with the data needed to apply it.
 #[derive(Debug)]
 pub struct Plan {
-    pub(super) document: PlanSummary,
+    pub(super) summary: PlanSummary,
     pub(super) directories: BTreeMap<StoreId, PathBuf>,
     pub(super) lost: BTreeSet<StoreId>,
     pub(super) forced: BTreeMap<GroupId, Forced>,
@@ -94,7 +94,7 @@ impl Plan {
     /// The description for the operator.
     #[must_use]
     pub fn summary(&self) -> &PlanSummary {
-        &self.document
+        &self.summary
     }
 
     /// Whether the plan forces the meta group, and so removes the lost stores from the registry.
@@ -108,38 +108,37 @@ fn hex(id: u64) -> String {
     format!("{id:016x}")
 }
 
-pub(super) fn refuse(why: impl Into<String>) -> anyhow::Error {
+pub(super) fn usage_error(why: impl Into<String>) -> anyhow::Error {
     UsageError::new(why.into()).into()
 }
 
-/// Reads the directories; all must be of one cluster.
+/// Reads the directories, which must all belong to one cluster. Returns its id and the stores.
 fn read(dirs: &[PathBuf]) -> anyhow::Result<(u64, BTreeMap<StoreId, Stopped>)> {
     let mut survivors = BTreeMap::new();
     let mut cluster = None;
     for dir in dirs {
         let mut stopped = Stopped::read(dir)?;
         if let Some(refused) = stopped.records.refused.take() {
-            return Err(refuse(one_line(&refused.into())));
+            return Err(usage_error(one_line(&refused.into())));
         }
-        let place = dir.display();
+        let path = dir.display();
         let header = stopped.records.header.clone();
-        let header = header.ok_or_else(|| refuse(format!("{place} holds no store yet; leave it out")))?;
+        let header = header.ok_or_else(|| usage_error(format!("{path} holds no store yet; leave it out")))?;
         if is_gone(dir) {
-            return Err(refuse(format!(
-                "{place} is of {}, which has left its cluster or was removed; a store that is gone does not survive; leave \
-                 it out",
+            return Err(usage_error(format!(
+                "{path} belongs to {}, which has left its cluster or was removed, so it is not a survivor; leave it out",
                 header.name
             )));
         }
         if *cluster.get_or_insert(header.cluster) != header.cluster {
-            return Err(refuse(format!(
-                "{place} is of the cluster {:016x}, the others are not; give the directories of one cluster",
+            return Err(usage_error(format!(
+                "{path} belongs to the cluster {:016x}, and the other directories do not; give the directories of one cluster",
                 header.cluster
             )));
         }
         if survivors.insert(header.store, stopped).is_some() {
-            return Err(refuse(format!(
-                "{place} is of {}, which was given already; leave one out",
+            return Err(usage_error(format!(
+                "{path} belongs to {}, whose directory was given already; leave one of them out",
                 header.name
             )));
         }
@@ -147,31 +146,35 @@ fn read(dirs: &[PathBuf]) -> anyhow::Result<(u64, BTreeMap<StoreId, Stopped>)> {
     Ok((cluster.unwrap_or_default(), survivors))
 }
 
-fn left(survivors: &BTreeMap<StoreId, Stopped>, group: GroupId) -> Vec<Left> {
+/// The state of each surviving replica of a group.
+fn surviving_replicas(survivors: &BTreeMap<StoreId, Stopped>, group: GroupId) -> Vec<Left> {
     let records = survivors.values().filter_map(|stopped| stopped.records.groups.get(&group));
     records.filter_map(Left::of).collect()
 }
 
 /// The registry according to the most up-to-date log of the meta group.
-fn best_registry(survivors: &BTreeMap<StoreId, Stopped>) -> anyhow::Result<Registry> {
+fn newest_registry(survivors: &BTreeMap<StoreId, Stopped>) -> anyhow::Result<Registry> {
     let log = |stopped: &&Stopped| {
         let left = stopped.records.groups.get(&META_GROUP).and_then(Left::of);
         left.map(|left| (left.last_term, left.last_index))
     };
     let best = survivors.values().filter(|s| log(s).is_some()).max_by_key(log);
     let best = best.ok_or_else(|| {
-        refuse(
-            "none of these directories has the registry (group meta), so nobody knows which groups there are",
+        usage_error(
+            "none of these directories has the registry (group meta), which lists the groups; add the directory of a store that has it",
         )
     })?;
-    let registry = best.registry_to_come()?;
+    let registry = best.registry_with_uncommitted()?;
     if !registry.is_founded() {
-        return Err(refuse(format!("{}: its registry is empty: it had not joined yet", best.dir.display())));
+        return Err(usage_error(format!(
+            "{}: the registry is empty, because this store had not finished joining",
+            best.dir.display()
+        )));
     }
     Ok(registry)
 }
 
-/// The stores to declare lost.
+/// The stores to declare lost: those in `named`, or without names all whose directory is not given.
 fn lost_stores<'a>(
     registry: &'a Registry,
     given: &BTreeMap<StoreId, Stopped>,
@@ -185,10 +188,15 @@ fn lost_stores<'a>(
             let found = registry.stores.values().find(|s| s.name == *name || hex(s.store) == *name);
             let found = found.ok_or_else(|| {
                 let names: Vec<_> = registry.stores.values().map(|s| s.name.as_str()).collect();
-                refuse(format!("--lost {name}: there is no such store; the stores are {}", names.join(", ")))
+                usage_error(format!(
+                    "--lost {name}: there is no such store; the stores are {}",
+                    names.join(", ")
+                ))
             })?;
             if is_given(found) {
-                return Err(refuse(format!("--lost {name}: its directory is given as one that survives")));
+                return Err(usage_error(format!(
+                    "--lost {name}: its directory is given as one that survives"
+                )));
             }
             Ok(found)
         };
@@ -196,12 +204,12 @@ fn lost_stores<'a>(
     };
     let mut lost = lost;
     lost.sort_by(|a, b| a.name.cmp(&b.name));
-    let stays = |s: &&StoreRecord| is_given(s) && s.state() == StoreState::Member && !s.learner;
-    let others = || registry.stores.values().any(|s| !is_given(s) && lost.iter().all(|l| l.store != s.store));
-    if !registry.stores.values().any(|s| stays(&s)) && !others() {
-        return Err(refuse(
-            "none of these stores is a member that stays: a cluster cannot be recovered from stores that were on their way \
-             in or out",
+    let is_full_member = |s: &&StoreRecord| is_given(s) && s.state() == StoreState::Member && !s.learner;
+    let has_unlisted_survivor =
+        || registry.stores.values().any(|s| !is_given(s) && lost.iter().all(|l| l.store != s.store));
+    if !registry.stores.values().any(|s| is_full_member(&s)) && !has_unlisted_survivor() {
+        return Err(usage_error(
+            "none of these stores is a full member; a cluster cannot be recovered from stores that were joining or leaving",
         ));
     }
     Ok(lost)
@@ -209,7 +217,7 @@ fn lost_stores<'a>(
 
 fn plan(dirs: &[PathBuf], lost: &[String], group: Option<&str>) -> anyhow::Result<Plan> {
     let (cluster, survivors) = read(dirs)?;
-    let registry = best_registry(&survivors)?;
+    let registry = newest_registry(&survivors)?;
     let lost_records = lost_stores(&registry, &survivors, lost)?;
     let lost: BTreeSet<_> = lost_records.iter().map(|s| s.id()).collect();
     let name_of = |store: StoreId| {
@@ -219,18 +227,18 @@ fn plan(dirs: &[PathBuf], lost: &[String], group: Option<&str>) -> anyhow::Resul
         None => None,
         Some("meta") => Some(META_GROUP),
         Some(name) => Some(registry.group_named(name).map(|g| g.id()).ok_or_else(|| {
-            refuse(format!(
-                "--group {name}: there is no such group; `pontoon inspect` shows those of a directory"
+            usage_error(format!(
+                "--group {name}: there is no such group; `pontoon inspect` lists the groups of a directory"
             ))
         })?),
     };
     let mut forced = BTreeMap::new();
     let mut groups = Vec::new();
-    let mut possible = true;
+    let mut is_applicable = true;
     for group in registry.all_groups().filter(|g| wanted.is_none_or(|wanted| wanted == g.id())) {
         let hosts = group.replicas.iter().map(|r| StoreId(r.store)).collect();
-        let fate = decide(&left(&survivors, group.id()), &hosts, &lost);
-        let mut document = GroupSummary {
+        let fate = decide(&surviving_replicas(&survivors, group.id()), &hosts, &lost);
+        let mut summary = GroupSummary {
             group: group.name.clone(),
             group_id: group.group,
             fate: GroupFate::Intact,
@@ -245,45 +253,45 @@ fn plan(dirs: &[PathBuf], lost: &[String], group: Option<&str>) -> anyhow::Resul
         };
         match fate {
             Fate::Intact => {}
-            Fate::Gone => (document.fate, document.may_lose) = (GroupFate::Gone, true),
+            Fate::Gone => (summary.fate, summary.may_lose) = (GroupFate::Gone, true),
             Fate::Missing(stores) => {
-                document.fate = GroupFate::Missing;
-                document.missing = stores.into_iter().map(name_of).collect();
-                possible = false;
+                summary.fate = GroupFate::Missing;
+                summary.missing = stores.into_iter().map(name_of).collect();
+                is_applicable = false;
             }
-            Fate::Forced(one) => {
-                document.fate = GroupFate::Forced;
-                document.from = Some(hex(one.best.replica.store.0));
-                document.last_index = Some(one.best.last_index.0);
-                document.last_term = Some(one.best.last_term.0);
-                document.uncertain = Some(one.best.last_index.0.saturating_sub(one.best.commit.0));
-                document.may_lose = one.may_have_lost;
-                document.voters = one.voters.iter().map(|v| hex(v.store.0)).collect();
-                document.epoch = Some(one.epoch.0);
-                forced.insert(group.id(), *one);
+            Fate::Forced(config) => {
+                summary.fate = GroupFate::Forced;
+                summary.from = Some(hex(config.best.replica.store.0));
+                summary.last_index = Some(config.best.last_index.0);
+                summary.last_term = Some(config.best.last_term.0);
+                summary.uncertain = Some(config.best.last_index.0.saturating_sub(config.best.commit.0));
+                summary.may_lose = config.may_have_lost;
+                summary.voters = config.voters.iter().map(|v| hex(v.store.0)).collect();
+                summary.epoch = Some(config.epoch.0);
+                forced.insert(group.id(), *config);
             }
         }
-        groups.push(document);
+        groups.push(summary);
     }
-    let mut document = PlanSummary {
+    let mut summary = PlanSummary {
         cluster: hex(cluster),
         survivors: survivors.values().map(Stopped::name).collect(),
         lost: lost_records.iter().map(|s| s.name.clone()).collect(),
         groups,
         confirm: None,
     };
-    if possible && !forced.is_empty() {
-        document.confirm = Some(words(&document)?);
+    if is_applicable && !forced.is_empty() {
+        summary.confirm = Some(confirmation_code(&summary)?);
     }
-    document.survivors.sort();
+    summary.survivors.sort();
     let directories = survivors.iter().map(|(store, stopped)| (*store, stopped.dir.clone())).collect();
-    Ok(Plan { document, directories, lost, forced })
+    Ok(Plan { summary, directories, lost, forced })
 }
 
 /// The confirmation code: a digest of the plan. It proves that the operator saw this plan and that the stores have not changed
 /// since.
-fn words(document: &PlanSummary) -> anyhow::Result<String> {
-    let digest = ring::digest::digest(&ring::digest::SHA256, &serde_json::to_vec(document)?);
+fn confirmation_code(summary: &PlanSummary) -> anyhow::Result<String> {
+    let digest = ring::digest::digest(&ring::digest::SHA256, &serde_json::to_vec(summary)?);
     let digits: String = digest.as_ref().iter().take(4).map(|b| format!("{b:02x}")).collect();
-    Ok(format!("give-up-{}-{digits}", document.lost.len()))
+    Ok(format!("give-up-{}-{digits}", summary.lost.len()))
 }

@@ -37,11 +37,11 @@ impl Stopped {
     }
 
     /// The registry with all log entries applied, including uncommitted ones.
-    pub(super) fn registry_to_come(&self) -> anyhow::Result<Registry> {
+    pub(super) fn registry_with_uncommitted(&self) -> anyhow::Result<Registry> {
         registry(&self.dir.join("meta"), &self.records, true)
     }
 
-    /// A store's name, or its directory where it has none.
+    /// The store's name, or its directory if it has no name.
     #[must_use]
     pub fn name(&self) -> String {
         match &self.records.header {
@@ -50,7 +50,7 @@ impl Stopped {
         }
     }
 
-    /// Names and kinds of groups.
+    /// The name and the kind of each group in the registry.
     #[must_use]
     pub fn group_names(&self) -> BTreeMap<GroupId, (String, &'static str)> {
         let kind = |kind: i32| match GroupKind::try_from(kind) {
@@ -81,7 +81,7 @@ fn log_directory(dir: &Path) -> anyhow::Result<PathBuf> {
     }
     let found = if dir.is_dir() { "holds no store" } else { "is no directory" };
     Err(UsageError::new(format!(
-        "{} {found}; a data directory has a directory `log` in it; give the --data-dir of a store that has been started",
+        "{} {found}; a data directory has a subdirectory `log`; give the --data-dir of a store that has been started",
         dir.display()
     ))
     .into())
@@ -98,7 +98,7 @@ fn registry(meta: &Path, records: &StoreRecords, all: bool) -> anyhow::Result<Re
             && entry.index > machine.applied()
             && (all || entry.index <= commit)
         {
-            // The reply was meant for the original proposer.
+            // Only the original proposer needed the reply.
             let _ = registry.apply(command);
         }
     }
