@@ -9,7 +9,7 @@ pub enum FileError {
     #[error("it is empty")]
     Empty,
     /// The file has no bbolt meta page, or is not an etcd database.
-    #[error("it is no snapshot or database of etcd")]
+    #[error("it is not an etcd snapshot or database")]
     Foreign,
     /// The format version is not supported.
     #[error("its format has version {found}, and only {known} is known; it is from a newer etcd")]
@@ -20,7 +20,7 @@ pub enum FileError {
         known: u32,
     },
     /// The file is truncated.
-    #[error("it was cut off: it has {found} bytes instead of {expected}; use another copy")]
+    #[error("it is truncated: it has {found} bytes instead of {expected}; use another copy")]
     Cut {
         /// The length that the file's metadata implies.
         expected: u64,
@@ -28,14 +28,14 @@ pub enum FileError {
         found: u64,
     },
     /// The trailing checksum does not match.
-    #[error("its checksum is wrong: it is damaged; use another copy")]
+    #[error("it is damaged: its checksum is wrong; use another copy")]
     Checksum,
     /// A page is corrupt.
     #[error("page {page} is damaged: {what}; use another copy")]
     Damaged {
         /// The page number; 0 for a record that belongs to no single page.
         page: u64,
-        /// The defect.
+        /// A description of the damage.
         what: &'static str,
     },
     /// A record of a bucket does not decode.
@@ -43,7 +43,7 @@ pub enum FileError {
     Record {
         /// The bucket.
         bucket: &'static str,
-        /// The defect.
+        /// A description of the damage.
         what: &'static str,
     },
     /// Another process holds the file's lock.
@@ -53,7 +53,7 @@ pub enum FileError {
     InUse,
     /// The member was killed, and its last changes are only in its WAL.
     #[error(
-        "the last {changes} changes are only in the log of that member, which was killed; start it once more and stop it by \
+        "the last {changes} changes are only in the log (WAL) of that member, which was killed; start it and stop it with \
          SIGTERM, or take a snapshot with `etcdctl snapshot save`"
     )]
     Behind {
@@ -61,7 +61,7 @@ pub enum FileError {
         changes: usize,
     },
     /// The directory contains no `member/snap/db`.
-    #[error("it is a directory without member/snap/db, so no data directory of an etcd")]
+    #[error("it is a directory without member/snap/db, so it is not an etcd data directory")]
     NoMember,
     /// The file cannot be read.
     #[error("it cannot be read")]

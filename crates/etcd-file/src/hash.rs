@@ -2,7 +2,7 @@
 
 use crate::error::FileError;
 use crate::latest::Latest;
-use crate::open::{EtcdFile, message, place};
+use crate::open::{EtcdFile, message, revision_of};
 use crate::schema;
 use pontoon_proto::mvccpb::KeyValue;
 
@@ -20,7 +20,7 @@ impl EtcdFile {
         if compacted > 0 {
             for entry in keys.entries() {
                 let entry = entry?;
-                let (revision, deleted) = place(&entry)?;
+                let (revision, deleted) = revision_of(&entry)?;
                 let kv: KeyValue = message(schema::KEY, &entry.value)?;
                 latest.note(&kv.key, revision, deleted);
             }
@@ -28,7 +28,7 @@ impl EtcdFile {
         let mut crc = crc32c::crc32c(schema::KEY.as_bytes());
         for entry in keys.entries() {
             let entry = entry?;
-            let (revision, deleted) = place(&entry)?;
+            let (revision, deleted) = revision_of(&entry)?;
             if revision.main <= compacted && !latest.is_empty() {
                 let kv: KeyValue = message(schema::KEY, &entry.value)?;
                 if !latest.is(&kv.key, revision) {

@@ -16,7 +16,7 @@ use crate::read::{Database, Entry};
 use crate::schema::{self, Lease, Revision};
 use crate::wal;
 
-/// Every page size is a multiple of this.
+/// Every page size is a multiple of this, so the remainder of a file's length is the trailing checksum.
 const BLOCK_BYTES: u64 = 512;
 
 /// One change of one key.
@@ -86,7 +86,7 @@ impl EtcdFile {
                 let expected = pages + if rest < sum { sum } else { BLOCK_BYTES };
                 return Err(FileError::Cut { expected, found: length });
             }
-            check_sum(&mut file, pages)?;
+            verify_checksum(&mut file, pages)?;
         }
         let opened = Self::new(Database::open(file, pages)?, rest > 0)?;
         let wal = path.join("member/wal");
@@ -120,7 +120,7 @@ impl EtcdFile {
             compaction(schema::SCHEDULED_COMPACTION)?.max(compaction(schema::FINISHED_COMPACTION)?);
         let keys = database.bucket(schema::KEY)?.ok_or(FileError::Foreign)?;
         let last = match keys.last()? {
-            Some(entry) => place(&entry)?.0.main,
+            Some(entry) => revision_of(&entry)?.0.main,
             None => 1,
         };
         // The last changes may be deletions that a compaction has removed.
@@ -166,7 +166,7 @@ impl EtcdFile {
     /// The file is damaged.
     pub fn changes(&self) -> Result<impl Iterator<Item = Result<Change, FileError>> + '_, FileError> {
         self.records(schema::KEY, |entry| {
-            let (revision, deleted) = place(entry)?;
+            let (revision, deleted) = revision_of(entry)?;
             Ok(Change { revision, deleted, kv: message(schema::KEY, &entry.value)? })
         })
     }
@@ -189,7 +189,7 @@ impl EtcdFile {
             None => 0,
             Some(bytes) => u64::from_be_bytes(bytes[..].try_into().map_err(|_| FileError::Record {
                 bucket: schema::AUTH,
-                what: "the revision is no number",
+                what: "the revision is not a 64-bit number",
             })?),
         };
         Ok(Auth {
@@ -206,7 +206,7 @@ impl EtcdFile {
 }
 
 /// Parses the revision of a change, and whether it is a deletion.
-pub(crate) fn place(entry: &Entry) -> Result<(Revision, bool), FileError> {
+pub(crate) fn revision_of(entry: &Entry) -> Result<(Revision, bool), FileError> {
     Revision::from_bytes(&entry.key)
         .ok_or(FileError::Record { bucket: schema::KEY, what: "a change has no revision" })
 }
@@ -215,7 +215,7 @@ pub(crate) fn message<M: Message + Default>(bucket: &'static str, value: &Bytes)
     M::decode(value.clone()).map_err(|_| FileError::Record { bucket, what: "it does not decode" })
 }
 
-fn check_sum(file: &mut File, pages: u64) -> Result<(), FileError> {
+fn verify_checksum(file: &mut File, pages: u64) -> Result<(), FileError> {
     let mut sum = Context::new(&SHA256);
     let mut buffer = vec![0; 256 * 1024];
     let mut left = pages;

@@ -17,7 +17,7 @@ pub(crate) const KIND_LEAF: u16 = 0x02;
 pub(crate) const KIND_META: u16 = 0x04;
 pub(crate) const KIND_FREE: u16 = 0x10;
 
-/// The value of a leaf's element is a bucket.
+/// The flag of a leaf element whose value is a bucket.
 pub(crate) const FLAG_BUCKET: u32 = 1;
 
 const MAGIC: u32 = 0xed0c_daed;
@@ -60,7 +60,7 @@ pub(crate) enum BadMeta {
 }
 
 /// FNV-1a with 64 bits.
-fn sum(bytes: &[u8]) -> u64 {
+fn checksum(bytes: &[u8]) -> u64 {
     bytes
         .iter()
         .fold(0xcbf2_9ce4_8422_2325, |sum, byte| (sum ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3))
@@ -76,7 +76,7 @@ impl Meta {
         for field in [self.root, 0, free, self.pages, self.transaction] {
             page.extend_from_slice(&field.to_le_bytes());
         }
-        let sum = sum(&page[HEADER_BYTES..]);
+        let sum = checksum(&page[HEADER_BYTES..]);
         page.extend_from_slice(&sum.to_le_bytes());
         page.resize(self.page_bytes as usize, 0);
         page
@@ -97,8 +97,8 @@ impl Meta {
             transaction: u64_at(body, 48),
         };
         let sizes = PAGE_BYTES_MIN..=PAGE_BYTES_MAX;
-        let sound = sizes.contains(&meta.page_bytes) && meta.page_bytes.is_power_of_two();
-        if !sound || sum(&body[..META_BYTES - 8]) != u64_at(body, META_BYTES - 8) {
+        let has_valid_size = sizes.contains(&meta.page_bytes) && meta.page_bytes.is_power_of_two();
+        if !has_valid_size || checksum(&body[..META_BYTES - 8]) != u64_at(body, META_BYTES - 8) {
             return Err(BadMeta::Damaged);
         }
         Ok(meta)

@@ -31,7 +31,7 @@ pub struct Entry {
     pub key: Bytes,
     /// The value.
     pub value: Bytes,
-    /// The value is a bucket.
+    /// Whether the value is a nested bucket.
     is_bucket: bool,
 }
 
@@ -58,21 +58,22 @@ impl Database {
         if length == 0 {
             return Err(FileError::Empty);
         }
-        let at = |place: u64| {
+        let meta_at = |offset: u64| {
             let mut page = [0; 128];
-            let there = length.saturating_sub(place).min(page.len() as u64) as usize;
-            file.read_exact_at(&mut page[..there], place).map(|()| Meta::decode(&page[..there]))
+            let available = length.saturating_sub(offset).min(page.len() as u64) as usize;
+            file.read_exact_at(&mut page[..available], offset).map(|()| Meta::decode(&page[..available]))
         };
-        let first = at(0)?;
+        let first = meta_at(0)?;
         // The second meta page is at an offset of one page. If the first is invalid, try each page size until a meta page
         // confirms it.
         let second = match first {
-            Ok(meta) => at(meta.page_bytes.into())?,
+            Ok(meta) => meta_at(meta.page_bytes.into())?,
             Err(_) => {
                 let mut found = Err(BadMeta::Foreign);
                 let mut size = PAGE_BYTES_MIN;
                 while size <= PAGE_BYTES_MAX && found.is_err() && u64::from(size) < length {
-                    found = at(size.into())?.and_then(|m| if m.page_bytes == size { Ok(m) } else { found });
+                    found =
+                        meta_at(size.into())?.and_then(|m| if m.page_bytes == size { Ok(m) } else { found });
                     size *= 2;
                 }
                 found
@@ -88,7 +89,7 @@ impl Database {
             }
             (Ok(meta), Err(_)) | (Err(_), Ok(meta)) => meta,
             (Err(BadMeta::Version(found)), _) => return Err(FileError::Newer { found, known: VERSION }),
-            (Err(BadMeta::Damaged), _) => return Err(FileError::damaged(0, "both roots are wrong")),
+            (Err(BadMeta::Damaged), _) => return Err(FileError::damaged(0, "both meta pages are invalid")),
             (Err(BadMeta::Foreign), _) => return Err(FileError::Foreign),
         };
         let expected = meta.pages.saturating_mul(meta.page_bytes.into());
@@ -141,12 +142,12 @@ impl Database {
         let mut bytes = vec![0; size as usize];
         self.file.read_exact_at(&mut bytes, id * size)?;
         if u64_at(&bytes, 0) != id {
-            return Err(FileError::damaged(id, "another number is on it"));
+            return Err(FileError::damaged(id, "its header has another page number"));
         }
         let span = u64::from(u32_at(&bytes, 12)) + 1;
         if span > 1 {
             if span * size > SPAN_BYTES_MAX || id + span > self.meta.pages {
-                return Err(FileError::damaged(id, "it goes on for too long"));
+                return Err(FileError::damaged(id, "it has too many overflow pages"));
             }
             bytes.resize((span * size) as usize, 0);
             self.file.read_exact_at(&mut bytes[size as usize..], (id + 1) * size)?;
@@ -216,10 +217,10 @@ impl Page {
         let kind = u16_at(&bytes, 8);
         let count = usize::from(u16_at(&bytes, 10));
         if kind != KIND_LEAF && kind != KIND_BRANCH {
-            return Err(FileError::damaged(id, "it is of another kind"));
+            return Err(FileError::damaged(id, "it is neither a leaf nor a branch"));
         }
         if HEADER_BYTES + count * ELEMENT_BYTES > bytes.len() {
-            return Err(FileError::damaged(id, "it has more entries than room"));
+            return Err(FileError::damaged(id, "its entry count exceeds its size"));
         }
         let is_leaf = kind == KIND_LEAF;
         if count == 0 && !is_leaf {
@@ -239,7 +240,7 @@ impl Page {
         let value_at = key_at + field(2) as usize;
         let end = value_at + field(3) as usize;
         if end > self.bytes.len() {
-            return Err(FileError::damaged(self.id, "an entry goes beyond it"));
+            return Err(FileError::damaged(self.id, "an entry extends past its end"));
         }
         let (key, value) = (self.bytes.slice(key_at..value_at), self.bytes.slice(value_at..end));
         Ok(Entry { key, value, is_bucket: field(0) & FLAG_BUCKET != 0 })

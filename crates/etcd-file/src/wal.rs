@@ -20,7 +20,7 @@ use crate::error::FileError;
 
 const KIND_ENTRY: i64 = 2;
 
-/// No entry of an etcd is larger.
+/// A longer record is treated as torn: no etcd entry is this large.
 const RECORD_BYTES_MAX: u64 = 1 << 30;
 
 #[derive(Clone, PartialEq, Eq, Message)]

@@ -12,8 +12,8 @@ use crate::page::{
 /// etcd's page size on most machines.
 const PAGE_BYTES: u32 = 4096;
 
-/// The freelist page.
-const FREE: u64 = 2;
+/// The number of the freelist page, which follows the two meta pages.
+const FREELIST_PAGE: u64 = 2;
 
 /// The root page and the page count, which the meta pages need in advance.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -33,7 +33,7 @@ impl Layout {
 /// A page that is being filled.
 #[derive(Debug, Default)]
 struct Node {
-    /// Flags and lengths of a leaf's entries; children and lengths of a branch's.
+    /// The element table: one element for each entry of a leaf, or for each child of a branch.
     elements: Vec<Element>,
     /// Keys and values.
     payload: Vec<u8>,
@@ -86,17 +86,17 @@ impl<W: Write> DatabaseWriter<W> {
     /// Writing to `out` fails.
     pub fn new(mut out: W, layout: Option<Layout>) -> io::Result<Self> {
         let Layout { root, pages } = layout.unwrap_or_default();
-        for id in 0..FREE {
+        for id in 0..FREELIST_PAGE {
             let meta = Meta { page_bytes: PAGE_BYTES, root, pages, transaction: id };
-            out.write_all(&meta.encode(id, FREE))?;
+            out.write_all(&meta.encode(id, FREELIST_PAGE))?;
         }
-        let mut free = header(FREE, KIND_FREE, 0, 0).to_vec();
+        let mut free = header(FREELIST_PAGE, KIND_FREE, 0, 0).to_vec();
         free.resize(PAGE_BYTES as usize, 0);
         out.write_all(&free)?;
         Ok(Self {
             out,
             layout,
-            next_page: FREE + 1,
+            next_page: FREELIST_PAGE + 1,
             levels: vec![Node::default()],
             bucket: None,
             last_key: Vec::new(),
@@ -122,7 +122,7 @@ impl<W: Write> DatabaseWriter<W> {
         if self.bucket.is_none() || key <= &self.last_key[..] {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
-                "the keys of a bucket have to come in order",
+                "the keys of a bucket must be added in ascending order",
             ));
         }
         self.last_key.clear();
@@ -164,6 +164,7 @@ impl<W: Write> DatabaseWriter<W> {
         Ok(())
     }
 
+    /// Appends an element to the open page of a tree level. If that page is full, first writes it and links it into its parent.
     fn add(&mut self, level: usize, key: &[u8], value: &[u8], child: u64) -> io::Result<()> {
         let too_large = |_| io::Error::new(io::ErrorKind::InvalidInput, "a key or a value is too large");
         let key_bytes = u32::try_from(key.len()).map_err(too_large)?;
@@ -206,7 +207,7 @@ impl<W: Write> DatabaseWriter<W> {
         Ok(root)
     }
 
-    /// Writes a page and empties it; returns its number.
+    /// Writes the open page of a tree level and empties it. Returns the page number.
     fn write(&mut self, level: usize) -> io::Result<u64> {
         let node = &mut self.levels[level];
         let span = node.bytes().div_ceil(PAGE_BYTES as usize);
@@ -223,14 +224,14 @@ impl<W: Write> DatabaseWriter<W> {
         ));
         let mut payload = 0;
         for (n, element) in node.elements.iter().enumerate() {
-            let place = ((node.elements.len() - n) * ELEMENT_BYTES + payload) as u32;
+            let offset = ((node.elements.len() - n) * ELEMENT_BYTES + payload) as u32;
             if level == 0 {
                 page.extend_from_slice(&(element.child as u32).to_le_bytes());
-                page.extend_from_slice(&place.to_le_bytes());
+                page.extend_from_slice(&offset.to_le_bytes());
                 page.extend_from_slice(&element.key_bytes.to_le_bytes());
                 page.extend_from_slice(&element.value_bytes.to_le_bytes());
             } else {
-                page.extend_from_slice(&place.to_le_bytes());
+                page.extend_from_slice(&offset.to_le_bytes());
                 page.extend_from_slice(&element.key_bytes.to_le_bytes());
                 page.extend_from_slice(&element.child.to_le_bytes());
             }

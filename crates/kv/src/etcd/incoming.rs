@@ -14,7 +14,7 @@ use crate::mvcc::records::{KEY_BYTES_MAX, Revision, Version};
 use crate::mvcc::writer::{LEASES_MAX, attached_record, lease_record};
 
 /// The smallest chunk that is passed to the caller.
-const PIECE_BYTES: usize = 256 * 1024;
+const CHUNK_BYTES: usize = 256 * 1024;
 
 /// The reason why an etcd database cannot be converted to a keyspace.
 #[derive(Debug, thiserror::Error)]
@@ -23,54 +23,54 @@ pub enum FromEtcdError {
     #[error(transparent)]
     File(#[from] FileError),
     /// A key exceeds Pontoon's key length limit.
-    #[error("it has a key of {bytes} bytes, and keys have {KEY_BYTES_MAX} at most here")]
+    #[error("it has a key of {bytes} bytes, and the limit is {KEY_BYTES_MAX}")]
     KeyTooLong {
         /// The key's length.
         bytes: usize,
     },
     /// The number of leases exceeds a keyspace's limit.
-    #[error("it has more than {LEASES_MAX} leases, which are the most of a keyspace")]
+    #[error("it has more than {LEASES_MAX} leases, the limit of a keyspace")]
     TooManyLeases,
     /// A revision has more changes than one transaction can have.
-    #[error("revision {main} has more changes than a transaction can have here")]
+    #[error("revision {main} has more changes than the limit of a transaction")]
     TooManyChanges {
         /// The revision.
         main: i64,
     },
     /// The operating system provided no random bytes for the token signing secret.
-    #[error("the system has no random numbers: {0}")]
+    #[error("cannot get random bytes from the system: {0}")]
     Random(#[from] rustix::io::Errno),
 }
 
 /// Buffers frames, and passes them on in chunks.
-struct Pieces<'a> {
+struct Chunks<'a> {
     buffer: BytesMut,
     frames: u64,
     crc: u32,
-    give: &'a mut dyn FnMut(Bytes) -> bool,
+    sink: &'a mut dyn FnMut(Bytes) -> bool,
     /// The caller has stopped reading.
-    ended: bool,
+    is_closed: bool,
 }
 
-impl Pieces<'_> {
+impl Chunks<'_> {
     fn put(&mut self, tag: u8, key: &[u8], value: &[u8]) {
         let start = self.buffer.len();
         put_frame(&mut self.buffer, tag, key, value);
         self.crc = crc32c::crc32c_append(self.crc, &self.buffer[start..]);
         self.frames += 1;
-        if self.buffer.len() >= PIECE_BYTES {
+        if self.buffer.len() >= CHUNK_BYTES {
             self.flush();
         }
     }
 
     fn flush(&mut self) {
-        if !self.ended && !self.buffer.is_empty() {
-            self.ended = !(self.give)(self.buffer.split().freeze());
+        if !self.is_closed && !self.buffer.is_empty() {
+            self.is_closed = !(self.sink)(self.buffer.split().freeze());
         }
     }
 }
 
-/// Converts a database to the format of `pontoon keyspace save`, and passes it to `give` in chunks. Stops early if `give`
+/// Converts a database to the format of `pontoon keyspace save`, and passes it to `sink` in chunks. Stops early if `sink`
 /// returns `false`. `users` selects whether users and roles are included.
 ///
 /// # Errors
@@ -78,9 +78,9 @@ impl Pieces<'_> {
 pub fn saved_from_etcd(
     file: &EtcdFile,
     users: bool,
-    give: &mut dyn FnMut(Bytes) -> bool,
+    sink: &mut dyn FnMut(Bytes) -> bool,
 ) -> Result<(), FromEtcdError> {
-    saved_from_etcd_prefix(file, b"", users, give)
+    saved_from_etcd_prefix(file, b"", users, sink)
 }
 
 /// As [`saved_from_etcd`], for one tenant of a shared etcd. Takes the keys with `prefix`, their leases, and the users and
@@ -92,28 +92,28 @@ pub fn saved_from_etcd_prefix(
     file: &EtcdFile,
     prefix: &[u8],
     users: bool,
-    give: &mut dyn FnMut(Bytes) -> bool,
+    sink: &mut dyn FnMut(Bytes) -> bool,
 ) -> Result<(), FromEtcdError> {
     let (revision, compact_revision) = (file.revision(), file.compact_revision());
     let mut buffer = BytesMut::new();
     Header { revision, compact_revision, ..Header::default() }.put(&mut buffer);
-    let mut pieces = Pieces { crc: crc32c::crc32c(&buffer), buffer, frames: 0, give, ended: false };
-    let latest = versions(file, prefix, &mut pieces)?;
-    if pieces.ended {
+    let mut chunks = Chunks { crc: crc32c::crc32c(&buffer), buffer, frames: 0, sink, is_closed: false };
+    let latest = versions(file, prefix, &mut chunks)?;
+    if chunks.is_closed {
         return Ok(());
     }
-    leases(file, prefix, &latest, &mut pieces)?;
+    leases(file, prefix, &latest, &mut chunks)?;
     if users {
         let auth = with_access(file.auth()?, prefix);
         let mut secret = [0; SECRET_BYTES];
         rustix::rand::getrandom(&mut secret, rustix::rand::GetRandomFlags::empty())?;
         let auth = AuthStore::of_etcd(auth.enabled, auth.revision, secret, auth.users, auth.roles);
         for (key, value) in control::auth_records(&auth) {
-            pieces.put(TAG_CONTROL, &key, &value);
+            chunks.put(TAG_CONTROL, &key, &value);
         }
     }
-    put_end(&mut pieces.buffer, pieces.frames, pieces.crc);
-    pieces.flush();
+    put_end(&mut chunks.buffer, chunks.frames, chunks.crc);
+    chunks.flush();
     Ok(())
 }
 
@@ -134,7 +134,8 @@ fn with_access(mut auth: Auth, prefix: &[u8]) -> Auth {
     auth
 }
 
-fn versions(file: &EtcdFile, prefix: &[u8], pieces: &mut Pieces<'_>) -> Result<Latest, FromEtcdError> {
+/// Writes the history of the keys with `prefix`, and returns the latest revision of each live key.
+fn versions(file: &EtcdFile, prefix: &[u8], chunks: &mut Chunks<'_>) -> Result<Latest, FromEtcdError> {
     let mut latest = Latest::default();
     let mut record = Vec::new();
     for change in file.changes()? {
@@ -146,11 +147,11 @@ fn versions(file: &EtcdFile, prefix: &[u8], pieces: &mut Pieces<'_>) -> Result<L
         if kv.key.len() > KEY_BYTES_MAX {
             return Err(FromEtcdError::KeyTooLong { bytes: kv.key.len() });
         }
-        let place = |r: pontoon_etcd_file::schema::Revision| {
+        let convert = |r: pontoon_etcd_file::schema::Revision| {
             let sub = u32::try_from(r.sub).map_err(|_| FromEtcdError::TooManyChanges { main: r.main })?;
             Ok::<_, FromEtcdError>(Revision { main: r.main, sub })
         };
-        let superseded = latest.note(&kv.key, revision, deleted).map(place).transpose()?;
+        let superseded = latest.note(&kv.key, revision, deleted).map(convert).transpose()?;
         let version = Version {
             deletion: deleted,
             create: kv.create_revision,
@@ -163,8 +164,8 @@ fn versions(file: &EtcdFile, prefix: &[u8], pieces: &mut Pieces<'_>) -> Result<L
         };
         record.clear();
         version.encode(&mut record);
-        pieces.put(TAG_VERSION, &revision_suffix(place(revision)?), &record);
-        if pieces.ended {
+        chunks.put(TAG_VERSION, &revision_suffix(convert(revision)?), &record);
+        if chunks.is_closed {
             break;
         }
     }
@@ -177,7 +178,7 @@ fn leases(
     file: &EtcdFile,
     prefix: &[u8],
     latest: &Latest,
-    pieces: &mut Pieces<'_>,
+    chunks: &mut Chunks<'_>,
 ) -> Result<(), FromEtcdError> {
     let attachments = || {
         let attached = |change: &pontoon_etcd_file::Change| {
@@ -198,7 +199,7 @@ fn leases(
             continue;
         }
         let (key, value) = lease_record(lease.id, lease.ttl);
-        pieces.put(TAG_LEASE, &key, &value);
+        chunks.put(TAG_LEASE, &key, &value);
         ids.insert(lease.id);
         if ids.len() as u64 > LEASES_MAX {
             return Err(FromEtcdError::TooManyLeases);
@@ -210,7 +211,7 @@ fn leases(
     for change in attachments()? {
         let kv = change?.kv;
         if ids.contains(&kv.lease) {
-            pieces.put(TAG_LEASE, &attached_record(kv.lease, &kv.key), &[]);
+            chunks.put(TAG_LEASE, &attached_record(kv.lease, &kv.key), &[]);
         }
     }
     Ok(())

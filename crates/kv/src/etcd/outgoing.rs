@@ -29,13 +29,13 @@ struct Buckets<W> {
 /// Writes the state. A [`DatabaseWriter`] needs two passes: one computes the layout, and one writes the pages. With `compacted`,
 /// the versions that the last compaction discarded are omitted; otherwise etcd finishes removing them at startup.
 pub(crate) fn write<W: Write>(
-    picture: &Picture<'_>,
+    snapshot: &Picture<'_>,
     compacted: bool,
     out: W,
     layout: Option<Layout>,
 ) -> io::Result<(W, Layout)> {
-    let meta = &picture.meta;
-    let mut source = KeyspaceSource::open(picture).map_err(io::Error::other)?;
+    let meta = &snapshot.meta;
+    let mut source = KeyspaceSource::open(snapshot).map_err(io::Error::other)?;
     let writer = DatabaseWriter::new(out, layout)?;
     let mut buckets = Buckets { writer, last: 1, control: Control::default(), value: Vec::new() };
     buckets.writer.begin(schema::KEY)?;
@@ -60,7 +60,7 @@ pub(crate) fn write<W: Write>(
         buckets.end_versions(meta.revision, meta.compact_revision)?;
     }
     let Buckets { mut writer, control, .. } = buckets;
-    write_meta(&mut writer, picture, compacted)?;
+    write_meta(&mut writer, snapshot, compacted)?;
     write_auth(&mut writer, &control)?;
     // These buckets describe the source cluster, and every restore recreates them.
     for empty in [schema::ALARM, schema::CLUSTER, schema::MEMBERS, schema::MEMBERS_REMOVED] {
@@ -77,14 +77,14 @@ impl<W: Write> Buckets<W> {
                 let revision = revision_of(key).map_err(io::Error::other)?;
                 let version = Version::decode(value).map_err(io::Error::other)?;
                 self.last = revision.main;
-                let place = schema::Revision { main: revision.main, sub: revision.sub.into() };
+                let etcd_revision = schema::Revision { main: revision.main, sub: revision.sub.into() };
                 if version.deletion {
                     let kv = KeyValue { key: version.key.to_vec().into(), ..KeyValue::default() };
                     kv.encode(&mut self.value)?;
-                    return self.writer.put(&place.to_deletion(), &self.value);
+                    return self.writer.put(&etcd_revision.to_deletion(), &self.value);
                 }
                 key_value(revision, value, true).map_err(io::Error::other)?.encode(&mut self.value)?;
-                self.writer.put(&place.to_bytes(), &self.value)
+                self.writer.put(&etcd_revision.to_bytes(), &self.value)
             }
             TAG_LEASE => {
                 // etcd derives the lease attachments from the keys at startup.
@@ -109,10 +109,10 @@ impl<W: Write> Buckets<W> {
 
 fn write_meta<W: Write>(
     writer: &mut DatabaseWriter<W>,
-    picture: &Picture<'_>,
+    snapshot: &Picture<'_>,
     compacted: bool,
 ) -> io::Result<()> {
-    let meta = &picture.meta;
+    let meta = &snapshot.meta;
     writer.begin(schema::META)?;
     writer.put(schema::CONSISTENT_INDEX.as_bytes(), &meta.applied.0.to_be_bytes())?;
     if meta.compact_revision > 0 {
