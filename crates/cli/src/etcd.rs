@@ -22,9 +22,9 @@ use super::Global;
 use super::connect::{Dialer, Line, endpoint, refusal};
 
 /// The maximum number of concurrent lease queries.
-const ASKED_MAX: usize = 64;
+const CONCURRENT_QUERIES_MAX: usize = 64;
 
-/// The address of a member, as a URL.
+/// The client URL of an etcd member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Member {
     address: Endpoint,
@@ -58,7 +58,7 @@ pub(crate) struct Access {
 
 /// A lease's granted and remaining TTL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Life {
+pub(super) struct LeaseTtl {
     /// The granted TTL.
     pub(super) ttl_seconds: i64,
     /// The remaining TTL, rounded up.
@@ -78,7 +78,7 @@ pub(super) struct Etcd {
     user: Option<String>,
     keyspace: Option<String>,
     /// The index of the current address.
-    at: usize,
+    current: usize,
     channel: Line,
     token: Option<String>,
     /// Only members of this cluster are used.
@@ -93,7 +93,10 @@ impl Etcd {
         timeout: Duration,
     ) -> anyhow::Result<Self> {
         if access.etcd_cacert.is_none() && members.iter().any(|member| member.encrypted) {
-            return Err(UsageError::new("an https URL needs --etcd-cacert, the authorities to trust").into());
+            return Err(UsageError::new(
+                "an https URL needs --etcd-cacert, the CA bundle that verifies the etcd",
+            )
+            .into());
         }
         let certificate = access.etcd_cert.clone().zip(access.etcd_key.clone());
         let dialer = Dialer::with(timeout, access.etcd_cacert.clone(), certificate)
@@ -117,7 +120,7 @@ impl Etcd {
         cluster: Option<u64>,
     ) -> anyhow::Result<Self> {
         let mut failures = Vec::new();
-        for (at, address) in addresses.iter().enumerate() {
+        for (current, address) in addresses.iter().enumerate() {
             let channel = match dialer.channel(address).await {
                 Ok(channel) => channel,
                 Err(refused) => {
@@ -127,7 +130,7 @@ impl Etcd {
             };
             let (dialer, addresses, user, keyspace) =
                 (dialer.clone(), addresses.clone(), user.clone(), keyspace.clone());
-            let mut etcd = Self { dialer, addresses, user, keyspace, at, channel, token: None, cluster };
+            let mut etcd = Self { dialer, addresses, user, keyspace, current, channel, token: None, cluster };
             // A hung member still accepts connections.
             let probed = async {
                 etcd.log_in().await?;
@@ -140,13 +143,13 @@ impl Etcd {
                 Err(error) => return Err(error),
             }
         }
-        bail!("nobody answers ({})", failures.join("; "))
+        bail!("no server responds ({})", failures.join("; "))
     }
 
     /// Reconnects, to the next server that responds.
     pub(super) async fn reconnect(&mut self) -> anyhow::Result<()> {
         let mut addresses = self.addresses.clone();
-        addresses.rotate_left((self.at + 1) % self.addresses.len().max(1));
+        addresses.rotate_left((self.current + 1) % self.addresses.len().max(1));
         *self = Self::open(
             self.dialer.clone(),
             addresses,
@@ -190,7 +193,7 @@ impl Etcd {
     ) -> anyhow::Result<Result<Option<String>, Status>> {
         let mut client = AuthClient::new(self.channel.clone());
         Ok(match self.in_time(client.authenticate(self.request(login)?)).await? {
-            Ok(answer) => Ok(Some(answer.into_inner().token)),
+            Ok(response) => Ok(Some(response.into_inner().token)),
             Err(status) if status.message().ends_with("authentication is not enabled") => Ok(None),
             Err(status) => Err(status),
         })
@@ -206,14 +209,14 @@ impl Etcd {
         }
     }
 
-    /// The connection, for clients of services.
+    /// The channel to the current server, for gRPC clients.
     pub(super) fn channel(&self) -> Line {
         self.channel.clone()
     }
 
     /// The address of the current server.
     pub(super) fn address(&self) -> &Endpoint {
-        &self.addresses[self.at]
+        &self.addresses[self.current]
     }
 
     /// Builds a request with the keyspace's name and the auth token.
@@ -229,13 +232,11 @@ impl Etcd {
         Ok(request)
     }
 
+    /// Converts an error status into an error with advice. It is an [`Unavailable`] if another server may succeed.
     pub(super) fn refusal(&self, status: &Status) -> anyhow::Error {
         if status.message().ends_with("user name is empty") {
             let flag = if self.keyspace.is_some() { "--user" } else { "--etcd-user" };
-            return anyhow!(
-                "{} has users, and asks who you are; log in by {flag} root:PASSWORD",
-                self.address()
-            );
+            return anyhow!("{} has authentication enabled; log in by {flag} root:PASSWORD", self.address());
         }
         let refused = refusal(&self.dialer, self.address(), status);
         if status.code() == Code::Unavailable || std::error::Error::source(status).is_some() {
@@ -255,18 +256,18 @@ impl Etcd {
         self.in_time(call).await?.map(Response::into_inner).map_err(|status| self.refusal(&status))
     }
 
-    /// Applies the timeout to any call.
+    /// Applies the request timeout to any future.
     pub(super) async fn in_time<T>(&self, call: impl Future<Output = T>) -> Result<T, Unavailable> {
         let (address, timeout) = (self.address(), self.timeout());
-        let late = |_elapsed| Unavailable(format!("{address}: no answer within {timeout:?}"));
+        let late = |_elapsed| Unavailable(format!("{address}: no response within {timeout:?}"));
         tokio::time::timeout(timeout, call).await.map_err(late)
     }
 
     /// The header of a linearizable read.
     pub(super) async fn header(&self) -> anyhow::Result<ResponseHeader> {
         let any = RangeRequest { key: "\0".into(), count_only: true, ..RangeRequest::default() };
-        let answer = self.answer(KvClient::new(self.channel()).range(self.request(any)?)).await?;
-        Ok(answer.header.unwrap_or_default())
+        let response = self.answer(KvClient::new(self.channel()).range(self.request(any)?)).await?;
+        Ok(response.header.unwrap_or_default())
     }
 
     /// The revision that includes every acknowledged write.
@@ -294,45 +295,47 @@ impl Etcd {
                 None => new.push(lease.id),
             }
         }
-        let mut answers = stream::iter(new).map(|id| self.life(id)).buffer_unordered(ASKED_MAX);
-        while let Some(answer) = answers.next().await {
+        let mut responses =
+            stream::iter(new).map(|id| self.lease_ttl(id)).buffer_unordered(CONCURRENT_QUERIES_MAX);
+        while let Some(response) = responses.next().await {
             // Skip a lease that has ended since it was listed.
-            if let (id, Some(life)) = answer? {
-                found.insert(id, life.ttl_seconds);
+            if let (id, Some(lease_ttl)) = response? {
+                found.insert(id, lease_ttl.ttl_seconds);
             }
         }
         Ok(found)
     }
 
     /// Queries the TTLs of as many of these leases as `within` allows. A lease that has ended maps to `None`.
-    pub(super) async fn lives(
+    pub(super) async fn lease_ttls(
         &self,
         leases: Vec<i64>,
         within: Duration,
-    ) -> anyhow::Result<BTreeMap<i64, Option<Life>>> {
-        let mut lives = BTreeMap::new();
-        let mut answers = stream::iter(leases).map(|id| self.life(id)).buffer_unordered(ASKED_MAX);
+    ) -> anyhow::Result<BTreeMap<i64, Option<LeaseTtl>>> {
+        let mut lease_ttls = BTreeMap::new();
+        let mut responses =
+            stream::iter(leases).map(|id| self.lease_ttl(id)).buffer_unordered(CONCURRENT_QUERIES_MAX);
         let ends = tokio::time::sleep(within);
         tokio::pin!(ends);
         loop {
             tokio::select! {
-                answer = answers.next() => match answer {
-                    Some(answer) => lives.extend([answer?]),
-                    None => return Ok(lives),
+                response = responses.next() => match response {
+                    Some(response) => lease_ttls.extend([response?]),
+                    None => return Ok(lease_ttls),
                 },
-                () = &mut ends => return Ok(lives),
+                () = &mut ends => return Ok(lease_ttls),
             }
         }
     }
 
     /// Queries a lease's TTLs; `None` if the lease no longer exists.
-    pub(super) async fn life(&self, id: i64) -> anyhow::Result<(i64, Option<Life>)> {
+    pub(super) async fn lease_ttl(&self, id: i64) -> anyhow::Result<(i64, Option<LeaseTtl>)> {
         let request = self.request(LeaseTimeToLiveRequest { id, keys: false })?;
         let mut client = LeaseClient::new(self.channel());
-        let answer = self.answer(client.lease_time_to_live(request)).await?;
+        let response = self.answer(client.lease_time_to_live(request)).await?;
         // etcd rounds the remaining TTL down to whole seconds, so add one.
-        let life = Life { ttl_seconds: answer.granted_ttl, left_seconds: answer.ttl + 1 };
-        Ok((id, (answer.ttl >= 0 && answer.granted_ttl > 0).then_some(life)))
+        let lease_ttl = LeaseTtl { ttl_seconds: response.granted_ttl, left_seconds: response.ttl + 1 };
+        Ok((id, (response.ttl >= 0 && response.granted_ttl > 0).then_some(lease_ttl)))
     }
 }
 

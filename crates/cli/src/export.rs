@@ -25,18 +25,18 @@ use tonic::Code;
 
 use super::Global;
 use super::etcd::{Access, Etcd, Member, member};
-use super::history::{Forgotten, History, place};
+use super::history::{Compacted, History, place};
 use super::output::note;
 use super::told::Told;
 
 /// The interval at which the etcd's leases are renewed and reconciled. etcd's minimum TTL is two seconds.
-const LEASES_EVERY: Duration = Duration::from_millis(700);
+const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(700);
 
 /// The wait before another attempt to reach either side.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The timeout for the first changes from the watch.
-const FIRST_WITHIN: Duration = Duration::from_secs(1);
+const FIRST_EVENT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The TTL for a lease that ended in the keyspace before it could be granted in the etcd. Later changes delete its keys.
 const ENDED_TTL_SECONDS: i64 = 60;
@@ -82,7 +82,7 @@ struct Follower {
     revision: i64,
     /// The leases that exist in the etcd, with their TTLs in seconds.
     leases: BTreeMap<i64, i64>,
-    /// The time of their last renewal in the etcd.
+    /// The time at which those leases were last renewed in the etcd.
     renewed: Instant,
     told: Told,
 }
@@ -90,10 +90,10 @@ struct Follower {
 /// The etcd and the keyspace have diverged.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the etcd has other changes than the keyspace at revision {revision}: somebody else writes there, or its leases ended while \
-     nobody renewed them; fill a new etcd by `keyspace save --format etcd` and `etcdutl snapshot restore`, and try again"
+    "the etcd has other changes than the keyspace at revision {revision}: another client has written to it, or its leases \
+     expired while no export was running; start a new etcd from `keyspace save --format etcd` and `etcdutl snapshot restore`, and try again"
 )]
-struct Apart {
+struct Diverged {
     revision: i64,
 }
 
@@ -108,23 +108,23 @@ pub(super) async fn export(args: ExportArgs, global: &Global) -> anyhow::Result<
     let told = Told::begin(global, "export", &name, &etcd.address().to_string());
     let mut follower =
         Follower { keyspace, etcd, revision: 0, leases: BTreeMap::new(), renewed: Instant::now(), told };
-    let mut last_trouble = String::new();
+    let mut last_error = String::new();
     let revision = loop {
         match follower.run(once).await {
             Ok(revision) => break revision,
-            Err(error) if error.is::<Apart>() => return Err(error),
-            Err(error) if error.is::<Forgotten>() => {
+            Err(error) if error.is::<Diverged>() => return Err(error),
+            Err(error) if error.is::<Compacted>() => {
                 return Err(error.context(
-                    "the etcd is too far behind; fill it by `keyspace save --format etcd` and `etcdutl snapshot restore`",
+                    "the etcd is too far behind; start a new one from `keyspace save --format etcd` and `etcdutl snapshot restore`",
                 ));
             }
             Err(error) => {
-                let trouble = format!("{error:#}; trying again");
-                if last_trouble != trouble {
-                    note(&trouble);
-                    last_trouble = trouble;
+                let message = format!("{error:#}; trying again");
+                if last_error != message {
+                    note(&message);
+                    last_error = message;
                 }
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
                 // Ignore reconnect errors: the next attempt reports them.
                 let _ = follower.keyspace.reconnect().await;
                 let _ = follower.etcd.reconnect().await;
@@ -146,8 +146,8 @@ async fn check_users(keyspace: &Etcd, etcd: &Etcd) -> anyhow::Result<()> {
     if missing.is_empty() {
         return Ok(());
     }
-    let there = users(etcd).await?;
-    missing.retain(|user| !there.contains(user));
+    let present = users(etcd).await?;
+    missing.retain(|user| !present.contains(user));
     let why = if !missing.is_empty() {
         format!("lacks the keyspace's users {}", missing.join(", "))
     } else if keyspace.is_auth_enabled().await? && !etcd.is_auth_enabled().await? {
@@ -165,50 +165,50 @@ impl Follower {
     /// Mirrors changes from the etcd's current revision on. Succeeds only with `once`, when the etcd has caught up.
     async fn run(&mut self, once: bool) -> anyhow::Result<i64> {
         self.revision = self.etcd.revision().await?;
-        let upto = self.keyspace.revision().await?;
-        if self.revision > upto {
-            return Err(Apart { revision: self.revision }.into());
+        let target = self.keyspace.revision().await?;
+        if self.revision > target {
+            return Err(Diverged { revision: self.revision }.into());
         }
         self.leases = self.etcd.leases(&BTreeMap::new()).await?;
         self.renew().await?;
-        note(&format!("the etcd is at revision {}, the keyspace at {upto}", self.revision));
+        note(&format!("the etcd is at revision {}, the keyspace at {target}", self.revision));
         // Start at the last common revision, to check that it matches. No event arrives if that revision's deletions were
         // compacted.
         let mut history = History::open(&self.keyspace, self.revision.max(2)).await?;
-        if let Ok(changes) = tokio::time::timeout(FIRST_WITHIN, history.next()).await {
-            self.take_all(&changes?).await?;
+        if let Ok(changes) = tokio::time::timeout(FIRST_EVENT_TIMEOUT, history.next()).await {
+            self.replay_all(&changes?).await?;
         }
-        let mut renewals = tokio::time::interval(LEASES_EVERY);
+        let mut renewals = tokio::time::interval(LEASE_POLL_INTERVAL);
         loop {
-            if once && self.revision >= upto {
+            if once && self.revision >= target {
                 return Ok(self.revision);
             }
             tokio::select! {
-                changes = history.next() => self.take_all(&changes?).await?,
+                changes = history.next() => self.replay_all(&changes?).await?,
                 _ = renewals.tick() => self.renew().await?,
             }
-            self.tell(upto);
+            self.report_progress(target);
         }
     }
 
-    /// Reports the etcd's progress. `upto` is the keyspace's revision when this run started.
-    fn tell(&self, upto: i64) {
-        let [done, total] = [self.revision, upto.max(self.revision)].map(i64::unsigned_abs);
+    /// Reports the etcd's progress. `target` is the keyspace's revision when this run started.
+    fn report_progress(&self, target: i64) {
+        let [done, total] = [self.revision, target.max(self.revision)].map(i64::unsigned_abs);
         self.told.at(done, total, "revisions");
     }
 
-    async fn take_all(&mut self, changes: &[Change]) -> anyhow::Result<()> {
+    async fn replay_all(&mut self, changes: &[Change]) -> anyhow::Result<()> {
         for transaction in changes.chunk_by(|a, b| place(a).revision == place(b).revision) {
-            self.take(transaction).await?;
-            // A long backlog arrives in batches that take longer than a short lease lives.
-            if self.renewed.elapsed() > LEASES_EVERY {
+            self.replay(transaction).await?;
+            // A long backlog arrives in batches that take longer than the TTL of a short lease.
+            if self.renewed.elapsed() > LEASE_POLL_INTERVAL {
                 self.keep_alive().await?;
             }
         }
         Ok(())
     }
 
-    async fn take(&mut self, transaction: &[Change]) -> anyhow::Result<()> {
+    async fn replay(&mut self, transaction: &[Change]) -> anyhow::Result<()> {
         let Some(revision) = transaction.first().map(|change| place(change).revision) else { return Ok(()) };
         if revision <= self.revision {
             return self.compare(transaction).await;
@@ -219,8 +219,8 @@ impl Follower {
             }
         }
         let request = TxnRequest { success: self.operations(transaction).await?, ..TxnRequest::default() };
-        let answer = KvClient::new(self.etcd.channel()).txn(self.etcd.request(request)?).await;
-        let answer = answer.map_err(|status| match status.code() {
+        let response = KvClient::new(self.etcd.channel()).txn(self.etcd.request(request)?).await;
+        let response = response.map_err(|status| match status.code() {
             Code::InvalidArgument => anyhow!(
                 "the etcd refuses the {} changes of revision {revision} ({}); start it with a higher --max-txn-ops or \
                  --max-request-bytes",
@@ -229,8 +229,8 @@ impl Follower {
             ),
             _ => self.etcd.refusal(&status),
         })?;
-        self.revision = answer.into_inner().header.unwrap_or_default().revision;
-        if self.revision == revision { Ok(()) } else { Err(Apart { revision: self.revision }.into()) }
+        self.revision = response.into_inner().header.unwrap_or_default().revision;
+        if self.revision == revision { Ok(()) } else { Err(Diverged { revision: self.revision }.into()) }
     }
 
     /// Checks that the etcd has the same puts at this transaction's revision.
@@ -239,21 +239,21 @@ impl Follower {
             let revision = place(change).revision;
             let request = RangeRequest { key: change.key.clone(), revision, ..RangeRequest::default() };
             let mut client = KvClient::new(self.etcd.channel()).max_decoding_message_size(usize::MAX);
-            let there = match client.range(self.etcd.request(request)?).await {
-                Ok(answer) => answer.into_inner().kvs.pop().unwrap_or_default(),
+            let found = match client.range(self.etcd.request(request)?).await {
+                Ok(response) => response.into_inner().kvs.pop().unwrap_or_default(),
                 // The etcd has compacted that revision.
                 Err(status) if status.code() == Code::OutOfRange => continue,
                 Err(status) => return Err(self.etcd.refusal(&status)),
             };
-            if (there.mod_revision, there.version, &there.value) != (revision, change.version, &change.value)
+            if (found.mod_revision, found.version, &found.value) != (revision, change.version, &change.value)
             {
-                return Err(Apart { revision }.into());
+                return Err(Diverged { revision }.into());
             }
         }
         Ok(())
     }
 
-    /// The operations that have the effect of these changes.
+    /// Builds the etcd operations that reproduce a transaction's changes.
     async fn operations(&self, transaction: &[Change]) -> anyhow::Result<Vec<RequestOp>> {
         let one = |request| RequestOp { request: Some(request) };
         // A range deletion may cover more keys than a transaction can have operations.
@@ -269,8 +269,8 @@ impl Follower {
                 ..RangeRequest::default()
             };
             let mut client = KvClient::new(self.etcd.channel());
-            let there = self.etcd.answer(client.range(self.etcd.request(range.clone())?)).await?;
-            if there.count == i64::try_from(transaction.len())? {
+            let found = self.etcd.answer(client.range(self.etcd.request(range.clone())?)).await?;
+            if found.count == i64::try_from(transaction.len())? {
                 let delete = DeleteRangeRequest {
                     key: range.key,
                     range_end: range.range_end,
@@ -292,7 +292,8 @@ impl Follower {
     }
 
     async fn grant(&mut self, id: i64) -> anyhow::Result<()> {
-        let ttl = self.keyspace.life(id).await?.1.map_or(ENDED_TTL_SECONDS, |life| life.ttl_seconds);
+        let ttl =
+            self.keyspace.lease_ttl(id).await?.1.map_or(ENDED_TTL_SECONDS, |lease_ttl| lease_ttl.ttl_seconds);
         let request = self.etcd.request(LeaseGrantRequest { id, ttl })?;
         match LeaseClient::new(self.etcd.channel()).lease_grant(request).await {
             Ok(_) => {}
@@ -314,9 +315,9 @@ impl Follower {
             }
             let mut client = LeaseClient::new(self.etcd.channel());
             let call = client.lease_keep_alive(self.etcd.request(ReceiverStream::new(stream))?);
-            let mut answers = self.etcd.answer(call).await?;
+            let mut responses = self.etcd.answer(call).await?;
             for _ in 0..expected {
-                answers.message().await?;
+                responses.message().await?;
             }
         }
         self.renewed = Instant::now();
@@ -326,10 +327,10 @@ impl Follower {
     /// Renews all leases in the etcd, grants new ones, and revokes those that have ended in the keyspace. Revocation waits until
     /// the etcd has caught up, because the etcd would otherwise delete the lease's keys in a revision of its own.
     async fn renew(&mut self) -> anyhow::Result<()> {
-        let there = self.keyspace.leases(&self.leases).await?;
-        for id in there.keys().filter(|id| !self.leases.contains_key(id)).copied().collect::<Vec<_>>() {
+        let alive = self.keyspace.leases(&self.leases).await?;
+        for id in alive.keys().filter(|id| !self.leases.contains_key(id)).copied().collect::<Vec<_>>() {
             self.grant(id).await?;
-            if self.renewed.elapsed() > LEASES_EVERY {
+            if self.renewed.elapsed() > LEASE_POLL_INTERVAL {
                 self.keep_alive().await?;
             }
         }
@@ -337,7 +338,7 @@ impl Follower {
         if self.keyspace.revision().await? > self.revision {
             return Ok(());
         }
-        for id in self.leases.keys().filter(|id| !there.contains_key(id)).copied().collect::<Vec<_>>() {
+        for id in self.leases.keys().filter(|id| !alive.contains_key(id)).copied().collect::<Vec<_>>() {
             let request = self.etcd.request(LeaseRevokeRequest { id })?;
             match LeaseClient::new(self.etcd.channel()).lease_revoke(request).await {
                 Ok(_) => {}
@@ -347,7 +348,7 @@ impl Follower {
             self.leases.remove(&id);
         }
         if self.etcd.revision().await? != self.revision {
-            return Err(Apart { revision: self.revision }.into());
+            return Err(Diverged { revision: self.revision }.into());
         }
         Ok(())
     }

@@ -15,8 +15,10 @@ use super::etcd::Etcd;
 
 /// The start revision has been compacted, so the watch cannot resume.
 #[derive(Debug, thiserror::Error)]
-#[error("what came after revision {from} is forgotten there: it is compacted to {compacted}")]
-pub(super) struct Forgotten {
+#[error(
+    "the changes since revision {from} are no longer available: the history is compacted to revision {compacted}"
+)]
+pub(super) struct Compacted {
     /// The requested start revision.
     from: i64,
     /// The server's compaction revision.
@@ -55,7 +57,7 @@ impl History {
                 self.responses.message().await.map_err(|status| anyhow!("{}", root_cause(&status)))?;
             let response = response.ok_or_else(|| anyhow!("the watch has ended"))?;
             if response.canceled && response.compact_revision > 0 {
-                return Err(Forgotten { from: self.from, compacted: response.compact_revision }.into());
+                return Err(Compacted { from: self.from, compacted: response.compact_revision }.into());
             }
             if response.canceled {
                 bail!("the watch was refused: {}", response.cancel_reason);

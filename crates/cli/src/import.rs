@@ -32,7 +32,7 @@ use tonic::Code;
 
 use super::Global;
 use super::etcd::{Access, Etcd, Member, Unavailable, member};
-use super::history::{Forgotten, History, place};
+use super::history::{Compacted, History, place};
 use super::keyspace_restore::{Aging, restore_from};
 use super::output::{Hex, note};
 use super::saved::definition::{DefinitionArgs, Wanted, describe};
@@ -51,13 +51,14 @@ mod tenant;
 const BATCH_BYTES: usize = 512 * 1024;
 
 /// The interval at which the source's leases are polled.
-const LEASES_EVERY: Duration = Duration::from_secs(5);
+const LEASE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The wait before another attempt to reach either side.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The timeout for querying the remaining TTLs, during which writers wait. The other leases get their full TTL.
-const LIVES_WITHIN: Duration = Duration::from_millis(400);
+/// The time limit for querying the leases' remaining TTLs, which prolongs the cut-over. Leases that were not queried in time
+/// get their full TTL.
+const TTL_QUERY_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// The top 16 bits of an attempt number whose next 24 bits identify the source's cluster. Older versions chose all bits at
 /// random.
@@ -122,6 +123,7 @@ struct Follower<'a> {
     tenant: Option<Tenant>,
     /// The keyspace's revision is raised beyond the source's, so it takes no more changes.
     is_raised: bool,
+    /// The number of log entries that the keyspace has applied. `Restore.Open` fails if another command has added some.
     pieces: u64,
     /// The TTL of each lease in the keyspace, in seconds.
     leases: BTreeMap<i64, i64>,
@@ -168,7 +170,7 @@ pub(super) async fn import(args: ImportArgs, global: &Global) -> anyhow::Result<
         }
     }
     let Some(found) = found.filter(is_followed) else {
-        bail!("the keyspace {name} was given up or deleted by another command");
+        bail!("the keyspace {name} was deleted by another command, or its import was aborted");
     };
     let (id, restore, raised_from) =
         (found.id, found.restore.unwrap_or_default(), tenant::raised_from(&found));
@@ -201,7 +203,7 @@ pub(super) async fn import(args: ImportArgs, global: &Global) -> anyhow::Result<
     let cut_over_ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
     global.output.print(&Imported { keyspace: name.clone(), id: Hex(id), revision, cut_over_ms }, |i| {
         format!(
-            "keyspace {} with id {} takes over at revision {}, {} ms after the last look at the etcd",
+            "keyspace {} with id {} takes over at revision {}, {} ms after the last check of the etcd",
             i.keyspace, i.id, i.revision, i.cut_over_ms
         )
     })
@@ -239,7 +241,7 @@ async fn has_last_change(etcd: &Etcd, restore: &UnfinishedRestore, hash: u64) ->
     }
     let mut changes = match etcd.in_time(History::open(etcd, revision).await?.next()).await {
         Ok(Ok(changes)) => changes,
-        Ok(Err(error)) if !error.is::<Forgotten>() => return Err(error),
+        Ok(Err(error)) if !error.is::<Compacted>() => return Err(error),
         // A compaction to that very revision removes its deletions, and then nothing arrives.
         _ => return Ok(true),
     };
@@ -247,7 +249,7 @@ async fn has_last_change(etcd: &Etcd, restore: &UnfinishedRestore, hash: u64) ->
     Ok(changes.is_empty() || changes.iter().any(|c| change_hash(&c.key, &c.value, c.deleted) == hash))
 }
 
-/// Refuses `--closed` and limits that an import which is continued would ignore.
+/// Refuses `--closed` and limits that differ from those of the existing keyspace: a resumed import would ignore them.
 async fn check_definition(store: &Store, wanted: &Wanted) -> anyhow::Result<()> {
     let Wanted { definition, .. } = wanted;
     if !definition.closed && definition.limits.is_none() {
@@ -255,11 +257,11 @@ async fn check_definition(store: &Store, wanted: &Wanted) -> anyhow::Result<()> 
     }
     let name = &definition.name;
     let described = describe(store, &[name]).await.map_err(|status| store.refusal(&status))?;
-    let (_, there) = described.into_iter().next().unwrap_or_default();
-    if definition.closed && !there.closed {
+    let (_, current) = described.into_iter().next().unwrap_or_default();
+    if definition.closed && !current.closed {
         bail!("the import began without --closed; run `pontoon keyspace close {name}`, then this again");
     }
-    if definition.limits.is_some_and(|limits| kept_limits(&limits) != there.limits) {
+    if definition.limits.is_some_and(|limits| kept_limits(&limits) != current.limits) {
         bail!(
             "the import began with other limits; change them with `pontoon keyspace limit {name}`, or leave them out here"
         );
@@ -283,31 +285,31 @@ async fn download(etcd: &Etcd) -> anyhow::Result<Scratch> {
     note(&format!("taking a snapshot of {}", etcd.address()));
     let mut file = Scratch::new()?;
     let mut client = MaintenanceClient::new(etcd.channel()).max_decoding_message_size(usize::MAX);
-    let mut pieces = etcd.answer(client.snapshot(etcd.request(SnapshotRequest {})?)).await?;
-    while let Some(piece) = etcd.in_time(pieces.message()).await?.map_err(|status| etcd.refusal(&status))? {
-        file.write_all(&piece.blob).with_context(Scratch::trouble)?;
+    let mut chunks = etcd.answer(client.snapshot(etcd.request(SnapshotRequest {})?)).await?;
+    while let Some(chunk) = etcd.in_time(chunks.message()).await?.map_err(|status| etcd.refusal(&status))? {
+        file.write_all(&chunk.blob).with_context(Scratch::trouble)?;
     }
     Ok(file)
 }
 
 /// Signals when the user presses Enter; never without a terminal.
-fn question() -> mpsc::Receiver<()> {
-    let (asked, answer) = mpsc::channel(1);
+fn enter_key() -> mpsc::Receiver<()> {
+    let (sender, receiver) = mpsc::channel(1);
     std::thread::spawn(move || {
         let mut line = String::new();
         match std::io::stdin().read_line(&mut line) {
-            Ok(1..) => _ = asked.blocking_send(()),
+            Ok(1..) => _ = sender.blocking_send(()),
             // End of input does not trigger the cut-over.
             _ => loop {
                 std::thread::park();
             },
         }
     });
-    answer
+    receiver
 }
 
 impl Follower<'_> {
-    fn note(&mut self, restore: &UnfinishedRestore) {
+    fn record_progress(&mut self, restore: &UnfinishedRestore) {
         self.last = restore.last.unwrap_or_default();
         self.revision = self.revision.max(if self.is_raised { 0 } else { restore.revision });
         self.pieces = restore.pieces;
@@ -319,15 +321,15 @@ impl Follower<'_> {
              with --cut-over",
             self.name, self.revision
         ));
-        let mut answer = question();
-        let mut leases = tokio::time::interval(LEASES_EVERY);
+        let mut answer = enter_key();
+        let mut leases = tokio::time::interval(LEASE_POLL_INTERVAL);
         leases.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                changes = self.next_changes() => self.take(changes?).await?,
+                changes = self.next_changes() => self.apply(changes?).await?,
                 _ = leases.tick() => {
                     // After an error, the next poll catches up.
-                    if let Err(error) = self.look_at_leases(false).await {
+                    if let Err(error) = self.sync_leases(false).await {
                         tracing::debug!(%error, "the leases are polled later");
                         let _ = self.etcd.reconnect().await;
                     }
@@ -349,7 +351,7 @@ impl Follower<'_> {
     /// Waits for the source's next changes, and returns those that the keyspace lacks, which may be none. Cancel safe.
     async fn next_changes(&mut self) -> anyhow::Result<Vec<Change>> {
         let mut changes = self.feed.next().await.map_err(|error| {
-            if !error.is::<Forgotten>() {
+            if !error.is::<Compacted>() {
                 return error;
             }
             error.context(format!("the keyspace {} cannot go on; delete it, and import it again", self.name))
@@ -372,7 +374,7 @@ impl Follower<'_> {
     }
 
     /// Sends changes in log entries of bounded size.
-    async fn take(&mut self, changes: Vec<Change>) -> anyhow::Result<()> {
+    async fn apply(&mut self, changes: Vec<Change>) -> anyhow::Result<()> {
         if changes.is_empty() {
             return Ok(());
         }
@@ -404,11 +406,12 @@ impl Follower<'_> {
             let mut client = RestoreClient::new(self.store.channel.clone());
             let call = client.follow(addressed(request.clone(), self.name, None)?);
             match tokio::time::timeout(self.global.timeout, call).await {
-                Ok(Ok(answer)) => {
-                    let restore = answer.into_inner().restore;
-                    let restore = restore
-                        .with_context(|| format!("the keyspace {} was opened by somebody else", self.name))?;
-                    self.note(&restore);
+                Ok(Ok(response)) => {
+                    let restore = response.into_inner().restore;
+                    let restore = restore.with_context(|| {
+                        format!("the keyspace {} was opened by another command", self.name)
+                    })?;
+                    self.record_progress(&restore);
                     return Ok(());
                 }
                 Ok(Err(status))
@@ -419,14 +422,14 @@ impl Follower<'_> {
                 {
                     return Err(self.store.refusal(&status));
                 }
-                _ => self.find_store().await,
+                _ => self.reconnect_store().await,
             }
         }
     }
 
-    async fn find_store(&mut self) {
+    async fn reconnect_store(&mut self) {
         loop {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
             match Store::connect(self.global).await {
                 Ok(store) => {
                     self.store = store;
@@ -438,20 +441,24 @@ impl Follower<'_> {
     }
 
     /// Grants the new leases. With `all`, also revokes those that have ended, and sets the remaining TTL of the others.
-    async fn look_at_leases(&mut self, all: bool) -> anyhow::Result<()> {
+    async fn sync_leases(&mut self, all: bool) -> anyhow::Result<()> {
         let is_wanted = |id| self.tenant.as_ref().is_none_or(|tenant| tenant.has_lease(id));
         let mut found = self.etcd.leases_where(&self.leases, is_wanted).await?;
-        let mut lives = BTreeMap::new();
+        let mut lease_ttls = BTreeMap::new();
         if all {
-            lives = self.etcd.lives(found.keys().copied().collect(), LIVES_WITHIN).await?;
-            found.retain(|id, _| lives.get(id) != Some(&None));
+            lease_ttls = self.etcd.lease_ttls(found.keys().copied().collect(), TTL_QUERY_TIMEOUT).await?;
+            found.retain(|id, _| lease_ttls.get(id) != Some(&None));
         }
         let is_new = |id: &i64| !self.leases.contains_key(id);
         let wanted = found.iter().filter(|(id, _)| all || is_new(id));
         let leases: Vec<_> = wanted
             .map(|(&id, &ttl_seconds)| {
-                let life = lives.get(&id).copied().flatten();
-                FollowedLease { id, ttl_seconds, left_seconds: life.map_or(0, |life| life.left_seconds) }
+                let lease_ttl = lease_ttls.get(&id).copied().flatten();
+                FollowedLease {
+                    id,
+                    ttl_seconds,
+                    left_seconds: lease_ttl.map_or(0, |lease_ttl| lease_ttl.left_seconds),
+                }
             })
             .collect();
         if all || !leases.is_empty() {
@@ -475,7 +482,7 @@ impl Follower<'_> {
             match RestoreClient::new(self.store.channel.clone()).open(request).await {
                 Ok(opened) => return Ok(opened.into_inner().revision),
                 Err(status) if status.code() == Code::Unavailable => {
-                    self.find_store().await;
+                    self.reconnect_store().await;
                     // The call may have succeeded despite the error.
                     if self.store.look(self.name).await?.is_some_and(|found| found.restore.is_none()) {
                         return Ok(self.revision.max(self.last.revision));

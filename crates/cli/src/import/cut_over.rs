@@ -1,6 +1,6 @@
 //! The cut-over: makes sure that no client writes to the source any more, opens the keyspace, and watches for late writes.
 //!
-//! Keys that the source deletes because their lease has ended are no client writes: leases expire there once the clients have left.
+//! Keys that the source deletes because their lease has ended do not count as client writes: leases expire there once the clients have left.
 
 use std::time::Duration;
 
@@ -18,11 +18,11 @@ use crate::history::place;
 use crate::output::note;
 use crate::units;
 
-/// Longer than the 10 s at which kubelets renew their leases.
+/// The default quiet period. It is longer than the 10 s interval at which kubelets renew their leases.
 const QUIET_DEFAULT: Duration = Duration::from_secs(15);
-/// A fence stops puts only, so deletions still need a quiet period.
+/// The default quiet period with `--fence`, which stops puts but not deletions.
 const QUIET_FENCED: Duration = Duration::from_secs(1);
-/// A write later than this after the start of the cut-over fails it.
+/// The cut-over fails if the source still gets a write this long after it began.
 const WRITERS_STOP_WITHIN: Duration = Duration::from_secs(10);
 
 /// Flags that protect against lost writes during the cut-over.
@@ -41,12 +41,13 @@ pub(crate) struct CutOverArgs {
     watch_for: Duration,
 }
 
-fn after(duration: Duration) -> Instant {
+fn deadline_after(duration: Duration) -> Instant {
     // The cap avoids overflowing the clock, and is still practically infinite.
     Instant::now() + duration.min(Duration::from_secs(1 << 30))
 }
 
-fn shown(change: &Change) -> String {
+/// Names the key and revision of a change, for messages.
+fn describe(change: &Change) -> String {
     format!(
         "key \"{}\" at revision {}",
         change.key[..change.key.len().min(200)].escape_ascii(),
@@ -57,14 +58,14 @@ fn shown(change: &Change) -> String {
 impl Follower<'_> {
     /// Opens the keyspace. Returns its revision, and the time from the last check of the source until it was open.
     pub(super) async fn cut_over(&mut self, args: CutOverArgs) -> anyhow::Result<(i64, Duration)> {
-        // The slow part comes before the fence.
+        // Catch up before the fence goes up, so that writers are blocked only briefly.
         let revision = self.source_revision().await?;
         while self.revision < revision {
             let changes = self.next_changes().await?;
-            self.take(changes).await?;
+            self.apply(changes).await?;
         }
         self.source_revision().await?;
-        self.look_at_leases(false).await?;
+        self.sync_leases(false).await?;
         let fence = if args.fence { Some(self.etcd.header().await?.member_id) } else { None };
         if let Some(member) = fence {
             self.alarm(AlarmAction::Activate, member).await.context("cannot fence the etcd")?;
@@ -103,7 +104,7 @@ impl Follower<'_> {
     /// check began.
     async fn wait_until_quiet(&mut self, quiet: Duration) -> anyhow::Result<Instant> {
         note(&format!("waiting until the etcd has had no write for {quiet:?}"));
-        let (gives_up, mut quiet_at) = (after(WRITERS_STOP_WITHIN), after(quiet));
+        let (deadline, mut quiet_at) = (deadline_after(WRITERS_STOP_WITHIN), deadline_after(quiet));
         loop {
             let changes = if Instant::now() < quiet_at {
                 let Ok(changes) = timeout_at(quiet_at, self.next_changes()).await else { continue };
@@ -112,7 +113,7 @@ impl Follower<'_> {
                 let began = Instant::now();
                 let mut changes = self.missing_changes().await?;
                 if changes.is_empty() {
-                    self.look_at_leases(true).await?;
+                    self.sync_leases(true).await?;
                     changes = self.missing_changes().await?;
                 }
                 if changes.is_empty() {
@@ -121,15 +122,15 @@ impl Follower<'_> {
                 changes
             };
             let write = self.client_write(&changes).await;
-            self.take(changes).await?;
+            self.apply(changes).await?;
             match write {
-                Some(write) if Instant::now() > gives_up => bail!(
+                Some(write) if Instant::now() > deadline => bail!(
                     "the etcd still gets writes ({write}), which would be lost; stop its clients{}, and run this \
                      again: the keyspace {} stays unopened until then",
                     if self.tenant.is_some() { "" } else { " or use --fence" },
                     self.name
                 ),
-                Some(_) => quiet_at = after(quiet),
+                Some(_) => quiet_at = deadline_after(quiet),
                 None => {}
             }
         }
@@ -145,7 +146,7 @@ impl Follower<'_> {
     }
 
     async fn fail_on_late_write(&mut self, watched: Duration) -> anyhow::Result<()> {
-        let (mut ends, mut seen, mut last) = (after(watched), self.revision, None);
+        let (mut ends, mut seen, mut last) = (deadline_after(watched), self.revision, None);
         loop {
             match (timeout_at(ends, self.feed.next()).await, last) {
                 (Ok(changes), _) => {
@@ -165,9 +166,9 @@ impl Follower<'_> {
                     }
                 }
                 (Err(_elapsed), None) => {
-                    // The watch may lag. An etcd that was shut down takes no more writes.
+                    // The watch may lag, so read on up to the source's revision. An etcd that was shut down takes no more writes.
                     last = Some(self.source_revision().await.unwrap_or(seen));
-                    ends = after(self.etcd.timeout());
+                    ends = deadline_after(self.etcd.timeout());
                 }
                 (Err(_elapsed), Some(last)) => bail!(
                     "the etcd has reached revision {last} after the cut-over, and the open keyspace {} is at {}",
@@ -184,11 +185,11 @@ impl Follower<'_> {
     /// Describes the first change that a client made. A change that cannot be classified counts as one.
     async fn client_write(&self, changes: &[Change]) -> Option<String> {
         if let Some(put) = changes.iter().find(|change| !change.deleted) {
-            return Some(shown(put));
+            return Some(describe(put));
         }
         for transaction in changes.chunk_by(|a, b| place(a).revision == place(b).revision) {
             if !self.is_lease_end(&transaction[0]).await.unwrap_or(false) {
-                return Some(shown(&transaction[0]));
+                return Some(describe(&transaction[0]));
             }
         }
         None
@@ -200,6 +201,6 @@ impl Follower<'_> {
         let before = self.etcd.request(RangeRequest { key, revision, ..RangeRequest::default() })?;
         let mut client = KvClient::new(self.etcd.channel()).max_decoding_message_size(usize::MAX);
         let lease = self.etcd.answer(client.range(before)).await?.kvs.first().map_or(0, |kv| kv.lease);
-        Ok(lease != 0 && self.etcd.life(lease).await?.1.is_none())
+        Ok(lease != 0 && self.etcd.lease_ttl(lease).await?.1.is_none())
     }
 }

@@ -14,29 +14,30 @@ use prost::Message as _;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use super::{BATCH_BYTES, PAUSE};
+use super::{BATCH_BYTES, RETRY_DELAY};
 use crate::etcd::Etcd;
-use crate::history::{Forgotten, History, place};
+use crate::history::{Compacted, History, place};
 use crate::output::note;
 use crate::scratch::Scratch;
 
 /// After this long without a change, the member is probed: a hung one keeps its watch open.
-const PROBED_AFTER: Duration = Duration::from_secs(2);
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The offset and length of a batch in the file.
 type Extent = (u64, usize);
 
+/// The temporary file that buffers changes between the watch and the reader.
 struct Spool {
     file: Scratch,
     /// The batches that were written and not read yet.
     unread: AtomicUsize,
 }
 
-/// The reading end. Dropping it ends the watch.
+/// The reader of the source's buffered changes. Dropping it ends the watch.
 pub(super) struct Feed {
     spool: Arc<Spool>,
     extents: mpsc::UnboundedReceiver<Extent>,
-    /// Ends only with an error.
+    /// The task that reads the watch. It ends only with an error.
     watcher: JoinHandle<anyhow::Error>,
 }
 
@@ -77,6 +78,7 @@ impl Feed {
     }
 }
 
+/// The task that copies the source's watch into the spool file.
 struct Watcher {
     etcd: Etcd,
     /// The first revision that is not in the file yet.
@@ -96,13 +98,13 @@ impl Watcher {
                         return error;
                     }
                 }
-                Err(error) if error.is::<Forgotten>() => return error,
+                Err(error) if error.is::<Compacted>() => return error,
                 Err(error) => {
-                    note(&format!("the etcd is out of reach ({error:#}); trying again"));
+                    note(&format!("the etcd is unreachable ({error:#}); trying again"));
                     history = None;
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                     while self.etcd.reconnect().await.is_err() {
-                        tokio::time::sleep(PAUSE).await;
+                        tokio::time::sleep(RETRY_DELAY).await;
                     }
                 }
             }
@@ -116,7 +118,7 @@ impl Watcher {
         };
         let probing = async {
             loop {
-                tokio::time::sleep(PROBED_AFTER).await;
+                tokio::time::sleep(PROBE_INTERVAL).await;
                 if let Err(error) = self.etcd.revision().await {
                     return error;
                 }

@@ -15,22 +15,25 @@ use pontoon_proto::v1::{Change, LookResponse, Place};
 
 use crate::etcd::Etcd;
 
-/// The distance by which the cut-over raises the revision. Clients may keep reading from the source until they are switched.
+/// The amount by which the cut-over raises the keyspace's revision above the source's. It covers the revisions that clients
+/// still see in the source until they are switched.
 const REVISION_MARGIN: i64 = 1_000_000_000;
-/// The key that raises the revision. No prefix on a command line begins with a zero byte.
+/// The key that is put and deleted to raise the revision. It is no tenant's key: a prefix on a command line cannot begin with a
+/// zero byte.
 const MARKER: &[u8] = b"\0pontoon-import";
+/// The number of keys in one response of the scan.
 const PAGE_KEYS: i64 = 10_000;
 
 /// The part of the etcd that is imported.
 #[derive(Debug)]
 pub(super) struct Tenant {
     pub(super) prefix: String,
-    /// The leases to which its keys were attached.
+    /// The leases to which the tenant's keys were attached.
     leases: BTreeSet<i64>,
 }
 
 impl Tenant {
-    /// Finds the leases of the keys with a prefix. The watch must have begun, as it reports the later ones. With
+    /// Finds the leases of the keys with a prefix. Start the watch first, so that it reports the leases attached during the scan. With
     /// `must_exist`, fails if there is no such key.
     pub(super) async fn scan(etcd: &Etcd, prefix: &str, must_exist: bool) -> anyhow::Result<Self> {
         let mut range_end = prefix.as_bytes().to_vec();
