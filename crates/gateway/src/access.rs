@@ -1,4 +1,4 @@
-//! Authentication and authorization of requests. `guard.rs` is the tower layer that applies them.
+//! Authentication and authorization of requests. `access/guard.rs` is the tower layer that applies them.
 //!
 //! | file | job |
 //! |---|---|
@@ -8,10 +8,31 @@
 //! | `access/trust.rs` | gives TLS handshakes the certificates and CAs of keyspaces |
 //! | `access/changes.rs` | executes calls that change the cluster, each message with its audit record |
 //! | `access/browsers.rs` | allowed origins (`--cors`) and host names (`--host-whitelist`) |
+//! | `access/callers.rs` | identifies the operator that sends a request |
+//! | `access/rights.rs` | the role that each call needs |
+//! | `access/private_keyspaces.rs` | hides private keyspaces from unauthorized callers |
+//! | `access/hosts.rs` | resolves host names to keyspaces |
+//! | `access/recheck.rs` | signals open streams to check their credentials again |
+//! | `access/forwarded_identity.rs` | signs and verifies the caller's identity in forwarded requests |
+//! | `access/authors.rs` | the client identity that a keyspace records with each write |
+//! | `access/audit.rs`, `access/audit_log.rs` | audit records, and the keyspace that stores them |
+//! | `access/exposure.rs`, `access/expiry.rs` | warnings about unauthenticated ports and expiring credentials |
 
+pub(crate) mod audit;
+pub(crate) mod audit_log;
+pub(crate) mod authors;
 pub(crate) mod browsers;
+pub(crate) mod callers;
 pub(crate) mod certificates;
 pub(crate) mod changes;
+pub(crate) mod expiry;
+pub(crate) mod exposure;
+pub(crate) mod forwarded_identity;
 pub(crate) mod grant;
+pub(crate) mod guard;
+pub(crate) mod hosts;
 pub(crate) mod policy;
+pub(crate) mod private_keyspaces;
+pub(crate) mod recheck;
+pub(crate) mod rights;
 pub(crate) mod trust;

@@ -6,14 +6,17 @@
 //! | pool | holds | charged in |
 //! |---|---|---|
 //! | connections | connections that serve a keyspace, by client address | `admission/connections.rs` |
-//! | watchers | watchers of all streams | `shortcut.rs` |
-//! | requests, reserved requests | open requests and streams | `layers.rs` |
-//! | [`REQUEST_BYTES`] | request bodies | `http2.rs`, `receiving.rs`, `json/requests.rs` |
-//! | [`RESPONSE_BYTES`] | unsent responses that `pontoon_kv` does not charge | `sending.rs`, `forward/response.rs` |
+//! | watchers | watchers of all streams | `listener/router.rs` |
+//! | requests, reserved requests | open requests and streams | `admission/layer.rs` |
+//! | [`REQUEST_BYTES`] | request bodies | `listener/http2.rs`, `admission/receiving.rs`, `json/requests.rs` |
+//! | [`RESPONSE_BYTES`] | unsent responses that `pontoon_kv` does not charge | `admission/sending.rs`, `forward/response.rs` |
 
 mod connections;
+pub(crate) mod layer;
 pub(crate) mod metrics;
 mod pool;
+pub(crate) mod receiving;
+pub(crate) mod sending;
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

@@ -5,9 +5,12 @@
 //!
 //! A starting store completes the startup handshake with its peers before it opens its replicas. Requests wait for that.
 //!
-//! An unknown name may belong to a keyspace that was just created. `lookup.rs` checks that, and the request waits until this
+//! An unknown name may belong to a keyspace that was just created. `forward/lookup.rs` checks that, and the request waits until this
 //! store has opened its replica or knows a store that has one. A dormant (not loaded) keyspace is opened on the same path.
 
+pub(crate) mod channels;
+pub(crate) mod leases;
+pub(crate) mod lookup;
 mod response;
 
 use std::pin::Pin;
@@ -34,17 +37,17 @@ use tonic::transport::Channel;
 use tower::{Layer, Service};
 
 use self::response::ForwardedBody;
+use crate::access::callers::{Caller, Relay, hops};
+use crate::access::forwarded_identity::Vouchers;
+use crate::access::private_keyspaces::Admitted;
+use crate::admission::layer::assign_tenant;
+use crate::admission::receiving::ReceivingLayer;
 use crate::admission::{Account, RESPONSE_BYTES, Tenant};
-use crate::allowance;
-use crate::borrowing::{Borrowing, Others};
-use crate::callers::{Caller, Relay, hops};
-use crate::channels::{Channels, StreamSlot, Traffic};
-use crate::closed::Admitted;
-use crate::layers::assign_tenant;
-use crate::lookup::Lookups;
-use crate::receiving::ReceivingLayer;
-use crate::stage::{Stage, Stages};
-use crate::vouch::Vouchers;
+use crate::forward::channels::{Channels, StreamSlot, Traffic};
+use crate::forward::lookup::Lookups;
+use crate::listener::stage::{Stage, Stages};
+use crate::tenancy::distributed_limits::{Borrowing, Others};
+use crate::tenancy::rate_limits;
 
 /// One hop to a store that has the keyspace, and another if that store has just lost it. (Versions that forward calls to the
 /// leader add one more.) Further hops could only follow stale placement information.
@@ -334,7 +337,7 @@ async fn pass_on(onward: Onward, mut request: Request<Body>) -> Response<Body> {
     if let Some(word) = word {
         request.headers_mut().insert(OPERATOR, word);
     }
-    crate::authors::sign(&mut request, &name, &vouchers).await;
+    crate::access::authors::sign(&mut request, &name, &vouchers).await;
     let hops = hops(request.headers()).saturating_add(1);
     request.headers_mut().insert(FORWARDED, HeaderValue::from(u16::from(hops)));
     let unreachable = |error: &dyn std::fmt::Display| {
@@ -377,11 +380,11 @@ where
         }
         let early = match route {
             Route::Here(found) => {
-                if let Some((found, limited)) = allowance::limited(found.as_ref()) {
+                if let Some((found, limited)) = rate_limits::limited(found.as_ref()) {
                     let clone = self.inner.clone();
                     let inner = std::mem::replace(&mut self.inner, clone);
                     let borrowing = self.shared.borrowing.clone();
-                    let served = allowance::serve(found, limited, borrowing, inner, request);
+                    let served = rate_limits::serve(found, limited, borrowing, inner, request);
                     return ForwardFuture::Elsewhere(Box::pin(served));
                 }
                 note(found, &mut request);
@@ -413,9 +416,9 @@ where
             match route {
                 Route::Elsewhere(onward) => Ok(pass_on(onward, request).await),
                 Route::Refused(status) => Ok(status.into_http()),
-                Route::Here(found) => match allowance::limited(found.as_ref()) {
+                Route::Here(found) => match rate_limits::limited(found.as_ref()) {
                     Some((found, limited)) => {
-                        allowance::serve(found, limited, shared.borrowing.clone(), inner, request).await
+                        rate_limits::serve(found, limited, shared.borrowing.clone(), inner, request).await
                     }
                     None => {
                         note(found, &mut request);

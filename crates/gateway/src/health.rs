@@ -20,11 +20,11 @@ use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use crate::connections;
-use crate::exposure::Exposure;
+use crate::access::exposure::Exposure;
 use crate::files::Files;
-use crate::http2::Ways;
-use crate::stage::Stages;
+use crate::listener::connections;
+use crate::listener::http2::Ways;
+use crate::listener::stage::Stages;
 use backups::BackupMetrics;
 use limits::LimitMetrics;
 use metrics::{AdminMetrics, KeyspaceMetrics, NodeMetrics, ProcessMetrics};

@@ -52,9 +52,9 @@ use requests::{Refusal, Requests};
 use schema::{Call, SCHEMA};
 
 use crate::access::browsers::{self, Browsers};
+use crate::admission::receiving::ReceivingLayer;
 pub(crate) use crate::protocol::GATEWAY_METADATA;
 use crate::protocol::{is_call, is_grpc, wrong_content_type};
-use crate::receiving::ReceivingLayer;
 
 /// The prefix of HTTP headers that carry gRPC metadata.
 const METADATA_PREFIX: &str = "grpc-metadata-";

@@ -1,6 +1,8 @@
 //! gRPC's rules for the method, content type, timeout and encoding of a request. Violations get the statuses that grpc-go gives them.
 
+pub(crate) mod deadline;
 mod gzip;
+pub(crate) mod methods;
 
 use std::future::{Ready, ready};
 use std::task::{Context, Poll};
@@ -12,8 +14,8 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::{Layer, Service};
 
-use crate::deadline::{TIMEOUT, time_left};
-use crate::receiving::ReceivingLayer;
+use crate::admission::receiving::ReceivingLayer;
+use crate::protocol::deadline::{TIMEOUT, time_left};
 
 const ENCODING: &str = "grpc-encoding";
 

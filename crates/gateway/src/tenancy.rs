@@ -1,17 +1,25 @@
 //! Fair queueing among the keyspaces of a store. [`pontoon_flow::fair`] decides; this module runs it.
 //!
 //! A request enters the queue after its message has arrived completely, so a slow upload holds no window capacity. The fast path
-//! (`express.rs`) and the layer stack (`shortcut.rs`) share one [`FairQueue`].
+//! (`listener/fast_path.rs`) and the layer stack (`listener/router.rs`) share one [`FairQueue`].
 //!
 //! | file | job |
 //! |---|---|
 //! | `tenancy/cost.rs` | which calls are queued; their kind and cost |
 //! | `tenancy/queue.rs` | the lock, clock and wake-ups around the scheduler; permits |
 //! | `tenancy/waits.rs` | statistics of the time spent queueing |
+//! | `tenancy/rate_limits.rs` | enforces per-keyspace rate limits and quotas |
+//! | `tenancy/distributed_limits.rs` | divides a cluster-wide rate limit among the stores |
+//! | `tenancy/work_class.rs` | reads a request's work class: regular or elastic |
+//! | `tenancy/legacy_throttle.rs` | a deprecated service that stores of older releases still call |
 
 mod cost;
+pub(crate) mod distributed_limits;
+pub(crate) mod legacy_throttle;
 mod queue;
+pub(crate) mod rate_limits;
 mod waits;
+pub(crate) mod work_class;
 
 pub(crate) use cost::Call;
 pub use queue::FairQueue;

@@ -16,15 +16,15 @@ use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 use tower::{Layer, Service};
 
-use crate::closed::name_by_certificate;
-use crate::hosts;
-use crate::rights;
-use crate::vouch::Vouchers;
+use crate::access::forwarded_identity::Vouchers;
+use crate::access::hosts;
+use crate::access::private_keyspaces::name_by_certificate;
+use crate::access::rights;
 
 /// The metadata with which etcd's HTTP gateway marks its requests.
 const GATEWAY: &str = crate::json::GATEWAY_METADATA;
 
-/// The largest window that HTTP/2 allows. It covers the windows of all streams on a connection (`channels.rs` opens at most
+/// The largest window that HTTP/2 allows. It covers the windows of all streams on a connection (`forward/channels.rs` opens at most
 /// 1,000), so stalled streams cannot block the others.
 const CONNECTION_WINDOW_BYTES: u32 = u32::MAX >> 1;
 

@@ -24,11 +24,11 @@ use tower::{Service, ServiceExt as _};
 
 use super::grant::{PREFIX_BYTES, message_bytes, trailers};
 use super::policy::Policy;
-use crate::audit::{self, Audited, Auditor, Record};
-use crate::callers::{Caller, take_tokens};
-use crate::outlived::takes_stream;
-use crate::receiving::ReceivingLayer;
-use crate::rights::{Least, Right};
+use crate::access::audit::{self, Audited, Auditor, Record};
+use crate::access::callers::{Caller, take_tokens};
+use crate::access::recheck::takes_stream;
+use crate::access::rights::{Least, Right};
+use crate::admission::receiving::ReceivingLayer;
 
 /// The most bytes of a rejected request that are read for its audit record.
 const REFUSED_BYTES_MAX: usize = 8 << 10;

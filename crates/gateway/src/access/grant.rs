@@ -22,8 +22,8 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::policy::Policy;
-use crate::callers::token_expiry_ms;
-use crate::outlived::takes_stream;
+use crate::access::callers::token_expiry_ms;
+use crate::access::recheck::takes_stream;
 
 /// The gRPC message prefix: a compression flag and a length.
 pub(crate) const PREFIX_BYTES: usize = 5;

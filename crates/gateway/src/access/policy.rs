@@ -12,11 +12,11 @@ use tokio::sync::watch;
 use tonic::Status;
 
 use super::certificates;
-use crate::callers::{Caller, Shown, bad_token, identify, login_needed, operator_of, vouched};
-use crate::closed::{UnknownToken, admitted_to, enter};
-use crate::outlived::Rights;
-use crate::rights::{self, Least, METRICS, Owners, Right};
-use crate::vouch::Vouchers;
+use crate::access::callers::{Caller, Shown, bad_token, identify, login_needed, operator_of, vouched};
+use crate::access::forwarded_identity::Vouchers;
+use crate::access::private_keyspaces::{UnknownToken, admitted_to, enter};
+use crate::access::recheck::Rights;
+use crate::access::rights::{self, Least, METRICS, Owners, Right};
 
 /// The right to read the metrics while any keyspace is closed.
 const METRICS_RIGHT: Right = Right { least: Least::Viewer, owners: Owners::No };

@@ -18,7 +18,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use crate::admission::Charge;
-use crate::channels::{STREAM_WINDOW_BYTES, StreamSlot};
+use crate::forward::channels::{STREAM_WINDOW_BYTES, StreamSlot};
 
 const LAG_MAX: Duration = Duration::from_secs(2);
 

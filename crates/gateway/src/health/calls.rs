@@ -10,8 +10,8 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 
 use super::times::histogram;
-use crate::calls::{CODES, Calls, Counters};
-use crate::methods::GrpcMethod;
+use crate::protocol::methods::GrpcMethod;
+use crate::telemetry::calls::{CODES, Calls, Counters};
 
 /// The status codes, as Go spells them.
 const CODE_NAMES: [&str; CODES] = [

@@ -25,8 +25,8 @@ use tower::ServiceExt as _;
 
 use super::OPENMETRICS;
 use super::calls::{encode_counts, encode_latencies};
-use crate::calls::{Calls, Counters};
-use crate::closed::Admitted;
+use crate::access::private_keyspaces::Admitted;
+use crate::telemetry::calls::{Calls, Counters};
 
 #[derive(Debug)]
 pub(crate) struct KeyspaceEndpoint {

@@ -15,7 +15,7 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 
-use crate::exposure::Exposure;
+use crate::access::exposure::Exposure;
 use crate::files::{self, Files};
 
 /// The standard process metrics under their usual names, which `etcdctl check datascale` relies on.

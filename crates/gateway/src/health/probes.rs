@@ -16,7 +16,7 @@ use pontoon_proto::etcdserverpb::AlarmType;
 use tokio::sync::watch;
 
 use super::etcd::read_here;
-use crate::stage::Stages;
+use crate::listener::stage::Stages;
 
 #[derive(Clone, Copy, Debug)]
 enum Check {

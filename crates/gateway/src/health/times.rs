@@ -17,8 +17,8 @@ use prometheus_client::metrics::exemplar::Exemplar;
 use prometheus_client::metrics::gauge::ConstGauge;
 use tokio::sync::watch;
 
-use crate::lately::Lately;
-use crate::times::RequestTimes;
+use crate::telemetry::latency::RequestTimes;
+use crate::telemetry::recent::Lately;
 use crate::tls::Tls;
 
 /// The exponents of the buckets' upper bounds, from 2^7 microseconds (128) to 2^24 (17 seconds).

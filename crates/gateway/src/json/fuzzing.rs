@@ -14,7 +14,7 @@ use tonic::body::Body;
 use super::requests::Requests;
 use super::schema::{Call, SCHEMA};
 use super::{parse, print, websocket};
-use crate::receiving::ReceivingLayer;
+use crate::admission::receiving::ReceivingLayer;
 
 const TXN: &str = "/v3/kv/txn";
 const PATHS: [&str; 6] =

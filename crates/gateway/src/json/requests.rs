@@ -1,7 +1,7 @@
 //! The body of a JSON request, read as the body of a gRPC request.
 //!
 //! The body is read only when the service polls it, so admission, deadlines and authentication run first. Buffered text is
-//! charged and timed like a gRPC body; see `receiving.rs`.
+//! charged and timed like a gRPC body; see `admission/receiving.rs`.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -15,8 +15,8 @@ use tonic::body::Body;
 
 use super::parse;
 use super::schema::{Call, SCHEMA};
+use crate::admission::receiving::{ReceiveTimeout, chargeable, too_long};
 use crate::admission::{Charge, SMALL_BYTES};
-use crate::receiving::{ReceiveTimeout, chargeable, too_long};
 
 /// The reason why the client's JSON was rejected. The service sees a different error, or none.
 pub(super) type Refusal = Arc<OnceLock<Status>>;
@@ -239,7 +239,7 @@ mod tests {
     use tonic::Code;
 
     use super::*;
-    use crate::receiving::ReceivingLayer;
+    use crate::admission::receiving::ReceivingLayer;
 
     struct Chunks(mpsc::UnboundedReceiver<String>);
 

@@ -12,7 +12,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use crate::admission::SMALL_BYTES;
-use crate::receiving::{Received, too_long};
+use crate::admission::receiving::{Received, too_long};
 
 /// The gRPC message prefix: a compression flag and a length.
 const PREFIX_BYTES: usize = 5;

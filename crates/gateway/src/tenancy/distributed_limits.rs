@@ -16,8 +16,8 @@ use pontoon_proto::v1::limits_client::LimitsClient;
 use pontoon_raft_core::types::{GroupId, StoreId};
 use tokio::sync::{Notify, watch};
 
-use crate::callers::Relay;
-use crate::channels::Channels;
+use crate::access::callers::Relay;
+use crate::forward::channels::Channels;
 
 /// The minimum duration of a polling round.
 const INTERVAL: Duration = Duration::from_secs(1);

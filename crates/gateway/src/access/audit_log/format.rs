@@ -7,8 +7,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde_json::json;
 
-use crate::audit::Record;
-use crate::request_text::{request_text, response_text};
+use crate::access::audit::Record;
+use crate::access::audit_log::request_text::{request_text, response_text};
 
 /// Bytes of request text, and of response text, in one part. JSON escapes double that at most, which stays below the limit of a put.
 const PART_BYTES_MAX: usize = 256 << 10;
@@ -119,7 +119,7 @@ mod tests {
     use prost::Message as _;
 
     use super::*;
-    use crate::audit::Audited;
+    use crate::access::audit::Audited;
 
     #[test]
     fn the_largest_bulk_request_keeps_every_name() {

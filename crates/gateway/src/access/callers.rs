@@ -7,7 +7,7 @@
 //! 4. the common name of a verified client certificate that is not bound to keyspaces.
 //!
 //! ```text
-//! pontoon-operator: v1.ROLE.NAME.END.SIGNATURE     as in `vouch.rs`, with the same secret
+//! pontoon-operator: v1.ROLE.NAME.END.SIGNATURE     as in `access/forwarded_identity.rs`, with the same secret
 //! ```
 
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tonic::metadata::{AsciiMetadataValue, MetadataValue};
 use tonic::{Request, Status};
 
-use crate::vouch::Vouchers;
+use crate::access::forwarded_identity::Vouchers;
 
 /// The metadata keys that may carry a token.
 const TOKEN_METADATA: [&str; 2] = ["authorization", "token"];

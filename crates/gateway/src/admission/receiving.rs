@@ -25,7 +25,7 @@ use tower::{Layer, Service};
 pub(crate) use timeout::ReceiveTimeout;
 
 use crate::admission::{self, Account, Charge, Pool, REQUEST_BYTES, SMALL_BYTES};
-use crate::methods;
+use crate::protocol::methods;
 
 /// The path prefixes of etcd's API, and of our own calls that are treated like it.
 pub(crate) const ETCD_CALLS: [&str; 4] =

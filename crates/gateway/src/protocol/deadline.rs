@@ -12,7 +12,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::{Layer, Service};
 
-use crate::methods;
+use crate::protocol::methods;
 
 pub(crate) const TIMEOUT: &str = "grpc-timeout";
 

@@ -1,7 +1,7 @@
 //! Audit records, and the order in which a change and its record are written.
 //!
 //! A change of the registry is recorded as `Pending` before it is proposed, and the record is overwritten with the outcome afterwards.
-//! So a change never commits without a record, even if the store crashes in between. `trail.rs` stores the records.
+//! So a change never commits without a record, even if the store crashes in between. `access/audit_log.rs` stores the records.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tonic::{Code, Status};
 
-use crate::callers::Caller;
+use crate::access::callers::Caller;
 
 /// How long a response waits for its record to be complete. The write continues in the background after that.
 const COMPLETION_WAIT_MAX: Duration = Duration::from_secs(1);

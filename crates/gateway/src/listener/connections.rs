@@ -1,6 +1,6 @@
 //! Protocol detection, and the HTTP/1.1 server.
 //!
-//! One port serves gRPC and plain HTTP. A connection that begins with the preface of HTTP/2 is for `http2.rs`; the others are served
+//! One port serves gRPC and plain HTTP. A connection that begins with the preface of HTTP/2 is for `listener/http2.rs`; the others are served
 //! here.
 
 use std::io;
@@ -29,7 +29,7 @@ use tonic::transport::server::Connected as _;
 use tower::ServiceExt as _;
 
 use crate::admission::{self, Account};
-use crate::http2::{Client, Ways};
+use crate::listener::http2::{Client, Ways};
 
 /// The idle timeout before the first request and between requests. It equals gRPC's; TCP keep-alive detects a dead
 /// client sooner.

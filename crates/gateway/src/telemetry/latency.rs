@@ -15,9 +15,9 @@ use pontoon_measure::{Histogram, Times};
 use pontoon_proto::metadata::{CLASS, FORWARDED};
 use tower::{Layer, Service};
 
-use crate::calls::Calls;
+use crate::telemetry::calls::Calls;
+use crate::telemetry::traces::{Parent, Traces};
 use crate::tenancy::FairQueue;
-use crate::traces::{Parent, Traces};
 
 /// The effect of a method on keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -17,10 +17,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status, Streaming};
 
-use crate::channels::{Channels, Traffic};
-use crate::closed::Admitted;
+use crate::access::forwarded_identity::Vouchers;
+use crate::access::private_keyspaces::Admitted;
 use crate::forward::HOPS_MAX;
-use crate::vouch::Vouchers;
+use crate::forward::channels::{Channels, Traffic};
 
 /// The client for lease calls to a leader on another store.
 #[derive(Debug)]

@@ -13,8 +13,8 @@ use pontoon_proto::v1 as api;
 use pontoon_raft_core::GroupMap;
 use pontoon_raft_core::types::{GroupId, LogIndex};
 
+use crate::telemetry::latency::{Effect, RequestTimes};
 use crate::tenancy::Snapshot;
-use crate::times::{Effect, RequestTimes};
 
 /// The sampling interval.
 const NOTED_EVERY: Duration = Duration::from_secs(5);

@@ -13,8 +13,8 @@ use pontoon_kv::outcome;
 use tonic::Status;
 use tower::{Layer, Service};
 
+use crate::admission::receiving::ETCD_CALLS;
 use crate::admission::{Account, Charge, Pool, Tenant, metrics};
-use crate::receiving::ETCD_CALLS;
 
 /// The slots that only operators and probes may use, in addition to those for all requests.
 const RESERVED_SLOTS: usize = 2_000;

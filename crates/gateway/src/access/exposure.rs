@@ -8,7 +8,7 @@ use pontoon_cluster::now_ms;
 use pontoon_node::meta::Registry;
 use tokio::sync::watch;
 
-use crate::expiry::{self, ExpiryMetrics};
+use crate::access::expiry::{self, ExpiryMetrics};
 use crate::tls::Tls;
 
 /// How often warnings about expiry are repeated in the log.

@@ -3,7 +3,7 @@
 //! The log is a closed keyspace on all stores, so it is replicated, watched and read like any other, and the registry stays small. It
 //! begins with the first admin. Lines for collectors (`--audit-log`) are written without an admin, too.
 //!
-//! Authorized calls write their own records (`audit.rs`). Refused calls, which any client can cause, go through a bounded queue and
+//! Authorized calls write their own records (`access/audit.rs`). Refused calls, which any client can cause, go through a bounded queue and
 //! a rate limit, and have their own retention.
 
 use std::io::Write as _;
@@ -24,13 +24,14 @@ use prost::Message as _;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tonic::Status;
 
-use crate::audit::{self, Audited, Auditor, Record};
-use crate::client_server::Inside;
+use crate::access::audit::{self, Audited, Auditor, Record};
+use crate::listener::server::Inside;
 use format::{Class, Stage};
 
 mod first_admin;
 mod format;
 mod keyspace;
+mod request_text;
 
 /// Refused calls that wait to be written. Further ones are counted.
 const QUEUED_MAX: usize = 1024;

@@ -1,6 +1,6 @@
 //! The fast path for Put, Txn and small Range calls.
 //!
-//! Each tower layer of a listener (`client_server.rs`) has its own future, and together they cost more than a small call. The fast path
+//! Each tower layer of a listener (`listener/server.rs`) has its own future, and together they cost more than a small call. The fast path
 //! runs the layers' checks inline. If a layer would reject, delay or forward the request, the request takes the full layer stack.
 //!
 //! Calls of one kind on one connection share their headers, which are evaluated once.
@@ -19,17 +19,17 @@ use pontoon_proto::metadata::KEYSPACE;
 use tonic::body::Body;
 use tracing::Level;
 
-use crate::calls::{Call, observe};
-use crate::deadline::{time_left, too_late};
+use crate::access::guard::GuardLayer;
+use crate::admission::layer::AdmissionLayer;
+use crate::admission::receiving::ReceivingLayer;
+use crate::admission::sending::send;
 use crate::forward::ForwardLayer;
-use crate::guard::GuardLayer;
-use crate::layers::AdmissionLayer;
-use crate::methods::GrpcMethod;
+use crate::protocol::deadline::{time_left, too_late};
 use crate::protocol::is_grpc;
-use crate::receiving::ReceivingLayer;
-use crate::sending::send;
+use crate::protocol::methods::GrpcMethod;
+use crate::telemetry::calls::{Call, observe};
+use crate::telemetry::latency::TimesLayer;
 use crate::tenancy::Permit;
-use crate::times::TimesLayer;
 use crate::tls::CertificateLayer;
 
 /// A call that has waited this long is authorized again. A revocation takes longer than this to commit.
@@ -100,7 +100,7 @@ impl Express {
         let (call, request) = (head.ordinary?, &head.request);
         // Requests have spans only at this level.
         let is_traced = tracing::enabled!(target: "tower_http::trace", Level::DEBUG)
-            || tracing::enabled!(target: "pontoon_gateway::traces", Level::DEBUG);
+            || tracing::enabled!(target: "pontoon_gateway::telemetry::traces", Level::DEBUG);
         if is_traced {
             return None;
         }

@@ -18,9 +18,9 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::Service;
 
-use crate::borrowing::Borrowing;
-use crate::callers::Caller;
+use crate::access::callers::Caller;
 use crate::protocol::is_scrape;
+use crate::tenancy::distributed_limits::Borrowing;
 
 /// Calls that a store forwards to the leader for clients that it has already counted. They are exempt from the limits. A
 /// client that poses as a store gains only the exemption of these two calls.

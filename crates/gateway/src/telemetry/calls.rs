@@ -17,7 +17,7 @@ use tonic::{Code, Status};
 use tower::{Layer, Service};
 
 use crate::admission::Account;
-use crate::methods::{self, GrpcMethod};
+use crate::protocol::methods::{self, GrpcMethod};
 
 /// The number of gRPC status codes.
 pub(crate) const CODES: usize = 17;
@@ -51,7 +51,7 @@ pub(crate) struct MethodCounters {
     pub(crate) started: AtomicU64,
     /// By status code.
     pub(crate) handled: [AtomicU64; CODES],
-    /// Only for the unary calls of a keyspace; `times.rs` has those of the store.
+    /// Only for the unary calls of a keyspace; `telemetry/latency.rs` has those of the store.
     pub(crate) latency: OnceLock<Box<Histogram>>,
 }
 

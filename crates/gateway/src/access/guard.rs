@@ -29,20 +29,20 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::{Layer, Service};
 
+use crate::access::audit::{self, Audited, Auditor, Record};
+use crate::access::authors;
+use crate::access::callers::{Caller, bad_token, take_tokens, token};
 use crate::access::certificates;
 use crate::access::changes::{Changes, remote, set_caller};
+use crate::access::forwarded_identity::Vouchers;
 use crate::access::grant::Grant;
 use crate::access::policy::{LOGIN, Policy, Refusal};
+use crate::access::private_keyspaces::EnteredByRole;
+use crate::access::recheck::lasts;
+use crate::access::rights::{Least, METRICS, Owners, Right};
 use crate::access::trust::RegistryTrust;
-use crate::audit::{self, Audited, Auditor, Record};
-use crate::authors;
-use crate::callers::{Caller, bad_token, take_tokens, token};
-use crate::closed::EnteredByRole;
-use crate::lookup::Lookups;
-use crate::outlived::lasts;
-use crate::receiving::ReceivingLayer;
-use crate::rights::{Least, METRICS, Owners, Right};
-use crate::vouch::Vouchers;
+use crate::admission::receiving::ReceivingLayer;
+use crate::forward::lookup::Lookups;
 
 /// The longest wait for the registry's replica to open after startup, given a quorum. `LOOK` is the polling interval.
 const OPENED_MAX: Duration = Duration::from_secs(3);
@@ -117,7 +117,7 @@ impl GuardLayer {
             connection.is_some_and(|connection| connection.certificate.is_some())
         };
         self.shared.is_current.load(Ordering::Relaxed)
-            && crate::hosts::is_current(request, &registry)
+            && crate::access::hosts::is_current(request, &registry)
             && certificates::check(&registry, request).is_ok()
             && (registry.operators.by_name.is_empty()
                 || !registry.is_closed(keyspace) && token(request.headers()).is_none() && !has_certificate())

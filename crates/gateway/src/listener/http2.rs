@@ -14,11 +14,11 @@ use tonic::service::Routes;
 use tower::util::BoxCloneSyncService;
 use tower::{Service, ServiceExt as _};
 
+use crate::admission::layer::slots_of;
 use crate::admission::{self, Account, Charge, Pool, REQUEST_BYTES};
-use crate::deadline::{TIMEOUT, time_left};
-use crate::express::{self, Express};
-use crate::layers::slots_of;
-use crate::methods;
+use crate::listener::fast_path::{self, Express};
+use crate::protocol::deadline::{TIMEOUT, time_left};
+use crate::protocol::methods;
 
 /// The hard limit on the buffers of one client connection, regardless of its share: 32 unread streams with full windows.
 const BUFFER_BYTES_MAX: usize = 64 << 20;
@@ -75,7 +75,7 @@ pub(crate) struct Client {
 
 /// The headers that requests of one kind share on a connection.
 pub(crate) struct Head {
-    parsed: Arc<express::Head>,
+    parsed: Arc<fast_path::Head>,
     /// The account of these requests on the fast path, and the slots that each takes.
     fast_path: OnceLock<(Arc<Account>, usize)>,
 }
@@ -134,7 +134,7 @@ impl Handler for Client {
         let ordinary = self.ways.express.as_ref().and_then(|express| express.prepare(&mut request));
         self.account.mark_active();
         let method = methods::at(request.uri().path());
-        Head { parsed: Arc::new(express::Head { request, ordinary, method }), fast_path: OnceLock::new() }
+        Head { parsed: Arc::new(fast_path::Head { request, ordinary, method }), fast_path: OnceLock::new() }
     }
 
     fn budget(&self) -> Box<dyn Budget> {

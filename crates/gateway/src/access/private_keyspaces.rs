@@ -10,8 +10,8 @@ use pontoon_node::meta::{AUDIT_NAME, GroupKind, GroupRecord, OperatorRole, Regis
 use pontoon_proto::metadata::{KEYSPACE, OPERATOR, SNAPSHOT_FORMAT, SNAPSHOT_FORMAT_ETCD};
 use pontoon_tls::ConnectionInfo;
 
-use crate::callers::{Caller, Shown, identify};
-use crate::vouch::Vouchers;
+use crate::access::callers::{Caller, Shown, identify};
+use crate::access::forwarded_identity::Vouchers;
 
 const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
 

@@ -13,7 +13,7 @@ use pontoon_transport::FEATURE_LIMITS;
 use tonic::Status;
 
 use super::format::{Class, key_at};
-use crate::client_server::Inside;
+use crate::listener::server::Inside;
 
 /// The keyspace's own quota. A full log would block every change, so `--quota-backend-bytes` must not apply; retention bounds the size.
 const STORAGE_BYTES: u64 = 1 << 40;

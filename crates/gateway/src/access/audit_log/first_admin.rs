@@ -14,7 +14,7 @@ use pontoon_transport::FEATURE_OPERATORS;
 use prost::Message as _;
 
 use super::Trail;
-use crate::audit::{self, Audited};
+use crate::access::audit::{self, Audited};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// Failed attempts between two warnings.

@@ -1,7 +1,7 @@
 //! Determines the client identity that a keyspace records with each write, and carries it across forwarding.
 //!
 //! The store that the client connects to verifies its token and certificate. If that store forwards the request, it signs the
-//! result with the cluster's secret, as `vouch.rs` describes:
+//! result with the cluster's secret, as `access/forwarded_identity.rs` describes:
 //!
 //! ```text
 //! pontoon-identity: NAMES.END.SIGNATURE      NAMES is the operator, a line feed and the common name, in hexadecimal
@@ -19,9 +19,9 @@ use pontoon_node::meta::{AUDIT_NAME, OperatorRole};
 use pontoon_proto::keyspace::PATH_PREFIX;
 use pontoon_tls::ConnectionInfo;
 
+use crate::access::callers::Caller;
+use crate::access::forwarded_identity::Vouchers;
 use crate::access::policy::Policy;
-use crate::callers::Caller;
-use crate::vouch::Vouchers;
 
 const HEADER: &str = "pontoon-identity";
 

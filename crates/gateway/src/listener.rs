@@ -1,0 +1,17 @@
+//! The listeners for clients and peers, from the accepted connection to the service that handles a request.
+//!
+//! | file | job |
+//! |---|---|
+//! | `listener/server.rs` | assembles a client listener: the services and the tower layers in front of them |
+//! | `listener/connections.rs` | detects the protocol of a connection; serves HTTP/1.1 |
+//! | `listener/http2.rs` | dispatches HTTP/2 requests |
+//! | `listener/fast_path.rs` | serves small KV calls without the layer stack |
+//! | `listener/router.rs` | the innermost service of the layer stack: fair queue, then routing |
+//! | `listener/stage.rs` | a store's startup stage |
+
+pub(crate) mod connections;
+pub(crate) mod fast_path;
+pub(crate) mod http2;
+pub(crate) mod router;
+pub(crate) mod server;
+pub(crate) mod stage;
