@@ -31,10 +31,12 @@ pub(crate) use pool::{Charge, Pool};
 
 use connections::Slot;
 
-/// Four times the budget of waiting proposals, because not every request is a proposal.
+/// The capacity of each memory pool. It is four times the node's budget for pending proposals, because not
+/// every request is a proposal.
 const POOL_BYTES: usize = 256 << 20;
 
-/// A connection that holds at most this much is light. It covers the largest request, as JSON and translated.
+/// A connection that holds at most this many bytes counts as *light* (see `admission/pool.rs`). This fits the
+/// largest request, both as JSON and as protobuf.
 const LIGHT_BYTES: usize = 4 << 20;
 
 /// Requests and responses up to this size are not charged by their bytes. The request slots bound their total, and a store that
@@ -49,7 +51,7 @@ pub(crate) static REQUEST_BYTES: LazyLock<Arc<Pool>> =
 pub(crate) static RESPONSE_BYTES: LazyLock<Arc<Pool>> =
     LazyLock::new(|| Pool::new(POOL_BYTES, LIGHT_BYTES, &metrics::RESPONSE_BYTES));
 
-/// A connection with at most this many watchers is light.
+/// A connection with at most this many watchers counts as *light* (see `admission/pool.rs`).
 const LIGHT_WATCHERS: usize = 64;
 
 /// Returns the pool for the watchers of clients. It leaves 1/32 of the store's limit to the console.
@@ -84,9 +86,9 @@ impl From<GroupId> for Tenant {
 pub(crate) struct Account {
     connection: u64,
     tenant: AtomicU64,
-    /// For a request, the account of its connection.
+    /// The account of the connection, if this is the account of a request.
     parent: Option<Arc<Self>>,
-    /// For a connection that its listener may evict.
+    /// The connection's eviction state, if its listener may evict it to make room for a new one.
     slot: Option<Box<Slot>>,
 }
 

@@ -20,10 +20,10 @@ use pontoon_tls::Places;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The descriptors reserved for the log, metadata files, certificates and outgoing connections.
-const OWN: usize = 64;
-/// The warning persists this long after a rejected connection, because the operator's own query may not get through while
-/// the listener is full.
-const RECENTLY: Duration = Duration::from_secs(60);
+const RESERVED: usize = 64;
+/// A listener's warning persists this long after it rejects a connection, because an operator's status query
+/// may not get through while the listener is full.
+const WARNING_DURATION: Duration = Duration::from_secs(60);
 /// The lowest usable limit. Below it, almost no descriptors would remain for clients.
 const LIMIT_MIN: usize = 160;
 
@@ -49,18 +49,18 @@ impl Files {
         let limit = raised_limit();
         if limit < LIMIT_MIN {
             return Err(UsageError::new(format!(
-                "this process may have {limit} open files (ulimit -Hn); a store needs {LIMIT_MIN}, and a place for each \
-                 connection of a client beside them; raise the limit, to 65536 if nothing speaks against it"
+                "this process is limited to {limit} open files (ulimit -Hn); a store needs {LIMIT_MIN}, plus one for each client \
+                 connection; raise the limit, preferably to 65536"
             )));
         }
         tracing::debug!(limit, "open files");
-        Ok(Self::shared_out(limit))
+        Ok(Self::divide(limit))
     }
 
-    fn shared_out(limit: usize) -> Self {
+    fn divide(limit: usize) -> Self {
         let peers = limit / 8;
         let metrics = (limit / 32).clamp(8, 64);
-        let clients = limit - pontoon_kv::table_files_max(limit) - OWN - peers - metrics;
+        let clients = limit - pontoon_kv::table_files_max(limit) - RESERVED - peers - metrics;
         Self {
             limit,
             clients: Places::evicting(clients),
@@ -76,12 +76,13 @@ impl Files {
 
     /// Returns a warning for each listener that is full or has recently rejected a connection.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
-        let is_short = |places: &Places| places.open() >= places.max() || places.refused_within(RECENTLY);
-        let short = self.places().into_iter().filter(move |(_, places)| is_short(places));
-        short.map(|(listener, places)| {
+        let is_full =
+            |places: &Places| places.open() >= places.max() || places.refused_within(WARNING_DURATION);
+        let full_listeners = self.places().into_iter().filter(move |(_, places)| is_full(places));
+        full_listeners.map(|(listener, places)| {
             format!(
-                "{} of {} places for {listener} connections are taken, and connections were closed for lack of places ({} so \
-                 far); the process may have {} open files",
+                "{} of {} allowed {listener} connections are open, and connections were closed at that limit ({} so \
+                 far); the process is limited to {} open files",
                 places.open(),
                 places.max(),
                 places.refused(),
@@ -112,18 +113,18 @@ mod tests {
     #[test]
     fn clients_leave_enough_for_the_rest() {
         for limit in [LIMIT_MIN, 256, 1024, 65_536, 1 << 30, usize::MAX / 2] {
-            let files = Files::shared_out(limit);
+            let files = Files::divide(limit);
             let listeners: usize = files.places().iter().map(|(_, places)| places.max()).sum();
             let rest = limit - listeners;
             assert!(files.clients.max() >= 20, "{limit}: {files:?}");
-            assert_eq!(rest, pontoon_kv::table_files_max(limit) + OWN, "{limit}");
+            assert_eq!(rest, pontoon_kv::table_files_max(limit) + RESERVED, "{limit}");
         }
-        assert_eq!(Files::shared_out(1024).clients.max(), 544);
+        assert_eq!(Files::divide(1024).clients.max(), 544);
     }
 
     #[test]
-    fn what_is_full_is_told_while_it_is() {
-        let files = Files::shared_out(1024);
+    fn a_full_listener_causes_a_warning() {
+        let files = Files::divide(1024);
         assert_eq!(files.warnings().count(), 0);
         let full = Files { metrics: Places::new(0), ..files };
         let warnings: Vec<_> = full.warnings().collect();

@@ -38,29 +38,30 @@ use tower::{Layer, Service};
 
 use self::response::ForwardedBody;
 use crate::access::callers::{Caller, Relay, hops};
-use crate::access::forwarded_identity::Vouchers;
+use crate::access::forwarded_identity::IdentitySigner;
 use crate::access::private_keyspaces::Admitted;
 use crate::admission::layer::assign_tenant;
 use crate::admission::receiving::ReceivingLayer;
 use crate::admission::{Account, RESPONSE_BYTES, Tenant};
 use crate::forward::channels::{Channels, StreamSlot, Traffic};
-use crate::forward::lookup::Lookups;
+use crate::forward::lookup::KeyspaceLookup;
 use crate::listener::stage::{Stage, Stages};
-use crate::tenancy::distributed_limits::{Borrowing, Others};
+use crate::tenancy::distributed_limits::{DemandPoller, DistributedLimiter};
 use crate::tenancy::rate_limits;
 
-/// One hop to a store that has the keyspace, and another if that store has just lost it. (Versions that forward calls to the
-/// leader add one more.) Further hops could only follow stale placement information.
+/// The maximum number of times that a request is forwarded: once to a store that has the keyspace, and once
+/// more if that store has just lost its replica. (Older versions that forward calls to the leader add one
+/// hop.) Further hops could only follow stale placement information.
 pub(crate) const HOPS_MAX: u8 = 2;
 
 /// The longest that a request waits for this store to start serving, or for a registered keyspace to open here. That takes
 /// milliseconds, unless the disk or CPU is overloaded or the startup handshake lacks a quorum.
-const OPENED_MAX: Duration = Duration::from_secs(3);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The polling interval while no change is signalled.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The polling interval while the store is still opening its replicas.
-const EARLY_LOOK: Duration = Duration::from_millis(20);
+const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The tower layer that forwards requests.
 #[derive(Clone, Debug)]
@@ -72,10 +73,10 @@ struct Shared {
     directory: Arc<KeyspaceDirectory>,
     registry: watch::Receiver<Arc<Registry>>,
     stages: Stages,
-    vouchers: Vouchers,
-    lookups: Lookups,
+    signer: IdentitySigner,
+    lookups: KeyspaceLookup,
     channels: Channels,
-    borrowing: Borrowing,
+    limiter: DistributedLimiter,
 }
 
 impl ForwardLayer {
@@ -85,23 +86,23 @@ impl ForwardLayer {
         registry: watch::Receiver<Arc<Registry>>,
         stages: Stages,
         channels: Channels,
-        vouchers: Vouchers,
+        signer: IdentitySigner,
     ) -> Self {
-        let lookups = Lookups::new(node.clone(), registry.clone());
-        let borrowing = Borrowing::default();
-        Self(Arc::new(Shared { node, directory, registry, stages, vouchers, lookups, channels, borrowing }))
+        let lookups = KeyspaceLookup::new(node.clone(), registry.clone());
+        let limiter = DistributedLimiter::default();
+        Self(Arc::new(Shared { node, directory, registry, stages, signer, lookups, channels, limiter }))
     }
 
-    /// Divides the rate limits of keyspaces among the stores, until it is dropped.
-    pub(crate) fn share_out(&self) -> impl Future<Output = ()> + Send + use<> {
+    /// Runs distributed rate limiting for this store's keyspaces until the future is dropped.
+    pub(crate) fn run_distributed_limits(&self) -> impl Future<Output = ()> + Send + use<> {
         let shared = &self.0;
-        let others = Others {
+        let poller = DemandPoller {
             own: shared.node.store(),
             registry: shared.registry.clone(),
             channels: shared.channels.clone(),
-            relay: Relay::from(shared.vouchers.clone()),
+            relay: Relay::from(shared.signer.clone()),
         };
-        shared.borrowing.clone().run(others)
+        shared.limiter.clone().run(poller)
     }
 
     /// Returns the keyspace of a KV call for the fast path; `None` if it is not on this store or has limits.
@@ -128,29 +129,29 @@ pub(crate) struct Forward<S> {
 }
 
 /// The destination of a forwarded request.
-struct Onward {
+struct Upstream {
     /// The keyspace's name.
     name: String,
     channel: Channel,
     slot: StreamSlot,
     /// Signs the caller's identity.
-    vouchers: Vouchers,
+    signer: IdentitySigner,
 }
 
 /// The routing decision for a request.
 enum Route {
     /// This store serves the request, from this keyspace if the request addresses one.
-    Here(Option<FoundKeyspace>),
+    Local(Option<FoundKeyspace>),
     /// The request is forwarded to another store.
-    Elsewhere(Onward),
+    Remote(Upstream),
     /// The request is rejected.
     Refused(Status),
     /// This store is still starting, and may not know yet which keyspaces exist or where they are.
-    TooEarly,
+    Starting,
     /// No keyspace of this name is known here.
     Unknown(String),
     /// Another store forwarded the request here, but the keyspace is not open on this store.
-    NotYet(String),
+    NotOpen(String),
 }
 
 fn not_executed(message: impl Into<String>) -> Status {
@@ -165,47 +166,47 @@ impl Shared {
             .iter()
             .any(|p| path.starts_with(p))
         {
-            return Route::Here(None);
+            return Route::Local(None);
         }
         let is_hidden = request.extensions().get::<HiddenKeyspace>().is_some();
         // During startup only unknown names wait. Known keyspaces are routed at once.
         let unknown = |name: &str| {
-            if self.stages.serves() { Route::Unknown(name.to_owned()) } else { Route::TooEarly }
+            if self.stages.serves() { Route::Unknown(name.to_owned()) } else { Route::Starting }
         };
         let route = with_name(request.headers(), request.extensions(), |name| {
             if is_hidden {
                 return unknown(name);
             }
             if let Some(keyspace) = self.directory.find(name) {
-                return Route::Here(Some(FoundKeyspace(keyspace)));
+                return Route::Local(Some(FoundKeyspace(keyspace)));
             }
             let Some(stores) = self.directory.elsewhere(name) else {
                 return unknown(name);
             };
             if hops(request.headers()) >= HOPS_MAX {
-                return Route::NotYet(name.to_owned());
+                return Route::NotOpen(name.to_owned());
             }
             match self.channel(name, &stores) {
                 Ok((channel, slot)) => {
-                    let vouchers = self.vouchers.clone();
-                    Route::Elsewhere(Onward { name: name.to_owned(), channel, slot, vouchers })
+                    let signer = self.signer.clone();
+                    Route::Remote(Upstream { name: name.to_owned(), channel, slot, signer })
                 }
                 Err(status) => Route::Refused(status),
             }
         });
         // The service rejects a malformed name.
-        route.unwrap_or(Route::Here(None))
+        route.unwrap_or(Route::Local(None))
     }
 
     /// Routes a request that arrived during startup, before its keyspace was open. That keyspace is opened with priority.
-    async fn route_early(&self, request: &Request<()>) -> Route {
-        let until = Instant::now() + OPENED_MAX;
-        while !self.stages.reached(Stage::Serves, EARLY_LOOK).await {
+    async fn route_during_startup(&self, request: &Request<()>) -> Route {
+        let until = Instant::now() + OPEN_TIMEOUT;
+        while !self.stages.reached(Stage::Serves, STARTUP_POLL_INTERVAL).await {
             if Instant::now() >= until {
                 return Route::Refused(not_executed("etcdserver: no leader"));
             }
             match self.route(request) {
-                Route::TooEarly => {}
+                Route::Starting => {}
                 settled => return settled,
             }
             if request.extensions().get::<HiddenKeyspace>().is_none() {
@@ -228,7 +229,7 @@ impl Shared {
     /// Returns the tenant whose admission share a request uses.
     fn tenant<B>(&self, route: &Route, request: &Request<B>) -> Tenant {
         let group = match route {
-            Route::Here(found) => found.as_ref().map(|found| found.0.group()),
+            Route::Local(found) => found.as_ref().map(|found| found.0.group()),
             _ if request.extensions().get::<HiddenKeyspace>().is_some() => None,
             _ => with_name(request.headers(), request.extensions(), |name| self.group_named(name))
                 .ok()
@@ -243,17 +244,18 @@ impl Shared {
 
     /// Routes a request whose keyspace is unknown or not open on this store. If the keyspace exists, waits until it can be
     /// routed.
-    async fn route_late(&self, request: &Request<()>, name: &str) -> Route {
+    async fn route_after_lookup(&self, request: &Request<()>, name: &str) -> Route {
         // Subscribe first, so that no change is missed.
         let mut changes = self.directory.changes();
         let is_hidden = request.extensions().get::<HiddenKeyspace>().is_some();
         match self.lookups.exists(name, is_hidden).await {
             // The service reports the unknown keyspace.
-            Ok(false) => return Route::Here(None),
+            Ok(false) => return Route::Local(None),
             Ok(true) => {}
             Err(status) => return Route::Refused(status),
         }
-        // KV calls wait for a leader themselves. Other calls would report that there is none.
+        // Wait for a leader of the newly opened keyspace. KV calls do that themselves, but other calls would
+        // fail with "no leader".
         if !request.uri().path().starts_with("/etcdserverpb.KV/")
             && let Some(group) = self.group_named(name)
         {
@@ -262,16 +264,16 @@ impl Shared {
         let settled = async {
             loop {
                 match self.route(request) {
-                    Route::Unknown(_) | Route::NotYet(_) => {}
+                    Route::Unknown(_) | Route::NotOpen(_) => {}
                     settled => return settled,
                 }
                 self.ask_for(name);
                 // The directory outlives this call. Poll as well, because it does not signal when a replica has re-fetched a
                 // lost state.
-                let _ = tokio::time::timeout(LOOK, changes.changed()).await;
+                let _ = tokio::time::timeout(POLL_INTERVAL, changes.changed()).await;
             }
         };
-        tokio::time::timeout(OPENED_MAX, settled).await.unwrap_or_else(|_| {
+        tokio::time::timeout(OPEN_TIMEOUT, settled).await.unwrap_or_else(|_| {
             Route::Refused(not_executed(format!(
                 "pontoon: the keyspace {name:?} is not open on this store yet; try again, or ask another store"
             )))
@@ -294,15 +296,15 @@ impl Shared {
 
 /// Attaches the keyspace to the request. Its replica may be removed from the directory before the service looks it up, and
 /// can still serve this request.
-fn note<B>(found: Option<FoundKeyspace>, request: &mut Request<B>) {
+fn attach_keyspace<B>(found: Option<FoundKeyspace>, request: &mut Request<B>) {
     if let Some(found) = found {
         request.extensions_mut().insert(found);
     }
 }
 
 /// Forwards a request to another store.
-async fn pass_on(onward: Onward, mut request: Request<Body>) -> Response<Body> {
-    let Onward { name, mut channel, slot, vouchers } = onward;
+async fn forward(upstream: Upstream, mut request: Request<Body>) -> Response<Body> {
+    let Upstream { name, mut channel, slot, signer } = upstream;
     let dialled = dialled_address(request.headers(), request.extensions());
     if let Some(dialled) = dialled.and_then(|dialled| HeaderValue::from_str(&dialled).ok()) {
         request.headers_mut().insert(DIALLED, dialled);
@@ -310,7 +312,8 @@ async fn pass_on(onward: Onward, mut request: Request<Body>) -> Response<Body> {
     if request.uri().path() == "/etcdserverpb.Maintenance/Snapshot"
         && !request.headers().contains_key(SNAPSHOT_FORMAT)
     {
-        // The next store cannot know whether the client or this store named the keyspace.
+        // Fix the snapshot format here. The default depends on whether the client sent keyspace metadata,
+        // which the next store cannot see because this store always sets it.
         let by_client = request.headers().contains_key(KEYSPACE);
         let format = if by_client { SNAPSHOT_FORMAT_PONTOON } else { SNAPSHOT_FORMAT_ETCD };
         request.headers_mut().insert(SNAPSHOT_FORMAT, HeaderValue::from_static(format));
@@ -321,23 +324,23 @@ async fn pass_on(onward: Onward, mut request: Request<Body>) -> Response<Body> {
     // Drop any value that the client supplied: only stores may set this header.
     request.headers_mut().remove(VOUCHED);
     if let Some(user) = request.extensions().get::<CertificateUser>().cloned()
-        && let Some(vouched) = vouchers.vouch(&name, &user).await
+        && let Some(signed_user) = signer.sign_user(&name, &user).await
     {
-        request.headers_mut().insert(VOUCHED, vouched);
+        request.headers_mut().insert(VOUCHED, signed_user);
     }
-    let word = match (
+    let identity = match (
         request.extensions().get::<Caller>().cloned(),
         request.extensions().get::<Admitted>().cloned(),
     ) {
-        (Some(caller), _) => Relay::from(vouchers.clone()).word(&caller).await,
-        (None, Some(admitted)) => admitted.word(&vouchers).await,
+        (Some(caller), _) => Relay::from(signer.clone()).identity_header(&caller).await,
+        (None, Some(admitted)) => admitted.signed_header(&signer).await,
         (None, None) => None,
     };
     request.headers_mut().remove(OPERATOR);
-    if let Some(word) = word {
-        request.headers_mut().insert(OPERATOR, word);
+    if let Some(identity) = identity {
+        request.headers_mut().insert(OPERATOR, identity);
     }
-    crate::access::authors::sign(&mut request, &name, &vouchers).await;
+    crate::access::authors::sign(&mut request, &name, &signer).await;
     let hops = hops(request.headers()).saturating_add(1);
     request.headers_mut().insert(FORWARDED, HeaderValue::from(u16::from(hops)));
     let unreachable = |error: &dyn std::fmt::Display| {
@@ -354,7 +357,7 @@ async fn pass_on(onward: Onward, mut request: Request<Body>) -> Response<Body> {
             let charge = RESPONSE_BYTES.charge(Account::current());
             response.map(|body| Body::new(ForwardedBody::new(body, slot, charge)))
         }
-        // The request may have arrived before the connection broke.
+        // The request may have arrived before the connection broke, so do not mark it as not executed.
         Err(error) => rejected.get().cloned().unwrap_or_else(|| unreachable(&error)).into_http(),
     }
 }
@@ -376,57 +379,57 @@ where
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let route = self.shared.route(&request);
         if let Err(status) = assign_tenant(&request, || self.shared.tenant(&route, &request)) {
-            return ForwardFuture::Elsewhere(Box::pin(async move { Ok(status.into_http()) }));
+            return ForwardFuture::Boxed(Box::pin(async move { Ok(status.into_http()) }));
         }
         let early = match route {
-            Route::Here(found) => {
+            Route::Local(found) => {
                 if let Some((found, limited)) = rate_limits::limited(found.as_ref()) {
                     let clone = self.inner.clone();
                     let inner = std::mem::replace(&mut self.inner, clone);
-                    let borrowing = self.shared.borrowing.clone();
-                    let served = rate_limits::serve(found, limited, borrowing, inner, request);
-                    return ForwardFuture::Elsewhere(Box::pin(served));
+                    let limiter = self.shared.limiter.clone();
+                    let served = rate_limits::serve(found, limited, limiter, inner, request);
+                    return ForwardFuture::Boxed(Box::pin(served));
                 }
-                note(found, &mut request);
-                return ForwardFuture::Here(Box::pin(self.inner.call(request)));
+                attach_keyspace(found, &mut request);
+                return ForwardFuture::Inner(Box::pin(self.inner.call(request)));
             }
             Route::Refused(status) => {
-                return ForwardFuture::Elsewhere(Box::pin(async move { Ok(status.into_http()) }));
+                return ForwardFuture::Boxed(Box::pin(async move { Ok(status.into_http()) }));
             }
-            Route::Elsewhere(onward) => {
-                return ForwardFuture::Elsewhere(Box::pin(async move { Ok(pass_on(onward, request).await) }));
+            Route::Remote(upstream) => {
+                return ForwardFuture::Boxed(Box::pin(async move { Ok(forward(upstream, request).await) }));
             }
-            early @ (Route::TooEarly | Route::Unknown(_) | Route::NotYet(_)) => early,
+            early @ (Route::Starting | Route::Unknown(_) | Route::NotOpen(_)) => early,
         };
         // The service that was polled ready handles the request, not its clone.
         let clone = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, clone);
         let shared = Arc::clone(&self.shared);
-        ForwardFuture::Elsewhere(Box::pin(async move {
+        ForwardFuture::Boxed(Box::pin(async move {
             let (head, body) = request.into_parts();
             let head = Request::from_parts(head, ());
             let mut route = early;
-            if let Route::TooEarly = route {
-                route = shared.route_early(&head).await;
+            if let Route::Starting = route {
+                route = shared.route_during_startup(&head).await;
             }
-            if let Route::Unknown(name) | Route::NotYet(name) = route {
-                route = shared.route_late(&head, &name).await;
+            if let Route::Unknown(name) | Route::NotOpen(name) = route {
+                route = shared.route_after_lookup(&head, &name).await;
             }
             let mut request = head.map(|()| body);
             match route {
-                Route::Elsewhere(onward) => Ok(pass_on(onward, request).await),
+                Route::Remote(upstream) => Ok(forward(upstream, request).await),
                 Route::Refused(status) => Ok(status.into_http()),
-                Route::Here(found) => match rate_limits::limited(found.as_ref()) {
+                Route::Local(found) => match rate_limits::limited(found.as_ref()) {
                     Some((found, limited)) => {
-                        rate_limits::serve(found, limited, shared.borrowing.clone(), inner, request).await
+                        rate_limits::serve(found, limited, shared.limiter.clone(), inner, request).await
                     }
                     None => {
-                        note(found, &mut request);
+                        attach_keyspace(found, &mut request);
                         inner.call(request).await
                     }
                 },
                 // The service reports the unknown keyspace.
-                Route::TooEarly | Route::Unknown(_) | Route::NotYet(_) => inner.call(request).await,
+                Route::Starting | Route::Unknown(_) | Route::NotOpen(_) => inner.call(request).await,
             }
         }))
     }
@@ -434,8 +437,8 @@ where
 
 /// See [`ForwardLayer`].
 pub(crate) enum ForwardFuture<F, E> {
-    Here(Pin<Box<F>>),
-    Elsewhere(Pin<Box<dyn Future<Output = Result<Response<Body>, E>> + Send>>),
+    Inner(Pin<Box<F>>),
+    Boxed(Pin<Box<dyn Future<Output = Result<Response<Body>, E>> + Send>>),
 }
 
 impl<F, E> Future for ForwardFuture<F, E>
@@ -445,8 +448,8 @@ where
     type Output = Result<Response<Body>, E>;
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         match &mut *self {
-            Self::Here(future) => future.as_mut().poll(cx),
-            Self::Elsewhere(future) => future.as_mut().poll(cx),
+            Self::Inner(future) => future.as_mut().poll(cx),
+            Self::Boxed(future) => future.as_mut().poll(cx),
         }
     }
 }

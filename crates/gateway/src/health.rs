@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use crate::access::exposure::Exposure;
 use crate::files::Files;
 use crate::listener::connections;
-use crate::listener::http2::Ways;
+use crate::listener::http2::ListenerState;
 use crate::listener::stage::Stages;
 use backups::BackupMetrics;
 use limits::LimitMetrics;
@@ -85,7 +85,7 @@ pub fn routes(
     ours.register_collector(Box::new(BackupMetrics(engine.clone())));
     ours.register_collector(Box::new(crate::admission::metrics::AdmissionMetrics));
     ours.register_collector(Box::new(measured));
-    let shared = Arc::new(Side { node, engine, metrics });
+    let shared = Arc::new(HealthState { node, engine, metrics });
     Router::new()
         .route("/metrics", get(metrics_page))
         .route("/health", get(health))
@@ -105,27 +105,27 @@ pub fn serve(
     stop: CancellationToken,
 ) -> BoxFuture<'static, ()> {
     let accepted = pontoon_tls::accept_until(listener, tls, places, stop.clone().cancelled_owned());
-    connections::serve(accepted.boxed(), Ways::new(routes, None), stop).boxed()
+    connections::serve(accepted.boxed(), ListenerState::new(routes, None), stop).boxed()
 }
 
-struct Side {
+struct HealthState {
     node: Node,
     engine: Engine,
     metrics: Registry,
 }
 
-async fn metrics_page(State(side): State<Arc<Side>>) -> Response {
+async fn metrics_page(State(state): State<Arc<HealthState>>) -> Response {
     let mut page = String::new();
-    match text::encode(&mut page, &side.metrics) {
+    match text::encode(&mut page, &state.metrics) {
         Ok(()) => ([(header::CONTENT_TYPE, OPENMETRICS)], page).into_response(),
         Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
     }
 }
 
 /// Serves `/health` in etcd's format.
-async fn health(State(side): State<Arc<Side>>, RawQuery(query): RawQuery) -> Response {
-    let question = etcd::Question::parse(query.as_deref().unwrap_or_default());
-    let (code, body) = match etcd::unhealthy(&side.node, &side.engine, &question).await {
+async fn health(State(state): State<Arc<HealthState>>, RawQuery(query): RawQuery) -> Response {
+    let parsed = etcd::HealthQuery::parse(query.as_deref().unwrap_or_default());
+    let (code, body) = match etcd::unhealthy(&state.node, &state.engine, &parsed).await {
         None => (StatusCode::OK, "{\"health\":\"true\",\"reason\":\"\"}".to_owned()),
         Some(reason) => {
             let mut body = String::from("{\"health\":\"false\",\"reason\":");

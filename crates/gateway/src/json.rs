@@ -47,7 +47,7 @@ use tower::{Layer, Service};
 
 pub(crate) use print::{Malformed, take, varint};
 
-use answers::{Answer, Lines, Messages};
+use answers::{JsonBody, Lines, Messages};
 use requests::{Refusal, Requests};
 use schema::{Call, SCHEMA};
 
@@ -65,7 +65,8 @@ const OWN_METADATA_PREFIX: &str = "pontoon-";
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
-/// Serves JSON with gRPC services. It must be outside all layers that can respond by themselves.
+/// The tower layer that translates JSON requests to gRPC. It must wrap every layer that can produce a
+/// response, so that those responses are translated too.
 #[derive(Clone, Debug)]
 pub(crate) struct JsonLayer {
     receiving: ReceivingLayer,
@@ -99,7 +100,7 @@ pub(crate) struct Json<S> {
     shared: JsonLayer,
 }
 
-type Passed<B> = fn(Response<B>) -> Response<Answer<B>>;
+type Unchanged<B> = fn(Response<B>) -> Response<JsonBody<B>>;
 
 impl<S, B> Service<Request<Body>> for Json<S>
 where
@@ -109,9 +110,10 @@ where
     B: HttpBody<Data = Bytes> + Send + Unpin + 'static,
     B::Error: Into<Box<dyn Error + Send + Sync>>,
 {
-    type Response = Response<Answer<B>>;
+    type Response = Response<JsonBody<B>>;
     type Error = S::Error;
-    type Future = Either<MapOk<S::Future, Passed<B>>, BoxFuture<'static, Result<Self::Response, S::Error>>>;
+    type Future =
+        Either<MapOk<S::Future, Unchanged<B>>, BoxFuture<'static, Result<Self::Response, S::Error>>>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(cx)
@@ -129,7 +131,7 @@ where
             }
         };
         if is_from_grpc_client {
-            let passed: Passed<B> = |response| response.map(Answer::Passed);
+            let passed: Unchanged<B> = |response| response.map(JsonBody::Unchanged);
             return Either::Left(self.inner.call(request).map_ok(passed));
         }
         // The service that was polled ready handles the request, not its clone.
@@ -155,7 +157,11 @@ fn api_path(path: &str) -> Option<Cow<'_, str>> {
 }
 
 impl JsonLayer {
-    async fn answer<S, B>(self, mut inner: S, request: Request<Body>) -> Result<Response<Answer<B>>, S::Error>
+    async fn answer<S, B>(
+        self,
+        mut inner: S,
+        request: Request<Body>,
+    ) -> Result<Response<JsonBody<B>>, S::Error>
     where
         S: Service<Request<Body>, Response = Response<B>> + Send + 'static,
         S::Future: Send,
@@ -168,20 +174,20 @@ impl JsonLayer {
         if request.version() == Version::HTTP_2 && is_call(request.uri().path()) {
             return Ok(wrong_content_type(request.headers()));
         }
-        if scrape::is_wanted(request.uri().path()) {
+        if scrape::matches_request(request.uri().path()) {
             return scrape::answer(inner, request).await;
         }
         let Some(path) = api_path(request.uri().path()) else { return page(inner, request).await };
         let is_encrypted = request.extensions().get::<ConnectionInfo>().is_some_and(|info| info.encrypted);
         if request.version() == Version::HTTP_2 && !is_encrypted {
-            // A client that uses cleartext HTTP/2 means gRPC.
-            let words = "without TLS, HTTP/2 is for gRPC; JSON is served over HTTP/1.1";
-            return Ok(refusal(StatusCode::UNSUPPORTED_MEDIA_TYPE, words, Code::InvalidArgument));
+            // Assume that a client that uses cleartext HTTP/2 intended to send gRPC.
+            let message = "without TLS, HTTP/2 is for gRPC; JSON is served over HTTP/1.1";
+            return Ok(refusal(StatusCode::UNSUPPORTED_MEDIA_TYPE, message, Code::InvalidArgument));
         }
         let Some(call) = SCHEMA.call(&path) else {
             return Ok(refusal(StatusCode::NOT_FOUND, "Not Found", Code::NotFound));
         };
-        if websocket::is_wanted(&request) {
+        if websocket::matches_request(&request) {
             return Ok(websocket::open(self, inner, call, request));
         }
         if request.method() != Method::POST {
@@ -192,10 +198,10 @@ impl JsonLayer {
             Err(status) => return Ok(failure(&status)),
         };
         let response = inner.call(request).await?;
-        Ok(if call.gives_many {
-            many(call, response, &refused).await
+        Ok(if call.streams_responses {
+            stream_response(call, response, &refused).await
         } else {
-            one(call, response, &refused).await
+            unary_response(call, response, &refused).await
         })
     }
 
@@ -243,12 +249,12 @@ fn metadata(parts: &http::request::Parts) -> Result<HeaderMap, Status> {
 }
 
 /// Serves a plain HTTP page, or 404.
-async fn page<S, B>(mut inner: S, request: Request<Body>) -> Result<Response<Answer<B>>, S::Error>
+async fn page<S, B>(mut inner: S, request: Request<Body>) -> Result<Response<JsonBody<B>>, S::Error>
 where
     S: Service<Request<Body>, Response = Response<B>>,
 {
     let not_found = || {
-        let text = Answer::Whole(Some(Bytes::from_static(b"404 page not found\n")));
+        let text = JsonBody::Complete(Some(Bytes::from_static(b"404 page not found\n")));
         with_text(StatusCode::NOT_FOUND, TEXT, text)
     };
     // gRPC's paths are served only to gRPC clients.
@@ -257,32 +263,32 @@ where
     }
     let response = inner.call(request).await?;
     Ok(match errors::check(response.headers()) {
-        Ok(()) => response.map(Answer::Passed),
+        Ok(()) => response.map(JsonBody::Unchanged),
         Err(status) if status.code() == Code::Unimplemented => not_found(),
         Err(status) => failure(&status),
     })
 }
 
-fn with_text<B>(status: StatusCode, kind: HeaderValue, body: Answer<B>) -> Response<Answer<B>> {
+fn with_text<B>(status: StatusCode, kind: HeaderValue, body: JsonBody<B>) -> Response<JsonBody<B>> {
     let mut response = Response::new(body);
     *response.status_mut() = status;
     response.headers_mut().insert(header::CONTENT_TYPE, kind);
     response
 }
 
-fn refusal<B>(status: StatusCode, message: &str, code: Code) -> Response<Answer<B>> {
-    with_text(status, JSON, Answer::Whole(Some(errors::of_call_with(message, code).into())))
+fn refusal<B>(status: StatusCode, message: &str, code: Code) -> Response<JsonBody<B>> {
+    with_text(status, JSON, JsonBody::Complete(Some(errors::of_call_with(message, code).into())))
 }
 
-fn wrong_method<B>(allowed: &'static str) -> Response<Answer<B>> {
+fn wrong_method<B>(allowed: &'static str) -> Response<JsonBody<B>> {
     let mut response = refusal(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed", Code::Unimplemented);
     response.headers_mut().insert(header::ALLOW, HeaderValue::from_static(allowed));
     response
 }
 
 /// Returns the response to a failed call.
-fn failure<B>(status: &Status) -> Response<Answer<B>> {
-    let text = Answer::Whole(Some(errors::of_call(status).into()));
+fn failure<B>(status: &Status) -> Response<JsonBody<B>> {
+    let text = JsonBody::Complete(Some(errors::of_call(status).into()));
     let mut response = with_text(errors::http_status(status.code()), JSON, text);
     put_own_metadata(status.metadata().as_ref(), response.headers_mut());
     if let Some(seconds) = retry_after(status.metadata().as_ref()) {
@@ -306,7 +312,11 @@ fn put_own_metadata(metadata: &HeaderMap, headers: &mut HeaderMap) {
 }
 
 /// Translates a unary response.
-async fn one<B>(call: &'static Call, response: Response<B>, refused: &Refusal) -> Response<Answer<B>>
+async fn unary_response<B>(
+    call: &'static Call,
+    response: Response<B>,
+    refused: &Refusal,
+) -> Response<JsonBody<B>>
 where
     B: HttpBody<Data = Bytes> + Unpin,
     B::Error: Into<Box<dyn Error + Send + Sync>>,
@@ -316,7 +326,7 @@ where
         errors::check(&parts.headers)?;
         let mut messages = Messages::new(body);
         let first = poll_fn(|cx| messages.poll(cx)).await;
-        let message = first.unwrap_or_else(|| Err(Status::unknown("the call ended without an answer")))?;
+        let message = first.unwrap_or_else(|| Err(Status::unknown("the call ended without a response")))?;
         // Only the trailers tell whether the call succeeded.
         while let Some(more) = poll_fn(|cx| messages.poll(cx)).await {
             more?;
@@ -325,7 +335,7 @@ where
     };
     match text.await {
         Ok(text) => {
-            let mut response = with_text(StatusCode::OK, JSON, Answer::Whole(Some(text.into())));
+            let mut response = with_text(StatusCode::OK, JSON, JsonBody::Complete(Some(text.into())));
             put_own_metadata(&parts.headers, response.headers_mut());
             // The response's memory stays charged until it is sent.
             *response.extensions_mut() = parts.extensions;
@@ -336,7 +346,11 @@ where
 }
 
 /// Translates a stream of responses.
-async fn many<B>(call: &'static Call, response: Response<B>, refused: &Refusal) -> Response<Answer<B>>
+async fn stream_response<B>(
+    call: &'static Call,
+    response: Response<B>,
+    refused: &Refusal,
+) -> Response<JsonBody<B>>
 where
     B: HttpBody<Data = Bytes> + Unpin,
     B::Error: Into<Box<dyn Error + Send + Sync>>,
@@ -349,12 +363,12 @@ where
     };
     match (first, refused.get()) {
         (Ok(Some(first)), _) => {
-            with_text(StatusCode::OK, JSON, Answer::Many(Box::new(lines.begin_with(first))))
+            with_text(StatusCode::OK, JSON, JsonBody::Stream(Box::new(lines.begin_with(first))))
         }
         (_, Some(refused)) => failure(refused),
-        (Ok(None), None) => with_text(StatusCode::OK, JSON, Answer::Whole(None)),
+        (Ok(None), None) => with_text(StatusCode::OK, JSON, JsonBody::Complete(None)),
         (Err(status), None) => {
-            let text = Answer::Whole(Some(errors::of_stream(&status).into()));
+            let text = JsonBody::Complete(Some(errors::of_stream(&status).into()));
             with_text(errors::http_status(status.code()), JSON, text)
         }
     }

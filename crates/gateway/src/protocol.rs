@@ -19,7 +19,8 @@ use crate::protocol::deadline::{TIMEOUT, time_left};
 
 const ENCODING: &str = "grpc-encoding";
 
-/// Metadata that marks a request as translated from JSON. The connection's certificate is not the user of such a request.
+/// Metadata that marks a request as translated from JSON. As in etcd, such a request is not authenticated by
+/// the connection's certificate.
 pub(crate) const GATEWAY_METADATA: &str = "grpcgateway-accept";
 
 /// The call that carries a scrape of a keyspace's metrics to a replica, and the metadata that marks it. See `health/keyspace.rs`.

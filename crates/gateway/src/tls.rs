@@ -16,7 +16,7 @@ use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 use tower::{Layer, Service};
 
-use crate::access::forwarded_identity::Vouchers;
+use crate::access::forwarded_identity::IdentitySigner;
 use crate::access::hosts;
 use crate::access::private_keyspaces::name_by_certificate;
 use crate::access::rights;
@@ -127,7 +127,7 @@ impl StoreDialer {
 /// for those, and a handshake for one tenant's host name cannot carry requests for another's. It also records the
 /// certificate's user, for keyspaces with authentication.
 #[derive(Clone, Debug)]
-pub(crate) struct CertificateLayer(pub(crate) Vouchers);
+pub(crate) struct CertificateLayer(pub(crate) IdentitySigner);
 
 impl CertificateLayer {
     /// Adds the certificate's user, which is constant on a connection, to a request. A request that relies on the
@@ -135,11 +135,11 @@ impl CertificateLayer {
     ///
     /// # Errors
     /// The request is outside the scope of the connection's certificate or handshake.
-    pub(crate) fn note<B>(&self, request: &mut Request<B>) -> Result<(), Status> {
+    pub(crate) fn prepare<B>(&self, request: &mut Request<B>) -> Result<(), Status> {
         let registry = self.0.registry();
         hosts::resolve(request, &registry);
         check(request, &registry)?;
-        note_user(request, &self.0);
+        insert_user(request, &self.0);
         Ok(())
     }
 }
@@ -147,7 +147,7 @@ impl CertificateLayer {
 impl<S> Layer<S> for CertificateLayer {
     type Service = Certified<S>;
     fn layer(&self, inner: S) -> Certified<S> {
-        Certified { inner, vouchers: self.0.clone() }
+        Certified { inner, signer: self.0.clone() }
     }
 }
 
@@ -155,9 +155,11 @@ impl<S> Layer<S> for CertificateLayer {
 #[derive(Clone, Debug)]
 pub(crate) struct Certified<S> {
     inner: S,
-    vouchers: Vouchers,
+    signer: IdentitySigner,
 }
 
+/// Checks that a request is for a keyspace that the connection's certificate and TLS server name allow.
+///
 /// # Errors
 /// The request is outside the scope of the connection's certificate or handshake.
 fn check<B>(request: &Request<B>, registry: &pontoon_node::meta::Registry) -> Result<(), Status> {
@@ -166,8 +168,11 @@ fn check<B>(request: &Request<B>, registry: &pontoon_node::meta::Registry) -> Re
     if let (Some(asked), Some(host)) = (connection.server_name.as_deref(), host) {
         // Compare only host names that select a keyspace: proxies and load balancers may dial other names of the same
         // machine.
-        let (shown, meant) = (hosts::keyspace(registry, asked), hosts::keyspace(registry, host));
-        let differ = shown.zip(meant).is_some_and(|(shown, meant)| shown != meant);
+        let (server_keyspace, host_keyspace) =
+            (hosts::keyspace(registry, asked), hosts::keyspace(registry, host));
+        let differ = server_keyspace
+            .zip(host_keyspace)
+            .is_some_and(|(server_keyspace, host_keyspace)| server_keyspace != host_keyspace);
         if differ {
             return Err(Status::permission_denied(format!(
                 "pontoon: the TLS handshake was for the host {asked:?} and the request is for {host:?}: they name different \
@@ -190,7 +195,7 @@ fn check<B>(request: &Request<B>, registry: &pontoon_node::meta::Registry) -> Re
         )))
     };
     if path.starts_with("/pontoon.") && !path.starts_with(pontoon_proto::keyspace::PATH_PREFIX) {
-        return refused("the admin API is for all of them".to_owned());
+        return refused("the admin API covers all keyspaces".to_owned());
     }
     // These are addressed like requests to a keyspace, but concern all tenants. Without an admin no other check applies.
     if rights::of_call(path).is_some() {
@@ -207,10 +212,10 @@ fn check<B>(request: &Request<B>, registry: &pontoon_node::meta::Registry) -> Re
 
 /// Returns the request's certificate user: the common name, unless the request comes through a proxy. etcd recognizes its
 /// HTTP gateway by the same header. A forwarding store marks the request, and signs the original user.
-fn user<B>(request: &Request<B>, vouchers: &Vouchers) -> Option<CertificateUser> {
+fn user<B>(request: &Request<B>, signer: &IdentitySigner) -> Option<CertificateUser> {
     let headers = request.headers();
     if headers.contains_key(FORWARDED) {
-        return vouchers.vouched(headers, request.extensions());
+        return signer.verified_user(headers, request.extensions());
     }
     let connection = request.extensions().get::<ConnectionInfo>()?;
     let name = connection.certificate.as_deref()?.common_name.as_ref()?;
@@ -234,39 +239,39 @@ where
     }
 
     fn call(&mut self, mut request: Request<Q>) -> Self::Future {
-        let registry = self.vouchers.registry();
+        let registry = self.signer.registry();
         hosts::resolve(&mut request, &registry);
-        name_by_certificate(&mut request, &self.vouchers);
+        name_by_certificate(&mut request, &self.signer);
         if let Err(status) = check(&request, &registry) {
             return CertifiedFuture::Refused(Some(outcome::mark(status, outcome::NOT_EXECUTED)));
         }
-        let is_vouched = [VOUCHED, OPERATOR].iter().any(|word| request.headers().contains_key(*word));
-        if is_vouched && self.vouchers.may_hear_more() {
+        let is_signed = [VOUCHED, OPERATOR].iter().any(|header| request.headers().contains_key(*header));
+        if is_signed && self.signer.lacks_secret() {
             // The service that was polled ready handles the request, not its clone.
             let clone = self.inner.clone();
             let mut inner = std::mem::replace(&mut self.inner, clone);
-            let vouchers = self.vouchers.clone();
-            return CertifiedFuture::Taken(Box::pin(async move {
-                vouchers.clone().secret_known().await;
-                note_user(&mut request, &vouchers);
+            let signer = self.signer.clone();
+            return CertifiedFuture::Accepted(Box::pin(async move {
+                signer.clone().wait_for_secret().await;
+                insert_user(&mut request, &signer);
                 inner.call(request).await
             }));
         }
-        note_user(&mut request, &self.vouchers);
-        CertifiedFuture::Taken(Box::pin(self.inner.call(request)))
+        insert_user(&mut request, &self.signer);
+        CertifiedFuture::Accepted(Box::pin(self.inner.call(request)))
     }
 }
 
 /// Adds the certificate's user to a request's extensions.
-fn note_user<B>(request: &mut Request<B>, vouchers: &Vouchers) {
-    if let Some(user) = user(request, vouchers) {
+fn insert_user<B>(request: &mut Request<B>, signer: &IdentitySigner) {
+    if let Some(user) = user(request, signer) {
         request.extensions_mut().insert(user);
     }
 }
 
 /// See [`CertificateLayer`].
 pub(crate) enum CertifiedFuture<R, E> {
-    Taken(Pin<Box<dyn Future<Output = Result<R, E>> + Send>>),
+    Accepted(Pin<Box<dyn Future<Output = Result<R, E>> + Send>>),
     Refused(Option<Status>),
 }
 
@@ -274,7 +279,7 @@ impl<B: Default, E> Future for CertifiedFuture<Response<B>, E> {
     type Output = Result<Response<B>, E>;
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         match &mut *self {
-            Self::Taken(future) => future.as_mut().poll(cx),
+            Self::Accepted(future) => future.as_mut().poll(cx),
             Self::Refused(status) => {
                 let status = status.take().unwrap_or_else(|| Status::internal("polled after its end"));
                 Poll::Ready(Ok(status.into_http()))
@@ -316,7 +321,7 @@ mod tests {
     const RANGE: &str = "/etcdserverpb.KV/Range";
 
     #[test]
-    fn a_bound_certificate_serves_for_its_keyspaces_alone() {
+    fn a_bound_certificate_is_valid_only_for_its_keyspaces() {
         let of = |host| check(&request(RANGE, None, Some(host), &["tenant-a", "tenant-b"]));
         assert!(of("tenant-a.db.example:2379").is_ok() && of("TENANT-B.db.example:2379").is_ok());
         for other in ["tenant-c.db.example:2379", "127.0.0.1:2379", "localhost:2379"] {
@@ -326,7 +331,7 @@ mod tests {
         }
         let mut by_metadata = request(RANGE, None, Some("tenant-a.db.example"), &["tenant-a"]);
         by_metadata.headers_mut().insert(KEYSPACE, "tenant-c".parse().expect("a value"));
-        assert!(check(&by_metadata).is_err(), "the metadata says what is meant");
+        assert!(check(&by_metadata).is_err(), "the metadata overrides the host name");
         let mut by_listener = request(RANGE, None, None, &["tenant-a"]);
         by_listener.extensions_mut().insert(BoundKeyspace("tenant-a".into()));
         assert!(check(&by_listener).is_ok());
@@ -335,13 +340,13 @@ mod tests {
         assert!(check(&request("/grpc.health.v1.Health/Check", None, None, &["tenant-a"])).is_ok());
         assert!(
             check(&request(RANGE, None, Some("tenant-c.db.example"), &[])).is_ok(),
-            "bound to none: to all"
+            "an unbound certificate is valid for all keyspaces"
         );
     }
 
     #[test]
-    fn whom_a_certificate_stands_for() {
-        let vouchers = Vouchers::new(tokio::sync::watch::channel(Arc::default()).1);
+    fn the_common_name_is_the_user_unless_the_request_is_proxied() {
+        let signer = IdentitySigner::new(tokio::sync::watch::channel(Arc::default()).1);
         let of = |name: Option<&str>, header: Option<&'static str>| {
             let mut request = Request::new(());
             request.extensions_mut().insert(ConnectionInfo {
@@ -355,14 +360,14 @@ mod tests {
             if let Some(header) = header {
                 request.headers_mut().insert(header, "1".parse().expect("a value"));
             }
-            user(&request, &vouchers)
+            user(&request, &signer)
         };
         assert_eq!(of(Some("alice"), None), Some(CertificateUser("alice".into())));
         assert_eq!(of(None, None), None);
         assert_eq!(of(Some(""), None), None);
         assert_eq!(of(Some("gateway"), Some(GATEWAY)), None);
         assert_eq!(of(Some("store"), Some(FORWARDED)), None);
-        assert_eq!(user(&Request::new(()), &vouchers), None, "no TLS, no certificate");
+        assert_eq!(user(&Request::new(()), &signer), None, "no TLS, no certificate");
     }
 
     #[test]
@@ -370,7 +375,7 @@ mod tests {
         let of = |server_name, host| check(&request(RANGE, Some(server_name), Some(host), &[]));
         assert!(of("tenant-a.db.example", "tenant-a.db.example:2379").is_ok());
         assert!(of("tenant-a.db.example", "Tenant-A.elsewhere:1").is_ok(), "only the tenant's label counts");
-        assert!(of("tenant-a.db.example", "127.0.0.1:2379").is_ok(), "an address names nobody");
+        assert!(of("tenant-a.db.example", "127.0.0.1:2379").is_ok(), "an IP address selects no keyspace");
         assert!(of("localhost", "tenant-a.db.example:2379").is_ok());
         let error = of("tenant-a.db.example", "tenant-b.db.example:2379").expect_err("another tenant");
         assert!(error.message().contains("tenant-b.db.example"), "{}", error.message());

@@ -14,7 +14,8 @@ use tonic::{Code, Status};
 
 use crate::access::callers::Caller;
 
-/// How long a response waits for its record to be complete. The write continues in the background after that.
+/// How long a response waits for its audit record to be written. After that, the write continues in the
+/// background.
 const COMPLETION_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// A call and its outcome.
@@ -28,14 +29,14 @@ pub struct Audited {
     pub from: Option<SocketAddr>,
     /// The call's path.
     pub call: String,
-    /// The encoded request message. That of a refused call may be truncated.
+    /// The encoded request message. It may be truncated if the call was rejected.
     pub message: Bytes,
     /// The status that the call ended with.
     pub outcome: Result<(), (Code, String)>,
 }
 
 impl Audited {
-    /// A call that arrives now.
+    /// Creates the entry for a call that has just arrived.
     pub(crate) fn new(caller: Option<Caller>, from: Option<SocketAddr>, call: &str, message: Bytes) -> Self {
         Self { at: SystemTime::now(), caller, from, call: call.to_owned(), message, outcome: Ok(()) }
     }
@@ -48,7 +49,7 @@ impl Audited {
     }
 }
 
-/// The record of one call.
+/// The audit record of one call.
 #[derive(Clone, Debug)]
 pub struct Record {
     pub(crate) audited: Audited,
@@ -56,9 +57,9 @@ pub struct Record {
     pub(crate) number: u64,
     /// The encoded response of a bulk call, which has an outcome for each name.
     pub(crate) response: Option<Bytes>,
-    /// Set if the record is about an operator's access to this keyspace, and not about a change.
+    /// The keyspace that an operator accessed; `None` if the record describes a change to the cluster.
     pub(crate) keyspace: Option<String>,
-    /// A `Pending` version of the record may have been stored.
+    /// Whether a `Pending` version of this record may already be stored.
     pub(crate) is_begun: bool,
 }
 
@@ -72,7 +73,8 @@ impl From<Audited> for Record {
 
 /// Receives audit records.
 pub trait Auditor: fmt::Debug + Send + Sync + 'static {
-    /// Records a call that is over. Must not block. Refused calls come this way, and may be dropped under load.
+    /// Records a call that has ended. Must not block. Rejected calls are reported here, and may be dropped
+    /// under load.
     fn note(&self, audited: Audited);
 
     /// Durably records a change that is about to be executed.
@@ -90,7 +92,7 @@ pub trait Auditor: fmt::Debug + Send + Sync + 'static {
     }
 }
 
-/// Completes a record in a task of its own, and waits briefly for that.
+/// Writes a record's outcome on a separate task, and waits at most `COMPLETION_WAIT_MAX` for the write.
 pub(crate) async fn finish(auditor: &dyn Auditor, record: Record) {
     let _ = tokio::time::timeout(COMPLETION_WAIT_MAX, tokio::spawn(auditor.finish(record))).await;
 }

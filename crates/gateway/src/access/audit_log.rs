@@ -1,10 +1,11 @@
-//! The audit log: changes of the cluster, refused attempts, and operators' access to tenants' data.
+//! The audit log: changes to the cluster, rejected attempts, and operators' access to tenants' data.
 //!
-//! The log is a closed keyspace on all stores, so it is replicated, watched and read like any other, and the registry stays small. It
-//! begins with the first admin. Lines for collectors (`--audit-log`) are written without an admin, too.
+//! The log is a private keyspace on all stores, so it is replicated, watched and read like any other, and the
+//! registry stays small. It is created when the cluster gets its first admin. JSON lines for log collectors
+//! (`--audit-log`) are written even without an admin.
 //!
-//! Authorized calls write their own records (`access/audit.rs`). Refused calls, which any client can cause, go through a bounded queue and
-//! a rate limit, and have their own retention.
+//! Authorized calls write their own records (`access/audit.rs`). Any client can cause rejected calls, so
+//! their records go through a bounded queue and a rate limit, and have their own retention.
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -33,20 +34,24 @@ mod format;
 mod keyspace;
 mod request_text;
 
-/// Refused calls that wait to be written. Further ones are counted.
+/// The capacity of the queue of rejected calls. When it is full, further records are dropped and counted as
+/// lost.
 const QUEUED_MAX: usize = 1024;
-/// Outcomes that are being written or retried. Further ones are counted.
+/// The maximum number of concurrent record writes, including retries. Further records are dropped and counted
+/// as lost.
 const WRITES_MAX: usize = 4096;
 /// Retention is applied after this many writes.
 const TRIM_INTERVAL: u64 = 100;
-/// Refused calls that one store records per minute: this many of authenticated callers, and as many of others.
+/// The rate limit for recording rejected calls on one store. Authenticated and unauthenticated callers are
+/// counted separately.
 const REFUSED_PER_MINUTE_MAX: u32 = 100;
 const MINUTE: Duration = Duration::from_secs(60);
-/// How long a `Pending` record is retried before its change is refused. Long enough for an election.
+/// How long the write of a `Pending` record is retried before its change is rejected. Long enough for an
+/// election.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long an outcome is retried.
+/// How long the write of a call's outcome is retried.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(600);
-const RETRY_PAUSE: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 const JOIN: &str = "/pontoon.peer.v1.Membership/Join";
 
@@ -54,7 +59,8 @@ const JOIN: &str = "/pontoon.peer.v1.Membership/Join";
 #[derive(Debug)]
 pub struct Trail {
     queue: mpsc::Sender<Audited>,
-    /// The start of the current minute, and the refusals of unauthenticated and of authenticated callers in it.
+    /// The start of the current rate-limit window, and its counts of rejected calls: `[unauthenticated,
+    /// authenticated]`.
     refusals: Mutex<(Instant, [u32; 2])>,
     log: Arc<Log>,
 }
@@ -162,7 +168,7 @@ impl std::str::FromStr for AuditLines {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
         match text {
-            "" => Err("it is a file, or `-` for standard output".into()),
+            "" => Err("expected a file path, or `-` for standard output".into()),
             "-" => Ok(Self::Stdout),
             path => Ok(Self::File(path.into())),
         }
@@ -175,12 +181,13 @@ impl AuditLines {
         let Self::File(path) = self else { return stdout(line) };
         let opened = std::fs::File::options().append(true).create(true).open(path);
         if let Err(error) = opened.and_then(|mut file| file.write_all(format!("{line}\n").as_bytes())) {
-            tracing::error!(path = %path.display(), %error, "a line of the audit is lost (--audit-log)");
+            tracing::error!(path = %path.display(), %error, "cannot write an audit record to --audit-log");
         }
     }
 }
 
-/// Connects the log to its keyspace, writes the queued refusals, and applies retention.
+/// The background task of the audit log. It connects the log to its keyspace, writes the queued records of
+/// rejected calls, and applies retention.
 #[derive(Debug)]
 pub struct TrailWriter {
     refused: mpsc::Receiver<Audited>,
@@ -188,7 +195,8 @@ pub struct TrailWriter {
 }
 
 impl Trail {
-    /// The log of the store with this name, and its writer. `lines` is for collectors; `stdout` writes to standard output.
+    /// Creates the audit log of the named store, and its background task. `lines` is the destination for log
+    /// collectors, and `stdout` writes one line to standard output.
     #[must_use]
     pub fn begin(
         lines: Option<AuditLines>,
@@ -216,7 +224,7 @@ impl Trail {
 }
 
 impl TrailWriter {
-    /// Runs until it is dropped.
+    /// Runs the task until the future is dropped. Records are written through the given KV service.
     pub fn run(mut self, inside: Inside) -> BoxFuture<'static, ()> {
         *self.log.inside.lock().unwrap_or_else(PoisonError::into_inner) = Some(inside);
         async move { self.work().await }.boxed()
@@ -247,7 +255,7 @@ impl TrailWriter {
 }
 
 impl Drop for TrailWriter {
-    /// Releases the keyspaces, so that the store can close its engine.
+    /// Drops the KV service and its references to keyspaces, so that the store can close its engine.
     fn drop(&mut self) {
         *self.log.inside.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
@@ -262,7 +270,7 @@ impl Log {
         self.inside.lock().unwrap_or_else(PoisonError::into_inner).clone().map(KvClient::new)
     }
 
-    /// Writes a complete record for collectors and to the keyspace.
+    /// Writes a finished record to the `--audit-log` destination and to the audit keyspace.
     async fn write(&self, class: Class, record: &Record) {
         let lines = format::lines(record, Stage::Done, &self.store, self.lost.swap(0, Ordering::Relaxed));
         if let Some(collector) = self.lines.clone() {
@@ -283,7 +291,7 @@ impl Log {
         }
     }
 
-    /// Replicates the lines of a record, retrying until the timeout.
+    /// Puts the lines of a record into the audit keyspace, retrying until `timeout`.
     async fn store(
         &self,
         class: Class,
@@ -291,7 +299,7 @@ impl Log {
         lines: &[String],
         timeout: Duration,
     ) -> Result<(), Status> {
-        let begun = Instant::now();
+        let started = Instant::now();
         for (part, line) in lines.iter().enumerate() {
             let key = format::key(class, record, self.node.store().0, part);
             let put = PutRequest { key: key.into(), value: line.clone().into(), ..PutRequest::default() };
@@ -305,8 +313,8 @@ impl Log {
                 };
                 match attempt.await {
                     Ok(_) => break,
-                    Err(status) if begun.elapsed() >= timeout => return Err(status),
-                    Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
+                    Err(status) if started.elapsed() >= timeout => return Err(status),
+                    Err(_) => tokio::time::sleep(RETRY_DELAY).await,
                 }
             }
         }

@@ -20,7 +20,7 @@ use pontoon_proto::keyspace::PATH_PREFIX;
 use pontoon_tls::ConnectionInfo;
 
 use crate::access::callers::Caller;
-use crate::access::forwarded_identity::Vouchers;
+use crate::access::forwarded_identity::IdentitySigner;
 use crate::access::policy::Policy;
 
 const HEADER: &str = "pontoon-identity";
@@ -39,7 +39,7 @@ pub(crate) fn identify(head: &mut Request<()>, policy: &Policy) {
     let identity = with_name(head.headers(), head.extensions(), |keyspace| {
         let limits = policy.registry.borrow().group_named(keyspace)?.limits?;
         let direct = || of_connection(head, policy);
-        limits.record_authors().then(|| forwarded(head, keyspace, &policy.vouchers).unwrap_or_else(direct))
+        limits.record_authors().then(|| forwarded(head, keyspace, &policy.signer).unwrap_or_else(direct))
     });
     if let Ok(Some(identity)) = identity {
         head.extensions_mut().insert(identity);
@@ -47,10 +47,10 @@ pub(crate) fn identify(head: &mut Request<()>, policy: &Policy) {
 }
 
 /// The identity that another store has signed.
-fn forwarded(head: &Request<()>, keyspace: &str, vouchers: &Vouchers) -> Option<ClientIdentity> {
+fn forwarded(head: &Request<()>, keyspace: &str, signer: &IdentitySigner) -> Option<ClientIdentity> {
     let signed = head.headers().get(HEADER)?.to_str().ok()?;
-    let names = vouchers.read(signed, |names, end| statement(keyspace, names, end))?;
-    // An operator's name has no line feed.
+    let names = signer.read(signed, |names, end| statement(keyspace, names, end))?;
+    // An operator's name never contains a line feed, so the first one is the separator.
     let (operator, certificate) = names.split_once('\n')?;
     let mut identity = ClientIdentity::default();
     (identity.operator, identity.certificate) = (non_empty(operator), non_empty(certificate));
@@ -67,20 +67,21 @@ fn of_connection(head: &Request<()>, policy: &Policy) -> ClientIdentity {
 }
 
 /// Signs the [`ClientIdentity`] of a request that is being forwarded, if it has one.
-pub(crate) async fn sign<B>(request: &mut Request<B>, keyspace: &str, vouchers: &Vouchers) {
+pub(crate) async fn sign<B>(request: &mut Request<B>, keyspace: &str, signer: &IdentitySigner) {
     request.headers_mut().remove(HEADER);
     // A cluster has a secret only if it has client certificates or an admin. Otherwise there is no identity to wait for.
-    let identity = request.extensions().get::<ClientIdentity>().filter(|_| !vouchers.may_hear_more());
+    let identity = request.extensions().get::<ClientIdentity>().filter(|_| !signer.lacks_secret());
     let Some(ClientIdentity { operator, certificate, .. }) = identity else { return };
     let names = [operator, certificate].map(|name| name.as_deref().unwrap_or_default()).join("\n");
-    let signed = vouchers.sign(&names, |names, end| statement(keyspace, names, end)).await;
+    let signed = signer.sign(&names, |names, end| statement(keyspace, names, end)).await;
     if let Some(value) = signed.and_then(|signed| HeaderValue::from_str(&signed).ok()) {
         request.headers_mut().insert(HEADER, value);
     }
 }
 
-/// Returns the operator that asks for a keyspace's usage or history. That read is audited even if the keyspace is open to
-/// all clients. An owner's read is not, as it is the tenant.
+/// Returns the operator to audit for a request that reads a keyspace's usage or history. Such a read is
+/// audited even if the keyspace is public. Reads by the keyspace's owner are not audited, because the owner
+/// is the tenant.
 pub(crate) fn inspecting_operator(head: &Request<()>, policy: &Policy) -> Option<Caller> {
     if !head.uri().path().starts_with(PATH_PREFIX) || head.extensions().get::<HiddenKeyspace>().is_some() {
         return None;

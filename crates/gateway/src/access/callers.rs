@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tonic::metadata::{AsciiMetadataValue, MetadataValue};
 use tonic::{Request, Status};
 
-use crate::access::forwarded_identity::Vouchers;
+use crate::access::forwarded_identity::IdentitySigner;
 
 /// The metadata keys that may carry a token.
 const TOKEN_METADATA: [&str; 2] = ["authorization", "token"];
@@ -46,7 +46,7 @@ impl Caller {
     }
 
     /// Returns the anonymous admin: the store's own user on a Unix socket, or any caller while no login is required.
-    pub(crate) fn nameless() -> Self {
+    pub(crate) fn anonymous_admin() -> Self {
         Self { name: "".into(), role: OperatorRole::Admin, owns: [].into() }
     }
 
@@ -75,9 +75,9 @@ impl Caller {
 
 /// The result of authenticating a request as an operator's.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Shown {
+pub(crate) enum Authentication {
     /// The request has no operator credential.
-    Nothing,
+    Anonymous,
     /// The request comes from this operator.
     Operator(Caller),
     /// The token is unknown, revoked or expired.
@@ -101,13 +101,13 @@ pub(crate) fn token(headers: &HeaderMap) -> Option<&str> {
 }
 
 /// Removes operator tokens from a request's metadata, because the services read user tokens from the same keys.
-pub(crate) fn take_tokens(headers: &mut HeaderMap) {
+pub(crate) fn remove_tokens(headers: &mut HeaderMap) {
     for name in TOKEN_METADATA {
-        let is_ours = |value: &HeaderValue| {
+        let is_operator_token = |value: &HeaderValue| {
             let text = value.to_str().unwrap_or_default();
             OperatorToken::is_meant(text.strip_prefix(BEARER).unwrap_or(text).trim())
         };
-        if headers.get_all(name).iter().any(is_ours) {
+        if headers.get_all(name).iter().any(is_operator_token) {
             headers.remove(name);
         }
     }
@@ -119,7 +119,8 @@ pub(crate) fn operator_of<'a>(registry: &'a Registry, token: &str) -> Option<&'a
     registry.operators.of_token(token.id(), &token.sha256(), now_ms())
 }
 
-/// When the token of a request expires, in milliseconds since 1970; `None` if it never does, or there is no known token.
+/// Returns the expiry of a request's token in Unix milliseconds; `None` if it never expires or the request
+/// has no known token.
 pub(crate) fn token_expiry_ms(registry: &Registry, headers: &HeaderMap) -> Option<u64> {
     let token = token(headers).and_then(OperatorToken::parse)?;
     Some(registry.operators.tokens.get(&token.id())?.ends_ms).filter(|ends_ms| *ends_ms > 0)
@@ -128,19 +129,20 @@ pub(crate) fn token_expiry_ms(registry: &Registry, headers: &HeaderMap) -> Optio
 /// Authenticates the sender of a request.
 pub(crate) fn identify(
     registry: &Registry,
-    vouchers: &Vouchers,
+    signer: &IdentitySigner,
     headers: &HeaderMap,
     extensions: &Extensions,
-) -> Shown {
-    if let Some(caller) = vouched(registry, vouchers, headers) {
-        return Shown::Operator(caller);
+) -> Authentication {
+    if let Some(caller) = forwarded_operator(registry, signer, headers) {
+        return Authentication::Operator(caller);
     }
     if extensions.get::<ConnectionInfo>().is_some_and(|connection| connection.is_own_user) {
-        return Shown::Operator(Caller::nameless());
+        return Authentication::Operator(Caller::anonymous_admin());
     }
     if let Some(text) = token(headers) {
-        return operator_of(registry, text)
-            .map_or(Shown::BadToken, |operator| Shown::Operator(Caller::operator(operator)));
+        return operator_of(registry, text).map_or(Authentication::BadToken, |operator| {
+            Authentication::Operator(Caller::operator(operator))
+        });
     }
     // A tenant may choose its certificate's common name, and a forwarded name may come from such a certificate. A forwarded
     // operator has a signed identity, which is handled above.
@@ -149,12 +151,13 @@ pub(crate) fn identify(
     if certificate.is_some_and(|certificate| !certificate.keyspaces.is_empty())
         || headers.contains_key(FORWARDED)
     {
-        return Shown::Nothing;
+        return Authentication::Anonymous;
     }
     let operator = extensions
         .get::<CertificateUser>()
         .and_then(|CertificateUser(common_name)| registry.operators.of_certificate(common_name));
-    operator.map_or(Shown::Nothing, |operator| Shown::Operator(Caller::operator(operator)))
+    operator
+        .map_or(Authentication::Anonymous, |operator| Authentication::Operator(Caller::operator(operator)))
 }
 
 /// Returns the bytes that a store signs when it forwards an operator's request.
@@ -167,41 +170,45 @@ fn statement(role: i32, name: &str, end: u64) -> Vec<u8> {
 }
 
 /// Returns the operator whose identity another store has signed.
-pub(crate) fn vouched(registry: &Registry, vouchers: &Vouchers, headers: &HeaderMap) -> Option<Caller> {
+pub(crate) fn forwarded_operator(
+    registry: &Registry,
+    signer: &IdentitySigner,
+    headers: &HeaderMap,
+) -> Option<Caller> {
     let mut parts = headers.get(OPERATOR)?.to_str().ok()?.splitn(3, '.');
     let (version, role, signed) = (parts.next()?, parts.next()?, parts.next()?);
     let role: i32 = role.parse().ok()?;
-    let name = vouchers.read(signed, |name, end| statement(role, name, end)).filter(|_| version == "v1")?;
+    let name = signer.read(signed, |name, end| statement(role, name, end)).filter(|_| version == "v1")?;
     let role = OperatorRole::try_from(role).ok().filter(|role| *role != OperatorRole::Unknown)?;
     // The owned groups are not part of the signed identity: they may have changed, and the local registry has them.
     let owns = registry.operators.by_name.get(&name).map(|record| record.owns.as_slice().into());
     Some(Caller { name: name.into(), role, owns: owns.unwrap_or_default() })
 }
 
-impl From<Vouchers> for Relay {
-    fn from(vouchers: Vouchers) -> Self {
-        Self(vouchers)
+impl From<IdentitySigner> for Relay {
+    fn from(signer: IdentitySigner) -> Self {
+        Self(signer)
     }
 }
 
 /// Attaches a signed caller identity to admin API calls that this store forwards or makes itself.
 #[derive(Clone, Debug)]
-pub struct Relay(Vouchers);
+pub struct Relay(IdentitySigner);
 
 impl Relay {
     /// Creates a relay that signs with the cluster secret in the registry.
     #[must_use]
     pub fn new(registry: watch::Receiver<Arc<Registry>>) -> Self {
-        Self(Vouchers::new(registry))
+        Self(IdentitySigner::new(registry))
     }
 
     /// Returns the signed identity header for `caller`; `None` if there is no secret to sign with.
-    pub(crate) async fn word(&self, caller: &Caller) -> Option<HeaderValue> {
+    pub(crate) async fn identity_header(&self, caller: &Caller) -> Option<HeaderValue> {
         if !self.0.registry().operators.ask_for_login() {
-            // Without logins the header is needed only if the admin API has its own listener. A new cluster gets its secret
-            // shortly.
-            self.0.secret_known_soon().await;
-            if self.0.may_hear_more() {
+            // In a cluster without logins, the header is needed only if the admin API has its own listener.
+            // So wait only briefly for the secret, which a new cluster creates soon after it starts.
+            self.0.wait_briefly_for_secret().await;
+            if self.0.lacks_secret() {
                 return None;
             }
         }
@@ -210,11 +217,11 @@ impl Relay {
         HeaderValue::from_str(&format!("v1.{role}.{signed}")).ok()
     }
 
-    async fn put_word<T>(&self, caller: &Caller, request: &mut Request<T>) {
-        if let Some(word) = self.word(caller).await
-            && let Ok(word) = AsciiMetadataValue::try_from(word.as_bytes())
+    async fn attach_identity<T>(&self, caller: &Caller, request: &mut Request<T>) {
+        if let Some(header) = self.identity_header(caller).await
+            && let Ok(header) = AsciiMetadataValue::try_from(header.as_bytes())
         {
-            request.metadata_mut().insert(OPERATOR, word);
+            request.metadata_mut().insert(OPERATOR, header);
         }
     }
 
@@ -228,15 +235,15 @@ impl Relay {
         let hops = Self::hops(request).saturating_add(1);
         request.metadata_mut().insert(FORWARDED, MetadataValue::from(u16::from(hops)));
         if let Some(caller) = request.extensions().get::<Caller>().cloned() {
-            self.put_word(&caller, request).await;
+            self.attach_identity(&caller, request).await;
         }
     }
 
     /// Creates a request with the viewer role, for this store's own queries to another store.
     pub async fn own<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        let store = Caller { role: OperatorRole::Viewer, ..Caller::nameless() };
-        self.put_word(&store, &mut request).await;
+        let store = Caller { role: OperatorRole::Viewer, ..Caller::anonymous_admin() };
+        self.attach_identity(&store, &mut request).await;
         request
     }
 }
@@ -244,14 +251,14 @@ impl Relay {
 /// The error for a call that needs a role and has no credential.
 pub(crate) fn login_needed() -> Status {
     Status::unauthenticated(
-        "pontoon: this call is for operators of the cluster; log in: `--token-file FILE`, PONTOON_TOKEN, or a client \
-         certificate that belongs to one",
+        "pontoon: this call is for operators of the cluster; log in with `--token-file FILE`, PONTOON_TOKEN, or an \
+         operator's client certificate",
     )
 }
 
 /// The error for an unknown, revoked or expired token.
 pub(crate) fn bad_token() -> Status {
     Status::unauthenticated(
-        "pontoon: the token is unknown, was revoked, or is over; an admin makes a new one: `pontoon operator token new NAME`",
+        "pontoon: the token is unknown, was revoked, or has expired; an admin can create a new one: `pontoon operator token new NAME`",
     )
 }

@@ -18,7 +18,7 @@ pub(crate) fn check<B>(registry: &Registry, request: &Request<B>) -> Result<(), 
         ));
     }
     let Some(anchor) = anchor.filter(|_| !request.uri().path().starts_with("/grpc.")) else { return Ok(()) };
-    // The name may belong to another tenant's keyspace by now.
+    // Check the keyspace's id, because the name may have been reused for another tenant's keyspace.
     let accepts = |name: &str| {
         registry.group_named(name).is_some_and(|group| credentials.get(group.group, anchor).is_some())
     };

@@ -1,8 +1,9 @@
 //! Executes the calls that change the cluster, one message at a time.
 //!
-//! Each message is read completely, authorized, recorded, executed and recorded again with its outcome. From the first record on this
-//! runs in a task of its own, so a caller that times out or disconnects does not leave a change without an outcome. The messages of a
-//! bulk stream reach the service as separate calls, and so have a decision and a record each.
+//! Each message is read completely, authorized, recorded as pending, executed, and recorded again with its
+//! outcome. From the first record on, this runs on a separate task, so a caller that times out or disconnects
+//! does not leave a change without an outcome. The messages of a bulk stream reach the service as separate
+//! calls, so each is authorized and recorded separately.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -25,16 +26,18 @@ use tower::{Service, ServiceExt as _};
 use super::grant::{PREFIX_BYTES, message_bytes, trailers};
 use super::policy::Policy;
 use crate::access::audit::{self, Audited, Auditor, Record};
-use crate::access::callers::{Caller, take_tokens};
+use crate::access::callers::{Caller, remove_tokens};
 use crate::access::recheck::takes_stream;
-use crate::access::rights::{Least, Right};
+use crate::access::rights::{MinRole, Right};
 use crate::admission::receiving::ReceivingLayer;
 
 /// The most bytes of a rejected request that are read for its audit record.
 const REFUSED_BYTES_MAX: usize = 8 << 10;
-/// Changes in flight on one store. They outlive their callers, so the limit on requests does not bound them.
+/// The maximum number of changes in flight on one store. They outlive their callers, so the limit on requests
+/// does not bound them.
 const CHANGES_MAX: usize = 1024;
-/// Messages of one stream in flight: the next one is decided while the replicas of the last one are opened.
+/// The pipeline depth of a bulk stream: the next message is replicated while the keyspaces of the previous
+/// one are being opened.
 const STREAM_MESSAGES_MAX: usize = 2;
 
 /// Runs audited calls.
@@ -56,7 +59,7 @@ pub(crate) fn set_caller(head: &mut Request<()>, caller: Caller) {
     head.extensions_mut().insert(caller);
     // The admin API forwards the token unchanged. Other services would mistake it for the token of a keyspace user.
     if !head.uri().path().starts_with("/pontoon.v1.Admin/") {
-        take_tokens(head.headers_mut());
+        remove_tokens(head.headers_mut());
     }
 }
 
@@ -70,7 +73,7 @@ impl Changes {
         Audited::new(self.policy.caller(head), remote(head), head.uri().path(), message)
     }
 
-    fn note_refusal(&self, head: &Request<()>, message: &Bytes, status: &Status) {
+    fn record_rejection(&self, head: &Request<()>, message: &Bytes, status: &Status) {
         // A copy, so that a queued record does not keep a large message in memory.
         let message = Bytes::copy_from_slice(&message[..message.len().min(REFUSED_BYTES_MAX)]);
         let mut audited = self.audited(head, &message);
@@ -78,10 +81,10 @@ impl Changes {
         self.auditor.note(audited);
     }
 
-    /// Refuses a call, and records the beginning of its request.
+    /// Rejects a call with `status`, and records the first bytes of its request in the audit log.
     pub(crate) async fn refuse(&self, head: &Request<()>, body: Body, status: Status) -> Response<Body> {
         let message = Messages::new(body).next(REFUSED_BYTES_MAX).await.ok().flatten().unwrap_or_default();
-        self.note_refusal(head, &message, &status);
+        self.record_rejection(head, &message, &status);
         status.into_http()
     }
 
@@ -153,22 +156,24 @@ impl Changes {
         S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
     {
         if let Err(status) = self.policy.admit(&head, right).map_err(Status::from) {
-            self.note_refusal(&head, &message, &status);
+            self.record_rejection(&head, &message, &status);
             return Err(status);
         }
         let mut record = Record::from(self.audited(&head, &message));
         let is_bulk = takes_stream(head.uri().path());
-        // The other calls change one store or one group, and have to work without a quorum.
-        let changes_registry = right.least >= Least::OperatorByQuorum;
+        // Only registry changes need a `Pending` record. Other calls affect one store or one group, and must
+        // work without a quorum.
+        let changes_registry = right.min_role >= MinRole::OperatorWithQuorum;
         let executed = async {
             if changes_registry && let Err(status) = self.auditor.begin(&mut record).await {
-                // The Unix socket is the way to repair a cluster whose audit log cannot be written.
+                // Calls on the Unix socket proceed anyway, so that an operator can repair a cluster whose
+                // audit log cannot be written.
                 if !head.extensions().get::<ConnectionInfo>().is_some_and(|connection| connection.is_own_user)
                 {
                     return Err(status);
                 }
             }
-            // Writing the record may have taken seconds.
+            // Authorize again, because writing the record may have taken seconds.
             let caller = self.policy.admit(&head, right)?;
             set_caller(&mut head, caller);
             let body = Body::new(Frames(stream::iter([Ok(Frame::data(message))]).boxed()));

@@ -14,10 +14,12 @@ use tokio::sync::watch;
 
 use crate::tls::Tls;
 
-/// A warning begins when less than a fifth of the lifetime and less than 30 days are left, as for the listeners' certificates.
+/// A warning starts when less than a fifth of the lifetime and less than 30 days remain, as for the
+/// listeners' certificates.
 const LIFETIME_DIVISOR: u64 = 5;
 const WARNING_MS_MAX: u64 = 30 * 86_400_000;
-/// Keyspace certificates that are named, the earliest first. The rest is counted.
+/// The maximum number of expiring keyspace certificates to list by name, earliest first. The others are only
+/// counted.
 const NAMED_MAX: usize = 5;
 /// The end of the year 9999: later times cannot be formatted.
 const TIME_MS_MAX: u64 = 253_402_300_799_000;
@@ -32,7 +34,8 @@ fn due(begins_ms: u64, ends_ms: u64, now_ms: u64) -> Option<String> {
     })
 }
 
-/// The token after whose expiry no admin can log in.
+/// Returns the admin token that expires last; `None` if some admin has a certificate or a token that never
+/// expires.
 fn last_admin_token(operators: &Operators) -> Option<&TokenRecord> {
     let admin = |name: &str| operators.by_name.get(name).filter(|it| it.role() == OperatorRole::Admin);
     if operators.by_name.keys().filter_map(|name| admin(name)).any(|it| !it.certificates.is_empty()) {
@@ -50,7 +53,8 @@ fn accepted(registry: &Registry) -> impl Iterator<Item = (&str, &KeyspaceCertifi
     })
 }
 
-/// The listeners' CAs: the side, and the validity in milliseconds since 1970.
+/// Returns the CA of each listener as `(listener, not_before, not_after)`, with the times in Unix
+/// milliseconds.
 fn cluster_cas(tls: &Tls) -> impl Iterator<Item = (&'static str, u64, u64)> {
     let ms = |seconds: i64| u64::try_from(seconds).unwrap_or(0).saturating_mul(1000);
     [("client", &tls.clients), ("peer", &tls.peers)].into_iter().filter_map(move |(side, listener)| {

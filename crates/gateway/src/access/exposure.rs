@@ -46,7 +46,8 @@ impl Exposure {
         Self { peer_port: address, tls: tls.clone(), ..self }
     }
 
-    /// Sets whether keyspaces that are created through this store are closed even if the request does not ask for that.
+    /// Sets whether keyspaces that are created through this store are private (closed) even if the request
+    /// does not ask for that.
     #[must_use]
     pub fn closing_new_keyspaces(self, closes_new_keyspaces: bool) -> Self {
         Self { closes_new_keyspaces, ..self }
@@ -106,7 +107,7 @@ impl Exposure {
     }
 
     fn admin_api_warning(&self) -> Option<String> {
-        let who = if self.certificates { "every client certificate" } else { "everybody who reaches it" };
+        let who = if self.certificates { "every client certificate" } else { "any client that reaches it" };
         self.is_open().then(|| {
             format!(
                 "the admin API is open on {}: {who} may delete keyspaces and remove stores; add an operator (`pontoon operator \

@@ -32,26 +32,27 @@ use tokio::time::Instant;
 
 /// The longest wait for a new cluster's secret. The forwarding store waits until the secret exists, and the receiving store
 /// until its own registry has it.
-const SECRET_MAX: Duration = Duration::from_secs(3);
+const SECRET_WAIT_MAX: Duration = Duration::from_secs(3);
 
-/// The shorter wait for callers that rarely need the secret.
-const SECRET_SOON: Duration = Duration::from_millis(500);
+/// The shorter timeout of `wait_briefly_for_secret`, for callers that rarely need the secret.
+const SECRET_WAIT_BRIEF: Duration = Duration::from_millis(500);
 
 /// The lifetime of a signature. Forwarding takes far less; the rest allows for clock skew.
-const COUNTS_SECONDS: u64 = 300;
+const SIGNATURE_TTL_SECONDS: u64 = 300;
 
 /// The limit on a signed value. It is generous: the standard limits a certificate's common name to 64 bytes.
 const SIGNED_BYTES_MAX: usize = 4096;
 
-/// The time that other stores leave to the meta group's leader to create the secret.
-const LEADER_FIRST: Duration = Duration::from_secs(5);
+/// How long the other stores wait for the meta group's leader to create the secret before they try
+/// themselves.
+const LEADER_GRACE: Duration = Duration::from_secs(5);
 
 /// The interval at which a store checks whether it should create the secret.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Signs and verifies forwarded identities with the cluster's secret.
 #[derive(Clone, Debug)]
-pub(crate) struct Vouchers {
+pub(crate) struct IdentitySigner {
     registry: watch::Receiver<Arc<Registry>>,
     /// This store has already waited once for the secret. Most clusters need none.
     has_waited: Arc<AtomicBool>,
@@ -90,7 +91,7 @@ fn unhex(text: &str) -> Option<Vec<u8>> {
     (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).ok()).collect()
 }
 
-impl Vouchers {
+impl IdentitySigner {
     /// Creates a signer that uses the secrets in the registry.
     pub(crate) fn new(registry: watch::Receiver<Arc<Registry>>) -> Self {
         Self { registry, has_waited: Arc::default() }
@@ -103,12 +104,12 @@ impl Vouchers {
 
     /// Returns the signed header stating that a request for `keyspace` comes from `user`; `None` if the cluster has no
     /// secret in time.
-    pub(crate) async fn vouch(&self, keyspace: &str, user: &CertificateUser) -> Option<HeaderValue> {
-        self.clone().secret_known().await;
-        self.vouch_at(keyspace, user, now_seconds())
+    pub(crate) async fn sign_user(&self, keyspace: &str, user: &CertificateUser) -> Option<HeaderValue> {
+        self.clone().wait_for_secret().await;
+        self.sign_user_at(keyspace, user, now_seconds())
     }
 
-    fn vouch_at(
+    fn sign_user_at(
         &self,
         keyspace: &str,
         CertificateUser(user): &CertificateUser,
@@ -120,14 +121,14 @@ impl Vouchers {
 
     /// Signs a statement about `name`, as `NAME.END.SIGNATURE`. Returns `None` if the cluster has no secret in time.
     pub(crate) async fn sign(&self, name: &str, statement: impl Fn(&str, u64) -> Vec<u8>) -> Option<String> {
-        self.clone().secret_known().await;
+        self.clone().wait_for_secret().await;
         self.sign_at(name, now_seconds(), statement)
     }
 
     fn sign_at(&self, name: &str, now: u64, statement: impl Fn(&str, u64) -> Vec<u8>) -> Option<String> {
         let registry = self.registry.borrow();
         let secret = registry.vouch_secrets.first()?;
-        let end = now + COUNTS_SECONDS;
+        let end = now + SIGNATURE_TTL_SECONDS;
         let signature = hmac::sign(&key(secret), &statement(name, end));
         let signed = format!("{}.{end}.{}", hex(name.as_bytes()), hex(signature.as_ref()));
         Some(signed).filter(|signed| signed.len() <= SIGNED_BYTES_MAX)
@@ -147,7 +148,7 @@ impl Vouchers {
         let name = String::from_utf8(unhex(name)?).ok()?;
         let end: u64 = end.parse().ok()?;
         // Also reject an expiry far in the future, so that a store with a fast clock cannot issue long-lived signatures.
-        if end <= now || end > now + 2 * COUNTS_SECONDS {
+        if end <= now || end > now + 2 * SIGNATURE_TTL_SECONDS {
             return None;
         }
         let (statement, signature) = (statement(&name, end), unhex(signature)?);
@@ -157,31 +158,40 @@ impl Vouchers {
     }
 
     /// Returns the user that another store has signed for this request's keyspace, if any.
-    pub(crate) fn vouched(&self, headers: &HeaderMap, extensions: &Extensions) -> Option<CertificateUser> {
-        self.vouched_at(headers, extensions, now_seconds())
+    pub(crate) fn verified_user(
+        &self,
+        headers: &HeaderMap,
+        extensions: &Extensions,
+    ) -> Option<CertificateUser> {
+        self.verified_user_at(headers, extensions, now_seconds())
     }
 
     /// Returns whether this store has no secret yet. Another store may already sign with one, because a new cluster's
     /// registry reaches the stores at different times.
-    pub(crate) fn may_hear_more(&self) -> bool {
+    pub(crate) fn lacks_secret(&self) -> bool {
         self.registry.borrow().vouch_secrets.is_empty()
     }
 
-    /// Waits until this store has a secret, for at most `SECRET_MAX`.
-    pub(crate) async fn secret_known(mut self) {
-        let there = self.registry.wait_for(|r| !r.vouch_secrets.is_empty());
-        let _ = tokio::time::timeout(SECRET_MAX, there).await;
+    /// Waits until this store has a secret, for at most `SECRET_WAIT_MAX`.
+    pub(crate) async fn wait_for_secret(mut self) {
+        let has_secret = self.registry.wait_for(|r| !r.vouch_secrets.is_empty());
+        let _ = tokio::time::timeout(SECRET_WAIT_MAX, has_secret).await;
     }
 
-    /// Like `secret_known`, for callers that rarely need the secret: it waits only once, and briefly.
-    pub(crate) async fn secret_known_soon(&self) {
-        if self.may_hear_more() && !self.has_waited.load(Ordering::Relaxed) {
-            let _ = tokio::time::timeout(SECRET_SOON, self.clone().secret_known()).await;
+    /// Like `wait_for_secret`, for callers that rarely need the secret: it waits only once, and briefly.
+    pub(crate) async fn wait_briefly_for_secret(&self) {
+        if self.lacks_secret() && !self.has_waited.load(Ordering::Relaxed) {
+            let _ = tokio::time::timeout(SECRET_WAIT_BRIEF, self.clone().wait_for_secret()).await;
             self.has_waited.store(true, Ordering::Relaxed);
         }
     }
 
-    fn vouched_at(&self, headers: &HeaderMap, extensions: &Extensions, now: u64) -> Option<CertificateUser> {
+    fn verified_user_at(
+        &self,
+        headers: &HeaderMap,
+        extensions: &Extensions,
+        now: u64,
+    ) -> Option<CertificateUser> {
         let signed = headers.get(VOUCHED)?.to_str().ok()?.strip_prefix("v1.")?;
         let user = with_name(headers, extensions, |keyspace| {
             self.read_at(signed, now, |user, end| statement(keyspace, user, end))
@@ -198,38 +208,41 @@ pub async fn keep_secret(node: Node, mut registry: watch::Receiver<Arc<Registry>
         if registry.wait_for(|r| r.is_founded() && r.vouch_secrets.is_empty()).await.is_err() {
             return;
         }
-        // This store may be elected meanwhile.
-        let until = Instant::now() + LEADER_FIRST;
+        // Give the leader time to create the secret. This store may become the leader while it waits.
+        let until = Instant::now() + LEADER_GRACE;
         while !node.leads(META_GROUP) && registry.borrow().vouch_secrets.is_empty() && Instant::now() < until
         {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         if !registry.borrow().vouch_secrets.is_empty() {
             continue;
         }
         // After a restart the registry is only as recent as its last checkpoint, and the log may already have a secret.
         if node.read_barrier(META_GROUP).await.is_ok() && registry.borrow().vouch_secrets.is_empty() {
-            make_secret(&node).await;
+            create_secret(&node).await;
         } else {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-async fn make_secret(node: &Node) {
+async fn create_secret(node: &Node) {
     let mut secret = vec![0; VOUCH_SECRET_BYTES];
     if let Err(error) = rustix::rand::getrandom(&mut secret, rustix::rand::GetRandomFlags::empty()) {
-        tracing::warn!(%error, "no random numbers from the system; another store has to make the cluster's secret");
-        return tokio::time::sleep(LEADER_FIRST).await;
+        tracing::warn!(%error, "cannot get random bytes; another store must create the secret for forwarded identities");
+        return tokio::time::sleep(LEADER_GRACE).await;
     }
     let change = Change::ReplaceVouchSecret(VouchSecret { secret });
     match change_registry(node, change).await {
         Ok(reply) if reply.is_done() => {
-            tracing::info!("the cluster has a new secret by which stores vouch for users");
+            tracing::info!("created the cluster's secret for signing forwarded identities");
         }
         Ok(reply) => {
-            tracing::info!(error = reply.error, "the cluster gets no secret by which stores vouch for users");
-            tokio::time::sleep(LEADER_FIRST).await;
+            tracing::info!(
+                error = reply.error,
+                "cannot create the cluster's secret for signing forwarded identities"
+            );
+            tokio::time::sleep(LEADER_GRACE).await;
         }
         Err(error) => {
             tracing::debug!(%error, "the registry cannot be changed now");
@@ -244,75 +257,83 @@ mod tests {
 
     use super::*;
 
-    fn vouchers(secrets: &[u8]) -> Vouchers {
+    fn signer(secrets: &[u8]) -> IdentitySigner {
         let secret = |byte: &u8| VouchSecret { secret: vec![*byte; VOUCH_SECRET_BYTES] };
         let registry =
             Registry { vouch_secrets: secrets.iter().map(secret).collect(), ..Registry::default() };
         // The channel's value outlives its sender.
-        Vouchers::new(watch::channel(Arc::new(registry)).1)
+        IdentitySigner::new(watch::channel(Arc::new(registry)).1)
     }
 
     fn alice() -> CertificateUser {
         CertificateUser("alice".into())
     }
 
-    fn heard(
-        vouchers: &Vouchers,
+    fn verify(
+        signer: &IdentitySigner,
         keyspace: &'static str,
-        word: &HeaderValue,
+        header: &HeaderValue,
         now: u64,
     ) -> Option<CertificateUser> {
         let mut headers = HeaderMap::new();
         headers.insert(KEYSPACE, HeaderValue::from_static(keyspace));
-        headers.insert(VOUCHED, word.clone());
-        vouchers.vouched_at(&headers, &Extensions::new(), now)
+        headers.insert(VOUCHED, header.clone());
+        signer.verified_user_at(&headers, &Extensions::new(), now)
     }
 
     #[test]
-    fn a_word_counts_for_its_keyspace_and_its_time_by_any_known_secret() {
-        let ours = vouchers(&[1]);
-        let word = ours.vouch_at("tenant-a", &alice(), 1000).expect("there is a secret");
-        assert_eq!(heard(&ours, "tenant-a", &word, 1000), Some(alice()));
-        assert_eq!(heard(&vouchers(&[2, 1]), "tenant-a", &word, 1000), Some(alice()), "replaced meanwhile");
-        assert_eq!(heard(&ours, "tenant-b", &word, 1000), None, "another keyspace");
-        assert_eq!(heard(&vouchers(&[2, 3]), "tenant-a", &word, 1000), None, "another cluster");
-        assert_eq!(heard(&vouchers(&[]), "tenant-a", &word, 1000), None);
-        assert_eq!(heard(&ours, "tenant-a", &word, 1000 + COUNTS_SECONDS), None, "its time is over");
-        assert_eq!(heard(&ours, "tenant-a", &word, 1000 - COUNTS_SECONDS - 1), None, "far in the future");
-        assert_eq!(heard(&ours, "tenant-a", &word, 1000 - COUNTS_SECONDS), Some(alice()), "clocks differ");
-        assert_eq!(vouchers(&[]).vouch_at("tenant-a", &alice(), 1000), None);
+    fn a_signature_is_valid_only_for_its_keyspace_lifetime_and_cluster() {
+        let ours = signer(&[1]);
+        let header = ours.sign_user_at("tenant-a", &alice(), 1000).expect("there is a secret");
+        assert_eq!(verify(&ours, "tenant-a", &header, 1000), Some(alice()));
+        assert_eq!(verify(&signer(&[2, 1]), "tenant-a", &header, 1000), Some(alice()), "replaced meanwhile");
+        assert_eq!(verify(&ours, "tenant-b", &header, 1000), None, "another keyspace");
+        assert_eq!(verify(&signer(&[2, 3]), "tenant-a", &header, 1000), None, "another cluster");
+        assert_eq!(verify(&signer(&[]), "tenant-a", &header, 1000), None);
+        assert_eq!(verify(&ours, "tenant-a", &header, 1000 + SIGNATURE_TTL_SECONDS), None, "expired");
+        assert_eq!(
+            verify(&ours, "tenant-a", &header, 1000 - SIGNATURE_TTL_SECONDS - 1),
+            None,
+            "far in the future"
+        );
+        assert_eq!(
+            verify(&ours, "tenant-a", &header, 1000 - SIGNATURE_TTL_SECONDS),
+            Some(alice()),
+            "clocks differ"
+        );
+        assert_eq!(signer(&[]).sign_user_at("tenant-a", &alice(), 1000), None);
         let long = CertificateUser("x".repeat(SIGNED_BYTES_MAX).into());
-        assert_eq!(ours.vouch_at("tenant-a", &long, 1000), None);
+        assert_eq!(ours.sign_user_at("tenant-a", &long, 1000), None);
     }
 
     /// Otherwise every call between stores would take half a second longer in a cluster without operators.
     #[tokio::test(start_paused = true)]
-    async fn a_secret_that_nobody_needs_is_waited_for_once() {
+    async fn a_missing_secret_is_awaited_only_once() {
         let (_registry, known) = watch::channel(Arc::default());
-        let (none, begun) = (Vouchers::new(known), Instant::now());
+        let (none, begun) = (IdentitySigner::new(known), Instant::now());
         for _ in 0..10 {
-            none.clone().secret_known_soon().await;
+            none.clone().wait_briefly_for_secret().await;
         }
-        assert_eq!(begun.elapsed(), SECRET_SOON);
+        assert_eq!(begun.elapsed(), SECRET_WAIT_BRIEF);
     }
 
     #[test]
-    fn nothing_in_it_can_be_changed() {
-        let ours = vouchers(&[1]);
-        let word = ours.vouch_at("tenant-a", &alice(), 1000).expect("there is a secret");
-        let word = word.to_str().expect("ASCII");
-        for at in 0..word.len() {
+    fn a_modified_header_is_rejected() {
+        let ours = signer(&[1]);
+        let header = ours.sign_user_at("tenant-a", &alice(), 1000).expect("there is a secret");
+        let header = header.to_str().expect("ASCII");
+        for at in 0..header.len() {
             for other in ["0", "f", "9", ".", "v", "g", ""] {
-                let changed = format!("{}{other}{}", &word[..at], &word[at + 1..]);
-                if changed != word {
+                let changed = format!("{}{other}{}", &header[..at], &header[at + 1..]);
+                if changed != header {
                     let changed = HeaderValue::from_str(&changed).expect("ASCII");
-                    assert_eq!(heard(&ours, "tenant-a", &changed, 1000), None, "{changed:?}");
+                    assert_eq!(verify(&ours, "tenant-a", &changed, 1000), None, "{changed:?}");
                 }
             }
         }
         for hostile in ["", "v1", "v1...", "v1.61.99999999999999999999.00", "v1.61.1100.", "v1.é.1.0"] {
             let hostile = HeaderValue::from_bytes(hostile.as_bytes()).expect("a header value");
-            assert_eq!(heard(&ours, "tenant-a", &hostile, 1000), None, "{hostile:?}");
+            assert_eq!(verify(&ours, "tenant-a", &hostile, 1000), None, "{hostile:?}");
         }
     }
 }

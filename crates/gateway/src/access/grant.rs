@@ -1,8 +1,9 @@
-//! Keeps an authorization decision current while its request lasts.
+//! Revalidates a request's authorization for as long as the request runs.
 //!
-//! A client chooses when to send a message, and may do so long after the headers. A watch may run for months. So the decision is
-//! repeated when a request message is handed to its service, and when a response frame of a long call is sent. The repetition costs a
-//! pointer comparison while the registry is unchanged and the token has not expired.
+//! A client may send a message long after the headers, and a watch may run for months. So authorization is
+//! checked again whenever a request message is passed to its service, and whenever a long-lived call sends a
+//! response frame. The check costs one pointer comparison while the registry is unchanged and the token has
+//! not expired.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
@@ -33,7 +34,7 @@ pub(crate) struct Grant {
     policy: Arc<Policy>,
     /// The request's headers, with its credentials and with the name of its keyspace.
     head: Request<()>,
-    /// The group that had this name when the request was authorized.
+    /// The id that the keyspace's name resolved to when the request was authorized.
     group: Option<GroupId>,
     confirmed: Mutex<Confirmed>,
     refusal: OnceLock<Status>,
@@ -47,10 +48,11 @@ struct Confirmed {
 }
 
 impl Grant {
-    /// For a request that was authorized by `registry` or by a later one.
+    /// Creates the grant of a request that was authorized against `registry` or a later version of it.
     pub(crate) fn new(policy: Arc<Policy>, registry: Weak<Registry>, head: &Request<()>) -> Arc<Self> {
         let (mut head, now) = (head.clone(), policy.registry());
-        // Pin the name: a login can imply a keyspace, and would imply another one once it is revoked or changed.
+        // Pin the keyspace's name. An owner's token can select a keyspace implicitly, and would select a
+        // different one after it is revoked or changed.
         let named = with_name(head.headers(), head.extensions(), |name| {
             (HeaderValue::from_str(name).ok(), now.group_named(name).map(|group| group.id()))
         });
@@ -92,7 +94,8 @@ impl Grant {
             self.policy.confirm(&self.head)
         };
         decision.map_err(|status| self.refusal.get_or_init(|| status).clone())?;
-        // A request for an open keyspace outlives its token.
+        // A request for a public keyspace stays valid after its token expires, so ignore an expiry in the
+        // past.
         let until_ms =
             token_expiry_ms(&registry, self.head.headers()).filter(|until_ms| *until_ms > checked_ms);
         *confirmed = Confirmed { registry: Arc::downgrade(&registry), until_ms };
@@ -180,8 +183,8 @@ impl http_body::Body for CheckedRequest {
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let Self { body, grant, unary } = self.get_mut();
-        // Inner layers pass this code on, and turn most others into CANCELLED, which tonic takes for the end of the stream. The client
-        // gets `Grant::refusal` instead.
+        // Use INVALID_ARGUMENT, which inner layers pass through. They turn most other codes into CANCELLED,
+        // which tonic treats as a normal end of the stream. The client receives `Grant::refusal` instead.
         let check = || grant.check().map_err(|refusal| Status::invalid_argument(refusal.message()));
         let Some(unary) = unary else {
             let frame = ready!(Pin::new(body).poll_frame(cx));
@@ -190,7 +193,8 @@ impl http_body::Body for CheckedRequest {
         };
         while !unary.has_ended {
             let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(cx) else {
-                // One byte is enough to hold back. The rest goes on, where it counts against the store's memory limit.
+                // Holding back the last byte is enough. Pass the rest to the inner layers, which charge it to
+                // the store's memory limit.
                 let rest = unary
                     .held
                     .as_mut()
@@ -248,7 +252,7 @@ impl http_body::Body for CheckedResponse {
                 }
             },
         };
-        // Dropping the body ends the call as if the client had gone.
+        // Dropping the body cancels the call, as a client disconnect would.
         (this.revoked, this.body) = (None, Body::default());
         Poll::Ready(Some(trailers(&refusal)))
     }

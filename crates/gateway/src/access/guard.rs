@@ -1,9 +1,10 @@
-//! The layer that authorizes requests on the client listeners. `access/policy.rs` makes the decision; this file waits until the registry
-//! is current enough for it, and routes each request through the per-message checks and the audit log.
+//! The tower layer that authorizes requests on the client listeners. `access/policy.rs` makes the decision.
+//! This file waits until the registry is recent enough for it, and routes each request through the
+//! per-message checks and the audit log.
 //!
-//! A store that has just started knows the registry of its last checkpoint, and one that joins knows the founding registry. Either may
-//! lack operators and closed keyspaces, so the first requests wait for a read barrier. So does a call with an unknown token, which may
-//! be new.
+//! A restarted store has the registry of its last checkpoint, and a joining store has the cluster's initial
+//! registry. Either may lack operators and private keyspaces, so the first requests wait for a read barrier.
+//! So does a call with an unknown token, because the token may be new.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -31,26 +32,27 @@ use tower::{Layer, Service};
 
 use crate::access::audit::{self, Audited, Auditor, Record};
 use crate::access::authors;
-use crate::access::callers::{Caller, bad_token, take_tokens, token};
+use crate::access::callers::{Caller, bad_token, remove_tokens, token};
 use crate::access::certificates;
 use crate::access::changes::{Changes, remote, set_caller};
-use crate::access::forwarded_identity::Vouchers;
+use crate::access::forwarded_identity::IdentitySigner;
 use crate::access::grant::Grant;
 use crate::access::policy::{LOGIN, Policy, Refusal};
 use crate::access::private_keyspaces::EnteredByRole;
-use crate::access::recheck::lasts;
-use crate::access::rights::{Least, METRICS, Owners, Right};
+use crate::access::recheck::is_long_lived;
+use crate::access::rights::{METRICS, MinRole, Owners, Right};
 use crate::access::trust::RegistryTrust;
 use crate::admission::receiving::ReceivingLayer;
-use crate::forward::lookup::Lookups;
+use crate::forward::lookup::KeyspaceLookup;
 
-/// The longest wait for the registry's replica to open after startup, given a quorum. `LOOK` is the polling interval.
-const OPENED_MAX: Duration = Duration::from_secs(3);
-const LOOK: Duration = Duration::from_millis(100);
+/// The longest wait for the registry's replica to open after startup, given a quorum.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An operator's calls of one kind to one keyspace get one audit record per store in this interval.
 const ACCESS_INTERVAL: Duration = Duration::from_secs(600);
-/// Accesses that are remembered per interval. Beyond that the interval restarts early, which only causes more records.
+/// The maximum number of accesses to remember for deduplication. When it is reached, all are forgotten, which
+/// only causes more audit records.
 const ACCESSES_MAX: usize = 100_000;
 
 /// The tower layer that authorizes requests on a store's client listeners.
@@ -65,30 +67,30 @@ pub(crate) struct GuardLayer {
 struct Shared {
     node: Node,
     policy: Arc<Policy>,
-    lookups: Lookups,
+    lookups: KeyspaceLookup,
     /// The local registry has caught up at least once since this store started.
     is_current: AtomicBool,
     /// The same flag as a channel, for tasks that wait for it.
     current: watch::Sender<bool>,
     /// The time at which the first request began to wait.
-    asked: OnceLock<Instant>,
+    first_wait: OnceLock<Instant>,
     /// When each access was last recorded.
     accesses: Mutex<HashMap<Access, Instant>>,
 }
 
-/// An operator, a keyspace and a call.
+/// The deduplication key of an audited access: operator, keyspace and gRPC path.
 type Access = (Arc<str>, String, String);
 
 impl GuardLayer {
-    pub(crate) fn new(node: Node, registry: watch::Receiver<Arc<Registry>>, vouchers: Vouchers) -> Self {
-        let lookups = Lookups::new(node.clone(), registry.clone());
+    pub(crate) fn new(node: Node, registry: watch::Receiver<Arc<Registry>>, signer: IdentitySigner) -> Self {
+        let lookups = KeyspaceLookup::new(node.clone(), registry.clone());
         let shared = Shared {
             node,
-            policy: Arc::new(Policy::new(registry, vouchers)),
+            policy: Arc::new(Policy::new(registry, signer)),
             lookups,
             is_current: AtomicBool::new(false),
             current: watch::Sender::new(false),
-            asked: OnceLock::new(),
+            first_wait: OnceLock::new(),
             accesses: Mutex::default(),
         };
         Self { shared: Arc::new(shared), has_admin: true, changes: None }
@@ -145,17 +147,19 @@ pub(crate) struct Guard<S> {
 
 impl Shared {
     /// Returns whether the local registry may be missing operators, and the call needs it to be current.
-    fn may_lack(&self, right: Right) -> bool {
-        let asks = self.policy.registry.borrow().operators.ask_for_login();
-        !asks && right.least >= Least::OperatorByQuorum && !self.is_current.load(Ordering::Relaxed)
+    fn may_lack_operators(&self, right: Right) -> bool {
+        let requires_login = self.policy.registry.borrow().operators.ask_for_login();
+        !requires_login
+            && right.min_role >= MinRole::OperatorWithQuorum
+            && !self.is_current.load(Ordering::Relaxed)
     }
 
     /// Waits for a read barrier on the registry, after which all operators are known locally.
     async fn catch_up(&self) -> Result<(), Status> {
-        let begun = Instant::now();
+        let started = Instant::now();
         let mut barrier = self.node.read_barrier(META_GROUP).await;
-        while barrier.is_err() && begun.elapsed() < OPENED_MAX {
-            tokio::time::sleep(LOOK).await;
+        while barrier.is_err() && started.elapsed() < CATCH_UP_TIMEOUT {
+            tokio::time::sleep(POLL_INTERVAL).await;
             barrier = self.node.read_barrier(META_GROUP).await;
         }
         match barrier {
@@ -165,7 +169,7 @@ impl Shared {
             }
             Err(error) => Err(outcome::mark(
                 Status::unavailable(format!(
-                    "the registry (group meta) cannot be asked now who may do this: {error}; try again"
+                    "cannot read the registry (group meta) to authorize this call: {error}; try again"
                 )),
                 outcome::NOT_EXECUTED,
             )),
@@ -177,44 +181,47 @@ impl Shared {
         self.current.send_replace(true);
     }
 
-    /// Whether the registry here may lack something that matters for a request to a keyspace.
+    /// Returns whether a request for `path` must wait because the local registry has not caught up since
+    /// startup.
     fn is_behind(&self, path: &str) -> bool {
         !self.is_current.load(Ordering::Relaxed) && (is_for_keyspace(path) || path == METRICS)
     }
 
-    /// Waits until the registry is current, for at most a few seconds from the first waiting request. If the registry has no
-    /// quorum, keyspaces are served only if no operator is known that could have closed them.
+    /// Waits until the registry has caught up, for at most a few seconds from the first waiting request. If
+    /// the meta group has no quorum, keyspaces are served only if the local registry has no operators,
+    /// because an operator could have made them private.
     async fn become_current(self: Arc<Self>, is_for_keyspace: bool) -> Result<(), Status> {
-        let begun = *self.asked.get_or_init(|| {
-            tokio::spawn(keep_asking(Arc::downgrade(&self)));
+        let started = *self.first_wait.get_or_init(|| {
+            tokio::spawn(retry_catch_up(Arc::downgrade(&self)));
             Instant::now()
         });
         let mut current = self.current.subscribe();
-        let left = OPENED_MAX.saturating_sub(begun.elapsed());
+        let left = CATCH_UP_TIMEOUT.saturating_sub(started.elapsed());
         let is_current =
             tokio::time::timeout(left, current.wait_for(|is| *is)).await.is_ok_and(|is| is.is_ok());
         if is_current || !is_for_keyspace || self.policy.registry.borrow().operators.by_name.is_empty() {
             return Ok(());
         }
         let status = Status::unavailable(
-            "pontoon: this store was started just now, and cannot ask who may use the keyspace because the registry (group \
+            "pontoon: this store has just started, and cannot check access to the keyspace because the registry (group \
              meta) has no quorum; try again",
         );
         Err(outcome::mark(status, outcome::NOT_EXECUTED))
     }
 
-    /// Authorizes the headers of a call that needs a role. `has_admin`: the listener serves the admin API.
+    /// Authorizes the headers of a call that needs a role. `has_admin` is whether this listener serves the
+    /// admin API.
     async fn admit(&self, head: &Request<()>, right: Right, has_admin: bool) -> Result<Caller, Status> {
         let policy = &self.policy;
         if !has_admin && head.uri().path() != METRICS {
-            if head.headers().contains_key(OPERATOR) && policy.vouchers.may_hear_more() {
-                policy.vouchers.clone().secret_known().await;
+            if head.headers().contains_key(OPERATOR) && policy.signer.lacks_secret() {
+                policy.signer.clone().wait_for_secret().await;
             }
             if !policy.comes_from_store(head) {
-                return Err(elsewhere());
+                return Err(wrong_listener());
             }
         }
-        if self.may_lack(right) {
+        if self.may_lack_operators(right) {
             self.catch_up().await?;
         }
         match policy.admit(head, right) {
@@ -234,7 +241,8 @@ impl Shared {
         // Without a quorum, fall back to the local registry.
         let _ = self.lookups.catch_up().await;
         let is_unknown = self.policy.enter(head).is_err();
-        // The token may have implied the caller's keyspace. Falling back to `default` would put the caller's data where others read it.
+        // The unknown token may have been meant to select the caller's keyspace. Falling back to `default`
+        // would put the caller's data where other clients can read it.
         if is_unknown && !names_one(head.headers(), head.extensions()) && head.uri().path() != LOGIN {
             return Err(bad_token());
         }
@@ -259,13 +267,13 @@ impl Shared {
 }
 
 /// Retries the read barrier until the registry is current.
-async fn keep_asking(shared: Weak<Shared>) {
+async fn retry_catch_up(shared: Weak<Shared>) {
     while let Some(shared) = shared.upgrade() {
         if shared.node.read_barrier(META_GROUP).await.is_ok() {
             return shared.set_current();
         }
         drop(shared);
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -275,9 +283,9 @@ fn is_for_keyspace(path: &str) -> bool {
 }
 
 /// The error for an admin call on a listener that does not serve the admin API.
-fn elsewhere() -> Status {
+fn wrong_listener() -> Status {
     Status::permission_denied(
-        "pontoon: this store serves the admin API at an address of its own (--listen-admin); name that one by --endpoints",
+        "pontoon: this store serves the admin API on a separate address (--listen-admin); pass that address to --endpoints",
     )
 }
 
@@ -299,7 +307,7 @@ impl GuardLayer {
         let (caller, by_role) = match policy.right(head.uri().path()) {
             Some(right) => {
                 let admitted = Box::pin(shared.admit(&head, right, self.has_admin)).await;
-                // The store that forwards a call has recorded it.
+                // A forwarded call was already audited by the store that forwarded it.
                 let is_first = !policy.comes_from_store(&head);
                 if let Some(changes) =
                     self.changes.clone().filter(|_| is_first && right.changes(head.uri().path()))
@@ -311,7 +319,7 @@ impl GuardLayer {
                 }
                 let caller = admitted?;
                 head.extensions_mut().insert(caller.clone());
-                let restores = is_first && right.owners == Owners::Addressed && caller.enters_all();
+                let restores = is_first && right.owners == Owners::Addressed && caller.has_access_to_all();
                 let is_recorded = restores && policy.registry.borrow().operators.ask_for_login();
                 (Some(caller.clone()), is_recorded.then_some(caller))
             }
@@ -331,29 +339,30 @@ impl GuardLayer {
         {
             Box::pin(audit::finish(&*changes.auditor, record)).await;
         }
-        // The service refuses a request whose keyspace is hidden.
+        // No per-message checks are needed if the service will reject the request (hidden keyspace) or
+        // another store runs them.
         let is_settled =
             head.extensions().get::<HiddenKeyspace>().is_some() || policy.is_checked_elsewhere(&head);
         let grant = (!is_settled).then(|| Grant::new(Arc::clone(policy), decided_by, &head));
         match caller {
             Some(caller) => set_caller(&mut head, caller),
             None if policy.registry.borrow().operators.by_name.is_empty() => {}
-            None => take_tokens(head.headers_mut()),
+            None => remove_tokens(head.headers_mut()),
         }
         let Some(grant) = grant else {
             let Ok(response) = inner.call(head.map(|()| body)).await;
             return Ok(response);
         };
-        let lasts = lasts(head.uri().path());
+        let is_long_lived = is_long_lived(head.uri().path());
         let called = inner.call(head.map(|()| grant.check_requests(body)));
         let Ok(response) = tokio::select! {
             biased;
             response = called => response,
-            refusal = async { Box::pin(Arc::clone(&grant).revoked()).await }, if lasts => return Err(refusal),
+            refusal = async { Box::pin(Arc::clone(&grant).revoked()).await }, if is_long_lived => return Err(refusal),
         };
         match grant.refusal() {
             Some(refusal) => Err(refusal.clone()),
-            None if lasts => Ok(response.map(|body| grant.check_responses(body))),
+            None if is_long_lived => Ok(response.map(|body| grant.check_responses(body))),
             None => Ok(response),
         }
     }

@@ -36,8 +36,8 @@ pub(crate) fn resolve<B>(request: &mut Request<B>, registry: &Registry) {
     }
 }
 
-/// Returns whether the host of a request that [`resolve`] has seen still means the same. The fast path caches such requests for the
-/// lifetime of a connection.
+/// Returns whether the request's host name still selects the keyspace that [`resolve`] found. The fast path
+/// needs this check because it caches resolved headers for the lifetime of a connection.
 pub(crate) fn is_current<B>(request: &Request<B>, registry: &Registry) -> bool {
     let dialled = request.extensions().get::<DialledHost>();
     dialled.is_none_or(|DialledHost(authority)| {

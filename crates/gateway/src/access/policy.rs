@@ -1,6 +1,8 @@
-//! The authorization decision: whether a caller may make a request, by the registry as this store has it now.
+//! The authorization decision: whether a caller may make a request, according to this store's current
+//! registry.
 //!
-//! Nothing here waits, so the same functions serve when the headers arrive and again when each message does (`grant.rs`).
+//! These functions never wait, so they can run both when the headers arrive and again for each message
+//! (`grant.rs`).
 
 use std::sync::Arc;
 
@@ -12,24 +14,26 @@ use tokio::sync::watch;
 use tonic::Status;
 
 use super::certificates;
-use crate::access::callers::{Caller, Shown, bad_token, identify, login_needed, operator_of, vouched};
-use crate::access::forwarded_identity::Vouchers;
+use crate::access::callers::{
+    Authentication, Caller, bad_token, forwarded_operator, identify, login_needed, operator_of,
+};
+use crate::access::forwarded_identity::IdentitySigner;
 use crate::access::private_keyspaces::{UnknownToken, admitted_to, enter};
-use crate::access::recheck::Rights;
-use crate::access::rights::{self, Least, METRICS, Owners, Right};
+use crate::access::recheck::RightsWatcher;
+use crate::access::rights::{self, METRICS, MinRole, Owners, Right};
 
-/// The right to read the metrics while any keyspace is closed.
-const METRICS_RIGHT: Right = Right { least: Least::Viewer, owners: Owners::No };
+/// The permission needed to read the metrics while any keyspace is private.
+const METRICS_RIGHT: Right = Right { min_role: MinRole::Viewer, owners: Owners::No };
 
 /// etcd's call to log in.
 pub(crate) const LOGIN: &str = "/etcdserverpb.Auth/Authenticate";
 
-/// The inputs of the decision.
+/// Authorizes requests against the registry.
 #[derive(Debug)]
 pub(crate) struct Policy {
     pub(crate) registry: watch::Receiver<Arc<Registry>>,
-    pub(crate) vouchers: Vouchers,
-    rights: Rights,
+    pub(crate) signer: IdentitySigner,
+    rights: RightsWatcher,
 }
 
 /// The reason why a call is refused.
@@ -49,8 +53,8 @@ impl From<Refusal> for Status {
 }
 
 impl Policy {
-    pub(crate) fn new(registry: watch::Receiver<Arc<Registry>>, vouchers: Vouchers) -> Self {
-        Self { registry, vouchers, rights: Rights::default() }
+    pub(crate) fn new(registry: watch::Receiver<Arc<Registry>>, signer: IdentitySigner) -> Self {
+        Self { registry, signer, rights: RightsWatcher::default() }
     }
 
     /// A snapshot of the registry.
@@ -63,7 +67,8 @@ impl Policy {
         self.rights.changes(&self.registry)
     }
 
-    /// The role that a call needs; `None` if its keyspace decides, or if it is open to all.
+    /// Returns the role that a call needs; `None` if the keyspace's own authorization applies, or the call is
+    /// public.
     pub(crate) fn right(&self, path: &str) -> Option<Right> {
         if path == METRICS {
             return Some(METRICS_RIGHT).filter(|_| !self.registry.borrow().closed.is_empty());
@@ -71,21 +76,21 @@ impl Policy {
         rights::of_call(path)
     }
 
-    /// Whether another store forwards the request for an operator that it has authorized.
+    /// Returns whether the request was forwarded by another store, with the signed identity of an operator.
     pub(crate) fn comes_from_store(&self, head: &Request<()>) -> bool {
-        vouched(&self.registry(), &self.vouchers, head.headers()).is_some()
+        forwarded_operator(&self.registry(), &self.signer, head.headers()).is_some()
     }
 
     /// Whether another store has authorized the request, and so also checks its messages.
     pub(crate) fn is_checked_elsewhere(&self, head: &Request<()>) -> bool {
-        self.comes_from_store(head) || admitted_to(&self.vouchers, head.headers()).is_some()
+        self.comes_from_store(head) || admitted_to(&self.signer, head.headers()).is_some()
     }
 
     /// The operator that sends a request, authorized or not.
     pub(crate) fn caller(&self, head: &Request<()>) -> Option<Caller> {
-        match identify(&self.registry(), &self.vouchers, head.headers(), head.extensions()) {
-            Shown::Operator(caller) => Some(caller),
-            Shown::Nothing | Shown::BadToken => None,
+        match identify(&self.registry(), &self.signer, head.headers(), head.extensions()) {
+            Authentication::Operator(caller) => Some(caller),
+            Authentication::Anonymous | Authentication::BadToken => None,
         }
     }
 
@@ -94,12 +99,12 @@ impl Policy {
         let registry = self.registry();
         // Roles are not enforced until the cluster has an admin.
         if !registry.operators.ask_for_login() {
-            return Ok(Caller::nameless());
+            return Ok(Caller::anonymous_admin());
         }
-        let caller = match identify(&registry, &self.vouchers, head.headers(), head.extensions()) {
-            Shown::Operator(caller) => caller,
-            Shown::Nothing => return Err(Refusal::Final(login_needed())),
-            Shown::BadToken => return Err(Refusal::BadToken),
+        let caller = match identify(&registry, &self.signer, head.headers(), head.extensions()) {
+            Authentication::Operator(caller) => caller,
+            Authentication::Anonymous => return Err(Refusal::Final(login_needed())),
+            Authentication::BadToken => return Err(Refusal::BadToken),
         };
         permit(&registry, head, &caller, right).map_err(Refusal::Final)?;
         Ok(caller)
@@ -114,7 +119,7 @@ impl Policy {
         if head.uri().path() == LOGIN {
             head.extensions_mut().insert(logins(self.registry.clone()));
         }
-        if registry.closed.is_empty() { Ok(()) } else { enter(head, &registry, &self.vouchers) }
+        if registry.closed.is_empty() { Ok(()) } else { enter(head, &registry, &self.signer) }
     }
 
     /// Checks that the connection's certificate is still accepted.
@@ -122,15 +127,16 @@ impl Policy {
         certificates::check(&self.registry.borrow(), head)
     }
 
-    /// Decides again on a request that was authorized earlier.
+    /// Re-authorizes a running request against the current registry.
     ///
     /// # Errors
-    /// The request would be refused now.
+    /// The request would now be rejected.
     pub(crate) fn confirm(&self, head: &Request<()>) -> Result<(), Status> {
         self.check_certificate(head)?;
         if let Some(right) = self.right(head.uri().path()) {
             let now = self.admit(head, right)?;
-            // The service filters by the caller as it was at first, so an owner must still own everything that caller could use.
+            // The service filters its results by the caller's original rights, so an owner must still own
+            // every group that it could access then.
             let has_lost_rights = |first: &Caller| {
                 now.role == OperatorRole::Owner
                     && (first.role != OperatorRole::Owner || !first.owned().iter().all(|id| now.owns(*id)))
@@ -143,7 +149,8 @@ impl Policy {
             return Ok(());
         }
         let mut again = head.clone();
-        // An unknown token matters only if the keyspace is closed, and then the keyspace is hidden.
+        // Ignore an unknown token: it matters only for a private keyspace, which `enter` then marks as
+        // hidden.
         let _ = self.enter(&mut again);
         if again.extensions().get::<HiddenKeyspace>().is_some() {
             return Err(Status::permission_denied("pontoon: the caller may no longer use this keyspace"));
@@ -154,16 +161,18 @@ impl Policy {
 
 /// Checks the caller's role against the right that a call needs.
 fn permit(registry: &Registry, head: &Request<()>, caller: &Caller, right: Right) -> Result<(), Status> {
-    let addresses =
-        |meant: &dyn Fn(&str) -> bool| with_name(head.headers(), head.extensions(), meant).unwrap_or(false);
-    // A restore would replace the records, or block writes while it is unfinished.
+    let addresses = |matches: &dyn Fn(&str) -> bool| {
+        with_name(head.headers(), head.extensions(), matches).unwrap_or(false)
+    };
+    // Never restore into the audit log: a restore would replace its records, and block writes until it
+    // finishes.
     let restores = right.owners == Owners::Addressed && head.uri().path() != "/pontoon.v1.Restore/Look";
     if restores && addresses(&|name| name == AUDIT_NAME) {
         return Err(Status::permission_denied(
             "pontoon: only stores write the audit log; restore it under another name",
         ));
     }
-    if right.least.allows(caller.role) {
+    if right.min_role.allows(caller.role) {
         return Ok(());
     }
     let is_owner = caller.role == OperatorRole::Owner;
@@ -175,7 +184,7 @@ fn permit(registry: &Registry, head: &Request<()>, caller: &Caller, right: Right
             "pontoon: {} has the role {}, and this call needs {} at least",
             caller.name,
             caller.role.name(),
-            right.least.name()
+            right.min_role.name()
         ))),
     }
 }
@@ -183,8 +192,8 @@ fn permit(registry: &Registry, head: &Request<()>, caller: &Caller, right: Right
 /// Lets operators log in through etcd's `Authenticate`, with their name and with their token as the password.
 fn logins(registry: watch::Receiver<Arc<Registry>>) -> OtherLogins {
     OtherLogins(Arc::new(move |name, password| {
-        let is_good =
+        let is_valid =
             || operator_of(&registry.borrow(), password).is_some_and(|operator| operator.name == name);
-        OperatorToken::is_meant(password).then(is_good)
+        OperatorToken::is_meant(password).then(is_valid)
     }))
 }

@@ -1,7 +1,9 @@
-//! Closed (private) keyspaces. They serve operators, admins, their owners and the certificates that are bound to them. Any other caller
-//! gets the same response, in the same time, as for a keyspace that does not exist.
+//! Access control for private keyspaces, which the CLI calls *closed*. They serve operators, admins, their
+//! owners, and certificates that are bound to them. Any other caller gets the same response, with the same
+//! timing, as for a keyspace that does not exist.
 //!
-//! Host names, metadata and bound listeners select a keyspace and grant no access. A caller with a single keyspace need not name it.
+//! Host names, metadata and bound listeners only select a keyspace; they grant no access. A caller that has a
+//! single keyspace does not need to name it.
 
 use http::header::HeaderValue;
 use http::{HeaderMap, Request};
@@ -10,8 +12,8 @@ use pontoon_node::meta::{AUDIT_NAME, GroupKind, GroupRecord, OperatorRole, Regis
 use pontoon_proto::metadata::{KEYSPACE, OPERATOR, SNAPSHOT_FORMAT, SNAPSHOT_FORMAT_ETCD};
 use pontoon_tls::ConnectionInfo;
 
-use crate::access::callers::{Caller, Shown, identify};
-use crate::access::forwarded_identity::Vouchers;
+use crate::access::callers::{Authentication, Caller, identify};
+use crate::access::forwarded_identity::IdentitySigner;
 
 const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
 
@@ -24,16 +26,17 @@ const READS: [&str; 5] = [
     "/pontoon.keyspace.v1.Inspect/Usage",
 ];
 
-/// A request extension: the request is authorized for the closed keyspace of this name.
+/// A request extension: the request is authorized for the private keyspace of this name.
 #[derive(Clone, Debug)]
 pub(crate) struct Admitted(String);
 
-/// In a request's extensions: an operator or admin enters a closed keyspace by its role. The audit log records that.
+/// A request extension: an operator or admin accesses a private keyspace by virtue of its role. Such access
+/// is audited.
 #[derive(Clone, Debug)]
 pub(crate) struct EnteredByRole(pub(crate) Caller);
 
-/// Returns the bytes that a store signs when it forwards a request that it has admitted to a keyspace. They differ from
-/// those of any operator identity.
+/// Returns the bytes that a store signs when it forwards a request that it has admitted to a keyspace. Their
+/// prefix differs from that of an operator identity, so neither signature can be used as the other.
 fn statement(keyspace: &str, end: u64) -> Vec<u8> {
     let mut bytes = b"pontoon-admitted v1".to_vec();
     bytes.extend_from_slice(&end.to_le_bytes());
@@ -51,21 +54,21 @@ impl Admitted {
     }
 
     /// Returns the signed admission header for forwarding to another store.
-    pub(crate) async fn word(&self, vouchers: &Vouchers) -> Option<HeaderValue> {
-        let signed = vouchers.sign(&self.0, statement).await?;
+    pub(crate) async fn signed_header(&self, signer: &IdentitySigner) -> Option<HeaderValue> {
+        let signed = signer.sign(&self.0, statement).await?;
         HeaderValue::from_str(&format!("{PREFIX}{signed}")).ok()
     }
 }
 
 /// Returns whether another store has admitted the request to `keyspace`.
-fn is_admitted(vouchers: &Vouchers, headers: &HeaderMap, keyspace: &str) -> bool {
-    admitted_to(vouchers, headers).is_some_and(|name| name == keyspace)
+fn is_admitted(signer: &IdentitySigner, headers: &HeaderMap, keyspace: &str) -> bool {
+    admitted_to(signer, headers).is_some_and(|name| name == keyspace)
 }
 
 /// Returns the keyspace to which another store has admitted the request.
-pub(crate) fn admitted_to(vouchers: &Vouchers, headers: &HeaderMap) -> Option<String> {
+pub(crate) fn admitted_to(signer: &IdentitySigner, headers: &HeaderMap) -> Option<String> {
     let signed = headers.get(OPERATOR)?.to_str().ok()?.strip_prefix(PREFIX)?;
-    vouchers.read(signed, statement)
+    signer.read(signed, statement)
 }
 
 /// Returns the keyspace's name if `groups` has exactly one group and that is a closed keyspace.
@@ -83,7 +86,8 @@ fn name<B>(request: &mut Request<B>, keyspace: Option<&str>) {
 
 fn set_name<B>(request: &mut Request<B>, keyspace: &str) {
     let Ok(keyspace) = HeaderValue::from_str(keyspace) else { return };
-    // The metadata would otherwise mark the caller as a client of Pontoon, and `etcdctl snapshot save` would get Pontoon's format.
+    // Keep etcd's snapshot format. A request with keyspace metadata is otherwise assumed to come from
+    // Pontoon's CLI, so `etcdctl snapshot save` would get Pontoon's format.
     if request.uri().path() == SNAPSHOT && !request.headers().contains_key(SNAPSHOT_FORMAT) {
         request.headers_mut().insert(SNAPSHOT_FORMAT, HeaderValue::from_static(SNAPSHOT_FORMAT_ETCD));
     }
@@ -102,19 +106,19 @@ fn dials_store<B>(request: &Request<B>, registry: &Registry) -> bool {
         && registry.stores.values().any(|store| is_dialled(&store.client_address))
 }
 
-/// Names the keyspace of a request that names none, by its connection's certificate: the oldest keyspace that accepts it, or the one
-/// closed keyspace that its alternative names bind it to.
-pub(crate) fn name_by_certificate<B>(request: &mut Request<B>, vouchers: &Vouchers) {
+/// Selects a keyspace by the client certificate, if the request does not name one. That is the oldest
+/// keyspace that accepts the certificate, or the only private keyspace in its subject alternative names.
+pub(crate) fn name_by_certificate<B>(request: &mut Request<B>, signer: &IdentitySigner) {
     let credential = request.extensions().get::<ConnectionInfo>().and_then(ConnectionInfo::bound_credential);
     if let Some(oldest) = credential.and_then(|it| it.accepted_by.as_ref()?.keyspaces.first()).cloned() {
-        if !names_one(request.headers(), request.extensions()) || dials_store(request, &vouchers.registry()) {
+        if !names_one(request.headers(), request.extensions()) || dials_store(request, &signer.registry()) {
             set_name(request, &oldest);
         }
         return;
     }
     let certificate = request.extensions().get::<ConnectionInfo>().and_then(|info| info.certificate.clone());
     if let Some(bound) = certificate.filter(|certificate| certificate.keyspaces.len() == 1) {
-        let registry = vouchers.registry();
+        let registry = signer.registry();
         let groups = bound.keyspaces.iter().filter_map(|name| registry.group_named(name));
         name(request, only(&registry, groups));
     }
@@ -127,34 +131,34 @@ pub(crate) fn name_by_certificate<B>(request: &mut Request<B>, vouchers: &Vouche
 pub(crate) fn enter<B>(
     request: &mut Request<B>,
     registry: &Registry,
-    vouchers: &Vouchers,
+    signer: &IdentitySigner,
 ) -> Result<(), UnknownToken> {
-    // An earlier attempt may have set it.
+    // Clear the result of an earlier attempt, which used an older registry.
     request.extensions_mut().remove::<HiddenKeyspace>();
-    let shown = identify(registry, vouchers, request.headers(), request.extensions());
-    let caller = match &shown {
-        Shown::Operator(caller) => Some(caller),
+    let authentication = identify(registry, signer, request.headers(), request.extensions());
+    let caller = match &authentication {
+        Authentication::Operator(caller) => Some(caller),
         _ => None,
     };
     if let Some(caller) = caller.filter(|caller| caller.role == OperatorRole::Owner) {
         let owned = caller.owned().iter().filter_map(|id| registry.groups.get(id));
         name(request, only(registry, owned));
     }
-    let meant = with_name(request.headers(), request.extensions(), |name| {
+    let selected = with_name(request.headers(), request.extensions(), |name| {
         registry
             .group_named(name)
             .filter(|group| registry.is_closed(group.id()))
             .map(|group| (name.to_owned(), group.group))
     });
     // The service rejects a malformed name.
-    let Some((name, group)) = meant.ok().flatten() else { return known(&shown) };
+    let Some((name, group)) = selected.ok().flatten() else { return check_token(&authentication) };
     let bound = request.extensions().get::<ConnectionInfo>().and_then(|info| info.certificate.as_deref());
     // Only stores may write the audit log.
-    let is_kept = name == AUDIT_NAME && !READS.contains(&request.uri().path());
+    let is_reserved = name == AUDIT_NAME && !READS.contains(&request.uri().path());
     let is_tenant = caller.is_some_and(|caller| caller.owns(group))
         || bound.is_some_and(|certificate| certificate.keyspaces.contains(&name));
-    let by_role = caller.filter(|caller| caller.enters_all());
-    if (is_tenant || by_role.is_some()) && !is_kept || is_admitted(vouchers, request.headers(), &name) {
+    let by_role = caller.filter(|caller| caller.has_access_to_all());
+    if (is_tenant || by_role.is_some()) && !is_reserved || is_admitted(signer, request.headers(), &name) {
         if let Some(caller) = by_role.filter(|_| name != AUDIT_NAME) {
             request.extensions_mut().insert(EnteredByRole(caller.clone()));
         }
@@ -162,7 +166,7 @@ pub(crate) fn enter<B>(
         return Ok(());
     }
     request.extensions_mut().insert(HiddenKeyspace);
-    known(&shown)
+    check_token(&authentication)
 }
 
 /// The token is unknown to this store. It may be so new that the local registry lacks it.
@@ -170,13 +174,13 @@ pub(crate) fn enter<B>(
 pub(crate) struct UnknownToken;
 
 /// Reports an unknown token whether or not the keyspace exists, so that timing does not reveal a closed keyspace.
-fn known(shown: &Shown) -> Result<(), UnknownToken> {
-    if *shown == Shown::BadToken { Err(UnknownToken) } else { Ok(()) }
+fn check_token(authentication: &Authentication) -> Result<(), UnknownToken> {
+    if *authentication == Authentication::BadToken { Err(UnknownToken) } else { Ok(()) }
 }
 
 impl Caller {
-    /// Whether its role gives it access to every closed keyspace.
-    pub(crate) fn enters_all(&self) -> bool {
+    /// Returns whether the caller's role gives access to every private keyspace.
+    pub(crate) fn has_access_to_all(&self) -> bool {
         matches!(self.role, OperatorRole::Operator | OperatorRole::Admin)
     }
 }

@@ -32,36 +32,37 @@ pub(crate) fn takes_stream(path: &str) -> bool {
 }
 
 /// Whether a call can outlive its credential.
-pub(crate) fn lasts(path: &str) -> bool {
+pub(crate) fn is_long_lived(path: &str) -> bool {
     takes_stream(path) || LONG_RESPONSES.contains(&path)
 }
 
-/// Signals that a caller may have lost a right.
+/// Notifies running calls that their caller may have lost a permission.
 #[derive(Debug, Default)]
-pub(crate) struct Rights(OnceLock<watch::Receiver<()>>);
+pub(crate) struct RightsWatcher(OnceLock<watch::Receiver<()>>);
 
-impl Rights {
+impl RightsWatcher {
     /// Fires when operators, closed keyspaces or certificates change, which is rare compared with other changes of the registry.
     pub(crate) fn changes(&self, registry: &watch::Receiver<Arc<Registry>>) -> watch::Receiver<()> {
-        self.0.get_or_init(|| tell_changes(registry.clone())).clone()
+        self.0.get_or_init(|| spawn_notifier(registry.clone())).clone()
     }
 }
 
-fn tell_changes(mut registry: watch::Receiver<Arc<Registry>>) -> watch::Receiver<()> {
-    let (tell, changes) = watch::channel(());
-    // Before the task starts, so that no change after the subscriber's first check is missed.
+fn spawn_notifier(mut registry: watch::Receiver<Arc<Registry>>) -> watch::Receiver<()> {
+    let (notifier, changes) = watch::channel(());
+    // Take the baseline before the task starts, so that no change after the subscriber's first check is
+    // missed.
     let mut before = Arc::clone(&registry.borrow_and_update());
     tokio::spawn(async move {
         loop {
             tokio::select! {
                 changed = registry.changed() => if changed.is_err() { return },
-                () = tell.closed() => return,
+                () = notifier.closed() => return,
             }
             let now = Arc::clone(&registry.borrow_and_update());
             if (&now.operators, &now.closed) != (&before.operators, &before.closed)
                 || now.credentials != before.credentials
             {
-                tell.send_replace(());
+                notifier.send_replace(());
             }
             before = now;
         }
@@ -84,7 +85,7 @@ mod tests {
                 for method in &service.method {
                     let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
                     assert_eq!(takes_stream(&path), method.client_streaming(), "{path}");
-                    assert!(lasts(&path) || !method.server_streaming(), "{path}");
+                    assert!(is_long_lived(&path) || !method.server_streaming(), "{path}");
                 }
             }
         }

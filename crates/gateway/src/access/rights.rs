@@ -5,13 +5,13 @@ use pontoon_node::meta::OperatorRole;
 
 /// The minimum role for a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Least {
+pub(crate) enum MinRole {
     /// The viewer role: the call reads the cluster's state.
     Viewer,
     /// The operator role: the call changes something, or reads the contents of a log.
     Operator,
     /// The operator role: the call changes the registry, so it needs a quorum anyway.
-    OperatorByQuorum,
+    OperatorWithQuorum,
     /// The admin role: the call manages operators.
     Admin,
 }
@@ -27,37 +27,37 @@ pub(crate) enum Owners {
     Addressed,
 }
 
-use Least::{Admin, Operator, OperatorByQuorum, Viewer};
+use MinRole::{Admin, Operator, OperatorWithQuorum, Viewer};
 use Owners::{Addressed, No, Own};
 
 /// The permission that a call requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Right {
-    pub(crate) least: Least,
+    pub(crate) min_role: MinRole,
     pub(crate) owners: Owners,
 }
 
 /// The metrics page, which names keyspaces.
 pub(crate) const METRICS: &str = "/metrics";
 
-const RIGHTS: &[(&str, Least, Owners)] = &[
-    ("/etcdserverpb.Cluster/MemberAdd", OperatorByQuorum, No),
-    ("/etcdserverpb.Cluster/MemberPromote", OperatorByQuorum, No),
-    ("/etcdserverpb.Cluster/MemberRemove", OperatorByQuorum, No),
-    ("/etcdserverpb.Cluster/MemberUpdate", OperatorByQuorum, No),
+const RIGHTS: &[(&str, MinRole, Owners)] = &[
+    ("/etcdserverpb.Cluster/MemberAdd", OperatorWithQuorum, No),
+    ("/etcdserverpb.Cluster/MemberPromote", OperatorWithQuorum, No),
+    ("/etcdserverpb.Cluster/MemberRemove", OperatorWithQuorum, No),
+    ("/etcdserverpb.Cluster/MemberUpdate", OperatorWithQuorum, No),
     ("/pontoon.v1.Admin/AppendLog", Operator, Own),
     ("/pontoon.v1.Admin/ChangeElectionTimer", Operator, No),
-    ("/pontoon.v1.Admin/CreateKeyspace", OperatorByQuorum, No),
-    ("/pontoon.v1.Admin/CreateLog", OperatorByQuorum, No),
-    ("/pontoon.v1.Admin/DeleteKeyspace", OperatorByQuorum, No),
-    ("/pontoon.v1.Admin/DeleteLog", OperatorByQuorum, No),
+    ("/pontoon.v1.Admin/CreateKeyspace", OperatorWithQuorum, No),
+    ("/pontoon.v1.Admin/CreateLog", OperatorWithQuorum, No),
+    ("/pontoon.v1.Admin/DeleteKeyspace", OperatorWithQuorum, No),
+    ("/pontoon.v1.Admin/DeleteLog", OperatorWithQuorum, No),
     ("/pontoon.v1.Admin/DescribeKeyspace", Viewer, Own),
     ("/pontoon.v1.Admin/DescribeLog", Viewer, Own),
     ("/pontoon.v1.Admin/FailureTest", Operator, No),
     ("/pontoon.v1.Admin/Health", Viewer, Own),
     ("/pontoon.v1.Admin/Identity", Viewer, Own),
-    ("/pontoon.v1.Admin/KickStore", OperatorByQuorum, No),
-    ("/pontoon.v1.Admin/Leave", OperatorByQuorum, No),
+    ("/pontoon.v1.Admin/KickStore", OperatorWithQuorum, No),
+    ("/pontoon.v1.Admin/Leave", OperatorWithQuorum, No),
     ("/pontoon.v1.Admin/ListKeyspaces", Viewer, Own),
     ("/pontoon.v1.Admin/ListLogs", Viewer, Own),
     ("/pontoon.v1.Admin/ListMoves", Viewer, No),
@@ -76,31 +76,32 @@ const RIGHTS: &[(&str, Least, Owners)] = &[
     ("/pontoon.v1.Console/Ongoing", Viewer, Own),
     ("/pontoon.v1.Console/Report", Operator, Own),
     ("/pontoon.v1.Console/Trends", Viewer, No),
-    // A store can read everything, and a certificate can name a keyspace's user `root`.
+    // Admin only: a join token admits a store, which can read all data, and a certificate can name a
+    // keyspace's user `root`.
     ("/pontoon.v1.Credentials/AddCertificates", Admin, No),
     ("/pontoon.v1.Credentials/AddJoinToken", Admin, No),
-    ("/pontoon.v1.Credentials/RevokeCertificate", OperatorByQuorum, No),
-    ("/pontoon.v1.Keyspaces/CreateMany", OperatorByQuorum, No),
+    ("/pontoon.v1.Credentials/RevokeCertificate", OperatorWithQuorum, No),
+    ("/pontoon.v1.Keyspaces/CreateMany", OperatorWithQuorum, No),
     ("/pontoon.v1.Keyspaces/DescribeMany", Viewer, Own),
     ("/pontoon.v1.Keyspaces/ListRetired", Viewer, No),
-    ("/pontoon.v1.Keyspaces/Move", OperatorByQuorum, No),
-    ("/pontoon.v1.Keyspaces/Retire", OperatorByQuorum, No),
-    ("/pontoon.v1.Keyspaces/RetireMany", OperatorByQuorum, No),
-    ("/pontoon.v1.Keyspaces/Save", OperatorByQuorum, No),
-    ("/pontoon.v1.Keyspaces/Undelete", OperatorByQuorum, No),
-    ("/pontoon.v1.Limits/CreateWithin", OperatorByQuorum, No),
+    ("/pontoon.v1.Keyspaces/Move", OperatorWithQuorum, No),
+    ("/pontoon.v1.Keyspaces/Retire", OperatorWithQuorum, No),
+    ("/pontoon.v1.Keyspaces/RetireMany", OperatorWithQuorum, No),
+    ("/pontoon.v1.Keyspaces/Save", OperatorWithQuorum, No),
+    ("/pontoon.v1.Keyspaces/Undelete", OperatorWithQuorum, No),
+    ("/pontoon.v1.Limits/CreateWithin", OperatorWithQuorum, No),
     ("/pontoon.v1.Limits/GetLimits", Viewer, Own),
-    ("/pontoon.v1.Limits/SetLimits", OperatorByQuorum, No),
+    ("/pontoon.v1.Limits/SetLimits", OperatorWithQuorum, No),
     ("/pontoon.v1.Operators/AddOperator", Admin, No),
     ("/pontoon.v1.Operators/AddToken", Admin, No),
-    ("/pontoon.v1.Operators/CloseKeyspace", OperatorByQuorum, No),
-    ("/pontoon.v1.Operators/CreateClosedKeyspace", OperatorByQuorum, No),
+    ("/pontoon.v1.Operators/CloseKeyspace", OperatorWithQuorum, No),
+    ("/pontoon.v1.Operators/CreateClosedKeyspace", OperatorWithQuorum, No),
     ("/pontoon.v1.Operators/ListOperators", Admin, No),
     ("/pontoon.v1.Operators/RemoveOperator", Admin, No),
     ("/pontoon.v1.Operators/RevokeToken", Admin, No),
     ("/pontoon.v1.Placement/CheckStop", Viewer, No),
-    ("/pontoon.v1.Placement/DrainStore", OperatorByQuorum, No),
-    ("/pontoon.v1.Placement/SetKeyspace", OperatorByQuorum, No),
+    ("/pontoon.v1.Placement/DrainStore", OperatorWithQuorum, No),
+    ("/pontoon.v1.Placement/SetKeyspace", OperatorWithQuorum, No),
     ("/pontoon.v1.Restore/Fill", Operator, Addressed),
     ("/pontoon.v1.Restore/Follow", Operator, Addressed),
     ("/pontoon.v1.Restore/GiveUp", Operator, Addressed),
@@ -112,8 +113,8 @@ const RIGHTS: &[(&str, Least, Owners)] = &[
 impl Right {
     /// Returns whether the call changes cluster-wide state.
     pub(crate) fn changes(self, path: &str) -> bool {
-        let looks = path.rsplit('/').next().is_some_and(|call| call.starts_with("List"));
-        self.least >= Operator && self.owners == No && !looks
+        let is_read_only = path.rsplit('/').next().is_some_and(|call| call.starts_with("List"));
+        self.min_role >= Operator && self.owners == No && !is_read_only
     }
 }
 
@@ -123,14 +124,14 @@ pub(crate) fn of_call(path: &str) -> Option<Right> {
         return None;
     }
     match RIGHTS.binary_search_by(|(call, ..)| (*call).cmp(path)) {
-        Ok(at) => Some(Right { least: RIGHTS[at].1, owners: RIGHTS[at].2 }),
+        Ok(at) => Some(Right { min_role: RIGHTS[at].1, owners: RIGHTS[at].2 }),
         // Fail closed: a call that is missing from the table needs the admin role.
-        Err(_) if path.starts_with("/pontoon.v1.") => Some(Right { least: Admin, owners: No }),
+        Err(_) if path.starts_with("/pontoon.v1.") => Some(Right { min_role: Admin, owners: No }),
         Err(_) => None,
     }
 }
 
-impl Least {
+impl MinRole {
     /// Returns whether `role` meets this minimum.
     pub(crate) fn allows(self, role: OperatorRole) -> bool {
         match role {
@@ -145,7 +146,7 @@ impl Least {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Viewer => "a viewer",
-            Operator | OperatorByQuorum => "an operator",
+            Operator | OperatorWithQuorum => "an operator",
             Admin => "an admin",
         }
     }
@@ -189,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn every_call_of_the_proto_files_has_its_line() {
+    fn every_call_of_the_proto_files_is_in_the_table() {
         let files = FileSet::decode(pontoon_proto::DESCRIPTORS).expect("readable").file;
         let calls: BTreeSet<_> = files
             .iter()
@@ -201,13 +202,13 @@ mod tests {
             .filter(|call| call != "/etcdserverpb.Cluster/MemberList")
             .collect();
         let listed: Vec<_> = RIGHTS.iter().map(|(call, ..)| (*call).to_owned()).collect();
-        assert!(listed.is_sorted(), "it is searched");
+        assert!(listed.is_sorted(), "the table is binary-searched");
         assert_eq!(listed.into_iter().collect::<BTreeSet<_>>(), calls);
     }
 
     #[test]
-    fn what_roles_may_do() {
-        let of = |path: &str| of_call(path).expect("it asks for somebody").least;
+    fn each_role_allows_only_its_calls() {
+        let of = |path: &str| of_call(path).expect("the call needs a role").min_role;
         assert_eq!(of_call("/etcdserverpb.KV/Put"), None);
         assert_eq!(of_call("/etcdserverpb.Cluster/MemberList"), None);
         assert_eq!(of("/pontoon.v1.Admin/OfTomorrow"), Admin);

@@ -8,7 +8,8 @@ use tokio::sync::watch;
 
 use super::policy::Policy;
 
-/// The entry of a record's public key; `None` if it is revoked or all its keyspaces are deleted.
+/// Returns the trust entry for a certificate's public key; `None` if the key is revoked or all its keyspaces
+/// are deleted.
 fn accepted(registry: &Registry, record: &CertificateRecord) -> Option<Accepted> {
     let certificate = &record.certificate;
     let key = certificate.key_sha256[..].try_into().ok().filter(|_| !certificate.revoked)?;

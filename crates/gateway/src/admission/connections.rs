@@ -11,7 +11,7 @@ use pontoon_tls::Tenure;
 
 use super::{Account, Charge, Pool, Tenant, metrics};
 
-/// An address with at most this many connections to a keyspace is light.
+/// A client address with at most this many connections to a keyspace counts as *light* (see `pool.rs`).
 const LIGHT_CONNECTIONS: usize = 4;
 
 /// Returns the pool for listeners that hold at most `connections_max` connections together.
@@ -35,7 +35,7 @@ impl Slot {
 
     pub(super) fn claim(&self, tenant: Tenant) -> bool {
         let Some(pool) = self.pool.as_ref().filter(|_| self.charge.get().is_none()) else { return true };
-        // In this pool a client address takes the role of a connection.
+        // This pool is shared by client address, so the address goes into the account's `connection` field.
         let address =
             Account { connection: self.tenure.source(), tenant: tenant.0.into(), parent: None, slot: None };
         let mut charge = pool.charge(Arc::new(address));
@@ -43,7 +43,8 @@ impl Slot {
             return false;
         }
         self.tenure.protect();
-        // A concurrent request of the connection may have been first; then this charge is released.
+        // If a concurrent request on this connection has already set a charge, this one is dropped and
+        // released.
         let _ = self.charge.set(charge);
         true
     }

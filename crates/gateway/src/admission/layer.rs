@@ -19,10 +19,11 @@ use crate::admission::{Account, Charge, Pool, Tenant, metrics};
 /// The slots that only operators and probes may use, in addition to those for all requests.
 const RESERVED_SLOTS: usize = 2_000;
 
-/// A connection that holds at most this many slots is light; see `admission/pool.rs`.
+/// A connection that holds at most this many request slots counts as *light* (see `pool.rs`).
 const LIGHT_SLOTS: usize = 16;
 
-/// A request takes one more slot for each this many bytes of headers. HPACK lets a client repeat large headers at almost no cost.
+/// A request takes one extra slot per this many bytes of headers, because HPACK lets a client repeat large
+/// headers at almost no cost.
 const HEADER_BYTES_PER_SLOT: usize = 4 << 10;
 
 /// The approximate memory of a header map's entry, without its name and value.

@@ -19,7 +19,7 @@ use super::{Account, Tenant};
 
 /// A tenant may hold this multiple of what is free.
 const TENANT_FACTOR: usize = 7;
-/// The same factor when the connection is light.
+/// Replaces `TENANT_FACTOR` for a charge from a light connection.
 const LIGHT_TENANT_FACTOR: usize = 31;
 
 #[derive(Debug)]
@@ -31,16 +31,17 @@ pub(crate) struct Pool {
     stats: &'static PoolStats,
 }
 
-/// The maps have no zero entries.
+/// The amounts in use. Entries are removed from the maps when they reach zero.
 #[derive(Debug, Default)]
 struct Usage {
     total: usize,
-    /// By connection and tenant.
+    /// The amounts by `(connection, tenant)`.
     connections: BTreeMap<(u64, u64), usize>,
     tenants: BTreeMap<u64, usize>,
 }
 
-/// Removes an amount from the sum under one key, and adds an amount to the sum under another or the same key. Returns the latter sum.
+/// Subtracts `old` from the sum at `old_key`, adds `new` to the sum at `key`, and returns the resulting sum
+/// at `key`.
 fn replace<K: Ord + Copy>(
     sums: &mut BTreeMap<K, usize>,
     (old_key, mut old): (K, usize),
@@ -86,7 +87,8 @@ impl Pool {
         Charge { pool: Arc::clone(self), account, tenant: Tenant::UNASSIGNED, amount: 0 }
     }
 
-    /// Checks the sums as they would be after an increase.
+    /// Returns whether these amounts, which already include the requested increase, are within the
+    /// thresholds.
     fn allows(&self, total: usize, of_connection: usize, of_tenant: usize) -> bool {
         let Some(free) = self.capacity.checked_sub(total) else { return false };
         if of_connection <= self.light {

@@ -79,7 +79,7 @@ impl ReceivingLayer {
     }
 }
 
-/// The error text is that of grpc-go.
+/// Returns the error for an oversized message, with the same text as grpc-go.
 pub(crate) fn too_long(bytes: usize, bytes_max: usize) -> Status {
     Status::resource_exhausted(format!("grpc: received message larger than max ({bytes} vs. {bytes_max})"))
 }
@@ -204,7 +204,7 @@ impl<B> Received<B> {
         self.charge.resize(0);
     }
 
-    /// Takes the next slice of `rest`, and updates the charge.
+    /// Returns the next slice of the buffered chunk for the service, and updates the memory charge.
     fn next_slice(&mut self) -> Result<Bytes, Status> {
         let advanced = self.framing.advance(&self.rest);
         let (bytes, messages) = advanced.map_err(|bytes| too_long(bytes, self.framing.bytes_max))?;
@@ -254,11 +254,12 @@ where
     }
 }
 
-/// Unless an outer layer rejected the body, the client is gone. CANCELLED keeps that out of the store's error log.
+/// Converts a body error to a status. Unless an outer layer rejected the body, the client has disconnected;
+/// CANCELLED keeps that out of the store's error log.
 fn body_error(error: Box<dyn Error + Send + Sync>) -> Status {
     match error.downcast_ref::<Status>() {
         Some(status) if REFUSALS.contains(&status.code()) => status.clone(),
-        _ => Status::cancelled(format!("the request broke off: {error}")),
+        _ => Status::cancelled(format!("the request was interrupted: {error}")),
     }
 }
 

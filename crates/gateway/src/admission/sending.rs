@@ -25,13 +25,13 @@ use tower::{Layer, Service};
 use crate::admission::{Account, Charge, RESPONSE_BYTES, SMALL_BYTES};
 
 /// The chunk size: a few HTTP/2 frames. Unread data thus stays here, where it can be dropped, and not in the connection.
-const PIECE_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// The interval at which a client's read progress is checked.
-const LOOK_INTERVAL: Duration = Duration::from_secs(30);
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The minimum that a client must read per interval while data remains: 35 KiB/s, the rate of a poor connection.
-const TAKEN_BYTES_MIN: usize = 1 << 20;
+const READ_BYTES_MIN: usize = 1 << 20;
 
 /// The tower layer that sends large responses in chunks.
 #[derive(Clone, Copy, Debug)]
@@ -81,29 +81,29 @@ where
 
 /// Wraps a response's body for chunked sending and memory accounting.
 pub(crate) fn send<B>(mut response: Response<B>) -> Response<Sent<B>> {
-    let large = response.extensions_mut().remove::<AnswerCharge>().map(Large::new);
+    let large = response.extensions_mut().remove::<AnswerCharge>().map(LargeResponse::new);
     let account = large.is_none().then(Account::current);
     response.map(|body| Sent { body, large, account, first_frame: None })
 }
 
 /// A large response that is being sent.
-struct Large {
+struct LargeResponse {
     /// Shared with the watchdog task that checks the client's progress.
-    shared: Arc<Mutex<Waiting>>,
+    shared: Arc<Mutex<Unsent>>,
     is_watched: bool,
 }
 
 /// The unsent part of a response.
-struct Waiting {
+struct Unsent {
     /// The rest of the body's latest frame.
     bytes: Bytes,
     /// Released when the response has been sent completely.
     charge: Option<AnswerCharge>,
-    taken: usize,
-    is_thrown_away: bool,
+    read_bytes: usize,
+    is_dropped: bool,
 }
 
-impl Waiting {
+impl Unsent {
     fn left(&self) -> usize {
         self.bytes.len() + self.charge.as_ref().map_or(0, AnswerCharge::left)
     }
@@ -112,37 +112,37 @@ impl Waiting {
         if let Some(charge) = self.charge.take() {
             charge.throw_away();
         }
-        (self.bytes, self.is_thrown_away) = (Bytes::new(), true);
+        (self.bytes, self.is_dropped) = (Bytes::new(), true);
     }
 }
 
-fn lock(waiting: &Mutex<Waiting>) -> MutexGuard<'_, Waiting> {
-    waiting.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(unsent: &Mutex<Unsent>) -> MutexGuard<'_, Unsent> {
+    unsent.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Large {
+impl LargeResponse {
     fn new(charge: AnswerCharge) -> Self {
-        let waiting = Waiting { bytes: Bytes::new(), charge: Some(charge), taken: 0, is_thrown_away: false };
-        Self { shared: Arc::new(Mutex::new(waiting)), is_watched: false }
+        let unsent = Unsent { bytes: Bytes::new(), charge: Some(charge), read_bytes: 0, is_dropped: false };
+        Self { shared: Arc::new(Mutex::new(unsent)), is_watched: false }
     }
 
     /// Returns the next chunk of the held frame.
-    fn next(&mut self) -> Option<Result<Bytes, NotTaken>> {
-        let mut waiting = lock(&self.shared);
-        if waiting.is_thrown_away {
-            return Some(Err(NotTaken));
+    fn next(&mut self) -> Option<Result<Bytes, NotRead>> {
+        let mut unsent = lock(&self.shared);
+        if unsent.is_dropped {
+            return Some(Err(NotRead));
         }
-        let bytes = waiting.bytes.len().min(PIECE_BYTES);
+        let bytes = unsent.bytes.len().min(CHUNK_BYTES);
         if bytes == 0 {
             return None;
         }
-        waiting.taken += bytes;
+        unsent.read_bytes += bytes;
         // Copy the chunk, because a slice would keep the whole frame in memory.
-        let piece = Bytes::copy_from_slice(&waiting.bytes.split_to(bytes));
-        if waiting.bytes.is_empty() {
-            waiting.bytes = Bytes::new();
+        let chunk = Bytes::copy_from_slice(&unsent.bytes.split_to(bytes));
+        if unsent.bytes.is_empty() {
+            unsent.bytes = Bytes::new();
         }
-        Some(Ok(piece))
+        Some(Ok(chunk))
     }
 
     /// Accepts a frame from the body. Returns it if it fits in one chunk, and holds it otherwise.
@@ -151,52 +151,49 @@ impl Large {
             self.is_watched = true;
             tokio::spawn(watch(Arc::downgrade(&self.shared)));
         }
-        let mut waiting = lock(&self.shared);
-        if bytes.len() <= PIECE_BYTES {
-            waiting.taken += bytes.len();
+        let mut unsent = lock(&self.shared);
+        if bytes.len() <= CHUNK_BYTES {
+            unsent.read_bytes += bytes.len();
             return Some(bytes);
         }
-        waiting.bytes = bytes;
+        unsent.bytes = bytes;
         None
     }
 }
 
 /// The watchdog: drops a response whose client reads too slowly.
-async fn watch(waiting: Weak<Mutex<Waiting>>) {
-    let mut taken = 0;
+async fn watch(unsent: Weak<Mutex<Unsent>>) {
+    let mut read_bytes = 0;
     loop {
-        tokio::time::sleep(LOOK_INTERVAL).await;
-        let Some(waiting) = waiting.upgrade() else { return };
-        let mut waiting = lock(&waiting);
-        let left = waiting.left();
-        if left > 0 && waiting.taken - taken < TAKEN_BYTES_MIN {
-            tracing::info!(
-                left,
-                "a client does not take the large answer that it has asked for; the answer is thrown away"
-            );
-            waiting.throw_away();
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let Some(unsent) = unsent.upgrade() else { return };
+        let mut unsent = lock(&unsent);
+        let left = unsent.left();
+        if left > 0 && unsent.read_bytes - read_bytes < READ_BYTES_MIN {
+            tracing::info!(left, "dropping a large response because its client reads too slowly");
+            unsent.throw_away();
             return;
         }
-        taken = waiting.taken;
+        read_bytes = unsent.read_bytes;
     }
 }
 
 /// The client did not read the response in time, or has no memory share left for it. Its stream is reset.
 #[derive(Debug)]
-struct NotTaken;
+struct NotRead;
 
-impl fmt::Display for NotTaken {
+impl fmt::Display for NotRead {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the client did not take the answer")
+        f.write_str("the client did not read the response")
     }
 }
 
-impl Error for NotTaken {}
+impl Error for NotRead {}
 
 /// A response body with chunking and memory accounting.
 pub(crate) struct Sent<B> {
     body: B,
-    large: Option<Large>,
+    large: Option<LargeResponse>,
     /// The account for the first frame, which is all of a unary response. `pontoon_kv` charges the later frames of streams.
     account: Option<Arc<Account>>,
     /// Held until the connection asks for the next frame.
@@ -204,13 +201,13 @@ pub(crate) struct Sent<B> {
 }
 
 impl<B> Sent<B> {
-    fn charge_first(&mut self, frame: Frame<Bytes>) -> Result<Frame<Bytes>, NotTaken> {
+    fn charge_first(&mut self, frame: Frame<Bytes>) -> Result<Frame<Bytes>, NotRead> {
         let bytes = frame.data_ref().map_or(0, Bytes::len);
         if let Some(account) = self.account.take()
             && bytes > SMALL_BYTES
             && !self.first_frame.insert(RESPONSE_BYTES.charge(account)).resize(bytes)
         {
-            return Err(NotTaken);
+            return Err(NotRead);
         }
         Ok(frame)
     }
@@ -237,8 +234,8 @@ where
         let this = self.get_mut();
         this.first_frame = None;
         loop {
-            if let Some(piece) = this.large.as_mut().and_then(Large::next) {
-                return Poll::Ready(Some(piece.map(Frame::data).map_err(Into::into)));
+            if let Some(chunk) = this.large.as_mut().and_then(LargeResponse::next) {
+                return Poll::Ready(Some(chunk.map(Frame::data).map_err(Into::into)));
             }
             let frame = match std::task::ready!(Pin::new(&mut this.body).poll_frame(cx)) {
                 Some(Ok(frame)) => frame,
@@ -250,8 +247,8 @@ where
             };
             match frame.into_data() {
                 Ok(bytes) => {
-                    if let Some(piece) = large.pass(bytes) {
-                        return Poll::Ready(Some(Ok(Frame::data(piece))));
+                    if let Some(chunk) = large.pass(bytes) {
+                        return Poll::Ready(Some(Ok(Frame::data(chunk))));
                     }
                 }
                 Err(other) => return Poll::Ready(Some(Ok(other))),
@@ -261,8 +258,8 @@ where
 
     fn is_end_stream(&self) -> bool {
         let is_sent = self.large.as_ref().is_none_or(|large| {
-            let waiting = lock(&large.shared);
-            waiting.bytes.is_empty() && !waiting.is_thrown_away
+            let unsent = lock(&large.shared);
+            unsent.bytes.is_empty() && !unsent.is_dropped
         });
         is_sent && self.body.is_end_stream()
     }
@@ -309,23 +306,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_large_answer_goes_in_pieces_and_is_charged_until_the_last() {
-        let (mut body, charge) = large(3 * PIECE_BYTES + 1).await;
-        let mut pieces = Vec::new();
-        while let Some(piece) = next(&mut body).await {
+    async fn a_large_response_is_chunked_and_charged_until_the_last_chunk() {
+        let (mut body, charge) = large(3 * CHUNK_BYTES + 1).await;
+        let mut chunks = Vec::new();
+        while let Some(chunk) = next(&mut body).await {
             assert!(charge.upgrade().is_some());
-            pieces.push(piece.expect("no error"));
+            chunks.push(chunk.expect("no error"));
         }
-        assert_eq!(pieces, [PIECE_BYTES, PIECE_BYTES, PIECE_BYTES, 1]);
+        assert_eq!(chunks, [CHUNK_BYTES, CHUNK_BYTES, CHUNK_BYTES, 1]);
         drop(body);
         assert!(charge.upgrade().is_none());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_nobody_takes_is_thrown_away() {
+    async fn an_unread_response_is_dropped() {
         let (mut body, charge) = large(4 << 20).await;
         next(&mut body).await.expect("a piece").expect("no error");
-        tokio::time::sleep(LOOK_INTERVAL - Duration::from_secs(1)).await;
+        tokio::time::sleep(CHECK_INTERVAL - Duration::from_secs(1)).await;
         assert!(charge.upgrade().is_some(), "it has still time");
         tokio::time::sleep(Duration::from_secs(2)).await;
         assert!(charge.upgrade().is_none(), "the memory is free, whatever the connection does");
@@ -333,12 +330,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_is_slow_and_goes_on_gets_all() {
+    async fn a_slow_but_steady_reader_gets_the_whole_response() {
         let (mut body, _charge) = large(4 << 20).await;
         let mut bytes = 0;
-        while let Some(piece) = next(&mut body).await {
-            bytes += piece.expect("no error");
-            tokio::time::sleep(LOOK_INTERVAL / 20).await;
+        while let Some(chunk) = next(&mut body).await {
+            bytes += chunk.expect("no error");
+            tokio::time::sleep(CHECK_INTERVAL / 20).await;
         }
         assert_eq!(bytes, 4 << 20);
     }

@@ -19,8 +19,8 @@ use crate::tls::StoreDialer;
 /// The receive window of one stream: hyper's default, which [`StoreDialer`] keeps.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 
-/// The streams on one connection. It is well below the other store's limit of 10,000, and below the share of request slots that a
-/// connection still gets there while one tenant holds all it can.
+/// The maximum number of streams on one connection. It is well below the other store's limit of 10,000, and
+/// below the share of request slots that a connection still gets there while one tenant uses its full share.
 const STREAMS_MAX: usize = 1_000;
 
 /// Forwarded client calls and this store's own calls use separate connections.

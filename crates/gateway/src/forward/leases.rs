@@ -17,7 +17,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status, Streaming};
 
-use crate::access::forwarded_identity::Vouchers;
+use crate::access::forwarded_identity::IdentitySigner;
 use crate::access::private_keyspaces::Admitted;
 use crate::forward::HOPS_MAX;
 use crate::forward::channels::{Channels, Traffic};
@@ -27,7 +27,7 @@ use crate::forward::channels::{Channels, Traffic};
 pub(crate) struct LeaderLeases {
     pub(crate) channels: Channels,
     pub(crate) registry: watch::Receiver<Arc<Registry>>,
-    pub(crate) vouchers: Vouchers,
+    pub(crate) signer: IdentitySigner,
 }
 
 impl LeaderLeases {
@@ -42,18 +42,18 @@ impl LeaderLeases {
             value.map_err(|_| Status::internal("pontoon: the keyspace's name fits into no header"))?;
         request.metadata_mut().insert(KEYSPACE, value);
         if let Some(user) = request.extensions_mut().remove::<CertificateUser>()
-            && let Some(vouched) = self.vouchers.vouch(&name, &user).await
-            && let Ok(vouched) = MetadataValue::try_from(vouched.as_bytes())
+            && let Some(signed_user) = self.signer.sign_user(&name, &user).await
+            && let Ok(signed_user) = MetadataValue::try_from(signed_user.as_bytes())
         {
-            request.metadata_mut().insert(VOUCHED, vouched);
+            request.metadata_mut().insert(VOUCHED, signed_user);
         }
         let is_closed = self.registry.borrow().is_closed(group);
         // This store has already admitted the request to the keyspace.
         if is_closed
-            && let Some(word) = Admitted::to(&name).word(&self.vouchers).await
-            && let Ok(word) = MetadataValue::try_from(word.as_bytes())
+            && let Some(identity) = Admitted::to(&name).signed_header(&self.signer).await
+            && let Ok(identity) = MetadataValue::try_from(identity.as_bytes())
         {
-            request.metadata_mut().insert(OPERATOR, word);
+            request.metadata_mut().insert(OPERATOR, identity);
         }
         request.metadata_mut().insert(AS_LEADER, MetadataValue::from_static("1"));
         // Older versions ignore `AS_LEADER`. This hop count keeps them from forwarding the request.

@@ -4,7 +4,7 @@
 //! before a store returns NOT_FOUND, it runs a read barrier on the meta group that starts after the request arrived. The
 //! local registry then has every keyspace that was created before the request.
 //!
-//! Lookups of nonexistent names are cheap at any rate: waiting lookups share the next barrier, barriers are [`PAUSE`] apart,
+//! Lookups of nonexistent names are cheap at any rate: waiting lookups share the next barrier, barriers are [`BARRIER_INTERVAL`] apart,
 //! and at most [`WAITING_MAX`] lookups wait.
 
 use std::sync::Arc;
@@ -20,10 +20,10 @@ use tonic::Status;
 
 /// The minimum interval between the starts of two barriers. The client of a new keyspace hardly notices it, and it limits
 /// the load of unknown names on the meta group to 50 barriers per second.
-const PAUSE: Duration = Duration::from_millis(20);
+const BARRIER_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The timeout of a barrier: long enough for an election, and shorter than a client's timeout.
-const BARRIER_MAX: Duration = Duration::from_secs(3);
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The most lookups that wait at a time. Without this limit, unknown names could take all request slots while the registry
 /// has no quorum.
@@ -31,40 +31,41 @@ const WAITING_MAX: usize = 1024;
 
 /// The state of the latest barrier.
 #[derive(Debug, Default)]
-struct Last {
+struct LastBarrier {
     /// The number of the last barrier that ended. Barriers are numbered from 1 in the order in which they start.
     number: u64,
     /// Whether that barrier succeeded.
     succeeded: bool,
     /// The start time of the last barrier, even if it was cancelled.
-    begun: Option<Instant>,
+    started: Option<Instant>,
 }
 
 /// Coalesces concurrent callers into shared barriers.
 #[derive(Debug, Default)]
-struct Rounds {
+struct SharedBarrier {
     /// The number of barriers that have started.
-    begun: AtomicU64,
-    /// The holder of this lock runs the next barrier, unless one that started after its call has already ended.
-    last: Mutex<Last>,
+    started: AtomicU64,
+    /// The holder of this lock runs the next barrier, unless a barrier that started after the holder's call
+    /// has already ended.
+    last: Mutex<LastBarrier>,
 }
 
-impl Rounds {
+impl SharedBarrier {
     /// Waits for a barrier that starts after this call. Returns `false` if the barrier failed.
     ///
     /// # Cancel safety
     /// If the future that runs a barrier is dropped, that barrier never counts as ended, and the next waiter starts another.
     async fn pass(&self, barrier: impl AsyncFnOnce() -> bool) -> bool {
-        let seen = self.begun.load(Ordering::SeqCst);
+        let seen = self.started.load(Ordering::SeqCst);
         let mut last = self.last.lock().await;
         if last.number > seen {
             return last.succeeded;
         }
-        if let Some(begun) = last.begun {
-            sleep_until(begun + PAUSE).await;
+        if let Some(started) = last.started {
+            sleep_until(started + BARRIER_INTERVAL).await;
         }
-        last.begun = Some(Instant::now());
-        let number = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
+        last.started = Some(Instant::now());
+        let number = self.started.fetch_add(1, Ordering::SeqCst) + 1;
         let succeeded = barrier().await;
         (last.number, last.succeeded) = (number, succeeded);
         succeeded
@@ -73,16 +74,16 @@ impl Rounds {
 
 /// Looks up unknown keyspace names in an up-to-date registry.
 #[derive(Debug)]
-pub(crate) struct Lookups {
+pub(crate) struct KeyspaceLookup {
     node: Node,
     registry: watch::Receiver<Arc<Registry>>,
     waiting: Semaphore,
-    rounds: Rounds,
+    barriers: SharedBarrier,
 }
 
-impl Lookups {
+impl KeyspaceLookup {
     pub(crate) fn new(node: Node, registry: watch::Receiver<Arc<Registry>>) -> Self {
-        Self { node, registry, waiting: Semaphore::new(WAITING_MAX), rounds: Rounds::default() }
+        Self { node, registry, waiting: Semaphore::new(WAITING_MAX), barriers: SharedBarrier::default() }
     }
 
     /// Returns whether the keyspace exists, by a registry that is at least as recent as this call. A hidden keyspace takes
@@ -115,13 +116,13 @@ impl Lookups {
     /// # Errors
     /// Too many lookups are waiting.
     pub(crate) async fn catch_up(&self) -> Result<bool, Status> {
-        let Ok(_place) = self.waiting.try_acquire() else {
+        let Ok(_permit) = self.waiting.try_acquire() else {
             let status = Status::resource_exhausted("etcdserver: too many requests");
             return Err(outcome::mark(status, outcome::NOT_EXECUTED));
         };
         let barrier =
-            async || matches!(timeout(BARRIER_MAX, self.node.read_barrier(META_GROUP)).await, Ok(Ok(_)));
-        Ok(self.rounds.pass(barrier).await)
+            async || matches!(timeout(BARRIER_TIMEOUT, self.node.read_barrier(META_GROUP)).await, Ok(Ok(_)));
+        Ok(self.barriers.pass(barrier).await)
     }
 
     fn knows(&self, name: &str) -> bool {
@@ -136,18 +137,18 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn who_waits_shares_a_barrier_that_began_after_the_question() {
-        let rounds = Arc::new(Rounds::default());
+    async fn concurrent_lookups_share_a_barrier_that_started_after_them() {
+        let barriers = Arc::new(SharedBarrier::default());
         let runs = Arc::new(AtomicU64::new(0));
         let ask = || {
-            let (rounds, runs) = (Arc::clone(&rounds), Arc::clone(&runs));
+            let (barriers, runs) = (Arc::clone(&barriers), Arc::clone(&runs));
             tokio::spawn(async move {
                 let barrier = async || {
                     runs.fetch_add(1, Ordering::SeqCst);
                     tokio::time::sleep(Duration::from_millis(5)).await;
                     true
                 };
-                assert!(rounds.pass(barrier).await);
+                assert!(barriers.pass(barrier).await);
             })
         };
         let first = ask();
@@ -161,26 +162,26 @@ mod tests {
             asked.await.unwrap();
         }
         assert_eq!(runs.load(Ordering::SeqCst), 2, "one more for all of them");
-        assert_eq!(start.elapsed(), Duration::from_millis(20), "barriers keep their distance");
+        assert_eq!(start.elapsed(), Duration::from_millis(20), "barriers are rate limited");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_runner_that_goes_away_and_one_that_fails() {
-        let rounds = Arc::new(Rounds::default());
+    async fn a_cancelled_barrier_is_rerun_and_a_failed_one_is_reported() {
+        let barriers = Arc::new(SharedBarrier::default());
         let gone = {
-            let rounds = Arc::clone(&rounds);
-            tokio::spawn(async move { rounds.pass(async || std::future::pending().await).await })
+            let barriers = Arc::clone(&barriers);
+            tokio::spawn(async move { barriers.pass(async || std::future::pending().await).await })
         };
         tokio::time::sleep(Duration::from_millis(1)).await;
         let ran = Arc::new(AtomicBool::new(false));
         let next = {
-            let (rounds, ran) = (Arc::clone(&rounds), Arc::clone(&ran));
-            tokio::spawn(async move { rounds.pass(async || !ran.swap(true, Ordering::SeqCst)).await })
+            let (barriers, ran) = (Arc::clone(&barriers), Arc::clone(&ran));
+            tokio::spawn(async move { barriers.pass(async || !ran.swap(true, Ordering::SeqCst)).await })
         };
         tokio::time::sleep(Duration::from_millis(1)).await;
         gone.abort();
         assert!(next.await.unwrap(), "it ran its own");
         assert!(ran.load(Ordering::SeqCst));
-        assert!(!rounds.pass(async || false).await, "what failed is told");
+        assert!(!barriers.pass(async || false).await, "a failure is reported");
     }
 }

@@ -25,7 +25,7 @@ const LAG_MAX: Duration = Duration::from_secs(2);
 pub(super) struct ForwardedBody {
     state: Arc<Mutex<State>>,
     watchdog: Option<JoinHandle<()>>,
-    /// The client has received the status of the cancellation.
+    /// Whether the trailers that report the cancellation were sent to the client.
     has_ended: bool,
     _slot: StreamSlot,
 }
@@ -70,7 +70,8 @@ async fn watchdog(state: Weak<Mutex<State>>, mut deadline: Instant) {
     }
 }
 
-/// UNAVAILABLE makes etcd's clients resume a watch where it stopped.
+/// Returns the trailers of a stream that was cancelled for lagging. UNAVAILABLE makes etcd's clients resume a
+/// watch where it stopped.
 fn cancelled() -> Result<Frame<Bytes>, Status> {
     let text = "pontoon: the client reads this forwarded response too slowly, and the store has no memory left to buffer it; try again";
     let mut trailers = HeaderMap::new();

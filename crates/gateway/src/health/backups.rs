@@ -16,11 +16,10 @@ impl Collector for BackupMetrics {
         works.retain(|(work, _)| work.kind == "archive");
         let behind = works.iter().map(|(work, _)| work.behind.as_secs_f64()).fold(0.0, f64::max);
         let fails = works.iter().any(|(work, _)| !work.trouble.is_empty());
-        let help = "For how long the oldest change has been missing in the backup that follows what this store leads";
+        let help = "Age of the oldest change that the continuous backup lacks, over the groups that this store leads";
         let name = "backup_behind_seconds";
         ConstGauge::new(behind).encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
-        let help =
-            "The Unix time up to which everything that this store leads can be restored from that backup";
+        let help = "Unix time up to which the continuous backup can restore all groups that this store leads";
         let restorable = encoder.encode_descriptor(
             "backup_restorable_timestamp_seconds",
             help,
@@ -30,7 +29,7 @@ impl Collector for BackupMetrics {
         if !works.is_empty() {
             ConstGauge::new(pontoon_cluster::now_ms() as f64 / 1000.0 - behind).encode(restorable)?;
         }
-        let help = "1 while that backup does not go on; the log and `pontoon status` say why";
+        let help = "1 while the continuous backup is failing; the log and `pontoon status` give the reason";
         let fails = ConstGauge::new(f64::from(fails));
         fails.encode(encoder.encode_descriptor("backup_failing", help, None, MetricType::Gauge)?)
     }

@@ -11,12 +11,12 @@ use pontoon_proto::etcdserverpb::{AlarmType, RangeRequest};
 
 /// The query parameters of `/health`.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Question<'a> {
+pub(super) struct HealthQuery<'a> {
     serializable: bool,
     excluded: Vec<&'a str>,
 }
 
-impl<'a> Question<'a> {
+impl<'a> HealthQuery<'a> {
     /// Parses the query string. Unknown parameters are ignored, and the first `serializable` wins.
     pub(super) fn parse(query: &'a str) -> Self {
         let values = |wanted: &'static str| {
@@ -41,17 +41,17 @@ impl<'a> Question<'a> {
 }
 
 /// Returns the reason why this store is unhealthy, or `None` if it is healthy.
-pub(super) async fn unhealthy(node: &Node, engine: &Engine, question: &Question<'_>) -> Option<String> {
+pub(super) async fn unhealthy(node: &Node, engine: &Engine, query: &HealthQuery<'_>) -> Option<String> {
     let keyspace = engine.keyspace(DEFAULT_GROUP);
     let Some(keyspace) = keyspace else {
         // The default keyspace is not on this store, so its requests are forwarded.
         let reaches_others = node.transport().links().iter().any(|link| link.connected);
         return (!reaches_others).then(|| "RAFT NO LEADER".to_owned());
     };
-    if let Some(alarm) = question.alarm(keyspace.alarms().into_iter().map(|alarm| alarm.alarm)) {
+    if let Some(alarm) = query.alarm(keyspace.alarms().into_iter().map(|alarm| alarm.alarm)) {
         return Some(alarm);
     }
-    if !question.serializable {
+    if !query.serializable {
         if node.leadership(probed_group(node)).is_none_or(|(_, leader)| leader.is_none()) {
             return Some("RAFT NO LEADER".to_owned());
         }
@@ -62,7 +62,7 @@ pub(super) async fn unhealthy(node: &Node, engine: &Engine, question: &Question<
     read_here(&keyspace).err()
 }
 
-/// Uses etcd's error text where one exists.
+/// Formats a failed read as the reason in `/health`, with etcd's error text where one exists.
 fn range_error(error: &ReadError) -> String {
     match error {
         ReadError::TimedOut => "RANGE ERROR:etcdserver: request timed out".to_owned(),
@@ -86,19 +86,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn questions_are_read_as_etcd_reads_them() {
-        let none = Question::default();
+    fn the_query_is_parsed_as_in_etcd() {
+        let none = HealthQuery::default();
         for query in ["", "serializable", "serializable=false&serializable=true", "exclude=", "a=b&&="] {
-            assert_eq!(Question::parse(query), none, "{query}");
+            assert_eq!(HealthQuery::parse(query), none, "{query}");
         }
-        let both = Question::parse("exclude=NOSPACE&serializable=true&exclude=CORRUPT");
-        assert_eq!(both, Question { serializable: true, excluded: vec!["NOSPACE", "CORRUPT"] });
+        let both = HealthQuery::parse("exclude=NOSPACE&serializable=true&exclude=CORRUPT");
+        assert_eq!(both, HealthQuery { serializable: true, excluded: vec!["NOSPACE", "CORRUPT"] });
     }
 
     #[test]
     fn an_alarm_counts_unless_it_is_excluded() {
         let (nospace, corrupt) = (AlarmType::Nospace.into(), AlarmType::Corrupt.into());
-        let alarm = |query, raised: &[i32]| Question::parse(query).alarm(raised.iter().copied());
+        let alarm = |query, raised: &[i32]| HealthQuery::parse(query).alarm(raised.iter().copied());
         assert_eq!(alarm("", &[]), None);
         assert_eq!(alarm("", &[nospace]).as_deref(), Some("ALARM NOSPACE"));
         assert_eq!(alarm("exclude=NOSPACE", &[nospace]), None);

@@ -32,12 +32,12 @@ use crate::telemetry::calls::{Calls, Counters};
 pub(crate) struct KeyspaceEndpoint {
     pub(crate) node: Node,
     pub(crate) calls: Arc<Calls>,
-    /// The store's limits; `None`: the endpoint is off.
+    /// The store's default limits; `None` if the endpoint is disabled.
     pub(crate) limits: Option<Limits>,
 }
 
 impl KeyspaceEndpoint {
-    /// Answers a scrape. `services` has `Maintenance`.
+    /// Serves a scrape. `services` must include etcd's `Maintenance` service, which authorizes it.
     pub(crate) async fn scrape(
         self: Arc<Self>,
         services: Routes,
@@ -129,7 +129,7 @@ impl Collector for Page {
             None,
             MetricType::Counter,
         )?)?;
-        let help = "The etcd version whose behaviour is promised";
+        let help = "The etcd version that this store is compatible with";
         let mut family = encoder.encode_descriptor("etcd_server_version", help, None, MetricType::Gauge)?;
         ConstGauge::new(1_i64).encode(family.encode_family(&[("server_version", ETCD_VERSION)])?)?;
         encode_counts(&mut encoder, counters)?;

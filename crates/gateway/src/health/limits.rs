@@ -36,7 +36,7 @@ fn limits(limited: &Limited) -> impl Iterator<Item = (&'static str, u64)> {
 }
 
 /// Returns a keyspace's current usage of the resources that have a quota, as opposed to a rate limit.
-fn taken(keyspace: &Keyspace) -> [(&'static str, u64); 4] {
+fn usage(keyspace: &Keyspace) -> [(&'static str, u64); 4] {
     [
         ("storage_bytes", keyspace.size_bytes()),
         ("watches", keyspace.watch_count() as u64),
@@ -56,7 +56,7 @@ impl Collector for LimitMetrics {
             .filter_map(|keyspace| Some((name(&keyspace)?, keyspace.limited()?, keyspace)))
             .filter(|(_, limited, _)| *limited.limits() != KeyspaceLimits::default())
             .collect();
-        let help = "The limits of keyspaces that have some of their own";
+        let help = "Limits of the keyspaces that have their own limits";
         let mut family = encoder.encode_descriptor("keyspace_limit", help, None, MetricType::Gauge)?;
         for (name, limited, _) in &found {
             for (what, limit) in limits(limited) {
@@ -64,15 +64,15 @@ impl Collector for LimitMetrics {
                 ConstGauge::new(limit as f64).encode(family.encode_family(&labels)?)?;
             }
         }
-        let help = "What these keyspaces take here";
+        let help = "Resource usage on this store of the keyspaces that have their own limits";
         let mut family = encoder.encode_descriptor("keyspace_use", help, None, MetricType::Gauge)?;
         for (name, _, keyspace) in &found {
-            for (what, taken) in taken(keyspace) {
+            for (what, usage) in usage(keyspace) {
                 let labels = [("keyspace", name.as_str()), ("of", what)];
-                ConstGauge::new(taken as f64).encode(family.encode_family(&labels)?)?;
+                ConstGauge::new(usage as f64).encode(family.encode_family(&labels)?)?;
             }
         }
-        let help = "Requests to these keyspaces that were refused because of their limits";
+        let help = "Requests rejected by a keyspace's rate limits or quotas";
         let mut family = encoder.encode_descriptor("keyspace_refused", help, None, MetricType::Counter)?;
         for (name, limited, _) in &found {
             let labels = [("keyspace", name.as_str())];

@@ -31,7 +31,7 @@ impl Collector for ProcessMetrics {
         let name = "process_resident_memory_bytes";
         let memory = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
         ConstGauge::new(i64::try_from(resident_bytes()).unwrap_or(i64::MAX)).encode(memory)?;
-        let help = "Lines that standard output and standard error did not take";
+        let help = "Log lines dropped because standard output or standard error was blocked or failed";
         let lost = encoder.encode_descriptor("pontoon_lost_log_lines", help, None, MetricType::Counter)?;
         ConstCounter::new((self.lost_lines)()).encode(lost)?;
         let mut gauge = |name: &str, help: &str, value: usize| {
@@ -39,9 +39,9 @@ impl Collector for ProcessMetrics {
             ConstGauge::new(value as f64).encode(gauge)
         };
         if let Some(open) = files::open() {
-            gauge("process_open_fds", "Open files, connections among them", open)?;
+            gauge("process_open_fds", "Open file descriptors, including connections", open)?;
         }
-        gauge("process_max_fds", "Files that may be open", self.files.limit)?;
+        gauge("process_max_fds", "Limit on open file descriptors", self.files.limit)?;
         let mut each = |name: &str, help: &str, kind: MetricType, value: fn(&Places) -> f64| {
             let mut family = encoder.encode_descriptor(name, help, None, kind)?;
             for (listener, places) in self.files.places() {
@@ -56,7 +56,7 @@ impl Collector for ProcessMetrics {
         };
         let help = "Connections that are open";
         each("pontoon_connections", help, MetricType::Gauge, |places| places.open() as f64)?;
-        let help = "Connections that may be open";
+        let help = "Limit on open connections";
         each("pontoon_connections_max", help, MetricType::Gauge, |places| places.max() as f64)?;
         let help = "Connections that were refused or evicted because the listener was full";
         each("pontoon_connections_refused", help, MetricType::Counter, |places| places.refused() as f64)
@@ -69,7 +69,7 @@ pub(super) struct AdminMetrics(pub(super) Exposure);
 
 impl Collector for AdminMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
-        let help = "1 while everybody who reaches this store by the network may use the admin API";
+        let help = "1 while the admin API is reachable over the network without a login";
         let gauge = ConstGauge::new(f64::from(self.0.is_open()));
         gauge.encode(encoder.encode_descriptor("admin_api_open", help, None, MetricType::Gauge)?)
     }
@@ -83,81 +83,81 @@ pub(super) struct NodeMetrics(pub(super) Node);
 struct LinkMetric {
     name: &'static str,
     help: &'static str,
-    counts: bool,
+    is_counter: bool,
     value: fn(&LinkStatus) -> f64,
 }
 
 const LINK_METRICS: [LinkMetric; 12] = [
     LinkMetric {
         name: "peer_link_up",
-        help: "1 while the connection is open and greeted",
-        counts: false,
+        help: "1 while the connection is open and its handshake is complete",
+        is_counter: false,
         value: |l| f64::from(l.connected),
     },
     LinkMetric {
         name: "peer_link_attempts",
-        help: "Attempts to connect that ended (out), greetings received (in)",
-        counts: true,
+        help: "Completed connection attempts (out), handshakes received (in)",
+        is_counter: true,
         value: |l| l.attempts as f64,
     },
     LinkMetric {
         name: "peer_link_successes",
         help: "Attempts that led to a connection",
-        counts: true,
+        is_counter: true,
         value: |l| l.successes as f64,
     },
     LinkMetric {
         name: "peer_link_disconnections",
         help: "Connections that were open and were lost",
-        counts: true,
+        is_counter: true,
         value: |l| l.disconnections as f64,
     },
     LinkMetric {
         name: "peer_link_connected_seconds",
-        help: "For how long there was a connection, in all",
-        counts: true,
+        help: "Total time connected",
+        is_counter: true,
         value: |l| l.connected_total.as_secs_f64(),
     },
     LinkMetric {
         name: "peer_link_backoff_seconds",
-        help: "The present wait between attempts",
-        counts: false,
+        help: "Current back-off between connection attempts",
+        is_counter: false,
         value: |l| l.backoff.as_secs_f64(),
     },
     LinkMetric {
         name: "peer_link_queued_bytes",
         help: "Bytes that wait to be sent",
-        counts: false,
+        is_counter: false,
         value: |l| l.queued_bytes as f64,
     },
     LinkMetric {
         name: "peer_link_in_flight_bytes",
         help: "Bytes given to the connection that the peer has not acknowledged",
-        counts: false,
+        is_counter: false,
         value: |l| l.in_flight_bytes as f64,
     },
     LinkMetric {
         name: "peer_link_credit_bytes",
-        help: "What the peer lets this store send before it has processed more (out, log lane); +Inf: no bound",
-        counts: false,
+        help: "Remaining flow-control credit granted by the peer (out, log lane); +Inf if unlimited",
+        is_counter: false,
         value: |l| l.credit_bytes.map_or(f64::INFINITY, |bytes| bytes as f64),
     },
     LinkMetric {
         name: "peer_link_large_bytes",
-        help: "Of messages in pieces: what is yet to be sent (out), what has come of those that are not whole (in)",
-        counts: false,
+        help: "Bytes of fragmented messages that are unsent (out) or await reassembly (in)",
+        is_counter: false,
         value: |l| l.large_bytes as f64,
     },
     LinkMetric {
         name: "peer_link_unprocessed_bytes",
-        help: "What the store has sent, on all its connections, and this one has not processed (in)",
-        counts: false,
+        help: "Bytes received from the peer, on all its connections, and not yet processed (in)",
+        is_counter: false,
         value: |l| l.unprocessed_bytes as f64,
     },
     LinkMetric {
         name: "peer_link_disk_waits_seconds",
-        help: "For how long the peer's log has been waiting for its disk, as it said last; 0: not for long (in, control lane)",
-        counts: false,
+        help: "Duration of the peer's disk stall, as last reported; 0 if there is none (in, control lane)",
+        is_counter: false,
         value: |l| l.disk_waits.as_secs_f64(),
     },
 ];
@@ -173,19 +173,19 @@ fn link_labels(link: &LinkStatus) -> [(&'static str, String); 3] {
 
 fn encode_links(encoder: &mut DescriptorEncoder<'_>, links: &[LinkStatus]) -> Result<(), std::fmt::Error> {
     for metric in &LINK_METRICS {
-        let kind = if metric.counts { MetricType::Counter } else { MetricType::Gauge };
+        let kind = if metric.is_counter { MetricType::Counter } else { MetricType::Gauge };
         let mut family = encoder.encode_descriptor(metric.name, metric.help, None, kind)?;
         for link in links {
             let (labels, value) = (link_labels(link), (metric.value)(link));
             let one = family.encode_family(&labels)?;
-            if metric.counts {
+            if metric.is_counter {
                 ConstCounter::new(value).encode(one)?;
             } else {
                 ConstGauge::new(value).encode(one)?;
             }
         }
     }
-    let help = "1 while something waits to be sent, for what";
+    let help = "1 while sending is blocked; the label `for` gives the reason";
     let mut family = encoder.encode_descriptor("peer_link_waiting", help, None, MetricType::Gauge)?;
     for link in links {
         if let Some(what) = link.waits_for {
@@ -210,45 +210,45 @@ fn encode_links(encoder: &mut DescriptorEncoder<'_>, links: &[LinkStatus]) -> Re
 struct FlowMetric {
     name: &'static str,
     help: &'static str,
-    counts: bool,
+    is_counter: bool,
     value: fn(&StoreView, Class) -> f64,
 }
 
 const FLOW_METRICS: [FlowMetric; 6] = [
     FlowMetric {
         name: "flow_eval_tokens_bytes",
-        help: "Tokens left for commands to begin; negative: debt",
-        counts: false,
+        help: "Tokens available for admitting new commands; negative if overdrawn",
+        is_counter: false,
         value: |view, class| *view.eval_available.get(class) as f64,
     },
     FlowMetric {
         name: "flow_send_tokens_bytes",
-        help: "Tokens left for entries to be sent; negative: debt",
-        counts: false,
+        help: "Tokens available for sending entries; negative if overdrawn",
+        is_counter: false,
         value: |view, class| *view.send_available.get(class) as f64,
     },
     FlowMetric {
         name: "flow_waiting_groups",
         help: "Groups whose commands wait for tokens",
-        counts: false,
+        is_counter: false,
         value: |view, class| *view.waiting_groups.get(class) as f64,
     },
     FlowMetric {
         name: "flow_waits",
         help: "Times that a group had to wait for tokens before its commands began",
-        counts: true,
+        is_counter: true,
         value: |view, class| *view.counters.waits.get(class) as f64,
     },
     FlowMetric {
         name: "flow_deducted_bytes",
         help: "Send tokens taken",
-        counts: true,
+        is_counter: true,
         value: |view, class| *view.counters.deducted.get(class) as f64,
     },
     FlowMetric {
         name: "flow_disconnected_bytes",
-        help: "Send tokens that came back because a stream closed, rather than by admission",
-        counts: true,
+        help: "Send tokens returned because a stream closed, and not because the peer admitted the entries",
+        is_counter: true,
         value: |view, class| *view.counters.disconnected.get(class) as f64,
     },
 ];
@@ -256,13 +256,13 @@ const FLOW_METRICS: [FlowMetric; 6] = [
 fn encode_flow(encoder: &mut DescriptorEncoder<'_>, flow: &FlowView) -> Result<(), std::fmt::Error> {
     let store = |view: &StoreView| ("store", format!("{:016x}", view.store.0));
     for metric in &FLOW_METRICS {
-        let kind = if metric.counts { MetricType::Counter } else { MetricType::Gauge };
+        let kind = if metric.is_counter { MetricType::Counter } else { MetricType::Gauge };
         let mut family = encoder.encode_descriptor(metric.name, metric.help, None, kind)?;
         for view in &flow.stores {
             for class in Class::ALL {
                 let labels = [store(view), ("class", class.name().to_owned())];
                 let (value, one) = ((metric.value)(view, class), family.encode_family(&labels)?);
-                if metric.counts {
+                if metric.is_counter {
                     ConstCounter::new(value).encode(one)?;
                 } else {
                     ConstGauge::new(value).encode(one)?;
@@ -275,17 +275,17 @@ fn encode_flow(encoder: &mut DescriptorEncoder<'_>, flow: &FlowView) -> Result<(
     for view in &flow.stores {
         ConstGauge::new(view.waiting_queues as f64).encode(family.encode_family(&[store(view)])?)?;
     }
-    let help = "Bytes sent beyond the tokens for a quorum, and not admitted";
+    let help = "Bytes sent without tokens to reach a quorum, and not yet admitted by the peer";
     let mut family = encoder.encode_descriptor("flow_forced_bytes", help, None, MetricType::Gauge)?;
     for view in &flow.stores {
         ConstGauge::new(view.forced_bytes as f64).encode(family.encode_family(&[store(view)])?)?;
     }
-    let help = "What bounds the tokens for commands to begin beside the limits: what the store admits in half a second";
+    let help = "Adaptive cap on the tokens for new commands: the bytes that the peer admits in half a second";
     let mut family = encoder.encode_descriptor("flow_window_bytes", help, None, MetricType::Gauge)?;
     for view in &flow.stores {
         ConstGauge::new(view.window_bytes as f64).encode(family.encode_family(&[store(view)])?)?;
     }
-    let help = "The pace that elastic work and catching up share, in bytes a second";
+    let help = "Rate limit shared by elastic work and follower catch-up, in bytes per second";
     let pace = ConstGauge::new(flow.elastic_bytes_per_second as f64);
     pace.encode(encoder.encode_descriptor(
         "flow_elastic_bytes_per_second",
@@ -293,7 +293,7 @@ fn encode_flow(encoder: &mut DescriptorEncoder<'_>, flow: &FlowView) -> Result<(
         None,
         MetricType::Gauge,
     )?)?;
-    let help = "Tokens that came back and had not been taken: always 0";
+    let help = "Tokens returned without having been deducted; any value other than 0 is a bug";
     let unaccounted = ConstGauge::new(flow.unaccounted_bytes as f64);
     let kind = MetricType::Gauge;
     unaccounted.encode(encoder.encode_descriptor("flow_unaccounted_bytes", help, None, kind)?)
@@ -313,10 +313,14 @@ impl Collector for KeyspaceMetrics {
             metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)
         };
         let upkeep = &*self.upkeep;
-        counter("auto_compactions", "Compactions by rule, of keyspaces led here", &upkeep.compactions)?;
-        let help = "Compactions by rule that could not be replicated";
+        counter(
+            "auto_compactions",
+            "Automatic compactions of the keyspaces that this store leads",
+            &upkeep.compactions,
+        )?;
+        let help = "Automatic compactions that could not be replicated";
         counter("auto_compaction_failures", help, &upkeep.failed_compactions)?;
-        let help = "Alarms of the quota that were taken back because there was room again";
+        let help = "NOSPACE alarms cleared because the keyspace was below its quota again";
         counter("quota_alarms_cleared", help, &upkeep.alarms_cleared)?;
         let open = self.engine.keyspaces();
         let full = open.iter().filter(|keyspace| keyspace.is_out_of_space()).count() as u64;
@@ -330,10 +334,18 @@ impl Collector for KeyspaceMetrics {
             metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)
         };
         gauge("keyspace_bytes", "Bytes of the versions in all keyspaces here, before compression", bytes)?;
-        gauge("keyspace_bytes_largest", "The same, of the largest keyspace", largest)?;
+        gauge(
+            "keyspace_bytes_largest",
+            "Bytes of the versions in the largest keyspace here, before compression",
+            largest,
+        )?;
         let failed = u64::from(self.engine.failed().is_some());
         gauge("state_failed", "1 once the key-value engine has failed", failed)?;
-        gauge("keyspaces_out_of_space", "Keyspaces here that take no more puts, by alarm", full)?;
+        gauge(
+            "keyspaces_out_of_space",
+            "Keyspaces on this store that reject puts because of a NOSPACE alarm",
+            full,
+        )?;
         let help = "Bytes of applied state in memory that are not in files yet";
         gauge("state_write_buffer_bytes", help, self.engine.write_buffer_bytes())?;
         gauge("state_cached_bytes", "Bytes of applied state kept for reads", self.engine.cached_bytes())
@@ -348,12 +360,12 @@ impl Collector for NodeMetrics {
             let metric = ConstCounter::new(value);
             metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)
         };
-        counter("log_syncs", "Disk syncs of the journal, one for all groups of a round", log.syncs)?;
+        counter("log_syncs", "Disk syncs of the journal; each covers one group-commit batch", log.syncs)?;
         counter("log_batches", "Batches of the shards that became durable", log.batches)?;
         counter("log_entries", "Log entries that became durable", log.entries)?;
         counter("log_written_bytes", "Bytes written to the journal", log.bytes_written)?;
         counter("log_checkpoints", "Journal segments moved to the cold store", log.checkpoints)?;
-        let help = "How often the store has started itself anew because it could not go on";
+        let help = "Automatic restarts of the store after a fatal error";
         counter("restarts", help, restart::past().restarts)?;
         counter("panics", "Panics in this process", vitals::panics())?;
         counter("log_disk_reads", "Reads of entries that were in no cache", log.disk_reads)?;
@@ -376,7 +388,11 @@ impl Collector for NodeMetrics {
         };
         gauge("groups", "Groups served by this store", self.0.groups().len() as f64)?;
         let dormant = self.0.dormant_count();
-        gauge("groups_dormant", "Further groups, which nobody has needed since the start", dormant as f64)?;
+        gauge(
+            "groups_dormant",
+            "Groups that are not loaded because no request has needed them since startup",
+            dormant as f64,
+        )?;
         gauge("groups_led", "Groups led by this store", self.0.groups_led() as f64)?;
         let stopped = self.0.stopped_replicas().borrow().len();
         let help = "Replicas here whose state machines have failed and that are not open again";
@@ -394,13 +410,17 @@ impl Collector for NodeMetrics {
             "1 once a write or sync of the journal has failed",
             f64::from(log.failed.is_some()),
         )?;
-        gauge("log_space_low", "1 while the disk has less room than the reserve", f64::from(log.space_low))?;
+        gauge("log_space_low", "1 while the free disk space is below the reserve", f64::from(log.space_low))?;
         gauge("log_pending_bytes", "Bytes of batches that wait for their sync", log.pending_bytes as f64)?;
         gauge("log_cached_bytes", "Bytes of recent entries kept in memory", log.cached_bytes as f64)?;
         gauge("log_recovery_seconds", "How long opening the log store took", log.recovery_seconds)?;
-        gauge("waiting_proposals", "Commands of this store's clients that wait", load.proposals as f64)?;
-        gauge("waiting_proposal_bytes", "Bytes of those commands", load.proposal_bytes as f64)?;
-        gauge("waiting_reads", "Reads of this store's clients that wait", load.reads as f64)?;
+        gauge("waiting_proposals", "Pending commands of this store's clients", load.proposals as f64)?;
+        gauge(
+            "waiting_proposal_bytes",
+            "Bytes of the pending commands of this store's clients",
+            load.proposal_bytes as f64,
+        )?;
+        gauge("waiting_reads", "Pending reads of this store's clients", load.reads as f64)?;
         encode_links(&mut encoder, &all_links)?;
         encode_flow(&mut encoder, &self.0.flow())
     }

@@ -31,8 +31,9 @@ enum Check {
 
 const LIVE: &[Check] = &[Check::Alive];
 
-/// etcd also runs `data_corruption` here. An alarm is replicated, so one keyspace's alarm would make all stores unready for all
-/// keyspaces at once. That check is served only at its own path.
+/// The checks of `/readyz`. Unlike etcd's, they exclude `data_corruption`: an alarm is replicated, so one
+/// keyspace's alarm would make all stores unready for all keyspaces at once. That check is served only at its
+/// own path.
 const READY: &[Check] = &[Check::SerializableRead, Check::LinearizableRead, Check::NonLearner];
 
 impl Check {

@@ -25,7 +25,7 @@ fn boot_time_seconds() -> Option<f64> {
     read_to_string("/proc/stat").ok()?.lines().find_map(|line| line.strip_prefix("btime "))?.parse().ok()
 }
 
-/// A metric is left out if the kernel does not report it.
+/// Collects CPU time, thread count and virtual memory. A metric is omitted if the kernel does not report it.
 #[derive(Debug)]
 pub(super) struct ProcessUsage;
 

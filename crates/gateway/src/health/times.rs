@@ -30,7 +30,7 @@ const KEYSPACES_NAMED: usize = 20;
 pub struct Measured {
     /// The store.
     pub node: Node,
-    /// Its key-value state.
+    /// The store's key-value engine.
     pub engine: Engine,
     /// The current registry.
     pub registry: watch::Receiver<Arc<Registry>>,
@@ -67,24 +67,24 @@ pub(super) fn histogram(mut encoder: MetricEncoder<'_>, times: &Times) -> Result
 impl prometheus_client::collector::Collector for Measured {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let kind = MetricType::Histogram;
-        let help = "How long requests of this store's clients took, by method and class of work";
+        let help = "Latency of this store's client requests, by method and work class";
         let mut family = encoder.encode_descriptor("request_seconds", help, None, kind)?;
         for (method, class, times) in self.requests.each() {
             histogram(family.encode_family(&[("method", method.name), ("class", class.name())])?, &times)?;
         }
-        let help = "How long commands took from their proposal here to their answer, by class of work";
+        let help = "Latency of commands from proposal on this store to result, by work class";
         let mut family = encoder.encode_descriptor("proposal_seconds", help, None, kind)?;
         for class in Class::ALL {
             histogram(family.encode_family(&[("class", class.name())])?, &self.node.proposal_times(class))?;
         }
-        let help = "How long writes and syncs of the journal took, one for all groups of a round";
+        let help = "Latency of writing and syncing one group-commit batch of the journal";
         histogram(
             encoder.encode_descriptor("log_sync_seconds", help, None, kind)?,
             &self.node.log().sync_times(),
         )?;
-        let help = "How long state machines took to apply what was committed together";
+        let help = "Time that state machines took to apply a batch of committed entries";
         histogram(encoder.encode_descriptor("apply_seconds", help, None, kind)?, &self.node.apply_times())?;
-        let help = "How long probes of quiet connections took to be answered (out)";
+        let help = "Round-trip time of probes on idle connections (out)";
         let mut family = encoder.encode_descriptor("peer_link_probe_seconds", help, None, kind)?;
         for (store, lane, times) in self.node.transport().round_trips() {
             let labels = [("store", format!("{:016x}", store.0)), ("lane", lane.to_string())];
@@ -135,7 +135,7 @@ impl Measured {
     }
 
     fn encode_certificates(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
-        let help = "When the certificate that a listener shows ends, in seconds since 1970";
+        let help = "Expiry of a listener's certificate, in Unix seconds";
         let mut family =
             encoder.encode_descriptor("certificate_end_timestamp_seconds", help, None, MetricType::Gauge)?;
         for (listener, tls) in [("client", &self.tls.clients), ("peer", &self.tls.peers)] {
@@ -162,7 +162,7 @@ impl Measured {
             None,
             MetricType::Gauge,
         )?)?;
-        let help = "Entries a second of the busiest groups that this store leads";
+        let help = "Entries per second of the busiest groups that this store leads";
         let mut family =
             encoder.encode_descriptor("busiest_entries_per_second", help, None, MetricType::Gauge)?;
         for (group, entries, window) in self.lately.busiest(KEYSPACES_NAMED) {
@@ -171,7 +171,7 @@ impl Measured {
                 ConstGauge::new(rate).encode(family.encode_family(&[("keyspace", name)])?)?;
             }
         }
-        let help = "1 for a keyspace here with this alarm, for some of them if they are many";
+        let help = "1 for a keyspace on this store that has this alarm; at most 20 keyspaces are listed";
         let mut family = encoder.encode_descriptor("keyspace_alarm", help, None, MetricType::Gauge)?;
         let alarmed = self.engine.keyspaces().into_iter().filter(|keyspace| !keyspace.alarms().is_empty());
         for keyspace in alarmed.take(KEYSPACES_NAMED) {

@@ -16,10 +16,10 @@ use super::{errors, print};
 #[derive(Debug)]
 pub(super) struct Messages<B> {
     body: B,
-    come: Bytes,
+    buffered: Bytes,
 }
 
-const HEAD: usize = 5;
+const PREFIX_BYTES: usize = 5;
 
 impl<B> Messages<B>
 where
@@ -27,22 +27,22 @@ where
     B::Error: Into<Box<dyn Error + Send + Sync>>,
 {
     pub(super) fn new(body: B) -> Self {
-        Self { body, come: Bytes::new() }
+        Self { body, buffered: Bytes::new() }
     }
 
-    fn next_whole(&mut self) -> Option<Bytes> {
-        let length = self.come.get(1..HEAD)?.try_into().map(u32::from_be_bytes).ok()? as usize;
-        if self.come.len() < HEAD + length {
+    fn next_complete(&mut self) -> Option<Bytes> {
+        let length = self.buffered.get(1..PREFIX_BYTES)?.try_into().map(u32::from_be_bytes).ok()? as usize;
+        if self.buffered.len() < PREFIX_BYTES + length {
             return None;
         }
-        self.come.advance(HEAD);
-        Some(self.come.split_to(length))
+        self.buffered.advance(PREFIX_BYTES);
+        Some(self.buffered.split_to(length))
     }
 
     /// The next message; `None` after the last, if the call has succeeded.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         loop {
-            if let Some(message) = self.next_whole() {
+            if let Some(message) = self.next_complete() {
                 return Poll::Ready(Some(Ok(message)));
             }
             let frame = match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
@@ -51,12 +51,13 @@ where
                 None => return Poll::Ready(None),
             };
             match frame.into_data() {
-                Ok(data) if self.come.is_empty() => self.come = data,
+                Ok(data) if self.buffered.is_empty() => self.buffered = data,
                 Ok(data) => {
-                    let come = std::mem::take(&mut self.come);
-                    let mut joined = come.try_into_mut().unwrap_or_else(|come| BytesMut::from(&come[..]));
+                    let buffered = std::mem::take(&mut self.buffered);
+                    let mut joined =
+                        buffered.try_into_mut().unwrap_or_else(|buffered| BytesMut::from(&buffered[..]));
                     joined.extend_from_slice(&data);
-                    self.come = joined.freeze();
+                    self.buffered = joined.freeze();
                 }
                 Err(frame) => {
                     if let Some(Err(status)) = frame.trailers_ref().map(errors::check) {
@@ -69,13 +70,13 @@ where
 }
 
 /// Estimates the size of a message as JSON: base64 adds up to a third, and field names add some more.
-fn room_for(message: &[u8]) -> usize {
+fn json_size_hint(message: &[u8]) -> usize {
     message.len() + message.len() / 2 + 256
 }
 
 /// Returns the JSON of a unary response.
 pub(super) fn text(call: &Call, message: &[u8]) -> Result<Vec<u8>, Status> {
-    let mut out = Vec::with_capacity(room_for(message));
+    let mut out = Vec::with_capacity(json_size_hint(message));
     match print::message(&SCHEMA, call.answer, message, &mut out) {
         Ok(()) => Ok(out),
         Err(error) => Err(Status::internal(error.to_string())),
@@ -88,7 +89,7 @@ pub(super) struct Lines<B> {
     call: &'static Call,
     /// The first line, which was read before the HTTP status was sent.
     first: Option<Bytes>,
-    is_over: bool,
+    is_done: bool,
     /// Holds the response's memory charge until the stream ends.
     _extensions: Extensions,
 }
@@ -99,14 +100,14 @@ where
     B::Error: Into<Box<dyn Error + Send + Sync>>,
 {
     pub(super) fn new(call: &'static Call, body: B, extensions: Extensions) -> Self {
-        Self { messages: Messages::new(body), call, first: None, is_over: false, _extensions: extensions }
+        Self { messages: Messages::new(body), call, first: None, is_done: false, _extensions: extensions }
     }
 
     /// The next line.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         let Some(message) = ready!(self.messages.poll(cx)) else { return Poll::Ready(None) };
         let line = message.and_then(|message| {
-            let mut out = Vec::with_capacity(room_for(&message));
+            let mut out = Vec::with_capacity(json_size_hint(&message));
             out.extend_from_slice(b"{\"result\":");
             print::message(&SCHEMA, self.call.answer, &message, &mut out)
                 .map_err(|error| Status::internal(error.to_string()))?;
@@ -124,33 +125,33 @@ where
 }
 
 /// A response body: unchanged, or translated to JSON.
-pub(crate) enum Answer<B> {
+pub(crate) enum JsonBody<B> {
     /// The service's own body, unchanged.
-    Passed(B),
+    Unchanged(B),
     /// A complete body in one chunk, or an empty body.
-    Whole(Option<Bytes>),
+    Complete(Option<Bytes>),
     /// A stream of JSON lines.
-    #[allow(private_interfaces, reason = "a body; nobody looks inside")]
-    Many(Box<Lines<B>>),
+    #[allow(private_interfaces, reason = "other modules use this only as an opaque body")]
+    Stream(Box<Lines<B>>),
 }
 
-impl<B> std::fmt::Debug for Answer<B> {
+impl<B> std::fmt::Debug for JsonBody<B> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Self::Passed(_) => "Passed",
-            Self::Whole(_) => "Whole",
-            Self::Many(_) => "Many",
+            Self::Unchanged(_) => "Passed",
+            Self::Complete(_) => "Whole",
+            Self::Stream(_) => "Many",
         })
     }
 }
 
-impl<B> Default for Answer<B> {
+impl<B> Default for JsonBody<B> {
     fn default() -> Self {
-        Self::Whole(None)
+        Self::Complete(None)
     }
 }
 
-impl<B> Body for Answer<B>
+impl<B> Body for JsonBody<B>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: Into<Box<dyn Error + Send + Sync>>,
@@ -163,23 +164,23 @@ where
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         match self.get_mut() {
-            Self::Passed(body) => Pin::new(body).poll_frame(cx).map_err(Into::into),
-            Self::Whole(text) => Poll::Ready(text.take().map(|text| Ok(Frame::data(text)))),
-            Self::Many(lines) => {
+            Self::Unchanged(body) => Pin::new(body).poll_frame(cx).map_err(Into::into),
+            Self::Complete(text) => Poll::Ready(text.take().map(|text| Ok(Frame::data(text)))),
+            Self::Stream(lines) => {
                 if let Some(first) = lines.first.take() {
                     return Poll::Ready(Some(Ok(Frame::data(first))));
                 }
-                if lines.is_over {
+                if lines.is_done {
                     return Poll::Ready(None);
                 }
                 let line = match ready!(lines.poll(cx)) {
                     Some(Ok(line)) => line,
                     Some(Err(status)) => {
-                        lines.is_over = true;
+                        lines.is_done = true;
                         errors::of_stream(&status).into()
                     }
                     None => {
-                        lines.is_over = true;
+                        lines.is_done = true;
                         return Poll::Ready(None);
                     }
                 };
@@ -190,17 +191,17 @@ where
 
     fn is_end_stream(&self) -> bool {
         match self {
-            Self::Passed(body) => body.is_end_stream(),
-            Self::Whole(text) => text.is_none(),
-            Self::Many(_) => false,
+            Self::Unchanged(body) => body.is_end_stream(),
+            Self::Complete(text) => text.is_none(),
+            Self::Stream(_) => false,
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            Self::Passed(body) => body.size_hint(),
-            Self::Whole(text) => SizeHint::with_exact(text.as_ref().map_or(0, |text| text.len() as u64)),
-            Self::Many(_) => SizeHint::default(),
+            Self::Unchanged(body) => body.size_hint(),
+            Self::Complete(text) => SizeHint::with_exact(text.as_ref().map_or(0, |text| text.len() as u64)),
+            Self::Stream(_) => SizeHint::default(),
         }
     }
 }

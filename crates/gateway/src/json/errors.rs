@@ -1,6 +1,7 @@
 //! The HTTP status and JSON body of an error.
 //!
-//! The body differs between etcd's releases, and some clients understand only one form. So the body has the fields of both.
+//! The error body differs between etcd's releases, and some clients understand only one of the two forms. So
+//! the body has the fields of both.
 
 use http::{HeaderMap, StatusCode};
 use tonic::{Code, Status};
@@ -67,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_generations_of_clients_find_what_they_look_for() {
+    fn error_bodies_have_the_fields_of_old_and_new_etcd() {
         let status = Status::not_found("etcdserver: requested lease not found");
         let text = "etcdserver: requested lease not found";
         assert_eq!(
@@ -82,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn codes_become_the_statuses_of_the_contract() {
+    fn grpc_codes_map_to_the_http_statuses_of_etcd() {
         let of = |code: i32| http_status(Code::from_i32(code)).as_u16();
         let wanted = [200, 408, 500, 400, 504, 404, 409, 403, 429, 400, 409, 400, 501, 500, 503, 500, 401];
         assert_eq!((0..17).map(of).collect::<Vec<_>>(), wanted);

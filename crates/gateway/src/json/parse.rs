@@ -6,7 +6,7 @@ use base64::Engine as _;
 use base64::alphabet;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 
-use super::schema::{Field, Kind, Schema, ShapeId};
+use super::schema::{Field, Kind, Schema, TypeId};
 
 /// The limit on nested arrays and objects. Each of the 128 levels of a nested transaction needs three.
 const DEPTH_MAX: u32 = 400;
@@ -19,7 +19,7 @@ const FOR_URLS: GeneralPurpose = GeneralPurpose::new(&alphabet::URL_SAFE, LENIEN
 
 /// The JSON is malformed, or does not match the call's request type.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the JSON of the request is not understood at byte {at}: expected {expected}")]
+#[error("invalid JSON in the request at byte {at}: expected {expected}")]
 pub(super) struct ParseError {
     at: usize,
     expected: Cow<'static, str>,
@@ -28,7 +28,7 @@ pub(super) struct ParseError {
 type Parsed<T = ()> = Result<T, ParseError>;
 
 /// Encodes the first JSON object of `text` as a message of type `shape`. Trailing text is ignored, as in etcd.
-pub(super) fn message(schema: &Schema, shape: ShapeId, text: &[u8], out: &mut Vec<u8>) -> Parsed {
+pub(super) fn message(schema: &Schema, shape: TypeId, text: &[u8], out: &mut Vec<u8>) -> Parsed {
     let mut parser = Parser { schema, text, at: 0, depth: 0 };
     if parser.peek().is_none() {
         // An empty body means `{}`.
@@ -53,7 +53,7 @@ struct Parser<'a> {
 }
 
 impl<'a> Parser<'a> {
-    fn fault<T>(&self, expected: impl Into<Cow<'static, str>>) -> Parsed<T> {
+    fn fail<T>(&self, expected: impl Into<Cow<'static, str>>) -> Parsed<T> {
         Err(ParseError { at: self.at, expected: expected.into() })
     }
 
@@ -68,29 +68,29 @@ impl<'a> Parser<'a> {
         None
     }
 
-    fn takes(&mut self, byte: u8) -> bool {
-        let there = self.peek() == Some(byte);
-        self.at += usize::from(there);
-        there
+    fn consume(&mut self, byte: u8) -> bool {
+        let is_match = self.peek() == Some(byte);
+        self.at += usize::from(is_match);
+        is_match
     }
 
     fn expect(&mut self, byte: u8, expected: &'static str) -> Parsed {
-        if self.takes(byte) { Ok(()) } else { self.fault(expected) }
+        if self.consume(byte) { Ok(()) } else { self.fail(expected) }
     }
 
-    fn takes_word(&mut self, word: &[u8]) -> bool {
+    fn consume_word(&mut self, word: &[u8]) -> bool {
         self.peek();
-        let there = self.text[self.at..].starts_with(word);
-        self.at += if there { word.len() } else { 0 };
-        there
+        let is_match = self.text[self.at..].starts_with(word);
+        self.at += if is_match { word.len() } else { 0 };
+        is_match
     }
 
-    fn deeper(&mut self) -> Parsed {
+    fn descend(&mut self) -> Parsed {
         self.depth += 1;
-        if self.depth > DEPTH_MAX { self.fault("fewer lists and objects in each other") } else { Ok(()) }
+        if self.depth > DEPTH_MAX { self.fail("less deeply nested lists and objects") } else { Ok(()) }
     }
 
-    fn object(&mut self, shape: ShapeId, out: &mut Vec<u8>) -> Parsed {
+    fn object(&mut self, shape: TypeId, out: &mut Vec<u8>) -> Parsed {
         let schema = self.schema;
         self.members(|parser, name| match schema.shape(shape).named(&name) {
             Some(field) => parser.field(field, out),
@@ -101,13 +101,13 @@ impl<'a> Parser<'a> {
     /// Parses an object, calling `value` for each member.
     fn members(&mut self, mut value: impl FnMut(&mut Self, Cow<'a, [u8]>) -> Parsed) -> Parsed {
         self.expect(b'{', "an object")?;
-        self.deeper()?;
-        if !self.takes(b'}') {
+        self.descend()?;
+        if !self.consume(b'}') {
             loop {
                 let name = self.string("a name in quotes")?;
                 self.expect(b':', "a colon")?;
                 value(self, name)?;
-                if !self.takes(b',') {
+                if !self.consume(b',') {
                     break;
                 }
             }
@@ -120,11 +120,11 @@ impl<'a> Parser<'a> {
     /// Parses an array, calling `value` for each element.
     fn list(&mut self, mut value: impl FnMut(&mut Self) -> Parsed) -> Parsed {
         self.expect(b'[', "a list")?;
-        self.deeper()?;
-        if !self.takes(b']') {
+        self.descend()?;
+        if !self.consume(b']') {
             loop {
                 value(self)?;
-                if !self.takes(b',') {
+                if !self.consume(b',') {
                     break;
                 }
             }
@@ -135,7 +135,7 @@ impl<'a> Parser<'a> {
     }
 
     fn field(&mut self, field: &Field, out: &mut Vec<u8>) -> Parsed {
-        if self.takes_word(b"null") {
+        if self.consume_word(b"null") {
             return Ok(());
         }
         if field.is_repeated { self.list(|parser| parser.value(field, out)) } else { self.value(field, out) }
@@ -146,9 +146,9 @@ impl<'a> Parser<'a> {
         put_varint(out, u64::from(field.number) << 3 | if is_long { 2 } else { 0 });
         match field.kind {
             Kind::Bool => {
-                let value = self.takes_word(b"true");
-                if !value && !self.takes_word(b"false") {
-                    return self.fault("true or false");
+                let value = self.consume_word(b"true");
+                if !value && !self.consume_word(b"false") {
+                    return self.fail("true or false");
                 }
                 out.push(u8::from(value));
             }
@@ -162,7 +162,7 @@ impl<'a> Parser<'a> {
                     let name = self.string("a name")?;
                     match self.schema.names(names).number(&name) {
                         Some(number) => number,
-                        None => return self.fault("one of the names that this field knows"),
+                        None => return self.fail("a value of this field's enum"),
                     }
                 } else {
                     self.integer()?
@@ -172,7 +172,7 @@ impl<'a> Parser<'a> {
             Kind::Text => {
                 let text = self.string("a string")?;
                 if std::str::from_utf8(&text).is_err() {
-                    return self.fault("UTF-8");
+                    return self.fail("UTF-8");
                 }
                 put_varint(out, text.len() as u64);
                 out.extend_from_slice(&text);
@@ -180,7 +180,7 @@ impl<'a> Parser<'a> {
             Kind::Bytes => {
                 let text = self.string("a string of base64")?;
                 if !put_base64(out, &text) {
-                    return self.fault("base64");
+                    return self.fail("base64");
                 }
             }
             Kind::Message(shape) => {
@@ -195,13 +195,14 @@ impl<'a> Parser<'a> {
 
     /// Parses an integer, quoted or not.
     fn integer<T: TryFrom<i128>>(&mut self) -> Parsed<T> {
-        let is_string = self.takes(b'"');
+        let is_string = self.consume(b'"');
         let begin = self.at;
         while self.text.get(self.at).is_some_and(|b| b.is_ascii_digit() || b"+-.eE".contains(b)) {
             self.at += 1;
         }
         let digits = std::str::from_utf8(&self.text[begin..self.at]).unwrap_or_default();
-        let number = digits.parse().ok().filter(|_| !digits.starts_with('+')).or_else(|| whole(digits));
+        let number =
+            digits.parse().ok().filter(|_| !digits.starts_with('+')).or_else(|| integral_float(digits));
         if is_string {
             self.expect(b'"', "the end of a string of digits")?;
         }
@@ -209,7 +210,7 @@ impl<'a> Parser<'a> {
             Some(number) => Ok(number),
             None => {
                 self.at = begin;
-                self.fault("a whole number, within the bounds of this field")
+                self.fail("an integer within the range of this field")
             }
         }
     }
@@ -224,7 +225,7 @@ impl<'a> Parser<'a> {
             let rest = &text[self.at..];
             let Some(n) = memchr::memchr2(b'"', b'\\', rest) else {
                 self.at = text.len();
-                return self.fault("the end of a string");
+                return self.fail("the end of a string");
             };
             let part = &rest[..n];
             self.at += n + 1;
@@ -269,7 +270,7 @@ impl<'a> Parser<'a> {
                 out.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
                 return Ok(());
             }
-            _ => return self.fault("an escape that JSON knows"),
+            _ => return self.fail("a valid escape sequence"),
         });
         Ok(())
     }
@@ -281,7 +282,7 @@ impl<'a> Parser<'a> {
                 self.at += 4;
                 Ok(code)
             }
-            None => self.fault("four hexadecimal digits"),
+            None => self.fail("four hexadecimal digits"),
         }
     }
 
@@ -303,14 +304,14 @@ impl<'a> Parser<'a> {
                     return Ok(());
                 }
                 self.at = begin;
-                self.fault("a value")
+                self.fail("a value")
             }
         }
     }
 }
 
 /// Parses an integer that is written with a decimal point or an exponent, as some libraries write large numbers.
-fn whole(text: &str) -> Option<i128> {
+fn integral_float(text: &str) -> Option<i128> {
     let number: f64 = text.parse().ok()?;
     (number.fract() == 0.0 && number.abs() < 2_f64.powi(63)).then_some(number as i128)
 }
@@ -369,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn names_numbers_and_enums_are_taken_in_each_form() {
+    fn names_numbers_and_enums_are_accepted_in_each_form() {
         let wanted = RangeRequest {
             key: "foo".into(),
             range_end: "fop".into(),
@@ -392,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn base64_is_taken_from_every_encoder() {
+    fn all_base64_variants_are_accepted() {
         for text in ["+/8/", "-_8_", r"+\/8\/", r"+\u002f8/", r"+/\n8/\n"] {
             let found = range(&format!(r#"{{"key":"{text}"}}"#)).expect(text);
             assert_eq!(&found.key[..], [0xfb, 0xff, 0x3f], "{text}");
@@ -404,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_understood_is_refused_with_its_place() {
+    fn invalid_json_is_rejected_with_its_offset() {
         for text in [
             "x",
             "[]",
@@ -429,13 +430,13 @@ mod tests {
         let error = range(r#"{"key":"Zm9v";"#).expect_err("no comma");
         assert_eq!(
             error.to_string(),
-            "the JSON of the request is not understood at byte 13: expected a comma or the end of the object"
+            "invalid JSON in the request at byte 13: expected a comma or the end of the object"
         );
         assert!(range(&format!("{{\"x\":{}", "[".repeat(100_000))).is_err(), "and no stack is used up");
     }
 
     #[test]
-    fn a_compare_with_zero_has_a_value_and_lengths_are_right_however_long() {
+    fn zero_in_a_oneof_and_long_nested_messages_are_encoded() {
         let value = "x".repeat(100_000);
         let encoded = base64::prelude::BASE64_STANDARD.encode(&value);
         let text = format!(
@@ -451,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_of_enums_are_taken() {
+    fn lists_of_enums_are_accepted() {
         let text = r#"{"create_request":{"key":"Zm9v","filters":["NODELETE",0]}}"#;
         let request: WatchRequest = parse("/v3/watch", text).expect("a watch");
         let Some(pontoon_proto::etcdserverpb::watch_request::RequestUnion::CreateRequest(create)) =

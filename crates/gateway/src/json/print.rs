@@ -7,11 +7,11 @@
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 
-use super::schema::{Field, Kind, Schema, ShapeId};
+use super::schema::{Field, Kind, Schema, TypeId};
 
 /// The bytes are not a valid message of the expected type. Only a foreign server implementation would send that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the answer of the call is no valid message")]
+#[error("the response is not a valid protobuf message")]
 pub(crate) struct Malformed;
 
 /// The limit on nested messages. Each of the 128 levels of a nested transaction needs two.
@@ -20,7 +20,7 @@ const DEPTH_MAX: u32 = 400;
 /// Writes an encoded message as a JSON object.
 pub(super) fn message(
     schema: &Schema,
-    shape: ShapeId,
+    shape: TypeId,
     wire: &[u8],
     out: &mut Vec<u8>,
 ) -> Result<(), Malformed> {
@@ -68,7 +68,7 @@ pub(crate) fn take<'w>(wire: &mut &'w [u8], bytes: u64) -> Result<&'w [u8], Malf
 }
 
 impl Printer<'_> {
-    fn object(&mut self, shape: ShapeId, mut wire: &[u8], depth: u32) -> Result<(), Malformed> {
+    fn object(&mut self, shape: TypeId, mut wire: &[u8], depth: u32) -> Result<(), Malformed> {
         let schema = self.schema;
         let shape = schema.shape(shape);
         self.out.push(b'{');
@@ -111,7 +111,7 @@ impl Printer<'_> {
                 0 => self.number(field, varint(&mut wire)?),
                 2 => {
                     let bytes = varint(&mut wire)?;
-                    self.long(field, take(&mut wire, bytes)?, depth)?;
+                    self.length_delimited(field, take(&mut wire, bytes)?, depth)?;
                 }
                 _ => return Err(Malformed),
             }
@@ -123,7 +123,7 @@ impl Printer<'_> {
         Ok(())
     }
 
-    fn long(&mut self, field: &Field, mut bytes: &[u8], depth: u32) -> Result<(), Malformed> {
+    fn length_delimited(&mut self, field: &Field, mut bytes: &[u8], depth: u32) -> Result<(), Malformed> {
         match field.kind {
             Kind::Message(shape) => self.object(shape, bytes, depth.checked_sub(1).ok_or(Malformed)?)?,
             Kind::Text => text(std::str::from_utf8(bytes).map_err(|_| Malformed)?, self.out),
@@ -131,8 +131,8 @@ impl Printer<'_> {
                 self.out.push(b'"');
                 let begin = self.out.len();
                 self.out.resize(begin + bytes.len().div_ceil(3) * 4, 0);
-                let room = &mut self.out[begin..];
-                let written = BASE64_STANDARD.encode_slice(bytes, room).map_err(|_| Malformed)?;
+                let buffer = &mut self.out[begin..];
+                let written = BASE64_STANDARD.encode_slice(bytes, buffer).map_err(|_| Malformed)?;
                 self.out.truncate(begin + written);
                 self.out.push(b'"');
             }
@@ -201,7 +201,7 @@ mod tests {
         r#""header":{"cluster_id":"18446744073709551615","member_id":"7","revision":"3","raft_term":"2"}"#;
 
     #[test]
-    fn answers_look_as_those_of_etcd() {
+    fn responses_match_the_json_of_etcd() {
         let kv = KeyValue {
             key: "foo".into(),
             create_revision: 2,
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_message_is_refused() {
+    fn malformed_protobuf_is_rejected() {
         let shape = SCHEMA.call("/v3/kv/range").expect("a call").answer;
         let refused = |wire: &[u8]| message(&SCHEMA, shape, wire, &mut Vec::new()).is_err();
         assert!(refused(&[0x0a, 5, 1]) && refused(&[0x80]) && refused(&[0x0b]) && refused(&[0xff; 11]));

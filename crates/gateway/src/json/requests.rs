@@ -30,8 +30,8 @@ pub(super) struct Requests {
     end: ObjectEnd,
     /// `source` has ended.
     has_ended: bool,
-    is_over: bool,
-    gave_one: bool,
+    is_done: bool,
+    has_yielded: bool,
     refusal: Refusal,
     charge: Charge,
     timeout: ReceiveTimeout,
@@ -79,14 +79,14 @@ impl ObjectEnd {
 
 /// Encodes JSON as one gRPC message: a compression flag, the length and the protobuf bytes.
 fn frame(call: &Call, text: &[u8]) -> Result<Bytes, Status> {
-    const HEAD: usize = 5;
-    let mut out = Vec::with_capacity(HEAD + text.len());
-    out.resize(HEAD, 0);
+    const PREFIX_BYTES: usize = 5;
+    let mut out = Vec::with_capacity(PREFIX_BYTES + text.len());
+    out.resize(PREFIX_BYTES, 0);
     parse::message(&SCHEMA, call.request, text, &mut out)
         .map_err(|error| Status::invalid_argument(error.to_string()))?;
-    let length =
-        u32::try_from(out.len() - HEAD).map_err(|_| Status::invalid_argument("4 GiB are too much"))?;
-    out[1..HEAD].copy_from_slice(&length.to_be_bytes());
+    let length = u32::try_from(out.len() - PREFIX_BYTES)
+        .map_err(|_| Status::invalid_argument("the request exceeds 4 GiB"))?;
+    out[1..PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
     Ok(out.into())
 }
 
@@ -105,8 +105,8 @@ impl Requests {
             consumed: 0,
             end: ObjectEnd::default(),
             has_ended: false,
-            is_over: false,
-            gave_one: false,
+            is_done: false,
+            has_yielded: false,
             refusal: Arc::clone(&refusal),
             charge,
             timeout: ReceiveTimeout::default(),
@@ -115,16 +115,16 @@ impl Requests {
         (requests, refusal)
     }
 
-    fn give(&mut self, message: Result<Bytes, Status>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn emit(&mut self, message: Result<Bytes, Status>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         match message {
             Ok(message) => {
-                self.gave_one = true;
-                self.is_over = !self.call.takes_many;
+                self.has_yielded = true;
+                self.is_done = !self.call.streams_requests;
                 Poll::Ready(Some(Ok(Frame::data(message))))
             }
             // As in etcd, a malformed later request ends the request stream but not the response stream.
-            Err(_) if self.gave_one => {
-                self.is_over = true;
+            Err(_) if self.has_yielded => {
+                self.is_done = true;
                 Poll::Ready(None)
             }
             Err(status) => self.refuse(status),
@@ -132,13 +132,13 @@ impl Requests {
     }
 
     fn refuse(&mut self, status: Status) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        self.is_over = true;
+        self.is_done = true;
         let _ = self.refusal.set(status.clone());
         Poll::Ready(Some(Err(status)))
     }
 
     /// Returns the next request of a stream, if it has arrived completely.
-    fn next_whole(&mut self) -> Option<Result<Bytes, Status>> {
+    fn next_complete(&mut self) -> Option<Result<Bytes, Status>> {
         let text = &self.text[self.consumed..];
         let end = self.end.find(text)?;
         let message = frame(self.call, &text[..end]);
@@ -148,10 +148,10 @@ impl Requests {
         Some(message)
     }
 
-    /// Frees the translated text, and white space between requests. It runs once for each chunk: once for each request would take
-    /// quadratic time.
+    /// Frees the translated text and the white space between requests. It runs once per chunk, because
+    /// running it once per request would take quadratic time.
     fn compact(&mut self) {
-        // `find` has seen all of the text.
+        // `ObjectEnd::find` has scanned all of the text, so its offset includes this white space.
         let blank = self.text[self.consumed..].iter().take_while(|byte| byte.is_ascii_whitespace()).count();
         self.consumed += blank;
         self.end.seen -= blank;
@@ -170,29 +170,29 @@ impl http_body::Body for Requests {
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = self.get_mut();
         loop {
-            if this.is_over {
+            if this.is_done {
                 return Poll::Ready(None);
             }
             // One chunk can hold a million requests. Each uses up some of the task's budget, so that the task yields.
             ready!(tokio::task::coop::poll_proceed(cx)).made_progress();
-            if this.call.takes_many {
-                if let Some(message) = this.next_whole() {
-                    return this.give(message);
+            if this.call.streams_requests {
+                if let Some(message) = this.next_complete() {
+                    return this.emit(message);
                 }
                 this.compact();
             }
             if this.has_ended {
                 let rest = std::mem::take(&mut this.text);
                 this.charge.resize(0);
-                if this.call.takes_many && rest.iter().all(u8::is_ascii_whitespace) {
-                    this.is_over = true;
+                if this.call.streams_requests && rest.iter().all(u8::is_ascii_whitespace) {
+                    this.is_done = true;
                     return Poll::Ready(None);
                 }
-                return this.give(frame(this.call, &rest));
+                return this.emit(frame(this.call, &rest));
             }
             let Poll::Ready(next) = Pin::new(&mut this.source).poll_frame(cx) else {
                 // A stream may be idle between requests.
-                if this.call.takes_many && this.text.is_empty() {
+                if this.call.streams_requests && this.text.is_empty() {
                     return Poll::Pending;
                 }
                 let status = ready!(this.timeout.poll_expired(cx));
@@ -204,7 +204,7 @@ impl http_body::Body for Requests {
                     continue;
                 }
                 Some(Err(error)) => {
-                    return this.refuse(Status::cancelled(format!("the request broke off: {error}")));
+                    return this.refuse(Status::cancelled(format!("the request was interrupted: {error}")));
                 }
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(data) => data,
@@ -212,15 +212,15 @@ impl http_body::Body for Requests {
                     Err(_) => continue,
                 },
             };
-            if this.text.is_empty() && !this.call.takes_many && this.source.is_end_stream() {
+            if this.text.is_empty() && !this.call.streams_requests && this.source.is_end_stream() {
                 // Fast path: the whole request arrived in one chunk.
-                return this.give(frame(this.call, &data));
+                return this.emit(frame(this.call, &data));
             }
-            let come = this.text.len() + data.len();
-            if come > this.bytes_max {
-                return this.refuse(too_long(come, this.bytes_max));
+            let buffered = this.text.len() + data.len();
+            if buffered > this.bytes_max {
+                return this.refuse(too_long(buffered, this.bytes_max));
             }
-            if !this.charge.resize(chargeable(come)) {
+            if !this.charge.resize(chargeable(buffered)) {
                 return this.refuse(outcome::too_many_requests());
             }
             this.text.extend_from_slice(&data);

@@ -15,12 +15,12 @@ pub(super) static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
 });
 
 /// An index into [`Schema::shapes`].
-pub(super) type ShapeId = usize;
+pub(super) type TypeId = usize;
 
 /// The calls, and all types that are reachable from them.
 #[derive(Debug, Default)]
 pub(super) struct Schema {
-    shapes: Vec<Shape>,
+    shapes: Vec<MessageType>,
     names: Vec<Names>,
     calls: HashMap<String, Call>,
 }
@@ -30,17 +30,17 @@ pub(super) struct Schema {
 pub(super) struct Call {
     /// The method's gRPC path.
     pub(super) uri: Uri,
-    pub(super) request: ShapeId,
-    pub(super) answer: ShapeId,
+    pub(super) request: TypeId,
+    pub(super) answer: TypeId,
     /// The request is a stream.
-    pub(super) takes_many: bool,
+    pub(super) streams_requests: bool,
     /// The response is a stream.
-    pub(super) gives_many: bool,
+    pub(super) streams_responses: bool,
 }
 
 /// A message type.
 #[derive(Debug, Default)]
-pub(super) struct Shape {
+pub(super) struct MessageType {
     fields: Vec<Field>,
 }
 
@@ -67,7 +67,7 @@ pub(super) enum Kind {
     Bytes,
     /// The index of the enum's values in [`Schema::names`].
     Enum(usize),
-    Message(ShapeId),
+    Message(TypeId),
 }
 
 /// The values of an enum.
@@ -84,7 +84,7 @@ impl Names {
     }
 }
 
-impl Shape {
+impl MessageType {
     pub(super) fn named(&self, name: &[u8]) -> Option<&Field> {
         self.fields.iter().find(|f| f.name.as_bytes() == name || f.camel.as_bytes() == name)
     }
@@ -103,12 +103,12 @@ pub(super) enum SchemaError {
     Missing(String),
     #[error("the field {field} has the type {kind}, which the JSON gateway does not know")]
     Kind { field: String, kind: i32 },
-    #[error("{0} is no path")]
+    #[error("{0} is not a valid path")]
     Path(String),
 }
 
 impl Schema {
-    pub(super) fn shape(&self, id: ShapeId) -> &Shape {
+    pub(super) fn shape(&self, id: TypeId) -> &MessageType {
         &self.shapes[id]
     }
 
@@ -126,7 +126,7 @@ impl Schema {
         let mut reader = Reader::default();
         for file in &files {
             let scope = format!(".{}", file.package);
-            reader.note(&scope, &file.message_type, &file.enum_type);
+            reader.add_types(&scope, &file.message_type, &file.enum_type);
         }
         for (file, service) in files.iter().flat_map(|file| file.service.iter().map(move |s| (file, s))) {
             for method in &service.method {
@@ -139,8 +139,8 @@ impl Schema {
                         uri: uri.parse().map_err(|_| SchemaError::Path(uri))?,
                         request: reader.shape(&method.input_type)?,
                         answer: reader.shape(&method.output_type)?,
-                        takes_many: method.client_streaming,
-                        gives_many: method.server_streaming,
+                        streams_requests: method.client_streaming,
+                        streams_responses: method.server_streaming,
                     };
                     reader.schema.calls.insert(path.clone(), call);
                 }
@@ -155,31 +155,31 @@ impl Schema {
 struct Reader<'a> {
     messages: HashMap<String, &'a descriptor::Message>,
     enums: HashMap<String, &'a descriptor::Enum>,
-    shapes: HashMap<String, ShapeId>,
+    shapes: HashMap<String, TypeId>,
     schema: Schema,
 }
 
 impl<'a> Reader<'a> {
-    fn note(&mut self, scope: &str, messages: &'a [descriptor::Message], enums: &'a [descriptor::Enum]) {
+    fn add_types(&mut self, scope: &str, messages: &'a [descriptor::Message], enums: &'a [descriptor::Enum]) {
         for message in messages {
             let name = format!("{scope}.{}", message.name);
-            self.note(&name, &message.nested_type, &message.enum_type);
+            self.add_types(&name, &message.nested_type, &message.enum_type);
             self.messages.insert(name, message);
         }
         self.enums.extend(enums.iter().map(|one| (format!("{scope}.{}", one.name), one)));
     }
 
-    fn shape(&mut self, name: &str) -> Result<ShapeId, SchemaError> {
+    fn shape(&mut self, name: &str) -> Result<TypeId, SchemaError> {
         if let Some(id) = self.shapes.get(name) {
             return Ok(*id);
         }
         let message = *self.messages.get(name).ok_or_else(|| SchemaError::Missing(name.to_owned()))?;
         // Register the type before its fields, because messages may be recursive.
         let id = self.schema.shapes.len();
-        self.schema.shapes.push(Shape::default());
+        self.schema.shapes.push(MessageType::default());
         self.shapes.insert(name.to_owned(), id);
         let fields = message.field.iter().map(|field| self.field(field)).collect::<Result<_, _>>()?;
-        self.schema.shapes[id] = Shape { fields };
+        self.schema.shapes[id] = MessageType { fields };
         Ok(id)
     }
 
@@ -333,7 +333,7 @@ mod tests {
         assert_eq!(uri("/v3/kv/range/"), None);
         assert_eq!(schema.calls.len(), 51, "each is in the contract of etcd's gateway");
         let watch = schema.call("/v3/watch").expect("a call");
-        assert!(watch.takes_many && watch.gives_many);
+        assert!(watch.streams_requests && watch.streams_responses);
     }
 
     #[test]

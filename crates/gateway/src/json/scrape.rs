@@ -8,7 +8,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::Service;
 
-use super::answers::Answer;
+use super::answers::JsonBody;
 use super::{errors, failure, metadata, wrong_method};
 use crate::protocol::{GATEWAY_METADATA, SCRAPE_CALL, SCRAPE_METADATA};
 
@@ -17,7 +17,7 @@ const PATH: &str = "/metrics/keyspace";
 /// A `StatusRequest`, with its gRPC prefix.
 const EMPTY_MESSAGE: &[u8] = &[0; 5];
 
-pub(super) fn is_wanted(path: &str) -> bool {
+pub(super) fn matches_request(path: &str) -> bool {
     path.strip_prefix(PATH).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
@@ -26,7 +26,7 @@ fn translate(request: Request<Body>) -> Result<Request<Body>, Status> {
     let mut headers = metadata(&parts)?;
     // A scraper cannot log in, so the common name of its certificate counts as its user.
     headers.remove(GATEWAY_METADATA);
-    // Prometheus always sends a scheme; etcd's tokens have none.
+    // Strip `Bearer `: Prometheus always sends that scheme, and etcd's tokens have none.
     let bare = headers.get(AUTHORIZATION).and_then(|value| value.as_bytes().strip_prefix(b"Bearer "));
     if let Some(token) = bare.and_then(|token| HeaderValue::from_bytes(token).ok()) {
         headers.insert(AUTHORIZATION, token);
@@ -44,7 +44,7 @@ fn translate(request: Request<Body>) -> Result<Request<Body>, Status> {
 pub(super) async fn answer<S, B>(
     mut inner: S,
     request: Request<Body>,
-) -> Result<Response<Answer<B>>, S::Error>
+) -> Result<Response<JsonBody<B>>, S::Error>
 where
     S: Service<Request<Body>, Response = Response<B>>,
 {
@@ -59,12 +59,12 @@ where
     if let Err(status) = errors::check(response.headers()) {
         return Ok(failure(&status));
     }
-    // An older store ignores the metadata, and answers with its status.
+    // An older store ignores the scrape metadata, and returns an ordinary `Status` response.
     if response.headers().get(CONTENT_TYPE).is_some_and(|kind| kind == "application/grpc") {
         let message =
             "pontoon: the store that serves this keyspace is too old for keyspace metrics; upgrade it";
         return Ok(failure(&Status::unimplemented(message)));
     }
     response.headers_mut().remove("grpc-status");
-    Ok(response.map(Answer::Passed))
+    Ok(response.map(JsonBody::Unchanged))
 }

@@ -27,21 +27,21 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::Service;
 
-use super::answers::{Answer, Lines};
+use super::answers::{JsonBody, Lines};
 use super::schema::Call;
 use super::{JsonLayer, errors, refusal};
 use crate::admission::{self, Account};
 
-/// The GUID from which `Sec-WebSocket-Accept` is computed: section 1.3.
-const PROOF: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
+/// The GUID from which `Sec-WebSocket-Accept` is computed (RFC 6455, section 1.3).
+const ACCEPT_GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
-/// The chunks that may wait for the service, and the pongs that may wait for the connection.
+/// The capacity of the two queues: payload chunks for the service, and pongs for the client.
 const WAITING_MAX: usize = 4;
 
 /// The largest chunk of a message's payload.
 const CHUNK_BYTES: usize = 16 << 10;
 
-// Section 5.2.
+// Frame header bits and opcodes (RFC 6455, section 5.2).
 const FINAL: u8 = 0x80;
 const MASKED: u8 = 0x80;
 const TEXT: u8 = 1;
@@ -50,7 +50,7 @@ const PING: u8 = 9;
 const PONG: u8 = 10;
 /// Control frames are no longer than this.
 const CONTROL_BYTES_MAX: u64 = 125;
-// Section 7.4.1: close codes.
+// Close codes (RFC 6455, section 7.4.1).
 const NORMAL: u16 = 1000;
 const PROTOCOL_ERROR: u16 = 1002;
 const TOO_BIG: u16 = 1009;
@@ -60,7 +60,7 @@ fn lists(headers: &HeaderMap, name: header::HeaderName, word: &str) -> bool {
     values.any(|value| value.split(',').any(|one| one.trim().eq_ignore_ascii_case(word)))
 }
 
-pub(super) fn is_wanted<B>(request: &Request<B>) -> bool {
+pub(super) fn matches_request<B>(request: &Request<B>) -> bool {
     request.method() == Method::GET
         && lists(request.headers(), header::CONNECTION, "upgrade")
         && lists(request.headers(), header::UPGRADE, "websocket")
@@ -72,7 +72,7 @@ pub(super) fn open<S, B>(
     mut inner: S,
     call: &'static Call,
     mut request: Request<Body>,
-) -> Response<Answer<B>>
+) -> Response<JsonBody<B>>
 where
     S: Service<Request<Body>, Response = Response<B>> + Send + 'static,
     S::Future: Send,
@@ -81,18 +81,18 @@ where
 {
     let is_known = request.headers().get(header::SEC_WEBSOCKET_VERSION).is_some_and(|v| v == "13");
     let Some(key) = request.headers().get(header::SEC_WEBSOCKET_KEY).filter(|_| is_known) else {
-        let words = "a WebSocket needs Sec-WebSocket-Key, and Sec-WebSocket-Version: 13";
-        let mut response = refusal(StatusCode::BAD_REQUEST, words, Code::InvalidArgument);
+        let message = "a WebSocket needs Sec-WebSocket-Key, and Sec-WebSocket-Version: 13";
+        let mut response = refusal(StatusCode::BAD_REQUEST, message, Code::InvalidArgument);
         response.headers_mut().insert(header::SEC_WEBSOCKET_VERSION, HeaderValue::from_static("13"));
         return response;
     };
-    let proof = [key.as_bytes(), PROOF.as_bytes()].concat();
+    let proof = [key.as_bytes(), ACCEPT_GUID.as_bytes()].concat();
     let proof = BASE64_STANDARD.encode(digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, &proof));
     let upgrade = hyper::upgrade::on(&mut request);
     tokio::spawn(admission::scope(Account::current(), async move {
         let Ok(upgraded) = upgrade.await else { return };
         let (texts, requests) = mpsc::channel(WAITING_MAX);
-        let request = request.map(|_| Body::new(Texts(requests)));
+        let request = request.map(|_| Body::new(RequestBody(requests)));
         let Ok((request, refused)) = layer.translate(call, request) else { return };
         let answer = async {
             let response =
@@ -103,9 +103,9 @@ where
         };
         let answer = async { answer.await.map_err(|status| refused.get().cloned().unwrap_or(status)) };
         // An I/O error means that the client is gone, so it cannot be reported.
-        let _ = Socket::new(upgraded, layer.bytes_max).run(texts, call.takes_many, answer).await;
+        let _ = Socket::new(upgraded, layer.bytes_max).run(texts, call.streams_requests, answer).await;
     }));
-    let mut response = Response::new(Answer::default());
+    let mut response = Response::new(JsonBody::default());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     let headers = response.headers_mut();
     headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
@@ -117,9 +117,9 @@ where
 }
 
 /// The payload of the client's messages, as a request body.
-struct Texts(mpsc::Receiver<Bytes>);
+struct RequestBody(mpsc::Receiver<Bytes>);
 
-impl HttpBody for Texts {
+impl HttpBody for RequestBody {
     type Data = Bytes;
     type Error = Status;
     fn poll_frame(
@@ -157,7 +157,7 @@ impl Socket {
     async fn run<B>(
         self,
         texts: mpsc::Sender<Bytes>,
-        takes_many: bool,
+        streams_requests: bool,
         answer: impl Future<Output = Result<Lines<B>, Status>>,
     ) -> io::Result<()>
     where
@@ -172,23 +172,23 @@ impl Socket {
                 match reader.next().await? {
                     Input::Data { chunk, is_last } => {
                         if let Some(texts) = &texts {
-                            // Fails when the call is over; the response reports that.
+                            // Sending fails if the call has ended; the response reports why.
                             let _ = texts.send(chunk.into()).await;
                         }
                         // The body of a unary call ends with its first message.
-                        if is_last && !takes_many {
+                        if is_last && !streams_requests {
                             texts = None;
                         }
                     }
                     Input::Ping(text) => drop(pongs.send(text).await),
-                    Input::End(why) => return io::Result::Ok(why),
+                    Input::End(close_code) => return io::Result::Ok(close_code),
                 }
             }
         };
         let mut read = std::pin::pin!(read);
         let mut lines = None;
         let mut answer = std::pin::pin!(answer);
-        let why = loop {
+        let close_code = loop {
             let line = async {
                 let lines = match &mut lines {
                     Some(lines) => lines,
@@ -209,7 +209,7 @@ impl Socket {
                 },
             }
         };
-        send(&mut writer, CLOSE, &why.to_be_bytes()).await?;
+        send(&mut writer, CLOSE, &close_code.to_be_bytes()).await?;
         writer.shutdown().await
     }
 }

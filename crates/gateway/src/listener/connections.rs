@@ -29,21 +29,21 @@ use tonic::transport::server::Connected as _;
 use tower::ServiceExt as _;
 
 use crate::admission::{self, Account};
-use crate::listener::http2::{Client, Ways};
+use crate::listener::http2::{Client, ListenerState};
 
 /// The idle timeout before the first request and between requests. It equals gRPC's; TCP keep-alive detects a dead
 /// client sooner.
-const SILENCE_MAX: Duration = Duration::from_secs(2 * 3600);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
 
 /// The grace period at shutdown: for a new connection to send its first bytes, and for a client to close its side.
-const FAREWELL: Duration = Duration::from_millis(100);
+const SHUTDOWN_GRACE: Duration = Duration::from_millis(100);
 
 /// Limits the read buffer of an HTTP/1.1 connection, and with it the headers of a request. hyper's default is about 400 KiB.
 const HTTP1_BUFFER_BYTES: usize = 64 << 10;
 
 /// A connection of which the first bytes have been read.
 #[derive(Debug)]
-struct Begun {
+struct SniffedStream {
     io: ClientStream,
     /// Set once this side has closed; it limits the wait for the client's close.
     closing: Option<Pin<Box<Sleep>>>,
@@ -51,9 +51,9 @@ struct Begun {
     ready: Bytes,
 }
 
-impl Begun {
+impl SniffedStream {
     /// Reads until the protocol is known.
-    async fn begin(mut io: ClientStream) -> io::Result<Self> {
+    async fn sniff(mut io: ClientStream) -> io::Result<Self> {
         let mut first = BytesMut::new();
         while first.len() < PREFACE.len() && PREFACE.starts_with(&first) {
             if io.read_buf(&mut first).await? == 0 {
@@ -64,7 +64,7 @@ impl Begun {
     }
 }
 
-impl AsyncRead for Begun {
+impl AsyncRead for SniffedStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         if this.ready.is_empty() {
@@ -77,7 +77,7 @@ impl AsyncRead for Begun {
     }
 }
 
-impl AsyncWrite for Begun {
+impl AsyncWrite for SniffedStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.get_mut().io).poll_write(cx, buf)
     }
@@ -106,7 +106,7 @@ impl AsyncWrite for Begun {
             Some(closing) => closing,
             none => {
                 ready!(Pin::new(&mut this.io).poll_shutdown(cx))?;
-                none.insert(Box::pin(tokio::time::sleep(FAREWELL)))
+                none.insert(Box::pin(tokio::time::sleep(SHUTDOWN_GRACE)))
             }
         };
         let mut unread = [0; 4096];
@@ -125,14 +125,14 @@ impl AsyncWrite for Begun {
 /// those that were already established; these get their protocol's shutdown notice.
 pub(crate) async fn serve(
     mut connections: BoxStream<'static, io::Result<ClientStream>>,
-    ways: Ways,
+    state: ListenerState,
     stop: CancellationToken,
 ) {
-    let ways = Arc::new(ways);
+    let state = Arc::new(state);
     let tasks = TaskTracker::new();
     let mut ended = pin!(async {
         stop.cancelled().await;
-        tokio::time::sleep(FAREWELL).await;
+        tokio::time::sleep(SHUTDOWN_GRACE).await;
     });
     loop {
         let connection = tokio::select! {
@@ -141,27 +141,27 @@ pub(crate) async fn serve(
         };
         let Some(connection) = connection else { break };
         let Ok(io) = connection else { continue };
-        let (ways, stop) = (Arc::clone(&ways), stop.clone());
+        let (state, stop) = (Arc::clone(&state), stop.clone());
         tasks.spawn(async move {
-            let mut begin = pin!(tokio::time::timeout(SILENCE_MAX, Begun::begin(io)));
-            let begun = match stop.run_until_cancelled(begin.as_mut()).await {
-                Some(begun) => Ok(begun),
-                None => tokio::time::timeout(FAREWELL, begin).await,
+            let mut sniff = pin!(tokio::time::timeout(IDLE_TIMEOUT, SniffedStream::sniff(io)));
+            let sniffed = match stop.run_until_cancelled(sniff.as_mut()).await {
+                Some(sniffed) => Ok(sniffed),
+                None => tokio::time::timeout(SHUTDOWN_GRACE, sniff).await,
             };
-            let Ok(Ok(Ok(connection))) = begun else { return };
-            let account = Account::for_accepted(connection.io.tenure(), ways.connections.clone());
+            let Ok(Ok(Ok(connection))) = sniffed else { return };
+            let account = Account::for_accepted(connection.io.tenure(), state.connections.clone());
             if connection.ready.starts_with(PREFACE) {
-                let (rules, info) = (ways.rules, connection.io.connect_info());
-                let client = Client { ways, info, account };
+                let (rules, info) = (state.rules, connection.io.connect_info());
+                let client = Client { state, info, account };
                 if let Err(error) =
                     Box::pin(pontoon_http2::serve(connection, client, rules, stop.cancelled())).await
                 {
-                    tracing::debug!(%error, "a connection of HTTP/2 has ended");
+                    tracing::debug!(%error, "an HTTP/2 connection ended with an error");
                 }
-            } else if ways.has_http1
-                && let Err(error) = Box::pin(serve_http1(connection, account, ways, stop)).await
+            } else if state.has_http1
+                && let Err(error) = Box::pin(serve_http1(connection, account, state, stop)).await
             {
-                tracing::debug!(%error, "a connection of HTTP/1.1 has ended");
+                tracing::debug!(%error, "an HTTP/1.1 connection ended with an error");
             }
         });
     }
@@ -177,13 +177,13 @@ pub fn serve_peers(
     services: Routes,
     stop: CancellationToken,
 ) -> BoxFuture<'static, ()> {
-    Box::pin(serve(connections, Ways::of_peers(services), stop))
+    Box::pin(serve(connections, ListenerState::for_peers(services), stop))
 }
 
 async fn serve_http1(
-    io: Begun,
+    io: SniffedStream,
     account: Arc<Account>,
-    ways: Arc<Ways>,
+    state: Arc<ListenerState>,
     stop: CancellationToken,
 ) -> hyper::Result<()> {
     let info = io.io.connect_info();
@@ -191,10 +191,10 @@ async fn serve_http1(
         account.mark_active();
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(info.clone());
-        admission::scope(account.for_request(), ways.service.clone().oneshot(request))
+        admission::scope(account.for_request(), state.service.clone().oneshot(request))
     });
     let mut builder = http1::Builder::new();
-    builder.timer(TokioTimer::new()).header_read_timeout(SILENCE_MAX).max_buf_size(HTTP1_BUFFER_BYTES);
+    builder.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(HTTP1_BUFFER_BYTES);
     let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service).with_upgrades());
     tokio::select! {
         ended = &mut connection => return ended,
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_has_just_connected_when_a_store_stops_is_told_so_and_not_reset() {
+    async fn a_connection_made_just_before_shutdown_gets_goaway_and_no_reset() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound");
         // Connected, and not accepted yet.
@@ -256,10 +256,10 @@ mod tests {
         stop.cancel();
         let places = Places::new(usize::MAX);
         let accepted = pontoon_tls::accept_until(listener, None, places, stop.clone().cancelled_owned());
-        serve(accepted.boxed(), Ways::new(tower::service_fn(answer), None), stop).await;
+        serve(accepted.boxed(), ListenerState::new(tower::service_fn(answer), None), stop).await;
         for client in clients {
-            let told = client.await.expect("no panic").expect("no reset");
-            assert!(told.contains(&GO_AWAY), "{told:?}");
+            let received = client.await.expect("no panic").expect("no reset");
+            assert!(received.contains(&GO_AWAY), "{received:?}");
         }
         assert!(TcpStream::connect(address).await.is_err(), "nobody listens any more");
     }

@@ -24,7 +24,7 @@ use crate::admission::layer::AdmissionLayer;
 use crate::admission::receiving::ReceivingLayer;
 use crate::admission::sending::send;
 use crate::forward::ForwardLayer;
-use crate::protocol::deadline::{time_left, too_late};
+use crate::protocol::deadline::{deadline_exceeded, time_left};
 use crate::protocol::is_grpc;
 use crate::protocol::methods::GrpcMethod;
 use crate::telemetry::calls::{Call, observe};
@@ -32,11 +32,12 @@ use crate::telemetry::latency::TimesLayer;
 use crate::tenancy::Permit;
 use crate::tls::CertificateLayer;
 
-/// A call that has waited this long is authorized again. A revocation takes longer than this to commit.
+/// A call that has waited this long is authorized again. A shorter wait needs no check, because a revocation
+/// takes longer than this to commit.
 const RECHECK_AFTER: Duration = Duration::from_micros(100);
 
 /// The layers whose checks the fast path runs.
-pub(crate) struct Express {
+pub(crate) struct FastPath {
     pub(crate) admission: AdmissionLayer,
     pub(crate) times: TimesLayer,
     pub(crate) bound: Option<BoundKeyspace>,
@@ -47,23 +48,23 @@ pub(crate) struct Express {
     pub(crate) keys: Direct<NodeConsensus>,
 }
 
-/// The headers of requests of one kind on one connection.
+/// The parsed headers that identical calls on one connection share.
 pub(crate) struct Head {
     pub(crate) request: Request<()>,
     /// The call, if these requests may take the fast path.
-    pub(crate) ordinary: Option<SmallCall>,
+    pub(crate) eligible_call: Option<SmallCall>,
     pub(crate) method: Option<&'static GrpcMethod>,
 }
 
 /// A request that takes the fast path.
-pub(crate) struct Passing {
+pub(crate) struct Admitted {
     call: SmallCall,
     method: &'static GrpcMethod,
     keyspace: Arc<Keyspace>,
 }
 
-/// Returns the call of a KV request that has no header that needs a layer.
-fn ordinary<B>(request: &Request<B>) -> Option<SmallCall> {
+/// Returns the kind of call if `request` is a small KV call and none of its headers needs the layer stack.
+fn eligible_call<B>(request: &Request<B>) -> Option<SmallCall> {
     let is_plain = request.method() == Method::POST
         && is_grpc(request.headers())
         && request.headers().keys().all(|name| {
@@ -84,21 +85,21 @@ fn ordinary<B>(request: &Request<B>) -> Option<SmallCall> {
     SmallCall::of(request).filter(|_| is_plain)
 }
 
-impl Express {
+impl FastPath {
     /// Adds the extensions that the layers would add and that are constant on a connection.
     pub(crate) fn prepare(&self, request: &mut Request<()>) -> Option<SmallCall> {
-        let call = ordinary(request)?;
+        let call = eligible_call(request)?;
         note_authority(request);
         if let Some(bound) = &self.bound {
             request.extensions_mut().insert(bound.clone());
         }
-        self.certificates.note(request).ok().map(|()| call)
+        self.certificates.prepare(request).ok().map(|()| call)
     }
 
     /// Returns `Some` if all layers would pass the request unchanged now.
-    pub(crate) fn admit(&self, head: &Head) -> Option<Passing> {
-        let (call, request) = (head.ordinary?, &head.request);
-        // Requests have spans only at this level.
+    pub(crate) fn admit(&self, head: &Head) -> Option<Admitted> {
+        let (call, request) = (head.eligible_call?, &head.request);
+        // Requests get tracing spans only at DEBUG level, and only the layer stack creates them.
         let is_traced = tracing::enabled!(target: "tower_http::trace", Level::DEBUG)
             || tracing::enabled!(target: "pontoon_gateway::telemetry::traces", Level::DEBUG);
         if is_traced {
@@ -106,14 +107,14 @@ impl Express {
         }
         let keyspace =
             self.forward.find(request).filter(|found| self.guard.passes(request, found.group()))?;
-        Some(Passing { call, method: head.method?, keyspace })
+        Some(Admitted { call, method: head.method?, keyspace })
     }
 
     /// Serves a request.
     pub(crate) fn answer(
         self: Arc<Self>,
         head: Arc<Head>,
-        Passing { call, method, keyspace }: Passing,
+        Admitted { call, method, keyspace }: Admitted,
         request: pontoon_http2::Request,
         answer: Answer,
     ) -> BoxFuture<'static, ()> {
@@ -126,24 +127,24 @@ impl Express {
             let answered = {
                 let _running = self.times.begin(&head.request);
                 let answered = pin!(async {
-                    let come = match body.take_whole(SmallCall::is_one_message) {
-                        Some(come) => come,
+                    let message_bytes = match body.take_whole(SmallCall::is_one_message) {
+                        Some(message_bytes) => message_bytes,
                         None => SmallCall::read(Body::new(self.receiving.receive(body))).await?,
                     };
                     let queue = self.times.times.fair_queue();
-                    permit = queue.admit(&keyspace, call.into(), &head.request, &come).await?;
+                    permit = queue.admit(&keyspace, call.into(), &head.request, &message_bytes).await?;
                     // Access may have been revoked while the call waited for its message or in the queue.
                     if began.elapsed() >= RECHECK_AFTER && !self.guard.passes(&head.request, keyspace.group())
                     {
                         let status = tonic::Status::unavailable("pontoon: access has changed; retry");
                         return Err(outcome::mark(status, outcome::NOT_EXECUTED));
                     }
-                    self.keys.answer_small(call, keyspace, &head.request, come).await
+                    self.keys.answer_small(call, keyspace, &head.request, message_bytes).await
                 });
                 match limit {
-                    Some(limit) => {
-                        tokio::time::timeout(limit, answered).await.unwrap_or_else(|_| Err(too_late()))
-                    }
+                    Some(limit) => tokio::time::timeout(limit, answered)
+                        .await
+                        .unwrap_or_else(|_| Err(deadline_exceeded())),
                     None => answered.await,
                 }
             };
@@ -184,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_layer_has_to_look_at_is_not_ordinary() {
+    fn a_request_that_needs_a_layer_skips_the_fast_path() {
         let request = |path: &str, headers: &[(&'static str, &str)]| {
             let mut request = Request::new(Body::empty());
             *request.method_mut() = Method::POST;
@@ -192,7 +193,7 @@ mod tests {
             for (name, value) in headers {
                 request.headers_mut().insert(*name, value.parse().expect("a value"));
             }
-            ordinary(&request).is_some()
+            eligible_call(&request).is_some()
         };
         let grpc = ("content-type", "application/grpc");
         let put = "/etcdserverpb.KV/Put";

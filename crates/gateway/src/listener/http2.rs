@@ -16,7 +16,7 @@ use tower::{Service, ServiceExt as _};
 
 use crate::admission::layer::slots_of;
 use crate::admission::{self, Account, Charge, Pool, REQUEST_BYTES};
-use crate::listener::fast_path::{self, Express};
+use crate::listener::fast_path::{self, FastPath};
 use crate::protocol::deadline::{TIMEOUT, time_left};
 use crate::protocol::methods;
 
@@ -27,20 +27,21 @@ const BUFFER_BYTES_MAX: usize = 64 << 20;
 const FREE_BUFFER_BYTES: usize = 64 << 10;
 
 /// The services and settings of one listener.
-pub(crate) struct Ways {
+pub(crate) struct ListenerState {
     pub(crate) service: BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>,
-    express: Option<Arc<Express>>,
+    fast_path: Option<Arc<FastPath>>,
     pub(crate) rules: Rules,
     /// HTTP/1.1 is served, too.
     pub(crate) has_http1: bool,
-    /// The listener is for other stores, whose buffers must not depend on the memory that clients leave.
+    /// Whether this is the peer listener. Its buffers have a fixed budget, so that clients cannot starve
+    /// other stores of memory.
     is_for_peers: bool,
     /// The connections that serve keyspaces; see `admission/connections.rs`.
     pub(crate) connections: Option<Arc<Pool>>,
 }
 
-impl Ways {
-    pub(crate) fn new<S, B>(service: S, express: Option<Express>) -> Self
+impl ListenerState {
+    pub(crate) fn new<S, B>(service: S, fast_path: Option<FastPath>) -> Self
     where
         S: Service<Request<Body>, Response = Response<B>, Error = Infallible> + Clone + Send + Sync + 'static,
         S::Future: Send + 'static,
@@ -50,7 +51,7 @@ impl Ways {
         let service = BoxCloneSyncService::new(service.map_response(|response| response.map(Body::new)));
         Self {
             service,
-            express: express.map(Arc::new),
+            fast_path: fast_path.map(Arc::new),
             rules: Rules::default(),
             has_http1: true,
             is_for_peers: false,
@@ -59,7 +60,7 @@ impl Ways {
     }
 
     /// Settings of the peer listener: few streams, and a short keep-alive that detects a dead peer quickly.
-    pub(crate) fn of_peers(services: Routes) -> Self {
+    pub(crate) fn for_peers(services: Routes) -> Self {
         let (silence_max, pong_max) = (Duration::from_secs(10), Duration::from_secs(5));
         let rules = Rules { streams_max: 16, silence_max, pong_max, judges_pings: false };
         Self { rules, has_http1: false, is_for_peers: true, ..Self::new(services.prepare(), None) }
@@ -68,12 +69,12 @@ impl Ways {
 
 /// One connection.
 pub(crate) struct Client {
-    pub(crate) ways: Arc<Ways>,
+    pub(crate) state: Arc<ListenerState>,
     pub(crate) info: ConnectionInfo,
     pub(crate) account: Arc<Account>,
 }
 
-/// The headers that requests of one kind share on a connection.
+/// The parsed headers that identical calls on one connection share, and their admission state.
 pub(crate) struct Head {
     parsed: Arc<fast_path::Head>,
     /// The account of these requests on the fast path, and the slots that each takes.
@@ -96,19 +97,19 @@ impl Budget for SharedBudget {
 
 impl Client {
     /// Takes the slots for a request on the fast path. `None` sends the request through the layers, which reject it.
-    fn take_slots(&self, express: &Express, head: &Head) -> Option<(Arc<Account>, Charge)> {
+    fn take_slots(&self, fast_path: &FastPath, head: &Head) -> Option<(Arc<Account>, Charge)> {
         let (account, slots) = match head.fast_path.get() {
             Some(known) => known,
             None => {
                 let account = self.account.for_request();
-                account.assign(express.forward.find(&head.parsed.request)?.group().into());
+                account.assign(fast_path.forward.find(&head.parsed.request)?.group().into());
                 if !account.claim_connection() {
                     return None;
                 }
                 head.fast_path.get_or_init(|| (account, slots_of(&head.parsed.request)))
             }
         };
-        Some((Arc::clone(account), express.admission.try_take(account, *slots)?))
+        Some((Arc::clone(account), fast_path.admission.try_take(account, *slots)?))
     }
 }
 
@@ -131,26 +132,30 @@ impl Handler for Client {
 
     fn head(&self, mut request: Request<()>) -> Head {
         request.extensions_mut().insert(self.info.clone());
-        let ordinary = self.ways.express.as_ref().and_then(|express| express.prepare(&mut request));
+        let eligible_call =
+            self.state.fast_path.as_ref().and_then(|fast_path| fast_path.prepare(&mut request));
         self.account.mark_active();
         let method = methods::at(request.uri().path());
-        Head { parsed: Arc::new(fast_path::Head { request, ordinary, method }), fast_path: OnceLock::new() }
+        Head {
+            parsed: Arc::new(fast_path::Head { request, eligible_call, method }),
+            fast_path: OnceLock::new(),
+        }
     }
 
     fn budget(&self) -> Box<dyn Budget> {
-        if self.ways.is_for_peers {
+        if self.state.is_for_peers {
             return Box::new(FixedBudget::default());
         }
         Box::new(SharedBudget(REQUEST_BYTES.charge(Arc::clone(&self.account))))
     }
 
     fn call(&self, head: &Arc<Head>, own: pontoon_http2::Request, answer: Answer) -> Call {
-        if let Some(express) = &self.ways.express
+        if let Some(fast_path) = &self.state.fast_path
             && own.timeout.as_ref().is_none_or(|timeout| time_left(timeout).is_some())
-            && let Some(passing) = express.admit(&head.parsed)
-            && let Some((account, slots)) = self.take_slots(express, head)
+            && let Some(admitted) = fast_path.admit(&head.parsed)
+            && let Some((account, slots)) = self.take_slots(fast_path, head)
         {
-            let call = Arc::clone(express).answer(Arc::clone(&head.parsed), passing, own, answer);
+            let call = Arc::clone(fast_path).answer(Arc::clone(&head.parsed), admitted, own, answer);
             return Call::Here(Box::pin(admission::scope(account, async move {
                 call.await;
                 drop(slots);
@@ -158,14 +163,14 @@ impl Handler for Client {
         }
         let head = &head.parsed;
         let mut request = head.request.clone().map(|()| Body::new(own.body));
-        // The layers derive their own extensions.
+        // Drop the extensions that were prepared for the fast path; the layers compute their own.
         *request.extensions_mut() = Extensions::new();
         request.extensions_mut().insert(self.info.clone());
         if let Some(timeout) = own.timeout {
             request.headers_mut().insert(TIMEOUT, timeout);
         }
         let response =
-            admission::scope(self.account.for_request(), self.ways.service.clone().oneshot(request));
+            admission::scope(self.account.for_request(), self.state.service.clone().oneshot(request));
         let call = Box::pin(async move {
             let Ok(response) = response.await;
             answer.send(response).await;

@@ -23,7 +23,7 @@ use crate::tenancy::{Call, FairQueue};
 
 /// The services of a listener: KV, and all others.
 #[derive(Clone, Debug)]
-pub(crate) struct Shortcut {
+pub(crate) struct InnerRouter {
     pub(crate) keys: Direct<NodeConsensus>,
     pub(crate) others: Routes,
     pub(crate) watchers: Arc<Pool>,
@@ -34,14 +34,14 @@ fn is_for_keys<B>(request: &Request<B>) -> bool {
     request.uri().path().starts_with("/etcdserverpb.KV/")
 }
 
-/// Returns what the fair queue needs for `request`, or `None` if the request does not pass it.
+/// Returns the fair queue, keyspace and call type of `request`, or `None` if the request is not queued.
 fn queueing<B>(request: &Request<B>) -> Option<(FairQueue, FoundKeyspace, Call)> {
     let call = Call::of(request)?;
     let queue = request.extensions().get::<FairQueue>().filter(|queue| queue.is_enabled())?;
     Some((queue.clone(), request.extensions().get::<FoundKeyspace>()?.clone(), call))
 }
 
-impl Shortcut {
+impl InnerRouter {
     /// Returns the share from which the running watch stream takes its watchers.
     fn watcher_share(&self) -> WatcherShare {
         let (pool, account) = (Arc::clone(&self.watchers), Account::current());
@@ -72,7 +72,7 @@ impl Shortcut {
     }
 }
 
-impl<B> Service<Request<B>> for Shortcut
+impl<B> Service<Request<B>> for InnerRouter
 where
     B: http_body::Body<Data = bytes::Bytes> + Send + 'static,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,

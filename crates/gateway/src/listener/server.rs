@@ -1,5 +1,5 @@
-//! One client listener: the etcd services, those of the store, health, and the pages for plain HTTP, behind the
-//! tower layers.
+//! Assembles a client listener: the etcd services, Pontoon's own services, health checks and plain HTTP
+//! pages, behind the tower layers.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ use tower_http::trace::TraceLayer;
 
 use crate::access::audit::Auditor;
 use crate::access::browsers::Browsers;
-use crate::access::forwarded_identity::Vouchers;
+use crate::access::forwarded_identity::IdentitySigner;
 use crate::access::guard::GuardLayer;
 use crate::access::private_keyspaces::Admitted;
 use crate::admission::layer::AdmissionLayer;
@@ -43,9 +43,9 @@ use crate::forward::leases::LeaderLeases;
 use crate::health::KeyspaceEndpoint;
 use crate::json::JsonLayer;
 use crate::listener::connections;
-use crate::listener::fast_path::Express;
-use crate::listener::http2::Ways;
-use crate::listener::router::Shortcut;
+use crate::listener::fast_path::FastPath;
+use crate::listener::http2::ListenerState;
+use crate::listener::router::InnerRouter;
 use crate::listener::stage::Stages;
 use crate::protocol::ProtocolLayer;
 use crate::protocol::deadline::DeadlineLayer;
@@ -56,7 +56,8 @@ use crate::tenancy::legacy_throttle::Turns;
 use crate::tenancy::work_class::WorkClassLayer;
 use crate::tls::{CertificateLayer, Tls};
 
-/// Requests and streams that one store serves at a time, over all listeners; above it, RESOURCE_EXHAUSTED.
+/// The maximum number of concurrent requests and streams on one store, over all listeners. Further ones get
+/// RESOURCE_EXHAUSTED.
 const REQUESTS_MAX: usize = 50_000;
 /// The polling interval of the gRPC health service.
 const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
@@ -145,19 +146,15 @@ impl ClientServer {
     /// Creates the server of one store.
     pub fn new(served: Served, tls: &Tls) -> Self {
         let Served { node, registry, directory, stages, etcd, services, pages, places } = served;
-        let vouchers = Vouchers::new(registry.clone());
-        let certificates = CertificateLayer(vouchers.clone());
-        let guard = GuardLayer::new(node.clone(), registry.clone(), vouchers.clone());
+        let signer = IdentitySigner::new(registry.clone());
+        let certificates = CertificateLayer(signer.clone());
+        let guard = GuardLayer::new(node.clone(), registry.clone(), signer.clone());
         let guard = guard.trusting_keyspaces(tls.clients.as_ref());
         let channels = Channels::new(registry.clone(), tls.stores.clone());
-        let leases = LeaderLeases {
-            channels: channels.clone(),
-            registry: registry.clone(),
-            vouchers: vouchers.clone(),
-        };
+        let leases =
+            LeaderLeases { channels: channels.clone(), registry: registry.clone(), signer: signer.clone() };
         let etcd = etcd.with_leases_elsewhere(Arc::new(leases));
-        let forward =
-            ForwardLayer::new(node.clone(), directory, registry, stages.clone(), channels, vouchers);
+        let forward = ForwardLayer::new(node.clone(), directory, registry, stages.clone(), channels, signer);
         Self {
             node,
             receiving: ReceivingLayer::new(etcd.message_bytes_max()),
@@ -210,13 +207,14 @@ impl ClientServer {
     /// authorization.
     #[must_use]
     pub fn inside(&self, keyspace: &'static str) -> Inside {
-        let mean = move |mut request: Request<Body>| {
+        let select_keyspace = move |mut request: Request<Body>| {
             request.headers_mut().insert(KEYSPACE, HeaderValue::from_static(keyspace));
             request.extensions_mut().insert(Admitted::to(keyspace));
             request
         };
         let routes = Routes::new(self.etcd.kv()).prepare();
-        let service = ServiceBuilder::new().map_request(mean).layer(self.forward.clone()).service(routes);
+        let service =
+            ServiceBuilder::new().map_request(select_keyspace).layer(self.forward.clone()).service(routes);
         BoxCloneService::new(service)
     }
 
@@ -245,12 +243,13 @@ impl ClientServer {
         BoxCloneSyncService::new(tower::ServiceExt::<Request<Body>>::map_err(service, never))
     }
 
-    /// Divides the rate limits of keyspaces among the stores, until the future is dropped.
+    /// Runs distributed rate limiting, which divides each keyspace's cluster-wide limits among the stores,
+    /// until the future is dropped.
     pub fn share_out(&self) -> impl Future<Output = ()> + Send + use<> {
-        self.forward.share_out()
+        self.forward.run_distributed_limits()
     }
 
-    /// Serves until `stop`.
+    /// Serves one listener until `stop` is cancelled.
     pub fn run(self, door: Door, stop: CancellationToken) -> BoxFuture<'static, ()> {
         self.serve(door, stop).boxed()
     }
@@ -277,7 +276,7 @@ impl ClientServer {
             .add_service(health_service);
         let routes = Routes::from(services.into_axum_router().merge(self.pages));
         let times = TimesLayer { times: self.times, traces: self.traces };
-        let express = Express {
+        let fast_path = FastPath {
             admission: self.admission.clone(),
             times: times.clone(),
             bound: bound.clone(),
@@ -303,7 +302,7 @@ impl ClientServer {
             .layer(self.guard.at(has_admin))
             .layer(self.forward)
             .layer(self.receiving)
-            .service(Shortcut {
+            .service(InnerRouter {
                 keys: etcd.kv_direct(),
                 others: routes.prepare(),
                 watchers: self.watchers,
@@ -319,9 +318,9 @@ impl ClientServer {
                 pontoon_tls::accept_local(listener, self.places).take_until(stop).boxed()
             }
         };
-        let mut ways = Ways::new(service, Some(express));
-        ways.connections = Some(self.connections);
-        connections::serve(accepted, ways, stop).await;
+        let mut state = ListenerState::new(service, Some(fast_path));
+        state.connections = Some(self.connections);
+        connections::serve(accepted, state, stop).await;
         watching.abort();
     }
 }

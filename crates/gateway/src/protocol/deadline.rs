@@ -76,7 +76,7 @@ where
         }
         let Some(timer) = &mut self.timer else { return Poll::Pending };
         ready!(timer.as_mut().poll(cx));
-        Poll::Ready(Ok(too_late().into_http()))
+        Poll::Ready(Ok(deadline_exceeded().into_http()))
     }
 }
 
@@ -100,7 +100,7 @@ impl http_body::Body for Expiring {
             *self = Self { body: Body::default(), timer: None };
             let mut trailers = HeaderMap::new();
             return Poll::Ready(Some(
-                too_late().add_header(&mut trailers).map(|()| Frame::trailers(trailers)),
+                deadline_exceeded().add_header(&mut trailers).map(|()| Frame::trailers(trailers)),
             ));
         }
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
@@ -116,7 +116,7 @@ impl http_body::Body for Expiring {
 }
 
 /// Returns the status of a call whose deadline has passed.
-pub(crate) fn too_late() -> Status {
+pub(crate) fn deadline_exceeded() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
 }
 

@@ -10,14 +10,15 @@ use prost_types::FileDescriptorSet;
 pub(crate) struct GrpcMethod {
     /// The position in [`all`].
     pub(crate) index: usize,
-    /// With its package: `etcdserverpb.KV`.
+    /// The service name with its package, such as `etcdserverpb.KV`.
     pub(crate) service: String,
     pub(crate) name: String,
     pub(crate) streams_requests: bool,
     pub(crate) streams_responses: bool,
 }
 
-/// The methods that libraries add: service, name, and whether requests and responses are streams.
+/// The methods that tonic's health and reflection services add: service, name, and whether requests and
+/// responses are streams.
 const OF_LIBRARIES: [(&str, &str, bool, bool); 4] = [
     ("grpc.health.v1.Health", "Check", false, false),
     ("grpc.health.v1.Health", "Watch", false, true),

@@ -1,4 +1,4 @@
-//! Counts gRPC calls by method and status code, and logs those that failed by a fault of the store.
+//! Counts gRPC calls by method and status code, and logs those that failed because of a server-side error.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -49,9 +49,10 @@ fn is_fault_of_store(status: &Status) -> bool {
 #[derive(Debug, Default)]
 pub(crate) struct MethodCounters {
     pub(crate) started: AtomicU64,
-    /// By status code.
+    /// The number of completed calls, indexed by status code.
     pub(crate) handled: [AtomicU64; CODES],
-    /// Only for the unary calls of a keyspace; `telemetry/latency.rs` has those of the store.
+    /// The latencies of unary calls, recorded only in per-keyspace counters. `telemetry/latency.rs` has the
+    /// store-wide latencies.
     pub(crate) latency: OnceLock<Box<Histogram>>,
 }
 
@@ -83,7 +84,7 @@ pub(crate) struct Calls {
     pub(crate) store: Counters,
     /// Calls that this store serves, for the keyspaces that are scraped; with the time of the last scrape.
     keyspaces: RwLock<HashMap<GroupId, (Arc<Counters>, Instant)>>,
-    /// Spares calls the lock until the first scrape.
+    /// Whether any keyspace has been scraped. Until then, calls skip the lock on `keyspaces`.
     is_scraped: AtomicBool,
 }
 
@@ -124,7 +125,7 @@ pub(crate) struct Call {
     method: &'static GrpcMethod,
     is_forwarded: bool,
     began: Instant,
-    /// Names the keyspace once the call is routed.
+    /// The request's admission account, which identifies the keyspace once the call is routed.
     account: Option<Arc<Account>>,
     keyspace: Option<Arc<Counters>>,
     code: Code,
@@ -212,7 +213,8 @@ impl<B: Body<Data = Bytes, Error = Status> + Unpin> Body for Observed<B> {
         let frame = ready!(Pin::new(body).poll_frame(cx));
         match frame.as_ref().map(|frame| frame.as_ref().map(Frame::trailers_ref)) {
             Some(Ok(Some(trailers))) => Call::end_by(call, trailers),
-            // The stream is reset. The layer that failed logs the cause; a store that forwards has nothing to add.
+            // The stream was reset. Count it without logging: the layer or upstream store that failed has
+            // logged the cause.
             Some(Err(status)) => {
                 if let Some(mut call) = call.take() {
                     call.code = status.code();

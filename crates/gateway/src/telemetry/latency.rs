@@ -90,7 +90,7 @@ impl Default for RequestTimes {
 }
 
 impl RequestTimes {
-    /// Creates the times of a store whose requests pass `queue`.
+    /// Creates empty statistics for a store whose requests go through `queue`.
     #[must_use]
     pub fn with_fair_queue(queue: FairQueue) -> Self {
         Self { by_method: Arc::new(array::from_fn(|_| PerClass::default())), queue, calls: Arc::default() }
@@ -137,7 +137,7 @@ impl TimesLayer {
             slot,
             class: class(request.headers()),
             began: Instant::now(),
-            told: self.traces.clone().map(|traces| (traces, Parent::read(request.headers()))),
+            span: self.traces.clone().map(|traces| (traces, Parent::read(request.headers()))),
         })
     }
 }
@@ -184,15 +184,15 @@ pub(crate) struct Running {
     slot: usize,
     class: Class,
     began: Instant,
-    told: Option<(Traces, Option<Parent>)>,
+    span: Option<(Traces, Option<Parent>)>,
 }
 
 impl Drop for Running {
     fn drop(&mut self) {
         let took = self.began.elapsed();
         self.times.by_method[self.slot].get(self.class).record(took);
-        if let Some((traces, parent)) = &self.told {
-            traces.tell(METHODS[self.slot].name, *parent, took);
+        if let Some((traces, parent)) = &self.span {
+            traces.export(METHODS[self.slot].name, *parent, took);
         }
     }
 }
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_does_not_wait_any_longer_is_counted() {
+    async fn a_cancelled_request_is_counted() {
         let times = RequestTimes::default();
         let mut service =
             TimesLayer { times: times.clone(), traces: None }.layer(tower::service_fn(|_: Request<()>| {

@@ -17,24 +17,24 @@ use crate::telemetry::latency::{Effect, RequestTimes};
 use crate::tenancy::Snapshot;
 
 /// The sampling interval.
-const NOTED_EVERY: Duration = Duration::from_secs(5);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of samples kept: those of one minute, plus the one before.
-const NOTES: usize = 13;
-/// Groups are numerous, so they are sampled only once per this many samples.
-const GROUPS_EVERY: usize = 6;
+const SAMPLES_MAX: usize = 13;
+/// A store has many groups, so their commit indexes are sampled only once per this many samples.
+const SAMPLES_PER_GROUP_SAMPLE: usize = 6;
 
 /// The most keyspaces whose queueing time is reported separately.
 const QUEUED_KEYSPACES_MAX: usize = 20;
 
 /// A sample of the cumulative histograms.
 #[derive(Clone, Debug)]
-struct Note {
+struct Sample {
     at: Instant,
     times: [Times; 3],
     waits: Snapshot,
 }
 
-/// The admin API's names for the entries of `Note::times`.
+/// The admin API's names for the entries of `Sample::times`.
 const NAMES: [&str; 3] = ["write", "read", "sync"];
 
 /// The groups that changed in the last completed interval, with their commit indexes before the change.
@@ -50,7 +50,7 @@ struct Progress {
 pub struct Lately {
     node: Node,
     requests: RequestTimes,
-    notes: Mutex<VecDeque<Note>>,
+    samples: Mutex<VecDeque<Sample>>,
     /// The last completed interval. Including it makes each report cover at least half a minute.
     groups: Mutex<Progress>,
     /// The groups that changed since that interval ended.
@@ -62,48 +62,48 @@ impl Lately {
     pub fn new(node: Node, requests: RequestTimes) -> Arc<Self> {
         let (now, changed) = (Instant::now(), node.changed_groups());
         let groups = Mutex::new(Progress { began: now, ended: now, commits: GroupMap::default() });
-        let lately = Self { node, requests, notes: Mutex::default(), groups, changed };
-        lately.note();
-        Arc::new(lately)
+        let recent = Self { node, requests, samples: Mutex::default(), groups, changed };
+        recent.sample();
+        Arc::new(recent)
     }
 
     /// Runs the sampling loop forever.
     pub async fn watch(self: Arc<Self>) {
         for n in 1_usize.. {
-            tokio::time::sleep(NOTED_EVERY).await;
-            self.note();
-            if n.is_multiple_of(GROUPS_EVERY) {
-                self.note_groups();
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
+            self.sample();
+            if n.is_multiple_of(SAMPLES_PER_GROUP_SAMPLE) {
+                self.sample_groups();
             }
         }
     }
 
-    fn now(&self) -> Note {
+    fn now(&self) -> Sample {
         let times =
             [self.requests.of(Effect::Write), self.requests.of(Effect::Read), self.node.log().sync_times()];
-        Note { at: Instant::now(), times, waits: self.requests.fair_queue().waits().snapshot() }
+        Sample { at: Instant::now(), times, waits: self.requests.fair_queue().waits().snapshot() }
     }
 
-    fn note(&self) {
-        let mut notes = self.notes.lock().unwrap_or_else(PoisonError::into_inner);
-        notes.push_back(self.now());
-        if notes.len() > NOTES
-            && let Some(oldest) = notes.pop_front()
+    fn sample(&self) {
+        let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        samples.push_back(self.now());
+        if samples.len() > SAMPLES_MAX
+            && let Some(oldest) = samples.pop_front()
         {
             // A keyspace that queues again starts a new histogram, which must not be compared with the old one.
             for idle in self.requests.fair_queue().waits().forget_idle(&oldest.waits) {
-                for note in notes.iter_mut() {
-                    note.waits.by_keyspace.remove(&idle);
+                for sample in samples.iter_mut() {
+                    sample.waits.by_keyspace.remove(&idle);
                 }
             }
         }
     }
 
     /// Returns the current state, and the oldest one within the last minute.
-    fn now_and_before(&self) -> (Note, Note) {
-        let notes = self.notes.lock().unwrap_or_else(PoisonError::into_inner);
+    fn now_and_before(&self) -> (Sample, Sample) {
+        let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
         let now = self.now();
-        let before = notes.front().unwrap_or(&now).clone();
+        let before = samples.front().unwrap_or(&now).clone();
         (now, before)
     }
 
@@ -113,7 +113,7 @@ impl Lately {
         now.waits.longest_since(&before.waits, QUEUED_KEYSPACES_MAX)
     }
 
-    fn note_groups(&self) {
+    fn sample_groups(&self) {
         let mut groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
         *groups = Progress { began: groups.ended, ended: Instant::now(), commits: self.changed.take() };
     }
@@ -123,26 +123,27 @@ impl Lately {
     pub fn latencies(&self) -> Vec<api::Latency> {
         let (now, before) = self.now_and_before();
         let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-        let latency = |what: String, now_: &Times, lately: Times| api::Latency {
+        let latency = |what: String, total: &Times, recent: Times| api::Latency {
             what,
-            count: now_.count(),
+            count: total.count(),
             window_ms: millis(now.at - before.at),
-            window_count: lately.count(),
-            p50_us: micros(lately.quantile(0.5)),
-            p99_us: micros(lately.quantile(0.99)),
-            steps: now_.steps().to_vec(),
+            window_count: recent.count(),
+            p50_us: micros(recent.quantile(0.5)),
+            p99_us: micros(recent.quantile(0.99)),
+            steps: total.steps().to_vec(),
         };
         let totals = NAMES.into_iter().zip(now.times.iter().zip(&before.times));
         let totals = totals.chain([(Explanation::QUEUE_LATENCY, (&now.waits.all, &before.waits.all))]);
         let totals = totals.map(|(what, (all, earlier))| latency(what.to_owned(), all, all.since(earlier)));
         let queued = now.waits.longest_since(&before.waits, QUEUED_KEYSPACES_MAX).into_iter();
-        let queued = queued.map(|(group, lately)| {
-            latency(Explanation::queue_latency_name(group.0), &now.waits.by_keyspace[&group], lately)
+        let queued = queued.map(|(group, recent)| {
+            latency(Explanation::queue_latency_name(group.0), &now.waits.by_keyspace[&group], recent)
         });
         totals.chain(queued).collect()
     }
 
-    /// The groups led here that were written to most, the busiest first.
+    /// Returns the `most` groups with the most recent writes among those led by this store, busiest first.
+    /// Each item is the group, its number of committed entries, and the length of the measured window.
     pub fn busiest(&self, most: usize) -> Vec<(GroupId, u64, Duration)> {
         let groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
         let (window, mut commits) = (groups.began.elapsed(), self.changed.peek());

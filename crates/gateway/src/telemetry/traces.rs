@@ -19,12 +19,12 @@ use self::otlp::{AnyValue, Export, Exported, KeyValue, Resource, ResourceSpans, 
 /// The W3C Trace Context header.
 const PARENT: &str = "traceparent";
 /// The capacity of the export queue. Further spans are dropped.
-const WAITING_MAX: usize = 8192;
+const QUEUED_SPANS_MAX: usize = 8192;
 /// The most spans per export, and the export interval.
-const SENT_MAX: usize = 1024;
-const SENT_EVERY: Duration = Duration::from_secs(2);
+const BATCH_SPANS_MAX: usize = 1024;
+const EXPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// The timeout for connecting to the collector, and for each export.
-const ANSWER_MAX: Duration = Duration::from_secs(5);
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The subset of OTLP that is needed. Field numbers are those of `opentelemetry/proto` 1.x.
 mod otlp {
@@ -153,8 +153,9 @@ impl Traces {
         store: &str,
         seed: u64,
     ) -> Result<(Self, impl Future<Output = ()> + use<>), tonic::transport::Error> {
-        let endpoint = Endpoint::from_shared(url.to_owned())?.connect_timeout(ANSWER_MAX).timeout(ANSWER_MAX);
-        let (spans, waiting) = mpsc::channel(WAITING_MAX);
+        let endpoint =
+            Endpoint::from_shared(url.to_owned())?.connect_timeout(EXPORT_TIMEOUT).timeout(EXPORT_TIMEOUT);
+        let (spans, waiting) = mpsc::channel(QUEUED_SPANS_MAX);
         let attribute = |key: &str, value: &str| KeyValue {
             key: key.to_owned(),
             value: Some(AnyValue { string_value: value.to_owned() }),
@@ -165,7 +166,7 @@ impl Traces {
     }
 
     /// Queues the span of a finished request, unless its client has marked the trace as not sampled.
-    pub(crate) fn tell(&self, name: &str, parent: Option<Parent>, took: Duration) {
+    pub(crate) fn export(&self, name: &str, parent: Option<Parent>, took: Duration) {
         if parent.is_some_and(|parent| !parent.sampled) {
             return;
         }
@@ -193,14 +194,14 @@ impl Traces {
 async fn send(endpoint: Endpoint, resource: Resource, mut waiting: mpsc::Receiver<Span>) {
     let channel = endpoint.connect_lazy();
     let path = PathAndQuery::from_static("/opentelemetry.proto.collector.trace.v1.TraceService/Export");
-    let mut is_heard = true;
+    let mut is_reachable = true;
     let mut spans = Vec::new();
     loop {
-        if spans.len() < SENT_MAX {
-            tokio::time::sleep(SENT_EVERY).await;
+        if spans.len() < BATCH_SPANS_MAX {
+            tokio::time::sleep(EXPORT_INTERVAL).await;
         }
         spans.clear();
-        while spans.len() < SENT_MAX
+        while spans.len() < BATCH_SPANS_MAX
             && let Ok(span) = waiting.try_recv()
         {
             spans.push(span);
@@ -218,9 +219,9 @@ async fn send(endpoint: Endpoint, resource: Resource, mut waiting: mpsc::Receive
             client.unary(tonic::Request::new(export), path.clone(), codec).await
         };
         match answer.await {
-            Ok(_) => is_heard = true,
-            Err(error) if std::mem::take(&mut is_heard) => {
-                tracing::warn!(%error, "the collector of --otlp takes no traces; they are lost until it does");
+            Ok(_) => is_reachable = true,
+            Err(error) if std::mem::take(&mut is_reachable) => {
+                tracing::warn!(%error, "cannot export traces to the --otlp collector; dropping them until it recovers");
             }
             Err(_) => {}
         }
@@ -240,7 +241,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_parent_is_read_as_the_recommendation_defines_it() {
+    fn traceparent_is_parsed_as_w3c_trace_context_defines_it() {
         let of = |value: &str| {
             let mut headers = HeaderMap::new();
             headers.insert(PARENT, value.parse().expect("a header value"));
@@ -300,25 +301,25 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_collector_hears_of_requests_in_their_traces() {
+    async fn spans_are_exported_with_their_parents() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let url = format!("http://{}", listener.local_addr().expect("bound"));
-        let (tell, mut told) = mpsc::unbounded_channel();
+        let (sender, mut exports) = mpsc::unbounded_channel();
         let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
         tokio::spawn(
-            tonic::transport::Server::builder().add_service(Collector(tell)).serve_with_incoming(incoming),
+            tonic::transport::Server::builder().add_service(Collector(sender)).serve_with_incoming(incoming),
         );
         let (traces, sending) = Traces::start(&url, "n1", 7).expect("a URL");
         tokio::spawn(sending);
         let parent = Parent { trace: 5, span: 6, sampled: true };
-        traces.tell("Put", Some(parent), Duration::from_millis(3));
-        traces.tell("Range", Some(Parent { sampled: false, ..parent }), Duration::ZERO);
-        traces.tell("Txn", None, Duration::ZERO);
-        let export = told.recv().await.expect("it is told");
-        let told = &export.resource_spans[0];
-        let store = told.resource.as_ref().expect("set").attributes[1].value.as_ref().expect("set");
+        traces.export("Put", Some(parent), Duration::from_millis(3));
+        traces.export("Range", Some(Parent { sampled: false, ..parent }), Duration::ZERO);
+        traces.export("Txn", None, Duration::ZERO);
+        let export = exports.recv().await.expect("an export");
+        let exports = &export.resource_spans[0];
+        let store = exports.resource.as_ref().expect("set").attributes[1].value.as_ref().expect("set");
         assert_eq!(store.string_value, "n1");
-        let spans = &told.scope_spans[0].spans;
+        let spans = &exports.scope_spans[0].spans;
         assert_eq!(spans.iter().map(|span| span.name.as_str()).collect::<Vec<_>>(), ["Put", "Txn"]);
         assert_eq!(
             (&spans[0].trace_id[..], &spans[0].parent_span_id[..]),

@@ -15,7 +15,8 @@ use prost::Message as _;
 /// A request costs 1, plus 1 for this many bytes and 1 for this many operations of a transaction.
 const BYTES_PER_COST: usize = 8 << 10;
 const OPS_PER_COST: usize = 32;
-/// The size of a scan is unknown in advance. At this cost only one scan of a tenant is light at a time.
+/// The base cost of a scan, whose size is unknown in advance. It equals the scheduler's threshold for a light
+/// tenant, so only one scan per tenant at a time gets a light tenant's priority.
 const SCAN_COST: usize = LIGHT_COST as usize;
 /// The gRPC message prefix: a compression flag and a length.
 const PREFIX_BYTES: usize = 5;

@@ -20,48 +20,49 @@ use crate::access::callers::Relay;
 use crate::forward::channels::Channels;
 
 /// The minimum duration of a polling round.
-const INTERVAL: Duration = Duration::from_secs(1);
-/// The minimum duration of a round per keyspace, so that polling thousands of keyspaces costs little.
-const EACH: Duration = Duration::from_millis(5);
+const ROUND_MIN: Duration = Duration::from_secs(1);
+/// A polling round lasts at least this long for each keyspace in it, so that polling thousands of keyspaces
+/// costs little.
+const ROUND_MIN_PER_KEYSPACE: Duration = Duration::from_millis(5);
 /// The timeout of a poll. A store that does not respond in time counts as having no demand.
-const ANSWER_MAX: Duration = Duration::from_secs(1);
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most keyspaces that are polled concurrently.
-const AT_A_TIME: usize = 16;
+const CONCURRENT_POLLS_MAX: usize = 16;
 /// Polling of a keyspace stops after this many idle rounds, and resumes with its next request.
-const IDLE_MAX: u32 = 10;
+const IDLE_ROUNDS_MAX: u32 = 10;
 
 /// The rate-limited keyspaces that are in use on this store. Clones share the set.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Borrowing(Arc<Used>);
+pub(crate) struct DistributedLimiter(Arc<Activated>);
 
 #[derive(Debug, Default)]
-struct Used {
+struct Activated {
     /// The keyspaces that became active since the last round.
     keyspaces: Mutex<Vec<Arc<Keyspace>>>,
-    first: Notify,
+    wake: Notify,
 }
 
 /// A keyspace that is being polled.
-struct Known {
+struct Polled {
     keyspace: Weak<Keyspace>,
     /// The number of consecutive rounds without a request.
     idle: u32,
 }
 
-/// The means to poll the other stores.
+/// Polls the other stores for their demand.
 #[derive(Clone)]
-pub(crate) struct Others {
+pub(crate) struct DemandPoller {
     pub(crate) own: StoreId,
     pub(crate) registry: watch::Receiver<Arc<Registry>>,
     pub(crate) channels: Channels,
     pub(crate) relay: Relay,
 }
 
-impl Borrowing {
+impl DistributedLimiter {
     /// Starts polling for a rate-limited keyspace that has received a request.
-    pub(crate) fn note(&self, keyspace: &Arc<Keyspace>) {
+    pub(crate) fn activate(&self, keyspace: &Arc<Keyspace>) {
         self.0.keyspaces.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::clone(keyspace));
-        self.0.first.notify_one();
+        self.0.wake.notify_one();
     }
 
     fn take(&self) -> Vec<Arc<Keyspace>> {
@@ -69,32 +70,35 @@ impl Borrowing {
     }
 
     /// Runs the polling loop forever.
-    pub(crate) async fn run(self, others: Others) {
-        let mut known = BTreeMap::<GroupId, Known>::new();
+    pub(crate) async fn run(self, poller: DemandPoller) {
+        let mut polled = BTreeMap::<GroupId, Polled>::new();
         loop {
-            if known.is_empty() {
-                self.0.first.notified().await;
+            if polled.is_empty() {
+                self.0.wake.notified().await;
             }
             let began = Instant::now();
             for keyspace in self.take() {
-                known.insert(keyspace.group(), Known { keyspace: Arc::downgrade(&keyspace), idle: 0 });
+                polled.insert(keyspace.group(), Polled { keyspace: Arc::downgrade(&keyspace), idle: 0 });
             }
-            known.retain(|_, known| known.is_used());
-            let used: Vec<_> = known.values().filter_map(|known| known.keyspace.upgrade()).collect();
+            polled.retain(|_, polled| polled.is_used());
+            let used: Vec<_> = polled.values().filter_map(|polled| polled.keyspace.upgrade()).collect();
             let count = u32::try_from(used.len()).unwrap_or(u32::MAX);
-            stream::iter(used).for_each_concurrent(AT_A_TIME, |keyspace| others.take_part(keyspace)).await;
-            tokio::time::sleep(INTERVAL.max(EACH * count).saturating_sub(began.elapsed())).await;
+            stream::iter(used)
+                .for_each_concurrent(CONCURRENT_POLLS_MAX, |keyspace| poller.update_share(keyspace))
+                .await;
+            tokio::time::sleep(ROUND_MIN.max(ROUND_MIN_PER_KEYSPACE * count).saturating_sub(began.elapsed()))
+                .await;
         }
     }
 }
 
-impl Known {
+impl Polled {
     /// Returns whether the keyspace still needs polling. After `false`, its next request registers it again.
     fn is_used(&mut self) -> bool {
         let Some(keyspace) = self.keyspace.upgrade() else { return false };
         let Some(limited) = keyspace.limited() else { return false };
         self.idle = if keyspace.demand(Instant::now()).requests == 0 { self.idle + 1 } else { 0 };
-        let is_used = limited.is_shared() && self.idle <= IDLE_MAX;
+        let is_used = limited.is_shared() && self.idle <= IDLE_ROUNDS_MAX;
         if !is_used {
             limited.set_asked(false);
         }
@@ -102,17 +106,19 @@ impl Known {
     }
 }
 
-impl Others {
+impl DemandPoller {
     /// Polls the other stores of a keyspace, and sets this store's share of its limits.
-    async fn take_part(&self, keyspace: Arc<Keyspace>) {
+    async fn update_share(&self, keyspace: Arc<Keyspace>) {
         let Some((name, stores)) = self.stores(keyspace.group()) else { return };
-        let answers = futures_util::future::join_all(stores.into_iter().map(|store| self.ask(store, &name)));
-        let told: Vec<Demand> = answers.await.into_iter().flatten().collect();
-        let (now, all) = (Instant::now(), |of: fn(&Demand) -> u64| told.iter().map(of).collect::<Vec<_>>());
+        let responses =
+            futures_util::future::join_all(stores.into_iter().map(|store| self.poll_store(store, &name)));
+        let demands: Vec<Demand> = responses.await.into_iter().flatten().collect();
+        let (now, all) =
+            (Instant::now(), |of: fn(&Demand) -> u64| demands.iter().map(of).collect::<Vec<_>>());
         let (own, Some(limited)) = (keyspace.demand(now), keyspace.limited()) else { return };
         let others = Demand {
-            watches: told.iter().map(|one| one.watches).sum(),
-            connections: told.iter().map(|one| one.connections).sum(),
+            watches: demands.iter().map(|one| one.watches).sum(),
+            connections: demands.iter().map(|one| one.connections).sum(),
             ..Demand::default()
         };
         let requests = part_of(own.requests, &all(|one| one.requests));
@@ -127,16 +133,16 @@ impl Others {
         Some((record.name.clone(), others.filter(|store| *store != self.own).collect()))
     }
 
-    async fn ask(&self, store: StoreId, keyspace: &str) -> Option<Demand> {
-        let question = self.relay.own(GetLimitsRequest { name: keyspace.to_owned() }).await;
+    async fn poll_store(&self, store: StoreId, keyspace: &str) -> Option<Demand> {
+        let request = self.relay.own(GetLimitsRequest { name: keyspace.to_owned() }).await;
         let mut client = LimitsClient::new(self.channels.to(store).ok()?);
-        let answer = tokio::time::timeout(ANSWER_MAX, client.get_limits(question)).await.ok()?.ok()?;
-        let told = answer.into_inner().r#use?;
+        let response = tokio::time::timeout(POLL_TIMEOUT, client.get_limits(request)).await.ok()?.ok()?;
+        let demands = response.into_inner().r#use?;
         Some(Demand {
-            requests: told.requests_per_second,
-            bytes: told.bytes_per_second,
-            watches: told.watches,
-            connections: told.connections,
+            requests: demands.requests_per_second,
+            bytes: demands.bytes_per_second,
+            watches: demands.watches,
+            connections: demands.connections,
         })
     }
 }

@@ -43,7 +43,7 @@ struct Shared {
 #[derive(Debug, Default)]
 struct State {
     scheduler: Scheduler<oneshot::Sender<fair::Permit>>,
-    /// The timer task runs. It ends when the queue is empty, so an idle store has no timer.
+    /// Whether the timer task is running. It ends when the queue is empty, so an idle store has no timer.
     is_ticking: bool,
 }
 
@@ -157,7 +157,8 @@ impl FairQueue {
         (entered, is_scan_heavy)
     }
 
-    /// Expires the capacity of stalled requests for as long as requests are queued.
+    /// Runs the scheduler periodically while requests are queued, so that it reclaims the capacity held by
+    /// stalled requests.
     async fn tick(self) {
         loop {
             tokio::time::sleep(TICK).await;
@@ -180,7 +181,7 @@ impl FairQueue {
     }
 }
 
-/// A request after its arrival.
+/// The result of submitting a request to the scheduler.
 enum Entered {
     Started(Permit),
     Queued(Box<Waiter>),
@@ -341,7 +342,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn responses_that_are_never_read_do_not_block_the_queue() {
         let queue = FairQueue::default();
-        // Twice: the timer ends with the first queue and has to start again.
+        // Run twice: the timer stops when the queue empties, and must restart for the second run.
         for _ in 0..2 {
             let (permits, queued) = fill(&queue, Kind::Scan);
             let body = || Response::new(Body::new("a list".to_owned()));
@@ -365,7 +366,8 @@ mod tests {
             }
         };
         let _full = fill(&queue, Kind::Write);
-        // No request ends, so each expiry starts one window of them.
+        // No request ever ends, so queued requests start only when the held capacity expires, one window at a
+        // time.
         let stalled = join_all((0..3000).map(|_| enter(&queue, 1, Kind::Write).permit()));
         let (results, ()) = tokio::join!(stalled, neighbour);
         let rejected: Vec<_> = results.iter().filter_map(|result| result.as_ref().err()).collect();

@@ -20,7 +20,7 @@ use tower::Service;
 
 use crate::access::callers::Caller;
 use crate::protocol::is_scrape;
-use crate::tenancy::distributed_limits::Borrowing;
+use crate::tenancy::distributed_limits::DistributedLimiter;
 
 /// Calls that a store forwards to the leader for clients that it has already counted. They are exempt from the limits. A
 /// client that poses as a store gains only the exemption of these two calls.
@@ -34,7 +34,8 @@ pub(crate) fn limited(found: Option<&FoundKeyspace>) -> Option<(FoundKeyspace, A
     Some((found.clone(), limited))
 }
 
-/// Whether an operator restores or imports the keyspace. That is the cluster's work, so the tenant's limits do not apply.
+/// Returns whether the request is an operator's restore or import. The tenant's limits do not apply to such
+/// administrative work.
 fn is_restore(request: &Request<Body>) -> bool {
     let caller = request.extensions().get::<Caller>();
     request.uri().path().starts_with("/pontoon.v1.Restore/")
@@ -58,7 +59,7 @@ fn admit(found: &FoundKeyspace, limited: &Limited, request: &Request<Body>) -> R
 pub(crate) async fn serve<S>(
     found: FoundKeyspace,
     limited: Arc<Limited>,
-    borrowing: Borrowing,
+    limiter: DistributedLimiter,
     mut inner: S,
     mut request: Request<Body>,
 ) -> Result<Response<Body>, S::Error>
@@ -71,7 +72,7 @@ where
         return inner.call(request).await;
     }
     if limited.is_shared() && !limited.set_asked(true) {
-        borrowing.note(&found.0);
+        limiter.activate(&found.0);
     }
     if let Err(refused) = admit(&found, &limited, &request) {
         return Ok(refused.into_http());

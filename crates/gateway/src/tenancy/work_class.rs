@@ -54,9 +54,9 @@ where
 fn class(headers: &HeaderMap) -> Result<Class, Status> {
     let Some(value) = headers.get(CLASS) else { return Ok(Class::Regular) };
     value.to_str().ok().and_then(Class::named).ok_or_else(|| {
-        let words =
-            format!("pontoon: the metadata {CLASS} is {value:?}; a class of work is regular or elastic");
-        outcome::mark(Status::invalid_argument(words), outcome::NOT_EXECUTED)
+        let message =
+            format!("pontoon: the metadata {CLASS} is {value:?}; the work class must be regular or elastic");
+        outcome::mark(Status::invalid_argument(message), outcome::NOT_EXECUTED)
     })
 }
 

@@ -115,7 +115,7 @@ async fn from_the_first_admin_on_everybody_logs_in() {
     refused(&run(0, &admin, &["operator", "remove", "ann@example.com"]), "nobody could log in");
     let brief = token(&run(0, &admin, &["operator", "token", "new", "eve", "--expires-in", "1s"]));
     tokio::time::sleep(std::time::Duration::from_millis(1100)).await;
-    refused(&run(0, &brief, &["status"]), "is over");
+    refused(&run(0, &brief, &["status"]), "has expired");
 
     // After all tokens are lost, a local user regains access through the store's Unix socket.
     done(&run(0, &admin, &["operator", "token", "revoke", "--lock-out", &id(&admin)]));
@@ -125,7 +125,7 @@ async fn from_the_first_admin_on_everybody_logs_in() {
     let socket = format!("unix:{}", cluster.beside("admin.sock").display());
     cluster.extra_mut().extend(["--listen-admin".to_owned(), socket.clone()]);
     cluster.restart(2);
-    refused(&run(2, "", &["status"]), "address of its own");
+    refused(&run(2, "", &["status"]), "separate address");
     let again = token(&pontoon(&socket, &[], &["operator", "token", "new", "ann@example.com"]));
     done(&run(0, &again, &["operator", "remove", "--open-to-all", "ann@example.com"]));
     done(&run(0, "", &["status"]));

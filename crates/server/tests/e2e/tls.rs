@@ -150,7 +150,7 @@ async fn only_certificates_of_the_authority_are_served_and_bound_ones_for_their_
     assert_eq!(status.code(), Code::PermissionDenied, "{status:?}");
     assert!(status.message().contains("bound to the keyspaces tenant-a"), "{status:?}");
     let admin = pontoon(&cluster, 0, &files, Some(&bound), &["keyspace", "list"]);
-    assert!(text(&admin.stderr).contains("the admin API is for all of them"), "{}", text(&admin.stderr));
+    assert!(text(&admin.stderr).contains("the admin API covers all keyspaces"), "{}", text(&admin.stderr));
 }
 
 /// Covers HTTP/2, which curl chooses by default, and HTTP/1.1. The certificate's common name identifies a user only for gRPC.

@@ -1,7 +1,8 @@
-//! `--initial-admin`: the stores of a new cluster add its first admin themselves, and record that.
+//! Implements `--initial-admin`: the stores of a new cluster create its first admin, and write an audit
+//! record for that.
 //!
-//! Every store does so, and each step can be repeated. The audit keyspace is created last and marks the end, so a later
-//! `keyspace open default` or `operator remove` is not undone at the next start.
+//! Every store runs these steps, and each step is idempotent. The audit keyspace is created last and marks
+//! completion, so a restart does not undo a later `keyspace open default` or `operator remove`.
 
 use std::time::Duration;
 
@@ -16,13 +17,13 @@ use prost::Message as _;
 use super::Trail;
 use crate::access::audit::{self, Audited};
 
-const RETRY_PAUSE: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Failed attempts between two warnings.
 const WARNING_INTERVAL: u64 = 40;
 
 fn is_needed(registry: &Registry, name: &str) -> bool {
     let operators = &registry.operators;
-    // The admin exists if another store is ahead, or if this one stopped between the steps.
+    // The admin may already exist: another store ran the first step, or this store stopped between the steps.
     let is_unfinished = operators.by_name.len() == 1
         && operators.by_name.contains_key(name)
         && !registry.is_closed(DEFAULT_GROUP);
@@ -31,8 +32,8 @@ fn is_needed(registry: &Registry, name: &str) -> bool {
 }
 
 impl Trail {
-    /// Adds an admin that logs in with client certificates of this common name, and closes `default`, unless the cluster has or had an
-    /// admin. Retries until that is done.
+    /// Adds an admin that logs in with client certificates of common name `name`, and makes the keyspace
+    /// `default` private. Does nothing if the cluster has or once had an admin. Retries until it succeeds.
     pub async fn add_first_admin(&self, name: &str) {
         let mut failures = 0_u64;
         while let Err(error) = self.try_first_admin(name).await {
@@ -40,13 +41,13 @@ impl Trail {
             if failures.is_multiple_of(WARNING_INTERVAL) {
                 tracing::warn!(%error, "--initial-admin cannot be added yet; retrying");
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
     async fn try_first_admin(&self, name: &str) -> anyhow::Result<()> {
         let (node, registry) = (&self.log.node, &self.log.registry);
-        // A restart must not need a quorum.
+        // Check the local registry first, so that a restart does not need a quorum.
         if !is_needed(&registry.borrow(), name) {
             return Ok(());
         }

@@ -10,9 +10,10 @@ use serde_json::json;
 use crate::access::audit::Record;
 use crate::access::audit_log::request_text::{request_text, response_text};
 
-/// Bytes of request text, and of response text, in one part. JSON escapes double that at most, which stays below the limit of a put.
+/// The maximum bytes of request text, and of response text, in one part of a record. JSON escaping at most
+/// doubles that, which stays below the size limit of a put.
 const PART_BYTES_MAX: usize = 256 << 10;
-/// Characters of a call's path and of an error message, which can both repeat a client's input.
+/// A call's path and error message are truncated to this many characters, because both can echo client input.
 const FIELD_CHARS_MAX: usize = 1024;
 
 /// The kind of a record. Each kind has its own retention, so records of one kind cannot displace those of another.
@@ -22,14 +23,15 @@ pub(super) enum Class {
     Change,
     /// An operator's access to a tenant's keyspace.
     Access,
-    /// A refused change by an authenticated caller.
+    /// A rejected change from an authenticated caller.
     Refused,
-    /// A refused change by any other caller.
+    /// A rejected change from an unauthenticated caller.
     Unauthenticated,
 }
 
 impl Class {
-    /// Changes have no prefix, as in logs of earlier versions. The others sort after every hex digit.
+    /// Returns the key prefix of this class. Changes have none, for compatibility with logs of earlier
+    /// versions. The other prefixes sort after every hex digit, so the ranges do not overlap.
     pub(super) fn prefix(self) -> &'static str {
         match self {
             Self::Change => "",

@@ -18,18 +18,19 @@ use crate::listener::server::Inside;
 /// The keyspace's own quota. A full log would block every change, so `--quota-backend-bytes` must not apply; retention bounds the size.
 const STORAGE_BYTES: u64 = 1 << 40;
 
-/// Per class: the number of newest records that are kept, and the age below which all are kept. The age keeps an operator from pushing
-/// a change out of the log with many harmless ones.
+/// Retention per class: the number of newest records to keep, and the minimum age for deletion. The minimum
+/// age stops an operator from pushing a change out of the log by making many harmless ones.
 const RETENTION: [(Class, i64, Duration); 4] = [
     (Class::Change, 10_000, Duration::from_secs(30 * 86_400)),
     (Class::Access, 100_000, Duration::ZERO),
     (Class::Refused, 10_000, Duration::ZERO),
     (Class::Unauthenticated, 10_000, Duration::ZERO),
 ];
-/// Records of one class that are deleted in one pass.
+/// The maximum number of records of one class to delete in one pass.
 const DELETED_MAX: i64 = 10_000;
 
-/// Creates the keyspace if it is missing. One that was restored, or changed through an earlier version, is closed and loses its limits.
+/// Creates the audit keyspace if it is missing. An existing one is made private and has its limits reset,
+/// because a restore or an earlier version may have changed both.
 pub(super) async fn prepare(node: &Node, registry: &Registry) -> Result<(), Status> {
     let change =
         async |change| change_registry(node, change).await.map_err(|e| Status::unavailable(e.to_string()));
@@ -70,7 +71,8 @@ pub(super) async fn prepare(node: &Node, registry: &Registry) -> Result<(), Stat
     Ok(())
 }
 
-/// The key range of a class, and the end of the part of it that is old enough to be deleted.
+/// Returns `[start, end, cutoff]`: the key range of a class, and the key below which its records are old
+/// enough to delete.
 fn range(class: Class, age_min: Duration, now: SystemTime) -> [String; 3] {
     let prefix = class.prefix();
     let cutoff = key_at(class, now.checked_sub(age_min).unwrap_or(SystemTime::UNIX_EPOCH));
@@ -90,7 +92,7 @@ pub(super) async fn trim(client: &mut KvClient<Inside>) -> Result<(), Status> {
             range_end: cutoff.into(),
             limit: (counted.count - kept).min(DELETED_MAX),
             keys_only: true,
-            // The revision of the count: another store may be trimming too.
+            // Read at the same revision as the count, because another store may be trimming concurrently.
             revision: counted.header.map_or(0, |header| header.revision),
             ..all.clone()
         };

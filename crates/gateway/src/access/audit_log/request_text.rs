@@ -16,25 +16,25 @@ use crate::json::{Malformed, take, varint};
 const DEPTH_MAX: u32 = 100;
 
 /// The descriptors of this build, loaded lazily because most stores never need them.
-static REQUESTS: LazyLock<Requests> =
-    LazyLock::new(|| Requests::read().expect("a test reads the descriptors that are built in"));
+static SCHEMA: LazyLock<Descriptors> =
+    LazyLock::new(|| Descriptors::read().expect("a test reads the descriptors that are built in"));
 
 /// The request message of a call as text; `None` if the call is unknown or the message is malformed. A truncated message ends with
 /// `...` after its last complete field.
 pub(crate) fn request_text(call: &str, message: &[u8]) -> Option<String> {
-    let (request, _) = REQUESTS.calls.get(call)?;
+    let (request, _) = SCHEMA.calls.get(call)?;
     let (mut rest, mut complete) = (message, 0);
     while field(&mut rest).is_ok() {
         complete = message.len() - rest.len();
     }
-    let text = REQUESTS.message(request, &message[..complete], DEPTH_MAX).ok()?;
+    let text = SCHEMA.message(request, &message[..complete], DEPTH_MAX).ok()?;
     Some(if complete < message.len() { format!("{text}...") } else { text })
 }
 
 /// The response message of a call as text; `None` if the call is unknown or the message is malformed.
 pub(crate) fn response_text(call: &str, message: &[u8]) -> Option<String> {
-    let (_, response) = REQUESTS.calls.get(call)?;
-    REQUESTS.message(response, message, DEPTH_MAX).ok()
+    let (_, response) = SCHEMA.calls.get(call)?;
+    SCHEMA.message(response, message, DEPTH_MAX).ok()
 }
 
 /// Consumes one field from `wire`, and returns its number and value.
@@ -54,7 +54,7 @@ fn field<'a>(wire: &mut &'a [u8]) -> Result<(u64, Raw<'a>), Malformed> {
 }
 
 /// The descriptors of the calls and their types.
-struct Requests {
+struct Descriptors {
     /// Keyed by fully qualified name with a leading dot, as in descriptors.
     messages: HashMap<String, DescriptorProto>,
     enums: HashMap<String, EnumDescriptorProto>,
@@ -68,7 +68,7 @@ enum Raw<'a> {
     Bytes(&'a [u8]),
 }
 
-impl Requests {
+impl Descriptors {
     /// Reads the descriptors that are in the binary for gRPC reflection.
     fn read() -> Result<Self, prost::DecodeError> {
         let mut all = Self { messages: HashMap::new(), enums: HashMap::new(), calls: HashMap::new() };
@@ -81,17 +81,17 @@ impl Requests {
                 }
             }
             let scope = format!(".{package}");
-            all.note(&scope, file.message_type, file.enum_type);
+            all.add_types(&scope, file.message_type, file.enum_type);
         }
         Ok(all)
     }
 
-    fn note(&mut self, scope: &str, messages: Vec<DescriptorProto>, enums: Vec<EnumDescriptorProto>) {
+    fn add_types(&mut self, scope: &str, messages: Vec<DescriptorProto>, enums: Vec<EnumDescriptorProto>) {
         for mut message in messages {
             let name = format!("{scope}.{}", message.name());
             let (inner, inner_enums) =
                 (std::mem::take(&mut message.nested_type), std::mem::take(&mut message.enum_type));
-            self.note(&name, inner, inner_enums);
+            self.add_types(&name, inner, inner_enums);
             self.messages.insert(name, message);
         }
         self.enums.extend(enums.into_iter().map(|one| (format!("{scope}.{}", one.name()), one)));
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn what_users_wrote_stays_in_its_quotes() {
+    fn user_input_is_quoted_and_escaped() {
         let put = PutRequest { key: "a'\"b\\\n\u{1b}é".into(), lease: -2, ..Default::default() };
         assert_eq!(
             text("/etcdserverpb.KV/Put", &put).as_deref(),
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_request_has_no_text() {
+    fn unknown_calls_truncated_messages_and_unknown_fields_are_tolerated() {
         assert_eq!(request_text("/etcdserverpb.KV/Put", &[]).as_deref(), Some(""));
         assert_eq!(request_text("/etcdserverpb.KV/Get", &[]), None);
         assert_eq!(
