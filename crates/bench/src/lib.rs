@@ -209,7 +209,7 @@ impl Load {
             }
         };
         let endpoints = u32::try_from(endpoints).unwrap_or(u32::MAX);
-        // More connections than clients would idle.
+        // Open no more connections than there are clients; the others would be idle.
         let connections = if args.json { args.clients } else { args.connections.unwrap_or(endpoints) };
         let connections = connections.min(args.clients);
         Self { op, reads_percent, serializable, list, renews: op == "renew", connections, args }
@@ -334,7 +334,8 @@ impl Report {
     }
 }
 
-/// Formats a latency with three digits, or with all its integer digits if there are more.
+/// Formats a latency in milliseconds with three significant digits, or with all its integer digits if there
+/// are more.
 fn millis(us: u64) -> String {
     if us >= 10_000_000 {
         return format!("{:.1}s", us as f64 / 1_000_000.0);

@@ -90,7 +90,7 @@ struct Shared {
 
 /// Runs the load until its duration ends or the user presses Ctrl-C.
 pub(super) fn run(load: &Load, material: &Arc<Material>, global: &Global) -> anyhow::Result<Outcome> {
-    // A thread without a connection would have nothing to do.
+    // Use at most one thread per connection. A thread without a connection would have nothing to do.
     let threads = load.args.threads.min(load.connections);
     let shared = Arc::new(Shared {
         load: load.clone(),
@@ -239,7 +239,8 @@ impl Client {
                     }
                     if due > now {
                         tokio::time::sleep_until(due.into()).await;
-                        // Do not count the timer's lateness as server latency.
+                        // Measure from the actual wake-up time, so that a late timer does not count as server
+                        // latency.
                         Instant::now()
                     } else {
                         due

@@ -16,7 +16,7 @@ impl Random {
     /// Returns a generator for stream number `stream` of `seed`.
     pub(super) fn new(seed: u64, stream: u64) -> Self {
         let mut random = Self(seed ^ stream.wrapping_mul(0xd134_2543_de82_ef95));
-        // Neighbouring streams differ in few bits; one step spreads them.
+        // Advance once, because the initial states of neighbouring streams differ in only a few bits.
         Self(random.next())
     }
 

@@ -129,7 +129,7 @@ async fn load(args: &WatchArgs, global: &Global) -> anyhow::Result<ExitCode> {
         disordered: AtomicU64::new(0),
         delays_us: Mutex::new(histogram()?),
     });
-    // A stream ends when it is dropped.
+    // Dropping this set ends the tasks, and with them the watch streams.
     let mut streams = JoinSet::new();
     for stream in 0..args.streams {
         let channel = dialer.channel(&global.endpoints[stream as usize % global.endpoints.len()]).await?;
@@ -252,7 +252,8 @@ async fn open(channel: Line, keys: &[u32]) -> anyhow::Result<Watching> {
         let create = WatchCreateRequest { key: key(number).into(), ..WatchCreateRequest::default() };
         WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
     };
-    // A server may send its response headers only after the first request.
+    // Queue a request before opening the stream, because a server may send its response headers only after
+    // the first request.
     let mut keys = keys.iter().copied();
     let Some(number) = keys.next() else { bail!("there are more streams than watchers") };
     requests.send(first(number)).await?;

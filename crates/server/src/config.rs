@@ -220,7 +220,7 @@ pub(crate) struct Config {
     pub(crate) join: Vec<HostPort>,
     /// The peers to join through if the cluster refuses this initial member's empty directory. If empty, the store stops instead.
     pub(crate) rejoin: Vec<String>,
-    /// The zone, and when lost stores are rebuilt.
+    /// The store's zone, and the delay after which a lost store's replicas are rebuilt.
     pub(crate) placement: placement::PlacementArgs,
     /// Overrides of the peers' advertised addresses, by store name.
     pub(crate) dial: BTreeMap<String, HostPort>,
@@ -238,7 +238,7 @@ pub(crate) struct Config {
     pub(crate) cluster_name: Option<String>,
     /// Whether the web console is disabled.
     pub(crate) no_console: bool,
-    /// The first admin, closed keyspaces, and web pages.
+    /// The access settings: the first admin, private keyspaces, and the allowed web origins and host names.
     pub(crate) access: access::AccessArgs,
     /// The limits on clients in each keyspace.
     pub(crate) limits: Limits,
@@ -249,7 +249,7 @@ pub(crate) struct Config {
     pub(crate) memory_budget: u64,
     pub(crate) fair_queueing: bool,
     pub(crate) keyspace_metrics: bool,
-    /// With more replicas than this, idle keyspaces stay dormant after a start.
+    /// With more replicas than this, idle keyspaces are not opened at start-up, but on demand.
     pub(crate) dormant_above: usize,
     /// Whether leaders may serve reads from a clock-based lease.
     pub(crate) lease_reads: bool,

@@ -131,7 +131,7 @@ pub(crate) struct PowerArguments {
     /// The rules for when a new directory entry is durable.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "posix,ext4")]
     pub(crate) rules: Vec<Rules>,
-    /// The parts of the unsynced data that survive a cut.
+    /// Which unsynced data survives a power cut.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "clean,names,ordered,torn,random")]
     pub(crate) cuts: Vec<Cut>,
     /// The stores that lose power.
@@ -311,7 +311,7 @@ pub(crate) struct GrowArguments {
     /// The duration of the initial fill, and of the baseline measurement after it.
     #[arg(long, default_value_t = 20)]
     pub(crate) seconds: u64,
-    /// The time limit of a join or a kick.
+    /// The time limit for rebalancing after a store joins or is removed.
     #[arg(long, value_name = "SECONDS", default_value_t = 300)]
     pub(crate) moves_max: u64,
 }

@@ -350,7 +350,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// kill -9.
+    /// Kills a store with SIGKILL, and waits for it to exit.
     pub(crate) async fn kill(&mut self, index: usize) -> anyhow::Result<()> {
         self.kill_all(&[index]).await
     }
@@ -373,14 +373,14 @@ impl Cluster {
         Ok(())
     }
 
-    /// SIGSTOP.
+    /// Suspends a store with SIGSTOP.
     pub(crate) fn stop(&mut self, index: usize) -> anyhow::Result<()> {
         self.signal(index, Signal::STOP)?;
         self.stores[index].stopped = true;
         Ok(())
     }
 
-    /// SIGCONT.
+    /// Resumes a suspended store with SIGCONT.
     pub(crate) fn go_on(&mut self, index: usize) -> anyhow::Result<()> {
         self.signal(index, Signal::CONT)?;
         self.stores[index].stopped = false;

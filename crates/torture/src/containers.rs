@@ -145,7 +145,7 @@ impl Scene {
         let number = self.pick(false).await?;
         self.begin(&format!("n{number} loses its volume; it is kicked and joins anew"));
         self.engine.remove(number).await?;
-        // With its old flags on an empty volume, the store must be refused.
+        // The cluster must reject the store when it restarts with its old flags on an empty volume.
         self.start_first(number).await?;
         self.until("the store with the empty volume is refused", async |scene: &Self| {
             Ok(scene.engine.exit_code(number).await? == Some(2))
@@ -170,7 +170,8 @@ impl Scene {
         self.begin("n4 is kicked");
         self.admin(&[1, 2, 3], &["kick", "n4", "--wait", "60s"]).await?;
         self.begin("n5 leaves");
-        // Waiting would need the advertised addresses, which resolve only inside the containers' network.
+        // Use `--detach`: waiting for the store to leave would need the advertised addresses, which resolve
+        // only inside the containers' network.
         self.admin(&[5], &["leave", "--detach"]).await?;
         self.members(&[1, 2, 3], &[1, 2, 3]).await?;
         self.voters(1, 3).await
@@ -298,7 +299,7 @@ impl Scene {
         .await
     }
 
-    /// Waits for the first verdict of the image's health check.
+    /// Waits for the first result of the container image's health check.
     async fn healthy(&self, number: usize) -> anyhow::Result<String> {
         self.until("the image's health check is made", async |scene: &Self| {
             Ok(scene.engine.health(number).await? != "starting")

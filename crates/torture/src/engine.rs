@@ -36,7 +36,7 @@ async fn docker(arguments: &[&str]) -> anyhow::Result<String> {
 }
 
 impl Engine {
-    /// Creates an internal network, which reaches only this machine.
+    /// Creates an internal Docker network, from which containers can reach only this machine.
     pub(crate) async fn new(image: &str) -> anyhow::Result<Self> {
         docker(&["image", "inspect", "--format", "{{.Id}}", image])
             .await

@@ -34,7 +34,7 @@ pub(crate) async fn run(arguments: &FailoverArguments) -> anyhow::Result<bool> {
     let (mut firsts, mut boths) = (Vec::new(), Vec::new());
     for number in 1..=arguments.tries {
         cluster.all_up().await?;
-        // Vary the phase relative to the heartbeats.
+        // Wait a random time, so that the kills hit different points of the heartbeat interval.
         tokio::time::sleep(cluster.election_timeout() + random.millis(0, 500)).await;
         let leader = leader(&cluster).await?;
         let name = cluster.stores[leader].name.clone();

@@ -18,7 +18,7 @@ pub(crate) struct FaultLog {
     pub(crate) losses: u32,
     /// The timeline for the summary of a failed run, in seconds from the origin of the history.
     pub(crate) lines: Vec<String>,
-    /// Stores that ended by themselves.
+    /// Stores that exited without being killed.
     pub(crate) deaths: Vec<String>,
 }
 
@@ -80,7 +80,8 @@ pub(crate) async fn inject(
             Fault::None => {}
             loss => {
                 let scarcity = scarcity.as_deref_mut().context("the stores are not prepared for losses")?;
-                // A cloned generator keeps the fault's own choices from shifting the schedule.
+                // The fault gets a clone of the random generator, so that its own choices do not shift the
+                // schedule.
                 let what = scarcity.begin(cluster, index, loss, random.clone()).await?;
                 log.note(origin, &what);
                 log.losses += 1;

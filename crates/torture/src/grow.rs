@@ -1,6 +1,6 @@
-//! Rebalancing: a fourth store joins and then the first is kicked, while all groups get writes at a fixed rate. Reports
-//! the duration, the extra traffic, the impact on clients, and the lowest number of live voters of any group. Run it on an
-//! idle machine.
+//! Measures rebalancing: a fourth store joins and then the first is removed (`kick`), while all groups get
+//! writes at a fixed rate. Reports the duration, the extra traffic, the impact on clients, and the lowest
+//! number of live voters of any group. Run it on an idle machine.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ pub(crate) async fn run(arguments: &GrowArguments) -> anyhow::Result<bool> {
     let mut cluster = Cluster::start(&arguments.cluster).await?;
     make_keyspaces(&cluster.stores[0].client, arguments.groups, STORES).await?;
     let plan = Plan {
-        // Clients avoid the store that is kicked later, so that they need not fail over.
+        // Clients avoid the store that is removed later, so that they need not fail over.
         addresses: cluster.clients().split_off(1),
         keyspaces: (0..arguments.groups).map(|n| format!("w{n}")).collect(),
         value_bytes: arguments.value_size,
@@ -81,11 +81,11 @@ fn ratio(now: &Figures, before: &Figures) -> f64 {
 
 /// Observes the cluster while replicas move.
 struct Scene {
-    /// A client of a store that is not kicked.
+    /// A client of a store that stays in the cluster.
     watched: AdminClient<Channel>,
     /// The lowest number of live voters that any group has had.
     least: u64,
-    /// The client addresses of the stores that are not kicked.
+    /// The client addresses of the stores that stay in the cluster.
     calls: Vec<String>,
 }
 
@@ -141,7 +141,8 @@ impl Scene {
         };
         for keyspace in list.iter().filter(|k| k.name.starts_with('w')) {
             let moving = of(&after, keyspace.id);
-            // If a group's moves changed between the two listings, its voters in between are unknown.
+            // Count a group's voters only if its pending moves were the same before and after it was listed.
+            // Otherwise the listing may be inconsistent.
             if of(&before, keyspace.id) == moving {
                 let votes = |store: &&u64| !moving.contains(store) && !is_dead(store);
                 self.least = self.least.min(keyspace.replicas.iter().filter(votes).count() as u64);

@@ -34,9 +34,10 @@ const STREAM_PAUSE: Duration = Duration::from_millis(500);
 const CONNECT_PAUSE: Duration = Duration::from_millis(10);
 /// The time after which a client's pings detect a stopped store.
 const PINGS_MAX: Duration = Duration::from_millis(1500);
-/// No store is stopped.
+/// The value of `stopped` while no store is stopped.
 const NONE: usize = usize::MAX;
-/// The longest extra lifetime of an abandoned lease. A new leader restarts its TTL.
+/// The longest time that an abandoned lease may outlive its TTL. It lives longer because a new leader
+/// restarts the TTL.
 const END_MAX: Duration = Duration::from_secs(10);
 
 /// The holders' observations during one leader failure.
@@ -82,7 +83,7 @@ pub(crate) async fn run(arguments: &LeasesArguments) -> anyhow::Result<bool> {
     for &loss in losses {
         let (mut ended, mut longest) = (0, Vec::new());
         for _ in 0..arguments.tries {
-            // Vary the phase relative to the renewals.
+            // Wait a random time, so that the failures hit different points of the renewal interval.
             tokio::time::sleep(random.millis(500, 2_000)).await;
             let leader = leader_of(&field.cluster.clients()).await?;
             let abandoned = i64::from(u32::MAX);

@@ -14,7 +14,7 @@ use super::failover::leader;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 const PRINT_INTERVAL: Duration = Duration::from_secs(5);
-/// The baseline phase lasts as long as the stop, and at most this long.
+/// The baseline is measured for as long as the follower is stopped later, but at most for this long.
 const BASELINE_MAX: Duration = Duration::from_secs(30);
 /// Sampling continues for this long after the catch-up, while the follower flushes and deletes its old state.
 const SETTLE: Duration = Duration::from_secs(10);
@@ -181,7 +181,8 @@ fn line(cluster: &Cluster, label: &str, rate: Option<f64>) -> anyhow::Result<()>
     Ok(())
 }
 
-/// Starts the clients on the stores that stay up, and the compaction; dropping the set ends them.
+/// Starts the clients of the stores that stay up, and periodic compaction. Dropping the returned set ends
+/// them.
 fn load(
     cluster: &Cluster,
     arguments: &MemoryArguments,

@@ -125,7 +125,7 @@ pub(super) async fn phase(
     check_history(records, &mut findings);
     findings.violations.extend(faults.deaths.iter().cloned());
     findings.violations.extend(results.nonsense);
-    // No injected fault justifies DATA_LOSS.
+    // No injected fault may make a store return the gRPC status DATA_LOSS.
     let lost = results.errors.iter().filter(|(text, _)| text.starts_with("DataLoss"));
     findings.violations.extend(lost.map(|(text, count)| format!("{count} calls were told: {text}")));
     print_findings(cluster, &findings, &faults)?;

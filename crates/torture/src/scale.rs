@@ -22,11 +22,12 @@ use super::weather::field::make_keyspaces;
 
 /// Keyspaces created per request.
 const MADE_AT_ONCE: usize = 500;
-/// Requests in flight while every keyspace gets one.
+/// The number of concurrent requests while the test writes once to every keyspace.
 const AT_ONCE: usize = 64;
 /// Clients that saturate one keyspace.
 const FLOOD: usize = 64;
-/// The rounds of saturation, whose median counts. A single disk stall determines the p99 of a round.
+/// The number of saturation rounds, of which the median is reported. One round is not enough, because a
+/// single disk stall determines its p99.
 const FLOODS: usize = 5;
 /// The interval between writes to the quiet keyspace.
 const QUIET_EVERY: Duration = Duration::from_millis(20);
@@ -36,7 +37,7 @@ const AGAIN: Duration = Duration::from_millis(50);
 const CALL_MAX: Duration = Duration::from_secs(5);
 /// The shortest wait before idle CPU use is measured.
 const CALM_MIN: Duration = Duration::from_secs(10);
-/// The longest such wait, if the stores stay busy.
+/// The longest wait before idle CPU use is measured, if the stores stay busy.
 const CALM_MAX: Duration = Duration::from_secs(120);
 /// The sampling interval of CPU use.
 const LOOK: Duration = Duration::from_secs(5);
@@ -104,7 +105,8 @@ async fn measure(arguments: &ScaleArguments, keyspaces: u64, table: &mut Table) 
     for _ in 0..FLOODS {
         let alone = quiet_p99(&clients[1], length).await?;
         let flood = flood(&clients[0]);
-        // Warm-up: the fair queue enforces its window only once a second tenant sends requests.
+        // Warm up first: a store's fair queue limits a busy tenant only once it has seen requests of a second
+        // tenant.
         quiet_p99(&clients[1], length / 4).await?;
         let beside = quiet_p99(&clients[1], length).await?;
         drop(flood);

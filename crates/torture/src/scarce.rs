@@ -20,10 +20,11 @@ use super::cluster::Cluster;
 use super::random::SplitMix64;
 use super::weather::disk::Disk;
 
-/// The stores' limit of open files. It is low enough for this program to take all connection slots, which are about half
-/// of it.
+/// The stores' limit of open files. It is low enough for this program to take all of a store's connection
+/// slots, which are about half of the limit.
 const FILES: &str = "512";
-/// The free space on a full disk: less than a store's reserve, and more than it writes before it notices.
+/// The free space that the full-disk fault leaves: less than a store's reserve, and more than the store
+/// writes before it notices.
 const ROOM: u64 = 40 << 20;
 /// More connections than a store with this file limit has slots for.
 const IDLE: usize = 300;
@@ -84,7 +85,7 @@ impl Scarcity {
                 format!("setpriv --reuid={USER} --regid={USER} --clear-groups --pdeathsig KILL --");
             cluster.through.extend(become_user.split(' ').map(str::to_owned));
             fs::set_permissions(cluster.dir(), Permissions::from_mode(0o755))?;
-            // That user may lack access to the binary's directory.
+            // Copy the binary, because the unprivileged user may lack access to its directory.
             let program = cluster.dir().join("pontoon");
             fs::copy(cluster.program(), &program).context("copying the binary")?;
             cluster.set_program(&program);
@@ -149,7 +150,8 @@ impl Scarcity {
                 let reader = if random.below(2) == 0 { Reader::Stopped } else { Reader::Gone };
                 self.readers[index].send_replace(reader);
                 self.ends.push(End::Reader(index));
-                // At the default level a healthy store logs almost nothing.
+                // Raise the log level to fill the pipe. At the default level a healthy store logs almost
+                // nothing.
                 log_level(cluster, index, "trace").await?;
                 format!("the reader of the log of {name}: {reader:?}")
             }

@@ -23,7 +23,7 @@ use tokio::task::JoinSet;
 use super::client::{CallError, Connection};
 use super::random::SplitMix64;
 
-/// A value that no client can have written.
+/// The number that stands for a value that no client can have written.
 pub(crate) const FOREIGN: u64 = u64::MAX;
 
 /// An operation, with its keyspace and store.
@@ -73,7 +73,7 @@ impl Plan {
         value
     }
 
-    /// The number of a value, or [`FOREIGN`].
+    /// Decodes the number that a value holds, or returns [`FOREIGN`].
     pub(crate) fn number(&self, value: &[u8]) -> u64 {
         let number = value
             .get(..16)

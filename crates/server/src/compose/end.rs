@@ -11,7 +11,7 @@ use crate::config::Config;
 pub(super) enum End {
     /// The store received a shutdown signal.
     Told,
-    /// The store is fenced: its data directory must not act as this store.
+    /// The store is fenced: the cluster has permanently rejected its data directory.
     Fenced(Fenced),
     /// An essential component has failed.
     Failed(String),
@@ -32,7 +32,7 @@ impl End {
     }
 }
 
-/// Returns the usage error (exit code 2) for a fenced data directory.
+/// Returns the usage error (exit code 2) for a data directory that the cluster has permanently rejected.
 pub(super) fn fenced(config: &Config, header: &Header, why: &Fenced) -> anyhow::Error {
     let reason = &why.reason;
     if why.removed {

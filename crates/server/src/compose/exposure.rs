@@ -9,7 +9,7 @@ use tokio::sync::watch;
 
 use crate::config::Config;
 
-/// The exposure of a store's admin API and peer port.
+/// Determines whether other machines can reach this store's admin API and peer port.
 pub(super) fn of(config: &Config, tls: &Tls, registry: watch::Receiver<Arc<Registry>>) -> Exposure {
     let clients = config.listen_client.iter().map(|listener| &listener.address);
     let admin = config.listen_admin.iter().filter_map(|listener| match listener {

@@ -112,7 +112,7 @@ impl Prepared {
         check_not_etcd(&config.data_dir)?;
         let patience = Patience::new();
         let listeners = Listeners::bind(config, patience).await?;
-        // During a renewal, the certificate and key files briefly do not match.
+        // Retry loading the TLS files: during a renewal, the certificate and the key briefly do not match.
         let tls = patience.wait(async || Tls::load(&config.tls), |_| true).await;
         let tls = tls.map_err(|error| anyhow::Error::msg(error.to_string()))?;
         let open = async || {
@@ -186,7 +186,8 @@ fn to_join(config: &Config, log: LogStore) -> anyhow::Result<(LogStore, Option<J
         note.lineage = pontoon_node::create_joining_lineage(&log, random_u64()?)
             .context("cannot initialise the data directory")?;
     }
-    // Persist the identity before sending any request, so that a restart requests the same one.
+    // Persist the new store's identity before sending the join request, so that after a restart it asks to
+    // join under the same identity.
     config.failures.around(DriverStep::NoteJoin, || note.save(dir))?;
     Ok((log, Some(note.clone())))
 }
@@ -217,7 +218,8 @@ impl Opened {
             tokio::task::spawn_blocking(move || Self::open(&config, log, note)).await??
         };
         if config.advertise_peer.is_unspecified() {
-            // The directory may have been initialised with an address that peers can dial.
+            // If the peer address is a wildcard, fall back to the address that the directory was initialised
+            // with, which peers can dial.
             let made_with =
                 opened.header.peer_address.parse::<HostPort>().ok().filter(|a| !a.is_unspecified());
             config.advertise_peer = made_with.unwrap_or_else(|| {
@@ -271,7 +273,8 @@ impl Opened {
         Ok(Self { log, engine, registry, machine, header, own, granted, registry_lost })
     }
 
-    /// Checks the flags against an initialised directory. The directory takes precedence, but must not belong to another store.
+    /// Checks the flags against an initialised data directory. The directory's settings take precedence, but
+    /// it must not belong to another store.
     fn check_known(config: &Config, header: &Header, registry: &Registry) -> anyhow::Result<()> {
         if let Some(name) = config.name.as_ref().filter(|name| **name != header.name) {
             return Err(UsageError::new(format!(

@@ -9,7 +9,8 @@ use pontoon_storage::LogStore;
 
 use crate::config::Config;
 
-/// The fixed part of this store's report to the registry.
+/// Returns the constant part of what this store reports to the registry for replica placement, such as its
+/// zone.
 pub(super) fn site(config: &Config) -> Site {
     let listeners = config.listen_client.iter().filter_map(|listener| {
         let own = &listener.address;
@@ -26,7 +27,8 @@ pub(super) fn site(config: &Config) -> Site {
     }
 }
 
-/// Called when the cluster has refused this directory. If the store is to join instead, returns the error that restarts it.
+/// Called when the cluster has rejected this data directory. If the store is configured to rejoin as a new
+/// member, records that and returns the error that makes the process restart.
 pub(super) fn begin_rejoin(config: &Config, log: &LogStore) -> Option<anyhow::Error> {
     if config.rejoin.is_empty() {
         return None;
@@ -38,15 +40,16 @@ pub(super) fn begin_rejoin(config: &Config, log: &LogStore) -> Option<anyhow::Er
     }
 }
 
-/// Finishes what [`begin_rejoin`] began in the previous process.
+/// Finishes the rejoin that [`begin_rejoin`] started in the previous process.
 pub(super) fn resume_rejoin(config: &Config) -> anyhow::Result<()> {
     let Some(name) = config.name.as_ref().filter(|_| !config.rejoin.is_empty()) else { return Ok(()) };
     rejoin::resume(&config.data_dir, name, &config.advertise_peer.to_string(), &config.rejoin)
         .with_context(|| format!("cannot prepare {} to join", config.data_dir.display()))
 }
 
-/// Refuses to found a cluster over existing state if a refusal would make the store clear its directory. The log may merely be on a
-/// disk that is not mounted, and `kv/` may hold the only copy of a keyspace.
+/// Refuses to bootstrap a cluster in a directory that has state but no log, if the store is configured to
+/// clear its directory and rejoin when the cluster rejects it. The log may merely be on a disk that is not
+/// mounted, and `kv/` may hold the only copy of a keyspace.
 pub(super) fn check_empty(config: &Config) -> anyhow::Result<()> {
     let kv = config.data_dir.join("kv");
     if config.rejoin.is_empty() {

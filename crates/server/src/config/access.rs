@@ -60,7 +60,8 @@ fn operator_name(name: &str) -> Result<String, String> {
     check_operator_name(name).map(|()| name.to_owned())
 }
 
-/// Parses an origin into the form in which browsers send it. No browser sends `none`.
+/// Parses a web origin into the form in which browsers send it. The value `none` is accepted too, and matches
+/// no browser's origin.
 fn origin(text: &str) -> Result<String, String> {
     let text = text.trim().trim_end_matches('/').to_ascii_lowercase();
     if text == "*" || text == "none" {

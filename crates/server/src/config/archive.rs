@@ -29,7 +29,8 @@ pub(crate) struct ArchiveArgs {
     pub(crate) backup_key: Option<PathBuf>,
 }
 
-/// The upper bound keeps the lag below the 30 s at which `status` reports it.
+/// Parses `--backup-interval`. Its upper bound keeps the backup's lag below 30 s, at which `pontoon status`
+/// reports a problem.
 fn interval(text: &str) -> Result<Duration, String> {
     let is_valid =
         |interval: &Duration| (Duration::from_millis(100)..=Duration::from_secs(20)).contains(interval);

@@ -11,10 +11,12 @@ use pontoon_cluster::UsageError;
 use self::table::{Listener, Meaning, meaning};
 use super::ServeArgs;
 
-/// A command must fit into one message between stores, which is at most 16 MiB.
+/// The upper bound of `--max-request-bytes`. A command must fit into one message between stores, which is at
+/// most 16 MiB.
 const REQUEST_BYTES_MAX: u64 = 15 << 20;
 
-/// Audit records and `keyspace rewind` are ordinary writes, and must fit into the lowest limits.
+/// The lower bound of `--max-request-bytes`. Audit records and `keyspace rewind` use ordinary writes, which
+/// must fit under the limit.
 const REQUEST_BYTES_MIN: u64 = 1 << 20;
 const TXN_OPS_MIN: usize = 128;
 
@@ -62,7 +64,8 @@ fn txn_ops(text: &str) -> Result<usize, String> {
 
 /// Checks these flags against the others, and logs the warnings of the translation.
 pub(super) fn check(args: &ServeArgs) -> Result<(), UsageError> {
-    // A put with `prev_kv`, or a watch event with it, holds two values.
+    // The response budget must fit two values of the maximum size, which a put or a watch event with
+    // `prev_kv` returns.
     if args.answers_bytes_max < 2 * args.etcd.max_request_bytes as u64 {
         return Err(UsageError::new(
             "--answers-bytes-max is less than twice --max-request-bytes; large values could be written but not read; raise the first",
@@ -130,7 +133,8 @@ pub(crate) fn translate(
             translated.args.push(arg);
             continue;
         };
-        // `serve` has no positional arguments, so a following word is the flag's value. Go's switches have none.
+        // `serve` has no positional arguments, so a word that follows a flag is its value. Go's boolean flags
+        // take no separate value.
         let next = || given.next_if(|next| !next.to_string_lossy().starts_with("--"));
         let value = inline.map(OsString::from).or_else(next);
         translated.add(name, meaning, value)?;
@@ -154,7 +158,7 @@ struct Translated {
     needs_client_auth: bool,
 }
 
-/// Parses a switch as Go does.
+/// Parses a boolean flag as Go does.
 fn is_on(name: &str, value: Option<&str>) -> Result<bool, UsageError> {
     match value.map(str::to_ascii_lowercase).as_deref() {
         None | Some("1" | "t" | "true") => Ok(true),
@@ -205,13 +209,14 @@ impl Translated {
                 self.push(flag, words.iter().find(|(word, _)| *word == text).map_or(text, |(_, ours)| ours));
             }
             Meaning::ClientAuth => self.needs_client_auth |= is_on(name, text)?,
-            // etcd requires client certificates whenever it has this file.
+            // etcd requires client certificates whenever it is given a trusted CA file.
             Meaning::TrustedCa => {
                 self.needs_client_auth = true;
                 self.push("tls-ca", value.ok_or_else(missing)?);
             }
             Meaning::Ignored(hint) => self.warn(&format!("etcd's --{name} is ignored: {hint}")),
-            // Generated command lines often spell out that a feature is off.
+            // Accept an unsupported flag that only turns its feature off, as generated command lines often
+            // do.
             Meaning::Refused(_) if matches!(text, Some("" | "false" | "off")) => {}
             Meaning::Refused(hint) => {
                 return Err(UsageError::new(format!("etcd's --{name} is not supported; {hint}")));

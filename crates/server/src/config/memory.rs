@@ -7,7 +7,7 @@ use clap::Args;
 use pontoon_cli::units;
 use pontoon_kv::EngineOptions;
 
-/// The default is this fraction of the memory that the process may use.
+/// The default budget is the memory that the process may use divided by this.
 const DEFAULT_DIVISOR: u64 = 8;
 
 /// The largest default. The kernel's page cache holds the files too, so a larger cache saves little.

@@ -29,15 +29,15 @@ pub(crate) enum Rules {
 /// The unsynced changes that survive a power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Cut {
-    /// None.
+    /// No unsynced change survives.
     Clean,
-    /// The first few changes, which are usually new directory entries.
+    /// The first few changes survive, which are usually new directory entries.
     Names,
-    /// A prefix of random length.
+    /// A random prefix of the changes survives.
     Ordered,
-    /// A prefix, with only some sectors of the last write to each file.
+    /// A prefix of the changes survives, with only some sectors of the last write to each file.
     Torn,
-    /// Each page, size and directory entry independently.
+    /// Each page, file size and directory entry survives or not, independently.
     Random,
 }
 
@@ -328,7 +328,8 @@ impl Disk {
         }
     }
 
-    /// Cuts the power. The kept state then becomes the live state.
+    /// Simulates a power cut: `cut` selects the unsynced changes that survive, and the durable state then
+    /// replaces the visible one.
     pub(super) fn cut(&mut self, cut: Cut, random: &mut SplitMix64) -> Taken {
         let mut changes: Vec<(u64, Change)> =
             self.names_waiting.drain(..).map(|(at, naming)| (at, Change::Naming(naming))).collect();
@@ -346,7 +347,8 @@ impl Disk {
                 let first = match cut {
                     Cut::Clean => 0,
                     Cut::Names => 3 + random.below(9),
-                    // A random prefix would rarely lose only the end of the last write.
+                    // In half of the cases, keep all changes and tear the last write. A random prefix would
+                    // rarely lose only the end of that write.
                     Cut::Torn if random.below(2) == 0 => waiting,
                     _ => random.below(waiting + 1),
                 };
@@ -440,14 +442,15 @@ impl Disk {
             let (Some(node), Some(&is)) = (old.remove(&was), known.get(&was)) else { continue };
             let node = match node {
                 Node::File { mut kept, .. } => {
-                    // Pages beyond the end may have survived.
+                    // Discard the pages beyond the durable file size, which may have survived the power cut.
                     kept.resize(kept.bytes);
                     Node::File { live: kept.clone(), kept, waiting: Vec::new() }
                 }
                 Node::Directory { kept, .. } => {
                     let mut names = Names::new();
                     for (name, below) in kept {
-                        // If the removal of a node's old entry was lost, only one of its two entries is kept.
+                        // If a rename lost the removal of the old directory entry, the node has two entries.
+                        // Keep only one.
                         if !old.contains_key(&below) || known.contains_key(&below) {
                             continue;
                         }

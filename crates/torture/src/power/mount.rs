@@ -28,9 +28,9 @@ const FILE: u32 = 0o100_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Power {
     On,
-    /// Every request waits.
+    /// The power is being cut: every request blocks.
     Frozen,
-    /// Every request fails, so that killed processes can exit.
+    /// The power is off: every request fails, so that killed processes can exit.
     Off,
 }
 
@@ -59,7 +59,7 @@ impl State {
             Power::Off => Err(Errno::IO),
         };
         if !request.is_silent() {
-            // The write fails if the calling process has died.
+            // Ignore the error: writing the response fails if the calling process has died.
             let _ = self.device.write(&Answer::seal(request.unique, result));
         }
     }
@@ -74,7 +74,7 @@ impl State {
 
     fn attributes(&self, node: u64, answer: Answer) -> Result<Answer, Errno> {
         let bytes = self.disk.content(node).map_or(PAGE_BYTES as u64, |content| content.bytes);
-        // No timestamps, one link, owned by root.
+        // The file attributes: no timestamps, one link, owned by root.
         let numbers = [0, 0, 0, self.mode(node)?, 1, 0, 0, 0, 4096, 0];
         Ok(answer.u64(&[node, bytes, bytes.div_ceil(512), 0, 0, 0]).u32(&numbers))
     }
@@ -99,7 +99,7 @@ impl State {
         self.entry(node)
     }
 
-    /// Takes the space that a file needs to have `bytes`.
+    /// Takes from the free space what a file needs to grow to `bytes`.
     fn reserve(&mut self, file: u64, bytes: u64) -> Result<(), Errno> {
         let growth = bytes.saturating_sub(self.disk.content(file)?.bytes);
         if let Some(free) = &mut self.free_bytes {

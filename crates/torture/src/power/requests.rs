@@ -38,7 +38,7 @@ pub(super) const SET_SIZE: u32 = 1 << 3;
 const VERSION: (u32, u32) = (7, 31);
 /// The largest write. The kernel supports this size without further negotiation.
 const WRITE_BYTES_MAX: u32 = 128 << 10;
-/// Writes may be longer than a page.
+/// The `INIT` flag that allows writes longer than a page.
 const BIG_WRITES: u32 = 1 << 5;
 const HEADER_BYTES: usize = 40;
 /// The longest request.

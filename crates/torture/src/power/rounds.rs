@@ -14,7 +14,7 @@ use crate::random::SplitMix64;
 use crate::run::phase;
 use crate::workload::{Load, Plan};
 
-/// One round.
+/// The parameters of one round of the power cut test.
 #[derive(Clone, Copy, Debug)]
 struct Round {
     rules: Rules,
@@ -77,7 +77,8 @@ async fn play(arguments: &PowerArguments, round: Round) -> anyhow::Result<bool> 
     if !matches!(outcome, Ok(true)) {
         cluster.keep();
         for store in 0..STORES {
-            // The disks are in memory and vanish with this process, so copy them.
+            // The simulated disks are in memory and vanish with this process, so copy the stores' data out
+            // for inspection.
             let from = cluster.stores[store].data_dir.clone().context("it was set")?;
             let to = cluster.dir().join(format!("{}.data", cluster.stores[store].name));
             // Best effort: files that cannot be read are skipped.
@@ -124,7 +125,8 @@ async fn cuts(
         }
         log.note(origin, &format!("the power of {victims:?} is cut"));
         for store in victims {
-            // The kill comes first, so that the process never sees the I/O errors that unblock it.
+            // Kill the process before failing its disk requests, so that it never sees the I/O errors that
+            // unblock it.
             cluster.signal_kill(*store)?;
             disks[*store].fail();
         }

@@ -4,10 +4,11 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::Value;
 
-/// Records have millisecond precision, and the wall clock may be adjusted.
+/// The tolerance when audit records are matched by time. They have millisecond precision, and the wall clock
+/// may be adjusted.
 const CLOCK_TOLERANCE: Duration = Duration::from_millis(250);
 
-/// A change that took effect.
+/// A cluster change that took effect, and so must have an audit record.
 #[derive(Clone, Debug)]
 pub(super) struct Expected {
     /// Part of the gRPC method's name.

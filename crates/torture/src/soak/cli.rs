@@ -32,7 +32,8 @@ impl Launcher {
         command.arg("child").arg(program).arg("--").current_dir(&self.dir);
         command.env_clear().envs(self.bucket_credentials).env("AWS_EC2_METADATA_DISABLED", "true");
         command.env("TMPDIR", &self.dir).stdin(Stdio::null()).kill_on_drop(true);
-        // If this group were orphaned, as when the shell exits, the kernel would send SIGHUP to a stopped store.
+        // Start the process in its own process group. If it shared this one and that group were orphaned, as
+        // when the shell exits, the kernel would send SIGHUP to a stopped store.
         command.process_group(0);
         Ok(command)
     }
@@ -52,7 +53,8 @@ impl Launcher {
 #[derive(Debug)]
 pub(super) struct Cli {
     launcher: Launcher,
-    /// The binary for commands. It is the old one until all stores are upgraded.
+    /// The binary that runs the commands. In an upgrade test it is the old release until all stores are
+    /// upgraded.
     pub(super) program: Mutex<PathBuf>,
     endpoints: Vec<String>,
     calls: AtomicUsize,
@@ -72,7 +74,7 @@ impl Cli {
         Self { launcher, program: Mutex::new(program), endpoints, calls, recorder, changes }
     }
 
-    /// Runs a command once and returns its JSON output. Each call begins with another store.
+    /// Runs a command once and returns its JSON output. Each call contacts a different store first.
     pub(super) async fn run(&self, line: &str) -> anyhow::Result<Value> {
         self.run_at(self.next_store(), line).await
     }

@@ -124,7 +124,8 @@ pub(super) async fn create_tenant(
     add_user(&mut session, &user, &password, CLIENT).await?;
     let mut root = tenant.session_as(&tenant.root, &name);
     retry(async || {
-        // The login of `root` tells whether it took effect; a repeated call would be refused.
+        // Ignore the result: a repeated call would be refused, so the login of `root` below shows whether
+        // authentication was enabled.
         let _ = session
             .call(
                 AuthEnableRequest {},
@@ -137,7 +138,7 @@ pub(super) async fn create_tenant(
     Ok(tenant)
 }
 
-/// The ids of an operator's tokens; `None` if there is no such operator.
+/// The ids of an admin API user's tokens; `None` if there is no such user.
 async fn token_ids(context: &Context, operator: &str) -> anyhow::Result<Option<Vec<String>>> {
     let list = context.cli.run("operator list").await?;
     let row = items(&list["operators"]).iter().find(|row| row["name"] == operator);
@@ -177,7 +178,8 @@ pub(super) async fn rotate(context: &Context, tenant: &Tenant, generation: u64) 
             auth!(root, user_change_password, change.clone())?;
             *lock(&tenant.identity) =
                 Credentials { user: Some((CLIENT.into(), password)), token: None, ..old.clone() };
-            // The cached login must end with the password.
+            // The cached login token must become invalid with the old password, so test it without logging in
+            // again.
             old.user = None;
         }
         Login::Certificate => {
@@ -213,7 +215,8 @@ pub(super) async fn rotate(context: &Context, tenant: &Tenant, generation: u64) 
     }
     let mut session = tenant.session_as(&old.shared(), name);
     for store in 0..STORES {
-        // A store applies a revocation asynchronously, so the check waits. A store that is down serves nothing either.
+        // A store applies a revocation asynchronously, so retry until it refuses the old credential. A store
+        // that is down counts as refusing.
         let refused = retry(async || {
             session.switch_to(store);
             match session.get(PREFIX).await {

@@ -40,9 +40,9 @@ pub(super) enum Fault {
     FullDisk,
     /// Watchers at every store stop reading.
     StalledClients,
-    /// A store loses its disk, is kicked, and a new one joins.
+    /// A store loses its disk and is removed, and a new store joins.
     Replace,
-    /// The bucket fails. Outages overlap the other faults.
+    /// The backup's object storage fails. These outages overlap the other faults.
     BucketOutage,
 }
 
@@ -91,7 +91,8 @@ async fn expect_problem(context: &Context, names: &[&str], store: Option<usize>)
 }
 
 pub(super) async fn expect_healthy(context: &Context) -> anyhow::Result<()> {
-    // The store that is asked never reports itself as silent, so all calls go to the same one.
+    // Send all calls to the same store, because a store never reports itself as unresponsive
+    // (`store-silent`).
     let (asked, mut silent) = (context.cli.next_store(), (0..STORES).collect());
     let healthy = retry(async || {
         let status = context.cli.run_at(asked, "status --problems").await?;
@@ -104,7 +105,8 @@ pub(super) async fn expect_healthy(context: &Context) -> anyhow::Result<()> {
 
 /// Waits until every tenant has had new writes acknowledged, and a watcher has received them.
 pub(super) async fn expect_progress(context: &Context) -> anyhow::Result<()> {
-    // More than the responses that may be in flight from before the fault.
+    // The progress required, in revisions. It exceeds the number of responses that may still be in flight
+    // from before the fault.
     const REVISIONS: i64 = 5;
     let targets: Vec<_> = context.tenants.iter().map(|tenant| tenant.acknowledged() + REVISIONS).collect();
     let progress = retry(async || {
@@ -123,7 +125,8 @@ pub(super) async fn expect_progress(context: &Context) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Keeps a fault of one store in place until `status` names it and all tenants have made progress, and then for `extra`.
+/// Keeps a fault of one store in place until `pontoon status` reports it and all tenants have made progress,
+/// and then for `extra`.
 async fn hold(context: &Context, names: &[&str], store: usize, extra: Duration) -> anyhow::Result<()> {
     expect_problem(context, names, Some(store)).await?;
     expect_progress(context).await?;
@@ -154,7 +157,8 @@ pub(super) async fn inject(context: &Context, schedule: &Schedule<'_>) -> anyhow
             break;
         }
         let first = usize::from(context.recorder.now() >= schedule.spare_first_from);
-        // Its own generator, because the numbers that a power cut consumes depend on timing.
+        // Give the fault its own random generator, because the amount of randomness that a power cut consumes
+        // depends on timing.
         apply(context, fault, first, SplitMix64::new(random.next(), 0)).await?;
         expect_healthy(context).await?;
         expect_progress(context).await?;
@@ -268,7 +272,7 @@ async fn stall(context: &Context, tenant: &Tenant) -> anyhow::Result<()> {
     }
     sleep(Duration::from_secs(5)).await;
     expect_progress(context).await?;
-    // The operator may end the streams meanwhile, so they need not deliver everything.
+    // A concurrent operator action may end the streams, so they are not required to deliver every event.
     let (last, deadline) = (tenant.acknowledged(), Instant::now() + Duration::from_secs(20));
     for watch in &mut watches {
         watch.read(tenant, last, deadline).await;

@@ -55,7 +55,8 @@ pub(super) struct Lease {
     pub(super) keys: [Arc<str>; 2],
     /// The value of both keys.
     pub(super) value: u64,
-    /// The TTL plus the time at which the last acknowledged grant or renewal was sent.
+    /// The earliest time at which the lease may expire: the send time of its last acknowledged grant or
+    /// renewal, plus the TTL.
     pub(super) valid_until: Duration,
 }
 
@@ -199,7 +200,8 @@ impl History {
         }
         for Lease { keys: [first, second], valid_until, .. } in &self.leases {
             let problem = match (deleted.get(&**first), deleted.get(&**second)) {
-                // The keys were never attached, or compaction hid the delete. The final list shows keys that never expire.
+                // No deletion was seen: the keys were never attached, or compaction hid the event. Keys that
+                // never expire are caught by the final list.
                 (None, None) => continue,
                 (one, other) if one != other => Some(format!("lost its keys separately: {one:?}, {other:?}")),
                 (Some((_, at)), _) if at < valid_until || *at > *valid_until + DEADLINE => {

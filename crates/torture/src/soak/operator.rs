@@ -1,4 +1,5 @@
-//! The seeded operator. It repeats each command until it succeeds, as a script would, because faults run at the same time.
+//! A simulated cluster administrator, whose actions are chosen by the seed. It repeats each command until it
+//! succeeds, as a script would, because faults run at the same time.
 
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use crate::random::SplitMix64;
 pub(super) enum Action {
     /// Create a keyspace, use it and delete it.
     Create,
-    /// Change a tenant's limits and class.
+    /// Change a tenant's limits and its fair-queueing class.
     Limit,
     /// Move a replica of a tenant to another store.
     Move,
@@ -83,7 +84,8 @@ pub(super) fn random_limits(rate: u32, random: &mut SplitMix64) -> Limits {
     }
 }
 
-/// Each keyspace has the name of the previous one, and must be empty and private nonetheless.
+/// Creates, uses and deletes a keyspace. It reuses the name of the previous one, and must be empty and
+/// private nonetheless.
 async fn create(context: &Context, tenant: &Tenant) -> anyhow::Result<()> {
     const NAME: &str = "scratch";
     let cli = &context.cli;
@@ -151,7 +153,8 @@ async fn move_replica(context: &Context, tenant: &Tenant, first: usize) -> anyho
     .await
 }
 
-/// The tenant's clients keep running. Its history must continue as if it had only been unavailable.
+/// Deletes a tenant's keyspace and undeletes it, while its clients keep running. Its history must continue as
+/// if it had only been unavailable.
 async fn undelete(context: &Context, tenant: &Tenant) -> anyhow::Result<()> {
     let (cli, name) = (&context.cli, &tenant.name);
     cli.delete(name, "1h").await?;

@@ -9,10 +9,11 @@ use std::time::{Duration, Instant};
 pub(super) const DEADLINE: Duration = Duration::from_secs(180);
 /// Retries back off up to this interval, because most attempts start a process.
 const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(2);
-/// Violations that are kept for each check. One bug can cause thousands.
+/// The maximum number of violations that are kept for each check. One bug can cause thousands.
 const VIOLATIONS_MAX: usize = 20;
 
-/// A property that the run checks. As the context of an error, it names the check that the error fails.
+/// A property that the run checks. Attached to an error as its `anyhow` context, it says which check has
+/// failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Check {
     Linearizability,
@@ -30,7 +31,7 @@ pub(super) enum Check {
 }
 
 impl Check {
-    /// Every check, with the unit in which its evidence is counted.
+    /// Every check, with the name of the items that it counts in the report.
     pub(super) const ALL: [(Self, &str); 12] = [
         (Self::Linearizability, "operations"),
         (Self::Watches, "revisions"),

@@ -87,7 +87,8 @@ fn plot(title: &str, series: &BTreeMap<String, Vec<(f64, f64)>>, timeline: &[Spa
     )
 }
 
-/// One row for each check: its name, `passed`, `failed` or `not run`, and the amount of evidence.
+/// Returns one row for each check: its name, `passed`, `failed` or `not run`, and the number of items
+/// checked.
 pub(super) fn summary(recorder: &Recorder) -> Vec<(Check, &'static str, String)> {
     let outcomes = lock(&recorder.outcomes);
     let row = |(check, unit)| {

@@ -11,7 +11,8 @@ use super::context::Context;
 use super::recorder::{Check, Outcomes, lock};
 use super::stores::{STORES, bytes_below, name};
 
-/// In a shorter run, caches, the journal and the backup's retention are still filling, so growth says nothing.
+/// The shortest run in which resource use must level off. In a shorter run, caches, the journal and the
+/// backup's retention are still filling, so growth does not indicate a leak.
 pub(super) const LEVEL_OFF_DURATION_MIN: Duration = Duration::from_secs(600);
 /// The number of samples of a long run. A short run takes one each second.
 const SAMPLES_MAX: u32 = 900;
@@ -46,7 +47,7 @@ impl Metric {
     fn allowance(self) -> Option<(f64, f64)> {
         match self {
             Self::Writes => None,
-            // The load of the machine varies too.
+            // Latency gets a wide margin, because it also depends on the load of the machine.
             Self::Latency => Some((2.0, 50.0)),
             Self::Memory | Self::StateDisk | Self::OpenFiles => Some((1.15, 24.0)),
             // The journal grows to eight segments of 16 MiB.
@@ -125,7 +126,7 @@ pub(super) fn check_level_off(samples: &Samples, duration: Duration, outcomes: &
     let third = duration.as_secs_f64() / 3.0;
     for (metric, series) in samples {
         let Some((factor, constant)) = metric.allowance() else { continue };
-        // The p99 depends on the faults that happen to fall into each third.
+        // Do not check the p99, which depends on the faults that happen to fall into each third of the run.
         let checked = || series.iter().filter(|(name, _)| *name != "p99");
         let level = |n: f64| {
             checked().filter_map(|(_, points)| median(points, n * third..(n + 1.0) * third)).reduce(f64::max)

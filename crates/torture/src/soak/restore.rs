@@ -13,7 +13,8 @@ use super::tenant::{Limits, PREFIX, Tenant};
 use crate::client::CallError;
 use crate::random::SplitMix64;
 
-/// The name of every copy. Reusing it also tests that a deleted keyspace leaves nothing behind.
+/// The keyspace name of every restored copy. Reusing it also tests that a deleted keyspace leaves nothing
+/// behind.
 const COPY: &str = "restored";
 /// A random restore point is among this many of the newest revisions, so that it is not pruned during the restore.
 const RECENT_REVISIONS: usize = 100;
@@ -42,12 +43,13 @@ pub(super) async fn from_random_point(
 ) -> anyhow::Result<()> {
     let back = i64::try_from(random.below(RECENT_REVISIONS))?;
     let (first, last) = retry(async || newest_range(context, tenant).await).await.context(Check::Restores)?;
-    // The backup of the definitions may lag behind too.
+    // Accept any limits that the tenant has had, because the backup of keyspace definitions may lag too.
     let limits = lock(&tenant.limits).clone();
     from_revision(context, tenant, (last - back).max(first), &limits).await
 }
 
-/// Waits until the continuous backup has `revision`, the tenant's last one, and restores it with the current definition.
+/// Waits until the continuous backup has `revision`, the tenant's last one, and restores it. The copy must
+/// have the tenant's current limits.
 pub(super) async fn from_last_point(context: &Context, tenant: &Tenant, revision: i64) -> anyhow::Result<()> {
     let caught_up = retry(async || {
         let (_, last) = newest_range(context, tenant).await?;
@@ -97,13 +99,15 @@ async fn restore(context: &Context, tenant: &Tenant, source: &str, limits: &[Lim
     let done = cli.insist(&format!("restore {source} --keyspace {name} --rename {COPY}")).await?;
     let revision = done["groups"][0]["revision"].as_i64().context("`restore` reported no revision")?;
 
-    // Logins are specific to a keyspace, so the copy needs its own. That also shows that `root` was restored.
+    // Login tokens are specific to a keyspace, so log in to the copy again. That also shows that the user
+    // `root` was restored.
     let root = Credentials { token: None, ..lock(&tenant.root).clone() };
     let has_users = root.user.is_some();
     let mut session = tenant.session_as(&root.shared(), COPY);
     let state = retry(async || match tenant.list(&mut session, revision).await {
         Ok((_, state)) => Ok(Some(state)),
-        // The copy's leases expired, and a fault delayed this read until automatic compaction had passed that revision.
+        // This is no violation: the copy's leases expired, which advanced its revision, and a fault delayed
+        // this read until automatic compaction had passed the restored revision.
         Err(error) if error.text().contains("has been compacted") => Ok(None),
         Err(error) => Err(error.into()),
     });

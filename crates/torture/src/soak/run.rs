@@ -79,7 +79,7 @@ pub(crate) struct SoakArguments {
 /// Runs the soak test, and returns whether all checks passed.
 pub(crate) async fn run(arguments: &SoakArguments) -> anyhow::Result<bool> {
     let seed = arguments.seed.unwrap_or(SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs());
-    // A wrong path should fail now, not after hours.
+    // Create the report file now, so that a wrong path fails at once and not after hours.
     std::fs::write(&arguments.report, "")
         .with_context(|| format!("cannot write {}", arguments.report.display()))?;
     let mut dir = tempfile::Builder::new().prefix("pontoon-soak-").tempdir()?;
@@ -119,7 +119,8 @@ pub(crate) async fn run(arguments: &SoakArguments) -> anyhow::Result<bool> {
     } else if is_long {
         check_level_off(&lock(&samples), context.end, &mut lock(&context.recorder.outcomes));
     }
-    // After an abort, writes are still in flight. Their events would look like violations if they were not recorded.
+    // Wait for the writes that are still in flight after an abort. If they were not recorded, their events
+    // would look like violations.
     workload.finish().await?;
     check_recordings(&context)?;
 
@@ -179,7 +180,8 @@ async fn prepare(
 /// Starts the stores and creates the tenants. The run's duration counts from the end of this.
 async fn set_up(context: &mut Context, arguments: &SoakArguments, seed: u64) -> anyhow::Result<()> {
     (0..STORES).try_for_each(|store| context.stores.start(store))?;
-    // A store that refuses its flags should not cost a whole deadline.
+    // Check that the stores are running, so that a store that rejects its flags fails the run without waiting
+    // for the deadline.
     let started = retry(async || match context.stores.check_running() {
         Ok(()) => context.cli.run("operator list").await.map(|_| Ok(())),
         exited => Ok(exited),
@@ -281,7 +283,8 @@ fn check_recordings(context: &Context) -> anyhow::Result<()> {
     }
     for store in 0..STORES {
         let log = std::fs::read(context.stores.log(store))?;
-        // A store survives these by restarting itself or by fetching the state again, so nothing else would show them.
+        // Search the logs for signs of bugs. A store survives these by restarting itself or by fetching its
+        // state again, so no other check would notice them.
         let is_bug = |line: &&str| {
             ["panicked", "differs from the majority", "damaged"].iter().any(|text| line.contains(text))
         };

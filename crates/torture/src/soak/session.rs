@@ -17,7 +17,7 @@ use crate::client::{CallError, classify};
 
 /// After this time a client gives up on a request and fails over to the next store.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Small, so that a stream that is not read soon exerts backpressure on the store.
+/// The HTTP/2 stream window. It is small, so that an unread stream soon exerts backpressure on the store.
 const STREAM_WINDOW_BYTES: u32 = 64 << 10;
 
 #[derive(Clone, Debug)]
@@ -25,7 +25,7 @@ pub(super) struct Credentials {
     pub(super) tls: ClientTls,
     /// The name and password of an etcd user.
     pub(super) user: Option<(String, String)>,
-    /// An operator's token, or the cached login of `user`.
+    /// An admin API token, or the cached login token of `user`.
     pub(super) token: Option<String>,
 }
 
@@ -38,7 +38,7 @@ impl Credentials {
     }
 }
 
-/// Sends each request once: a retry could take effect twice.
+/// A client session. It sends each request only once, because a retry could take effect twice.
 #[derive(Debug)]
 pub(super) struct Session {
     addresses: Vec<String>,

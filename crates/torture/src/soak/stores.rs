@@ -37,14 +37,14 @@ impl Binary {
     }
 }
 
-/// Field order matters: the process is killed before its disk is unmounted.
+/// One store's process and disk. Field order matters: the process is killed before its disk is unmounted.
 #[derive(Debug)]
 struct Store {
     process: Option<Child>,
     /// `None` if the store uses the machine's file system.
     disk: Option<Mount>,
     binary: Binary,
-    /// The store replaces a kicked one, and therefore joins instead of bootstrapping.
+    /// Whether the store replaces a removed one, and therefore joins instead of bootstrapping.
     joins: bool,
 }
 
@@ -164,7 +164,7 @@ impl Stores {
             name(store),
             tail(&self.log(store))
         );
-        // Only the log of the binary under test is checked.
+        // Move the old release's log aside, because only the log of the binary under test is checked.
         std::fs::rename(self.log(store), self.log(store).with_extension("old.log"))?;
         self.store(store).binary = binary.clone();
         self.start(store)
@@ -201,7 +201,8 @@ impl Stores {
             self.with_disk(store, Mount::freeze);
         }
         for &store in stores {
-            // The kill comes first, so that the process never sees the I/O errors that unblock it.
+            // Kill the process before failing its disk requests, so that it never sees the I/O errors that
+            // unblock it.
             self.signal(store, Signal::KILL)?;
             self.with_disk(store, Mount::fail);
         }
@@ -246,7 +247,7 @@ impl Stores {
         for store in (0..STORES).filter(|store| keep_data && self.with_disk(*store, |_| ()).is_some()) {
             let paths =
                 [self.disk_dir(store).join("data"), self.launcher.dir.join(format!("{}.data", name(store)))];
-            // A disk without power cannot be read. The logs are still there.
+            // Ignore errors: a disk without power cannot be copied, and the logs are kept anyway.
             let _ =
                 tokio::process::Command::new("cp").args(["-r", "--sparse=always"]).args(paths).status().await;
         }

@@ -65,7 +65,7 @@ impl Limits {
 
 #[derive(Debug)]
 pub(super) struct Tenant {
-    /// The name of the keyspace and of the operator that owns it.
+    /// The name of the keyspace, and of the admin API user that owns it.
     pub(super) name: String,
     pub(super) login: Login,
     /// The credentials of the tenant's clients.

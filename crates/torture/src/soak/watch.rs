@@ -1,4 +1,4 @@
-//! Watchers: ones that resume at another store, as an informer does, and ones that stop reading.
+//! A tenant's watchers. Some resume at another store, as a Kubernetes informer does, and some stop reading.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +27,8 @@ const CHECKED_WATCH: i64 = 1;
 #[derive(Debug)]
 pub(super) struct Watch {
     responses: Streaming<WatchResponse>,
-    /// Dropping it ends the request stream. Without that, the HTTP/2 client would keep the connection open for ever.
+    /// The request sender, whose drop ends the request stream. Otherwise the HTTP/2 client would keep the
+    /// connection open for ever.
     _requests: mpsc::UnboundedSender<WatchRequest>,
     store: usize,
     /// The revision of the next event.

@@ -138,7 +138,8 @@ impl Client {
                 Some(KvOutput::Written { revision }) => revision,
                 Some(KvOutput::Deleted { .. }) | None => 0,
             };
-            // Visiting all stores includes those without a replica.
+            // Switch stores now and then, which also exercises the stores that have no replica of this
+            // keyspace.
             if self.random.below(20) == 0 {
                 self.session.switch_to(self.session.store + 1);
             }

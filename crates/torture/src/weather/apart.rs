@@ -14,7 +14,7 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
     let field = Field::start(&arguments.cluster, &["--flow-control", "all"], arguments.groups).await?;
     let leaders = field.settled().await?;
     let keyspaces = field.led_by(&leaders, &(0..STORES).collect::<Vec<_>>())?;
-    // Clients use the store that reaches both.
+    // Clients use the store that reaches both sides of the partition.
     let addresses = vec![field.cluster.stores[STORES - 1].client.clone()];
     let mut plan = Plan { addresses, keyspaces, ..arguments.plan() };
     let mut load = arguments.begin(&mut plan).await?;

@@ -8,10 +8,10 @@ use super::{LoadArguments, median};
 
 /// The impact of the competing load on the steady one.
 pub(crate) struct Beside {
-    /// The totals of all rounds.
+    /// The steady load's figures without the competing load, summed over all rounds.
     pub(crate) alone: Figures,
     pub(crate) beside: Figures,
-    /// The medians of the rounds' ratios.
+    /// The throughput under the competing load relative to that without it: the median over all rounds.
     pub(crate) throughput: f64,
     pub(crate) p99: f64,
 }
@@ -36,7 +36,7 @@ impl Beside {
             beside.push(load.watch(length).await);
             floods.push(flood.take());
             flood.end().await;
-            // Let its backlog drain first.
+            // Let the competing load's backlog drain before measuring without it.
             let _ = load.watch(length / 4).await;
             alone.push(load.watch(length).await);
         }
@@ -52,7 +52,8 @@ impl Beside {
     }
 }
 
-/// The geometric mean of each round's ratios to its two neighbours, which cancels a steady drift.
+/// Compares each contended interval with the quiet intervals before and after it. Uses the geometric mean of
+/// the two ratios, which cancels a steady drift.
 fn ratios(
     alone: &[Figures],
     beside: &[Figures],

@@ -11,7 +11,7 @@ use super::load::{Figures, Plan};
 
 /// The sampling interval.
 const STEP: Duration = Duration::from_millis(100);
-/// An interval with a longer wait is printed.
+/// A sampling interval is printed if one of its writes took longer than this.
 const LONG: Duration = Duration::from_millis(50);
 /// The number of threads that are printed.
 const BUSIEST: usize = 6;

@@ -26,7 +26,7 @@ pub(crate) async fn watch(
     let (mut seconds, mut told) = (Vec::new(), 0);
     loop {
         seconds.extend(load.watch_seconds(Duration::from_secs(1)).await);
-        // A starting store does not respond.
+        // The lag is unknown while the store is starting and does not respond.
         let lag = field.lag(store).await.ok();
         if lag.is_some_and(|lag| lag <= CAUGHT_UP) {
             return Ok((seconds, start.elapsed().as_secs_f64()));

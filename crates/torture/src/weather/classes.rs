@@ -1,4 +1,4 @@
-//! Measures regular writes while elastic writes saturate the cluster.
+//! Measures regular writes while elastic (low-priority) writes saturate the cluster.
 
 use super::super::cluster::STORES;
 use super::beside::Beside;
@@ -6,7 +6,8 @@ use super::field::Field;
 use super::load::Plan;
 use super::{LoadArguments, Verdict};
 
-/// The number of measurement rounds. It is small, because the elastic rate takes seconds to converge in each.
+/// The number of measurement rounds. It is small, because the rate limit of low-priority writes takes seconds
+/// to converge in each.
 const ROUNDS: u32 = 5;
 
 pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {

@@ -1,5 +1,6 @@
-//! Measures the delay of periodic heartbeats while the log lane of a rate-limited link is saturated. Both transports run
-//! in this process, so that one clock times both ends.
+//! Measures the delay of periodic heartbeats while log entries saturate a rate-limited link. Entries and
+//! heartbeats use separate connections (lanes). Both transports run in this process, so that one clock times
+//! both ends.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -24,18 +25,18 @@ const B: StoreId = StoreId(0xb);
 const EVERY: Duration = Duration::from_millis(10);
 /// The bound on a heartbeat's delay, in addition to the round trip.
 const DELAY_MAX: Duration = Duration::from_millis(25);
-/// A group with small entries, which shares the log lane with the groups that saturate it.
+/// A group with small entries, which shares the connection for log entries with the groups that saturate it.
 const SMALL: GroupId = GroupId(100);
 /// The bound on a small entry's delay, as a fraction of an oversized entry's transfer time. It waits for the data in
 /// flight, and for its round-robin slot.
 const SMALL_PART_MAX: f64 = 0.2;
 
-/// The entries that saturate the log lane.
+/// The size of the entries that saturate the link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Entries {
     /// 64 KiB each.
     Usual,
-    /// 64 MiB each: seconds on the wire.
+    /// 64 MiB each, which takes seconds to transfer.
     Giant,
 }
 
@@ -105,7 +106,7 @@ impl EntrySource for Host {
         term: Term,
         _: u64,
     ) -> Option<Vec<Entry>> {
-        // One at a time, as a log with entries of this size would give.
+        // Return one entry at a time, as a real log would for entries of this size.
         let index = prev.next();
         let command = if group == SMALL { self.command.slice(..100) } else { self.command.clone() };
         let payload = Payload::Command(command);
@@ -157,7 +158,8 @@ fn message(body: Body) -> Message {
     Message { from: replica(A), to: replica(B), term: Term(1), doubt: None, body }
 }
 
-/// Sends heartbeats for `length`, with the log lane saturated or idle. Returns their sorted delays.
+/// Sends heartbeats for `length`, while log entries saturate the link if `full` is set. Returns the
+/// heartbeats' sorted delays.
 async fn beat(a: &End, b: &End, length: Duration, full: bool) -> anyhow::Result<Vec<Duration>> {
     let log = |link: &LinkStatus| link.lane == Lane::Log && link.direction == Direction::Outbound;
     let mut next = 0;

@@ -51,7 +51,7 @@ const SET_UP_AT_ONCE: usize = 32;
 /// The unit of the CPU times in `/proc/PID/stat` on Linux.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// What is measured, and for how long.
+/// The arguments of the control plane benchmark.
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
@@ -144,7 +144,8 @@ impl Plane {
                 ..Compare::default()
             };
             let write = || vec![op(Op::RequestPut(put(key.clone(), LEASE_BYTES)))];
-            // The comparison fails only after a lost response; writing then too keeps `revision` current.
+            // Write in both branches. The comparison fails only after a lost response, and writing then too
+            // keeps `revision` current.
             let txn = TxnRequest { compare: vec![unchanged], success: write(), failure: write() };
             if let Some(response) = self.checked(kv.txn(addressed(txn, &self.keyspace))).await {
                 revision = response.header.map_or(0, |header| header.revision);
@@ -162,7 +163,7 @@ impl Plane {
             let listed = self.checked(kv.range(addressed(resource(1), &self.keyspace))).await;
             if let Some(header) = listed.and_then(|listed| listed.header).filter(|_| due >= compact_at) {
                 compact_at += COMPACT_EVERY;
-                // The watches have seen all but the latest few revisions.
+                // Compact all but the latest few revisions, which the watches may not have seen yet.
                 let revision = (header.revision - i64::from(4 * LEASES)).max(1);
                 let compact = CompactionRequest { revision, physical: false };
                 self.checked(kv.compact(addressed(compact, &self.keyspace))).await;
@@ -306,6 +307,8 @@ fn p99_ms(figures: &Figures) -> f64 {
     figures.quantile(0.99).as_secs_f64() * 1e3
 }
 
+/// Runs the benchmark, and returns whether all bounds hold.
+///
 /// # Errors
 /// The servers could not be started or driven.
 pub(crate) async fn run(arguments: &Arguments) -> anyhow::Result<bool> {

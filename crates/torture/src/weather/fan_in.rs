@@ -1,5 +1,6 @@
-//! Eight stores lead groups that a ninth follows, whose disk hangs 90 % of the time. Its received but unprocessed data
-//! must stay within its budget, with or without flow control tokens, and each sender must get a fair share.
+//! Eight stores lead groups that a ninth store follows, and that store's disk hangs 90 % of the time. Its
+//! received but unprocessed data must stay within its budget, with or without flow control, and each sender
+//! must get a fair share.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use super::{LoadArguments, MIB, Verdict};
 const SENDERS: usize = 8;
 /// The store with the slow disk.
 const SLOW: usize = SENDERS;
-/// Each hang is long enough for the senders to exceed the store's receive budget.
+/// The duration of each disk hang: long enough for the senders to exceed the store's receive budget.
 const HANGS: Duration = Duration::from_millis(4500);
 const WORKS: Duration = Duration::from_millis(500);
 /// The sampling interval of the unprocessed bytes.
@@ -68,7 +69,7 @@ struct Phase {
     figures: Figures,
     /// The peak of received but unprocessed bytes.
     most_waiting: u64,
-    /// Entries that were applied by the slow store, by the group's leader.
+    /// The number of entries that the slow store applied, keyed by the store that leads their group.
     shares: BTreeMap<u64, u64>,
 }
 

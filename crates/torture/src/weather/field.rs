@@ -27,10 +27,10 @@ const SETTLED: Duration = Duration::from_secs(6);
 /// The time limit for creating the keyspaces and balancing their leaders.
 const SETTLE_MAX: Duration = Duration::from_secs(300);
 
-/// The stores.
+/// A test cluster whose stores reach each other through rate-limited proxies.
 pub(crate) struct Field {
     pub(crate) cluster: Cluster,
-    /// Traffic to store `i` shares `wires[i]`.
+    /// All traffic to store `i` shares the rate limit `wires[i]`.
     pub(crate) wires: Vec<Wire>,
     /// Traffic from store `i` to store `j` passes through `proxies[i][j]`.
     proxies: Vec<Vec<Proxy>>,
@@ -75,7 +75,7 @@ pub(crate) async fn admin(address: &str) -> anyhow::Result<AdminClient<Channel>>
 }
 
 impl Field {
-    /// Starts the stores with these flags, and makes keyspaces with a replica on each of them.
+    /// Starts the stores with these flags, and creates keyspaces with a replica on every store.
     pub(crate) async fn start(
         arguments: &ClusterArguments,
         flags: &[&str],
@@ -209,7 +209,7 @@ impl Field {
         self.elections_until(&self.leaders().await?, before, keyspaces).await
     }
 
-    /// Like [`Self::elections`], up to the given leaders.
+    /// Like [`Self::elections`], but compares `before` with the given leaders instead of the current ones.
     pub(crate) async fn elections_until(
         &self,
         now: &Leaders,

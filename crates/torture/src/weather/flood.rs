@@ -23,7 +23,8 @@ use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
-/// The default number of clients, each with one request at a time, and the most connections that a flood opens.
+/// The default number of clients, each with one request at a time. Also the maximum number of connections
+/// that the noisy tenant opens.
 const CLIENTS: usize = 64;
 /// The number of clients that send large lists.
 const LISTERS: usize = 8;
@@ -31,7 +32,7 @@ const LISTERS: usize = 8;
 const LARGE_CLIENTS: usize = 16;
 /// etcd's limit of operations in a transaction.
 const OPS: usize = 128;
-/// Keys that are listed, of a KiB each.
+/// The number of keys that a list returns, with 1 KiB each.
 const LISTED: usize = 10_000;
 const WATCHERS: usize = 10_000;
 /// Watchers on one stream.
@@ -78,13 +79,13 @@ impl Kind {
     }
 }
 
-/// The flood; dropping it ends it.
+/// A running noisy tenant. Dropping it stops its clients.
 #[derive(Debug)]
 pub(crate) struct Flood {
     stop: Arc<AtomicBool>,
     done: Arc<AtomicU64>,
     refused: Arc<AtomicU64>,
-    /// The message of the first refusal.
+    /// The error message of the first rejected request.
     why: Arc<OnceLock<String>>,
     since: Instant,
     tasks: JoinSet<()>,
@@ -99,7 +100,7 @@ impl Drop for Flood {
     }
 }
 
-/// One client of the flood.
+/// One client of the noisy tenant.
 #[derive(Clone)]
 struct Client {
     kv: KvClient<Channel>,
@@ -199,7 +200,7 @@ impl Flood {
         Self::start_with(kind, kind.clients(), addresses, keyspace).await
     }
 
-    /// Starts a flood with `count` closed-loop clients.
+    /// Starts a noisy tenant with `count` closed-loop clients.
     pub(crate) async fn start_with(
         kind: Kind,
         count: usize,
@@ -308,7 +309,7 @@ impl Flood {
         (done as f64 / seconds.max(1e-9), self.refused.swap(0, Ordering::Relaxed))
     }
 
-    /// The message of the first refusal.
+    /// The error message of the first rejected request.
     pub(crate) fn why(&self) -> Option<&str> {
         self.why.get().map(String::as_str)
     }

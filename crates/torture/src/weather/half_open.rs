@@ -10,14 +10,14 @@ use super::field::{Field, Leaders};
 use super::load::{Figures, Load, Plan};
 use super::{LoadArguments, MIB, Verdict};
 
-/// The bound on detection: an election timer and a second until the probe, as much again until it times out, and half a
-/// second of polling.
+/// The time limit for detecting a dead link, in seconds: an election timeout plus one second until the link
+/// is probed, the same again until the probe times out, and half a second of polling.
 const FOUND_MAX: f64 = 4.5;
 /// The polling interval of the links.
 const LOOK: Duration = Duration::from_millis(50);
 /// The bound on the time until other stores lead.
 const FAILOVER_MAX: f64 = 5.0;
-/// The default limit of queued and in-flight bytes on one lane.
+/// The default limit of queued and in-flight bytes on one connection to a peer.
 const LANE_BYTES_MAX: f64 = (8 << 20) as f64;
 
 #[derive(Clone, Copy)]
@@ -104,7 +104,7 @@ struct Seen {
     figures: Figures,
     /// The time at which one of the store's links was first dropped.
     found: Option<Duration>,
-    /// The peak of queued and in-flight bytes on any lane.
+    /// The peak of queued and in-flight bytes on any connection to a peer.
     held: u64,
 }
 
@@ -136,7 +136,8 @@ async fn watch(
     Ok(Seen { figures: load.take(), found, held })
 }
 
-/// The number of connections that a store has lost, and the most bytes that one of its lanes holds.
+/// Returns the number of peer connections that a store has lost, and the most bytes that one of its
+/// connections has queued or in flight.
 async fn lost(field: &Field, store: usize) -> anyhow::Result<(u64, u64)> {
     let connections = field.status(store).await?.connections;
     let held = connections.iter().map(|link| link.queued_bytes + link.in_flight_bytes).max();

@@ -1,5 +1,5 @@
-//! One hot group gets ten times the writes of each other group, with large values. Tokens and credits must throttle it, so
-//! that the other groups keep their throughput and latency, and no message is dropped.
+//! One hot group gets ten times the writes of each other group, with large values. Flow control must throttle
+//! it, so that the other groups keep their throughput and latency, and no message is dropped.
 
 use super::super::cluster::STORES;
 use super::beside::Beside;
@@ -7,7 +7,7 @@ use super::field::Field;
 use super::load::Plan;
 use super::{LoadArguments, Verdict};
 
-/// The hot group's values, as a multiple of the others'.
+/// The hot group's value size, as a multiple of the other groups'.
 const HOT_VALUES: usize = 16;
 /// The hot group's write rate, as a multiple of each other group's.
 const HOT_WRITES: f64 = 10.0;

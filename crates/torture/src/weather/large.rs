@@ -10,9 +10,9 @@ use super::{LoadArguments, Verdict};
 
 /// The bandwidth of each link, in bytes per second.
 const LINK: u64 = 10_000_000;
-/// Small writes a second.
+/// The rate of small writes per second.
 const SMALL: f64 = 50.0;
-/// A small write should be answered within this.
+/// The latency bound of a small write.
 const SMALL_MAX: Duration = Duration::from_millis(300);
 
 pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {

@@ -74,7 +74,8 @@ impl Figures {
         self.quantile(share).as_secs_f64() / before.quantile(share).as_secs_f64().max(1e-6)
     }
 
-    /// Jain's index of what the keyspaces got: 1 if each got the same, 1 / n if one of n got everything.
+    /// Jain's fairness index of the keyspaces' throughput: 1 if all had the same, 1 / n if one of n had all
+    /// of it.
     pub(crate) fn fairness(&self) -> f64 {
         let sum: f64 = self.answers.iter().map(|n| *n as f64).sum();
         let squares: f64 = self.answers.iter().map(|n| (*n as f64).powi(2)).sum();
@@ -126,7 +127,7 @@ impl Load {
         let mut clients = Vec::new();
         for address in &plan.addresses {
             let endpoint = Endpoint::from_shared(format!("http://{address}"))?.tcp_nodelay(true);
-            // A single connection would be a bottleneck.
+            // Open two connections per store, because a single one would be a bottleneck.
             for _ in 0..2 {
                 clients.push(KvClient::new(endpoint.connect().await?));
             }
@@ -212,7 +213,8 @@ async fn write(mut client: KvClient<Channel>, plan: &Plan, number: u64, due: Ins
     let at = (number % plan.keyspaces.len() as u64) as usize;
     let keyspace = &plan.keyspaces[at];
     let put = PutRequest {
-        // An etcd has no keyspaces, and is shared by prefixes.
+        // Prefix the key with the keyspace's name, because etcd has no keyspaces and its tenants share it by
+        // prefix.
         key: format!("{keyspace}/{}", number / plan.keyspaces.len() as u64 % plan.keys).into_bytes().into(),
         value: vec![b'x'; plan.value_bytes].into(),
         ..PutRequest::default()

@@ -10,7 +10,7 @@ use super::field::Field;
 #[derive(Debug)]
 struct Books {
     store: usize,
-    /// Anonymous pages, in bytes.
+    /// The process's anonymous memory at the first sample, in bytes.
     first: u64,
     most: u64,
     last: u64,

@@ -55,7 +55,7 @@ enum Test {
     SlowFollower(LoadArguments),
     /// A follower is stopped under full load: the slowest write of each second.
     StoppedFollower(LoadArguments),
-    /// The delay of heartbeats while the log lane of a slow link is saturated.
+    /// The delay of heartbeats while log entries saturate a slow link.
     Control(ControlArguments),
     /// The delay of heartbeats while oversized entries cross the link.
     GiantEntries(ControlArguments),
@@ -77,7 +77,7 @@ enum Test {
     Apart(LoadArguments),
     /// Leaderships move and a member is replaced while it has a large send queue.
     Reconfigure(LoadArguments),
-    /// Regular writes while elastic writes saturate the cluster.
+    /// Regular writes while elastic (low-priority) writes saturate the cluster.
     Classes(LoadArguments),
     /// Busy and quiet tenants: the throughput that the busy ones keep, and the p99 of the quiet ones.
     Neighbours(neighbours::NeighbourArguments),
@@ -156,7 +156,7 @@ impl LoadArguments {
 /// A test of one link, within this process.
 #[derive(Debug, Args)]
 pub(crate) struct ControlArguments {
-    /// The time for which the log lane is saturated.
+    /// The time for which log entries saturate the link.
     #[arg(long, default_value_t = 30)]
     seconds: u64,
     /// The link's bandwidth in each direction, in bytes per second.

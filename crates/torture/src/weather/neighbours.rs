@@ -19,25 +19,29 @@ use super::load::{Load, Plan};
 use super::probes::Probes;
 use super::{Verdict, median};
 
-/// The share of its throughput alone that a busy tenant keeps: with puts and gets, and with other floods.
+/// The minimum fraction of its standalone throughput that a busy tenant must keep when quiet tenants run too.
+/// This bound is for puts and gets, and the next one for other loads.
 const KEPT_SIMPLE_MIN: f64 = 0.7;
 const KEPT_OTHER_MIN: f64 = 0.6;
-/// The throughput of several busy tenants together, relative to one alone.
+/// The minimum total throughput of several busy tenants, relative to one that runs alone.
 const KEPT_TOGETHER_MIN: f64 = 0.8;
-/// The relative difference between a busy tenant's share and the share of its weight.
+/// The maximum relative difference between a busy tenant's share of the throughput and its share of the
+/// weights.
 const SHARE_ERROR_MAX: f64 = 0.2;
-/// The rise of the quiet p99 under puts and gets.
+/// The maximum rise of the quiet tenants' p99, in milliseconds, while a busy tenant sends puts or gets.
 const P99_RISE_MS_MAX: f64 = 10.0;
-/// The quiet p99 under other floods, relative to a shared etcd.
+/// The maximum p99 of the quiet tenants under other loads, relative to the same test on a shared etcd.
 const P99_OF_ETCD_MAX: f64 = 1.0 / 3.0;
-/// The slowest health check, lease renewal or progress notification of a busy tenant.
+/// The latency bound of a busy tenant's health checks, lease renewals and progress notifications, in
+/// milliseconds.
 const PROBE_MS_MAX: f64 = 500.0;
 /// The pause before a phase whose load differs from the previous one.
 const SETTLE: Duration = Duration::from_secs(1);
-/// The pause after the quiet tenants stop: a store enforces its window for two more seconds.
+/// The pause after the quiet tenants stop, because a store keeps limiting the busy tenant for two more
+/// seconds.
 const SETTLE_ALONE: Duration = Duration::from_millis(2200);
 
-/// What is measured, and for how long.
+/// The arguments of the noisy-neighbour benchmark.
 #[derive(Debug, Args)]
 pub(crate) struct NeighbourArguments {
     #[command(flatten)]
@@ -54,10 +58,10 @@ pub(crate) struct NeighbourArguments {
     /// Puts per second of all quiet tenants together.
     #[arg(long, default_value_t = 200.0)]
     rate: f64,
-    /// Bytes of these values.
+    /// The size of the quiet tenants' values, in bytes.
     #[arg(long, default_value_t = 256)]
     value_size: usize,
-    /// Floods, a row for each [default: all]
+    /// The busy tenants' kinds of load, a row for each [default: all]
     #[arg(long, value_enum, value_delimiter = ',')]
     floods: Vec<Kind>,
     /// Numbers of clients of a busy tenant, a row for each [default: 64; 8 for lists and watches]
@@ -66,7 +70,7 @@ pub(crate) struct NeighbourArguments {
     /// The busy tenants, each as CLASS or CLASS:CLIENTS, e.g. gold,standard:256
     #[arg(long, default_value = "standard", value_delimiter = ',', value_parser = parse_busy)]
     busy: Vec<Busy>,
-    /// Also run the floods other than puts and gets on one shared etcd, and compare the quiet p99.
+    /// Also run the loads other than puts and gets on one shared etcd, and compare the quiet tenants' p99.
     #[arg(long, value_name = "PATH", conflicts_with = "etcd")]
     compare_etcd: Option<std::path::PathBuf>,
 }
@@ -242,7 +246,7 @@ impl NeighbourArguments {
     }
 }
 
-/// Starts a cluster without a quota, which a flood of puts would fill.
+/// Starts a cluster without a quota, which a busy tenant's puts would fill.
 async fn start(arguments: &ClusterArguments) -> anyhow::Result<Cluster> {
     let mut cluster = Cluster::prepare(arguments)?;
     cluster.add_flags(["--quota-backend-bytes=-1".to_owned()]);
@@ -250,6 +254,8 @@ async fn start(arguments: &ClusterArguments) -> anyhow::Result<Cluster> {
     Ok(cluster)
 }
 
+/// Runs the benchmark, and returns whether all bounds hold.
+///
 /// # Errors
 /// The stores could not be started or driven.
 pub(crate) async fn run(arguments: &NeighbourArguments) -> anyhow::Result<bool> {

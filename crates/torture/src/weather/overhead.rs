@@ -7,7 +7,8 @@ use super::field::Field;
 use super::load::{Figures, Load, Plan};
 use super::{LoadArguments, Verdict, median};
 
-/// Rounds run through the modes forwards and then backwards, so that a drift in the machine's speed affects all alike.
+/// The flow control modes. Rounds run through them forwards and then backwards, so that a drift in the
+/// machine's speed affects all alike.
 const MODES: [&str; 3] = ["off", "elastic", "all"];
 /// The length of one measurement. A shared machine's speed changes every few seconds, so many short intervals beat a few
 /// long ones.

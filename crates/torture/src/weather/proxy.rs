@@ -26,7 +26,8 @@ const LOOK_AGAIN: Duration = Duration::from_millis(20);
 #[derive(Debug)]
 struct Direction {
     rate: AtomicU64,
-    /// The time at which the wire is free again. The lock is fair, so connections are served round-robin.
+    /// The time at which the rate limit admits the next chunk. The lock is fair, so connections are served
+    /// round-robin.
     free_at: Mutex<Instant>,
     bytes: AtomicU64,
 }

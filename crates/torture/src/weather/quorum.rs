@@ -1,5 +1,6 @@
-//! Both followers of one store's groups have less bandwidth than the offered load needs. Commits must proceed at the
-//! followers' rate, and the excess must wait before admission, where it costs no memory.
+//! Both followers of one store's groups have less bandwidth than the offered load needs. Commits must proceed
+//! at the followers' rate, and flow control must hold back the excess before it enters the log, so that
+//! memory does not grow.
 
 use std::time::Duration;
 

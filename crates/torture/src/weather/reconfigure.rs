@@ -1,5 +1,6 @@
-//! A slow follower builds up a large send queue. Leaderships then move between the other two stores, and the slow store is
-//! kicked and replaced. No write may wait long for it, and everything that was held for it must be released.
+//! A slow follower builds up a large send queue. Leaderships then move between the other two stores, and the
+//! slow store is removed and replaced. No write may wait long for it, and all flow control tokens that were
+//! held for it must be released.
 
 use std::time::Duration;
 
@@ -14,9 +15,9 @@ use super::{LoadArguments, MIB, Verdict};
 const FROM: usize = 0;
 /// The store that takes them over.
 const TO: usize = 1;
-/// The slow store, which is kicked.
+/// The slow store, which is removed.
 const SLOW: usize = 2;
-/// The time limit for moving the kicked store's replicas, in phase lengths.
+/// The time limit for moving the removed store's replicas, as a multiple of the phase duration.
 const MOVES_MAX: u32 = 10;
 /// The bound on a write's latency, in seconds.
 const STALL_MAX: f64 = 1.0;
@@ -60,7 +61,7 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
     field.cluster.wait_store(index).await?;
     let kicked = field.cluster.stores[SLOW].name.clone();
     let start = Instant::now();
-    // The registry may be led by the slow store itself.
+    // Retry, because the slow store itself may lead the group that replicates the registry.
     while let Err(status) = client.kick_store(KickStoreRequest { store: kicked.clone() }).await {
         println!("not kicked yet: {}", status.message());
         anyhow::ensure!(start.elapsed() < length, "the slow store cannot be kicked");
@@ -93,7 +94,7 @@ fn stall(verdict: &mut Verdict, what: &str, figures: &Figures) {
     verdict.at_most(&format!("{what}: failed writes"), figures.failed as f64, 0.0);
 }
 
-/// The remaining stores' token pools for the slow store.
+/// Returns the flow control token pools that the remaining stores keep for the slow store.
 async fn pools(field: &Field) -> anyhow::Result<Vec<FlowPools>> {
     let mut all = Vec::new();
     for store in [FROM, TO] {

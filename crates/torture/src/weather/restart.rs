@@ -32,7 +32,7 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
     load.end().await;
     field.cluster.kill(AWAY).await?;
 
-    // Its groups have new leaders now, so the backlog covers all groups.
+    // Wait until the stopped store's groups have new leaders, so that the backlog covers all groups.
     let leaders = field.settled().await?;
     let all = field.led_by(&leaders, &here)?;
     let fill =

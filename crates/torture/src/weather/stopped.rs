@@ -10,7 +10,8 @@ use super::{LoadArguments, Verdict};
 
 /// The store that is stopped.
 const STOPPED: usize = STORES - 1;
-/// The seconds allowed for its leaderships to move, which takes election timeouts and CPU time.
+/// The seconds allowed for the stopped store's leaderships to move, which takes election timeouts and CPU
+/// time.
 const ELECTIONS: usize = 6;
 
 pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
@@ -57,7 +58,7 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
     Ok(verdict.holds())
 }
 
-/// Prints each second, and returns all of them together.
+/// Prints the figures of each second, and returns their sum.
 fn tell(what: &str, seconds: Vec<Figures>) -> Figures {
     for (n, second) in seconds.iter().enumerate() {
         let slow = second.latencies.iter().filter(|latency| **latency >= Duration::from_millis(500)).count();

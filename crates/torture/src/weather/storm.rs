@@ -1,5 +1,6 @@
-//! One follower lags in many groups, and then the other follower fails. The quorum now needs the lagging one, so its
-//! queues are force-flushed within one shared cap. The groups must commit again as soon as it has caught up.
+//! One follower lags in many groups, and then the other follower fails. The quorum now needs the lagging one,
+//! so the leaders send it their backlogs without waiting for flow control tokens (force-flush), within one
+//! shared limit. The groups must commit again as soon as it has caught up.
 
 use std::time::Duration;
 

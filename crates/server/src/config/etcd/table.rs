@@ -2,9 +2,10 @@
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Meaning {
-    /// This flag has the same meaning and value.
+    /// The named flag of `pontoon serve` has the same meaning and takes the same value.
     Renamed(&'static str),
-    /// `flag` takes the addresses of the URLs; several only if `many`.
+    /// etcd's flag is a list of URLs, and `flag` takes their addresses. It takes more than one only if `many`
+    /// is set.
     Urls {
         flag: &'static str,
         many: bool,
@@ -20,14 +21,15 @@ pub(super) enum Meaning {
     TrustedCa,
     /// Tuning that does not apply. The store logs the hint and starts.
     Ignored(&'static str),
-    /// Ignoring the flag would weaken security, or start another cluster than was meant. The store exits with the hint.
+    /// Ignoring the flag would weaken security, or start a different cluster than the user intended. The
+    /// store exits with the hint.
     Refused(&'static str),
 }
 
 use Meaning::{ClientAuth, Ignored, Refused, Renamed, TrustedCa, Unit, Urls, Words};
 
 impl Meaning {
-    /// Returns whether this only converts the value of the flag `name`, which `serve` has too.
+    /// Returns whether `pontoon serve` has a flag with the same `name`, so that only its value is converted.
     pub(super) fn converts_value_of(self, name: &str) -> bool {
         matches!(self, Unit(_)) || matches!(self, Urls { flag, .. } | Words { flag, .. } if flag == name)
     }
@@ -50,7 +52,7 @@ impl Listener {
     }
 }
 
-/// Names are separated by spaces.
+/// etcd's flags and their meanings. A row may list several flag names, separated by spaces.
 const FLAGS: &[(&str, Meaning)] = &[
     ("listen-client-urls", Urls { flag: "listen-client", many: true }),
     ("advertise-client-urls", Urls { flag: "advertise-client", many: false }),
