@@ -1,4 +1,5 @@
-//! The cost of one command in the apply worker, the cost of one read, and how long an event takes to many watchers.
+//! Benchmarks the cost of applying one command, the cost of one read, and the latency of an event to many
+//! watchers.
 #![allow(missing_docs)]
 
 use std::hint::black_box;
@@ -66,7 +67,8 @@ fn guarded_updates(machine: &KeyspaceMachine, next: &mut u64, count: usize) -> V
     entries
 }
 
-/// Generates a number of commands for a machine. The counter holds the writes so far.
+/// A function that generates a number of commands for a state machine. The counter holds the number of writes
+/// so far.
 type Commands = fn(&KeyspaceMachine, &mut u64, usize) -> Vec<Committed>;
 
 fn apply(c: &mut Criterion) {

@@ -112,7 +112,7 @@ async fn a_command_whose_answer_is_too_large_is_done_and_says_so() {
     let refused = kv.delete_range(named).await.unwrap_err();
     assert_eq!(refused.metadata().get(outcome::METADATA).unwrap(), outcome::EXECUTED);
     assert_eq!(kv.range(all()).await.unwrap().into_inner().count, 0);
-    // The memory has been released.
+    // This put succeeds because the memory of the earlier responses has been released.
     kv.put(put(0, VALUE_BYTES)).await.unwrap();
     let delete = DeleteRangeRequest { key: "k/".into(), range_end: "k0".into(), prev_kv: true };
     assert_eq!(kv.delete_range(delete).await.unwrap().into_inner().prev_kvs.len(), 1);

@@ -1,4 +1,4 @@
-//! Replicas compare their states as of one entry.
+//! Tests the hashes with which replicas compare their states as of one log entry.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use pontoon_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, LeaseGr
 use pontoon_raft_core::types::{EntryId, GroupId, LogIndex, Term};
 
 const GROUP: GroupId = GroupId(3);
-/// Longer than any test takes.
+/// A timeout that is longer than any test takes.
 const PATIENCE: Duration = Duration::from_secs(600);
 
 fn command(n: u64) -> Command {
@@ -65,7 +65,8 @@ async fn a_state_is_hashed_as_of_the_entry_that_was_named() {
     let behind = machine.keyspace().hash_at(LogIndex(139), Duration::ZERO).await.unwrap();
     assert_eq!(behind, StateHash::Behind);
 
-    // Another replica is asked before it has reached the entry, and passes it in the middle of a batch.
+    // A second replica is asked for the hash before it has reached the entry, and then applies that entry in
+    // the middle of a batch.
     let (_dir, _engine, mut machine) = open();
     apply(&mut machine, 100, 9);
     let keyspace = machine.keyspace();
@@ -79,7 +80,8 @@ async fn a_state_is_hashed_as_of_the_entry_that_was_named() {
     assert_eq!(asked.await, expected);
 }
 
-/// Also after a snapshot, and at any progress of the removal of compacted versions.
+/// The hashes also match after a snapshot transfer, and however far the removal of compacted versions has
+/// progressed.
 #[tokio::test(flavor = "multi_thread")]
 async fn replicas_have_the_same_hash_however_they_came_to_their_state() {
     let (_dir, _engine, mut one) = open();

@@ -23,10 +23,11 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Each directory, with the hash and the revision that the build which wrote it reported.
+/// The golden directories, each with the hash and the revision that the build which wrote it reported.
 ///
 /// - `no-list` (`70a5cf5`) and `tables-1` have two puts of one key, in fjall's journal.
-/// - `tables-1-flushed` (`8f7c5cc`) has table files too: overwrites, a lease, a compaction, a role and a deleted keyspace.
+/// - `tables-1-flushed` (`8f7c5cc`) has table files too: overwrites, a lease, a compaction, a role and a
+///   deleted keyspace.
 /// - `tables-2` is that directory after its migration and one more put.
 const GOLDEN: [(&str, u32, i64); 4] = [
     ("no-list", 2_954_526_732, 3),

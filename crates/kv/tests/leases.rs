@@ -54,7 +54,7 @@ impl Client {
         leases.into_iter().map(|lease| lease.id).collect()
     }
 
-    /// TTL and granted TTL, and the keys.
+    /// Returns a lease's remaining TTL, its granted TTL and its number of keys.
     async fn ttl(&mut self, id: i64) -> (i64, i64, usize) {
         let request = LeaseTimeToLiveRequest { id, keys: true };
         let r = self.lease.lease_time_to_live(request).await.unwrap().into_inner();
@@ -196,7 +196,7 @@ async fn a_follower_neither_renews_nor_expires_leases() {
         let mut answers = client.lease.lease_keep_alive(once).await.unwrap().into_inner();
         refused(answers.next().await.unwrap(), Code::Unavailable, message);
     }
-    // Twice the TTL, and more than one tick of the expiry task.
+    // Wait for twice the TTL, plus more than one tick of the expiry task.
     tokio::time::sleep(Duration::from_secs(4)).await;
     assert_eq!(client.ids().await, [1]);
     server.consensus.0.lock().unwrap().leader = Some(STORE);
@@ -226,7 +226,7 @@ async fn hasleader_calls_fail_without_a_leader() {
     assert_eq!(kept.message().await.unwrap().unwrap().ttl, 600);
     server.consensus.0.lock().unwrap().leader = None;
     let no_leader = (Code::Unavailable, "etcdserver: no leader");
-    // A new call waits for a leader as long as a stream that is open.
+    // Without a leader, a new call waits as long before it fails as an open stream does.
     let asked = Instant::now();
     let range = RangeRequest { key: "a".into(), serializable: true, ..Default::default() };
     let status = client.kv.range(needs_leader(Request::new(range.clone()))).await.unwrap_err();
@@ -245,7 +245,7 @@ async fn hasleader_calls_fail_without_a_leader() {
     assert_eq!((status.code(), status.message()), no_leader);
 }
 
-/// Store 9 responds; all others are unresponsive.
+/// Simulates remote leaders: store 9 responds, and all others are unresponsive.
 struct Elsewhere(LeaseClient<Channel>);
 
 fn as_leader<T>(mut request: Request<T>) -> Request<T> {
@@ -286,7 +286,8 @@ impl LeasesElsewhere for Elsewhere {
 async fn the_next_leader_answers_what_a_lost_one_was_asked() {
     let (server, next) = (Running::start().await, Running::start().await);
     let (mut client, mut there) = (Client::of(&server).await, Client::of(&next).await);
-    // In a cluster both stores would apply the same grants. Here each gets its own.
+    // In a real cluster both stores would apply the same grant. Here the test grants the lease on each store
+    // separately.
     client.grant(7, 600).await.unwrap();
     client.grant(1, 4).await.unwrap();
     client.put("a", 7).await;

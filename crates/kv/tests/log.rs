@@ -1,4 +1,4 @@
-//! The state machine of a log as its host uses it: deduplication by id, prerequisites, restarts, snapshots.
+//! Tests the state machine of a plain log: deduplication by id, prerequisites, restarts and snapshots.
 
 use std::path::Path;
 
@@ -70,7 +70,7 @@ fn an_id_is_appended_once_and_prerequisites_are_judged_in_the_order_of_the_log()
         Err(AppendRefused::Unknown),
     ];
     assert_eq!(judged_all, expected);
-    // The same in a batch of its own, and after a restart.
+    // A duplicate is also recognized in a later batch, and after a restart.
     let reply = machine.apply(&[entry(8, append(10, Some(0), "a"))]).unwrap();
     assert_eq!(judged(&reply[0]), expected[2]);
     machine.sync().unwrap();

@@ -1,4 +1,4 @@
-//! The state machine as its host uses it: restarts, kills, snapshots, compaction, leases.
+//! Tests the keyspace state machine directly: restarts, kills, snapshots, compaction and leases.
 
 use std::path::Path;
 use std::process::{Command as Process, Stdio};
@@ -16,7 +16,7 @@ use pontoon_raft_core::types::{EntryId, GroupId, LogIndex, Term};
 const GROUP: GroupId = GroupId(3);
 
 fn open(dir: &Path) -> (Engine, KeyspaceMachine) {
-    // The smallest buffers: tables are flushed and merged during the tests.
+    // Use the smallest buffers, so that the engine writes checkpoints during the tests.
     let options =
         EngineOptions { write_buffer_bytes: 0, background_step_records: 16, ..EngineOptions::default() };
     let engine = Engine::open(dir, &options).unwrap();
@@ -43,7 +43,7 @@ fn command(n: u64) -> Command {
             })
         }
         2 if n.is_multiple_of(32) => {
-            // Most are refused: there are fewer revisions than commands.
+            // Most of these compactions are rejected, because there are fewer revisions than commands.
             Command::Compact(CompactionRequest { revision: (n / 3) as i64, physical: false })
         }
         _ => put(key, vec![r as u8; (r % 2000) as usize].into(), 0),
@@ -216,7 +216,8 @@ fn a_damaged_or_unfinished_snapshot_never_becomes_live() {
     };
     assert!(attempt(&whole[..whole.len() - 1]).is_err());
     assert!(attempt(&[]).is_err());
-    // Flip bits at selected offsets, and at others spread over the snapshot. `just damage-storage` uses 1,000.
+    // Flip bits at selected offsets, and at `PONTOON_FLIPS` others spread over the snapshot. `just
+    // damage-storage` uses 1,000.
     let more: usize = std::env::var("PONTOON_FLIPS").map_or(40, |n| n.parse().unwrap());
     let chosen = [0, 4, 6, 40, 60, whole.len() / 2, whole.len() - 1];
     // A prime stride spreads the offsets over the snapshot.
@@ -261,7 +262,8 @@ fn a_staged_snapshot_survives_the_next_one() {
                 sink.finish().unwrap();
             }
         }
-        // The log may be compacted up to the first snapshot by now, so it must survive a crash.
+        // The Raft log may already be compacted up to the first staged snapshot, so that snapshot must
+        // survive a crash while a later one is staged.
         let mut third = other.stage(images[2].0).unwrap();
         third.write(images[2].1[0].clone()).unwrap();
         drop((third, other, engine));

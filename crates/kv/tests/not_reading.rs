@@ -18,7 +18,7 @@ use tonic::{Request, Response, Streaming};
 
 use support::Running;
 
-/// The minimum size of the pool that streams share.
+/// The minimum size of the memory pool that all streams share.
 const SHARED_BYTES: usize = 4 << 20;
 const STREAMS: usize = 40;
 const VALUES: i64 = 400;
@@ -72,7 +72,7 @@ async fn hear(watcher: &mut Streaming<WatchResponse>, next: &mut i64, last: i64)
 async fn what_waits(from_the_start: bool) {
     let server = start().await;
     let mut kv = KvClient::new(server.channel().await);
-    // Flow-control windows large enough that the streams do not block each other.
+    // Use HTTP/2 windows that are large enough for the streams not to block each other.
     let endpoint = Endpoint::from_shared(format!("http://{}", server.address)).unwrap();
     let endpoint = endpoint.initial_stream_window_size(65_535).initial_connection_window_size(64 << 20);
     let channel = endpoint.connect().await.unwrap();

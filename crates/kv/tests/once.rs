@@ -10,7 +10,8 @@ use pontoon_proto::etcdserverpb::{PutRequest, PutResponse, RangeRequest};
 use pontoon_raft_core::types::{EntryId, GroupId, LogIndex, Term};
 use proptest::prelude::*;
 
-/// The bounds of `mvcc/once.rs`: a generation ends after this many bytes, or writes.
+/// The limits of `mvcc/once.rs`: a generation of deduplication records ends after this many bytes, or after
+/// the number of writes below.
 const GENERATION_BYTES: u64 = 16 << 20;
 const ANSWER_BYTES_MAX: usize = 4096;
 
@@ -79,7 +80,8 @@ fn a_write_that_comes_again_is_answered_as_the_first_time() {
     let response = decode_reply::<PutResponse>(first.clone()).unwrap().unwrap();
     assert_eq!((response.header.unwrap().revision, &response.prev_kv.unwrap().value[..]), (3, &b"old"[..]));
 
-    // A later retry; one in the batch of the first attempt; and another command with the same key.
+    // Three duplicates: a later retry, a retry in the same batch as the first attempt, and a different
+    // command with the same idempotency key.
     assert_eq!(apply(&mut machine, named.clone()), first);
     assert_eq!(apply(&mut machine, name.name(&put("other", "x"))), first);
     let at = machine.applied();
@@ -90,7 +92,7 @@ fn a_write_that_comes_again_is_answered_as_the_first_time() {
     assert_eq!(answers[0], answers[1]);
     assert_eq!((version(&machine, "k"), version(&machine, "other")), (3, 0));
 
-    // After a restart, and on a store that received a snapshot.
+    // The retry is also recognized after a restart, and on a store that received the state as a snapshot.
     machine.sync().unwrap();
     drop((engine, machine));
     let (_engine, mut machine) = open(dir.path());
@@ -114,7 +116,7 @@ fn a_refusal_is_an_outcome_too() {
     assert_eq!(refusal(&apply(&mut machine, named)), EtcdError::KeyNotFound, "the first answer stands");
 }
 
-/// A replica's records must not depend on whether a client waits there for the response.
+/// A replica's deduplication records must not depend on whether a client waits there for the response.
 #[test]
 fn stores_remember_the_same() {
     let hash = |wants_reply| {
@@ -134,7 +136,8 @@ fn a_position_in_the_future_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let (_engine, mut machine) = open(dir.path());
     for position in [1, 2, u64::MAX] {
-        // No client can have seen entry 1 applied before it is.
+        // A key whose log position is that of its own entry is invalid: no client can have seen that entry
+        // applied.
         let index = machine.applied().next();
         let answer = apply(&mut machine, id(position.max(index.0), 5).name(&put("k", "v")));
         assert_eq!(refusal(&answer), EtcdError::WriteIdAhead);
@@ -151,8 +154,8 @@ fn a_position_in_the_future_is_rejected() {
     assert_eq!(version(&machine, "k"), 1);
 }
 
-/// Large responses fill a generation quickly. A dropped key is rejected, never executed again, and the records stay
-/// bounded, across restarts and snapshots.
+/// Large responses fill the deduplication window quickly. A key that has left the window is rejected and
+/// never executed again, and the records stay bounded, across restarts and snapshots.
 #[test]
 fn a_key_older_than_the_window_is_rejected() {
     let (dir, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
@@ -225,7 +228,7 @@ fn an_answer_that_is_too_large_is_not_kept_but_the_write_is_remembered() {
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// A new write, whose position is some entries old.
+    /// A new write, whose idempotency key has a log position from a few entries ago.
     New {
         behind: u64,
     },

@@ -6,7 +6,8 @@ use pontoon_raft_core::types::{GroupId, LogIndex};
 
 const GROUP: GroupId = GroupId(3);
 
-/// A store discards a damaged engine, and with it the state of every keyspace.
+/// A false report of damage would be costly: a store discards a damaged engine, and with it the state of
+/// every keyspace.
 #[test]
 fn a_read_of_a_removed_keyspace_does_not_mark_the_engine_as_damaged() {
     let dir = tempfile::tempdir().unwrap();

@@ -52,7 +52,7 @@ async fn every_kind_of_write_is_executed_once() {
     assert_eq!(position(first.metadata()), Some(1));
     let first = first.into_inner();
     assert_eq!(kv.put(named(&name, put("k", "1"))).await.unwrap().into_inner(), first);
-    // Without a key it behaves as etcd does, and returns no metadata.
+    // Without an idempotency key, the store behaves as etcd does and returns no extra metadata.
     let plain = kv.put(put("k", "2")).await.unwrap();
     assert_eq!(position(plain.metadata()), None);
     assert_eq!(plain.into_inner().header.unwrap().revision, 3);
@@ -100,7 +100,7 @@ async fn names_are_checked() {
     let mut twice = named(&name, put("k", "bad"));
     twice.metadata_mut().append("pontoon-eid", name.parse().unwrap());
     assert_eq!(kv.put(twice).await.unwrap_err().code(), Code::InvalidArgument);
-    // A key with an invalid position is rejected, and the error has a valid one.
+    // An idempotency key with an invalid log position is rejected, and the error carries a valid position.
     let status = kv.put(named(&"f".repeat(32), put("k", "bad"))).await.unwrap_err();
     assert_eq!((status.code(), outcome_of(&status)), (Code::OutOfRange, Some(outcome::EXPIRED)));
     assert_eq!(position(status.metadata()), before.map(|before| before + 1), "the refusal is an entry");

@@ -145,7 +145,7 @@ async fn a_transaction_is_judged_before_any_of_it_is_applied() {
     let message = "etcdserver: mvcc: required revision is a future revision";
     refused(kv.txn(r).await, Code::OutOfRange, message);
     assert_eq!(kv.range(get("b")).await.unwrap().into_inner().count, 0);
-    // The same operation is harmless in the branch that is not taken.
+    // The same invalid operation causes no error in the branch that is not taken.
     let version = Compare {
         target: CompareTarget::Version.into(),
         key: "a".into(),

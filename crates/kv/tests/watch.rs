@@ -84,7 +84,7 @@ fn put(key: &str, value: &str) -> PutRequest {
     PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() }
 }
 
-/// "key=value@revision", or "-key@revision".
+/// Formats each event as "key=value@revision", or as "-key@revision" for a deletion.
 fn told(events: &[Event]) -> Vec<String> {
     let text = |e: &Event| {
         let kv = e.kv.as_ref().unwrap();
@@ -197,7 +197,8 @@ async fn the_number_of_watchers_has_bounds_and_a_refusal_ends_no_stream() {
         assert_eq!(first.create(one("a")).await, id);
     }
     refused(&mut first, one("a"), "open another stream").await;
-    // A long key takes three permits, and then the last one is used.
+    // A watcher with a long key counts as three against the store's limit. The next watcher then takes the
+    // last permit.
     second.create(long(2 << 10)).await;
     second.create(one("a")).await;
     refused(&mut second, one("a"), "watch at another").await;
@@ -241,7 +242,8 @@ async fn a_compacted_start_is_refused_before_any_event() {
     assert_eq!(r.events[1].prev_kv.as_ref().unwrap().mod_revision, 8);
 }
 
-/// As in etcd since 3.5.16: the list that a client has made at the compacted revision still holds the key.
+/// As in etcd since 3.5.16, a watch from the compacted revision gets that revision's deletions. A client that
+/// listed just before it still holds the deleted key.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deletion_at_the_compacted_revision_is_told_to_a_watch_from_there() {
     let server = Running::start().await;
@@ -366,7 +368,7 @@ async fn a_late_watcher_catches_up_exactly_once_while_writes_go_on() {
     }
     let mut w = Watching::start(&server).await;
     w.create(WatchCreateRequest { start_revision: 1, ..all() }).await;
-    // The client may close its half.
+    // The client may half-close the stream, and still receives events.
     let (closed, _) = mpsc::channel(1);
     w.requests = closed;
     let writer = tokio::spawn(async move {

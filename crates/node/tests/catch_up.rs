@@ -58,7 +58,7 @@ impl SnapshotSink for Machine {
         Ok(())
     }
     fn finish(self: Box<Self>) -> std::io::Result<()> {
-        // The count is 1 when the test has failed and dropped everything else.
+        // Stop waiting if the test has failed. It has then dropped all other references, so the count is 1.
         while !self.0.may_finish.load(SeqCst) && Arc::strong_count(&self.0) > 1 {
             std::thread::sleep(Duration::from_millis(10));
         }
@@ -73,7 +73,8 @@ async fn writes_during_a_snapshot_transfer_do_not_cause_another_snapshot() {
     let cluster = Cluster::start_with_log(3, options, |config| {
         (config.compact_after_bytes, config.keep_bytes) = (256 << 10, 256 << 10);
         config.keep_bytes_for_slow_follower = 512 << 10;
-        // A new leader would not know of the snapshot, so a busy machine must not cause an election.
+        // Use a long election timeout, so that a busy machine causes no election. A new leader would not know
+        // of the snapshot transfer.
         config.election_timer_ms = 5_000;
     })
     .await;

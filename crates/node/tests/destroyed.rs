@@ -6,8 +6,8 @@ use pontoon_node::OpenGroupError;
 use pontoon_raft_core::types::ReplicaId;
 use support::{Applied, Cluster, GROUP};
 
-/// A stale registry may ask for a destroyed replica again. That must not fail the log store, which would recur at
-/// every start.
+/// A stale registry may ask a store to open a destroyed replica again. That must not fail the log store,
+/// because the failure would recur at every start.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_destroyed_replica_is_refused_and_costs_the_store_nothing() {
     let cluster = Cluster::start(1).await;

@@ -1,4 +1,4 @@
-//! A store whose last record is damaged: a real log store, real links.
+//! Tests a store whose last log record is damaged, with a real log store and real connections.
 
 use crate::support;
 
@@ -7,7 +7,7 @@ use pontoon_storage::disk::Disk;
 use pontoon_storage::disk::memory::MemoryDisk;
 use support::{Cluster, GROUP, until};
 
-/// The size of a segment's header. A spare segment has nothing else.
+/// The size of a segment's header. A preallocated spare segment contains nothing else.
 const SEGMENT_HEAD_BYTES: usize = 4096;
 
 /// Modifies the end of a store's last record. `change` gets the segment and the offset of the record's last byte.
@@ -56,7 +56,8 @@ async fn a_corrupt_last_record_is_recovered_before_the_store_counts() {
     assert!(node.in_doubt() && node.log().in_doubt());
     assert!(node.log().group(GROUP).expect("it is open").last_index <= before);
 
-    // Two of three stores are up, but one is in doubt, so nothing commits.
+    // Two of three stores are up, but one may have lost acknowledged entries and does not count yet, so
+    // nothing commits.
     assert!(cluster.try_propose(leader, "too early").await.is_err(), "only one store counts");
     let status = node.group_status(GROUP).await.expect("it is open");
     assert!(status.core.in_doubt && node.in_doubt(), "{:?}", status.core);

@@ -22,7 +22,7 @@ fn configure(mode: Mode) -> impl Fn(&mut NodeConfig) {
         config.flow = mode;
         config.flow_limits = LIMITS;
         config.flow_backlog = BacklogLimits { regular_bytes: 512 << 10, elastic_bytes: 256 << 10 };
-        // Longer than a leader queues forwarded commands.
+        // Use a timeout that is longer than a leader keeps forwarded commands in its wait queue.
         config.propose_timeout = Duration::from_secs(8);
     }
 }
@@ -79,7 +79,7 @@ async fn last_index(cluster: &Cluster, at: usize) -> u64 {
     cluster.stores[at].node.group_status(GROUP).await.expect("a replica").core.last_index.0
 }
 
-/// Waits until all tokens have been returned, on every store.
+/// Waits until all flow-control tokens have been returned, on every store.
 async fn pools_fill(cluster: &Cluster) {
     until("full pools", || async {
         cluster.stores.iter().all(|store| store.node.flow().stores.iter().all(is_full)).then_some(())
@@ -122,7 +122,8 @@ async fn a_transfer_to_a_lagging_follower_is_rejected() {
     cluster.stop().await;
 }
 
-/// The slow follower's backlog is a range of indexes, and only its own tokens run out.
+/// The leader keeps a slow follower's backlog as a range of log indexes, and only that follower's
+/// flow-control tokens run out.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lagging_follower_gets_a_send_queue_and_does_not_slow_the_others() {
     let cluster = Cluster::start_with(3, configure(Mode::All)).await;
@@ -133,7 +134,8 @@ async fn a_lagging_follower_gets_a_send_queue_and_does_not_slow_the_others() {
     let stuck = cluster.stores[slow].applied.lock().unwrap_or_else(PoisonError::into_inner);
     let told = write(&cluster, leader, Class::Regular, 256).await;
     assert!(told.iter().all(Result::is_ok), "{:?}", told.iter().find(|one| one.is_err()));
-    // Of the 4 MiB written, it was sent what it admits, plus its tokens, plus one round of overdraft.
+    // Of the 4 MiB written, the slow follower was sent only what it has absorbed, plus its pool of tokens,
+    // plus one batch by which the pool may be overdrawn.
     let (all, sent) = (last_index(&cluster, leader).await, last_index(&cluster, slow).await);
     assert!(all - sent >= 64, "it was sent {sent} of {all}");
     let tokens = pool(&cluster, leader, slow).expect("it was sent to");
@@ -151,7 +153,8 @@ async fn a_lagging_follower_gets_a_send_queue_and_does_not_slow_the_others() {
     cluster.stop().await;
 }
 
-/// Elastic work is throttled to the slowest follower and rejected before it times out. Regular work is unaffected.
+/// Elastic (low-priority) writes are throttled to the slowest follower, and rejected before they time out.
+/// Regular writes are unaffected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn elastic_work_waits_for_the_slowest_and_regular_work_does_not() {
     let mut modes = vec![Mode::ElasticOnly, Mode::All];
@@ -160,7 +163,8 @@ async fn elastic_work_waits_for_the_slowest_and_regular_work_does_not() {
         let cluster = Cluster::start_with(3, configure(mode)).await;
         let leader = cluster.leader().await;
         let (slow, other) = ((leader + 1) % 3, (leader + 2) % 3);
-        // Elastic work waits only for followers that are streamed to, which excludes one that has just connected.
+        // Low-priority writes wait only for followers to which the leader streams entries. That excludes a
+        // follower that has just connected, so wait for streaming to start.
         let words = || async { cluster.stores[leader].node.group_status(GROUP).await.and_then(|s| s.flow) };
         let before = cluster.stores[leader].node.leadership(GROUP);
         until("streams", || async {
@@ -171,7 +175,7 @@ async fn elastic_work_waits_for_the_slowest_and_regular_work_does_not() {
         })
         .await;
         let stuck = cluster.stores[slow].applied.lock().unwrap_or_else(PoisonError::into_inner);
-        // More than the slow follower's backlog limit and the elastic tokens together.
+        // Write more than the slow follower's backlog limit plus the tokens for low-priority writes.
         let (here, elsewhere, regular) = tokio::join!(
             write_at_once(&cluster, leader, Class::Elastic, 160),
             write_at_once(&cluster, other, Class::Elastic, 16),
@@ -179,7 +183,8 @@ async fn elastic_work_waits_for_the_slowest_and_regular_work_does_not() {
         );
         let why = words().await;
         if cluster.stores[leader].node.leadership(GROUP) != before {
-            // A busy machine can cause an election. A new leader has full pools, so start again.
+            // A busy machine can cause an election. A new leader starts with full token pools, so repeat the
+            // test.
             deposed += 1;
             assert!(deposed < 10, "no leader stays");
             modes.push(mode);
@@ -205,8 +210,8 @@ async fn elastic_work_waits_for_the_slowest_and_regular_work_does_not() {
     }
 }
 
-/// The backlog limit applies to the leader too. Otherwise its backlog is unbounded when other stores reply to the
-/// clients.
+/// The limit on unapplied entries applies to the leader too. Otherwise its backlog would grow without bound
+/// while other stores reply to the clients.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_state_machine_is_stuck_takes_no_more_than_a_follower_would() {
     let mut deposed = 0;
@@ -223,7 +228,8 @@ async fn a_leader_whose_state_machine_is_stuck_takes_no_more_than_a_follower_wou
         let taken = last_index(&cluster, leader).await - before;
         drop(stuck);
         if cluster.stores[leader].node.leadership(GROUP) != leads {
-            // A busy machine can cause an election. A new leader is not stuck, so start again.
+            // A busy machine can cause an election. The new leader's state machine is not stuck, so repeat
+            // the test.
             deposed += 1;
             assert!(deposed < 10, "no leader stays");
             modes.push(mode);
@@ -233,7 +239,7 @@ async fn a_leader_whose_state_machine_is_stuck_takes_no_more_than_a_follower_wou
         let done = told.iter().filter(|one| one.is_ok()).count();
         let wrong = told.iter().find(|one| !matches!(one, Ok(_) | Err(ProposeError::Overloaded { .. })));
         assert!(wrong.is_none(), "{mode:?}: {wrong:?}");
-        // 512 KiB are 32 commands, and as many again may have been in flight.
+        // The backlog limit of 512 KiB is 32 commands, and as many again may have been in flight.
         assert!((16..=64).contains(&done), "{mode:?}: {done}");
         assert!(taken <= 64, "{mode:?}: {taken}");
         until("room", || async { write(&cluster, other, Class::Regular, 1).await[0].is_ok().then_some(()) })
@@ -242,7 +248,8 @@ async fn a_leader_whose_state_machine_is_stuck_takes_no_more_than_a_follower_wou
     }
 }
 
-/// The follower wakes up to forward its command. Without heartbeats it would start an election.
+/// A follower of an idle group restarts its election timer when it forwards a command. The leader must resume
+/// its heartbeats, or the follower would start an election.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_quiesced_leader_wakes_for_a_command_that_has_to_wait() {
     let cluster = Cluster::start_with(3, |config| {
@@ -268,8 +275,8 @@ async fn a_quiesced_leader_wakes_for_a_command_that_has_to_wait() {
     cluster.stop().await;
 }
 
-/// A quorum admits nothing. Started commands complete. The rest are rejected before they time out, on any store, and
-/// are never applied.
+/// A quorum of replicas applies nothing, so flow control blocks the group. Commands that are already in the
+/// log complete. The rest are rejected before they time out, on any store, and are never applied.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_that_a_quorum_does_not_admit_are_rejected_and_not_applied() {
     let mut deposed = 0;
@@ -298,7 +305,8 @@ async fn commands_that_a_quorum_does_not_admit_are_rejected_and_not_applied() {
         let why = words().await;
         drop(stuck);
         if cluster.stores[leader].node.leadership(GROUP) != before {
-            // A busy machine can cause an election. A new leader has full pools, so start again.
+            // A busy machine can cause an election. A new leader starts with full token pools, so repeat the
+            // test.
             deposed += 1;
             assert!(deposed < 10, "no leader stays");
             cluster.stop().await;
@@ -327,7 +335,8 @@ async fn commands_that_a_quorum_does_not_admit_are_rejected_and_not_applied() {
     }
 }
 
-/// Leaders, limits and the mode change under load. No write fails, and all tokens are returned.
+/// Leaders, flow-control limits and the flow-control mode change under load. No write fails, and all tokens
+/// are returned.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leaders_limits_and_the_mode_change_under_load() {
     let cluster = Cluster::start_with(3, configure(Mode::All)).await;

@@ -1,4 +1,5 @@
-//! The links' probes follow the election timers of the groups, as these change through the log.
+//! The probe interval of the peer connections follows the groups' election timeouts, as these change through
+//! the log.
 #![allow(missing_docs)]
 
 use std::path::Path;
@@ -43,7 +44,7 @@ fn start(dir: &Path, run: u64) -> Node {
     let (log, _) = LogStore::open(dir, Options::default()).unwrap();
     let links = TransportConfig::new(1, StoreId(1), "n1".to_owned());
     let node = Node::start(NodeConfig::new(StoreId(1)), run, log, links).unwrap();
-    // The peer does not exist, but the lanes' reconnect machines run anyway.
+    // The peer does not exist, but the state machines that reconnect to it run anyway.
     node.transport().set_peer(StoreId(2), "127.0.0.1:1".to_owned());
     node
 }
@@ -53,7 +54,7 @@ fn open(node: &Node, group: GroupId) {
     node.open_group(group, &voters, Box::new(Nothing(LogIndex::ZERO))).unwrap();
 }
 
-/// Waits until every lane's probe interval is that of an election timer of `millis`.
+/// Waits until every peer connection has the probe interval for an election timeout of `millis`.
 async fn until_probes_follow(node: &Node, millis: u64) {
     let expected = Duration::from_millis(millis + RANGE_MS);
     let until = Instant::now() + Duration::from_secs(60);
@@ -71,7 +72,7 @@ async fn until_probes_follow(node: &Node, millis: u64) {
 async fn change(node: &Node, group: GroupId, millis: u64) {
     let until = Instant::now() + Duration::from_secs(60);
     while let Err(error) = node.change_election_timer(group, millis).await {
-        // The replica must be elected first, and only one change may be in flight.
+        // Retry: the replica must be elected first, and only one change may be in flight.
         assert!(Instant::now() < until, "{error}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }

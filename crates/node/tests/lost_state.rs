@@ -25,7 +25,7 @@ async fn a_follower_without_its_state_counts_for_the_quorum_and_gets_it_back() {
     }
     let leader = cluster.leader().await;
     let (victim, other) = ((leader + 1) % 3, (leader + 2) % 3);
-    // Without the victim there is no quorum from here on.
+    // From here on, the quorum depends on the replica that lost its state.
     cluster.kill(other).await;
     let node = cluster.stores[victim].node.clone();
     node.replace_state(GROUP, "a test").await.expect("there are others");
@@ -33,7 +33,7 @@ async fn a_follower_without_its_state_counts_for_the_quorum_and_gets_it_back() {
     is_back(&cluster, victim, "meanwhile").await;
     cluster.agreed(victim, leader, "meanwhile").await;
     assert!(node.read_barrier(GROUP).await.is_ok());
-    // It also applies later commands.
+    // The recovered replica also applies later commands.
     cluster.propose(victim, "after").await;
     is_back(&cluster, victim, "after").await;
     cluster.agreed(victim, leader, "after").await;

@@ -78,7 +78,7 @@ async fn a_removed_replica_is_destroyed_and_comes_back_only_under_a_new_number()
     try_join(&cluster.stores[at], id).await.expect("opens");
     change(&cluster, id, true).await;
     has_all(&cluster, at, 2).await;
-    // The new number survives a restart.
+    // The new replica number survives a restart.
     let disk = cluster.kill(at).await;
     cluster.restart(at, disk).await;
     has_all(&cluster, at, 2).await;

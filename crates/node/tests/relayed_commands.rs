@@ -24,7 +24,7 @@ use tokio::sync::mpsc;
 
 const CLUSTER: u64 = 1;
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Longer than a store waits before it tries a command again.
+/// Longer than the interval after which a store retries a forwarded command.
 const LONG_ENOUGH_TO_TRY_AGAIN: Duration = Duration::from_millis(300);
 
 fn replica(store: u64) -> ReplicaId {
@@ -290,7 +290,8 @@ async fn a_late_answer_to_an_earlier_attempt_starts_no_further_one() {
     let first = scene.two.hear_proposal().await;
     assert_eq!((first.term, &first.data[..]), (Term(5), &b"command"[..]));
 
-    // Once an entry of a later term is applied, no further entry of term 5 can commit.
+    // Once an entry of a later term is applied, no further entry of term 5 can commit, so the command is safe
+    // to retry.
     scene.three.lead(&scene.node, 6).await;
     scene.three.append(6, EntryId::NONE, Payload::Noop);
     let second = scene.three.hear_proposal().await;
@@ -453,7 +454,8 @@ async fn an_unanswered_command_times_out_after_two_election_timeouts() {
     scene.stop().await;
 }
 
-/// A leader reports an accepted command as in progress. Once it has denied seeing an attempt, it never accepts it.
+/// A leader reports a forwarded command that it accepted as in progress. Once it has said that it never
+/// received an attempt, it rejects that attempt if it arrives late.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_answers_status_queries_and_never_accepts_a_denied_attempt() {
     let mut scene = Scene::start(TIMEOUT).await;

@@ -56,7 +56,7 @@ impl StateMachine for Echo {
     }
 }
 
-/// Starts a single store, always with the same `origin`.
+/// Starts a single store. Every start passes the same `origin` to `Node::start`.
 async fn start(disk: MemoryDisk, machine: Echo) -> Node {
     let me = ReplicaId { store: StoreId(1), number: 1 };
     let (log, _) = LogStore::open_on(Arc::new(disk), support::options()).expect("the disk is fine");
@@ -73,7 +73,8 @@ async fn start(disk: MemoryDisk, machine: Echo) -> Node {
 async fn a_proposal_after_a_restart_does_not_get_the_reply_of_a_replayed_entry() {
     let disk = MemoryDisk::new();
     let node = start(disk.clone(), Echo::default()).await;
-    // The first entry fills a batch, so the worker reads the second only after the gate has opened.
+    // The first entry fills an apply batch, so the worker reads the second only after the test has unblocked
+    // `apply`.
     let earlier = [Bytes::from(vec![7; 40 << 10]), "a".into()];
     for command in &earlier {
         assert_eq!(node.propose(GROUP, command.clone()).await.as_ref(), Ok(command));

@@ -53,7 +53,7 @@ async fn many_groups_that_write_a_little_each_do_not_outlive_the_journal() {
         let open = move || node.open_group(GroupId(group), &[me], Box::new(Counter(LogIndex::ZERO)));
         tokio::task::spawn_blocking(open).await.expect("no panic").expect("the group opens");
     }
-    // 4 MiB, which are 64 segments.
+    // Write 4 MiB in total, which fills 64 segments.
     for _ in 0..ROUNDS {
         let all = (1..=GROUPS).map(|group| {
             let node = node.clone();
@@ -64,7 +64,8 @@ async fn many_groups_that_write_a_little_each_do_not_outlive_the_journal() {
         }
     }
     let stats = node.log().stats();
-    // On a busy machine, a checkpoint may precede the compaction.
+    // Allow some copied entries: on a busy machine, the log store may checkpoint a segment before the groups
+    // have compacted it.
     assert!(stats.checkpoint_entries < GROUPS * ROUNDS / 4, "{stats:?}");
     let cut = (1..=GROUPS).filter_map(|group| node.log().group(GroupId(group)));
     assert!(cut.into_iter().all(|group| group.first_index > LogIndex(ROUNDS / 4)), "{stats:?}");

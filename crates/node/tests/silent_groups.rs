@@ -1,4 +1,5 @@
-//! Quiesced groups whose leader's store is lost, or has a hanging disk.
+//! Tests idle groups that have suspended their heartbeats (quiesced), when their leader's store is lost or
+//! its disk hangs.
 
 use crate::support;
 
@@ -74,7 +75,7 @@ async fn others_lead_all(cluster: &Cluster) {
 async fn quiesced_groups_get_new_leaders_while_the_leaders_disk_hangs() {
     let cluster = silent_cluster().await;
     cluster.stores[0].disk.hang(true);
-    // This write detects the hang.
+    // This write makes the store sync, and so detect that its disk hangs.
     let node = cluster.stores[0].node.clone();
     let waiting = tokio::spawn(async move { node.propose(GROUP, "stuck".into()).await });
     others_lead_all(&cluster).await;

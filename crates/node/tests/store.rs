@@ -16,7 +16,7 @@ use crate::support::until;
 
 const GROUP: GroupId = GroupId(1);
 
-/// All commands, concatenated. Replies with the total length.
+/// A state that concatenates all commands, and replies with the total length.
 #[derive(Default)]
 struct Text(Vec<u8>);
 
@@ -156,7 +156,7 @@ async fn snapshots_serve_a_lagging_store_a_restart_and_a_corrupt_file() {
     let stores = setup.start_all().await;
     let refused = stores[0].replicate::<Text>(GROUP).await;
     assert!(matches!(&refused, Err(StoreError::Snapshot { path, .. }) if *path == snapshot), "{refused:?}");
-    // The remedy that the message gives.
+    // Apply the remedy that the error message gives: delete the corrupt file.
     std::fs::remove_file(&snapshot).unwrap();
     let replicas = replicate(&stores).await;
     for replica in &replicas {
@@ -253,7 +253,8 @@ async fn invalid_configurations_are_rejected_before_anything_is_created() {
         let error = Store::builder(StoreId(1), &dir, members).start().await.unwrap_err();
         assert!(error.to_string().contains(message), "{error}");
     }
-    // A store never dials its own address, and the listener is this test's.
+    // The address need not be reachable: a store never dials its own address, and the test supplies the
+    // listener.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let public = || Store::builder(StoreId(1), &dir, [(StoreId(1), "store.invalid:7101")]);
     let refused = public().listener(listener).start().await;

@@ -17,7 +17,7 @@ use pontoon_transport::TransportConfig;
 const BUSY: GroupId = GroupId(1);
 const QUIET: GroupId = GroupId(2);
 const ME: ReplicaId = ReplicaId { store: StoreId(1), number: 1 };
-/// Several times the size of one apply batch.
+/// The number of commands in the backlog, which is several apply batches.
 const COMMANDS: usize = 40;
 const COMMAND_BYTES: usize = 60 << 10;
 
@@ -105,7 +105,7 @@ async fn a_large_apply_backlog_does_not_block_other_groups() {
     });
     support::until("it is committed", || async { (committed(&node, QUIET).await > before).then_some(()) })
         .await;
-    // Once the shard answers another request, it has passed the entry to the worker.
+    // Once the shard has answered another request, it has passed the committed entry to the apply worker.
     committed(&node, QUIET).await;
     drop(go_on);
     proposed.await.expect("no panic").expect("applied");
@@ -120,7 +120,8 @@ async fn a_large_apply_backlog_does_not_block_other_groups() {
     node.shutdown().await;
 }
 
-/// An entry cannot be applied in parts, so a slow state machine must be offloaded for the other groups to proceed.
+/// An entry cannot be applied in parts, so a slow state machine must move to another thread for the worker's
+/// other groups to proceed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_state_machine_does_not_block_other_groups() {
     let (node, order) = (start(&MemoryDisk::new(), 1), Order::default());
@@ -151,7 +152,8 @@ async fn a_slow_state_machine_does_not_block_other_groups() {
         assert!(calls < 100, "the quiet one waits for each of its calls");
         go_on.send(()).expect("it waits");
     };
-    // Work that arrives while it is offloaded runs afterwards, before the node stops.
+    // Work that arrives while the state machine is on the slow-apply thread runs afterwards, before the node
+    // stops.
     let before = committed(&node, BUSY).await;
     let _next = propose(BUSY);
     support::until("it is committed", || async { (committed(&node, BUSY).await > before).then_some(()) })

@@ -18,7 +18,7 @@ async fn a_state_machine_that_panics_stops_alone_and_can_be_opened_again() {
     let cluster = Cluster::start(3).await;
     let fragile = cluster.leader().await;
     let store = &cluster.stores[fragile];
-    // Enough groups that one shares the worker.
+    // Open enough other groups that one of them shares the apply worker.
     let neighbours: Vec<_> = (100..116).map(GroupId).collect();
     let own = pontoon_raft_core::types::ReplicaId { store: store.id, number: 1 };
     for group in &neighbours {

@@ -15,12 +15,12 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// Ports for three stores.
 struct Ports {
     base: u16,
-    /// Reserves the ports against other tests while it is held.
+    /// A listener that reserves the ports against other tests for as long as it is held.
     _claim: TcpListener,
 }
 
 impl Ports {
-    /// The ports are below the ephemeral range, which other tests use by binding port 0.
+    /// Reserves ports below the ephemeral range, from which other tests get theirs by binding port 0.
     fn claim() -> Self {
         let listen = |port: u16| TcpListener::bind(("127.0.0.1", port));
         let mut blocks = (1100..2760).step_by(4);
@@ -43,7 +43,7 @@ struct Dev {
 
 impl Drop for Dev {
     fn drop(&mut self) {
-        // Its child processes exit with it.
+        // Killing `pontoon dev` also ends the stores that it started.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
@@ -149,7 +149,8 @@ fn a_death_is_reported_and_the_others_go_on() {
     assert_eq!(dev.process.wait().expect("it ends").code(), Some(0));
 }
 
-/// The first endpoint dies while it creates keyspaces, and the other stores create the rest.
+/// The first store dies while `pontoon dev` creates keyspaces through it, and the other stores create the
+/// rest.
 #[test]
 fn a_store_may_die_while_keyspaces_are_made() {
     let data = tempfile::tempdir().expect("a temporary directory");
@@ -196,7 +197,7 @@ fn no_store_outlives_it_even_if_it_is_killed() {
     let keep = |dir: &Path| dir.to_str().expect("UTF-8").to_owned();
     let mut dev = Dev::start(&["--data-dir", &keep(data.path())]);
     let pids = dev.pids();
-    // A stopped process cannot exit on its own.
+    // Suspend one store. It cannot exit on its own, so the kernel has to kill it when its parent dies.
     kill_process(pids[2], Signal::STOP).expect("it runs");
     dev.signal(Signal::KILL);
     dev.process.wait().expect("it ends");

@@ -57,7 +57,7 @@ impl Consensus for Alone {
     async fn read_barrier(&self, group: GroupId) -> Result<LogIndex, ReadError> {
         let written = self.0.lock().unwrap().written_meanwhile.take();
         if let Some(command) = written {
-            // A read that skipped the barrier would have finished by now.
+            // Delay the barrier, so that a read that wrongly skipped it would finish before the write below.
             tokio::time::sleep(Duration::from_millis(100)).await;
             self.propose(group, command).await.unwrap();
         }

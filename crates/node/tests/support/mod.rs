@@ -23,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// A [`Journal`] panics on this command if it has applied [`FRAGILE`].
 pub(crate) const BREAKS: &str = "breaks what is fragile";
 pub(crate) const FRAGILE: &str = "fragile";
-/// The first snapshot with this command that a [`Journal`] receives fails at that chunk.
+/// The first snapshot transfer that contains this command fails at the command's chunk.
 pub(crate) const TORN: &str = "torn";
 
 /// The commands that a [`Journal`] has applied, shared with the test.
@@ -35,7 +35,7 @@ struct Journal {
     index: LogIndex,
     /// A received snapshot.
     staged: Arc<Mutex<Option<Vec<Bytes>>>>,
-    /// A snapshot transfer has already failed at [`TORN`].
+    /// Whether a snapshot transfer has already failed at [`TORN`].
     was_torn: Arc<AtomicBool>,
 }
 
@@ -137,7 +137,7 @@ pub(crate) struct Cluster {
     addresses: Vec<(StoreId, String)>,
 }
 
-/// Small segments, so that a little writing fills them, and a small reserve.
+/// Log options with small segments, which a few writes fill, and a small reserve of free space.
 pub(crate) fn options() -> Options {
     let mut options = Options::default();
     options.segment_bytes = 64 << 10;

@@ -75,7 +75,8 @@ async fn play(path: &Path, port: u16, keyspace: Option<&str>, mode: Mode) -> (us
     let is_older = asks_etcd && etcd::is_older();
     let (mut compared, mut wrong) = (0, Vec::new());
     for case in script.cases() {
-        // etcd's behaviour on such a request is undefined, and it may crash.
+        // Do not send a request marked `differs` to etcd. Its behaviour on such a request is undefined, and
+        // it may crash.
         if case.differs && asks_etcd {
             continue;
         }

@@ -136,7 +136,7 @@ async fn passes(caller: &Caller, method: &MethodDescriptor) -> bool {
     };
     match tokio::time::timeout(PATIENCE, answered).await {
         Ok(Err(status)) => !is_refusal(&status),
-        // Some calls block on an event that never occurs in this test.
+        // A timeout counts as authorized: some calls block on an event that never occurs in this test.
         Ok(Ok(())) | Err(_) => true,
     }
 }

@@ -38,7 +38,7 @@ impl Stage {
         Bucket::open(&self.server.url(prefix).parse().expect("a place"), None, &variable).expect("opens")
     }
 
-    /// Returns the newest revision to which any history restores a group.
+    /// Returns the newest revision to which the backups in the bucket can restore a group.
     pub(crate) async fn restorable(&self, group: u64) -> Option<i64> {
         let mut newest = None;
         for prefix in std::fs::read_dir(self.server.objects()).ok()?.flatten() {
@@ -106,7 +106,8 @@ pub(crate) async fn shipped(stage: &Stage, cluster: &Cluster, (kind, name): (&st
     }
 }
 
-/// Waits until the bucket's catalogue lists a keyspace or a log. The registry is uploaded every second.
+/// Waits until the backup's manifest (catalogue) lists a keyspace or a log. The registry is uploaded every
+/// second.
 pub(crate) async fn catalogued(stage: &Stage, name: &str) {
     let begun = Instant::now();
     loop {

@@ -17,7 +17,7 @@ fn run(endpoint: &str, args: &[&str]) -> (bool, String) {
     let output = Command::new("etcdctl")
         .env("ETCDCTL_API", "3")
         .args([&format!("--endpoints={endpoint}"), "--command-timeout=20s"])
-        // The dial timeout covers the login, whose password hash is slow on a loaded machine.
+        // Use a long dial timeout. It includes the login, whose password hash is slow on a loaded machine.
         .arg("--dial-timeout=20s")
         .args(args)
         .stdin(Stdio::null())

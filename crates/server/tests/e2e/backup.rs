@@ -119,7 +119,7 @@ async fn a_cluster_is_saved_and_another_one_made_of_it_whoever_dies_on_the_way()
     let (code, _, error) = run(&cluster, &["backup", shown, "--user", USER]);
     assert!(code == Some(2) && error.contains("never replaces another"), "{error}");
 
-    // The source cluster already has all the data.
+    // Restoring into the source cluster changes nothing, because it already has all the data.
     let kept = done(&cluster, &["restore", shown, "--user", USER]);
     assert_eq!(kept["kept"], 5, "{kept}");
     let expected = (entries(&cluster, "orders"), revision(&cluster, "tenant"));

@@ -22,7 +22,7 @@ const PUT: &str = "/etcdserverpb.KV/Put";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const LARGE_VALUE_BYTES: usize = 1_500_000;
 
-/// The size of a pool of bytes.
+/// The size of one of the store's memory pools, in MiB.
 const POOL_MIB: u64 = 256;
 
 fn put_request(bytes: usize) -> PutRequest {
@@ -74,7 +74,8 @@ fn anonymous_mib(cluster: &Cluster) -> u64 {
     line.split_whitespace().next().and_then(|kib| kib.parse::<u64>().ok()).expect("a number") >> 10
 }
 
-/// The margin is for the allocator and for buffers that grow by doubling.
+/// Checks that the store's memory has not grown beyond its pools, plus a margin for the allocator and for
+/// buffers that grow by doubling.
 fn assert_memory_is_bounded(cluster: &Cluster, mib_before: u64) {
     let growth = anonymous_mib(cluster).saturating_sub(mib_before);
     assert!(growth < POOL_MIB * 3 / 2, "the store grew by {growth} MiB");
@@ -190,7 +191,8 @@ fn read_text(socket: &mut Connection) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_websocket_message_of_many_requests_does_not_block_others() {
     let cluster = single_store().await;
-    // A debug build needs too long for the largest message; the unit test in `json/requests.rs` covers that.
+    // Use a moderate message, because a debug build takes too long for the largest one. The unit test in
+    // `json/requests.rs` covers that.
     let text = "{}".repeat(40_000) + r#"{"create_request":{"key":"eA=="}}"#;
     let mut sockets: Vec<_> = (0..2).map(|_| websocket(&cluster, "/v3/watch", text.len())).collect();
     sockets.iter_mut().for_each(|socket| socket.write(&text));

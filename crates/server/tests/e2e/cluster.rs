@@ -37,7 +37,7 @@ pub(crate) struct Cluster {
     directory: tempfile::TempDir,
 }
 
-/// A store process on different ports from those that its cluster knows.
+/// A store process that listens on other ports than the ones that its cluster has recorded for it.
 pub(crate) struct Elsewhere {
     child: Child,
     log: PathBuf,
@@ -84,7 +84,8 @@ impl PortAllocator {
             if let Some(port) = self.unused.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()) {
                 return port;
             }
-            // Below the ephemeral ports, so that a store's port is still free when it restarts, and apart from those of `dev.rs`.
+            // Use ports below the ephemeral range, so that a store's port is still free when it restarts.
+            // Skip the ports that `dev.rs` uses.
             let mut blocks = (3_000..21_000).chain(23_000..31_000).step_by(Self::BLOCK.into());
             let claimed =
                 blocks.find_map(|first| Some((first, TcpListener::bind(("127.0.0.1", first)).ok()?)));

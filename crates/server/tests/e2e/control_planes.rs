@@ -68,7 +68,8 @@ async fn the_page_on_kubernetes_gives_a_control_plane_its_etcd() {
     let run = |script: &str| {
         done(Command::new("sh").args(["-ec", &format!("{program}{script}")]).current_dir(directory.path()));
     };
-    // The addresses are local, so the stores' files are used in place. Everything else is as on the page.
+    // All addresses are local, so the stores' files need not be copied to other machines. All other steps are
+    // as in the guide.
     let ports = [(); 3].map(|()| three_ports());
     let local = |init: String, n: usize| {
         init.replace(&format!("10.0.0.{}", n + 1), &format!("127.0.0.1:{}", ports[n]))
@@ -84,7 +85,7 @@ async fn the_page_on_kubernetes_gives_a_control_plane_its_etcd() {
     assert_eq!(commands, 5, "from empty machines to an API server");
     assert_eq!(credentials.lines().count() + kubeadm.lines().count(), 2, "for each further control plane");
 
-    // The page shows the command's output, and says where its files go.
+    // The guide must show the command's real output, and where its files go.
     let printed =
         std::fs::read_to_string(at(kubeadm.split_whitespace().last().expect("a file"))).expect("written");
     let with_ports = |yaml: String, n: usize| {
@@ -134,7 +135,8 @@ async fn the_page_on_kubernetes_gives_a_control_plane_its_etcd() {
         let refused = ask(host, 0, path, body);
         assert!(refused.contains("bound to the keyspaces control-a"), "{path}: {refused}");
     }
-    // Neither the metadata nor a missing keyspace reveals more, and the member list names no other keyspace.
+    // Naming another or a nonexistent keyspace in the metadata reveals nothing, and the member list names no
+    // other keyspace.
     let named = |name: &str| {
         let header = format!("Grpc-Metadata-Pontoon-Keyspace: {name}");
         curl(own, 0, "/v3/kv/range", &["-H", &header, "-d", r#"{"key":"Zm9v"}"#]).replace(name, "NAME")
@@ -143,7 +145,7 @@ async fn the_page_on_kubernetes_gives_a_control_plane_its_etcd() {
     assert_eq!([named("control-b"), named("pontoon-audit")], [named("missing"), named("missing")]);
     let members = ask(own, 0, "/v3/cluster/member/list", Some("{}"));
     assert!(members.contains("clientURLs") && !members.contains("control-b"), "{members}");
-    // Its own destructive calls stay within its keyspace.
+    // A control plane's destructive calls affect only its own keyspace.
     let everything = r#"{"key":"AA==","range_end":"AA=="}"#;
     run(&format!("{log_in}pontoon put --keyspace control-b kept yes"));
     assert!(ask(own, 0, "/v3/kv/deleterange", Some(everything)).contains(r#""deleted":"1""#));

@@ -154,14 +154,15 @@ fn the_example_configuration_has_keys_that_exist() {
             .arg(&path)
             .output()
             .expect("the binary runs");
-        // This check runs after all values were parsed, so reaching it shows that the file's values are valid.
+        // The expected error comes from a check that runs after all values were parsed, so it shows that the
+        // file's values are valid.
         let error = String::from_utf8_lossy(&output.stderr);
         assert!(error.contains("--cluster-token is empty"), "{error}\n{text}");
     }
 }
 
-/// The build stage needs a network and takes minutes, so no test runs it. This test checks that it matches `static-binary`,
-/// which CI runs, and that it uses the pinned toolchain.
+/// The Dockerfile's build stage needs a network and takes minutes, so no test runs it. This test checks that
+/// it matches `static-binary`, which CI runs, and that it uses the pinned toolchain.
 #[test]
 fn the_dockerfile_compiles_the_same_static_binary() {
     let (dockerfile, script) = (file("deploy/Dockerfile"), file("deploy/static-binary"));
@@ -206,7 +207,8 @@ fn under_the_systemd_unit_the_configuration_file_chooses_the_data_directory() {
     let unit = file("deploy/systemd/pontoon.service");
     assert!(!unit.contains("--data-dir") && unit.contains("\nRuntimeDirectory=pontoon\n"));
     let directory = tempfile::tempdir().expect("a directory");
-    // Both paths are regular files, so the store's error reveals which one it chose.
+    // Both candidate data directories are regular files, so the store fails with an error that names the one
+    // that it chose.
     let [state, chosen, config] = ["state", "chosen", "pontoon.toml"].map(|name| directory.path().join(name));
     for (text, used) in [(String::new(), &state), (format!("data_dir = '{}'", chosen.display()), &chosen)] {
         std::fs::write(used, "").expect("a written file");

@@ -1,8 +1,8 @@
-//! Crashes the driver of each multi-step change right before and right after each step. The change must end up completed or
-//! rolled back, and leave nothing behind.
+//! Crashes the process that drives a multi-step cluster change, right before and right after each step. The
+//! change must end up completed or rolled back, and leave nothing behind.
 //!
-//! [`play_of`] maps each step to the scenario that reaches it. A new step does not compile without a scenario, and a scenario
-//! in which no process crashes fails.
+//! [`play_of`] maps each step to the scenario that reaches it. A new step does not compile without a
+//! scenario, and a scenario in which no process crashes fails.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -19,7 +19,7 @@ use crate::failures::ALLOWED;
 use crate::keyspaces;
 use crate::saved::kill_a_restore;
 
-/// A scenario that reaches some driver steps.
+/// A scenario that executes some of the steps at which a process can be crashed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Play {
     /// A new cluster that requires client certificates starts. Tested in `tls.rs`.
@@ -28,7 +28,7 @@ pub(crate) enum Play {
     Join,
     /// A store leaves.
     Leave,
-    /// A store is kicked.
+    /// A store is removed with `pontoon kick`.
     Kick,
     /// A member is added through etcd's API, starts, and is promoted.
     Reserve,
@@ -96,7 +96,8 @@ struct Stage {
     point: Option<CrashPoint>,
     /// The stores that should be running.
     wanted: Vec<usize>,
-    /// A store that is being removed, and its expected exit code. It may also exit with the code of a kicked store.
+    /// A store that is being removed, and its expected exit code. It may also exit with the code of a store
+    /// that was removed by force (`kick`).
     going: Option<(usize, i32)>,
     deaths: usize,
 }
@@ -287,7 +288,8 @@ fn nothing_left(dir: &Path, groups: &[u64]) {
     assert!(states.iter().all(|g| groups.contains(g)), "{}: {states:?}", dir.display());
 }
 
-/// Alternates joins and removals, so that each round restores the cluster's size. Runs partition `share` of `of` of all rounds.
+/// Crashes stores during membership changes. Joins and removals alternate, so that each round restores the
+/// cluster's size. The rounds are split into `of` parts, and this call runs part number `share`.
 async fn rounds_of_membership(share: usize, of: usize) {
     let mut stage = Stage::new(3);
     stage.cluster.put(0, "w/first", "1").await;

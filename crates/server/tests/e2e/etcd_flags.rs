@@ -145,7 +145,7 @@ async fn the_largest_value_is_restored_from_a_continuous_backup_into_a_store_wit
     let mut cluster = stage.cluster(1, &["--backup-to", &url, "--max-request-bytes", "15MiB"]);
     cluster.restart_all();
     stage.done(&cluster, &["keyspace", "create", "tenant"]);
-    // The first put is in the full backup, so that the second is shipped as a change.
+    // The first put is in the full backup, so that the second one is uploaded as an incremental change.
     for bytes in [1, (15 << 20) - 20] {
         let put = PutRequest { key: "large".into(), value: vec![7; bytes].into(), ..PutRequest::default() };
         let header = cluster.kv(0).await.put(of("tenant", put)).await.expect("puts").into_inner().header;

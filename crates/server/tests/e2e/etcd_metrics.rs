@@ -89,7 +89,7 @@ async fn only_its_tenant_reads_the_metrics_of_a_closed_keyspace_through_any_stor
         })
         .await
     };
-    // The first scrape starts the call counters.
+    // The store counts a keyspace's calls only from the first scrape on.
     scrape(0, "/metrics/keyspace/tenant-a", &alice).await;
     for (store, token) in [(0, &alice), (1, &alice), (0, &bob)] {
         let mut put = tonic::Request::new(PutRequest {
@@ -101,7 +101,7 @@ async fn only_its_tenant_reads_the_metrics_of_a_closed_keyspace_through_any_stor
         cluster.kv(store).await.put(put).await.expect("puts");
     }
     for store in 0..2 {
-        // The login names the keyspace.
+        // Without a name in the path, the caller's login selects the keyspace.
         let page = scrape(store, "/metrics/keyspace", &alice).await;
         let used = sum(&page, "etcd_mvcc_db_total_size_in_bytes", &[])
             / sum(&page, "etcd_server_quota_backend_bytes", &[]);

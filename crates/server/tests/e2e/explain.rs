@@ -101,7 +101,7 @@ async fn the_cause_is_found_whatever_happens() {
     assert!(code == 2 && said.contains("pontoon: error: "), "{code}: {said}");
 }
 
-/// Two stores are connected but frozen, so they do not acknowledge their latest messages.
+/// Two stores are suspended. Their connections stay open, but they do not acknowledge their latest messages.
 #[tokio::test(flavor = "multi_thread")]
 async fn stores_that_stand_still_are_named() {
     let cluster = Cluster::start(3, &[]);

@@ -149,7 +149,8 @@ async fn a_leader_that_stops_its_rpc_is_replaced_and_is_a_follower_when_it_is_he
     cluster.put(others[0], "w/x", "meanwhile").await;
     assert_ne!(cluster.leader(&others).await, leader);
     assert!(cluster.runs(leader));
-    // The store cannot serve requests, because it is neither a leader nor a follower.
+    // A store that drops all Raft messages cannot serve requests, because it is neither a leader nor a
+    // follower.
     let mut kv = cluster.kv(leader).await;
     let mut read = tonic::Request::new(pontoon_proto::etcdserverpb::RangeRequest {
         key: "w/x".into(),
@@ -209,7 +210,8 @@ async fn a_delayed_election_comes_one_timer_later() {
     }
     let killed = Instant::now();
     cluster.kill(leader);
-    // Without the delay, a leader whose sockets close is replaced within a quarter of the election timeout.
+    // Without the injected delay, a leader whose sockets close would be replaced within a quarter of the
+    // election timeout.
     cluster.put(others[0], "w/x", "1").await;
     assert!(killed.elapsed() >= TIMER, "{:?}", killed.elapsed());
     cluster.restart(leader);

@@ -96,7 +96,7 @@ async fn a_wiped_store_is_refused_and_the_others_go_on() {
 async fn a_wiped_store_and_one_that_was_away_are_no_quorum() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.put(0, "w/before", "1").await;
-    // Acknowledged by 0 and 1 only.
+    // Kill store 2, so that only stores 0 and 1 acknowledge the next write.
     cluster.kill(2);
     cluster.put(0, "w/after", "2").await;
     cluster.kill(0);
@@ -123,7 +123,7 @@ async fn an_older_copy_is_refused_and_the_right_directory_is_taken() {
     let victim = cluster.leader(&[0, 1, 2]).await;
     let load = Load::start(&cluster, 4).await;
     load.progress(100).await;
-    // A backup of a store that was down.
+    // Case 1: a copy of the data directory that was made while the store was down.
     cluster.kill(victim);
     let backup = cluster.beside("backup");
     copy(cluster.data_dir(victim), &backup);
@@ -141,7 +141,7 @@ async fn an_older_copy_is_refused_and_the_right_directory_is_taken() {
     cluster.restart(victim);
     load.progress(50).await;
 
-    // A disk snapshot of a store that kept running, and then died without a restart in between.
+    // Case 2: a disk snapshot of a running store, which later dies without having restarted in between.
     cluster.signal(victim, "STOP");
     copy(cluster.data_dir(victim), &backup);
     cluster.signal(victim, "CONT");
@@ -175,7 +175,8 @@ async fn a_clone_is_refused_while_the_original_runs_on() {
     assert_eq!(second.wait_exit(), Some(2), "{}", second.log());
     let log = second.log();
     let last = log.lines().last().unwrap_or_default();
-    // The clone lacks later writes. Without such writes, the original's response to a probe would expose the clone.
+    // Either error is valid. The clone is rejected because it lacks later writes, or because the original
+    // still responds to a probe.
     assert!(last.contains("has lost writes") || last.contains("another process runs as store"), "{last}");
     assert!(last.contains(&clone.display().to_string()), "{last}");
     load.progress(50).await;

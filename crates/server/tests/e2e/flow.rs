@@ -21,7 +21,7 @@ fn status(cluster: &Cluster, args: &[&str]) -> Value {
     serde_json::from_str(&out).expect("one JSON document")
 }
 
-/// Whether all tokens have been returned to the store that reported `status`.
+/// Whether all flow-control tokens have been returned to the store that reported `status`.
 fn is_full(status: &Value) -> bool {
     let flow = &status["flow"];
     assert_eq!(flow["unaccounted_bytes"], 0);

@@ -45,7 +45,8 @@ async fn a_registry_of_the_second_version_opens_whole() {
     let data = cluster.data_dir(0).to_owned();
     copy(&golden.join("data"), &data);
     complete(&golden, &data);
-    // The grace period eventually expires, and a store then purges the keyspace at startup.
+    // Read the deleted keyspace from the registry file directly. Its grace period eventually expires, and a
+    // store then purges it at startup.
     let (_, registry) = RegistryMachine::open(&data.join("meta"), Registry::default()).expect("opens");
     let registry = registry.borrow().clone();
     let deleted: Vec<_> = registry.groups.values().filter(|group| group.retired.is_some()).collect();

@@ -1,4 +1,4 @@
-//! gRPC's and HTTP's rules, as etcd follows them.
+//! Tests that a store follows the rules of gRPC and HTTP in the same way as etcd.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -77,7 +77,7 @@ async fn call(
     }
     let (response, mut stream) =
         client.ready().await.expect("ready").send_request(request, false).expect("sends");
-    // The store may have responded already.
+    // Ignore the error: the store may have responded and closed the stream already.
     let _ = stream.send_data(Bytes::from(body), true);
     let reply = async {
         let (head, mut body) = response.await.expect("a response").into_parts();
@@ -182,11 +182,11 @@ async fn an_unparsable_authority_means_the_default_keyspace() {
     let field = |name: &str, value: &str| {
         [&[0, name.len() as u8], name.as_bytes(), &[value.len() as u8], value.as_bytes()].concat()
     };
-    // As CoreDNS 1.8.4 and grpcio send them.
+    // Unusual `:authority` values, as CoreDNS 1.8.4 and grpcio send them.
     for (n, authority) in
         ["#initially=[127.0.0.1:2379]", "127.0.0.1:2379,127.0.0.1:22379"].into_iter().enumerate()
     {
-        // 0x83 and 0x86 are POST and http.
+        // 0x83 and 0x86 are POST and http in HPACK's static table.
         let fields = [
             vec![0x83, 0x86],
             field(":path", PUT),

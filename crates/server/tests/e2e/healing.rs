@@ -103,7 +103,8 @@ async fn come_back_wrong(cluster: &mut Cluster, store: usize) {
     copy(&kv, &wrong);
     falsify(&wrong);
     cluster.restart(store);
-    // The forged entry replaces the first of these puts.
+    // Write more entries. The forged entry takes the place of the first of these puts in the stopped store's
+    // state.
     for n in 0..5 {
         cluster.put(store, "a", &format!("right {n}")).await;
     }

@@ -208,7 +208,8 @@ async fn what_is_created_is_found_through_every_store_at_once() {
         let replicas = if n % 3 == 0 { 1 } else { 0 };
         let create = CreateKeyspaceRequest { name: name.clone(), replicas };
         admin.create_keyspace(create).await.expect("creates");
-        // One concurrent attempt per store: once the creation has returned, no client should need a retry.
+        // Send one concurrent put to each store, without retries: once the creation has returned, no client
+        // should need one.
         let puts = kvs.iter().enumerate().map(|(i, kv)| {
             let (mut kv, name) = (kv.clone(), name.clone());
             tokio::spawn(async move {
@@ -278,7 +279,7 @@ async fn names_of_nothing_are_denied_however_many_come() {
         let status = status.await.expect("no panic");
         match status.code() {
             tonic::Code::NotFound => denied += 1,
-            // The limit on waiting requests was exceeded.
+            // The store may reject a request because its limit on waiting requests was exceeded.
             tonic::Code::ResourceExhausted => {}
             _ => panic!("{status:?}"),
         }
@@ -300,7 +301,7 @@ async fn keyspaces_of_a_file_are_made_described_and_deleted_and_nothing_is_done_
     let mut lines =
         "# tenants\r\n\r\n{\"name\": \"one\", \"replicas\": 1, \"limits\": {\"watches\": 10}}\r\n".to_owned();
     lines.extend((0..KEYSPACES).map(|n| format!("t{n}\r\n")));
-    // UTF-16, as a Windows editor saves it.
+    // The file may be in UTF-16, as a Windows editor saves it.
     let utf16: Vec<u8> =
         std::iter::once(0xfeff).chain(lines.encode_utf16()).flat_map(u16::to_le_bytes).collect();
     std::fs::write(&path, utf16).expect("writes");

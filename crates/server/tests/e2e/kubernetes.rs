@@ -72,7 +72,7 @@ impl ApiServer {
     fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.metadata_mut().insert("pontoon-keyspace", self.keyspace.parse().expect("ASCII"));
-        // As etcd's Go client does when it is told to require a leader.
+        // Set the metadata that etcd's Go client sends when it is told to require a leader.
         request.metadata_mut().insert("hasleader", "true".parse().expect("ASCII"));
         request
     }

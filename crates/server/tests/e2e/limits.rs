@@ -198,7 +198,7 @@ async fn connections_and_traffic_have_limits() {
     cluster.leader(&[0, 1, 2]).await;
     heard(&cluster, 0, r#"of="bytes_per_second"} 1024"#).await;
     let mut kv = cluster.kv(0).await;
-    // The resulting token debt takes a quarter of an hour to repay.
+    // This put overdraws the byte rate limit by so much that it takes a quarter of an hour to recover.
     kv.put(addressed(put("k", 1 << 20), "a")).await.expect("the first may be large");
     let refused = kv.range(addressed(range(1), "a")).await.expect_err("it is not paid off");
     assert!(refused.message().contains("1024 bytes a second"), "{refused}");

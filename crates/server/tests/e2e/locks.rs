@@ -195,7 +195,7 @@ async fn look(world: Arc<World>) {
             return;
         }
         assert!(start.elapsed() < 2 * PATIENCE, "{waiting} leases never end");
-        // The leases that are listed now existed before the read.
+        // Count the abandoned leases before the read, so that each one counted existed when the read began.
         let listed = world.seen().abandoned.len();
         let all = RangeRequest { key: "left/".into(), range_end: "left0".into(), ..RangeRequest::default() };
         if let Ok(found) = KvClient::new(world.channel(store)).range(all).await {
@@ -377,7 +377,7 @@ fn holders(history: &[Event], lock: &str) -> Vec<(i64, Option<String>)> {
         }
         let first = line.values().next().cloned();
         match firsts.last_mut() {
-            // Of several events of one revision, the state after the last one counts.
+            // If one revision has several events, only the queue's state after the last one counts.
             Some((revision, last)) if *revision == event.revision => *last = first,
             _ => firsts.push((event.revision, first)),
         }

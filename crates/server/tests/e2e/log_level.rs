@@ -15,7 +15,7 @@ async fn what_is_logged_changes_while_a_store_runs_and_names_groups_and_entries(
     retry("a command with its group and its entry", || async {
         let log = cluster.log(0);
         let line = log.lines().rfind(|l| l.contains("command{group=1 id=") && l.contains("proposed"));
-        // The line is inside the span of its request.
+        // The log line must carry the tracing span of its request.
         line.map(drop).ok_or(log)
     })
     .await;

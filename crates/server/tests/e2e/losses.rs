@@ -61,7 +61,8 @@ async fn a_store_that_says_it_is_ready_serves_and_who_comes_before_waits() {
         cluster.signal(i, "TERM");
         assert_eq!(cluster.wait_exit(i), Some(0));
         cluster.spawn(i);
-        // The port opens long before the store takes part in its groups.
+        // The client port opens long before the store takes part in its groups, so this client connects
+        // early.
         let mut early = cluster.kv(i).await;
         let early = tokio::spawn(async move { early.put(put("early")).await });
         ready(&cluster.endpoint(i)).await;
@@ -112,7 +113,7 @@ async fn new_watches_wait_for_the_next_leader() {
     cluster.put(others[0], "a", "1").await;
     cluster.kill(leader);
     let began = Instant::now();
-    // Spread over the time that an election takes.
+    // Spread the requests over the time that an election takes.
     for n in 0..40 {
         if let Err(status) = watch(&cluster, others[n % 2], "a").await {
             panic!("{status} {:?} after the leader's end", began.elapsed());
@@ -125,7 +126,8 @@ async fn new_watches_wait_for_the_next_leader() {
 /// the new leader, and not hang for as long as the old connection seems alive.
 #[tokio::test(flavor = "multi_thread")]
 async fn who_leads_next_answers_for_leases_that_a_lost_leader_was_asked_about() {
-    // With a shorter TTL, the store would end the stream so that the client tries another store.
+    // Use a long TTL. With a shorter one, the store would end the stream so that the client tries another
+    // store.
     const TTL: i64 = 60;
     let cluster = Cluster::start(3, &[]);
     let leader = cluster.leader(&[0, 1, 2]).await;
@@ -138,7 +140,7 @@ async fn who_leads_next_answers_for_leases_that_a_lost_leader_was_asked_about() 
     let mut last = Instant::now();
     for is_lost in [false, true, true, true] {
         if is_lost && last.elapsed() < Duration::from_secs(1) {
-            // No request is in flight on the stream to the leader's store.
+            // Suspend the leader while no keep-alive is in flight on the stream to its store.
             cluster.signal(leader, "STOP");
         }
         requests.send(LeaseKeepAliveRequest { id: 7 }).await.expect("the stream is open");

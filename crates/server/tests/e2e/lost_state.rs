@@ -13,7 +13,7 @@ use crate::keyspaces::pontoon;
 
 /// Enough values to trigger log compaction, so that the store needs a snapshot.
 const VALUES: usize = 40;
-/// Enough for the engine to write segments.
+/// Enough values for the engine to write segment files.
 const SOME: usize = 12;
 
 async fn fill(cluster: &Cluster, round: usize) {
@@ -51,7 +51,7 @@ fn flip(file: &Path) {
 fn rot(kv: &Path) -> bool {
     let mut any = false;
     for file in files(&kv.join("segments")) {
-        // The cleaner may have deleted it meanwhile.
+        // The engine's segment cleaner may have deleted the file meanwhile.
         let Ok(file) = File::options().read(true).write(true).open(file) else { continue };
         let (middle, mut byte) = (file.metadata().expect("a length").len() / 2, [0]);
         if middle > 50_000 {
@@ -144,7 +144,7 @@ async fn damage_that_shows_while_a_store_runs_is_mended_and_other_keyspaces_go_o
                 }
             } else {
                 let revision = cluster.range(0, "small/", false).await.header.expect("a header").revision;
-                // It fails if the revision is compacted already.
+                // Ignore the error: the compaction fails if the revision is compacted already.
                 let _ = cluster.kv(0).await.compact(CompactionRequest { revision, physical: false }).await;
             }
             written += 1;

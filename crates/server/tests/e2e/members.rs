@@ -145,7 +145,8 @@ async fn write_through(
     writers
 }
 
-/// A write may be in flight through a store that loses its replica of the keyspace, and so never sees the write commit.
+/// A write may be in flight through a store that loses its replica of the keyspace, and so never sees the
+/// write commit. The write must still succeed.
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_do_not_fail_while_replicas_move() {
     const KEYSPACES: usize = 12;
@@ -190,7 +191,7 @@ async fn the_leader_and_a_follower_leave_and_never_come_back() {
         let there: Vec<_> = (0..3).filter(|i| cluster.runs(*i)).collect();
         assert_eq!(there.len(), remaining);
         let leader = cluster.leader(&there).await;
-        // First the leader, then a follower.
+        // The leader leaves first, then a follower.
         let goes =
             if remaining == 3 { leader } else { there.into_iter().find(|i| *i != leader).expect("two") };
         let left = json(&cluster, goes, &["leave"]);
@@ -239,7 +240,8 @@ async fn a_dead_store_is_kicked_and_replaced_by_a_new_directory() {
     let kicked = json(&cluster, others[0], &["kick", &name, "--detach"]);
     assert_eq!(kicked["state"], "leaving");
     cluster.wait_ready(victim);
-    // The keyspace without a quorum blocks the kick until it is deleted.
+    // The store cannot be removed while it holds the keyspace without a quorum, until that keyspace is
+    // deleted.
     let error = refused(&cluster, others[0], &["kick", &text(&ids[victim]), "--wait", "2s"]);
     assert!(error.contains("still has 1 replicas"), "{error}");
     let id = text(&json(&cluster, others[0], &["keyspace", "describe", "one"])["id"]);
@@ -298,7 +300,7 @@ async fn a_joiner_that_is_killed_again_and_again_joins() {
     let acknowledged = load.end().await;
     all_there(&cluster, &[0, 1, 2, 3], &acknowledged).await;
     cluster.equal_hashes().await;
-    // It now restarts like any other store.
+    // Having joined, the store restarts like any other.
     cluster.kill(3);
     cluster.restart(3);
     all_there(&cluster, &[3], &acknowledged).await;
@@ -344,7 +346,7 @@ async fn the_leader_of_the_meta_group_dies_in_the_midst_of_moves() {
     all_there(&cluster, &[0, 1, 2, 4], &acknowledged).await;
 }
 
-/// ovsdb: "leaving the cluster with some servers down".
+/// A port of ovsdb's test "leaving the cluster with some servers down".
 #[tokio::test(flavor = "multi_thread")]
 async fn leaving_the_cluster_with_some_servers_down() {
     let mut cluster = Cluster::start(5, &["--election-timeout", "500ms"]);
@@ -432,7 +434,7 @@ async fn directories_that_are_prepared_offline_make_a_cluster() {
             cid,
             "--remote",
         ];
-        // Several remotes in one flag. The first one is unreachable.
+        // Pass several peer addresses in one flag. The first one is unreachable.
         let done = pontoon(&[&args[..], &["127.0.0.1:1", &peers[0]]].concat());
         assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
     };

@@ -28,8 +28,8 @@ fn error(output: &Output) -> String {
     error
 }
 
-/// Kills and restarts produce new leaders and terms, and the stores' records stay consistent. Then the test falsifies one
-/// store's.
+/// Kills and restarts produce new leaders and terms, and the stores' logs stay consistent. The test then
+/// falsifies one store's log, which the check must detect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopped_cluster_is_inspected_and_checked() {
     let mut cluster = Cluster::start(3, &["--election-timeout", "300ms"]);

@@ -67,7 +67,8 @@ async fn the_page_on_disasters_recovers_a_cluster() {
             ("/var/lib/pontoon", dir.as_str()),
             ("10.0.0.3:2379", &endpoint),
             ("give-up-2-9f31c0aa", &words),
-            // The page's single-group example uses a larger cluster.
+            // The manual's example for a single group assumes a larger cluster, so substitute a store that
+            // exists.
             ("n4", "n1"),
             ("n5", "n2"),
             ("orders", "default"),
@@ -153,7 +154,7 @@ async fn the_commands_of_the_page_on_backups_work() {
     cluster.put(0, "w/x", "1").await;
     let (dir, endpoint) = (cluster.beside("backup").display().to_string(), cluster.endpoint(0));
     let mut seen = Vec::new();
-    // `archive.rs` runs those that need object storage.
+    // Skip the commands that need object storage; `archive.rs` runs those.
     let needs_none = |command: &Vec<String>| !command.iter().any(|word| word.starts_with("s3://"));
     for command in commands("backup.md").into_iter().filter(needs_none) {
         let online = [command.clone(), vec!["--endpoints".to_owned(), endpoint.clone()]].concat();

@@ -43,7 +43,7 @@ async fn six_stores_share_keyspaces_of_three_replicas_and_one_moves_by_hand() {
         }
     }
     assert!(hosted.len() == 6 && hosted.values().all(|n| (19..=21).contains(n)), "{hosted:?}");
-    // Through every store, whether or not it has a replica.
+    // The keyspace is served through every store, whether or not that store has a replica.
     for i in 0..6 {
         put(&cluster, i, &format!("t{i}"), "before").await;
     }

@@ -95,7 +95,8 @@ async fn the_last_store_goes_on_the_dead_stay_dead_and_new_ones_join() {
     assert_eq!((&record["note"], &record["lost"]), (&"the rack burnt".into(), &plan["lost"]));
     assert_eq!(record["groups"].as_array().map(Vec::len), Some(3));
 
-    // The old majority returns. Its own configuration would let it elect a leader, but it is rejected before that.
+    // The two lost stores return. Their old configuration would let them elect a leader, but the recovered
+    // store rejects them before that.
     for (i, kept) in kept.iter().enumerate() {
         std::fs::rename(kept, cluster.data_dir(i)).expect("put back");
         cluster.spawn(i);

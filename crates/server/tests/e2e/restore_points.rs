@@ -73,7 +73,7 @@ impl Cli {
         assert!(matches!(code, Some(1 | 2)) && error.contains(why), "{args:?}: {code:?} {document} {error}");
     }
 
-    /// Whether a keyspace is closed, its wanted replicas and its limits.
+    /// Returns a keyspace's definition: whether it is private, its target number of replicas, and its limits.
     #[track_caller]
     fn definition(&self, keyspace: &str) -> [Value; 3] {
         let described = self.done(&["keyspace", "describe", keyspace]);

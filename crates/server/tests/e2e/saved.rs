@@ -69,7 +69,7 @@ async fn what_is_saved_can_be_restored_into_a_new_keyspace() {
     assert!(out.contains("copy") && out.contains("revision 61"), "{out}");
     let saved = hash(&cluster, 0, "default").await;
     assert_eq!(saved.1, 61);
-    // The copy is indistinguishable from the original, also after a restart of all stores.
+    // The restored copy is indistinguishable from the original, also after a restart of all stores.
     for _ in 0..2 {
         for i in 0..3 {
             retry("the same state on every store", || async {

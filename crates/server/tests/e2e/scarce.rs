@@ -24,7 +24,7 @@ struct Alone {
 }
 
 impl Alone {
-    /// `shell` runs first, in the process that then executes the store.
+    /// Starts a store. The shell command `shell` runs first, in the process that then executes the store.
     fn start(
         shell: &str,
         data: &Path,
@@ -260,7 +260,7 @@ async fn what_is_missing_at_the_start_is_waited_for() {
     put_soon(&store.kv().await, "k").await;
     assert_eq!(store.terminate(), Some(0));
 
-    // A process that is about to exit still holds the lock.
+    // Hold the data directory's lock, as a previous process that is about to exit would.
     let lock = File::open(data.join("log/LOCK")).expect("there");
     lock.lock().expect("free");
     let mut store = Alone::start("", &data, ports, Stdio::null(), Stdio::piped(), &[]);

@@ -267,7 +267,8 @@ async fn disruptive_server() {
     cluster.kill_and_check();
 }
 
-/// The second half of the scenario: a follower was paused and missed its leader's heartbeats, although the network was fine.
+/// The second half of ovsdb's "disruptive server" scenario: a follower was paused and missed its leader's
+/// heartbeats, although the network was fine.
 #[tokio::test(flavor = "multi_thread")]
 async fn disruptive_server_that_slept() {
     // The election timeout allows for a loaded machine, where a late leader would be legitimately deposed.
@@ -292,7 +293,8 @@ async fn disruptive_server_that_slept() {
     cluster.kill_and_check();
 }
 
-/// The target may lack the last entries and lose its first election. It must then campaign again.
+/// The store that is asked to lead may lack the last entries and lose its first election. It must then
+/// campaign again.
 #[tokio::test(flavor = "multi_thread")]
 async fn whoever_is_told_to_take_the_leadership_gets_it_though_clients_write() {
     let cluster = Cluster::start(3, &[]);
@@ -393,7 +395,8 @@ async fn leadership_change_before_replication_while_joining() {
     cluster.kill_and_check();
 }
 
-/// 3- and 5-server torture test: kill/restart leader and followers, then remove/re-add the same victims.
+/// ovsdb's 3- and 5-server torture test: kills and restarts the leader and followers, then removes the same
+/// stores and adds them again.
 async fn torture(n: usize) {
     let mut cluster = Cluster::start(n, &["--election-timeout", "500ms"]);
     let mut there: Vec<_> = (0..n).collect();

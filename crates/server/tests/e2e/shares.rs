@@ -67,7 +67,8 @@ async fn unread_large_responses_leave_memory_for_other_connections_and_keyspaces
         let put = PutRequest { key: "large".into(), value: vec![7; 1 << 20].into(), ..PutRequest::default() };
         cluster.kv(0).await.put(addressed(put, keyspace)).await.expect("puts");
     }
-    // Four responses are half of the memory. The connection's other requests wait for them.
+    // Four responses take half of the response memory, which is one connection's share. The connection's
+    // other requests wait for them.
     let hoard = || {
         let mut client = RawClient::connect(&cluster.endpoint(0));
         for _ in 0..20 {

@@ -98,7 +98,7 @@ async fn overwrites_under_automatic_compaction_do_not_grow_the_directory() {
 async fn sizes_match_the_files_and_deleted_data_leaves_the_disk() {
     let cluster = Cluster::start(1, &[]);
     run(&cluster, &["keyspace", "create", "other"]);
-    // Interleaved, so that the keyspaces share every segment.
+    // Interleave the writes, so that the keyspaces share every segment file.
     fill(&cluster, &["default", "other"], 20, 40).await;
     retry("a checkpoint", || async {
         let (reported, used) = (metric(&cluster, 0, "pontoon_state_physical_bytes "), on_disk(&cluster, 0));
@@ -195,17 +195,17 @@ async fn deleting_and_compacting_recover_from_full_disks_without_a_restart() {
             .expect("defragments");
     }
 
-    // The reserve is 72 MiB, and writes resume at 88 MiB.
+    // Leave 60 MiB free. The store rejects writes below its reserve of 72 MiB, and resumes them at 88 MiB.
     disks.iter().for_each(|disk| disk.fill(60 * MIB));
     until_rejected(&cluster).await;
-    // Through a follower at least once.
+    // Delete and compact through a follower, so that forwarding on a full disk is covered.
     drain(&cluster, (cluster.leader(&[0, 1, 2]).await + 1) % 3).await;
     cluster.put(0, "after", "a compaction").await;
     for store in 0..3 {
         until_below(&cluster, store, 44_000_000).await;
     }
 
-    // With an admin, a deletion needs its record in the audit log.
+    // Once an admin exists, deleting a keyspace needs an audit record, which must be writable on a full disk.
     let token = cluster.beside("token");
     let login = ["--token-file", token.to_str().expect("UTF-8")];
     run(&cluster, &["operator", "add", "ann", "--role", "admin", "--save-token", login[1]]);

@@ -1,4 +1,5 @@
-//! Two tenants on the same ports. A closed keyspace serves its own tenant through every store, and no other caller.
+//! Two tenants on the same ports. A private ("closed") keyspace serves its own tenant through every store,
+//! and no other caller.
 
 use std::process::{Command, Output};
 
@@ -122,7 +123,7 @@ async fn a_closed_keyspace_is_there_for_its_own_alone() {
             let hidden = kv.range(with(get(), "tenant-a", token)).await.expect_err("it is closed");
             assert_eq!(told(&hidden, "tenant-a"), told(&none, "tenant-z"), "{token}");
         }
-        // An open keyspace stays accessible, with or without a token.
+        // A public keyspace stays accessible, with or without a token.
         for token in ["", &a] {
             kv.put(with(put("open"), "default", token)).await.expect("it is open");
         }
@@ -140,7 +141,7 @@ async fn a_closed_keyspace_is_there_for_its_own_alone() {
         assert_eq!(page(""), 401);
         assert_eq!(page(&format!("Authorization: Bearer {a}\r\n")), 403);
         assert_eq!(page(&format!("Authorization: Bearer {admin}\r\n")), 200);
-        // The same holds for the JSON gateway.
+        // The JSON gateway enforces the same access rules.
         let by_json = |headers: &str| {
             let headers = format!("{headers}Grpc-Metadata-Pontoon-Keyspace: tenant-a\r\n");
             Connection::open(cluster.stores[i].client).ask(
@@ -206,8 +207,8 @@ async fn streams_end_with_the_right_to_them() {
     assert_eq!(event.events.len(), 1);
 }
 
-/// A store that was down while a keyspace was closed, or while the first operator was added, rejects unauthorized clients as
-/// soon as it is back.
+/// A store that was down while a keyspace was made private, or while the first admin API user was added,
+/// rejects unauthorized clients as soon as it is back.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_store_that_was_away_lets_no_stranger_in() {
     let mut cluster = Cluster::start(3, &[]);

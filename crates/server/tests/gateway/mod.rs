@@ -152,7 +152,7 @@ async fn a_connection_serves_request_after_request_in_every_form_of_http() {
     connection.write(GET);
     assert!(connection.answer(usize::MAX).body().contains(found));
 
-    // A stream that is used like a unary call ends once all its requests have a response.
+    // A streaming call that is used like a unary one ends once all its requests have a response.
     connection.post("/v3/lease/grant", r#"{"TTL":60,"ID":777}"#);
     let renewed = connection.post("/v3/lease/keepalive", "{\"ID\":\"777\"}{\"ID\":777}\n{\"ID\":\"4242\"}");
     let ttls = renewed.body().lines().map(|line| line.contains(r#""TTL":"60""#)).collect::<Vec<_>>();

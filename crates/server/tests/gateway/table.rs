@@ -1,4 +1,4 @@
-//! The table of paths: requests in order, with etcd's responses.
+//! The test table of the JSON gateway: requests in order, with etcd's responses.
 //!
 //!     # Comments and empty lines are preserved.
 //!     > POST /v3/kv/put {"key":"Zm9v","value":"YmFy"}

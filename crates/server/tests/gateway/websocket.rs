@@ -44,7 +44,7 @@ async fn a_watch_over_websocket_takes_further_requests() {
     store.leader(&[0]).await;
     let port = store.stores[0].client;
     let mut socket = Connection::open(port);
-    // The example of RFC 6455.
+    // The handshake key is the example from RFC 6455.
     let headers = "Connection: keep-alive, Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
                    Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
     socket.write(&format!("GET /v3/watch HTTP/1.1\r\nHost: a\r\n{headers}\r\n"));

@@ -32,7 +32,7 @@ fn is_cut_off(status: &Status) -> bool {
 }
 
 impl World {
-    /// A world with the admin `boss` and the closed keyspace `tenant-a`.
+    /// Starts a cluster with the admin `boss` and the private keyspace `tenant-a`.
     fn with_tenant() -> Self {
         let world = Self::new();
         world.certificate("boss", &[]);
@@ -59,7 +59,7 @@ impl World {
         Certificate { chain: dir.join("client.pem"), key: dir.join("client.key") }
     }
 
-    /// A certificate with the admin's name from a CA of `tenant-a`.
+    /// Returns a certificate that has the admin's name, but is signed by a CA of the keyspace `tenant-a`.
     fn of_keyspace_ca(&self) -> Certificate {
         let (ca, dir) = (Authority::new("tenant"), self.directory.path().join("tenant-ca"));
         std::fs::create_dir(&dir).expect("a directory");
@@ -73,7 +73,8 @@ impl World {
         ca.issue(&dir, "boss", &[])
     }
 
-    /// Connects when it is used, so that a refused handshake is the outcome of a call.
+    /// Returns a caller that connects at its first call, so that a refused TLS handshake shows as the result
+    /// of that call.
     fn lazy(&self, title: &'static str, own: &Certificate, token: Option<&str>, to_peers: bool) -> Caller {
         let store = &self.cluster.stores[0];
         let (port, ca) = if to_peers { (store.peer, &self.peer_ca) } else { (store.client, &self.ca) };
@@ -175,7 +176,7 @@ async fn every_call_is_refused_once_its_credential_has_ended() {
     let (issued, signed) = (world.issued("api", "1d"), world.of_keyspace_ca());
     let lifetime = format!("{}s", LIFETIME.as_secs());
     let (expiring, brief) = (admin("eve", &["--expires-in", &lifetime]), world.issued("brief", &lifetime));
-    // A certificate is valid during its last second.
+    // Add a margin, because a certificate is still valid during its last second.
     let expiry = tokio::time::Instant::now() + LIFETIME + Duration::from_secs(2);
     let callers = [
         world.lazy("an expired token", &nobody, Some(&expiring), false),
@@ -192,7 +193,7 @@ async fn every_call_is_refused_once_its_credential_has_ended() {
     for caller in &callers {
         for method in &methods {
             let what = format!("{}: {}", caller.title, path(method));
-            // These two wait for events without end.
+            // These two calls stream events indefinitely.
             if ["Watch", "TailLog"].contains(&method.name()) {
                 let open = start(caller, method, watch::channel(true).1, method.is_client_streaming()).await;
                 streams.push((what.clone(), open));
@@ -226,7 +227,8 @@ async fn every_call_is_refused_once_its_credential_has_ended() {
     go.send_replace(true);
     let mut executed = Vec::new();
     let mut note = |what: String, (has_responded, ended): (bool, Result<(), Status>)| {
-        // On a slow machine the store stops waiting for a held message, and has not executed it either.
+        // On a slow machine the store may time out while the test holds back the request message. The request
+        // was not executed then either.
         let is_late = |status: &Status| status.message().contains("still incomplete");
         if has_responded || !ended.as_ref().is_err_and(|it| is_refusal(it) || is_cut_off(it) || is_late(it)) {
             executed.push(format!("{what}: {ended:?}"));

@@ -36,7 +36,7 @@ pub(crate) struct RawClient {
 }
 
 impl RawClient {
-    /// The client's own stream window is zero, so the server can send no response body.
+    /// Connects with a stream window of zero, so that the server can send no response body.
     pub(crate) fn connect(address: &str) -> Self {
         let mut socket = TcpStream::connect(address).expect("connects");
         socket.set_read_timeout(Some(PATIENCE)).expect("a socket");

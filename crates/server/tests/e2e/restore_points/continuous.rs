@@ -24,12 +24,12 @@ fn metric(cluster: &Cluster, name: &str) -> f64 {
     page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).expect(name)
 }
 
-/// One store that backs up through a proxy, with the keyspace `tenant` in the bucket.
+/// A test setup: one store that backs up through a proxy, with the keyspace `tenant` already in the bucket.
 struct Scene {
     cluster: Cluster,
     cli: Cli,
     proxy: Proxy,
-    /// The bucket without the proxy.
+    /// The bucket's URL, bypassing the proxy.
     url: String,
     stage: Stage,
 }
@@ -100,7 +100,7 @@ impl Scene {
         self.cli.done(&["keyspace", "describe", name])["revision"].as_i64()
     }
 
-    /// Waits until a store that lags has completed a tick that began after this call.
+    /// Waits until a store whose backup lags has completed an upload cycle that began after this call.
     async fn next_tick(&self) {
         for _ in 0..2 {
             let before = metric(&self.cluster, "pontoon_backup_behind_seconds ");
@@ -197,13 +197,13 @@ async fn stores_repair_missing_objects_and_an_emptied_bucket() {
 async fn old_values_and_deleted_keyspaces_are_pruned_although_an_idle_one_shares_their_batches() {
     let Some(scene) = Scene::new(&["--backup-keep", "1s"]).await else { return };
     scene.cli.done(&["keyspace", "create", "idle"]);
-    // The outage puts both writes into one batch.
+    // A bucket outage makes the store upload the next two writes in one batch.
     scene.proxy.set(Fault::Refused);
     let idle = scene.write("idle", "idle value").await;
     let old = scene.write("tenant", "old value").await;
     scene.proxy.set(Fault::None);
     scene.until_uploaded("tenant", old).await;
-    // A compaction that overtakes the uploads forces a full copy.
+    // A compaction that removes changes before they are uploaded forces a full backup.
     scene.proxy.set(Fault::Refused);
     scene.write("tenant", "overtaken").await;
     let revision = scene.write("tenant", "new value").await;
@@ -239,7 +239,8 @@ async fn a_new_lease_does_not_upload_the_others_again() {
         lessor.clone().lease_revoke(of("tenant", LeaseRevokeRequest { id: n })).await.expect("revoked");
         scene.put_and_wait(2).await;
     }
-    // A lease takes 20 bytes, so one list of all is larger than these uploads together.
+    // The uploads must be incremental. A lease takes 20 bytes, so a single list of all leases would be larger
+    // than these uploads together.
     let requests = scene.proxy.take_requests();
     assert!(requests.puts >= 3 && requests.bytes < 20 * LEASES as usize, "{requests:?}");
     scene.restore_as("copy", &[]);
@@ -259,7 +260,8 @@ async fn pieces_that_are_too_large_for_a_batch_are_streamed() {
     }
     scene.proxy.set(Fault::None);
     scene.until_uploaded("tenant", revision).await;
-    // These changes cost more than the first full copy, so the next upload adds one.
+    // The incremental changes are now larger than the first full backup, so the next upload adds another full
+    // backup.
     scene.put_and_wait(2).await;
     retry("a full copy", || async {
         let objects = files(&scene.stage.server.objects().join("b"), "/copies/");

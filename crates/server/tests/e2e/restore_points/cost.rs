@@ -21,7 +21,7 @@ async fn write_all(cluster: &Cluster, names: &[String]) {
     stream::iter(names).for_each_concurrent(64, put).await;
 }
 
-/// Waits until the bucket restores each keyspace but `default` to a revision.
+/// Waits until the bucket can restore each keyspace except `default` to `revision`.
 async fn until_all_at(stage: &Stage, revision: i64) {
     let root = stage.bucket("b");
     let bucket = root.below(&histories(&root).await.expect("a history")[0].name);
@@ -63,7 +63,7 @@ async fn requests_follow_time_and_not_the_number_of_keyspaces() {
     cli.done(&["keyspace", "create", "--from", text(&list)]);
     write_all(&cluster, &names).await;
 
-    // Dormant keyspaces that the bucket lacks are opened and uploaded.
+    // Keyspaces that are not loaded (dormant) and not yet in the bucket are opened and uploaded.
     cluster.extra_mut().extend(["--backup-to".to_owned(), proxy.url("b")]);
     restart(&mut cluster).await;
     assert!(cluster.log(0).contains(&format!("dormant={count}")), "{}", cluster.log(0));

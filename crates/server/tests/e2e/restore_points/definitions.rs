@@ -1,4 +1,5 @@
-//! One-off backups run as the cluster, and restores preserve definitions.
+//! One-off backups use the cluster's authority instead of a tenant's, and restores preserve the keyspaces'
+//! settings.
 
 use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest};
 use pontoon_proto::v1::SaveRequest;
@@ -30,7 +31,8 @@ async fn a_backup_passes_limits_and_logins_and_restores_every_definition() {
     let cluster = Cluster::start(2, &[]);
     let admin = Cli::at(&cluster, 0).add_operator(&cluster, "ann", &["--role=admin"]);
     admin.done(&["keyspace", "create", "closed", "--closed", "--replicas=2", "--watches=77", "--class=gold"]);
-    // One replica each: the store that is asked lacks at least one of them.
+    // Give each keyspace one replica, so that the store that the backup command contacts lacks at least one
+    // of them.
     for name in ["slow", "users-only"] {
         admin.done(&["keyspace", "create", name, "--replicas=1"]);
     }
@@ -41,7 +43,8 @@ async fn a_backup_passes_limits_and_logins_and_restores_every_definition() {
     let owner = admin.add_operator(&cluster, "tess", &["--role=owner", "--owns=closed"]);
     let dir = cluster.beside("backup");
     admin.done(&["backup", text(&dir)]);
-    // A megabyte against the tenant's limit would lock it out for a minute.
+    // The backup must not count against the tenant's rate limit. Its megabyte would lock the tenant out for a
+    // minute.
     assert_eq!(get(&cluster, &admin, "slow").await, Ok(1));
     admin.done(&["backup", "verify", text(&dir)]);
     let listed = admin.done(&["backup", "list", text(&dir)]);
@@ -76,7 +79,7 @@ async fn a_backup_passes_limits_and_logins_and_restores_every_definition() {
     assert_eq!(get(&other, &stranger, "users-only").await, Err(Code::InvalidArgument), "it needs a login");
     assert_eq!(new_admin.done(&["restore", text(&dir)])["kept"], 5);
 
-    // The second generation has two audit trails.
+    // A backup of the restored cluster contains two audit logs: the original one and its own.
     let second = other.beside("second");
     new_admin.done(&["backup", text(&second)]);
     let restored = new_admin.done(&["restore", text(&second)]);
@@ -110,7 +113,7 @@ async fn only_an_admin_reads_past_a_tenants_login() {
         assert_eq!(save(&operator, operators).await, Err(Code::PermissionDenied));
         assert_eq!(save(&admin, operators).await, Ok(()));
     }
-    // An operator falls back to the tenant's login.
+    // A user with the `operator` role needs the tenant's login to back up its keyspace.
     operator.done(&["backup", text(&cluster.beside("by-operator")), "--user=root:secret"]);
 }
 
@@ -133,12 +136,12 @@ async fn a_restore_is_repeatable_and_tells_a_namesake_apart() {
     cli.done(&["keyspace", "create", "namesake"]);
     put(&cluster, &cli, "namesake", "other").await;
     cli.refused(&["restore", &url, "--keyspace=tenant", "--rename=namesake"], "exists already");
-    // One store cannot hold the three replicas yet.
+    // The cluster has one store, so it cannot create the keyspace's three replicas yet.
     cli.done(&["restore", &url, "--keyspace=tenant", "--rename=copy"]);
     assert_eq!(cli.definition("copy")[1], 3);
     drop(cluster);
 
-    // With four stores, the one that is asked lacks some keyspaces.
+    // With four stores, the one that the command contacts has no replica of some keyspaces.
     let mut other = stage.cluster(4, &[]);
     other.restart_all();
     let cli = Cli::at(&other, 0);

@@ -100,7 +100,7 @@ async fn a_late_write_fails_the_import_and_the_end_of_a_lease_does_not() {
 async fn an_import_does_not_continue_from_another_etcd() {
     let (mut etcd, cluster, cli) = pair().await;
     Import::start(&cli, "copy", &etcd.endpoint(0), &[]).until_it_says("follows from");
-    // Other store names give another cluster id.
+    // A cluster with different store names has a different cluster id.
     let other = Cluster::start(2, &[]);
     other.put(0, "k", "first").await;
     let import =
@@ -121,7 +121,7 @@ async fn an_import_survives_a_hung_member_and_a_compaction_during_the_copy() {
     for n in 0..20 {
         etcd.put(0, &format!("k{n}"), &"x".repeat(500_000)).await;
     }
-    // It accepts connections and never responds.
+    // A source that accepts connections and never responds.
     let hung = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let from = format!("{},{}", hung.local_addr().expect("an address"), etcd.endpoint(0));
     let mut import = Import::start(&cli, "copy", &from, &AT_ONCE);

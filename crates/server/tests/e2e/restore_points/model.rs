@@ -24,7 +24,7 @@ const NAMES: [&str; 2] = ["a", "b"];
 const ROUNDS: usize = 10;
 const STEPS_PER_ROUND: usize = 8;
 
-/// SplitMix64.
+/// A SplitMix64 random number generator.
 pub(super) struct Random(pub(super) u64);
 
 impl Random {
@@ -53,13 +53,15 @@ impl Model {
         self.history.last_key_value().map_or(1, |(revision, _)| *revision)
     }
 
-    /// A write that was retried may have made two revisions, which have the same keys.
+    /// Returns the keys at a revision. A write that was retried may have created two revisions, which have
+    /// the same keys.
     fn at(&self, revision: i64) -> &Keys {
         self.history.range(revision..).next().expect("a revision of the history").1
     }
 }
 
-/// Treats the error `refusal`, which the retry of an executed request gets, as success.
+/// Treats the error `refusal` as success, because the retry of a request that was already executed gets that
+/// error.
 fn or_done<T>(result: Result<T, Status>, refusal: &str) -> Result<(), String> {
     match result {
         Err(status) if !status.message().contains(refusal) => Err(status.to_string()),
@@ -193,7 +195,8 @@ async fn random_histories_restore_whatever_the_bucket_does() {
         (now(), 1 + random.below(ROUNDS - 1), random.below(ROUNDS));
     // The import stays unfinished for some rounds, which must not block restores of the others.
     Import::start(&cli, "imported", &etcd.endpoint(0), &[]).until_it_says("follows from");
-    // A time, and for each keyspace the revision that was in the bucket by then and the one that was committed.
+    // Each restore point is a time and, for each keyspace, the revision that was uploaded by then and the
+    // revision that was committed by then.
     let (mut points, mut uploaded) = (Vec::new(), [1; NAMES.len()]);
     let faults = [
         Fault::None,

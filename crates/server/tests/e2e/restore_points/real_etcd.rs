@@ -1,6 +1,8 @@
-//! Against the `etcd` on the `PATH` (Debian: etcd-server). Without one, these tests say so and pass.
+//! Tests against the real `etcd` on the `PATH` (Debian: etcd-server). Without one, these tests print a
+//! message and pass.
 //!
-//! `PONTOON_SWEEP=all` tries a saved file of every size up to two branch pages, and of those around a third level.
+//! `PONTOON_SWEEP=all` tests an exported bbolt file of every size up to two branch pages, and of the sizes at
+//! which its tree gets a third level.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -20,7 +22,7 @@ use super::model::Random;
 use super::{Cli, text};
 use crate::cluster::{Cluster, free_ports, retry};
 
-/// One member. It is killed when dropped.
+/// A single-member etcd. It is killed when dropped.
 struct Etcd {
     child: Child,
     url: String,
@@ -96,7 +98,8 @@ async fn etcd_compacts_saved_files_around_the_size_of_a_branch_page() {
         return;
     }
     let cluster = Cluster::start(1, &[]);
-    // Each value fills a leaf, and a branch page has 123 children.
+    // The sizes are numbers of leaves in etcd's bbolt tree. Each value fills a leaf, and a branch page has
+    // 123 children.
     let sizes: Vec<i64> = match std::env::var("PONTOON_SWEEP").as_deref() {
         Ok("all") => (1..=250).chain(123 * 123 - 1..=123 * 123 + 2).collect(),
         _ => vec![1, 2, 123, 124, 125, 246, 247],
@@ -106,7 +109,8 @@ async fn etcd_compacts_saved_files_around_the_size_of_a_branch_page() {
         if !sizes.contains(&leaves) {
             continue;
         }
-        // The compaction then empties most of the last leaf, which makes etcd rebalance it.
+        // Overwrite the last key with a small value. A later compaction then empties most of the last leaf,
+        // which makes etcd rebalance it.
         cluster.put(0, &format!("k{leaves:05}"), "small").await;
         let file = cluster.beside(&format!("{leaves}.snapshot"));
         Cli::at(&cluster, 0).done(&["keyspace", "save", "default", "--format=etcd", "--to", text(&file)]);
@@ -128,7 +132,7 @@ async fn etcd_compacts_saved_files_around_the_size_of_a_branch_page() {
         let compacted = kv.compact(CompactionRequest { revision, physical: true }).await;
         compacted.unwrap_or_else(|status| panic!("{leaves} leaves: {status}"));
         assert_eq!(put(&kv, "last").await, Ok(revision + 1), "{leaves} leaves");
-        // The leaf is full again, so that the next size has one more.
+        // Fill the last leaf again, so that the next size has one more leaf.
         cluster.put(0, &format!("k{leaves:05}"), &"x".repeat(3000)).await;
         let revision = cluster.range(0, "none", false).await.header.expect("a header").revision;
         cluster.kv(0).await.compact(CompactionRequest { revision, physical: true }).await.expect("compacts");
@@ -163,7 +167,8 @@ async fn the_directory_of_a_killed_member_has_its_last_write_or_is_refused() {
     let directory = tempfile::tempdir().expect("a directory");
     let (etcd, kv) = Etcd::start(directory.path(), None).await;
     retry("a put", || put(&kv, "k")).await;
-    // A physical compaction commits the database, so that only the next write is missing there.
+    // A physical compaction makes etcd commit its database file, so that only the next write is missing from
+    // it.
     kv.clone().compact(CompactionRequest { revision: 2, physical: true }).await.expect("compacts");
     let revision = put(&kv, "last").await.expect("writes");
     drop(etcd);

@@ -31,7 +31,7 @@ async fn delete_prefix_a(cluster: &Cluster) {
 async fn a_rewind_brings_keys_back_as_new_revisions() {
     let cluster = Cluster::start(1, &[]);
     let cli = Cli::at(&cluster, 0);
-    // More keys than fit in one page or one transaction.
+    // Write more keys than fit in one page or one transaction.
     for n in 0..300 {
         cluster.put(0, &format!("a/{n:03}"), &n.to_string()).await;
     }

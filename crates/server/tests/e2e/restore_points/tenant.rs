@@ -51,7 +51,7 @@ async fn a_tenant_keeps_its_revisions_and_gets_nothing_of_its_neighbour() {
     };
     refused(&["--prefix=/typo/"], "no key with the prefix");
     refused(&["--prefix=/a/", "--fence"], "cannot be used with");
-    // Killed while it follows.
+    // The first import is killed while it replicates the source's live changes.
     Import::start(&cli, "a", &from, &["--prefix=/a/"]).until_it_says("follows from");
     for flags in [&["--prefix=/b/"][..], &[]] {
         refused(flags, "another --prefix");
@@ -83,7 +83,8 @@ async fn a_tenant_keeps_its_revisions_and_gets_nothing_of_its_neighbour() {
     let imported = kv.range(all(0)).await.expect("reads").into_inner();
     assert!(source.kvs.len() == 2 && imported.kvs == source.kvs, "{imported:?}");
     assert_eq!(kv.range(all(4)).await.expect("reads").into_inner().kvs, source.kvs[..1]);
-    // A client that has read from the source after the cut-over must not be ahead of the keyspace.
+    // After the cut-over, the keyspace's revision must exceed the source's, so that a client that has read
+    // from the source never sees the revision go back.
     assert!(imported.header.expect("a header").revision > source.header.expect("a header").revision);
     let leases =
         LeaseClient::new(channel.clone()).lease_leases(cli.request("a", LeaseLeasesRequest {})).await;

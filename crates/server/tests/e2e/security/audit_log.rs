@@ -21,7 +21,8 @@ async fn a_change_whose_caller_timed_out_is_recorded() {
     let cluster = Cluster::start(1, &[]);
     let admin = Cli::at(&cluster.endpoint(0)).add_admin();
     let client = AdminClient::new(cluster.channel(0).await);
-    // Deadlines from 0.1 ms to 1.6 s: some end before the commit, some after it.
+    // Use request deadlines from 0.1 ms to 1.6 s, so that some expire before the change commits and some
+    // after it.
     for n in 0..15 {
         let mut request =
             admin.request(CreateKeyspaceRequest { name: format!("timed-{n}-x"), replicas: 1 }, "");
@@ -98,7 +99,7 @@ async fn anonymous_calls_do_not_displace_other_records() {
     let kick = async || {
         AdminClient::new(channel.clone()).kick_store(KickStoreRequest { store: "noise".into() }).await
     };
-    // More than a store records in a minute.
+    // Send more rejected calls than a store records in a minute.
     for refused in join_all((0..150).map(|_| kick())).await {
         assert_eq!(refused.expect_err("no login").code(), Code::Unauthenticated);
     }
@@ -106,7 +107,8 @@ async fn anonymous_calls_do_not_displace_other_records() {
     admin.fail(&["kick", "by-admin", "--yes", "--detach"]);
     admin.record("KickStore", "by-viewer", "PermissionDenied").await;
     admin.record("KickStore", "by-admin", "NotFound").await;
-    // Retention works on key ranges, and the noise is in one of its own.
+    // Retention works on key ranges. Records of rejected calls have their own range, so they cannot displace
+    // records of changes.
     let changes = RangeRequest { key: "0".into(), range_end: "g".into(), ..RangeRequest::default() };
     let changes =
         KvClient::new(channel).range(admin.request(changes, AUDIT)).await.expect("an admin").into_inner();
@@ -131,7 +133,8 @@ async fn an_operator_reading_a_closed_keyspace_is_recorded() {
     assert_eq!(admin.audit().iter().filter(|record| record["outcome"] == "Allowed").count(), 1);
 }
 
-/// A log that already has the name cannot take records, which stands for any audit keyspace that cannot be written.
+/// A plain log that already has the audit keyspace's name cannot take audit records. It simulates any audit
+/// keyspace that cannot be written.
 #[tokio::test(flavor = "multi_thread")]
 async fn without_its_record_a_change_is_refused_except_on_the_unix_socket() {
     let mut cluster = Cluster::new(1, &[]);

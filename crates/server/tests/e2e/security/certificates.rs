@@ -165,7 +165,8 @@ async fn a_ca_of_a_keyspace_signs_for_that_keyspace_alone() {
         admin.fail(&add_ca("tenant-b", text(&kamaji.file))).contains("tenant-a accepts this key already")
     );
 
-    // The CA's holder chooses the names: those of an admin, and of another keyspace.
+    // The holder of a keyspace's CA chooses the names in its certificates. Try the name of an admin, and that
+    // of another keyspace.
     let boss = kamaji.issue("boss", &["pontoon://keyspace/tenant-b"]);
     for store in 0..2 {
         let channel = scene.accepted(store, &boss, "").await;
@@ -179,7 +180,8 @@ async fn a_ca_of_a_keyspace_signs_for_that_keyspace_alone() {
         "it is not taken for the admin"
     );
 
-    // One certificate, and then the CA. A certificate of the cluster's CA that is bound by its names is revoked in the same way.
+    // Revoke one certificate, and then the keyspace's CA. A certificate from the cluster's CA that names the
+    // keyspace is revoked in the same way.
     let (user, bound) =
         (kamaji.issue("user", &[]), scene.clients.issue("bound", &["pontoon://keyspace/tenant-a"]));
     let revoke = |name, file| ["keyspace", "certificates", "revoke", name, "--pem", file];
@@ -208,7 +210,8 @@ async fn a_restore_keeps_certificates_cas_and_revocations() {
     );
     scene.admin.run(&["backup", text(&backup)]);
 
-    // Another cluster with other CAs: by the whole backup, and by one file into a prepared keyspace.
+    // Restore into a cluster with different CAs: from the full backup, and from one file into an existing
+    // keyspace.
     let (other, file) = (Scene::start(1, &[]), backup.join("keyspace-tenant"));
     other.admin.run(&["restore", text(&backup), "--keyspace=tenant"]);
     other.admin.run(&["keyspace", "create", "prepared"]);
@@ -247,7 +250,7 @@ async fn a_point_in_time_restore_has_the_latest_certificates() {
     scene.admin.run(&["keyspace", "certificates", "revoke", "tenant", &id]);
     let (renewed, _) = scene.issue("tenant", "renewed", &["--common-name=renewed"]);
     catalogued(&stage, "renewed").await;
-    // The newest catalogue does not list a deleted keyspace.
+    // The backup's newest manifest (catalogue) does not list a deleted keyspace.
     scene.admin.run(&["keyspace", "delete", "tenant", "--yes"]);
     scene.admin.run(&["keyspace", "create", "afterwards"]);
     catalogued(&stage, "afterwards").await;

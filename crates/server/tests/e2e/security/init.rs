@@ -102,7 +102,8 @@ async fn init_sets_up_a_cluster_that_is_secure_from_its_first_start() {
     assert!(other.fail(&["status"]).contains("log in"));
     assert!(other.fail(&["put", "k", "v"]).contains("there is no keyspace"));
 
-    // Renewed certificates belong to the same CAs, and a restart does not repeat the first steps.
+    // Renewed certificates belong to the same CAs, and a restart does not repeat the initial setup, such as
+    // making `default` private.
     admin.run(&["keyspace", "open", "default"]);
     let read = |file: &str| std::fs::read(dir.join(file)).expect("written");
     let before = (read("ca/ca.pem"), read("admin/admin.pem"));

@@ -50,13 +50,13 @@ async fn the_author_is_the_verified_client_through_any_store() {
     let (app, ports) =
         (ca.issue("app", &["pontoon://keyspace/shop"]), [0, 1].map(|i| cluster.stores[i].client));
 
-    // Without operators a put with a certificate takes the fast path.
+    // In a cluster without admin API users, a put with a certificate takes the fast path.
     nobody.run(&["keyspace", "create", "open", "--record-authors"]);
     let mut kv = KvClient::new(ca.channel(ports[0], &ca.issue("fast", &[])));
     kv.put(nobody.request(put("k", 0), "open")).await.expect("written");
     assert_eq!(authors(&json(&nobody, &["history", "k", "--keyspace=open"])), json!([[null, null, "fast"]]));
 
-    // One of the two stores has no replica, and forwards.
+    // One of the two stores has no replica of the keyspace, and forwards its requests.
     let admin = nobody.add_admin();
     admin.run(&[
         "keyspace",

@@ -52,7 +52,7 @@ async fn with_an_admin_only_an_announced_store_joins() {
     assert_needs_credential(&join(peer_port.clone()).await.expect("a reply"));
     admin.record("Membership/Join", "intruder", "Unauthenticated").await;
 
-    // A store that is started too early waits, and gets in once it is announced.
+    // A new store that is started too early waits, and joins once an admin has announced its address.
     cluster.add(1);
     cluster.spawn_joining(1, &[0]);
     let address = format!("127.0.0.1:{}", cluster.stores[1].peer);
@@ -67,7 +67,7 @@ async fn with_an_admin_only_an_announced_store_joins() {
     admin.record("MemberAdd", &address, "Ok").await;
     admin.record("Membership/Join", "n2", "Ok").await;
 
-    // The announcement was for one address, and is used up.
+    // The announcement admitted one store at one address, and cannot be used again.
     assert_needs_credential(&join(peer_port).await.expect("a reply"));
     assert!(!admin.run(&["store", "list"]).contains("intruder"));
 }
@@ -123,7 +123,8 @@ async fn a_certificate_of_the_peer_ca_is_a_credential_to_join() {
     admin.record("Membership/Join", "n2", "Ok").await;
 }
 
-/// One CA for peers and clients, and no admin at first: only the certificate's binding protects the cluster.
+/// Peers and clients share one CA, and there is no admin at first. Only the tenant certificate's restriction
+/// to its keyspace protects the cluster.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_bound_certificate_is_no_peer_and_changes_no_members() {
     let ca = Ca::new("shared");
@@ -162,7 +163,8 @@ async fn a_bound_certificate_is_no_peer_and_changes_no_members() {
     }
 
     join(ca.channel(store.peer, &tenant)).await.expect_err("the peer port hangs up");
-    // With an admin, an unbound certificate of the clients' CA is no credential either.
+    // Once an admin exists, a client certificate that is not restricted to a keyspace does not authorize
+    // membership changes either.
     let admin = cli.add_admin();
     assert_needs_credential(&join(ca.channel(store.peer, &ca.issue("alice", &[]))).await.expect("a reply"));
     assert!(!admin.run(&["store", "list"]).contains("intruder"));

@@ -31,11 +31,11 @@ use super::{Ca, Cli, start_with_tls};
 use crate::cluster::{Cluster, PATIENCE, retry};
 use crate::conformance::DynamicCodec;
 
-/// What a held call has sent before its credential ends.
+/// The part of its request that a call has sent before its credential is revoked or expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Sent {
     Headers,
-    /// The message too, but not the end of the stream.
+    /// The headers and the message, but not the end of the stream.
     Message,
 }
 
@@ -76,7 +76,8 @@ impl Held {
             grpc.client_streaming(request, PathAndQuery::from_static(path), codec).await.map(drop)
         });
         has_begun.await.expect("the call begins");
-        // A round trip on the same connection, so the store has read the headers.
+        // Make a round trip on the same connection, to ensure that the store has read the held call's
+        // headers.
         let _ = MaintenanceClient::new(channel.clone()).status(StatusRequest::default()).await;
         Self { what: format!("{path} after {sent:?}"), messages, unsent, response }
     }
@@ -190,7 +191,7 @@ async fn a_message_sent_after_its_credential_ended_is_refused() {
         !admin.run(&["operator", "list"]).contains("late")
             && !admin.run(&["keyspace", "list"]).contains("late")
     );
-    // A revoked login no longer names its keyspace, and must not fall back to `default`.
+    // A revoked login no longer selects its keyspace, and its requests must not fall back to `default`.
     let mut kv = KvClient::new(channels[0].clone());
     assert_eq!(
         kv.put(owner.request(put("late"), "")).await.expect_err("revoked").code(),
@@ -235,11 +236,11 @@ async fn streams_end_on_revocation_removal_and_expiry() {
     admin.run(&["keyspace", "close", "tenant-a"]);
     let owner = |name: &str| admin.login(&["operator", "add", name, "--role=owner", "--owns=tenant-a"]);
     let (revoked, removed) = (owner("rita"), owner("remy"));
-    // These name their keyspace through the login only.
+    // These watches select their keyspace only through their login.
     let watches = [watch(channel.clone(), &revoked, "").await, watch(channel.clone(), &removed, "").await];
     let kept = watch(channel.clone(), &admin, "tenant-a").await;
 
-    // A lock that waits behind the admin's.
+    // Queue a lock request behind the admin's lock.
     for id in [1, 2] {
         let grant = admin.request(LeaseGrantRequest { ttl: 3600, id }, "tenant-a");
         LeaseClient::new(channel.clone()).lease_grant(grant).await.expect("a lease");

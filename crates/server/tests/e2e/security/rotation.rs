@@ -17,7 +17,8 @@ fn pair(dir: &Path, name: &str) -> Certificate {
     Certificate { chain: dir.join(format!("{name}.pem")), key: dir.join(format!("{name}.key")) }
 }
 
-/// Both roles of one side of a store, with the files as they are now.
+/// Loads the server and client TLS settings for one of a store's ports (client or peer) from the current
+/// files.
 fn load(dir: &Path, own: &str, ca: &str) -> (ServerTls, ClientTls) {
     let server = ServerTls::load(pair(dir, own), Some(dir.join(ca))).expect("usable files");
     (server, ClientTls::load(dir.join(ca), Some(pair(dir, own))).expect("usable files"))
@@ -61,16 +62,16 @@ async fn the_cas_are_rotated_while_a_tenant_keeps_writing() {
     let mut tenant_tls = None;
     for step in ["trust", "switch", "finish"] {
         let before = sides();
-        // A second run of a step changes no CA.
+        // Running a rotation step a second time changes no CA.
         for _ in 0..2 {
             init.run(&["--rotate-ca", step]);
         }
-        // The stores get their files one after the other.
+        // The stores get their new files one after the other, so old and new files must work together.
         for (before, after) in before.iter().zip(&sides()) {
             assert_handshake(&before.0, &after.1, "127.0.0.1").await;
             assert_handshake(&after.0, &before.1, "127.0.0.1").await;
         }
-        // The tenant gets the bundle after the first step, and keeps its certificate.
+        // The tenant gets the new CA bundle after the first rotation step, and keeps its certificate.
         let bundle =
             || ClientTls::load(dir.join("admin/ca.pem"), Some(pair(&tenant, "client"))).expect("usable");
         put(tenant_tls.get_or_insert_with(bundle)).await.expect(step);

@@ -85,7 +85,7 @@ fn the_health_check_of_the_image_needs_no_login() {
     let mut cluster = Cluster::start(1, &["--metrics-listen", &format!("127.0.0.1:{port}")]);
     let anonymous = Cli::at(&cluster.endpoint(0));
     anonymous.add_admin();
-    // With the test's timeout in place of the image's.
+    // Run the container image's health check command, with the test's timeout in place of the image's.
     let mut probe = anonymous.command(&[&check[0]]);
     probe.env("PONTOON_METRICS_LISTEN", format!("0.0.0.0:{port}"));
     let alive = probe.output().expect("the binary runs");
