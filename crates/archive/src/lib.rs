@@ -28,37 +28,20 @@
 //! - Readers: `download` fetches batches · `stored` locates pieces · `restore_point` finds a time or revision ·
 //!   `assembly` joins pieces · `survey` lists and verifies
 
-mod archivist;
-mod assembly;
-mod batch;
-mod catalogue;
-mod chain;
-mod cleaning;
-mod download;
-mod envelope;
-mod history;
-mod ledger;
-mod packing;
-mod piece;
-mod pruning;
-mod records;
-mod restore_point;
-mod segment;
-mod shipping;
-mod stored;
-mod survey;
+mod continuous;
+mod format;
+mod reader;
 #[cfg(test)]
 mod tests;
-mod timeline;
 
-pub use archivist::Archivist;
-pub use assembly::{AssemblyError, assemble};
-pub use catalogue::{Catalogue, GoneGroup, SavedGroup};
-pub use download::{Download, locate, plan};
-pub use history::{History, histories};
-pub use piece::{Kind, Piece};
-pub use restore_point::{Plan, PlanError, RestorePoint, Until};
-pub use survey::{CheckedBatches, Inventory, Range, Survey, survey, verify, verify_batches};
+pub use continuous::archivist::Archivist;
+pub use format::catalogue::{Catalogue, GoneGroup, SavedGroup};
+pub use format::history::{History, histories};
+pub use format::piece::{Kind, Piece};
+pub use reader::assembly::{AssemblyError, assemble};
+pub use reader::download::{Download, locate, plan};
+pub use reader::restore_point::{Plan, PlanError, RestorePoint, Until};
+pub use reader::survey::{CheckedBatches, Inventory, Range, Survey, survey, verify, verify_batches};
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

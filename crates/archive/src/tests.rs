@@ -12,15 +12,14 @@ use pontoon_proto::v1::LogEntry;
 use prost::Message as _;
 use ring::digest::{SHA256, digest};
 
-use crate::batch::Builder;
-use crate::envelope::Header;
-use crate::envelope::tests::bucket;
-use crate::ledger::Ledger;
-use crate::segment::{self, Method, Segment};
-use crate::timeline::Sample;
-use crate::{
-    Catalogue, Download, Inventory, Kind, Piece, SavedGroup, Until, assemble, pruning, verify_batches,
-};
+use crate::continuous::ledger::Ledger;
+use crate::continuous::pruning;
+use crate::format::batch::Builder;
+use crate::format::envelope::Header;
+use crate::format::envelope::tests::bucket;
+use crate::format::segment::{self, Method, Segment};
+use crate::format::timeline::Sample;
+use crate::{Catalogue, Download, Inventory, Kind, Piece, SavedGroup, Until, assemble, verify_batches};
 
 /// SplitMix64.
 struct Random(u64);
@@ -207,7 +206,7 @@ async fn read_all(history: &Bucket) -> (Option<Vec<Vec<u8>>>, bool) {
         states = restore.await;
     }
     if let Ok(ledger) = Ledger::load(history, u64::MAX, Method::Index).await {
-        ids.iter().for_each(|id| _ = crate::shipping::Progress::find(&ledger, *id, 1));
+        ids.iter().for_each(|id| _ = crate::continuous::shipping::Progress::find(&ledger, *id, 1));
     }
     let verified = async {
         let inventory = Inventory::load(history).await.ok()?;

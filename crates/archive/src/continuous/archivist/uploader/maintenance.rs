@@ -11,11 +11,11 @@ use pontoon_node::meta::META_GROUP;
 use pontoon_raft_core::types::GroupId;
 
 use super::{Group, RETRY, Uploader};
-use crate::ledger::Ledger;
-use crate::packing::Tenure;
-use crate::pruning;
-use crate::segment::Method;
-use crate::shipping::Progress;
+use crate::continuous::ledger::Ledger;
+use crate::continuous::packing::Tenure;
+use crate::continuous::pruning;
+use crate::continuous::shipping::Progress;
+use crate::format::segment::Method;
 
 /// A new leader uploads up to this many revisions a second time, rather than read the newest batches of the other stores.
 const OVERLAP_REVISIONS_MAX: i64 = 64;

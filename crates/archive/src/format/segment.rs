@@ -11,10 +11,10 @@ use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use pontoon_bucket::{Bucket, BucketError};
 use prost::Message;
 
-use crate::batch::BatchReader;
-use crate::envelope::{damaged, get_message, put_message};
-use crate::piece::{Kind, Piece};
-use crate::records::PieceRecord;
+use crate::format::batch::BatchReader;
+use crate::format::envelope::{damaged, get_message, put_message};
+use crate::format::piece::{Kind, Piece};
+use crate::format::records::PieceRecord;
 
 const BATCHES: &str = "batches";
 const INDEXES: &str = "index";

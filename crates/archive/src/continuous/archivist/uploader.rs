@@ -17,13 +17,13 @@ use tokio::time::MissedTickBehavior;
 
 use super::segments::Segments;
 use super::{Archivist, RETRY, TICK, Trouble};
-use crate::envelope::Header;
+use crate::continuous::packing::{Packed, Parcel, Rebase, Receipt, Skipped, Slots, Task, Tenure, pack};
+use crate::continuous::shipping::{Progress, ShipError, Source};
+use crate::format::envelope::Header;
+use crate::format::piece::Kind;
+use crate::format::segment::Segment;
+use crate::format::timeline::{Sample, Timeline};
 use crate::now_ms;
-use crate::packing::{Packed, Parcel, Rebase, Receipt, Skipped, Slots, Task, Tenure, pack};
-use crate::piece::Kind;
-use crate::segment::Segment;
-use crate::shipping::{Progress, ShipError, Source};
-use crate::timeline::{Sample, Timeline};
 use maintenance::Maintenance;
 
 mod maintenance;

@@ -7,10 +7,10 @@ use pontoon_bucket::{Bucket, BucketError};
 use pontoon_kv::archive::Moment;
 use pontoon_node::meta::Registry;
 
-use crate::catalogue::{Catalogue, GoneGroup};
-use crate::chain::Chain;
+use crate::format::catalogue::{Catalogue, GoneGroup};
+use crate::format::chain::Chain;
+use crate::format::piece::{Kind, legacy_groups, list, pieces};
 use crate::now_ms;
-use crate::piece::{Kind, legacy_groups, list, pieces};
 
 /// Objects that are listed and deleted at a time.
 const BATCH: usize = 1000;
@@ -101,8 +101,8 @@ pub(crate) async fn gone(
 mod tests {
     use super::Kind::{Changes, Complete, Whole};
     use super::*;
-    use crate::envelope::tests::bucket;
-    use crate::piece::tests::piece;
+    use crate::format::envelope::tests::bucket;
+    use crate::format::piece::tests::piece;
 
     async fn left_after_pruning(stored: &[(Kind, u64, u64)], before_ms: u64) -> Vec<u64> {
         let bucket = bucket();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use pontoon_kv::archive::Moment;
 
-use crate::piece::{Kind, Piece};
+use crate::format::piece::{Kind, Piece};
 
 /// A piece in a [`Chain`].
 #[derive(Clone, Copy, Debug)]
@@ -68,7 +68,7 @@ impl Chain {
 mod tests {
     use super::Kind::{Changes, Complete, Whole};
     use super::*;
-    use crate::piece::tests::piece;
+    use crate::format::piece::tests::piece;
 
     fn path_to_tip(pieces: &[(Kind, u64, u64)]) -> Option<Vec<u64>> {
         let chain = Chain::new(pieces.iter().map(|&(kind, after, at)| (piece(kind, after, at), 1)).collect());

@@ -9,12 +9,12 @@ use pontoon_kv::archive::{Joined, LOG_MAGIC};
 use pontoon_proto::v1::LogEntry;
 use prost::Message as _;
 
-use crate::batch::BatchReader;
-use crate::catalogue::SavedGroup;
-use crate::envelope::damaged;
-use crate::piece::{Kind, Piece};
-use crate::restore_point::RestorePoint;
-use crate::stored::Payload;
+use crate::format::batch::BatchReader;
+use crate::format::catalogue::SavedGroup;
+use crate::format::envelope::damaged;
+use crate::format::piece::{Kind, Piece};
+use crate::reader::restore_point::RestorePoint;
+use crate::reader::stored::Payload;
 
 /// Pieces up to this length are downloaded concurrently, and larger ones are streamed.
 const SMALL_BYTES: u64 = 256 * 1024;

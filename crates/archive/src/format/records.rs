@@ -4,7 +4,7 @@ use bytes::Bytes;
 use pontoon_kv::archive::Moment;
 use prost::Message;
 
-use crate::piece::{Kind, Piece};
+use crate::format::piece::{Kind, Piece};
 
 /// A [`Piece`] in headers and indexes.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]

@@ -9,10 +9,10 @@ use pontoon_bucket::{Bucket, BucketError};
 use pontoon_kv::archive::Moment;
 use prost::Message as _;
 
-use crate::chain::Chain;
-use crate::envelope::{Header, PieceReader, damaged};
-use crate::piece::{Kind, Piece, pieces};
-use crate::segment::Segment;
+use crate::format::chain::Chain;
+use crate::format::envelope::{Header, PieceReader, damaged};
+use crate::format::piece::{Kind, Piece, pieces};
+use crate::format::segment::Segment;
 
 /// The location of a piece that is not in `groups/`.
 #[derive(Clone, Debug)]

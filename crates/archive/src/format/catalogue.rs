@@ -12,7 +12,7 @@ use pontoon_proto::v1::{KeyspaceCertificate, KeyspaceLimits, KeyspaceSettings, N
 use prost::Message;
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 
-use crate::envelope::damaged;
+use crate::format::envelope::damaged;
 
 const DIRECTORY: &str = "catalogue";
 /// The encoded field 14.

@@ -1,6 +1,6 @@
 //! A batch: one object with the pieces of many groups.
 //!
-//! It has the [envelope](crate::envelope) of a piece. The header lists the pieces, and their payloads follow in that order.
+//! It has the [envelope](crate::format::envelope) of a piece. The header lists the pieces, and their payloads follow in that order.
 
 use std::vec::IntoIter;
 
@@ -8,9 +8,9 @@ use bytes::{Bytes, BytesMut};
 use pontoon_bucket::{Bucket, BucketError};
 use prost::Message as _;
 
-use crate::envelope::{self, Header, PieceReader, damaged};
-use crate::piece::Piece;
-use crate::records::EntryRecord;
+use crate::format::envelope::{self, Header, PieceReader, damaged};
+use crate::format::piece::Piece;
+use crate::format::records::EntryRecord;
 
 /// A checked [`EntryRecord`].
 #[derive(Clone, Debug)]

@@ -10,8 +10,9 @@ use pontoon_node::meta::{META_GROUP, Registry};
 use tokio::sync::mpsc;
 
 use super::{Archivist, RETRY, TICK, Trouble};
-use crate::catalogue::{Catalogue, GoneGroup};
-use crate::{cleaning, now_ms};
+use crate::continuous::cleaning;
+use crate::format::catalogue::{Catalogue, GoneGroup};
+use crate::now_ms;
 
 /// Changes that wait for the bucket. When the queue is full, later changes are merged and get a later time.
 const QUEUED_MAX: usize = 256;

@@ -2,11 +2,11 @@
 
 use pontoon_bucket::BucketError;
 
-use crate::envelope::Header;
+use crate::format::envelope::Header;
+use crate::format::piece::{Kind, Piece};
+use crate::format::timeline::Sample;
 use crate::format_time;
-use crate::piece::{Kind, Piece};
-use crate::stored::{Locations, Stored};
-use crate::timeline::Sample;
+use crate::reader::stored::{Locations, Stored};
 
 /// Changes of this last interval before the requested time may be missing without a warning.
 const RESOLUTION_MS: u64 = 1000;
@@ -244,8 +244,8 @@ mod tests {
 
     use super::Kind::{Changes, Complete, Whole};
     use super::*;
-    use crate::envelope::tests::{bucket, object};
-    use crate::piece::tests::piece;
+    use crate::format::envelope::tests::{bucket, object};
+    use crate::format::piece::tests::piece;
 
     /// Stores a piece with samples of `(from, at)` seconds; the revision is `at`.
     async fn put(bucket: &Bucket, piece: Piece, is_first: bool, samples: &[(u64, u64)]) {

@@ -4,11 +4,11 @@ use bytes::Bytes;
 use pontoon_bucket::{Bucket, Upload};
 use pontoon_raft_core::types::GroupId;
 
-use crate::batch::{self, Builder};
-use crate::envelope::{Checksum, Header};
-use crate::piece::{Kind, Piece};
-use crate::shipping::{PayloadReader, Position, ShipError, Snapshot, Source, engine};
-use crate::timeline::Sample;
+use crate::continuous::shipping::{PayloadReader, Position, ShipError, Snapshot, Source, engine};
+use crate::format::batch::{self, Builder};
+use crate::format::envelope::{Checksum, Header};
+use crate::format::piece::{Kind, Piece};
+use crate::format::timeline::Sample;
 
 /// A larger piece is streamed into an object of its own.
 pub(crate) const PIECE_BYTES_MAX: usize = 4 << 20;

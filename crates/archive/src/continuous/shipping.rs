@@ -9,9 +9,9 @@ use pontoon_kv::archive::{Cut, KeyspaceMark, Moment, OwnedLogShipment, Shipment,
 use pontoon_kv::log::LogState;
 use pontoon_raft_core::types::LogIndex;
 
-use crate::ledger::Ledger;
+use crate::continuous::ledger::Ledger;
+use crate::format::piece::{Kind, Piece};
 use crate::now_ms;
-use crate::piece::{Kind, Piece};
 
 /// The cost of a piece in addition to its bytes: a restore has to fetch its batch.
 const PIECE_COST_BYTES: u64 = 4096;

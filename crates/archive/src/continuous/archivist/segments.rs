@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use crate::format::segment::Segment;
 use crate::now_ms;
-use crate::segment::Segment;
 
 /// The segment that takes new batches.
 #[derive(Debug)]

@@ -13,7 +13,8 @@ use pontoon_node::Node;
 use pontoon_node::meta::{META_GROUP, Registry};
 use tokio::sync::watch;
 
-use crate::{history, now_ms};
+use crate::format::history;
+use crate::now_ms;
 use uploader::Uploader;
 
 mod catalogues;

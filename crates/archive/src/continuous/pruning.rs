@@ -16,12 +16,14 @@ use pontoon_bucket::{Bucket, BucketError};
 use pontoon_node::meta::Registry;
 use prost::Message;
 
-use crate::batch::{BatchReader, Builder};
-use crate::catalogue::GoneGroup;
-use crate::envelope::{get_message, put_message};
-use crate::ledger::Ledger;
-use crate::segment::{self, Method, Segment, Span};
-use crate::{cleaning, now_ms, piece};
+use crate::continuous::cleaning;
+use crate::continuous::ledger::Ledger;
+use crate::format::batch::{BatchReader, Builder};
+use crate::format::catalogue::GoneGroup;
+use crate::format::envelope::{get_message, put_message};
+use crate::format::piece;
+use crate::format::segment::{self, Method, Segment, Span};
+use crate::now_ms;
 
 const STATE: &str = "PRUNED";
 /// Full copies that are deleted at a time.

@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::TryStreamExt as _;
 use pontoon_bucket::{Bucket, BucketError};
 
-use crate::chain::Chain;
+use crate::format::chain::Chain;
+use crate::format::piece::{self, Piece};
+use crate::format::segment::{self, Batches, Method, Segment, Span};
 use crate::now_ms;
-use crate::piece::{self, Piece};
-use crate::segment::{self, Batches, Method, Segment, Span};
 
 /// The part of a group's backup that restores its latest state.
 #[derive(Clone, Debug, Default)]

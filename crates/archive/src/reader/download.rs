@@ -11,12 +11,12 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use pontoon_bucket::{Bucket, BucketError};
 use pontoon_kv::archive::Moment;
 
-use crate::batch::{BatchReader, Entry};
-use crate::piece::{self, Piece};
-use crate::restore_point::{self, Plan, PlanError, RestorePoint, Until};
-use crate::segment::{self, Batches, Method, Segment, Span};
-use crate::stored::{Location, Locations, Stored, spool_error};
-use crate::{cleaning, pruning};
+use crate::continuous::{cleaning, pruning};
+use crate::format::batch::{BatchReader, Entry};
+use crate::format::piece::{self, Piece};
+use crate::format::segment::{self, Batches, Method, Segment, Span};
+use crate::reader::restore_point::{self, Plan, PlanError, RestorePoint, Until};
+use crate::reader::stored::{Location, Locations, Stored, spool_error};
 
 const CONCURRENT_DOWNLOADS: usize = 16;
 /// The full copies, and the incremental spans, that are kept after the requested point. The first covers the point, and the
@@ -225,7 +225,7 @@ async fn spool(bucket: &Bucket, selections: &BTreeMap<u64, Selection>) -> Result
 }
 
 /// The length that a plan states for a streamed piece, whose header has none.
-const STREAMED_BYTES_MIN: u64 = crate::packing::PIECE_BYTES_MAX as u64;
+const STREAMED_BYTES_MIN: u64 = crate::continuous::packing::PIECE_BYTES_MAX as u64;
 
 /// The wanted part of a batch.
 struct Extract {

@@ -12,8 +12,8 @@ use pontoon_bucket::{Bucket, BucketError, Reading};
 use prost::Message;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN, digest};
 
-use crate::records::EntryRecord;
-use crate::timeline::Sample;
+use crate::format::records::EntryRecord;
+use crate::format::timeline::Sample;
 
 const MAGIC: &[u8; 4] = b"PNOB";
 const VERSION: u8 = 1;

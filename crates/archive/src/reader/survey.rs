@@ -6,14 +6,14 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use pontoon_bucket::{Bucket, BucketError};
 use pontoon_kv::archive::Moment;
 
-use crate::assembly::{assemble, check_batch};
-use crate::catalogue::SavedGroup;
-use crate::chain::Chain;
-use crate::piece::{self, Kind, Piece};
-use crate::restore_point::RestorePoint;
-use crate::segment::{self, Method, Span};
-use crate::stored::{Location, Locations, Stored};
-use crate::{cleaning, pruning};
+use crate::continuous::{cleaning, pruning};
+use crate::format::catalogue::SavedGroup;
+use crate::format::chain::Chain;
+use crate::format::piece::{self, Kind, Piece};
+use crate::format::segment::{self, Method, Span};
+use crate::reader::assembly::{assemble, check_batch};
+use crate::reader::restore_point::RestorePoint;
+use crate::reader::stored::{Location, Locations, Stored};
 
 const CONCURRENT_CHECKS: usize = 8;
 
