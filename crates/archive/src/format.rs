@@ -9,3 +9,12 @@ pub(crate) mod piece;
 pub(crate) mod records;
 pub(crate) mod segment;
 pub(crate) mod timeline;
+
+/// Displays an id as 16 hex digits.
+pub(crate) struct Hex(pub(crate) u64);
+
+impl std::fmt::Display for Hex {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}

@@ -28,20 +28,38 @@
 //! - Readers: `download` fetches batches · `stored` locates pieces · `restore_point` finds a time or revision ·
 //!   `assembly` joins pieces · `survey` lists and verifies
 
+mod backup;
 mod continuous;
+mod error;
 mod format;
+mod inspect;
 mod reader;
+mod restore;
+mod rewind;
+pub mod session;
+pub mod snapshot;
 #[cfg(test)]
 mod tests;
 
+pub use backup::manifest::Kind as GroupKind;
+pub use backup::{BackupOptions, BackupReport, backup};
 pub use continuous::archivist::Archivist;
+pub use error::Error;
 pub use format::catalogue::{Catalogue, GoneGroup, SavedGroup};
 pub use format::history::{History, histories};
 pub use format::piece::{Kind, Piece};
+pub use inspect::{BackupListing, ListedGroup, ListedRange, list_backup, verify_backup};
 pub use reader::assembly::{AssemblyError, assemble};
 pub use reader::download::{Download, locate, plan};
 pub use reader::restore_point::{Plan, PlanError, RestorePoint, Until};
 pub use reader::survey::{CheckedBatches, Inventory, Range, Survey, survey, verify, verify_batches};
+pub use restore::keyspace::{RestoredKeyspace, RevisionBump, clone_keyspace, restore_keyspace};
+pub use restore::shelf::BackupLocation;
+pub use restore::{Reached, RestoreOptions, RestoreReport, restore};
+pub use rewind::{RewindOptions, RewindReport, rewind};
+pub use session::{Event, Operation, Session};
+pub use snapshot::definition::{KeyspaceSpec, Overrides};
+pub use snapshot::download::{SavedKeyspace, SnapshotFormat, save_keyspace};
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

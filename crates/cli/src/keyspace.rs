@@ -1,6 +1,5 @@
 //! `pontoon keyspace`: creates, lists and describes keyspaces. The other subcommands have their own modules.
 
-use std::io::Write as _;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, bail};
@@ -15,7 +14,7 @@ use pontoon_proto::v1::{
 use serde::Serialize;
 
 use super::Global;
-use super::backup::{RewindArgs, rewind};
+use super::backup::{RewindArgs, rewind, session};
 use super::connect::{Repeat, ask, ask_any};
 use super::export::ExportArgs;
 use super::health::Names;
@@ -24,7 +23,6 @@ use super::limits::{LimitArgs, Limits, Taken};
 use super::output::or_dash;
 use super::placed::Placed;
 use super::saved::definition::DefinitionArgs;
-use super::scratch::Scratch;
 use super::source::Source;
 use super::status::Size;
 use super::{certificates, credentials};
@@ -257,17 +255,15 @@ pub(crate) async fn run(command: KeyspaceCommand, global: &Global) -> anyhow::Re
                 source.require_checksum()?;
             }
             let wanted = definition.apply(&name, source.definition())?;
-            keyspace_restore::restore(wanted, source, aging, global).await
+            let restored = keyspace_restore::restore_from(&wanted, source, aging, None, global).await?;
+            keyspace_restore::print(&restored, global)
         }
         KeyspaceCommand::Clone { name, new_name, user, definition } => {
-            let mut file = Scratch::new()?;
-            let download = saved::Download::as_cluster(&name, user.as_deref(), global).await?;
-            download.write(async |bytes, _| file.write_all(&bytes).with_context(Scratch::trouble)).await?;
-            let source = Source::open(file.path(), true)?;
-            let mut wanted = definition.apply(&new_name, source.definition())?;
-            // The original's clients get no access to the copy.
-            wanted.definition.certificates.retain(|certificate| certificate.revoked);
-            keyspace_restore::restore(wanted, source, keyspace_restore::Aging::default(), global).await
+            let (session, overrides) = (session(global)?, definition.overrides());
+            let cloned =
+                pontoon_archive::clone_keyspace(&session, &name, &new_name, user.as_deref(), &overrides)
+                    .await?;
+            keyspace_restore::print(&cloned, global)
         }
         KeyspaceCommand::Usage(args) => crate::keys::usage::run(args, global).await,
         KeyspaceCommand::Rewind(args) => rewind(*args, global).await,

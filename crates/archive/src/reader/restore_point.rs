@@ -16,9 +16,10 @@ const NEW_MS: u64 = 2000;
 const NEW_WITHOUT_TIMES_MS: u64 = 10_000;
 
 /// The point to restore to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Until {
-    /// The latest one.
+    /// The latest state in the backup.
+    #[default]
     Now,
     /// The state at this time, in milliseconds since 1970.
     Time(u64),

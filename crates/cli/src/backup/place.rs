@@ -1,9 +1,11 @@
-//! The location of a backup: a directory, or object storage.
+//! Arguments that name a backup, and a restore point in it.
 
 use std::path::PathBuf;
 use std::str::FromStr;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
+use pontoon_archive::{BackupLocation, Until};
 use pontoon_bucket::{Bucket, Key, Place};
 use pontoon_cluster::UsageError;
 
@@ -48,7 +50,7 @@ impl Access {
         }
     }
 
-    pub(super) fn open(&self, place: Place) -> anyhow::Result<Bucket> {
+    fn bucket(&self, place: Place) -> anyhow::Result<Bucket> {
         let place = place.with(self.endpoint_url.as_deref(), self.region.as_deref());
         let place = place.map_err(|error| UsageError::new(format!("--endpoint-url: {error}")))?;
         let key = self.encryption_key.as_deref().map(Key::load).transpose();
@@ -57,14 +59,59 @@ impl Access {
         opened.map_err(|error| UsageError::new(error.to_string()).into())
     }
 
-    /// Rejects these flags for a directory. Ignoring them would hide a mistake, such as expecting encryption.
-    pub(super) fn check_unused(&self) -> Result<(), UsageError> {
-        if self.endpoint_url.is_none() && self.region.is_none() && self.encryption_key.is_none() {
-            return Ok(());
+    pub(super) fn is_unset(&self) -> bool {
+        self.endpoint_url.is_none() && self.region.is_none() && self.encryption_key.is_none()
+    }
+
+    /// Opens a location. These flags are rejected for a directory: ignoring them would hide a mistake, such as expecting
+    /// encryption.
+    pub(super) fn open(&self, target: Target) -> anyhow::Result<BackupLocation> {
+        match target {
+            Target::Storage(place) => self.bucket(place).map(BackupLocation::Storage),
+            Target::Directory(dir) if self.is_unset() => Ok(BackupLocation::Directory(dir)),
+            Target::Directory(_) => Err(UsageError::new(
+                "--endpoint-url, --region and --encryption-key are for object storage, and a directory is named; write \
+                 s3://BUCKET/PREFIX, or leave them out",
+            )
+            .into()),
         }
-        Err(UsageError::new(
-            "--endpoint-url, --region and --encryption-key are for object storage, and a directory is named; write \
-             s3://BUCKET/PREFIX, or leave them out",
-        ))
+    }
+}
+
+/// Parses a revision, a UTC time, or a duration followed by `ago`.
+pub(super) fn restore_point(text: &str) -> Result<Until, String> {
+    let text = text.trim();
+    if let Ok(revision) = text.parse() {
+        return if revision > 0 {
+            Ok(Until::Revision(revision))
+        } else {
+            Err("revisions begin with 1".into())
+        };
+    }
+    let time = match text.strip_suffix("ago") {
+        Some(passed) => {
+            crate::units::duration(passed).ok().and_then(|passed| SystemTime::now().checked_sub(passed))
+        }
+        None => humantime::parse_rfc3339_weak(text).ok(),
+    };
+    let since = time.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    let ms = since.and_then(|since: Duration| u64::try_from(since.as_millis()).ok());
+    ms.map(Until::Time)
+        .ok_or_else(|| "write a time as `2026-12-21 14:03:00` (UTC) or `10m ago`, or a revision".into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restore_points_are_read_as_people_write_them() {
+        assert_eq!(restore_point("17"), Ok(Until::Revision(17)));
+        assert_eq!(restore_point("1970-01-01 00:00:05"), Ok(Until::Time(5000)));
+        assert_eq!(restore_point("1970-01-01T00:00:05.250Z"), Ok(Until::Time(5250)));
+        assert!(matches!(restore_point("10m ago"), Ok(Until::Time(ms)) if ms > 1_000_000));
+        for wrong in ["0", "-3", "yesterday", "14:03", "10m"] {
+            assert!(restore_point(wrong).is_err(), "{wrong}");
+        }
     }
 }

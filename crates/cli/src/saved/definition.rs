@@ -1,33 +1,12 @@
-//! A keyspace's definition on the command line and in a saved file. The value is `pontoon.v1.NewKeyspace` everywhere.
-//!
-//! A file has a definition only if it differs from the default. It is the last blocks before the file's checksum:
-//!
-//! ```text
-//!   zeros  definition  length:4  "PNDEFN" 0 version=1       a multiple of 512 bytes
-//! ```
+//! The flags that override a keyspace's saved definition.
 
-use std::fs::File;
-use std::os::unix::fs::FileExt as _;
-use std::path::Path;
-
-use anyhow::{Context as _, bail};
 use clap::Args;
-use pontoon_kv::keyspace::DEFAULT_KEYSPACE;
-use pontoon_node::meta::AUDIT_NAME;
-use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
-use pontoon_proto::v1::{DescribeManyRequest, KeyspaceDescription, KeyspaceLimits, NewKeyspace};
-use prost::Message as _;
-use tonic::Status;
+pub(crate) use pontoon_archive::KeyspaceSpec as Wanted;
+use pontoon_archive::Overrides;
+pub(crate) use pontoon_archive::snapshot::describe;
+use pontoon_proto::v1::NewKeyspace;
 
-use super::{BLOCK_BYTES, Store};
 use crate::limits::LimitArgs;
-
-const MAGIC: &[u8; 7] = b"PNDEFN\0";
-const VERSION: u8 = 1;
-/// The length, the magic and the version.
-const END_BYTES: usize = 4 + MAGIC.len() + 1;
-/// The replica count of a keyspace that was created without one.
-const REPLICAS_DEFAULT: u32 = 3;
 
 /// The flags that override a saved definition.
 #[derive(Args, Clone, Copy, Debug)]
@@ -48,97 +27,17 @@ pub(crate) struct DefinitionArgs {
     limits: LimitArgs,
 }
 
-/// The keyspace that a restore or an import creates.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Wanted {
-    pub(crate) definition: NewKeyspace,
-    /// The number of replicas comes from a backup, so it may exceed the number of stores.
-    pub(crate) allow_fewer_stores: bool,
-}
-
-impl Wanted {
-    /// The keyspace as it was saved, under a name.
-    pub(crate) fn as_saved(name: &str, saved: NewKeyspace) -> Self {
-        let replicas = if has_default_replicas(&saved) { 0 } else { saved.replicas };
-        Self {
-            definition: NewKeyspace { name: name.to_owned(), replicas, ..saved },
-            allow_fewer_stores: true,
+impl DefinitionArgs {
+    pub(crate) fn overrides(self) -> Overrides {
+        Overrides {
+            replicas: self.replicas,
+            closed: (self.closed || self.open).then_some(self.closed),
+            limits: (!self.limits.are_none()).then(|| self.limits.into()),
         }
     }
-}
 
-/// The cluster's own keyspaces report the number of stores, which a copy must not be fixed at.
-fn has_default_replicas(saved: &NewKeyspace) -> bool {
-    [0, REPLICAS_DEFAULT].contains(&saved.replicas)
-        || [DEFAULT_KEYSPACE, AUDIT_NAME].contains(&saved.name.as_str())
-}
-
-impl DefinitionArgs {
     /// Applies the flags to a saved definition, or to the default one.
     pub(crate) fn apply(self, name: &str, saved: Option<NewKeyspace>) -> anyhow::Result<Wanted> {
-        let Wanted { mut definition, .. } = Wanted::as_saved(name, saved.unwrap_or_default());
-        definition.replicas = self.replicas.unwrap_or(definition.replicas);
-        definition.closed = (definition.closed || self.closed) && !self.open;
-        if !self.limits.are_none() {
-            // Merging replaces exactly the limits that were given.
-            let given = KeyspaceLimits::from(self.limits).encode_to_vec();
-            definition.limits.get_or_insert_default().merge(&given[..])?;
-        }
-        Ok(Wanted { definition, allow_fewer_stores: self.replicas.is_none() })
+        Ok(self.overrides().apply(name, saved))
     }
-}
-
-/// Returns the ids and definitions of these keyspaces, or of all if none is named.
-pub(crate) async fn describe(store: &Store, names: &[&str]) -> Result<Vec<(u64, NewKeyspace)>, Status> {
-    let request = DescribeManyRequest { names: names.iter().map(|name| (*name).to_owned()).collect() };
-    // A page grows with the certificates of its keyspaces.
-    let mut client = KeyspacesClient::new(store.channel.clone()).max_decoding_message_size(usize::MAX);
-    let mut pages = client.describe_many(request).await?.into_inner();
-    let mut found = Vec::new();
-    while let Some(page) = pages.message().await? {
-        found.extend(page.keyspaces.into_iter().map(
-            |KeyspaceDescription { keyspace, limits, certificates }| {
-                let keyspace = keyspace.unwrap_or_default();
-                let (name, replicas, closed) = (keyspace.name, keyspace.replicas_wanted, keyspace.closed);
-                (
-                    keyspace.id,
-                    NewKeyspace { name, replicas, limits, closed, settings: keyspace.settings, certificates },
-                )
-            },
-        ));
-    }
-    Ok(found)
-}
-
-/// Encodes the blocks of a definition; none for the default one.
-pub(super) fn blocks(definition: &NewKeyspace) -> Vec<u8> {
-    let Wanted { definition, .. } = Wanted::as_saved("", definition.clone());
-    let encoded = definition.encode_to_vec();
-    if encoded.is_empty() {
-        return Vec::new();
-    }
-    let used = encoded.len() + END_BYTES;
-    let zeros = vec![0; used.next_multiple_of(BLOCK_BYTES as usize) - used];
-    [&zeros[..], &encoded, &(encoded.len() as u32).to_le_bytes(), MAGIC, &[VERSION]].concat()
-}
-
-/// Reads the definition of a checked file, whose checksum begins at `body`. Returns the length without it too.
-pub(crate) fn read(path: &Path, body: u64) -> anyhow::Result<(Option<NewKeyspace>, u64)> {
-    let reading = || format!("cannot read the keyspace's definition in {}", path.display());
-    let file = File::open(path).with_context(reading)?;
-    let mut end = [0; END_BYTES];
-    file.read_exact_at(&mut end, body - END_BYTES as u64).with_context(reading)?;
-    let [a, b, c, d, magic @ .., version] = end;
-    if magic != *MAGIC {
-        return Ok((None, body));
-    }
-    let length = u64::from(u32::from_le_bytes([a, b, c, d]));
-    let used = length + END_BYTES as u64;
-    if version != VERSION || used.next_multiple_of(BLOCK_BYTES) >= body {
-        bail!("{} was saved by a newer version; restore it with that one", path.display());
-    }
-    let mut encoded = vec![0; length as usize];
-    file.read_exact_at(&mut encoded, body - used).with_context(reading)?;
-    let definition = NewKeyspace::decode(&encoded[..]).with_context(reading)?;
-    Ok((Some(definition), body - used.next_multiple_of(BLOCK_BYTES)))
 }

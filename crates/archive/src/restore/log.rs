@@ -9,21 +9,20 @@ use pontoon_proto::v1::{
 };
 use pontoon_raft_core::types::EntryId;
 
-use super::super::Global;
-use super::super::connect::{Repeat, ask};
-use super::super::output::note;
-use super::log_file::Entries;
+use crate::session::{Retry, Session};
+use crate::snapshot::log_file::Entries;
 
 /// The number of replicas to create a log with. On too few stores it gets the default, which grows to three as stores join.
-async fn possible_replicas(name: &str, wanted: u32, global: &Global) -> anyhow::Result<u32> {
-    let stores =
-        ask(global, Repeat::Harmless, async |client| client.list_stores(ListStoresRequest {}).await).await?;
+async fn possible_replicas(name: &str, wanted: u32, session: &Session) -> anyhow::Result<u32> {
+    let stores = session
+        .admin(Retry::Idempotent, async |client| client.list_stores(ListStoresRequest {}).await)
+        .await?;
     let members = stores.stores.iter().filter(|store| store.state() == StoreState::Member).count();
     if wanted as usize <= members {
         return Ok(wanted);
     }
     if wanted != 3 {
-        note(&format!(
+        session.note(&format!(
             "log {name} had {wanted} replicas and the cluster has {members} stores; it gets up to three"
         ));
     }
@@ -31,15 +30,15 @@ async fn possible_replicas(name: &str, wanted: u32, global: &Global) -> anyhow::
 }
 
 /// Restores a log. Returns whether an earlier run had already done so.
-pub(super) async fn log(name: &str, path: &Path, replicas: u32, global: &Global) -> anyhow::Result<bool> {
+pub(crate) async fn log(name: &str, path: &Path, replicas: u32, session: &Session) -> anyhow::Result<bool> {
     let listed =
-        ask(global, Repeat::Harmless, async |client| client.list_logs(ListLogsRequest {}).await).await?;
+        session.admin(Retry::Idempotent, async |client| client.list_logs(ListLogsRequest {}).await).await?;
     if listed.logs.iter().all(|log| log.name != name) {
-        let replicas = possible_replicas(name, replicas, global).await?;
+        let replicas = possible_replicas(name, replicas, session).await?;
         let create = CreateLogRequest { name: name.to_owned(), replicas };
-        ask(global, Repeat::MightDoItTwice, async |client| client.create_log(create.clone()).await).await?;
+        session.admin(Retry::Never, async |client| client.create_log(create.clone()).await).await?;
     }
-    let mut there = There::new(name, global).await?;
+    let mut there = There::new(name, session).await?;
     let mut saved = Entries::open(path)?;
     let (mut last, mut appended) = (EntryId::NONE.0.to_be_bytes().to_vec(), false);
     let none = last.clone();
@@ -57,7 +56,9 @@ pub(super) async fn log(name: &str, path: &Path, replicas: u32, global: &Global)
                     prerequisite: Some(last.clone().into()),
                     data: entry.data.clone(),
                 };
-                ask(global, Repeat::Harmless, async |client| client.append_log(append.clone()).await).await?;
+                session
+                    .admin(Retry::Idempotent, async |client| client.append_log(append.clone()).await)
+                    .await?;
                 appended = true;
             }
         }
@@ -72,18 +73,19 @@ pub(super) async fn log(name: &str, path: &Path, replicas: u32, global: &Global)
 /// A paginated reader of the entries that a log had when the reader was created.
 struct There<'a> {
     name: &'a str,
-    global: &'a Global,
+    session: &'a Session,
     page: std::vec::IntoIter<pontoon_proto::v1::LogEntry>,
     from: u64,
     last: u64,
 }
 
 impl<'a> There<'a> {
-    async fn new(name: &'a str, global: &'a Global) -> anyhow::Result<Self> {
+    async fn new(name: &'a str, session: &'a Session) -> anyhow::Result<Self> {
         let request = DescribeLogRequest { name: name.to_owned() };
-        let described =
-            ask(global, Repeat::Harmless, async |client| client.describe_log(request.clone()).await).await?;
-        Ok(Self { name, global, page: Vec::new().into_iter(), from: 1, last: described.last })
+        let described = session
+            .admin(Retry::Idempotent, async |client| client.describe_log(request.clone()).await)
+            .await?;
+        Ok(Self { name, session, page: Vec::new().into_iter(), from: 1, last: described.last })
     }
 
     async fn next(&mut self) -> anyhow::Result<Option<(bytes::Bytes, bytes::Bytes)>> {
@@ -96,9 +98,10 @@ impl<'a> There<'a> {
                 return Ok(None);
             }
             let request = ReadLogRequest { name: self.name.to_owned(), from: self.from, entries_max: 0 };
-            let page =
-                ask(self.global, Repeat::Harmless, async |client| client.read_log(request.clone()).await)
-                    .await?;
+            let page = self
+                .session
+                .admin(Retry::Idempotent, async |client| client.read_log(request.clone()).await)
+                .await?;
             if page.entries.is_empty() {
                 return Ok(None);
             }

@@ -12,15 +12,11 @@ use pontoon_proto::v1::operators_client::OperatorsClient;
 use pontoon_proto::v1::{AddOperatorRequest, AddTokenRequest, ListOperatorsRequest, NewToken, OperatorRole};
 use tonic::Code;
 
-use super::super::Global;
-use super::super::connect::{Repeat, ask_any};
-use super::super::login::Login;
-use super::super::output::note;
-use super::super::saved::Store;
+use crate::session::{Retry, Session};
 
 /// Whether the cluster has an admin, which closed keyspaces require.
-pub(super) async fn has_admin(global: &Global) -> anyhow::Result<bool> {
-    let store = Store::connect(global).await?;
+pub(crate) async fn has_admin(session: &Session) -> anyhow::Result<bool> {
+    let store = session.connect().await?;
     match OperatorsClient::new(store.channel.clone()).list_operators(ListOperatorsRequest {}).await {
         Ok(listed) => Ok(listed.into_inner().login_needed),
         Err(status) if status.code() == Code::PermissionDenied => Ok(true),
@@ -29,7 +25,7 @@ pub(super) async fn has_admin(global: &Global) -> anyhow::Result<bool> {
 }
 
 /// The operators to restore.
-pub(super) struct Returning {
+pub(crate) struct Returning {
     operators: Operators,
     /// The admin whose token this command has.
     own: Option<String>,
@@ -48,8 +44,8 @@ fn role(record: &OperatorRecord) -> OperatorRole {
 impl Returning {
     /// # Errors
     /// The backup has admins, and this command does not have the token of one of them.
-    pub(super) fn new(operators: Operators, global: &Global) -> anyhow::Result<Self> {
-        let token = Login::new(global)?.token_id().and_then(|id| operators.tokens.get(&id));
+    pub(crate) fn new(operators: Operators, session: &Session) -> anyhow::Result<Self> {
+        let token = session.token_id.and_then(|id| operators.tokens.get(&id));
         let owner = token.and_then(|token| operators.by_name.get(&token.operator));
         let own = owner.filter(|owner| owner.role() == Role::Admin).map(|owner| owner.name.clone());
         if operators.ask_for_login() && own.is_none() {
@@ -63,16 +59,16 @@ impl Returning {
     }
 
     /// Whether an admin is among them.
-    pub(super) fn has_admin(&self) -> bool {
+    pub(crate) fn has_admin(&self) -> bool {
         self.own.is_some()
     }
 
     /// Adds all operators except owners.
-    pub(super) async fn come_first(&self, global: &Global) -> anyhow::Result<()> {
+    pub(crate) async fn come_first(&self, session: &Session) -> anyhow::Result<()> {
         if self.operators.by_name.is_empty() {
             return Ok(());
         }
-        let listed = ask_any(global, Repeat::Harmless, async |line| {
+        let listed = session.call(Retry::Idempotent, async |line| {
             OperatorsClient::new(line).list_operators(ListOperatorsRequest {}).await
         });
         let there = listed.await?.operators;
@@ -85,34 +81,34 @@ impl Returning {
                 continue;
             }
             let first = if role == OperatorRole::Admin { OperatorRole::Operator } else { role };
-            if self.add(record, request(record, first), global).await? && role == OperatorRole::Admin {
+            if self.add(record, request(record, first), session).await? && role == OperatorRole::Admin {
                 admins.push(record);
             }
         }
         admins.sort_by_key(|record| Some(&record.name) != self.own.as_ref());
         for record in admins {
             let request = AddOperatorRequest { replace: true, ..request(record, OperatorRole::Admin) };
-            send(request, global).await?;
+            send(request, session).await?;
         }
         Ok(())
     }
 
     /// Adds the owners of the restored groups, whose new names are given by their saved ids.
-    pub(super) async fn come_last(
+    pub(crate) async fn come_last(
         &self,
         names: &HashMap<u64, String>,
-        global: &Global,
+        session: &Session,
     ) -> anyhow::Result<()> {
         for record in self.operators.by_name.values().filter(|record| record.role() == Role::Owner) {
             let groups: Vec<_> = record.owns.iter().filter_map(|id| names.get(id)).cloned().collect();
             if groups.is_empty() {
-                note(&format!(
+                session.note(&format!(
                     "the owner {} is left out: none of its keyspaces and logs was restored",
                     record.name
                 ));
                 continue;
             }
-            self.add(record, AddOperatorRequest { groups, ..request(record, OperatorRole::Owner) }, global)
+            self.add(record, AddOperatorRequest { groups, ..request(record, OperatorRole::Owner) }, session)
                 .await?;
         }
         Ok(())
@@ -123,7 +119,7 @@ impl Returning {
         &self,
         record: &OperatorRecord,
         request: AddOperatorRequest,
-        global: &Global,
+        session: &Session,
     ) -> anyhow::Result<bool> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
@@ -133,19 +129,20 @@ impl Returning {
             own.map(|(id, t)| NewToken { id: *id, sha256: t.sha256.clone().into(), ends_ms: t.ends_ms });
         let request = AddOperatorRequest { token: tokens.next(), ..request };
         if request.token.is_none() && request.certificates.is_empty() {
-            note(&format!(
+            session.note(&format!(
                 "the operator {} is left out: it has no valid token and no certificate",
                 record.name
             ));
             return Ok(false);
         }
-        send(request, global).await?;
+        send(request, session).await?;
         for token in tokens {
             let request = AddTokenRequest { operator: record.name.clone(), token: Some(token) };
-            ask_any(global, Repeat::Harmless, async |line| {
-                OperatorsClient::new(line).add_token(request.clone()).await
-            })
-            .await?;
+            session
+                .call(Retry::Idempotent, async |line| {
+                    OperatorsClient::new(line).add_token(request.clone()).await
+                })
+                .await?;
         }
         Ok(true)
     }
@@ -156,9 +153,8 @@ fn request(record: &OperatorRecord, role: OperatorRole) -> AddOperatorRequest {
     AddOperatorRequest { name, role: role.into(), certificates, ..AddOperatorRequest::default() }
 }
 
-async fn send(request: AddOperatorRequest, global: &Global) -> anyhow::Result<()> {
-    let added = ask_any(global, Repeat::Harmless, async |line| {
-        OperatorsClient::new(line).add_operator(request.clone()).await
-    });
+async fn send(request: AddOperatorRequest, session: &Session) -> anyhow::Result<()> {
+    let added = session
+        .call(Retry::Idempotent, async |line| OperatorsClient::new(line).add_operator(request.clone()).await);
     added.await.map(drop)
 }

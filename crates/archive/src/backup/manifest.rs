@@ -9,17 +9,17 @@ use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use pontoon_archive::{Catalogue, SavedGroup};
 use pontoon_storage::disk::make_directory;
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 
-use super::super::output::Hex;
-use super::super::saved::{CHUNK_BYTES, read_up_to};
-use super::unusable;
+use crate::error::unusable;
+use crate::format::Hex;
+use crate::snapshot::file::{CHUNK_BYTES, read_up_to};
+use crate::{Catalogue, SavedGroup};
 
-pub(super) const MANIFEST: &str = "MANIFEST";
-pub(super) const PROGRESS: &str = "PROGRESS";
+pub(crate) const MANIFEST: &str = "MANIFEST";
+pub(crate) const PROGRESS: &str = "PROGRESS";
 /// The version of the manifest; a newer one is refused. Version 1 has no catalogue.
 const FORMAT: u32 = 2;
 const PROGRESS_FORMAT: u32 = 1;
@@ -27,17 +27,21 @@ const PROGRESS_FORMAT: u32 = 1;
 /// The kind of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Kind {
+pub enum Kind {
+    /// An etcd database.
     Keyspace,
+    /// A plain replicated log.
     Log,
 }
 
 impl Kind {
-    pub(super) fn of(group: &SavedGroup) -> Self {
+    pub(crate) fn of(group: &SavedGroup) -> Self {
         if group.is_log { Self::Log } else { Self::Keyspace }
     }
 
-    pub(super) const fn noun(self) -> &'static str {
+    /// `keyspace` or `log`.
+    #[must_use]
+    pub const fn noun(self) -> &'static str {
         match self {
             Self::Keyspace => "keyspace",
             Self::Log => "log",
@@ -45,54 +49,54 @@ impl Kind {
     }
 
     /// The name of a group's file. Group names are DNS labels, so it is valid on every file system.
-    pub(super) fn file(self, name: &str) -> String {
+    pub(crate) fn file(self, name: &str) -> String {
         format!("{}-{name}", self.noun())
     }
 }
 
 /// One group's file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct GroupEntry {
-    pub(super) kind: Kind,
-    pub(super) name: String,
+pub(crate) struct GroupEntry {
+    pub(crate) kind: Kind,
+    pub(crate) name: String,
     /// The group's id in the saved cluster.
-    pub(super) id: String,
+    pub(crate) id: String,
     /// The target replica count.
-    pub(super) replicas: u32,
-    pub(super) file: String,
+    pub(crate) replicas: u32,
+    pub(crate) file: String,
     /// A keyspace's revision, or the index of a log's last entry.
-    pub(super) last: u64,
+    pub(crate) last: u64,
     /// etcd's hash of the keyspace as of that revision; only in version 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) kv_hash: Option<u32>,
-    pub(super) bytes: u64,
-    pub(super) sha256: String,
+    pub(crate) kv_hash: Option<u32>,
+    pub(crate) bytes: u64,
+    pub(crate) sha256: String,
 }
 
 /// The manifest of a complete backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Manifest {
-    pub(super) format: u32,
+pub(crate) struct Manifest {
+    pub(crate) format: u32,
     /// The Pontoon version that wrote the backup.
-    pub(super) pontoon: String,
-    pub(super) cluster: String,
+    pub(crate) pontoon: String,
+    pub(crate) cluster: String,
     /// The time at which the backup completed.
-    pub(super) at: String,
-    pub(super) groups: Vec<GroupEntry>,
+    pub(crate) at: String,
+    pub(crate) groups: Vec<GroupEntry>,
     /// The definitions of the groups and the operators, encoded as in a continuous backup, in hexadecimal.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     catalogue: String,
     /// SHA-256 of this document without this field.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub(super) sha256: String,
+    pub(crate) sha256: String,
 }
 
-pub(super) fn hex(bytes: &[u8]) -> String {
+pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|b| format!("{b:02x}")).collect()
 }
 
 /// A file's length and its SHA-256.
-pub(super) fn digest(path: &Path) -> anyhow::Result<(u64, String)> {
+pub(crate) fn digest(path: &Path) -> anyhow::Result<(u64, String)> {
     let reading = || format!("cannot read {}", path.display());
     let mut file = File::open(path).with_context(reading)?;
     let mut sum = Context::new(&SHA256);
@@ -108,12 +112,12 @@ pub(super) fn digest(path: &Path) -> anyhow::Result<(u64, String)> {
 }
 
 /// Whether the directory holds a complete backup.
-pub(super) fn is_in(dir: &Path) -> bool {
+pub(crate) fn is_in(dir: &Path) -> bool {
     dir.join(MANIFEST).exists()
 }
 
 impl Manifest {
-    pub(super) fn new(cluster: u64, groups: Vec<GroupEntry>, catalogue: &Catalogue) -> Self {
+    pub(crate) fn new(cluster: u64, groups: Vec<GroupEntry>, catalogue: &Catalogue) -> Self {
         let at = humantime::format_rfc3339_seconds(std::time::SystemTime::now()).to_string();
         let (pontoon, cluster) = (env!("CARGO_PKG_VERSION").to_owned(), Hex(cluster).to_string());
         let catalogue = hex(&catalogue.to_bytes());
@@ -124,12 +128,12 @@ impl Manifest {
     }
 
     /// Whether it records limits, and which keyspaces are closed.
-    pub(super) fn has_definitions(&self) -> bool {
+    pub(crate) fn has_definitions(&self) -> bool {
         !self.catalogue.is_empty()
     }
 
     /// Returns the definitions, in the order of the groups, and the operators.
-    pub(super) fn catalogue(&self) -> anyhow::Result<Catalogue> {
+    pub(crate) fn catalogue(&self) -> anyhow::Result<Catalogue> {
         if !self.has_definitions() {
             let group = |entry: &GroupEntry| SavedGroup {
                 name: entry.name.clone(),
@@ -156,14 +160,14 @@ impl Manifest {
     }
 
     /// Serialises the manifest.
-    pub(super) fn text(&self) -> serde_json::Result<Vec<u8>> {
+    pub(crate) fn text(&self) -> serde_json::Result<Vec<u8>> {
         let mut text = serde_json::to_vec_pretty(self)?;
         text.push(b'\n');
         Ok(text)
     }
 
     /// Writes the manifest atomically. The files that it lists must already be synced.
-    pub(super) fn save(&self, dir: &Path) -> anyhow::Result<()> {
+    pub(crate) fn save(&self, dir: &Path) -> anyhow::Result<()> {
         let (path, part) = (dir.join(MANIFEST), dir.join("MANIFEST.part"));
         let write = || {
             let mut file = File::create(&part)?;
@@ -181,7 +185,7 @@ impl Manifest {
     ///
     /// # Errors
     /// The manifest is missing, has a newer version or is corrupt, or a listed file is missing or corrupt.
-    pub(super) fn load(dir: &Path) -> anyhow::Result<Self> {
+    pub(crate) fn load(dir: &Path) -> anyhow::Result<Self> {
         let manifest = Self::read(dir)?;
         for group in &manifest.groups {
             group.check(&dir.join(&group.file), &dir.display())?;
@@ -190,7 +194,7 @@ impl Manifest {
     }
 
     /// Reads the manifest without verifying the files.
-    pub(super) fn read(dir: &Path) -> anyhow::Result<Self> {
+    pub(crate) fn read(dir: &Path) -> anyhow::Result<Self> {
         let path = dir.join(MANIFEST);
         let bytes = match fs::read(&path) {
             Ok(bytes) => bytes,
@@ -218,7 +222,7 @@ impl Manifest {
     ///
     /// # Errors
     /// The manifest has a newer version, or is corrupt.
-    pub(super) fn parse(bytes: &[u8], place: &dyn Display) -> anyhow::Result<Self> {
+    pub(crate) fn parse(bytes: &[u8], place: &dyn Display) -> anyhow::Result<Self> {
         let manifest: Self = serde_json::from_slice(bytes)
             .map_err(|e| damaged(place, &format!("MANIFEST is damaged: {e}")))?;
         if manifest.format > FORMAT {
@@ -245,7 +249,7 @@ impl Manifest {
 
 impl GroupEntry {
     /// The entry of a group's file, which has this length and SHA-256.
-    pub(super) fn new(group: &SavedGroup, last: u64, (bytes, sha256): (u64, String)) -> Self {
+    pub(crate) fn new(group: &SavedGroup, last: u64, (bytes, sha256): (u64, String)) -> Self {
         let (kind, name, id) = (Kind::of(group), group.name.clone(), Hex(group.id).to_string());
         Self {
             kind,
@@ -264,7 +268,7 @@ impl GroupEntry {
     ///
     /// # Errors
     /// The file does not match the manifest of the backup at `place`.
-    pub(super) fn check(&self, file: &Path, place: &dyn Display) -> anyhow::Result<()> {
+    pub(crate) fn check(&self, file: &Path, place: &dyn Display) -> anyhow::Result<()> {
         if digest(file)? == (self.bytes, self.sha256.clone()) {
             return Ok(());
         }
@@ -284,7 +288,7 @@ struct Begun {
 }
 
 /// Formats `PROGRESS`: a header with the cluster's id, and one line per completed file.
-pub(super) fn progress_text(cluster: u64, done: &[GroupEntry]) -> serde_json::Result<String> {
+pub(crate) fn progress_text(cluster: u64, done: &[GroupEntry]) -> serde_json::Result<String> {
     let mut text =
         serde_json::to_string(&Begun { format: PROGRESS_FORMAT, cluster: Hex(cluster).to_string() })? + "\n";
     for entry in done {
@@ -297,7 +301,7 @@ pub(super) fn progress_text(cluster: u64, done: &[GroupEntry]) -> serde_json::Re
 ///
 /// # Errors
 /// The text is corrupt, or belongs to another cluster.
-pub(super) fn parse_progress(
+pub(crate) fn parse_progress(
     text: &str,
     cluster: u64,
     place: &dyn Display,
@@ -322,7 +326,7 @@ pub(super) fn parse_progress(
 }
 
 /// The progress of a running backup to a directory.
-pub(super) struct Progress {
+pub(crate) struct Progress {
     dir: PathBuf,
     file: File,
     done: Vec<GroupEntry>,
@@ -333,7 +337,7 @@ impl Progress {
     ///
     /// # Errors
     /// The directory holds other files, or another cluster's backup.
-    pub(super) fn open(dir: &Path, cluster: u64) -> anyhow::Result<Self> {
+    pub(crate) fn open(dir: &Path, cluster: u64) -> anyhow::Result<Self> {
         make_directory(dir).with_context(|| format!("cannot make {}", dir.display()))?;
         let path = dir.join(PROGRESS);
         let writing = || format!("cannot write {}", path.display());
@@ -369,13 +373,13 @@ impl Progress {
     }
 
     /// Returns an earlier run's entry for the group with this kind, name and id.
-    pub(super) fn done(&self, kind: Kind, name: &str, id: u64) -> Option<&GroupEntry> {
+    pub(crate) fn done(&self, kind: Kind, name: &str, id: u64) -> Option<&GroupEntry> {
         let id = Hex(id).to_string();
         self.done.iter().rev().find(|e| e.kind == kind && e.name == name && e.id == id)
     }
 
     /// Records a file that is complete and durable.
-    pub(super) fn add(&mut self, entry: &GroupEntry) -> anyhow::Result<()> {
+    pub(crate) fn add(&mut self, entry: &GroupEntry) -> anyhow::Result<()> {
         let line = serde_json::to_string(entry)? + "\n";
         let written = self.file.write_all(line.as_bytes()).and_then(|()| self.file.sync_all());
         written.with_context(|| format!("cannot write {}", self.dir.join(PROGRESS).display()))?;
@@ -384,7 +388,7 @@ impl Progress {
     }
 
     /// Deletes the files of groups that are not in `entries`.
-    pub(super) fn remove_others(&self, entries: &[GroupEntry]) -> anyhow::Result<()> {
+    pub(crate) fn remove_others(&self, entries: &[GroupEntry]) -> anyhow::Result<()> {
         for gone in self.done.iter().filter(|d| entries.iter().all(|e| e.file != d.file)) {
             let path = self.dir.join(&gone.file);
             fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
@@ -393,7 +397,7 @@ impl Progress {
     }
 
     /// Deletes `PROGRESS`, after the manifest has been written.
-    pub(super) fn remove(self) -> anyhow::Result<()> {
+    pub(crate) fn remove(self) -> anyhow::Result<()> {
         let path = self.dir.join(PROGRESS);
         fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))
     }

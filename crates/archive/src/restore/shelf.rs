@@ -6,51 +6,53 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use futures_util::TryStreamExt as _;
-use pontoon_archive::{AssemblyError, RestorePoint, SavedGroup, assemble};
 use pontoon_bucket::Bucket;
 use pontoon_node::meta::Operators;
 
-use super::super::scratch::Scratch;
-use super::manifest::{GroupEntry, MANIFEST, Manifest, PROGRESS};
-use super::unusable;
+use crate::backup::manifest::{GroupEntry, MANIFEST, Manifest, PROGRESS};
+use crate::error::unusable;
+use crate::snapshot::Scratch;
+use crate::{AssemblyError, RestorePoint, SavedGroup, assemble};
 
 /// The part of a backup that is to be restored.
-pub(super) struct Backup {
+pub(crate) struct Backup {
     /// The directory or the URL.
-    pub(super) place: String,
+    pub(crate) place: String,
     /// The id of the saved cluster.
-    pub(super) cluster: String,
+    pub(crate) cluster: String,
     /// The history of a continuous backup.
-    pub(super) history: Option<String>,
-    pub(super) operators: Option<Operators>,
-    pub(super) groups: Vec<(SavedGroup, Data)>,
+    pub(crate) history: Option<String>,
+    pub(crate) operators: Option<Operators>,
+    pub(crate) groups: Vec<(SavedGroup, Data)>,
     /// The names of groups that existed, and of which the backup has nothing.
-    pub(super) empty: Vec<String>,
+    pub(crate) empty: Vec<String>,
 }
 
 /// The location of a group's contents.
-pub(super) enum Data {
+pub(crate) enum Data {
     /// In a file of a one-off backup, which was complete at this time.
-    File(Shelf, GroupEntry, String),
+    File(BackupLocation, GroupEntry, String),
     /// In a continuous backup.
     Pieces(Bucket, RestorePoint),
 }
 
-/// The location of a one-off backup's files.
-#[derive(Clone)]
-pub(super) enum Shelf {
+/// The location of a backup.
+#[derive(Clone, Debug)]
+pub enum BackupLocation {
+    /// A local directory.
     Directory(PathBuf),
+    /// A prefix in object storage.
     Storage(Bucket),
 }
 
 /// A group's checked contents on this machine.
-pub(super) enum Local {
+pub(crate) enum Local {
     Kept(PathBuf),
     Fetched(Scratch),
 }
 
 impl Local {
-    pub(super) fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         match self {
             Self::Kept(path) => path,
             Self::Fetched(file) => file.path(),
@@ -60,7 +62,11 @@ impl Local {
 
 impl Backup {
     /// The groups of a one-off backup; with `keyspace`, only that one.
-    pub(super) fn one_off(shelf: &Shelf, manifest: Manifest, keyspace: Option<&str>) -> anyhow::Result<Self> {
+    pub(crate) fn one_off(
+        shelf: &BackupLocation,
+        manifest: Manifest,
+        keyspace: Option<&str>,
+    ) -> anyhow::Result<Self> {
         let (catalogue, place) = (manifest.catalogue()?, shelf.shown());
         let file = |entry| Data::File(shelf.clone(), entry, manifest.at.clone());
         let mut groups: Vec<_> =
@@ -78,14 +84,14 @@ impl Backup {
 
 impl Data {
     /// The revision (of a log, the last index), and a time by which it was committed.
-    pub(super) fn reaches(&self) -> (i64, String) {
+    pub(crate) fn reaches(&self) -> (i64, String) {
         match self {
             Self::File(_, entry, at) => (entry.last.cast_signed(), at.clone()),
-            Self::Pieces(_, point) => (point.plan.revision, pontoon_archive::format_time(point.at_ms)),
+            Self::Pieces(_, point) => (point.plan.revision, crate::format_time(point.at_ms)),
         }
     }
 
-    pub(super) async fn fetch(&self, group: &SavedGroup) -> anyhow::Result<Local> {
+    pub(crate) async fn fetch(&self, group: &SavedGroup) -> anyhow::Result<Local> {
         match self {
             Self::File(shelf, entry, _) => shelf.fetch(entry).await,
             Self::Pieces(bucket, point) => match assemble(bucket, group, point, Scratch::new()?).await {
@@ -97,8 +103,10 @@ impl Data {
     }
 }
 
-impl Shelf {
-    pub(super) fn shown(&self) -> String {
+impl BackupLocation {
+    /// The directory or the URL, without secrets.
+    #[must_use]
+    pub fn shown(&self) -> String {
         match self {
             Self::Directory(dir) => dir.display().to_string(),
             Self::Storage(bucket) => bucket.place().to_string(),
@@ -106,7 +114,7 @@ impl Shelf {
     }
 
     /// Downloads and checks a group's file. The files of a directory are checked when its manifest is loaded.
-    pub(super) async fn fetch(&self, group: &GroupEntry) -> anyhow::Result<Local> {
+    pub(crate) async fn fetch(&self, group: &GroupEntry) -> anyhow::Result<Local> {
         let bucket = match self {
             Self::Directory(dir) => return Ok(Local::Kept(dir.join(&group.file))),
             Self::Storage(bucket) => bucket,
@@ -122,7 +130,7 @@ impl Shelf {
 }
 
 /// Reads the manifest of a one-off backup in object storage.
-pub(super) async fn read_manifest(bucket: &Bucket) -> anyhow::Result<Manifest> {
+pub(crate) async fn read_manifest(bucket: &Bucket) -> anyhow::Result<Manifest> {
     let Some(text) = bucket.get(MANIFEST).await? else {
         let why = if bucket.get(PROGRESS).await?.is_some() {
             "this backup is not complete (it has no MANIFEST); finish it by running `pontoon backup` with this URL again"
@@ -135,7 +143,7 @@ pub(super) async fn read_manifest(bucket: &Bucket) -> anyhow::Result<Manifest> {
 }
 
 /// Checks that each file of a manifest is in the bucket with the right length.
-pub(super) async fn check_lengths(bucket: &Bucket, manifest: &Manifest) -> anyhow::Result<()> {
+pub(crate) async fn check_lengths(bucket: &Bucket, manifest: &Manifest) -> anyhow::Result<()> {
     let listed = bucket.list("", None).map_ok(|listed| (listed.name, listed.bytes));
     let lengths: HashMap<_, _> = listed.try_collect().await?;
     let is_there = |group: &&GroupEntry| lengths.get(&group.file) == Some(&bucket.stored_bytes(group.bytes));

@@ -7,28 +7,29 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
-use pontoon_archive::SavedGroup;
 use pontoon_bucket::{Bucket, Upload};
 use pontoon_node::DriverStep;
 use ring::digest::{Context, SHA256};
 
-use super::super::Global;
-use super::super::output::{Hex, note};
-use super::super::saved::Download;
-use super::super::told::Told;
 use super::manifest::{GroupEntry, Kind, MANIFEST, Manifest, PROGRESS, hex, parse_progress, progress_text};
-use super::{complete, log_file, skip_or_fail, unusable};
+use super::{complete, skip_or_fail};
+use crate::SavedGroup;
+use crate::error::unusable;
+use crate::format::Hex;
+use crate::session::Session;
+use crate::snapshot::download::SnapshotStream;
+use crate::snapshot::log_file;
 
 /// The interval between rewrites of `PROGRESS`.
 const NOTED_EVERY: Duration = Duration::from_secs(5);
 
 /// Saves the groups. Returns the manifest, and the number of files reused from an earlier run.
-pub(super) async fn backup(
+pub(crate) async fn backup(
     bucket: &Bucket,
     cluster: u64,
     groups: &[SavedGroup],
     user: Option<&str>,
-    global: &Global,
+    session: &Session,
 ) -> anyhow::Result<(Manifest, usize)> {
     let place = bucket.place();
     if bucket.get(MANIFEST).await?.is_some() {
@@ -45,11 +46,11 @@ pub(super) async fn backup(
         None => Vec::new(),
     };
     bucket.put(PROGRESS, progress_text(cluster, &earlier)?.into()).await?;
-    let failures = global.failures();
-    let told = Told::begin(global, "backup", "", &place.to_string());
+    let failures = &session.failures;
+    let task = session.begin("backup", "", &place.to_string());
     let (mut entries, mut kept, mut noted) = (Vec::new(), 0, Instant::now());
     for (n, group) in groups.iter().enumerate() {
-        told.at(n as u64, groups.len() as u64, "keyspaces");
+        task.at(n as u64, groups.len() as u64, "keyspaces");
         let (id, kind) = (Hex(group.id).to_string(), Kind::of(group));
         let is_this = |e: &&GroupEntry| e.kind == kind && e.name == group.name && e.id == id;
         if let Some(entry) = earlier.iter().rev().find(is_this) {
@@ -57,11 +58,11 @@ pub(super) async fn backup(
             kept += 1;
             continue;
         }
-        note(&format!("{} of {}: {} {}", n + 1, groups.len(), kind.noun(), group.name));
+        session.note(&format!("{} of {}: {} {}", n + 1, groups.len(), kind.noun(), group.name));
         let saved = async {
-            match save(bucket, group, user, global).await {
+            match save(bucket, group, user, session).await {
                 Ok(entry) => entries.push(entry),
-                Err(error) => skip_or_fail(group, error, global).await?,
+                Err(error) => skip_or_fail(group, error, session).await?,
             }
             if noted.elapsed() >= NOTED_EVERY {
                 noted = Instant::now();
@@ -79,7 +80,7 @@ pub(super) async fn backup(
     // Remove an earlier run's files of groups that have since been deleted.
     let gone = earlier.iter().filter(|e| entries.iter().all(|entry| entry.file != e.file));
     bucket.delete(gone.map(|entry| entry.file.clone()).collect()).await?;
-    let manifest = complete(cluster, groups, entries, global).await?;
+    let manifest = complete(cluster, groups, entries, session).await?;
     let written = async { anyhow::Ok(bucket.put(MANIFEST, manifest.text()?.into()).await?) };
     failures.around_async(DriverStep::WriteManifest, written).await?;
     bucket.delete(vec![PROGRESS.to_owned()]).await?;
@@ -90,7 +91,7 @@ async fn save(
     bucket: &Bucket,
     group: &SavedGroup,
     user: Option<&str>,
-    global: &Global,
+    session: &Session,
 ) -> anyhow::Result<GroupEntry> {
     let file = Kind::of(group).file(&group.name);
     let (mut upload, mut sum, mut length) = (None::<Upload>, Context::new(&SHA256), 0);
@@ -100,9 +101,9 @@ async fn save(
         anyhow::Ok(upload.get_or_insert_with(|| bucket.upload(&file, estimate)).write(bytes).await?)
     };
     let last = if group.is_log {
-        log_file::read(&group.name, global, async |bytes| put(bytes.into(), 0).await).await
+        log_file::read(&group.name, session, async |bytes| put(bytes.into(), 0).await).await
     } else {
-        Download::as_cluster(&group.name, user, global).await?.write(put).await.map(i64::unsigned_abs)
+        SnapshotStream::as_cluster(&group.name, user, session).await?.write(put).await.map(i64::unsigned_abs)
     };
     match upload {
         Some(upload) if last.is_ok() => _ = upload.finish().await?,

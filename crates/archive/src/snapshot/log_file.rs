@@ -15,27 +15,26 @@ use pontoon_kv::archive::LOG_MAGIC as MAGIC;
 use pontoon_proto::v1::{DescribeLogRequest, LogEntry, ReadLogRequest};
 use prost::Message as _;
 
-use super::super::Global;
-use super::super::connect::{Repeat, ask};
+use crate::session::{Retry, Session};
 
 /// The size limit of a log entry. A greater length means corruption.
 const ENTRY_BYTES_MAX: u64 = 4 << 20;
 
 /// Passes a log's current entries to `put` in the file format, and returns the last entry's index.
-pub(super) async fn read(
+pub(crate) async fn read(
     name: &str,
-    global: &Global,
+    session: &Session,
     mut put: impl AsyncFnMut(Vec<u8>) -> anyhow::Result<()>,
 ) -> anyhow::Result<u64> {
     let request = DescribeLogRequest { name: name.to_owned() };
     let described =
-        ask(global, Repeat::Harmless, async |client| client.describe_log(request.clone()).await).await?;
+        session.admin(Retry::Idempotent, async |client| client.describe_log(request.clone()).await).await?;
     put(MAGIC.to_vec()).await?;
     let (mut from, mut last) = (1, 0);
     while last < described.last {
         let request = ReadLogRequest { name: name.to_owned(), from, entries_max: 0 };
         let page =
-            ask(global, Repeat::Harmless, async |client| client.read_log(request.clone()).await).await?;
+            session.admin(Retry::Idempotent, async |client| client.read_log(request.clone()).await).await?;
         let mut bytes = Vec::new();
         for entry in page.entries.iter().filter(|e| e.index <= described.last) {
             entry.encode_length_delimited(&mut bytes)?;
@@ -54,22 +53,22 @@ pub(super) async fn read(
 }
 
 /// Writes the output of [`read`] to a file.
-pub(super) async fn save(name: &str, path: &Path, global: &Global) -> anyhow::Result<u64> {
+pub(crate) async fn save(name: &str, path: &Path, session: &Session) -> anyhow::Result<u64> {
     let writing = || format!("cannot write {}", path.display());
     let mut file = File::create(path).with_context(writing)?;
-    let last = read(name, global, async |bytes| file.write_all(&bytes).with_context(writing)).await?;
+    let last = read(name, session, async |bytes| file.write_all(&bytes).with_context(writing)).await?;
     file.sync_all().with_context(writing)?;
     Ok(last)
 }
 
 /// A sequential reader of a file's entries.
-pub(super) struct Entries {
+pub(crate) struct Entries {
     file: BufReader<File>,
     shown: String,
 }
 
 impl Entries {
-    pub(super) fn open(path: &Path) -> anyhow::Result<Self> {
+    pub(crate) fn open(path: &Path) -> anyhow::Result<Self> {
         let shown = path.display().to_string();
         let mut file = BufReader::new(File::open(path).with_context(|| format!("cannot open {shown}"))?);
         let mut magic = [0; MAGIC.len()];
@@ -81,7 +80,7 @@ impl Entries {
     }
 
     /// Returns the next entry, or `None` at the end.
-    pub(super) fn next(&mut self) -> anyhow::Result<Option<LogEntry>> {
+    pub(crate) fn next(&mut self) -> anyhow::Result<Option<LogEntry>> {
         let Some(length) = self.length()? else { return Ok(None) };
         if length > ENTRY_BYTES_MAX {
             bail!("{}: an entry of {length} bytes cannot be; the file is damaged", self.shown);

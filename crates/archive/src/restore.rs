@@ -1,0 +1,296 @@
+//! `pontoon restore`: a one-off or a continuous backup, into a cluster that has none of its groups.
+//!
+//! It may be killed at any point and run again. An existing keyspace counts as restored if it has the saved keys and users at
+//! the saved revision, and a log that begins like the saved one is completed. Any other group of the same name is left alone
+//! and reported.
+
+use anyhow::{Context as _, bail};
+use pontoon_cluster::UsageError;
+use pontoon_kv::archive::{Contents, ContentsHasher};
+use pontoon_node::DriverStep;
+use pontoon_node::meta::AUDIT_NAME;
+use serde::Serialize;
+
+use crate::backup::manifest::{Kind, Manifest};
+use crate::error::Error;
+use crate::session::Session;
+use crate::snapshot::Source;
+use crate::snapshot::definition::KeyspaceSpec;
+use crate::snapshot::download::SnapshotStream;
+use crate::{SavedGroup, Until};
+use keyspace::{RevisionBump, create_empty, restore_from};
+use operators::{Returning, has_admin};
+use shelf::{Backup, BackupLocation, Data, Local, check_lengths, read_manifest};
+
+pub(crate) mod keyspace;
+mod log;
+mod operators;
+pub(crate) mod selection;
+pub(crate) mod shelf;
+
+/// The options of [`restore`]. The default restores the latest state of everything.
+#[derive(Clone, Debug, Default)]
+pub struct RestoreOptions {
+    /// Restores only this keyspace, and no operators.
+    pub keyspace: Option<String>,
+    /// The new name of [`Self::keyspace`].
+    pub rename: Option<String>,
+    /// The point to restore to. A revision needs [`Self::keyspace`].
+    pub at: Until,
+    /// The history to use, if the backup has several.
+    pub history: Option<String>,
+    /// Skips the operators.
+    pub without_operators: bool,
+    /// Restores closed (private) keyspaces as open.
+    pub open: bool,
+    /// `NAME:PASSWORD`, to compare a keyspace that has authentication enabled. An admin needs none.
+    pub user: Option<String>,
+}
+
+/// The result of [`restore`].
+#[derive(Clone, Debug, Serialize)]
+#[non_exhaustive]
+pub struct RestoreReport {
+    /// The history that was restored.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub history: Option<String>,
+    /// The id of the cluster that was backed up.
+    pub cluster_saved: String,
+    /// The number of restored keyspaces.
+    pub keyspaces: usize,
+    /// The number of restored logs.
+    pub logs: usize,
+    /// The number of groups that an earlier run had restored.
+    pub kept: usize,
+    /// Keyspaces and logs for which the backup has no data. They are not created.
+    pub empty: Vec<String>,
+    /// The state that each group reached.
+    pub groups: Vec<Reached>,
+}
+
+/// The state to which a group was restored.
+#[derive(Clone, Debug, Serialize)]
+#[non_exhaustive]
+pub struct Reached {
+    /// Keyspace or log.
+    pub kind: Kind,
+    /// The name in the restored cluster.
+    pub name: String,
+    /// The keyspace's revision. For a log, the index of its last entry in the saved cluster.
+    pub revision: i64,
+    /// A time by which that revision was committed, in RFC 3339.
+    pub time: String,
+    /// Later revisions up to this one may also precede the requested time.
+    pub uncertain_until: Option<i64>,
+    /// Whether the keyspace is closed (private).
+    pub closed: bool,
+}
+
+impl Reached {
+    fn new(group: &SavedGroup, name: String, data: &Data) -> Self {
+        let (revision, time) = data.reaches();
+        let uncertain_until = match data {
+            Data::Pieces(_, point) => point.uncertain_until,
+            Data::File(..) => None,
+        };
+        Self { kind: Kind::of(group), name, revision, time, uncertain_until, closed: group.is_closed }
+    }
+}
+
+/// Opens the backup and checks all that can be checked before anything is created.
+async fn open(from: &BackupLocation, args: &RestoreOptions, session: &Session) -> anyhow::Result<Backup> {
+    let keyspace = args.keyspace.as_deref();
+    let manifest = match from {
+        BackupLocation::Directory(dir) => Manifest::load(dir)?,
+        BackupLocation::Storage(bucket) => {
+            if let Some(backup) =
+                selection::select(bucket, args.at, args.history.as_deref(), keyspace).await?
+            {
+                return Ok(backup);
+            }
+            let manifest = read_manifest(bucket).await?;
+            check_lengths(bucket, &manifest).await?;
+            manifest
+        }
+    };
+    if args.at != Until::Now || args.history.is_some() {
+        return Err(UsageError::new(
+            "--at and --history are for a continuous backup (`serve --backup-to`), and this one holds a single moment; leave \
+             them out",
+        )
+        .into());
+    }
+    if !manifest.has_definitions() {
+        session.note(
+            "this backup of an older version does not record limits or which keyspaces were closed; to keep one closed, create it closed first",
+        );
+    }
+    Backup::one_off(from, manifest, keyspace)
+}
+
+/// Makes sure that no closed keyspace comes back open, unless `--open` asks for it.
+async fn settle_access(
+    backup: &mut Backup,
+    open: bool,
+    gets_admin: bool,
+    session: &Session,
+) -> anyhow::Result<()> {
+    if open {
+        backup.groups.iter_mut().for_each(|(group, _)| group.is_closed = false);
+    }
+    if gets_admin || backup.groups.iter().all(|(group, _)| !group.is_closed) || has_admin(session).await? {
+        return Ok(());
+    }
+    if backup.groups.len() > 1 && backup.groups.iter().any(|(group, _)| group.name == AUDIT_NAME) {
+        session.note("the audit trail is left out: this cluster has no admin, so it cannot be closed");
+        backup.groups.retain(|(group, _)| group.name != AUDIT_NAME);
+    }
+    let Some((closed, _)) = backup.groups.iter().find(|(group, _)| group.is_closed) else { return Ok(()) };
+    Err(UsageError::new(format!(
+        "the keyspace {} was closed, and this cluster has no admin to keep it so; add one first (`pontoon operator add NAME --role \
+         admin`), or restore closed keyspaces as open with --open",
+        closed.name
+    ))
+    .into())
+}
+
+/// A free name for the saved audit trail. The new cluster writes its own.
+fn audit_name(backup: &Backup) -> String {
+    let names = (1..)
+        .map(|n| if n == 1 { format!("{AUDIT_NAME}-before") } else { format!("{AUDIT_NAME}-before-{n}") });
+    let is_free = |name: &String| backup.groups.iter().all(|(group, _)| group.name != *name);
+    names.take(backup.groups.len() + 1).find(is_free).unwrap_or_default()
+}
+
+/// Restores a backup into the cluster. After an interruption, the same call completes the restore.
+///
+/// # Errors
+/// The backup is damaged or lacks the requested point, a group of the same name has other contents, or a store rejects a call.
+pub async fn restore(
+    session: &Session,
+    from: &BackupLocation,
+    options: &RestoreOptions,
+) -> Result<RestoreReport, Error> {
+    Ok(run(session, from, options).await?)
+}
+
+async fn run(
+    session: &Session,
+    from: &BackupLocation,
+    args: &RestoreOptions,
+) -> anyhow::Result<RestoreReport> {
+    if args.rename.is_some() && args.keyspace.is_none() {
+        return Err(UsageError::new("--rename needs --keyspace").into());
+    }
+    let mut backup = open(from, args, session).await?;
+    let operators = backup.operators.take().filter(|_| args.keyspace.is_none() && !args.without_operators);
+    let operators = Returning::new(operators.unwrap_or_default(), session)?;
+    settle_access(&mut backup, args.open, operators.has_admin(), session).await?;
+    // An admin must exist before a keyspace can be closed.
+    operators.come_first(session).await?;
+    let (task, failures) = (session.begin("restore", "", &backup.place), &session.failures);
+    let (total, mut kept, mut groups) = (backup.groups.len(), 0, Vec::new());
+    for (n, (group, data)) in backup.groups.iter().enumerate() {
+        let noun = Kind::of(group).noun();
+        session.note(&format!("{} of {total}: {noun} {}", n + 1, group.name));
+        task.at(n as u64, total as u64, "keyspaces");
+        let name = match &args.rename {
+            Some(name) => name.clone(),
+            None if group.name == AUDIT_NAME => audit_name(&backup),
+            None => group.name.clone(),
+        };
+        let restored = async {
+            let file = data.fetch(group).await?;
+            if group.is_log {
+                return log::log(&name, file.path(), group.replicas, session).await;
+            }
+            let wanted = KeyspaceSpec::as_saved(&name, group.definition());
+            keyspace(&wanted, source(&file, data)?, args.user.as_deref(), session).await
+        };
+        let was_there = failures.around_async(DriverStep::RestoreGroup, restored).await;
+        kept += usize::from(was_there.with_context(|| {
+            format!("{noun} {}: not everything is restored; run it again to go on", group.name)
+        })?);
+        groups.push(Reached::new(group, name, data));
+    }
+    let names =
+        backup.groups.iter().zip(&groups).map(|((group, _), reached)| (group.id, reached.name.clone()));
+    operators.come_last(&names.collect(), session).await?;
+    let logs = groups.iter().filter(|group| group.kind == Kind::Log).count();
+    let Backup { history, cluster: cluster_saved, empty, .. } = backup;
+    Ok(RestoreReport { history, cluster_saved, keyspaces: total - logs, logs, kept, empty, groups })
+}
+
+fn source(file: &Local, data: &Data) -> anyhow::Result<Source> {
+    let path = file.path();
+    match data {
+        Data::File(..) => Source::open(path, true),
+        Data::Pieces(_, point) => {
+            let (length, revision) = (std::fs::metadata(path)?.len(), point.plan.revision);
+            Ok(Source::Saved { path: path.to_owned(), length, revision, definition: None })
+        }
+    }
+}
+
+/// Restores a keyspace. Returns whether an earlier run had done so.
+async fn keyspace(
+    wanted: &KeyspaceSpec,
+    source: Source,
+    user: Option<&str>,
+    session: &Session,
+) -> anyhow::Result<bool> {
+    let (name, revision, saved) = (&wanted.definition.name, source.revision(), source.contents()?);
+    let found = session.connect().await?.look(name).await?;
+    let exists = found.is_some_and(|found| found.restore.is_none());
+    if exists {
+        let there = contents(name, revision, user, session)
+            .await
+            .context("it exists already, and cannot be compared")?;
+        if !there.is_blank {
+            if has(&there, &saved) {
+                return Ok(true);
+            }
+            bail!(
+                "it exists already, and does not have the saved keys and users at revision {revision} (or has compacted that \
+                 revision); delete it, or restore with --keyspace and --rename"
+            );
+        }
+    }
+    if saved.is_blank {
+        return create_empty(wanted, session).await.map(|()| exists);
+    }
+    restore_from(wanted, source, RevisionBump::default(), None, session).await?;
+    match contents(name, revision, user, session).await {
+        // Its clients may have compacted it already.
+        Ok(there) if there.keys.is_some() && there.keys != saved.keys => {
+            bail!("it differs from the backup at revision {revision}; delete it, and report this as a bug")
+        }
+        Ok(_) => {}
+        Err(error) => {
+            session.note(&format!(
+                "keyspace {name} is restored, and was not read back for comparison: {error:#}"
+            ));
+        }
+    }
+    Ok(false)
+}
+
+/// Whether a keyspace matches the backup. Users are ignored if the saved keyspace had none.
+fn has(there: &Contents, saved: &Contents) -> bool {
+    there.keys.is_some() && there.keys == saved.keys && (saved.users.is_none() || there.users == saved.users)
+}
+
+/// Reads a keyspace of the cluster and summarises it as of a revision.
+async fn contents(
+    name: &str,
+    revision: i64,
+    user: Option<&str>,
+    session: &Session,
+) -> anyhow::Result<Contents> {
+    let (mut download, mut hasher) =
+        (SnapshotStream::as_cluster(name, user, session).await?, ContentsHasher::new(revision));
+    while let Some((bytes, _)) = download.next().await? {
+        hasher.feed(&bytes)?;
+    }
+    Ok(hasher.finish()?)
+}

@@ -1,0 +1,308 @@
+//! `pontoon keyspace rewind`: writes an earlier state of a live keyspace as new revisions, so that watchers stay correct.
+//!
+//! Keys with a lease, then or now, are left alone: they belong to sessions and locks, which a rewind must not revive or break.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context as _, bail};
+use bytes::Bytes;
+use pontoon_cluster::UsageError;
+use pontoon_kv::archive::LiveKeys;
+use pontoon_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use pontoon_proto::etcdserverpb::kv_client::KvClient;
+use pontoon_proto::etcdserverpb::request_op::Request;
+use pontoon_proto::etcdserverpb::{
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
+use pontoon_proto::mvccpb::KeyValue;
+use serde::Serialize;
+use tonic::Code;
+
+use crate::error::{Error, unusable};
+use crate::restore::selection::select;
+use crate::restore::shelf::{BackupLocation, Data};
+use crate::session::{Session, Store, addressed};
+use crate::{Until, assemble};
+
+/// Keys per range request.
+const PAGE_KEYS: i64 = 256;
+/// The bounds of one transaction, well below the stores' defaults.
+const TXN_KEYS_MAX: usize = 64;
+const TXN_BYTES_MAX: usize = 256 * 1024;
+
+/// The options of [`rewind`].
+#[derive(Clone, Debug, Default)]
+pub struct RewindOptions {
+    /// The revision or time whose state is written. A time needs [`Self::backup`].
+    pub to: Until,
+    /// Rewinds only the keys with this prefix.
+    pub prefix: Option<String>,
+    /// Reports the changes and writes nothing.
+    pub dry_run: bool,
+    /// Takes the old state from this backup instead of the keyspace's history.
+    pub backup: Option<BackupLocation>,
+    /// The backup's history, if it has several or belongs to another cluster.
+    pub history: Option<String>,
+    /// `NAME:PASSWORD`, if the keyspace has authentication enabled.
+    pub user: Option<String>,
+}
+
+/// The result of [`rewind`]. Keys are ASCII, with other bytes escaped.
+#[derive(Clone, Debug, Serialize)]
+#[non_exhaustive]
+pub struct RewindReport {
+    /// The keyspace's name.
+    pub keyspace: String,
+    /// Whether nothing was written.
+    pub dry_run: bool,
+    /// The revision whose state is written.
+    pub to_revision: i64,
+    /// The revision before the rewind. Rewinding to it undoes this one.
+    pub from_revision: i64,
+    /// Keys that got their old values.
+    pub put: Vec<String>,
+    /// Keys that did not exist at the old revision.
+    pub deleted: Vec<String>,
+    /// Keys that differ and were skipped because they have a lease, then or now.
+    pub leased: Vec<String>,
+    /// Keys that were skipped because a client changed them during the rewind.
+    pub conflicts: Vec<String>,
+}
+
+/// An etcd client of one keyspace.
+struct Keyspace<'a> {
+    store: Store,
+    name: &'a str,
+    token: Option<String>,
+}
+
+impl<'a> Keyspace<'a> {
+    /// Logs in at the first store that responds. Returns the keyspace's current revision too.
+    async fn connect(name: &'a str, user: Option<&str>, session: &Session) -> anyhow::Result<(Self, i64)> {
+        let attempt = async |store: Store| {
+            let token = match user {
+                Some(user) => store.log_in(name, user).await?,
+                None => None,
+            };
+            let keyspace = Self { store, name, token };
+            let count = RangeRequest { key: "\0".into(), count_only: true, ..RangeRequest::default() };
+            let counted = keyspace.store.in_time(keyspace.client().range(keyspace.request(count)?)).await;
+            let header = counted.map_err(|status| keyspace.refusal(&status))?.header;
+            Ok((keyspace, header.unwrap_or_default().revision))
+        };
+        session.with_failover(attempt).await
+    }
+
+    fn client(&self) -> KvClient<crate::session::Channel> {
+        KvClient::new(self.store.channel.clone()).max_decoding_message_size(usize::MAX)
+    }
+
+    fn request<T>(&self, message: T) -> anyhow::Result<tonic::Request<T>> {
+        addressed(message, self.name, self.token.as_deref())
+    }
+
+    fn refusal(&self, status: &tonic::Status) -> anyhow::Error {
+        if status.message().ends_with("etcdserver: permission denied") {
+            let message = format!("{}; log in as a user with the role root", self.store.refusal(status));
+            return Error::Rejected { code: status.code(), message }.into();
+        }
+        self.store.refusal(status)
+    }
+}
+
+/// The change of one key, valid while the key is unchanged.
+struct Edit {
+    key: Bytes,
+    /// 0 if the key does not exist.
+    mod_revision: i64,
+    /// `None` deletes the key.
+    value: Option<Bytes>,
+}
+
+fn shown(key: &[u8]) -> String {
+    key.escape_ascii().to_string()
+}
+
+/// Writes an earlier state of a live keyspace as new revisions. The rewind is incomplete if the report has conflicts.
+///
+/// # Errors
+/// The old state is compacted or not in the backup, or a store rejects a call. Calling again continues a partial rewind.
+pub async fn rewind(session: &Session, name: &str, options: &RewindOptions) -> Result<RewindReport, Error> {
+    Ok(run(session, name, options).await?)
+}
+
+async fn run(session: &Session, name: &str, args: &RewindOptions) -> anyhow::Result<RewindReport> {
+    let (prefix, user) = (args.prefix.as_deref().unwrap_or_default().as_bytes(), args.user.as_deref());
+    let (keyspace, _) = Keyspace::connect(name, user, session).await?;
+    let (to_revision, mut old) = old_state(args, prefix, &keyspace).await?;
+    // The download may have outlasted the token.
+    let (keyspace, from_revision) = Keyspace::connect(name, user, session).await?;
+    let (mut edits, mut leased) = (Vec::new(), Vec::new());
+    let mut compare = |then: Option<KeyValue>, now: Option<KeyValue>| {
+        let sides = || then.iter().chain(&now);
+        let [a, b] = [&then, &now].map(|pair| pair.as_ref().map(|pair| (&pair.value, pair.lease)));
+        let Some(key) = sides().next().map(|pair| Bytes::copy_from_slice(&pair.key)).filter(|_| a != b)
+        else {
+            return;
+        };
+        if sides().any(|pair| pair.lease != 0) {
+            leased.push(shown(&key));
+        } else {
+            edits.push(Edit {
+                key,
+                mod_revision: now.map_or(0, |now| now.mod_revision),
+                value: then.map(|then| then.value),
+            });
+        }
+    };
+    scan(&keyspace, prefix, from_revision, |now| compare(old.remove(&now.key), Some(now))).await?;
+    old.into_values().for_each(|then| compare(Some(then), None));
+    edits.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+    let conflicts = if args.dry_run {
+        Vec::new()
+    } else {
+        session.note(&format!("changing {} keys; `--to {from_revision}` undoes that", edits.len()));
+        apply(&keyspace, &edits).await.context("the rewind is incomplete; run it again to go on")?
+    };
+    edits.retain(|edit| conflicts.binary_search(&edit.key).is_err());
+    let keys = |is_put| {
+        edits.iter().filter(|edit| edit.value.is_some() == is_put).map(|edit| shown(&edit.key)).collect()
+    };
+    Ok(RewindReport {
+        keyspace: name.to_owned(),
+        dry_run: args.dry_run,
+        to_revision,
+        from_revision,
+        put: keys(true),
+        deleted: keys(false),
+        leased,
+        conflicts: conflicts.iter().map(|key| shown(key)).collect(),
+    })
+}
+
+/// Returns the revision to rewind to, and its keys.
+async fn old_state(
+    args: &RewindOptions,
+    prefix: &[u8],
+    keyspace: &Keyspace<'_>,
+) -> anyhow::Result<(i64, BTreeMap<Bytes, KeyValue>)> {
+    let Some(location) = &args.backup else {
+        let Until::Revision(revision) = args.to else {
+            return Err(UsageError::new(
+                "only a continuous backup knows times; add --backup URL, or give a revision",
+            )
+            .into());
+        };
+        let mut keys = BTreeMap::new();
+        scan(keyspace, prefix, revision, |pair| _ = keys.insert(pair.key.clone(), pair)).await?;
+        return Ok((revision, keys));
+    };
+    let (name, place) = (keyspace.name, &location.shown());
+    let backup = match location {
+        BackupLocation::Storage(bucket) => {
+            select(bucket, args.to, args.history.as_deref(), Some(name)).await?
+        }
+        BackupLocation::Directory(_) => None,
+    };
+    let Some((group, Data::Pieces(history, point))) = backup.and_then(|mut backup| backup.groups.pop())
+    else {
+        return Err(unusable(place, "there is no continuous backup; name the URL of `serve --backup-to`"));
+    };
+    // A deleted keyspace of the same name may have been another tenant's.
+    let id = keyspace.store.look(name).await?.map(|found| found.id);
+    if args.history.is_none() && id != Some(group.id) {
+        let why = format!(
+            "the keyspace {name} of that point is a different one; to take its keys anyway, name the --history"
+        );
+        return Err(unusable(place, &why));
+    }
+    let revision = point.plan.revision;
+    if let Some(last) = point.uncertain_until {
+        let why = format!(
+            "at that time the keyspace had a revision from {revision} to {last}; give one of them with --to"
+        );
+        return Err(unusable(place, &why));
+    }
+    Ok((revision, assemble(&history, &group, &point, LiveKeys::new(prefix)).await?.finish()?))
+}
+
+/// Reads the keys with a prefix at a revision, in pages.
+async fn scan(
+    keyspace: &Keyspace<'_>,
+    prefix: &[u8],
+    revision: i64,
+    mut take: impl FnMut(KeyValue),
+) -> anyhow::Result<()> {
+    // The prefix is UTF-8, so its last byte is below 255.
+    let (mut key, range_end): (Bytes, Bytes) = match prefix.split_last() {
+        Some((last, rest)) => (prefix.to_vec().into(), [rest, &[last + 1]].concat().into()),
+        None => ("\0".into(), "\0".into()),
+    };
+    let mut client = keyspace.client();
+    loop {
+        let range = RangeRequest {
+            key,
+            range_end: range_end.clone(),
+            revision,
+            limit: PAGE_KEYS,
+            ..Default::default()
+        };
+        let page = match keyspace.store.in_time(client.range(keyspace.request(range)?)).await {
+            Ok(page) => page,
+            Err(status) if status.code() == Code::OutOfRange && status.message().contains("compacted") => {
+                bail!("revision {revision} is compacted; take it from a continuous backup with --backup URL")
+            }
+            Err(status) => return Err(keyspace.refusal(&status)),
+        };
+        let next = page.kvs.last().filter(|_| page.more).map(|last| [&last.key[..], b"\0"].concat());
+        page.kvs.into_iter().for_each(&mut take);
+        let Some(next) = next else { return Ok(()) };
+        key = next.into();
+    }
+}
+
+/// Writes sorted edits in transactions. Returns the keys that a client has changed meanwhile, sorted.
+async fn apply(keyspace: &Keyspace<'_>, mut edits: &[Edit]) -> anyhow::Result<Vec<Bytes>> {
+    let mut conflicts = Vec::new();
+    while !edits.is_empty() {
+        let mut bytes = 0;
+        let fits = |edit: &&Edit| {
+            bytes += 2 * edit.key.len() + edit.value.as_ref().map_or(0, Bytes::len);
+            bytes <= TXN_BYTES_MAX
+        };
+        let batch;
+        (batch, edits) = edits.split_at(edits.iter().take(TXN_KEYS_MAX).take_while(fits).count().max(1));
+        if commit(keyspace, batch).await? {
+            continue;
+        }
+        for single in batch.chunks(1) {
+            if !commit(keyspace, single).await? {
+                conflicts.push(single[0].key.clone());
+            }
+        }
+    }
+    Ok(conflicts)
+}
+
+/// Writes edits atomically. Returns `false` if one of the keys has changed.
+async fn commit(keyspace: &Keyspace<'_>, edits: &[Edit]) -> anyhow::Result<bool> {
+    let is_unchanged = |edit: &Edit| Compare {
+        key: edit.key.clone(),
+        result: CompareResult::Equal.into(),
+        target: CompareTarget::Mod.into(),
+        target_union: Some(TargetUnion::ModRevision(edit.mod_revision)),
+        ..Compare::default()
+    };
+    let write = |edit: &Edit| {
+        let key = edit.key.clone();
+        let request = match edit.value.clone() {
+            Some(value) => Request::RequestPut(PutRequest { key, value, ..PutRequest::default() }),
+            None => Request::RequestDeleteRange(DeleteRangeRequest { key, ..DeleteRangeRequest::default() }),
+        };
+        RequestOp { request: Some(request) }
+    };
+    let (compare, success) = (edits.iter().map(is_unchanged).collect(), edits.iter().map(write).collect());
+    let request = keyspace.request(TxnRequest { compare, success, failure: Vec::new() })?;
+    let response = keyspace.store.in_time(keyspace.client().txn(request)).await;
+    Ok(response.map_err(|status| keyspace.refusal(&status))?.succeeded)
+}

@@ -1,0 +1,386 @@
+//! The connection to a cluster that backups, restores and rewinds use, and the callback for their progress.
+
+use std::fmt;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, LocalBoxFuture};
+use pontoon_node::Failures;
+use pontoon_proto::etcdserverpb::AuthenticateRequest;
+use pontoon_proto::etcdserverpb::auth_client::AuthClient;
+use pontoon_proto::metadata::KEYSPACE;
+use pontoon_proto::v1::admin_client::AdminClient;
+use pontoon_proto::v1::restore_client::RestoreClient;
+use pontoon_proto::v1::{LookRequest, LookResponse};
+use tonic::body::Body;
+use tonic::metadata::MetadataValue;
+use tonic::{Code, Request, Response, Status};
+use tower::{BoxError, Service, ServiceExt as _};
+
+use crate::error::Error;
+
+type Call = BoxFuture<'static, Result<http::Response<Body>, Status>>;
+
+/// A type-erased gRPC channel to one store. It adds the caller's credentials to each request.
+#[derive(Clone)]
+pub struct Channel(Arc<dyn Fn(http::Request<Body>) -> Call + Send + Sync>);
+
+impl Channel {
+    /// Wraps a gRPC service, such as a tonic channel with an interceptor, or an in-process router.
+    pub fn new<S, B>(service: S) -> Self
+    where
+        S: Service<http::Request<Body>, Response = http::Response<B>> + Clone + Send + Sync + 'static,
+        S::Error: Into<BoxError>,
+        S::Future: Send,
+        B: http_body::Body<Data = bytes::Bytes> + Send + 'static,
+        B::Error: Into<BoxError>,
+    {
+        let erase = |result: Result<http::Response<B>, S::Error>| match result {
+            Ok(response) => Ok(response.map(Body::new)),
+            Err(error) => Err(Status::from_error(error.into())),
+        };
+        Self(Arc::new(move |request| service.clone().oneshot(request).map(erase).boxed()))
+    }
+}
+
+impl fmt::Debug for Channel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Channel")
+    }
+}
+
+impl Service<http::Request<Body>> for Channel {
+    type Response = http::Response<Body>;
+    type Error = Status;
+    type Future = Call;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Call {
+        (self.0)(request)
+    }
+}
+
+/// Opens channels to the stores of one cluster. A session tries the endpoints in order.
+pub trait Connector: Send + Sync {
+    /// The number of endpoints.
+    fn endpoints(&self) -> usize;
+
+    /// Connects to the endpoint with this index. The error names the address and the cause.
+    fn connect(&self, endpoint: usize) -> LocalBoxFuture<'_, Result<Channel, String>>;
+
+    /// Formats an error status that this endpoint returned.
+    fn explain(&self, endpoint: usize, status: &Status) -> String;
+}
+
+impl Connector for Channel {
+    fn endpoints(&self) -> usize {
+        1
+    }
+
+    fn connect(&self, _: usize) -> LocalBoxFuture<'_, Result<Channel, String>> {
+        std::future::ready(Ok(self.clone())).boxed_local()
+    }
+
+    fn explain(&self, _: usize, status: &Status) -> String {
+        format!("{} ({:?})", status.message(), status.code())
+    }
+}
+
+/// A long-running step that reports progress.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub struct Operation {
+    /// `backup`, `restore`, `import` or `export`.
+    pub kind: &'static str,
+    /// The keyspace; empty for the whole cluster.
+    pub keyspace: String,
+    /// The directory or URL, without secrets; may be empty.
+    pub location: String,
+}
+
+/// A report to the callback of [`Session::on_event`].
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub enum Event<'a> {
+    /// A line for the user: a step that begins, or a warning.
+    Note(&'a str),
+    /// An operation has started or advanced. Operations can nest.
+    Progress {
+        /// The operation.
+        operation: &'a Operation,
+        /// The number of completed units.
+        done: u64,
+        /// The number of all units; 0 if unknown.
+        total: u64,
+        /// `keyspaces`, `bytes` or another plural noun.
+        unit: &'a str,
+    },
+    /// An operation has ended, successfully or not.
+    Finished(&'a Operation),
+}
+
+type Callback = Arc<dyn Fn(Event<'_>) + Send + Sync>;
+
+/// Reports the progress of one [`Operation`], and its end when dropped.
+pub struct Progress {
+    operation: Operation,
+    callback: Callback,
+}
+
+impl Progress {
+    /// Reports that `done` of `total` units are complete. A `total` of 0 means unknown.
+    pub fn at(&self, done: u64, total: u64, unit: &str) {
+        (self.callback)(Event::Progress { operation: &self.operation, done, total, unit });
+    }
+}
+
+impl Drop for Progress {
+    fn drop(&mut self) {
+        (self.callback)(Event::Finished(&self.operation));
+    }
+}
+
+impl fmt::Debug for Progress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.operation.fmt(f)
+    }
+}
+
+/// Whether a call may be repeated at another store after a timeout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Retry {
+    Idempotent,
+    /// The first store may have executed the call. Only a failure to connect moves on to the next store.
+    Never,
+}
+
+/// Access to a cluster with one caller's credentials. The stores authorise every call, so an operation can do only what that
+/// caller may.
+///
+/// The operations do blocking file I/O, and their futures are not `Send`. A server runs them with `Handle::block_on` inside
+/// `spawn_blocking`.
+#[derive(Clone)]
+pub struct Session {
+    connector: Arc<dyn Connector>,
+    callback: Callback,
+    pub(crate) timeout: Duration,
+    pub(crate) has_credentials: bool,
+    pub(crate) token_id: Option<u64>,
+    pub(crate) failures: Arc<Failures>,
+}
+
+impl fmt::Debug for Session {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Session").field("timeout", &self.timeout).finish_non_exhaustive()
+    }
+}
+
+impl Session {
+    /// Creates a session over one gRPC service; see [`Channel::new`].
+    pub fn new<S, B>(service: S) -> Self
+    where
+        S: Service<http::Request<Body>, Response = http::Response<B>> + Clone + Send + Sync + 'static,
+        S::Error: Into<BoxError>,
+        S::Future: Send,
+        B: http_body::Body<Data = bytes::Bytes> + Send + 'static,
+        B::Error: Into<BoxError>,
+    {
+        Self::with_connector(Channel::new(service))
+    }
+
+    /// Creates a session that fails over between several stores.
+    pub fn with_connector(connector: impl Connector + 'static) -> Self {
+        Self {
+            connector: Arc::new(connector),
+            callback: Arc::new(|_| {}),
+            timeout: Duration::from_secs(5),
+            has_credentials: false,
+            token_id: None,
+            failures: Failures::new(false),
+        }
+    }
+
+    /// Sets the timeout of a unary call. The default is five seconds.
+    #[must_use]
+    pub fn timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+
+    /// Declares that the channels carry a client certificate, or the operator token with this id.
+    ///
+    /// A restore of the operators requires the token of a saved admin. A snapshot whose definition the caller may not read is
+    /// saved as closed (private) if the caller has credentials.
+    #[must_use]
+    pub fn credentials(self, token_id: Option<u64>) -> Self {
+        Self { has_credentials: true, token_id, ..self }
+    }
+
+    /// Sets the callback for progress and warnings. Any thread may call it.
+    #[must_use]
+    pub fn on_event(self, callback: impl Fn(Event<'_>) + Send + Sync + 'static) -> Self {
+        Self { callback: Arc::new(callback), ..self }
+    }
+
+    /// Sets the failpoints, for crash tests.
+    #[must_use]
+    pub fn failures(self, failures: Arc<Failures>) -> Self {
+        Self { failures, ..self }
+    }
+
+    /// Passes a line for the user to the callback.
+    pub fn note(&self, text: &str) {
+        (self.callback)(Event::Note(text));
+    }
+
+    /// Starts an [`Operation`].
+    #[must_use]
+    pub fn begin(&self, kind: &'static str, keyspace: &str, location: &str) -> Progress {
+        let operation = Operation { kind, keyspace: keyspace.to_owned(), location: location.to_owned() };
+        let progress = Progress { operation, callback: Arc::clone(&self.callback) };
+        progress.at(0, 0, "");
+        progress
+    }
+
+    /// Connects to the first reachable store.
+    ///
+    /// # Errors
+    /// No store is reachable.
+    pub async fn connect(&self) -> anyhow::Result<Store> {
+        self.with_failover(async |store| Ok(store)).await
+    }
+
+    /// Runs `attempt` at each store in turn, until it ends with something other than [`Error::Unavailable`].
+    pub(crate) async fn with_failover<T>(
+        &self,
+        attempt: impl AsyncFn(Store) -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        let mut failures = Vec::new();
+        for endpoint in 0..self.connector.endpoints() {
+            match self.connector.connect(endpoint).await {
+                Ok(channel) => match attempt(Store { session: self.clone(), endpoint, channel }).await {
+                    Err(error) if matches!(error.downcast_ref(), Some(Error::Unavailable(_))) => {
+                        failures.push(error.to_string());
+                    }
+                    result => return result,
+                },
+                Err(why) => failures.push(why),
+            }
+        }
+        let failures = failures.join("; ");
+        Err(Error::Unavailable(format!(
+            "no store answers ({failures}); start one, or name others by --endpoints"
+        ))
+        .into())
+    }
+
+    /// Makes a unary call at the first store that responds.
+    pub(crate) async fn call<T>(
+        &self,
+        retry: Retry,
+        call: impl AsyncFn(Channel) -> Result<Response<T>, Status>,
+    ) -> anyhow::Result<T> {
+        let attempt = async |store: Store| {
+            store.in_time(call(store.channel.clone())).await.map_err(|status| store.refusal(&status))
+        };
+        match retry {
+            Retry::Idempotent => self.with_failover(attempt).await,
+            Retry::Never => attempt(self.connect().await?).await,
+        }
+    }
+
+    /// Like [`Self::call`], for the admin service.
+    pub(crate) async fn admin<T>(
+        &self,
+        retry: Retry,
+        call: impl AsyncFn(&mut AdminClient<Channel>) -> Result<Response<T>, Status>,
+    ) -> anyhow::Result<T> {
+        // The list of all groups has no size limit.
+        let client = |channel| AdminClient::new(channel).max_decoding_message_size(usize::MAX);
+        self.call(retry, async |channel| call(&mut client(channel)).await).await
+    }
+}
+
+/// A connection to one store.
+#[derive(Debug)]
+pub struct Store {
+    session: Session,
+    endpoint: usize,
+    /// The channel, for generated gRPC clients.
+    pub channel: Channel,
+}
+
+impl Store {
+    pub(crate) fn session(&self) -> &Session {
+        &self.session
+    }
+
+    /// Awaits a unary call for at most the session's timeout.
+    pub(crate) async fn in_time<T>(
+        &self,
+        call: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<T, Status> {
+        let timeout = self.session.timeout;
+        match tokio::time::timeout(timeout, call).await {
+            Ok(response) => response.map(Response::into_inner),
+            Err(_elapsed) => Err(Status::unavailable(format!("no answer within {timeout:?}"))),
+        }
+    }
+
+    /// Logs in as `user` (`NAME:PASSWORD`) and returns the token; `None` if the keyspace has authentication disabled.
+    pub(crate) async fn log_in(&self, keyspace: &str, user: &str) -> anyhow::Result<Option<String>> {
+        let (user, password) = user.split_once(':').unwrap_or((user, ""));
+        let login = AuthenticateRequest { name: user.to_owned(), password: password.to_owned() };
+        let mut client = AuthClient::new(self.channel.clone());
+        match self.in_time(client.authenticate(addressed(login, keyspace, None)?)).await {
+            Ok(response) => Ok(Some(response.token)),
+            Err(status) if status.message().ends_with("authentication is not enabled") => Ok(None),
+            Err(status) => Err(self.refusal(&status)),
+        }
+    }
+
+    /// Returns a keyspace's id and restore status, or `None` if there is no such keyspace.
+    ///
+    /// # Errors
+    /// The store rejects the call, or does not respond in time.
+    pub async fn look(&self, keyspace: &str) -> anyhow::Result<Option<LookResponse>> {
+        let mut client = RestoreClient::new(self.channel.clone());
+        match self.in_time(client.look(addressed(LookRequest {}, keyspace, None)?)).await {
+            Ok(found) => Ok(Some(found)),
+            Err(status) if status.code() == Code::NotFound => Ok(None),
+            Err(status) => Err(self.refusal(&status)),
+        }
+    }
+
+    /// Converts this store's error status into an [`Error`].
+    #[must_use]
+    pub fn refusal(&self, status: &Status) -> anyhow::Error {
+        let message = self.session.connector.explain(self.endpoint, status);
+        match status.code() {
+            Code::Unavailable | Code::DeadlineExceeded => Error::Unavailable(message).into(),
+            code => Error::Rejected { code, message }.into(),
+        }
+    }
+}
+
+/// Whether the caller lacks the role for a call, or the store is too old for it.
+pub(crate) fn is_denied(status: &Status) -> bool {
+    matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated | Code::Unimplemented)
+}
+
+/// Builds a request to a keyspace, with an etcd auth token if there is one.
+///
+/// # Errors
+/// The name or the token is not a valid header value.
+pub fn addressed<T>(message: T, keyspace: &str, token: Option<&str>) -> anyhow::Result<Request<T>> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert(KEYSPACE, MetadataValue::try_from(keyspace)?);
+    if let Some(token) = token {
+        request.metadata_mut().insert("token", MetadataValue::try_from(token)?);
+    }
+    Ok(request)
+}

@@ -1,0 +1,12 @@
+//! Snapshots of single keyspaces and logs: their file formats, and how they are downloaded from a store.
+
+pub(crate) mod definition;
+pub(crate) mod download;
+pub(crate) mod file;
+pub(crate) mod log_file;
+mod scratch;
+mod source;
+
+pub use definition::describe;
+pub use scratch::Scratch;
+pub use source::Source;

@@ -1,0 +1,161 @@
+//! The source of a restore: a file from `keyspace save`, or an etcd database. It is verified completely before anything is
+//! created that would need a rollback.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, bail};
+use bytes::Bytes;
+use pontoon_etcd_file::EtcdFile;
+use pontoon_kv::archive::{Contents, ContentsHasher};
+use pontoon_proto::v1::NewKeyspace;
+
+use super::definition;
+use super::file::{CHUNK_BYTES, MAGIC, check, read_up_to, revision};
+use super::scratch::Scratch;
+
+/// A checked source.
+#[expect(clippy::large_enum_variant, reason = "a command has one source")]
+#[derive(Debug)]
+pub enum Source {
+    /// A snapshot in Pontoon's format.
+    Saved {
+        /// The file.
+        path: PathBuf,
+        /// The length excluding the definition and the checksum.
+        length: u64,
+        /// The snapshot's revision.
+        revision: i64,
+        /// `None` if it is the default one, or the file is of an older version.
+        definition: Option<NewKeyspace>,
+    },
+    /// An etcd snapshot or data directory.
+    Etcd {
+        /// The file or directory.
+        path: PathBuf,
+        /// The opened database.
+        file: EtcdFile,
+        /// Whether users and roles are included.
+        users: bool,
+        /// Only the keys with this prefix are taken.
+        prefix: Bytes,
+        /// etcd's `HashKV` of the database.
+        hash: u32,
+    },
+}
+
+impl Source {
+    /// Opens and checks a file or an etcd's data directory.
+    pub fn open(path: &Path, users: bool) -> anyhow::Result<Self> {
+        Self::open_prefix(path, users, Bytes::new())
+    }
+
+    /// As [`Self::open`], for the keys of an etcd that have a prefix.
+    pub fn open_prefix(path: &Path, users: bool, prefix: Bytes) -> anyhow::Result<Self> {
+        let is_saved = || {
+            let mut magic = [0; MAGIC.len()];
+            Ok::<_, std::io::Error>(read_up_to(&mut File::open(path)?, &mut magic)? > 0 && magic == MAGIC)
+        };
+        let shown = Scratch::shown(path);
+        if prefix.is_empty()
+            && !path.is_dir()
+            && is_saved().with_context(|| format!("cannot read {shown}"))?
+        {
+            let (definition, length) = definition::read(path, check(path)?)?;
+            return Ok(Self::Saved { path: path.to_owned(), length, revision: revision(path)?, definition });
+        }
+        let checked = || {
+            let file = EtcdFile::open(path)?;
+            pontoon_kv::saved_from_etcd_prefix(&file, &prefix, users, &mut |_| true)?;
+            let hash = file.hash_kv()?;
+            anyhow::Ok(Self::Etcd { path: path.to_owned(), file, users, prefix, hash })
+        };
+        checked().with_context(|| format!("{shown} cannot be restored"))
+    }
+
+    /// Refuses an etcd file without a checksum, as `etcdutl snapshot restore` does. A data directory has none.
+    pub fn require_checksum(&self) -> anyhow::Result<()> {
+        match self {
+            Self::Etcd { path, file, .. } if !file.has_checksum() && !path.is_dir() => bail!(
+                "{} has no checksum: it is a truncated snapshot, or a member's database that may lack the last writes; name the \
+                 member's data directory, or accept the file with --skip-hash-check",
+                Scratch::shown(path)
+            ),
+            _ => Ok(()),
+        }
+    }
+
+    /// The definition that was saved with it.
+    pub fn definition(&self) -> Option<NewKeyspace> {
+        match self {
+            Self::Saved { definition, .. } => definition.clone(),
+            Self::Etcd { .. } => None,
+        }
+    }
+
+    /// Reads it once and summarises it.
+    pub(crate) fn contents(&self) -> anyhow::Result<Contents> {
+        let (mut hasher, mut fed) = (ContentsHasher::new(self.revision()), Ok(()));
+        self.read(&mut |bytes| {
+            fed = hasher.feed(&bytes);
+            fed.is_ok()
+        })?;
+        Ok(fed.and_then(|()| hasher.finish())?)
+    }
+
+    /// The snapshot's revision.
+    pub fn revision(&self) -> i64 {
+        match self {
+            Self::Saved { revision, .. } => *revision,
+            Self::Etcd { file, .. } => file.revision(),
+        }
+    }
+
+    /// The number of bytes that `read` yields, or 0 if that is not known in advance.
+    pub(crate) fn length(&self) -> u64 {
+        match self {
+            Self::Saved { length, .. } => *length,
+            Self::Etcd { .. } => 0,
+        }
+    }
+
+    /// etcd's hash of the keys, if the source is an etcd database.
+    pub(crate) fn etcd_hash(&self) -> Option<u32> {
+        match self {
+            Self::Saved { .. } => None,
+            Self::Etcd { hash, .. } => Some(*hash),
+        }
+    }
+
+    /// Passes the snapshot to `give` in chunks, until the end or until `give` returns `false`.
+    pub(crate) fn read(&self, give: &mut dyn FnMut(Bytes) -> bool) -> anyhow::Result<()> {
+        match self {
+            Self::Saved { path, length, .. } => {
+                read_saved(path, *length, give).with_context(|| format!("cannot read {}", path.display()))
+            }
+            Self::Etcd { path, file, users, prefix, .. } => {
+                // A single value may be larger than a gRPC message.
+                let mut split =
+                    |bytes: Bytes| bytes.chunks(CHUNK_BYTES).all(|chunk| give(bytes.slice_ref(chunk)));
+                pontoon_kv::saved_from_etcd_prefix(file, prefix, *users, &mut split)
+                    .with_context(|| format!("cannot read {}", path.display()))
+            }
+        }
+    }
+}
+
+fn read_saved(path: &Path, length: u64, give: &mut dyn FnMut(Bytes) -> bool) -> std::io::Result<()> {
+    let mut file = File::open(path)?;
+    let mut left = length;
+    while left > 0 {
+        let mut data = vec![0; CHUNK_BYTES.min(usize::try_from(left).unwrap_or(usize::MAX))];
+        let got = read_up_to(&mut file, &mut data)?;
+        data.truncate(got);
+        left -= got as u64;
+        // If the file was truncated meanwhile, the store detects that.
+        if got == 0 || !give(data.into()) {
+            break;
+        }
+    }
+    Ok(())
+}
