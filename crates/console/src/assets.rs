@@ -61,7 +61,7 @@ fn tag(bytes: &[u8]) -> String {
 }
 
 /// The file of this name; the empty one is the page itself.
-pub(crate) fn answer(name: &str, headers: &HeaderMap) -> Response {
+pub(crate) fn serve(name: &str, headers: &HeaderMap) -> Response {
     let name = if name.is_empty() { "index.html" } else { name };
     let Some(asset) = ASSETS.iter().find(|asset| asset.name == name) else {
         return (StatusCode::NOT_FOUND, "there is no such file; the console begins at /console/\n")
@@ -73,19 +73,19 @@ pub(crate) fn answer(name: &str, headers: &HeaderMap) -> Response {
         known.flat_map(|value| value.split(',')).any(|one| one.trim().trim_start_matches("W/") == tag);
     let mut response =
         if is_known { StatusCode::NOT_MODIFIED.into_response() } else { asset.bytes.into_response() };
-    let answers = response.headers_mut();
-    answers.insert(header::CONTENT_TYPE, HeaderValue::from_static(asset.kind));
+    let response_headers = response.headers_mut();
+    response_headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(asset.kind));
     if let Ok(tag) = HeaderValue::from_str(&tag) {
-        answers.insert(header::ETAG, tag);
+        response_headers.insert(header::ETAG, tag);
     }
     // A store of another version may answer the next time.
-    answers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-    guard(answers);
+    response_headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+    add_security_headers(response_headers);
     response
 }
 
 /// Adds the security headers that every response carries.
-pub(crate) fn guard(headers: &mut HeaderMap) {
+pub(crate) fn add_security_headers(headers: &mut HeaderMap) {
     headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(header::REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
@@ -143,13 +143,13 @@ mod tests {
     }
 
     #[test]
-    fn who_has_a_file_already_is_told_so() {
-        let first = answer("", &HeaderMap::new());
+    fn a_matching_etag_gets_not_modified() {
+        let first = serve("", &HeaderMap::new());
         assert_eq!(first.status(), StatusCode::OK);
         let tag = first.headers()[header::ETAG].clone();
         let again = HeaderMap::from_iter([(header::IF_NONE_MATCH, tag)]);
-        assert_eq!(answer("", &again).status(), StatusCode::NOT_MODIFIED);
-        assert_eq!(answer("style.css", &again).status(), StatusCode::OK);
-        assert_eq!(answer("../Cargo.toml", &HeaderMap::new()).status(), StatusCode::NOT_FOUND);
+        assert_eq!(serve("", &again).status(), StatusCode::NOT_MODIFIED);
+        assert_eq!(serve("style.css", &again).status(), StatusCode::OK);
+        assert_eq!(serve("../Cargo.toml", &HeaderMap::new()).status(), StatusCode::NOT_FOUND);
     }
 }

@@ -13,18 +13,18 @@
 //! [`Own`] is the gRPC service through which each store reports on itself, including the last hour of metrics, which [`Ring`] keeps in
 //! 20 KiB of memory. The store that served the page queries the others.
 
-mod ask;
 mod assets;
-mod door;
-mod own;
+mod error;
+mod origin;
 mod pages;
 mod query;
-mod refusal;
+mod reports;
 mod ring;
+mod rpc;
 mod table;
 
-pub use ask::Service;
-pub use door::Reach;
-pub use own::Own;
+pub use origin::Reach;
 pub use pages::{Console, Parts};
+pub use reports::Own;
 pub use ring::{INTERVAL, Point, Ring};
+pub use rpc::Service;

@@ -17,10 +17,10 @@ use pontoon_proto::v1 as api;
 use serde::{Deserialize, Serialize};
 use tonic::{Code, Status};
 
-use crate::ask::{self, Caller, Service};
-use crate::door::{self, Reach, Standing};
+use crate::error::ApiError;
+use crate::origin::{self, Origin, Reach};
 use crate::query::Query;
-use crate::refusal::Refusal;
+use crate::rpc::{self, Caller, Service};
 use crate::{assets, table};
 
 mod actions;
@@ -40,7 +40,7 @@ mod tenants;
 mod trends;
 
 /// The timeout of one request, just below the page's own.
-const ANSWER_MAX: Duration = Duration::from_secs(9);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// The parts of a store that the console uses.
 pub struct Parts {
@@ -95,7 +95,7 @@ impl Console {
     /// without one counts as remote.
     pub fn routes(&self, reach: Reach) -> Router {
         let site = Site { console: self.clone(), reach };
-        let questions = Router::new()
+        let api = Router::new()
             .route("/session", get(session::session))
             .route("/overview", get(overview::overview))
             .route("/trends", get(trends::trends))
@@ -121,14 +121,14 @@ impl Console {
             .route("/login", post(keys::login))
             .route("/moves", get(moves::moves))
             .route("/links", get(links::links))
-            .layer(middleware::from_fn(in_time))
+            .layer(middleware::from_fn(with_timeout))
             .with_state(site);
         Router::new()
             .route("/", get(to_the_page))
             .route("/console", get(to_the_page))
             .route("/console/", get(page))
             .route("/console/{*name}", get(file))
-            .nest("/console/api", questions)
+            .nest("/console/api", api)
     }
 }
 
@@ -137,22 +137,22 @@ async fn to_the_page() -> Redirect {
 }
 
 async fn page(headers: HeaderMap) -> Response {
-    assets::answer("", &headers)
+    assets::serve("", &headers)
 }
 
 async fn file(Path(name): Path<String>, headers: HeaderMap) -> Response {
-    assets::answer(&name, &headers)
+    assets::serve(&name, &headers)
 }
 
-async fn in_time(request: Request, next: Next) -> Response {
+async fn with_timeout(request: Request, next: Next) -> Response {
     let message = match *request.method() {
         http::Method::POST => {
             "the request timed out, and may still take effect; reload the page before you retry"
         }
         _ => "the request timed out",
     };
-    let late = || Refusal::new(StatusCode::GATEWAY_TIMEOUT, message).into_response();
-    tokio::time::timeout(ANSWER_MAX, next.run(request)).await.unwrap_or_else(|_| late())
+    let late = || ApiError::new(StatusCode::GATEWAY_TIMEOUT, message).into_response();
+    tokio::time::timeout(REQUEST_TIMEOUT, next.run(request)).await.unwrap_or_else(|_| late())
 }
 
 /// The console on one listener.
@@ -169,23 +169,23 @@ impl Site {
 
     /// Whether the admin API requires no login, because there is no admin.
     async fn is_open(&self, caller: &Caller) -> bool {
-        let question = caller.nobody().admin(api::StatusRequest { group: "meta".to_owned() });
-        match ask::admin(self.service()).status(question).await {
+        let request = caller.anonymous().admin(api::StatusRequest { group: "meta".to_owned() });
+        match rpc::admin(self.service()).status(request).await {
             Ok(_) => true,
             Err(status) => !matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied),
         }
     }
 
     /// Rejects changes through a listener that is more exposed than the admin API. The admin API then checks the caller's role.
-    async fn check_changes_allowed(&self, asked: &Asked) -> Result<(), Refusal> {
+    async fn check_changes_allowed(&self, req: &ApiRequest) -> Result<(), ApiError> {
         if self.reach == Reach::Wider && self.console.0.parts.admin_is_apart {
-            return Err(Refusal::forbidden(
+            return Err(ApiError::forbidden(
                 "the admin API has its own listener (--listen-admin), so the metrics listener accepts no changes; give the \
                  console its own listener with --listen-console",
             ));
         }
-        if !asked.standing.near && self.is_open(&asked.caller).await {
-            return Err(Refusal::forbidden(
+        if !req.origin.reaches_client_port && self.is_open(&req.caller).await {
+            return Err(ApiError::forbidden(
                 "this cluster has no admin, so the metrics listener accepts changes only from the store's own machine; add an \
                  admin, or use --listen-console",
             ));
@@ -196,9 +196,9 @@ impl Site {
     /// Rejects a caller whose role may not read data, which is a viewer.
     ///
     /// The probe is `ReadLog`, which needs the same role. On a keyspace it fails after authorization, and reads nothing.
-    async fn check_reads_data(&self, caller: &Caller, keyspace: &str) -> Result<(), Refusal> {
+    async fn check_reads_data(&self, caller: &Caller, keyspace: &str) -> Result<(), ApiError> {
         let probe = caller.admin(api::ReadLogRequest { name: keyspace.to_owned(), ..Default::default() });
-        match ask::admin(self.service()).read_log(probe).await {
+        match rpc::admin(self.service()).read_log(probe).await {
             Err(status) if matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated) => {
                 Err(status.into())
             }
@@ -207,65 +207,65 @@ impl Site {
     }
 
     /// The stores of the cluster.
-    async fn stores(&self, caller: &Caller) -> Result<Vec<api::StoreSummary>, Refusal> {
-        let question = caller.admin(api::ListStoresRequest {});
-        Ok(ask::admin(self.service()).list_stores(question).await?.into_inner().stores)
+    async fn stores(&self, caller: &Caller) -> Result<Vec<api::StoreSummary>, ApiError> {
+        let request = caller.admin(api::ListStoresRequest {});
+        Ok(rpc::admin(self.service()).list_stores(request).await?.into_inner().stores)
     }
 
     /// The gRPC services of a store.
     fn reach(&self, store: &api::StoreSummary) -> Result<Service, Status> {
-        let needs = &self.console.0.parts;
-        if store.store == needs.store {
-            return Ok(needs.service.clone());
+        let store_parts = &self.console.0.parts;
+        if store.store == store_parts.store {
+            return Ok(store_parts.service.clone());
         }
         if store.client.is_empty() {
             return Err(Status::unavailable("it has not said where it is reached"));
         }
-        ask::dial(&needs.dialer, &store.client)
+        rpc::dial(&store_parts.dialer, &store.client)
     }
 }
 
-/// A request that has passed the checks of [`door`], and its caller.
+/// A request that has passed the checks of [`origin`], and its caller.
 #[derive(Debug)]
-struct Asked {
+struct ApiRequest {
     caller: Caller,
     query: Query,
-    standing: Standing,
+    origin: Origin,
 }
 
-impl FromRequestParts<Site> for Asked {
-    type Rejection = Refusal;
+impl FromRequestParts<Site> for ApiRequest {
+    type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut http::request::Parts, site: &Site) -> Result<Self, Refusal> {
-        let needs = &site.console.0.parts;
-        let standing = door::judge(parts, site.reach, &needs.names)?;
-        if site.reach == Reach::Wider && needs.asks_for_certificates {
-            return Err(Refusal::forbidden(
+    async fn from_request_parts(parts: &mut http::request::Parts, site: &Site) -> Result<Self, ApiError> {
+        let store_parts = &site.console.0.parts;
+        let origin = origin::classify(parts, site.reach, &store_parts.names)?;
+        if site.reach == Reach::Wider && store_parts.asks_for_certificates {
+            return Err(ApiError::forbidden(
                 "this cluster requires client certificates, which the metrics listener cannot check; give the console its own \
                  listener with --listen-console",
             ));
         }
         let caller = Caller::of(parts);
-        if site.reach == Reach::Wider && needs.admin_is_apart && site.is_open(&caller).await {
-            return Err(Refusal::forbidden(
+        if site.reach == Reach::Wider && store_parts.admin_is_apart && site.is_open(&caller).await {
+            return Err(ApiError::forbidden(
                 "the admin API has its own listener (--listen-admin) and requires no login; give the console its own listener \
                  with --listen-console, or add an admin",
             ));
         }
-        if !standing.by_own_name && site.is_open(&caller).await {
-            return Err(Refusal::forbidden(
+        if !origin.has_trusted_host && site.is_open(&caller).await {
+            return Err(ApiError::forbidden(
                 "this cluster has no admin, so the console accepts only known host names; use the store's IP address, localhost, \
                  or the host of --advertise-client",
             ));
         }
-        Ok(Self { caller, query: Query::parse(parts.uri.query().unwrap_or_default()), standing })
+        Ok(Self { caller, query: Query::parse(parts.uri.query().unwrap_or_default()), origin })
     }
 }
 
 /// A JSON response.
-struct Answer<T>(T);
+struct Json<T>(T);
 
-impl<T: Serialize> IntoResponse for Answer<T> {
+impl<T: Serialize> IntoResponse for Json<T> {
     fn into_response(self) -> Response {
         let Ok(body) = serde_json::to_vec(&self.0) else {
             return StatusCode::INTERNAL_SERVER_ERROR.into_response();
@@ -274,21 +274,21 @@ impl<T: Serialize> IntoResponse for Answer<T> {
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-        assets::guard(headers);
+        assets::add_security_headers(headers);
         response
     }
 }
 
-type Answered<T> = Result<Answer<T>, Refusal>;
+type ApiResult<T> = Result<Json<T>, ApiError>;
 
-fn json_body<'a, T: Deserialize<'a>>(body: &'a Bytes) -> Result<T, Refusal> {
-    serde_json::from_slice(body).map_err(|error| Refusal::bad(format!("invalid request body: {error}")))
+fn json_body<'a, T: Deserialize<'a>>(body: &'a Bytes) -> Result<T, ApiError> {
+    serde_json::from_slice(body).map_err(|error| ApiError::bad(format!("invalid request body: {error}")))
 }
 
 /// The inverse of [`id`].
-fn parse_id(text: &str) -> Result<u64, Refusal> {
+fn parse_id(text: &str) -> Result<u64, ApiError> {
     let id = u64::from_str_radix(text, 16).ok().filter(|_| text.len() == 16);
-    id.ok_or_else(|| Refusal::bad(format!("{text:?} is not an id; an id has 16 hex digits")))
+    id.ok_or_else(|| ApiError::bad(format!("{text:?} is not an id; an id has 16 hex digits")))
 }
 
 /// Formats the id of a store, a keyspace or a token as the command line does.

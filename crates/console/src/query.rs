@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use percent_encoding::percent_decode_str;
 
-use crate::refusal::Refusal;
+use crate::error::ApiError;
 
 /// The parameters of one request. The last value of a repeated parameter wins.
 #[derive(Clone, Debug, Default)]
@@ -31,32 +31,32 @@ impl Query {
     }
 
     /// A number; `default` if there is none.
-    pub(crate) fn number<T: FromStr>(&self, name: &str, default: T) -> Result<T, Refusal> {
+    pub(crate) fn number<T: FromStr>(&self, name: &str, default: T) -> Result<T, ApiError> {
         match self.text(name) {
             "" => Ok(default),
-            text => text.parse().map_err(|_| Refusal::bad(format!("{name} is {text:?}; give a number"))),
+            text => text.parse().map_err(|_| ApiError::bad(format!("{name} is {text:?}; give a number"))),
         }
     }
 
     /// A store id in hex; `None` if the parameter is absent.
-    pub(crate) fn store(&self, name: &str) -> Result<Option<u64>, Refusal> {
+    pub(crate) fn store(&self, name: &str) -> Result<Option<u64>, ApiError> {
         match self.text(name) {
             "" => Ok(None),
             text => u64::from_str_radix(text, 16).map(Some).map_err(|_| {
-                Refusal::bad(format!("{name} is {text:?}; give the id of a store, 16 hexadecimal digits"))
+                ApiError::bad(format!("{name} is {text:?}; give the id of a store, 16 hexadecimal digits"))
             }),
         }
     }
 
     /// Base64-encoded bytes; empty if the parameter is absent.
-    pub(crate) fn bytes(&self, name: &str) -> Result<Vec<u8>, Refusal> {
+    pub(crate) fn bytes(&self, name: &str) -> Result<Vec<u8>, ApiError> {
         decode(name, self.text(name))
     }
 }
 
 /// Reads base64.
-pub(crate) fn decode(name: &str, text: &str) -> Result<Vec<u8>, Refusal> {
-    STANDARD.decode(text).map_err(|_| Refusal::bad(format!("{name} is not base64")))
+pub(crate) fn decode(name: &str, text: &str) -> Result<Vec<u8>, ApiError> {
+    STANDARD.decode(text).map_err(|_| ApiError::bad(format!("{name} is not base64")))
 }
 
 /// Encodes a key or a value, which may be binary, as base64.

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use pontoon_proto::v1::{FiguresResponse, Keyspace, KeyspaceCondition};
 
 /// The cache lifetime of a table, just below the page's polling interval.
-const FRESH: Duration = Duration::from_secs(4);
+const CACHE_TTL: Duration = Duration::from_secs(4);
 /// The idle time after which a caller's table is dropped.
-const KEPT: Duration = Duration::from_secs(60);
+const IDLE_MAX: Duration = Duration::from_secs(60);
 /// The number of cached tables. Each caller has its own, because permissions differ.
 const CALLERS_MAX: usize = 8;
 
@@ -43,19 +43,19 @@ impl Table {
     /// Joins the keyspaces, sorted by name, with each store's report. Rates are computed against `before`.
     pub(crate) fn new(
         keyspaces: Vec<Keyspace>,
-        told: &[(u64, FiguresResponse)],
+        reports: &[(u64, FiguresResponse)],
         before: Option<&Self>,
         now: Instant,
     ) -> Self {
         let mut figures = BTreeMap::new();
-        for (store, told) in told {
-            for (at, id) in told.ids.iter().enumerate() {
-                let condition = told.conditions.get(at).and_then(|c| KeyspaceCondition::try_from(*c).ok());
+        for (store, reports) in reports {
+            for (at, id) in reports.ids.iter().enumerate() {
+                let condition = reports.conditions.get(at).and_then(|c| KeyspaceCondition::try_from(*c).ok());
                 let condition = condition.unwrap_or_default();
                 let leads = !matches!(condition, KeyspaceCondition::Leaderless | KeyspaceCondition::Dormant);
                 // The leader's report overrides that of a replica that knows no leader.
                 if leads || !figures.contains_key(id) {
-                    figures.insert(*id, (leads.then_some(*store), told, at, condition));
+                    figures.insert(*id, (leads.then_some(*store), reports, at, condition));
                 }
             }
         }
@@ -80,12 +80,12 @@ impl Table {
                 condition: KeyspaceCondition::Unspecified,
                 commit: 0,
             };
-            if let Some((leader, told, at, condition)) = figures.get(&id) {
+            if let Some((leader, reports, at, condition)) = figures.get(&id) {
                 let figure = |column: &[u64]| column.get(*at).copied().unwrap_or(0);
                 row.leader = *leader;
-                row.size = Some((figure(&told.size_bytes), figure(&told.quota_bytes)));
+                row.size = Some((figure(&reports.size_bytes), figure(&reports.quota_bytes)));
                 row.condition = *condition;
-                row.commit = figure(&told.commit);
+                row.commit = figure(&reports.commit);
                 let since = passed.filter(|passed| *passed > 0.0).zip(earlier.get(&id));
                 row.rate = since.map(|(passed, before)| row.commit.saturating_sub(*before) as f64 / passed);
             }
@@ -96,7 +96,7 @@ impl Table {
 
     /// Whether the cached table can still be used.
     pub(crate) fn is_fresh(&self, now: Instant) -> bool {
-        now - self.at < FRESH
+        now - self.at < CACHE_TTL
     }
 }
 
@@ -131,7 +131,7 @@ impl By {
 
 /// A filter and a sort order.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Wanted<'a> {
+pub(crate) struct Filter<'a> {
     /// A substring of the name, in lower case.
     pub(crate) search: &'a str,
     pub(crate) only_unwell: bool,
@@ -144,19 +144,19 @@ pub(crate) struct Wanted<'a> {
 /// Returns the indexes of the matching rows in sort order. `worse` is a row's severity (0 is healthy), and `leader` a store's name.
 pub(crate) fn find<'a>(
     rows: &'a [Row],
-    wanted: Wanted<'_>,
-    worse: impl Fn(&Row) -> u8,
+    wanted: Filter<'_>,
+    severity: impl Fn(&Row) -> u8,
     leader: impl Fn(u64) -> &'a str,
 ) -> Vec<usize> {
     let fits = |row: &Row| {
         row.name.contains(wanted.search)
             && wanted.closed.is_none_or(|closed| closed == row.closed)
-            && (!wanted.only_unwell || worse(row) > 0)
+            && (!wanted.only_unwell || severity(row) > 0)
     };
     let mut found: Vec<_> = (0..rows.len()).filter(|at| fits(&rows[*at])).collect();
     let order = |a: &Row, b: &Row| match wanted.by {
         By::Name => Ordering::Equal,
-        By::State => worse(b).cmp(&worse(a)),
+        By::State => severity(b).cmp(&severity(a)),
         By::Leader => a.leader.map(&leader).cmp(&b.leader.map(&leader)),
         By::Rate => a.rate.unwrap_or(-1.0).total_cmp(&b.rate.unwrap_or(-1.0)),
         By::Size => a.size.cmp(&b.size),
@@ -177,44 +177,44 @@ pub(crate) fn find<'a>(
 
 /// One caller's cached table.
 #[derive(Debug, Default)]
-pub(crate) struct Seen {
+pub(crate) struct Slot {
     /// Concurrent requests wait for this lock and share one refresh.
     pub(crate) table: tokio::sync::Mutex<Option<Arc<Table>>>,
 }
 
 /// The cached tables of the active callers.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Tables(Arc<Mutex<Vec<Kept>>>);
+pub(crate) struct Tables(Arc<Mutex<Vec<Entry>>>);
 
 #[derive(Debug)]
-struct Kept {
+struct Entry {
     caller: Vec<u8>,
-    asked: Instant,
-    seen: Arc<Seen>,
+    last_used: Instant,
+    slot: Arc<Slot>,
 }
 
 impl Tables {
     /// Returns a caller's cache entry, creating it if needed. A task drops it when the caller is idle.
-    pub(crate) fn of(&self, caller: &[u8]) -> Arc<Seen> {
+    pub(crate) fn of(&self, caller: &[u8]) -> Arc<Slot> {
         let now = Instant::now();
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(kept) = all.iter_mut().find(|kept| kept.caller == caller) {
-            kept.asked = now;
-            return Arc::clone(&kept.seen);
+        if let Some(entry) = all.iter_mut().find(|entry| entry.caller == caller) {
+            entry.last_used = now;
+            return Arc::clone(&entry.slot);
         }
         if all.len() == CALLERS_MAX {
-            let oldest = (0..all.len()).min_by_key(|at| all[*at].asked);
+            let oldest = (0..all.len()).min_by_key(|at| all[*at].last_used);
             oldest.map(|at| all.swap_remove(at));
         }
-        let seen = Arc::new(Seen::default());
-        all.push(Kept { caller: caller.to_vec(), asked: now, seen: Arc::clone(&seen) });
+        let slot = Arc::new(Slot::default());
+        all.push(Entry { caller: caller.to_vec(), last_used: now, slot: Arc::clone(&slot) });
         let (tables, caller) = (self.clone(), caller.to_vec());
         tokio::spawn(async move {
-            while tables.is_wanted(&caller) {
-                tokio::time::sleep(KEPT).await;
+            while tables.evict_if_idle(&caller) {
+                tokio::time::sleep(IDLE_MAX).await;
             }
         });
-        seen
+        slot
     }
 
     /// Drops every caller's table.
@@ -223,10 +223,10 @@ impl Tables {
     }
 
     /// Drops the table of an idle caller, and returns whether the caller still has one.
-    fn is_wanted(&self, caller: &[u8]) -> bool {
+    fn evict_if_idle(&self, caller: &[u8]) -> bool {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.retain(|kept| kept.caller != caller || kept.asked.elapsed() < KEPT);
-        all.iter().any(|kept| kept.caller == caller)
+        all.retain(|entry| entry.caller != caller || entry.last_used.elapsed() < IDLE_MAX);
+        all.iter().any(|entry| entry.caller == caller)
     }
 }
 
@@ -244,7 +244,7 @@ mod tests {
         names.iter().enumerate().map(one).collect()
     }
 
-    fn told(rows: &[(u64, u64, u64, KeyspaceCondition)]) -> FiguresResponse {
+    fn reports(rows: &[(u64, u64, u64, KeyspaceCondition)]) -> FiguresResponse {
         FiguresResponse {
             ids: rows.iter().map(|r| r.0).collect(),
             size_bytes: rows.iter().map(|r| r.1).collect(),
@@ -256,17 +256,17 @@ mod tests {
 
     use KeyspaceCondition::{Full, Leaderless, Serves};
 
-    fn worse(row: &Row) -> u8 {
+    fn severity(row: &Row) -> u8 {
         u8::from(row.condition != Serves)
     }
 
     #[test]
-    fn what_the_leaders_tell_counts_more_than_what_others_do() {
+    fn the_report_of_a_leader_overrides_those_of_followers() {
         let names = ["a", "b", "c", "d"];
         let now = Instant::now();
         let first = [
-            (1, told(&[(0, 5, 10, Serves), (1, 7, 1, Leaderless), (2, 1, 1, Leaderless)])),
-            (2, told(&[(1, 8, 2, Full)])),
+            (1, reports(&[(0, 5, 10, Serves), (1, 7, 1, Leaderless), (2, 1, 1, Leaderless)])),
+            (2, reports(&[(1, 8, 2, Full)])),
         ];
         let before = Table::new(keyspaces(&names), &first, None, now);
         let leaders: Vec<_> =
@@ -282,7 +282,7 @@ mod tests {
             ]
         );
         assert!(before.rows.iter().all(|row| row.rate.is_none()), "one look gives no rate");
-        let next = [(1, told(&[(0, 5, 60, Serves), (3, 0, 9, Serves)]))];
+        let next = [(1, reports(&[(0, 5, 60, Serves), (3, 0, 9, Serves)]))];
         let after = Table::new(keyspaces(&names), &next, Some(&before), now + Duration::from_secs(5));
         assert_eq!(after.rows[0].rate, Some(10.0));
         assert_eq!(after.rows[3].rate, None, "it was not known before");
@@ -293,23 +293,23 @@ mod tests {
         let rows = [(0, 5, 0, Serves), (1, 9, 0, Full), (2, 5, 0, Serves), (3, 7, 0, Serves)];
         let table = Table::new(
             keyspaces(&["alpha", "beta", "gamma", "gamut"]),
-            &[(1, told(&rows))],
+            &[(1, reports(&rows))],
             None,
             Instant::now(),
         );
-        let wanted = Wanted { search: "", only_unwell: false, closed: None, by: By::Name, down: false };
-        let found = |wanted| find(&table.rows, wanted, worse, |_| "n1");
+        let wanted = Filter { search: "", only_unwell: false, closed: None, by: By::Name, down: false };
+        let found = |wanted| find(&table.rows, wanted, severity, |_| "n1");
         assert_eq!(found(wanted), [0, 1, 2, 3]);
-        assert_eq!(found(Wanted { down: true, ..wanted }), [3, 2, 1, 0]);
-        assert_eq!(found(Wanted { search: "gam", ..wanted }), [2, 3]);
-        assert_eq!(found(Wanted { by: By::Size, down: true, ..wanted }), [1, 3, 0, 2]);
-        assert_eq!(found(Wanted { by: By::State, ..wanted }), [1, 0, 2, 3]);
-        assert_eq!(found(Wanted { only_unwell: true, ..wanted }), [1]);
-        assert!(found(Wanted { search: "none", ..wanted }).is_empty());
+        assert_eq!(found(Filter { down: true, ..wanted }), [3, 2, 1, 0]);
+        assert_eq!(found(Filter { search: "gam", ..wanted }), [2, 3]);
+        assert_eq!(found(Filter { by: By::Size, down: true, ..wanted }), [1, 3, 0, 2]);
+        assert_eq!(found(Filter { by: By::State, ..wanted }), [1, 0, 2, 3]);
+        assert_eq!(found(Filter { only_unwell: true, ..wanted }), [1]);
+        assert!(found(Filter { search: "none", ..wanted }).is_empty());
     }
 
     #[tokio::test]
-    async fn callers_have_tables_of_their_own_and_the_one_who_left_first_gives_way() {
+    async fn each_caller_has_a_table_and_the_least_recently_used_is_evicted() {
         let tables = Tables::default();
         let (a, b) = (tables.of(b"a"), tables.of(b"b"));
         assert!(Arc::ptr_eq(&a, &tables.of(b"a")) && !Arc::ptr_eq(&a, &b));

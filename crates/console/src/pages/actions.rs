@@ -7,9 +7,9 @@ use pontoon_proto::v1 as api;
 use serde::{Deserialize, Serialize};
 
 use super::limits::Configured;
-use super::{Answer, Answered, Asked, Site, json_body, parse_id};
-use crate::ask;
-use crate::refusal::Refusal;
+use super::{ApiRequest, ApiResult, Json, Site, json_body, parse_id};
+use crate::error::ApiError;
+use crate::rpc;
 
 /// The response to a successful change.
 #[derive(Serialize)]
@@ -17,18 +17,18 @@ pub(super) struct Done {}
 
 impl Site {
     /// Drops the cached keyspace tables, so that the next page shows the change.
-    fn changed(&self) -> Answer<Done> {
+    fn changed(&self) -> Json<Done> {
         self.console.0.tables.clear();
-        Answer(Done {})
+        Json(Done {})
     }
 }
 
 /// Checks that the user typed the keyspace's name, as the command line requires on a terminal.
-fn check_confirmation(name: &str, typed: &str) -> Result<(), Refusal> {
+fn check_confirmation(name: &str, typed: &str) -> Result<(), ApiError> {
     if typed.trim() == name {
         return Ok(());
     }
-    Err(Refusal::bad(format!("nothing was changed; type the name {name:?} to confirm")))
+    Err(ApiError::bad(format!("nothing was changed; type the name {name:?} to confirm")))
 }
 
 #[derive(Deserialize)]
@@ -44,8 +44,8 @@ struct Create {
     limits: Configured,
 }
 
-pub(super) async fn create(State(site): State<Site>, asked: Asked, body: Bytes) -> Answered<Done> {
-    site.check_changes_allowed(&asked).await?;
+pub(super) async fn create(State(site): State<Site>, req: ApiRequest, body: Bytes) -> ApiResult<Done> {
+    site.check_changes_allowed(&req).await?;
     let Create { name, replicas, closed, limits } = json_body(&body)?;
     let limits =
         Some(api::KeyspaceLimits::from(limits)).filter(|limits| *limits != api::KeyspaceLimits::default());
@@ -53,21 +53,21 @@ pub(super) async fn create(State(site): State<Site>, asked: Asked, body: Bytes) 
     let request = api::CreateManyRequest {
         keyspaces: vec![api::NewKeyspace { name, replicas, limits, closed, ..Default::default() }],
     };
-    let request = asked.caller.admin(tokio_stream::once(request));
-    let mut responses = ask::keyspaces(site.service()).create_many(request).await?.into_inner();
+    let request = req.caller.admin(tokio_stream::once(request));
+    let mut responses = rpc::keyspaces(site.service()).create_many(request).await?.into_inner();
     let outcome = responses.message().await?.and_then(|response| response.outcomes.into_iter().next());
     let outcome =
         outcome.ok_or_else(|| tonic::Status::internal("the store ended the stream without an outcome"))?;
     // The audit log records the call's outcome when the stream ends.
     responses.message().await?;
     if outcome.unchanged {
-        return Err(Refusal::new(
+        return Err(ApiError::new(
             StatusCode::CONFLICT,
             format!("the keyspace {:?} exists already", outcome.name),
         ));
     }
     if !outcome.error.is_empty() {
-        return Err(Refusal::bad(outcome.error));
+        return Err(ApiError::bad(outcome.error));
     }
     Ok(site.changed())
 }
@@ -79,11 +79,11 @@ struct ChangeLimits {
     limits: Configured,
 }
 
-pub(super) async fn limits(State(site): State<Site>, asked: Asked, body: Bytes) -> Answered<Done> {
-    site.check_changes_allowed(&asked).await?;
+pub(super) async fn limits(State(site): State<Site>, req: ApiRequest, body: Bytes) -> ApiResult<Done> {
+    site.check_changes_allowed(&req).await?;
     let ChangeLimits { name, limits } = json_body(&body)?;
     let request = api::SetLimitsRequest { name, change: Some(limits.into()) };
-    ask::limits(site.service()).set_limits(asked.caller.admin(request)).await?;
+    rpc::limits(site.service()).set_limits(req.caller.admin(request)).await?;
     Ok(site.changed())
 }
 
@@ -96,12 +96,12 @@ struct ChangeAccess {
     confirm: String,
 }
 
-pub(super) async fn access(State(site): State<Site>, asked: Asked, body: Bytes) -> Answered<Done> {
-    site.check_changes_allowed(&asked).await?;
+pub(super) async fn access(State(site): State<Site>, req: ApiRequest, body: Bytes) -> ApiResult<Done> {
+    site.check_changes_allowed(&req).await?;
     let ChangeAccess { name, closed, confirm } = json_body(&body)?;
     check_confirmation(&name, &confirm)?;
     let request = api::CloseKeyspaceRequest { name, open: !closed };
-    ask::operators(site.service()).close_keyspace(asked.caller.admin(request)).await?;
+    rpc::operators(site.service()).close_keyspace(req.caller.admin(request)).await?;
     Ok(site.changed())
 }
 
@@ -117,12 +117,12 @@ struct Delete {
     confirm: String,
 }
 
-pub(super) async fn delete(State(site): State<Site>, asked: Asked, body: Bytes) -> Answered<Done> {
-    site.check_changes_allowed(&asked).await?;
+pub(super) async fn delete(State(site): State<Site>, req: ApiRequest, body: Bytes) -> ApiResult<Done> {
+    site.check_changes_allowed(&req).await?;
     let Delete { name, id, grace_ms, confirm } = json_body(&body)?;
     check_confirmation(&name, &confirm)?;
     let request = api::RetireRequest { name, id: parse_id(&id)?, grace_ms: Some(grace_ms) };
-    ask::keyspaces(site.service()).retire(asked.caller.admin(request)).await?;
+    rpc::keyspaces(site.service()).retire(req.caller.admin(request)).await?;
     Ok(site.changed())
 }
 
@@ -136,17 +136,17 @@ struct Purge {
 }
 
 /// Removes the data of a deleted keyspace. Unlike [`delete`], it refuses a keyspace that was undeleted since the page was loaded.
-pub(super) async fn purge(State(site): State<Site>, asked: Asked, body: Bytes) -> Answered<Done> {
-    site.check_changes_allowed(&asked).await?;
+pub(super) async fn purge(State(site): State<Site>, req: ApiRequest, body: Bytes) -> ApiResult<Done> {
+    site.check_changes_allowed(&req).await?;
     let Purge { name, id, confirm } = json_body(&body)?;
     check_confirmation(&name, &confirm)?;
-    let (id, mut client) = (parse_id(&id)?, ask::keyspaces(site.service()));
-    let deleted = client.list_retired(asked.caller.admin(api::ListRetiredRequest {})).await?.into_inner();
+    let (id, mut client) = (parse_id(&id)?, rpc::keyspaces(site.service()));
+    let deleted = client.list_retired(req.caller.admin(api::ListRetiredRequest {})).await?.into_inner();
     if !deleted.keyspaces.iter().any(|keyspace| keyspace.id == id) {
         let message = format!("nothing was changed; {name:?} is no longer among the deleted keyspaces");
-        return Err(Refusal::new(StatusCode::CONFLICT, message));
+        return Err(ApiError::new(StatusCode::CONFLICT, message));
     }
-    client.retire(asked.caller.admin(api::RetireRequest { name, id, grace_ms: Some(0) })).await?;
+    client.retire(req.caller.admin(api::RetireRequest { name, id, grace_ms: Some(0) })).await?;
     Ok(site.changed())
 }
 
@@ -160,10 +160,10 @@ struct Undelete {
     new_name: String,
 }
 
-pub(super) async fn undelete(State(site): State<Site>, asked: Asked, body: Bytes) -> Answered<Done> {
-    site.check_changes_allowed(&asked).await?;
+pub(super) async fn undelete(State(site): State<Site>, req: ApiRequest, body: Bytes) -> ApiResult<Done> {
+    site.check_changes_allowed(&req).await?;
     let Undelete { name, id, new_name } = json_body(&body)?;
     let request = api::UndeleteRequest { name, id: parse_id(&id)?, new_name };
-    ask::keyspaces(site.service()).undelete(asked.caller.admin(request)).await?;
+    rpc::keyspaces(site.service()).undelete(req.caller.admin(request)).await?;
     Ok(site.changed())
 }

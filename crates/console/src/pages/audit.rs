@@ -11,9 +11,9 @@ use serde::Serialize;
 use serde_json::Value;
 use tonic::Code;
 
-use super::{Answer, Answered, Asked, Site};
-use crate::ask;
-use crate::refusal::Refusal;
+use super::{ApiRequest, ApiResult, Json, Site};
+use crate::error::ApiError;
+use crate::rpc;
 
 /// Records per page, and per range request.
 const PAGE: usize = 50;
@@ -67,17 +67,17 @@ fn matching(kv: &KeyValue, search: &str) -> Option<Record> {
     })
 }
 
-pub(super) async fn audit(State(site): State<Site>, asked: Asked) -> Answered<Page> {
-    let (caller, query) = (&asked.caller, &asked.query);
+pub(super) async fn audit(State(site): State<Site>, req: ApiRequest) -> ApiResult<Page> {
+    let (caller, query) = (&req.caller, &req.query);
     // Without an admin, a keyspace with the log's name is an ordinary one.
     if site.is_open(caller).await {
-        return Ok(Answer(Page::default()));
+        return Ok(Json(Page::default()));
     }
     site.check_reads_data(caller, AUDIT_NAME).await?;
     let prefix = match query.text("class") {
         "" => String::new(),
         class @ ("tenant-data" | "refused" | "unauthenticated") => format!("{class}/"),
-        _ => return Err(Refusal::bad("the class is empty, tenant-data, refused or unauthenticated")),
+        _ => return Err(ApiError::bad("the class is empty, tenant-data, refused or unauthenticated")),
     };
     let search = query.text("search").trim().to_lowercase();
     // `g` sorts after every hex digit.
@@ -94,7 +94,7 @@ pub(super) async fn audit(State(site): State<Site>, asked: Asked) -> Answered<Pa
             sort_target: SortTarget::Key.into(),
             ..RangeRequest::default()
         };
-        let response = match ask::kv(site.service()).range(caller.keyspace(AUDIT_NAME, request)?).await {
+        let response = match rpc::kv(site.service()).range(caller.keyspace(AUDIT_NAME, request)?).await {
             Ok(response) => response.into_inner(),
             // The stores create the keyspace for the first record.
             Err(status) if status.code() == Code::NotFound => break,
@@ -108,5 +108,5 @@ pub(super) async fn audit(State(site): State<Site>, asked: Asked) -> Answered<Pa
             _ => break,
         }
     }
-    Ok(Answer(page))
+    Ok(Json(page))
 }

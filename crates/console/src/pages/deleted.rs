@@ -6,8 +6,8 @@ use axum::extract::State;
 use pontoon_proto::v1::{ListRetiredRequest, RetiredKeyspace};
 use serde::Serialize;
 
-use super::{Answer, Answered, Asked, Site, id};
-use crate::ask;
+use super::{ApiRequest, ApiResult, Json, Site, id};
+use crate::rpc;
 
 const ROWS_MAX: usize = 20;
 
@@ -27,10 +27,10 @@ struct Row {
     until_ms: u64,
 }
 
-pub(super) async fn deleted(State(site): State<Site>, asked: Asked) -> Answered<Deleted> {
-    let request = asked.caller.admin(ListRetiredRequest {});
-    let mut all = ask::keyspaces(site.service()).list_retired(request).await?.into_inner().keyspaces;
-    let search = asked.query.text("search").trim().to_lowercase();
+pub(super) async fn deleted(State(site): State<Site>, req: ApiRequest) -> ApiResult<Deleted> {
+    let request = req.caller.admin(ListRetiredRequest {});
+    let mut all = rpc::keyspaces(site.service()).list_retired(request).await?.into_inner().keyspaces;
+    let search = req.query.text("search").trim().to_lowercase();
     all.retain(|keyspace| keyspace.name.contains(&search));
     all.sort_by_key(|keyspace| Reverse(keyspace.at_ms));
     let row = |keyspace: RetiredKeyspace| Row {
@@ -39,5 +39,5 @@ pub(super) async fn deleted(State(site): State<Site>, asked: Asked) -> Answered<
         at_ms: keyspace.at_ms,
         until_ms: keyspace.until_ms,
     };
-    Ok(Answer(Deleted { total: all.len(), rows: all.into_iter().take(ROWS_MAX).map(row).collect() }))
+    Ok(Json(Deleted { total: all.len(), rows: all.into_iter().take(ROWS_MAX).map(row).collect() }))
 }

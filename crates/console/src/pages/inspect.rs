@@ -6,8 +6,8 @@ use pontoon_proto::keyspace::v1::{HistoryRequest, Sample, UsageRequest};
 use serde_json::{Value, json};
 use tonic::Status;
 
-use super::keys::{refused, wants_user};
-use super::{Answer, Answered, Asked, Site};
+use super::keys::{keyspace_error, wants_user};
+use super::{ApiRequest, ApiResult, Json, Site};
 use crate::query::encode;
 
 /// Versions on one page, and the leading bytes of each value that it shows.
@@ -15,8 +15,8 @@ const VERSIONS: u32 = 50;
 const VALUE_BYTES: u32 = 60;
 
 /// Asks the page for a login if the keyspace needs an etcd user, and reports any other error.
-fn failed(status: Status) -> Answered<Value> {
-    if wants_user(&status) { Ok(Answer(json!({ "login": true }))) } else { Err(refused(status)) }
+fn failed(status: Status) -> ApiResult<Value> {
+    if wants_user(&status) { Ok(Json(json!({ "login": true }))) } else { Err(keyspace_error(status)) }
 }
 
 fn extent(sample: Option<Sample>) -> Value {
@@ -24,14 +24,14 @@ fn extent(sample: Option<Sample>) -> Value {
     json!({ "sampled": size, "total": population, "exact": size == population })
 }
 
-pub(super) async fn usage(State(site): State<Site>, asked: Asked) -> Answered<Value> {
-    let name = site.keys_of(&asked).await?;
+pub(super) async fn usage(State(site): State<Site>, req: ApiRequest) -> ApiResult<Value> {
+    let name = site.keys_of(&req).await?;
     let request = UsageRequest {
-        prefix: asked.query.bytes("prefix")?.into(),
-        separator: asked.query.text("separator").to_owned().into(),
+        prefix: req.query.bytes("prefix")?.into(),
+        separator: req.query.text("separator").to_owned().into(),
         ..UsageRequest::default()
     };
-    let request = asked.caller.keyspace(name, request)?;
+    let request = req.caller.keyspace(name, request)?;
     let usage = match InspectClient::new(site.service().clone()).usage(request).await {
         Ok(response) => response.into_inner(),
         Err(status) => return failed(status),
@@ -49,7 +49,7 @@ pub(super) async fn usage(State(site): State<Site>, asked: Asked) -> Answered<Va
     });
     let hot =
         usage.hot_keys.iter().map(|hot| json!({ "key": encode(&hot.key), "rate": hot.writes_per_second }));
-    Ok(Answer(json!({
+    Ok(Json(json!({
         "revision": usage.revision,
         "size": usage.size_bytes,
         "prefixes": prefixes.collect::<Vec<_>>(),
@@ -61,15 +61,15 @@ pub(super) async fn usage(State(site): State<Site>, asked: Asked) -> Answered<Va
     })))
 }
 
-pub(super) async fn history(State(site): State<Site>, asked: Asked) -> Answered<Value> {
-    let name = site.keys_of(&asked).await?;
+pub(super) async fn history(State(site): State<Site>, req: ApiRequest) -> ApiResult<Value> {
+    let name = site.keys_of(&req).await?;
     let request = HistoryRequest {
-        key: asked.query.bytes("key")?.into(),
-        before_revision: asked.query.number("before", 0)?,
+        key: req.query.bytes("key")?.into(),
+        before_revision: req.query.number("before", 0)?,
         limit: VERSIONS,
         value_bytes_max: VALUE_BYTES,
     };
-    let request = asked.caller.keyspace(name, request)?;
+    let request = req.caller.keyspace(name, request)?;
     let history = match InspectClient::new(site.service().clone()).history(request).await {
         Ok(response) => response.into_inner(),
         Err(status) => return failed(status),
@@ -94,7 +94,7 @@ pub(super) async fn history(State(site): State<Site>, asked: Asked) -> Answered<
             "author": author,
         })
     });
-    Ok(Answer(json!({
+    Ok(Json(json!({
         "versions": versions.collect::<Vec<_>>(),
         "more": history.more,
         "compacted": history.compact_revision,

@@ -16,10 +16,10 @@ use serde::{Deserialize, Serialize};
 use tokio_stream::StreamExt as _;
 use tonic::{Code, Status};
 
-use super::{Answer, Answered, Asked, Site, json_body};
-use crate::ask::{self, Caller};
+use super::{ApiRequest, ApiResult, Json, Site, json_body};
+use crate::error::ApiError;
 use crate::query::{decode, encode};
-use crate::refusal::Refusal;
+use crate::rpc::{self, Caller};
 
 mod list;
 
@@ -37,20 +37,20 @@ impl Site {
     ///
     /// # Errors
     /// The caller could not read the keys through the client port.
-    pub(super) async fn keys_of<'a>(&self, asked: &'a Asked) -> Result<&'a str, Refusal> {
-        let name = asked.query.text("keyspace");
-        let question = asked.caller.admin(DescribeKeyspaceRequest { name: name.to_owned() });
-        ask::admin(self.service()).describe_keyspace(question).await?;
-        if asked.standing.near {
+    pub(super) async fn keys_of<'a>(&self, req: &'a ApiRequest) -> Result<&'a str, ApiError> {
+        let name = req.query.text("keyspace");
+        let request = req.caller.admin(DescribeKeyspaceRequest { name: name.to_owned() });
+        rpc::admin(self.service()).describe_keyspace(request).await?;
+        if req.origin.reaches_client_port {
             return Ok(name);
         }
-        if self.is_open(&asked.caller).await {
-            return Err(Refusal::forbidden(
+        if self.is_open(&req.caller).await {
+            return Err(ApiError::forbidden(
                 "this cluster has no admin, so the metrics listener shows keys only on the store's own machine; add an admin, or \
                  use --listen-console",
             ));
         }
-        self.check_reads_data(&asked.caller, name).await?;
+        self.check_reads_data(&req.caller, name).await?;
         Ok(name)
     }
 }
@@ -62,12 +62,12 @@ pub(super) fn wants_user(status: &Status) -> bool {
 }
 
 /// Converts a keyspace's error. A 401 would make the page log the operator out, so it becomes a 403.
-pub(super) fn refused(status: Status) -> Refusal {
+pub(super) fn keyspace_error(status: Status) -> ApiError {
     let code = match status.code() {
         Code::Unauthenticated => StatusCode::FORBIDDEN,
         _ => return status.into(),
     };
-    Refusal::new(code, status.message())
+    ApiError::new(code, status.message())
 }
 
 /// Returns the exclusive `range_end` for `prefix`, or `[0]` (etcd's "to the end") if it has no upper bound.
@@ -89,13 +89,13 @@ async fn range(
     name: &str,
     request: RangeRequest,
 ) -> Result<(pontoon_proto::etcdserverpb::RangeResponse, bool), Status> {
-    let mut client = ask::kv(site.service());
-    let confirmed = ask::in_time(client.range(caller.keyspace(name, request.clone())?)).await;
+    let mut client = rpc::kv(site.service());
+    let confirmed = rpc::with_timeout(client.range(caller.keyspace(name, request.clone())?)).await;
     match confirmed {
-        Ok(answer) => Ok((answer.into_inner(), false)),
+        Ok(response) => Ok((response.into_inner(), false)),
         Err(status) if matches!(status.code(), Code::DeadlineExceeded | Code::Unavailable) => {
             let request = RangeRequest { serializable: true, ..request };
-            Ok((ask::in_time(client.range(caller.keyspace(name, request)?)).await?.into_inner(), true))
+            Ok((rpc::with_timeout(client.range(caller.keyspace(name, request)?)).await?.into_inner(), true))
         }
         Err(status) => Err(status),
     }
@@ -174,13 +174,13 @@ async fn history(
     Ok((versions, Some("There are older versions.")))
 }
 
-pub(super) async fn one(State(site): State<Site>, asked: Asked) -> Answered<One> {
-    let name = site.keys_of(&asked).await?;
-    let (key, revision) = (asked.query.bytes("key")?, asked.query.number("revision", 0)?);
+pub(super) async fn one(State(site): State<Site>, req: ApiRequest) -> ApiResult<One> {
+    let name = site.keys_of(&req).await?;
+    let (key, revision) = (req.query.bytes("key")?, req.query.number("revision", 0)?);
     let request = RangeRequest { key: key.clone().into(), revision, ..Default::default() };
-    let (found, _) = range(&site, &asked.caller, name, request).await.map_err(refused)?;
-    let (history, end) = history(&site, &asked.caller, name, &key, revision).await.map_err(refused)?;
-    Ok(Answer(One { found: found.kvs.into_iter().next().map(Value::from), history, end }))
+    let (found, _) = range(&site, &req.caller, name, request).await.map_err(keyspace_error)?;
+    let (history, end) = history(&site, &req.caller, name, &key, revision).await.map_err(keyspace_error)?;
+    Ok(Json(One { found: found.kvs.into_iter().next().map(Value::from), history, end }))
 }
 
 /// A change of one key, conditional on the revision that the user saw. 0 means that the key must not exist.
@@ -199,11 +199,11 @@ pub(super) struct Done {
 
 async fn change(
     site: &Site,
-    asked: &Asked,
+    req: &ApiRequest,
     change: &Change,
     operation: request_op::Request,
-) -> Answered<Done> {
-    let name = site.keys_of(asked).await?;
+) -> ApiResult<Done> {
+    let name = site.keys_of(req).await?;
     let as_seen = Compare {
         result: compare::CompareResult::Equal.into(),
         target: compare::CompareTarget::Mod.into(),
@@ -213,30 +213,30 @@ async fn change(
     };
     let success = vec![RequestOp { request: Some(operation) }];
     let request = TxnRequest { compare: vec![as_seen], success, failure: Vec::new() };
-    let request = asked.caller.keyspace(name, request)?;
-    let answer = ask::kv(site.service()).txn(request).await.map_err(refused)?.into_inner();
-    if !answer.succeeded {
+    let request = req.caller.keyspace(name, request)?;
+    let response = rpc::kv(site.service()).txn(request).await.map_err(keyspace_error)?.into_inner();
+    if !response.succeeded {
         let message = match change.mod_revision {
             0 => "this key exists already; open it to change its value",
             _ => "another client has changed this key; reload it",
         };
-        return Err(Refusal::new(StatusCode::CONFLICT, message));
+        return Err(ApiError::new(StatusCode::CONFLICT, message));
     }
-    Ok(Answer(Done { revision: answer.header.map_or(0, |header| header.revision) }))
+    Ok(Json(Done { revision: response.header.map_or(0, |header| header.revision) }))
 }
 
-pub(super) async fn put(State(site): State<Site>, asked: Asked, body: Bytes) -> Answered<Done> {
+pub(super) async fn put(State(site): State<Site>, req: ApiRequest, body: Bytes) -> ApiResult<Done> {
     let requested: Change = json_body(&body)?;
     let (key, value) = (decode("key", &requested.key)?.into(), decode("value", &requested.value)?.into());
     // An existing key keeps its lease.
     let put = PutRequest { key, value, ignore_lease: requested.mod_revision != 0, ..Default::default() };
-    change(&site, &asked, &requested, request_op::Request::RequestPut(put)).await
+    change(&site, &req, &requested, request_op::Request::RequestPut(put)).await
 }
 
-pub(super) async fn delete(State(site): State<Site>, asked: Asked, body: Bytes) -> Answered<Done> {
+pub(super) async fn delete(State(site): State<Site>, req: ApiRequest, body: Bytes) -> ApiResult<Done> {
     let requested: Change = json_body(&body)?;
     let delete = DeleteRangeRequest { key: decode("key", &requested.key)?.into(), ..Default::default() };
-    change(&site, &asked, &requested, request_op::Request::RequestDeleteRange(delete)).await
+    change(&site, &req, &requested, request_op::Request::RequestDeleteRange(delete)).await
 }
 
 #[derive(Deserialize)]
@@ -250,12 +250,12 @@ pub(super) struct Token {
     token: String,
 }
 
-pub(super) async fn login(State(site): State<Site>, asked: Asked, body: Bytes) -> Answered<Token> {
-    let keyspace = site.keys_of(&asked).await?;
+pub(super) async fn login(State(site): State<Site>, req: ApiRequest, body: Bytes) -> ApiResult<Token> {
+    let keyspace = site.keys_of(&req).await?;
     let Login { name, password } = json_body(&body)?;
-    let request = asked.caller.without_user().keyspace(keyspace, AuthenticateRequest { name, password })?;
-    let answer = ask::auth(site.service()).authenticate(request).await.map_err(refused)?;
-    Ok(Answer(Token { token: answer.into_inner().token }))
+    let request = req.caller.without_user().keyspace(keyspace, AuthenticateRequest { name, password })?;
+    let response = rpc::auth(site.service()).authenticate(request).await.map_err(keyspace_error)?;
+    Ok(Json(Token { token: response.into_inner().token }))
 }
 
 #[derive(Default, Serialize)]
@@ -289,7 +289,7 @@ struct Changed {
 }
 
 async fn users(site: &Site, caller: &Caller, name: &str) -> Result<Users, Status> {
-    let mut client = ask::auth(site.service());
+    let mut client = rpc::auth(site.service());
     let status = client.auth_status(caller.keyspace(name, AuthStatusRequest {})?).await?.into_inner();
     let names = client.user_list(caller.keyspace(name, AuthUserListRequest {})?).await?.into_inner().users;
     let mut users = Vec::new();
@@ -307,7 +307,7 @@ async fn users(site: &Site, caller: &Caller, name: &str) -> Result<Users, Status
 async fn changes(site: &Site, caller: &Caller, name: &str) -> Result<Changes, Status> {
     let newest =
         RangeRequest { key: vec![0].into(), serializable: true, keys_only: true, ..Default::default() };
-    let newest = ask::kv(site.service()).range(caller.keyspace(name, newest)?).await?.into_inner();
+    let newest = rpc::kv(site.service()).range(caller.keyspace(name, newest)?).await?.into_inner();
     let newest = newest.header.map_or(0, |header| header.revision);
     if newest <= 1 {
         return Ok(Changes::default());
@@ -323,19 +323,20 @@ async fn changes(site: &Site, caller: &Caller, name: &str) -> Result<Changes, St
     let mut found: Vec<Event> = Vec::new();
     let mut from = (newest - RECENT + 1).max(2);
     loop {
-        let asked = caller.keyspace(name, tokio_stream::once(create(from)).chain(tokio_stream::pending()))?;
-        let mut answers = ask::watch(site.service()).watch(asked).await?.into_inner();
+        let request =
+            caller.keyspace(name, tokio_stream::once(create(from)).chain(tokio_stream::pending()))?;
+        let mut responses = rpc::watch(site.service()).watch(request).await?.into_inner();
         let mut compacted = 0;
-        while let Some(answer) = answers.next().await {
-            let answer = answer?;
-            if answer.canceled {
-                if answer.compact_revision == 0 {
-                    return Err(Status::permission_denied(answer.cancel_reason));
+        while let Some(response) = responses.next().await {
+            let response = response?;
+            if response.canceled {
+                if response.compact_revision == 0 {
+                    return Err(Status::permission_denied(response.cancel_reason));
                 }
-                compacted = answer.compact_revision;
+                compacted = response.compact_revision;
                 break;
             }
-            found.extend(answer.events);
+            found.extend(response.events);
             if found.last().and_then(|event| event.kv.as_ref()).is_some_and(|kv| kv.mod_revision >= newest) {
                 break;
             }
@@ -361,16 +362,16 @@ async fn changes(site: &Site, caller: &Caller, name: &str) -> Result<Changes, St
 }
 
 /// The users and recent changes for a keyspace's page. A failure becomes a message, so that the rest of the page still loads.
-pub(super) async fn users_and_changes(site: &Site, asked: &Asked, name: &str) -> (Users, Changes) {
+pub(super) async fn users_and_changes(site: &Site, req: &ApiRequest, name: &str) -> (Users, Changes) {
     let closed = |why: String| {
         (
             Users { closed: Some(why.clone()), ..Users::default() },
             Changes { closed: Some(why), ..Changes::default() },
         )
     };
-    match ask::in_time(async { Ok(site.keys_of(asked).await) }).await {
+    match rpc::with_timeout(async { Ok(site.keys_of(req).await) }).await {
         Ok(Ok(_)) => {}
-        Ok(Err(refusal)) => return closed(refusal.message),
+        Ok(Err(error)) => return closed(error.message),
         Err(late) => return closed(late.message().to_owned()),
     }
     let why = |status: &Status| match wants_user(status) {
@@ -378,8 +379,8 @@ pub(super) async fn users_and_changes(site: &Site, asked: &Asked, name: &str) ->
         false => status.message().to_owned(),
     };
     let (users, changes) = tokio::join!(
-        ask::in_time(users(site, &asked.caller, name)),
-        ask::in_time(changes(site, &asked.caller, name))
+        rpc::with_timeout(users(site, &req.caller, name)),
+        rpc::with_timeout(changes(site, &req.caller, name))
     );
     (
         users.unwrap_or_else(|status| Users { closed: Some(why(&status)), ..Users::default() }),
@@ -400,10 +401,10 @@ mod tests {
     }
 
     #[test]
-    fn a_keyspace_that_wants_its_user_is_told_from_an_operator_who_has_to_log_in() {
+    fn a_missing_user_login_is_distinguished_from_a_missing_operator_login() {
         assert!(wants_user(&Status::invalid_argument("etcdserver: user name is empty")));
         assert!(wants_user(&Status::unauthenticated("etcdserver: invalid auth token")));
         assert!(!wants_user(&Status::unauthenticated("log in")));
-        assert_eq!(refused(Status::unauthenticated("x")).code, StatusCode::FORBIDDEN);
+        assert_eq!(keyspace_error(Status::unauthenticated("x")).code, StatusCode::FORBIDDEN);
     }
 }

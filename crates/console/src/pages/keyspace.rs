@@ -9,8 +9,8 @@ use tonic::Status;
 
 use super::keys::{self, Changes, Users};
 use super::limits::{Class, Configured};
-use super::{Answer, Answered, Asked, Site, Sizes, id, name_of};
-use crate::ask::{self, Caller, Service};
+use super::{ApiRequest, ApiResult, Json, Site, Sizes, id, name_of};
+use crate::rpc::{self, Caller, Service};
 
 #[derive(Serialize)]
 pub(super) struct Keyspace {
@@ -60,8 +60,8 @@ struct Limits {
 }
 
 impl From<api::GetLimitsResponse> for Limits {
-    fn from(told: api::GetLimitsResponse) -> Self {
-        let (limits, taken) = (told.limits.unwrap_or_default(), told.r#use.unwrap_or_default());
+    fn from(reported: api::GetLimitsResponse) -> Self {
+        let (limits, taken) = (reported.limits.unwrap_or_default(), reported.r#use.unwrap_or_default());
         Self {
             requests: limits.requests_per_second,
             bytes: limits.bytes_per_second,
@@ -104,10 +104,12 @@ fn phase(server: Option<&api::GroupServer>) -> &'static str {
     }
 }
 
-fn failure(told: &api::ReplicaHealth) -> String {
-    match told.status() {
-        _ if !told.failure.is_empty() => told.failure.clone(),
-        _ if told.without_state => "its state was lost and is being fetched from another store".to_owned(),
+fn failure(reported: &api::ReplicaHealth) -> String {
+    match reported.status() {
+        _ if !reported.failure.is_empty() => reported.failure.clone(),
+        _ if reported.without_state => {
+            "its state was lost and is being fetched from another store".to_owned()
+        }
         MemberStatus::Failed => "it has failed; the log of its store says why".to_owned(),
         MemberStatus::InDoubt => {
             "it may have lost its last record, and does not count until it is up to date".to_owned()
@@ -126,7 +128,7 @@ fn replicas(
     let last = leader.map(|leader| leader.last).filter(|last| *last > 0);
     let last = last.or_else(|| group.replicas.iter().map(|replica| replica.commit).max()).unwrap_or(0);
     let replica = |store: &u64| {
-        let told = group.replicas.iter().find(|replica| replica.store == *store);
+        let reported = group.replicas.iter().find(|replica| replica.store == *store);
         let seen =
             leader.and_then(|leader| leader.followers.iter().find(|follower| follower.store == *store));
         let server = status.and_then(|status| status.servers.iter().find(|server| server.store == *store));
@@ -134,7 +136,7 @@ fn replicas(
         let at = match seen {
             _ if leads => Some(last),
             Some(seen) => Some(seen.match_index),
-            None => told.map(|told| told.commit),
+            None => reported.map(|reported| reported.commit),
         };
         Replica {
             store: id(*store),
@@ -150,7 +152,7 @@ fn replicas(
                 .iter()
                 .find(|silent| silent.store == *store)
                 .map(|silent| silent.reason.clone()),
-            failure: told.map(failure).unwrap_or_default(),
+            failure: reported.map(failure).unwrap_or_default(),
             snapshot: seen.is_some_and(|seen| seen.snapshot),
         }
     };
@@ -167,7 +169,7 @@ struct Details {
 }
 
 async fn details(service: &Service, caller: &Caller, name: &str) -> Result<Details, Status> {
-    let mut client = ask::admin(service);
+    let mut client = rpc::admin(service);
     let described =
         client.describe_keyspace(caller.admin(api::DescribeKeyspaceRequest { name: name.to_owned() }));
     let described = described.await?.into_inner();
@@ -176,8 +178,8 @@ async fn details(service: &Service, caller: &Caller, name: &str) -> Result<Detai
         Some(api::status_response::View::Group(group)) => Some(group),
         _ => None,
     });
-    let question = caller.admin(api::GetLimitsRequest { name: name.to_owned() });
-    let limits = ask::limits(service).get_limits(question).await;
+    let request = caller.admin(api::GetLimitsRequest { name: name.to_owned() });
+    let limits = rpc::limits(service).get_limits(request).await;
     Ok(Details { described, status, limits: limits.ok().map(|limits| limits.into_inner().into()) })
 }
 
@@ -193,23 +195,23 @@ fn write_p99(health: &api::HealthResponse, stores: &[u64]) -> u64 {
     writes.map(|latency| latency.p99_us).max().unwrap_or(0)
 }
 
-pub(super) async fn keyspace(State(site): State<Site>, asked: Asked) -> Answered<Keyspace> {
-    let (caller, name) = (&asked.caller, asked.query.text("keyspace"));
-    let question = api::HealthRequest { alone: false, group: name.to_owned() };
-    let mut health = ask::admin(site.service()).health(caller.admin(question)).await?.into_inner();
+pub(super) async fn keyspace(State(site): State<Site>, req: ApiRequest) -> ApiResult<Keyspace> {
+    let (caller, name) = (&req.caller, req.query.text("keyspace"));
+    let request = api::HealthRequest { alone: false, group: name.to_owned() };
+    let mut health = rpc::admin(site.service()).health(caller.admin(request)).await?.into_inner();
     let explained = diagnosis::explain(&health);
     let group = health.group.take().unwrap_or_default();
     // Without a leader, ask any store whose replica reported.
     let knows = group.leader.or_else(|| group.replicas.first().map(|replica| replica.store));
-    let asked_store = health.stores.iter().find(|store| Some(store.store) == knows);
-    let service = asked_store.map_or_else(|| Ok(site.service().clone()), |store| site.reach(store))?;
+    let source = health.stores.iter().find(|store| Some(store.store) == knows);
+    let service = source.map_or_else(|| Ok(site.service().clone()), |store| site.reach(store))?;
     let (details, (users, recent)) = tokio::join!(
-        ask::in_time(details(&service, caller, name)),
-        keys::users_and_changes(&site, &asked, name)
+        rpc::with_timeout(details(&service, caller, name)),
+        keys::users_and_changes(&site, &req, name)
     );
     // The local store knows the definition even without a replica.
     let details = match details {
-        Err(_) => ask::in_time(self::details(site.service(), caller, name)).await,
+        Err(_) => rpc::with_timeout(self::details(site.service(), caller, name)).await,
         details => details,
     };
     let (described, status, limits) = match details {
@@ -221,7 +223,7 @@ pub(super) async fn keyspace(State(site): State<Site>, asked: Asked) -> Answered
         group.replicas.iter().find(|r| Some(r.store) == group.leader).or_else(|| group.replicas.first());
     let closed =
         described.as_ref().and_then(|described| described.keyspace.as_ref()).map(|keyspace| keyspace.closed);
-    Ok(Answer(Keyspace {
+    Ok(Json(Keyspace {
         closed,
         managed: name == AUDIT_NAME && closed == Some(true),
         write_p99: write_p99(&health, &group.stores),

@@ -11,10 +11,10 @@ use pontoon_proto::v1::{
 use serde::Serialize;
 use tonic::Status;
 
-use super::{Answer, Answered, Asked, Site, name_of};
-use crate::ask::{self, Caller};
-use crate::refusal::Refusal;
-use crate::table::{self, By, Row, Table, Wanted};
+use super::{ApiRequest, ApiResult, Json, Site, name_of};
+use crate::error::ApiError;
+use crate::rpc::{self, Caller};
+use crate::table::{self, By, Filter, Row, Table};
 
 /// The largest page size.
 const ROWS_MAX: usize = 500;
@@ -59,7 +59,7 @@ pub(super) enum Availability {
 }
 
 pub(super) fn availability(row: &Row, stores: &[StoreSummary]) -> Availability {
-    let up = row.replicas.iter().filter(|id| answers(stores, **id)).count();
+    let up = row.replicas.iter().filter(|id| is_up(stores, **id)).count();
     let members = stores.iter().filter(|store| store.state() == StoreState::Member).count();
     let possible = members.min(row.replicas_wanted as usize);
     if row.condition == KeyspaceCondition::Leaderless || 2 * up <= row.replicas.len() {
@@ -88,7 +88,7 @@ fn state(row: &Row, stores: &[StoreSummary]) -> (&'static str, u8) {
     }
 }
 
-fn answers(stores: &[StoreSummary], id: u64) -> bool {
+fn is_up(stores: &[StoreSummary], id: u64) -> bool {
     stores.iter().any(|store| store.store == id && store.alive)
 }
 
@@ -97,7 +97,7 @@ pub(super) fn shown(row: &Row, stores: &[StoreSummary]) -> Shown {
         name: name_of(stores, *id),
         standing: match row.leader {
             Some(leader) if leader == *id => "leader",
-            _ if answers(stores, *id) => "follower",
+            _ if is_up(stores, *id) => "follower",
             _ => "down",
         },
     };
@@ -119,9 +119,9 @@ pub(super) fn shown(row: &Row, stores: &[StoreSummary]) -> Shown {
 
 async fn figures(site: &Site, caller: &Caller, store: &StoreSummary) -> Result<FiguresResponse, Status> {
     let service = site.reach(store)?;
-    let question = caller.admin(FiguresRequest {});
-    let told = ask::in_time(async { ask::console(&service).figures(question).await });
-    told.await.map(tonic::Response::into_inner)
+    let request = caller.admin(FiguresRequest {});
+    let reports = rpc::with_timeout(async { rpc::console(&service).figures(request).await });
+    reports.await.map(tonic::Response::into_inner)
 }
 
 /// The keyspaces that the caller may see, cached for one polling interval.
@@ -129,32 +129,32 @@ pub(super) async fn table(
     site: &Site,
     caller: &Caller,
     stores: &[StoreSummary],
-) -> Result<Arc<Table>, Refusal> {
-    let seen = site.console.0.tables.of(&caller.cache_key());
-    let mut last = seen.table.lock().await;
+) -> Result<Arc<Table>, ApiError> {
+    let slot = site.console.0.tables.of(&caller.cache_key());
+    let mut last = slot.table.lock().await;
     if let Some(table) = last.as_ref().filter(|table| table.is_fresh(Instant::now())) {
         return Ok(Arc::clone(table));
     }
-    let mut client = ask::admin(site.service());
+    let mut client = rpc::admin(site.service());
     let list = client.list_keyspaces(caller.admin(ListKeyspacesRequest {}));
     let alive: Vec<_> = stores.iter().filter(|store| store.alive).collect();
-    let told = join_all(alive.iter().map(|store| figures(site, caller, store)));
-    let (list, told) = tokio::join!(list, told);
+    let reports = join_all(alive.iter().map(|store| figures(site, caller, store)));
+    let (list, reports) = tokio::join!(list, reports);
     let list = list?.into_inner().keyspaces;
-    let told: Vec<_> =
-        alive.iter().zip(told).filter_map(|(store, told)| Some((store.store, told.ok()?))).collect();
+    let reports: Vec<_> =
+        alive.iter().zip(reports).filter_map(|(store, reports)| Some((store.store, reports.ok()?))).collect();
     let before = last.take();
     let made =
-        tokio::task::spawn_blocking(move || Table::new(list, &told, before.as_deref(), Instant::now()));
+        tokio::task::spawn_blocking(move || Table::new(list, &reports, before.as_deref(), Instant::now()));
     let table = Arc::new(made.await.map_err(|error| Status::internal(error.to_string()))?);
     *last = Some(Arc::clone(&table));
     Ok(table)
 }
 
-pub(super) async fn keyspaces(State(site): State<Site>, asked: Asked) -> Answered<Page> {
-    let query = &asked.query;
+pub(super) async fn keyspaces(State(site): State<Site>, req: ApiRequest) -> ApiResult<Page> {
+    let query = &req.query;
     let by = By::named(query.text("sort"))
-        .ok_or_else(|| Refusal::bad("keyspaces are sorted by name, state, leader, rate or size"))?;
+        .ok_or_else(|| ApiError::bad("keyspaces are sorted by name, state, leader, rate or size"))?;
     let down = match query.text("order") {
         "" => by.is_figure(),
         order => order == "down",
@@ -167,10 +167,10 @@ pub(super) async fn keyspaces(State(site): State<Site>, asked: Asked) -> Answere
         "open" => Some(false),
         _ => None,
     };
-    let stores = site.stores(&asked.caller).await?;
-    let table = table(&site, &asked.caller, &stores).await?;
+    let stores = site.stores(&req.caller).await?;
+    let table = table(&site, &req.caller, &stores).await?;
     let sorted = tokio::task::spawn_blocking(move || {
-        let wanted = Wanted { search: &search, only_unwell, closed, by, down };
+        let wanted = Filter { search: &search, only_unwell, closed, by, down };
         let name =
             |id: u64| stores.iter().find(|store| store.store == id).map_or("", |store| store.name.as_str());
         let found = table::find(&table.rows, wanted, |row| state(row, &stores).1, name);
@@ -178,7 +178,7 @@ pub(super) async fn keyspaces(State(site): State<Site>, asked: Asked) -> Answere
         let silent = stores.iter().filter(|store| !store.alive).map(|store| store.name.clone()).collect();
         Page { total: table.rows.len(), matched: found.len(), offset, limit, rows, silent }
     });
-    Ok(Answer(sorted.await.map_err(|error| Status::internal(error.to_string()))?))
+    Ok(Json(sorted.await.map_err(|error| Status::internal(error.to_string()))?))
 }
 
 #[cfg(test)]

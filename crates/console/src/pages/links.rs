@@ -5,9 +5,9 @@ use axum::http::StatusCode;
 use pontoon_proto::v1::{self as api, ConnectionDirection, ConnectionLane};
 use serde::Serialize;
 
-use super::{Answer, Answered, Asked, Site, id};
-use crate::ask;
-use crate::refusal::Refusal;
+use super::{ApiRequest, ApiResult, Json, Site, id};
+use crate::error::ApiError;
+use crate::rpc;
 
 #[derive(Serialize)]
 pub(super) struct Links {
@@ -116,18 +116,19 @@ fn peer(store: &api::StoreSummary, status: &api::ClusterStatus) -> Peer {
     }
 }
 
-pub(super) async fn links(State(site): State<Site>, asked: Asked) -> Answered<Links> {
+pub(super) async fn links(State(site): State<Site>, req: ApiRequest) -> ApiResult<Links> {
     let own = site.console.0.parts.store;
-    let wanted = asked.query.store("store")?.unwrap_or(own);
-    let stores = site.stores(&asked.caller).await?;
-    let Some(told_by) = stores.iter().find(|store| store.store == wanted) else {
-        return Err(Refusal::new(StatusCode::NOT_FOUND, "there is no such store in this cluster"));
+    let wanted = req.query.store("store")?.unwrap_or(own);
+    let stores = site.stores(&req.caller).await?;
+    let Some(source) = stores.iter().find(|store| store.store == wanted) else {
+        return Err(ApiError::new(StatusCode::NOT_FOUND, "there is no such store in this cluster"));
     };
-    let service = site.reach(told_by)?;
-    let question = asked.caller.admin(api::StatusRequest::default());
-    let answer = ask::in_time(async { ask::admin(&service).status(question).await }).await?.into_inner();
-    let Some(api::status_response::View::Cluster(status)) = answer.view else {
-        return Err(Refusal::new(
+    let service = site.reach(source)?;
+    let request = req.caller.admin(api::StatusRequest::default());
+    let response =
+        rpc::with_timeout(async { rpc::admin(&service).status(request).await }).await?.into_inner();
+    let Some(api::status_response::View::Cluster(status)) = response.view else {
+        return Err(ApiError::new(
             StatusCode::BAD_GATEWAY,
             "the store answered with something that was not asked for",
         ));
@@ -138,7 +139,7 @@ pub(super) async fn links(State(site): State<Site>, asked: Asked) -> Answered<Li
         elastic_limit_bytes: flow.elastic_limit_bytes,
         elastic_bytes_per_second: flow.elastic_bytes_per_second,
     });
-    Ok(Answer(Links {
+    Ok(Json(Links {
         store: id(wanted),
         peers: status
             .stores

@@ -8,9 +8,9 @@ use futures_util::future::join_all;
 use pontoon_proto::v1::{self as api, MemberPhase, StoreState, StoreSummary};
 use serde::Serialize;
 
-use super::{Answer, Answered, Asked, Site, id, name_of, state_of};
-use crate::ask::{self, Caller};
-use crate::refusal::Refusal;
+use super::{ApiRequest, ApiResult, Json, Site, id, name_of, state_of};
+use crate::error::ApiError;
+use crate::rpc::{self, Caller};
 
 /// The number of moves shown, and the number of those whose progress is fetched.
 const MOVES_MAX: usize = 200;
@@ -104,17 +104,17 @@ impl Work {
 /// A store's tasks, including those that commands report to it. Empty if the store does not respond or predates the call.
 async fn works_at(site: &Site, caller: &Caller, store: &StoreSummary) -> Vec<Work> {
     let Ok(service) = site.reach(store) else { return Vec::new() };
-    let question = caller.admin(api::OngoingRequest {});
-    let told = ask::in_time(async { ask::console(&service).ongoing(question).await }).await;
-    let works = told.map(|answer| answer.into_inner().works).unwrap_or_default();
+    let request = caller.admin(api::OngoingRequest {});
+    let reported = rpc::with_timeout(async { rpc::console(&service).ongoing(request).await }).await;
+    let works = reported.map(|response| response.into_inner().works).unwrap_or_default();
     works.into_iter().map(|work| Work::at(store, work)).collect()
 }
 
-async fn works(site: &Site, caller: &Caller) -> Result<Vec<Work>, Refusal> {
+async fn works(site: &Site, caller: &Caller) -> Result<Vec<Work>, ApiError> {
     let mut stores = site.stores(caller).await?;
     stores.retain(|store| store.alive);
-    let told = join_all(stores.iter().map(|store| works_at(site, caller, store))).await;
-    let mut works: Vec<_> = told.into_iter().flatten().collect();
+    let reported = join_all(stores.iter().map(|store| works_at(site, caller, store))).await;
+    let mut works: Vec<_> = reported.into_iter().flatten().collect();
     // Cluster-wide tasks first, then the longest-running.
     works.sort_by_key(|work| (!work.keyspace.is_empty(), Reverse(work.for_ms)));
     works.truncate(MOVES_MAX);
@@ -133,37 +133,37 @@ async fn progress(
     }
     let group = status.groups.iter().find(|group| group.group_id == one.group_id)?;
     let leader = status.stores.iter().find(|store| Some(store.store) == group.leader)?;
-    let mut client = ask::admin(&site.reach(leader).ok()?);
-    let question = caller.admin(api::StatusRequest { group: group.group.clone() });
-    let answer = ask::in_time(client.status(question)).await.ok()?.into_inner();
-    let Some(api::status_response::View::Group(led)) = answer.view else { return None };
+    let mut client = rpc::admin(&site.reach(leader).ok()?);
+    let request = caller.admin(api::StatusRequest { group: group.group.clone() });
+    let response = rpc::with_timeout(client.status(request)).await.ok()?.into_inner();
+    let Some(api::status_response::View::Group(led)) = response.view else { return None };
     let server = led.servers.iter().find(|server| server.store == one.store)?;
     Some((server.match_index?, led.log_last))
 }
 
-pub(super) async fn moves(State(site): State<Site>, asked: Asked) -> Answered<Moves> {
-    let caller = &asked.caller;
+pub(super) async fn moves(State(site): State<Site>, req: ApiRequest) -> ApiResult<Moves> {
+    let caller = &req.caller;
     let (works, cluster) = tokio::join!(works(&site, caller), cluster(&site, caller));
     let works = works?;
     let mut moves = match cluster {
         // An owner may not see the cluster's moves.
-        Err(refusal) if refusal.code == StatusCode::FORBIDDEN => Moves::default(),
+        Err(error) if error.code == StatusCode::FORBIDDEN => Moves::default(),
         cluster => cluster?,
     };
     // A command's own report is more detailed than the restore's state.
-    let is_told = |name: &str| works.iter().any(|work| work.keyspace == name && work.kind != "save");
-    moves.restores.retain(|restore| !is_told(&restore.name));
-    Ok(Answer(Moves { works, ..moves }))
+    let is_reported = |name: &str| works.iter().any(|work| work.keyspace == name && work.kind != "save");
+    moves.restores.retain(|restore| !is_reported(&restore.name));
+    Ok(Json(Moves { works, ..moves }))
 }
 
 /// Everything on the page except the tasks.
-async fn cluster(site: &Site, caller: &Caller) -> Result<Moves, Refusal> {
-    let mut client = ask::admin(site.service());
+async fn cluster(site: &Site, caller: &Caller) -> Result<Moves, ApiError> {
+    let mut client = rpc::admin(site.service());
     let moving =
         client.list_moves(caller.admin(api::ListMovesRequest { store: 0 })).await?.into_inner().moves;
     let health = client.health(caller.admin(api::HealthRequest::default())).await?.into_inner();
-    let answer = client.status(caller.admin(api::StatusRequest::default())).await?.into_inner();
-    let status = match answer.view {
+    let response = client.status(caller.admin(api::StatusRequest::default())).await?.into_inner();
+    let status = match response.view {
         Some(api::status_response::View::Cluster(status)) => status,
         _ => api::ClusterStatus::default(),
     };

@@ -6,8 +6,8 @@ use pontoon_proto::v1::{self as api, OperatorRole};
 use serde::{Deserialize, Serialize};
 
 use super::actions::Done;
-use super::{Answer, Answered, Asked, Site, id, json_body, parse_id};
-use crate::ask;
+use super::{ApiRequest, ApiResult, Json, Site, id, json_body, parse_id};
+use crate::rpc;
 
 #[derive(Serialize)]
 pub(super) struct Operators {
@@ -53,11 +53,11 @@ impl From<api::Operator> for Operator {
     }
 }
 
-pub(super) async fn list(State(site): State<Site>, asked: Asked) -> Answered<Operators> {
-    let request = asked.caller.admin(api::ListOperatorsRequest {});
-    let response = ask::operators(site.service()).list_operators(request).await?.into_inner();
+pub(super) async fn list(State(site): State<Site>, req: ApiRequest) -> ApiResult<Operators> {
+    let request = req.caller.admin(api::ListOperatorsRequest {});
+    let response = rpc::operators(site.service()).list_operators(request).await?.into_inner();
     let operators = response.operators.into_iter().map(Operator::from).collect();
-    Ok(Answer(Operators { login_needed: response.login_needed, operators }))
+    Ok(Json(Operators { login_needed: response.login_needed, operators }))
 }
 
 #[derive(Deserialize)]
@@ -67,10 +67,10 @@ struct Revoke {
 }
 
 /// Revokes a token. The admin API refuses if no admin could log in afterwards.
-pub(super) async fn revoke(State(site): State<Site>, asked: Asked, body: Bytes) -> Answered<Done> {
-    site.check_changes_allowed(&asked).await?;
+pub(super) async fn revoke(State(site): State<Site>, req: ApiRequest, body: Bytes) -> ApiResult<Done> {
+    site.check_changes_allowed(&req).await?;
     let Revoke { id } = json_body(&body)?;
     let request = api::RevokeTokenRequest { id: parse_id(&id)?, lock_out: false };
-    ask::operators(site.service()).revoke_token(asked.caller.admin(request)).await?;
-    Ok(Answer(Done {}))
+    rpc::operators(site.service()).revoke_token(req.caller.admin(request)).await?;
+    Ok(Json(Done {}))
 }

@@ -5,8 +5,8 @@ use pontoon_cluster::diagnosis::{self, Explanation, Problem, Severity};
 use pontoon_proto::v1::{self as api, HealthRequest};
 use serde::Serialize;
 
-use super::{Answer, Answered, Asked, Site, Sizes, id, state_of};
-use crate::ask;
+use super::{ApiRequest, ApiResult, Json, Site, Sizes, id, state_of};
+use crate::rpc;
 
 #[derive(Serialize)]
 pub(super) struct Overview {
@@ -66,25 +66,26 @@ struct Disk {
     total: u64,
 }
 
-fn report(told: &api::StoreHealth) -> Report {
+fn report(reported: &api::StoreHealth) -> Report {
     let p99 = |what: &str| {
-        told.latencies.iter().find(|latency| latency.what == what).map_or(0, |latency| latency.p99_us)
+        reported.latencies.iter().find(|latency| latency.what == what).map_or(0, |latency| latency.p99_us)
     };
     // The first volume holds the log. A store without free space there leads no group.
-    let disk = told.volumes.first().map(|volume| Disk { free: volume.free_bytes, total: volume.total_bytes });
+    let disk =
+        reported.volumes.first().map(|volume| Disk { free: volume.free_bytes, total: volume.total_bytes });
     Report {
-        version: told.version.clone(),
-        up_ms: told.up_ms,
-        memory: told.resident_bytes,
+        version: reported.version.clone(),
+        up_ms: reported.up_ms,
+        memory: reported.resident_bytes,
         disk,
-        sizes: told.size.map(Sizes::from),
+        sizes: reported.size.map(Sizes::from),
         write_p99: p99("write"),
         read_p99: p99("read"),
         sync_p99: p99("sync"),
         queue_p99: p99(Explanation::QUEUE_LATENCY),
-        restarts: told.restarts,
-        restart_reason: told.restart_reason.clone(),
-        backups: told
+        restarts: reported.restarts,
+        restart_reason: reported.restart_reason.clone(),
+        backups: reported
             .backups
             .iter()
             .map(|backup| Backup {
@@ -96,12 +97,12 @@ fn report(told: &api::StoreHealth) -> Report {
     }
 }
 
-pub(super) async fn overview(State(site): State<Site>, asked: Asked) -> Answered<Overview> {
-    let question = asked.caller.admin(HealthRequest::default());
-    let health = ask::admin(site.service()).health(question).await?.into_inner();
+pub(super) async fn overview(State(site): State<Site>, req: ApiRequest) -> ApiResult<Overview> {
+    let request = req.caller.admin(HealthRequest::default());
+    let health = rpc::admin(site.service()).health(request).await?.into_inner();
     let problems = diagnosis::problems(&health);
     let store = |store: &api::StoreSummary| {
-        let told = health.reports.iter().find(|told| told.store == store.store);
+        let reported = health.reports.iter().find(|reported| reported.store == store.store);
         let silent = health.silent.iter().find(|silent| silent.store == store.store);
         Store {
             id: id(store.store),
@@ -109,13 +110,13 @@ pub(super) async fn overview(State(site): State<Site>, asked: Asked) -> Answered
             address: store.address.clone(),
             client: store.client.clone(),
             state: state_of(store),
-            leaders: told.map_or(store.leaders, |told| told.leaders),
-            replicas: told.map_or(store.replicas, |told| told.replicas),
+            leaders: reported.map_or(store.leaders, |reported| reported.leaders),
+            replicas: reported.map_or(store.replicas, |reported| reported.replicas),
             silent: silent.map(|silent| silent.reason.clone()),
-            report: told.map(report),
+            report: reported.map(report),
         }
     };
-    Ok(Answer(Overview {
+    Ok(Json(Overview {
         severity: problems.iter().map(|problem| problem.severity).min(),
         stores: health.stores.iter().map(store).collect(),
         keyspaces: health.keyspaces,

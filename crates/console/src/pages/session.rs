@@ -6,8 +6,8 @@ use pontoon_proto::v1::{IdentityRequest, ListOperatorsRequest, TrendsRequest};
 use serde::Serialize;
 use tonic::Code;
 
-use super::{Answer, Answered, Asked, Site, id};
-use crate::ask;
+use super::{ApiRequest, ApiResult, Json, Site, id};
+use crate::rpc;
 
 #[derive(Default, Serialize)]
 pub(super) struct Session {
@@ -31,33 +31,33 @@ struct Store {
     version: String,
 }
 
-pub(super) async fn session(State(site): State<Site>, asked: Asked) -> Answered<Session> {
-    let own = ask::admin(site.service()).identity(asked.caller.admin(IdentityRequest {})).await;
+pub(super) async fn session(State(site): State<Site>, req: ApiRequest) -> ApiResult<Session> {
+    let own = rpc::admin(site.service()).identity(req.caller.admin(IdentityRequest {})).await;
     let own = match own {
         Ok(own) => own.into_inner(),
         Err(status) if status.code() == Code::Unauthenticated => {
-            return Ok(Answer(Session { login: "needed", ..Session::default() }));
+            return Ok(Json(Session { login: "needed", ..Session::default() }));
         }
         Err(status) => return Err(status.into()),
     };
     // `Identity` needs a login unless the cluster is open, so the caller has a token or an operator's certificate.
-    let login = if site.is_open(&asked.caller).await { "none" } else { "given" };
+    let login = if site.is_open(&req.caller).await { "none" } else { "given" };
     // The admin API does not report the role, so calls that need one serve as probes. Only owners may not read trends.
-    let question = asked.caller.admin(TrendsRequest { points_max: 1 });
-    let of_all = ask::console(site.service()).trends(question).await;
+    let request = req.caller.admin(TrendsRequest { points_max: 1 });
+    let of_all = rpc::console(site.service()).trends(request).await;
     let owner = of_all.is_err_and(|status| status.code() == Code::PermissionDenied);
-    let mut operators = ask::operators(site.service());
+    let mut operators = rpc::operators(site.service());
     let role = match login {
         "given" if owner => Some("owner"),
-        "given" if site.check_reads_data(&asked.caller, DEFAULT_NAME).await.is_err() => Some("viewer"),
-        "given" => match operators.list_operators(asked.caller.admin(ListOperatorsRequest {})).await {
+        "given" if site.check_reads_data(&req.caller, DEFAULT_NAME).await.is_err() => Some("viewer"),
+        "given" => match operators.list_operators(req.caller.admin(ListOperatorsRequest {})).await {
             Err(status) if status.code() == Code::PermissionDenied => Some("operator"),
             _ => Some("admin"),
         },
         _ => None,
     };
     let read_only =
-        matches!(role, Some("owner" | "viewer")) || site.check_changes_allowed(&asked).await.is_err();
+        matches!(role, Some("owner" | "viewer")) || site.check_changes_allowed(&req).await.is_err();
     let cluster_name = site.console.0.cluster_name.clone();
     let store = Store {
         id: id(own.store),
@@ -66,5 +66,5 @@ pub(super) async fn session(State(site): State<Site>, asked: Asked) -> Answered<
         cluster_name,
         version: own.version,
     };
-    Ok(Answer(Session { login, owner, role, read_only, store: Some(store) }))
+    Ok(Json(Session { login, owner, role, read_only, store: Some(store) }))
 }

@@ -6,7 +6,7 @@ use serde::Serialize;
 use tonic::Status;
 
 use super::keyspaces::{Availability, Shown, availability, shown, table};
-use super::{Answer, Answered, Asked, Site};
+use super::{ApiRequest, ApiResult, Json, Site};
 use crate::table::Row;
 
 /// The length of each ranking.
@@ -32,9 +32,9 @@ fn top(rows: &[Row], score: impl Fn(&Row) -> Option<(f64, u64)>) -> Vec<&Row> {
     scored.into_iter().take(RANKED_MAX).map(|(_, row)| row).collect()
 }
 
-pub(super) async fn tenants(State(site): State<Site>, asked: Asked) -> Answered<Tenants> {
-    let stores = site.stores(&asked.caller).await?;
-    let table = table(&site, &asked.caller, &stores).await?;
+pub(super) async fn tenants(State(site): State<Site>, req: ApiRequest) -> ApiResult<Tenants> {
+    let stores = site.stores(&req.caller).await?;
+    let table = table(&site, &req.caller, &stores).await?;
     let summary = tokio::task::spawn_blocking(move || {
         let count = |wanted| table.rows.iter().filter(|row| availability(row, &stores) == wanted).count();
         let show = |rows: Vec<&Row>| rows.into_iter().map(|row| shown(row, &stores)).collect();
@@ -50,5 +50,5 @@ pub(super) async fn tenants(State(site): State<Site>, asked: Asked) -> Answered<
             fullest: show(top(&table.rows, fullness)),
         }
     });
-    Ok(Answer(summary.await.map_err(|error| Status::internal(error.to_string()))?))
+    Ok(Json(summary.await.map_err(|error| Status::internal(error.to_string()))?))
 }

@@ -6,8 +6,8 @@ use pontoon_proto::v1::{StoreSummary, TrendsRequest, TrendsResponse};
 use serde::Serialize;
 use tonic::Status;
 
-use super::{Answer, Answered, Asked, Site, id};
-use crate::ask::{self, Caller};
+use super::{ApiRequest, ApiResult, Json, Site, id};
+use crate::rpc::{self, Caller};
 
 #[derive(Serialize)]
 pub(super) struct Trends {
@@ -31,36 +31,36 @@ struct Store {
     leaders: Vec<u64>,
 }
 
-async fn ask_one(site: &Site, caller: &Caller, store: &StoreSummary) -> Result<TrendsResponse, Status> {
+async fn of_store(site: &Site, caller: &Caller, store: &StoreSummary) -> Result<TrendsResponse, Status> {
     let service = site.reach(store)?;
-    let question = caller.admin(TrendsRequest { points_max: 0 });
-    ask::in_time(async { ask::console(&service).trends(question).await })
+    let request = caller.admin(TrendsRequest { points_max: 0 });
+    rpc::with_timeout(async { rpc::console(&service).trends(request).await })
         .await
         .map(tonic::Response::into_inner)
 }
 
-pub(super) async fn trends(State(site): State<Site>, asked: Asked) -> Answered<Trends> {
-    let wanted = asked.query.store("store")?;
-    let mut stores = site.stores(&asked.caller).await?;
+pub(super) async fn trends(State(site): State<Site>, req: ApiRequest) -> ApiResult<Trends> {
+    let wanted = req.query.store("store")?;
+    let mut stores = site.stores(&req.caller).await?;
     stores.retain(|store| wanted.is_none_or(|wanted| wanted == store.store));
-    let told = join_all(stores.iter().map(|store| ask_one(&site, &asked.caller, store))).await;
+    let reported = join_all(stores.iter().map(|store| of_store(&site, &req.caller, store))).await;
     let mut all =
         Trends { interval_ms: crate::INTERVAL.as_secs() * 1000, stores: Vec::new(), silent: Vec::new() };
-    for (store, told) in stores.into_iter().zip(told) {
-        match told {
-            Ok(told) => all.stores.push(Store {
+    for (store, reported) in stores.into_iter().zip(reported) {
+        match reported {
+            Ok(reported) => all.stores.push(Store {
                 id: id(store.store),
                 name: store.name,
-                writes: told.writes_per_second,
-                reads: told.reads_per_second,
-                write_p99: told.write_p99_us,
-                read_p99: told.read_p99_us,
-                memory: told.resident_bytes,
-                disk_free: told.disk_free_bytes,
-                leaders: told.leaders,
+                writes: reported.writes_per_second,
+                reads: reported.reads_per_second,
+                write_p99: reported.write_p99_us,
+                read_p99: reported.read_p99_us,
+                memory: reported.resident_bytes,
+                disk_free: reported.disk_free_bytes,
+                leaders: reported.leaders,
             }),
             Err(_) => all.silent.push(store.name),
         }
     }
-    Ok(Answer(all))
+    Ok(Json(all))
 }

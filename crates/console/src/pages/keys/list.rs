@@ -7,8 +7,8 @@ use pontoon_proto::etcdserverpb::RangeRequest;
 use serde::Serialize;
 use tonic::Code;
 
-use super::{end_of, range, refused, wants_user};
-use crate::pages::{Answer, Answered, Asked, Site};
+use super::{end_of, keyspace_error, range, wants_user};
+use crate::pages::{ApiRequest, ApiResult, Json, Site};
 use crate::query::encode;
 
 /// Entries per page.
@@ -49,8 +49,8 @@ fn folder_of<'a>(key: &'a [u8], prefix: &[u8]) -> Option<&'a [u8]> {
     Some(&key[..=start + slash]).filter(|folder| std::str::from_utf8(folder).is_ok())
 }
 
-pub(crate) async fn list(State(site): State<Site>, asked: Asked) -> Answered<List> {
-    let (name, query) = (site.keys_of(&asked).await?, &asked.query);
+pub(crate) async fn list(State(site): State<Site>, req: ApiRequest) -> ApiResult<List> {
+    let (name, query) = (site.keys_of(&req).await?, &req.query);
     let (prefix, folds) = (query.bytes("prefix")?, !query.text("folders").is_empty());
     let limit = query.number("limit", 100_usize)?.clamp(1, ENTRIES_MAX);
     // `from` is inclusive and `after` exclusive. The smallest key is `\0`.
@@ -73,11 +73,11 @@ pub(crate) async fn list(State(site): State<Site>, asked: Asked) -> Answered<Lis
             serializable: list.maybe_old,
             ..RangeRequest::default()
         };
-        let (batch, maybe_old) = match range(&site, &asked.caller, name, request).await {
+        let (batch, maybe_old) = match range(&site, &req.caller, name, request).await {
             Ok(found) => found,
-            Err(status) if wants_user(&status) => return Ok(Answer(List { login: true, ..List::default() })),
+            Err(status) if wants_user(&status) => return Ok(Json(List { login: true, ..List::default() })),
             Err(status) if read > 0 && status.code() == Code::ResourceExhausted => break,
-            Err(status) => return Err(refused(status)),
+            Err(status) => return Err(keyspace_error(status)),
         };
         if read == 0 {
             revision = batch.header.as_ref().map_or(0, |header| header.revision);
@@ -105,5 +105,5 @@ pub(crate) async fn list(State(site): State<Site>, asked: Asked) -> Answered<Lis
         list.more = batch.more || !rest.is_empty();
     }
     list.next = list.more.then(|| encode(&cursor));
-    Ok(Answer(list))
+    Ok(Json(list))
 }

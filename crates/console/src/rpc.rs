@@ -29,7 +29,7 @@ pub(crate) fn dial(dialer: &StoreDialer, address: &str) -> Result<Service, Statu
 }
 
 /// The timeout of calls to other stores. It is short because the user is waiting.
-pub(crate) const OTHERS_MAX: Duration = Duration::from_secs(2);
+pub(crate) const REMOTE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The admin API lists 100,000 keyspaces in one message.
 const MESSAGE_BYTES_MAX: usize = 256 << 20;
@@ -58,7 +58,7 @@ impl Caller {
     }
 
     /// The same connection without any credentials. A client certificate can identify an operator, so it is removed too.
-    pub(crate) fn nobody(&self) -> Self {
+    pub(crate) fn anonymous(&self) -> Self {
         let connection =
             self.connection.clone().map(|connection| ConnectionInfo { certificate: None, ..connection });
         Self { operator: None, user: None, connection }
@@ -144,7 +144,7 @@ pub(crate) fn watch(service: &Service) -> WatchClient<Service> {
 }
 
 /// Applies the timeout of calls to other stores.
-pub(crate) async fn in_time<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    let late = |_| Status::deadline_exceeded(format!("no answer within {OTHERS_MAX:?}"));
-    tokio::time::timeout(OTHERS_MAX, call).await.map_err(late)?
+pub(crate) async fn with_timeout<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    let late = |_| Status::deadline_exceeded(format!("no response within {REMOTE_TIMEOUT:?}"));
+    tokio::time::timeout(REMOTE_TIMEOUT, call).await.map_err(late)?
 }

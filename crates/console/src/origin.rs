@@ -13,13 +13,13 @@ use axum::http::uri::Authority;
 use axum::http::{HeaderMap, header};
 use pontoon_tls::ConnectionInfo;
 
-use crate::refusal::Refusal;
+use crate::error::ApiError;
 
 /// The custom header that the console's page sends with every request.
-const OWN: &str = "x-pontoon-console";
+const CSRF_HEADER: &str = "x-pontoon-console";
 
 /// Headers that show that the connection's peer is a proxy, not the user.
-const PROXIES: [&str; 4] = ["forwarded", "x-forwarded-for", "x-real-ip", "via"];
+const PROXY_HEADERS: [&str; 4] = ["forwarded", "x-forwarded-for", "x-real-ip", "via"];
 
 /// The exposure of a listener, compared with the client port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,44 +33,44 @@ pub enum Reach {
 
 /// The origin of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Standing {
+pub(crate) struct Origin {
     /// The host name cannot be rebound by another site.
-    pub(crate) by_own_name: bool,
+    pub(crate) has_trusted_host: bool,
     /// The client can also reach the client port.
-    pub(crate) near: bool,
+    pub(crate) reaches_client_port: bool,
 }
 
 /// Classifies a request.
 ///
 /// # Errors
 /// The request is cross-site.
-pub(crate) fn judge(parts: &Parts, reach: Reach, names: &[String]) -> Result<Standing, Refusal> {
+pub(crate) fn classify(parts: &Parts, reach: Reach, names: &[String]) -> Result<Origin, ApiError> {
     let headers = &parts.headers;
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let host = parts.uri.authority().cloned().or_else(|| text(header::HOST.as_str())?.parse().ok());
-    let host = host.ok_or_else(|| Refusal::bad("the request names no host"))?;
+    let host = host.ok_or_else(|| ApiError::bad("the request names no host"))?;
     let is_ours = |origin: &str| {
         origin.split_once("://").is_some_and(|(_, from)| from.eq_ignore_ascii_case(host.as_str()))
     };
-    let is_elsewhere = text(header::ORIGIN.as_str()).is_some_and(|origin| !is_ours(origin))
+    let is_cross_site = text(header::ORIGIN.as_str()).is_some_and(|origin| !is_ours(origin))
         || text("sec-fetch-site").is_some_and(|site| site != "same-origin" && site != "none");
-    if is_elsewhere || !headers.contains_key(OWN) {
-        return Err(Refusal::forbidden(format!(
-            "cross-site request rejected; this API needs the header `{OWN}: 1` and the console's own origin"
+    if is_cross_site || !headers.contains_key(CSRF_HEADER) {
+        return Err(ApiError::forbidden(format!(
+            "cross-site request rejected; this API needs the header `{CSRF_HEADER}: 1` and the console's own origin"
         )));
     }
-    let near = reach == Reach::AsClients || is_from_here(parts.extensions.get(), headers);
-    Ok(Standing { by_own_name: is_own_name(&host, names), near })
+    let reaches_client_port = reach == Reach::AsClients || is_local(parts.extensions.get(), headers);
+    Ok(Origin { has_trusted_host: is_trusted_host(&host, names), reaches_client_port })
 }
 
-fn is_from_here(connection: Option<&ConnectionInfo>, headers: &HeaderMap) -> bool {
+fn is_local(connection: Option<&ConnectionInfo>, headers: &HeaderMap) -> bool {
     let remote = connection.and_then(|connection| connection.remote);
     remote.is_some_and(|remote| remote.ip().to_canonical().is_loopback())
-        && !PROXIES.iter().any(|name| headers.contains_key(*name))
+        && !PROXY_HEADERS.iter().any(|name| headers.contains_key(*name))
 }
 
 /// Whether a host is safe from DNS rebinding.
-fn is_own_name(host: &Authority, names: &[String]) -> bool {
+fn is_trusted_host(host: &Authority, names: &[String]) -> bool {
     let host = host.host().trim_end_matches('.').to_ascii_lowercase();
     let bare = host.trim_start_matches('[').trim_end_matches(']');
     bare.parse::<std::net::IpAddr>().is_ok()
@@ -85,7 +85,7 @@ mod tests {
 
     use super::*;
 
-    fn asked(reach: Reach, remote: &str, headers: &[(&str, &str)]) -> Result<Standing, Refusal> {
+    fn classified(reach: Reach, remote: &str, headers: &[(&str, &str)]) -> Result<Origin, ApiError> {
         let mut request = Request::builder().uri("/console/api/session");
         for (name, value) in headers {
             request = request.header(*name, *value);
@@ -93,18 +93,19 @@ mod tests {
         let mut request = request.body(()).expect("a request");
         let remote = Some(remote.parse().expect("an address"));
         request.extensions_mut().insert(ConnectionInfo { remote, ..ConnectionInfo::default() });
-        judge(&request.into_parts().0, reach, &["db1.example".to_owned()])
+        classify(&request.into_parts().0, reach, &["db1.example".to_owned()])
     }
 
     const LOCAL: &str = "127.0.0.1:5000";
-    const FAR: &str = "10.0.0.9:5000";
+    const REMOTE: &str = "10.0.0.9:5000";
 
     #[test]
-    fn other_sites_pages_are_kept_out() {
-        let ours = [("host", "127.0.0.1:2381"), (OWN, "1")];
-        let with = |more: (&'static str, &'static str)| asked(Reach::Wider, LOCAL, &[ours[0], ours[1], more]);
-        assert!(asked(Reach::Wider, LOCAL, &ours).is_ok());
-        assert!(asked(Reach::Wider, LOCAL, &ours[..1]).is_err(), "any page can cause a plain GET");
+    fn cross_site_requests_are_rejected() {
+        let ours = [("host", "127.0.0.1:2381"), (CSRF_HEADER, "1")];
+        let with =
+            |more: (&'static str, &'static str)| classified(Reach::Wider, LOCAL, &[ours[0], ours[1], more]);
+        assert!(classified(Reach::Wider, LOCAL, &ours).is_ok());
+        assert!(classified(Reach::Wider, LOCAL, &ours[..1]).is_err(), "any page can cause a plain GET");
         assert!(with(("origin", "http://127.0.0.1:2381")).is_ok());
         assert!(with(("sec-fetch-site", "same-origin")).is_ok());
         for foreign in [
@@ -118,9 +119,12 @@ mod tests {
     }
 
     #[test]
-    fn only_names_that_nobody_else_can_move_are_our_own() {
-        let by =
-            |host| asked(Reach::AsClients, FAR, &[("host", host), (OWN, "1")]).expect("our page").by_own_name;
+    fn only_hosts_that_cannot_be_rebound_are_trusted() {
+        let by = |host| {
+            classified(Reach::AsClients, REMOTE, &[("host", host), (CSRF_HEADER, "1")])
+                .expect("our page")
+                .has_trusted_host
+        };
         for own in [
             "127.0.0.1:2381",
             "[::1]:2381",
@@ -140,15 +144,20 @@ mod tests {
     }
 
     #[test]
-    fn near_is_who_reaches_the_client_port_too() {
-        let ours = [("host", "127.0.0.1:2381"), (OWN, "1")];
-        assert!(asked(Reach::Wider, LOCAL, &ours).expect("our page").near);
-        assert!(asked(Reach::Wider, "[::ffff:127.0.0.1]:9", &ours).expect("our page").near);
-        assert!(!asked(Reach::Wider, FAR, &ours).expect("our page").near);
-        assert!(asked(Reach::AsClients, FAR, &ours).expect("our page").near);
-        for proxy in PROXIES {
+    fn only_local_clients_of_the_metrics_listener_count_as_reaching_the_client_port() {
+        let ours = [("host", "127.0.0.1:2381"), (CSRF_HEADER, "1")];
+        assert!(classified(Reach::Wider, LOCAL, &ours).expect("our page").reaches_client_port);
+        assert!(
+            classified(Reach::Wider, "[::ffff:127.0.0.1]:9", &ours).expect("our page").reaches_client_port
+        );
+        assert!(!classified(Reach::Wider, REMOTE, &ours).expect("our page").reaches_client_port);
+        assert!(classified(Reach::AsClients, REMOTE, &ours).expect("our page").reaches_client_port);
+        for proxy in PROXY_HEADERS {
             let through = [ours[0], ours[1], (proxy, "10.0.0.9")];
-            assert!(!asked(Reach::Wider, LOCAL, &through).expect("our page").near, "{proxy}");
+            assert!(
+                !classified(Reach::Wider, LOCAL, &through).expect("our page").reaches_client_port,
+                "{proxy}"
+            );
         }
     }
 }

@@ -150,11 +150,11 @@ impl api::console_server::Console for Own {
             let condition = self.condition(&keyspace)?;
             Some((keyspace.group(), (condition, keyspace.size_bytes(), keyspace.quota_bytes(&self.limits))))
         });
-        let mut told = self.dormant();
-        told.extend(open);
-        told.retain(|group, _| self.shows(request.extensions(), *group));
+        let mut rows = self.dormant();
+        rows.extend(open);
+        rows.retain(|group, _| self.shows(request.extensions(), *group));
         let mut figures = api::FiguresResponse::default();
-        for (group, (condition, size, quota)) in told {
+        for (group, (condition, size, quota)) in rows {
             let commit =
                 self.node.progress(group).map(|(commit, _)| commit).or_else(|| self.node.dormant_at(group));
             figures.ids.push(group.0);
