@@ -303,16 +303,21 @@ fn not_moved() -> Status {
 impl Admin for AdminService {
     async fn identity(
         &self,
-        _: Request<api::IdentityRequest>,
+        request: Request<api::IdentityRequest>,
     ) -> Result<Response<api::IdentityResponse>, Status> {
-        Ok(Response::new(api::IdentityResponse {
+        let mut response = Response::new(api::IdentityResponse {
             cluster: self.header.cluster,
             store: self.header.store.0,
             name: self.header.name.clone(),
             peer_address: self.peer_address.clone(),
             client_address: self.client_address.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-        }))
+        });
+        // Extensions are never sent over the network. The console, which calls in-process, reads its user's name and role here.
+        if let Some(caller) = request.extensions().get::<Caller>() {
+            response.extensions_mut().insert(caller.clone());
+        }
+        Ok(response)
     }
 
     async fn status(

@@ -2,9 +2,9 @@
 //!
 //! ```text
 //!   browser -- GET /console/            assets.rs     embedded files; no build step, no external resources
-//!           -- GET /console/api/WHAT -> door.rs       CSRF and DNS rebinding checks
+//!           -- GET /console/api/WHAT -> origin.rs     CSRF and DNS rebinding checks
 //!                                       pages/        one module per endpoint
-//!                                       ask.rs     -> this store's own gRPC services, and other stores'
+//!                                       rpc.rs     -> this store's own gRPC services, and other stores'
 //! ```
 //!
 //! The console has no permissions of its own. Each request becomes calls to the admin API or to a keyspace with the caller's credentials,
@@ -24,7 +24,7 @@ mod rpc;
 mod table;
 
 pub use origin::Reach;
-pub use pages::{Console, Parts};
+pub use pages::{Console, Options, Parts};
 pub use reports::Own;
 pub use ring::{INTERVAL, Point, Ring};
 pub use rpc::Service;

@@ -2,6 +2,7 @@
 //! them as numbers.
 
 use std::fmt;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +13,9 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{get, post};
-use pontoon_gateway::StoreDialer;
+use pontoon_bucket::Bucket;
+use pontoon_gateway::{Caller as Operator, Relay, StoreDialer};
+use pontoon_node::meta::OperatorRole;
 use pontoon_proto::v1 as api;
 use serde::{Deserialize, Serialize};
 use tonic::{Code, Status};
@@ -25,7 +28,9 @@ use crate::{assets, table};
 
 mod actions;
 mod audit;
+mod certificates;
 mod deleted;
+mod drain;
 mod inspect;
 mod keys;
 mod keyspace;
@@ -36,6 +41,7 @@ mod moves;
 mod operators;
 mod overview;
 mod session;
+mod settings;
 mod tenants;
 mod trends;
 
@@ -67,6 +73,20 @@ impl fmt::Debug for Parts {
     }
 }
 
+/// The optional parts of the console. A feature whose part is missing reports that to the user.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct Options {
+    /// A name to show beside the cluster's id.
+    pub cluster_name: Option<String>,
+    /// Signs the user's identity for calls to other stores, which cannot see the browser's client certificate.
+    pub relay: Option<Relay>,
+    /// The PEM file of the CA that signs the stores' certificates. Issued credentials include it.
+    pub ca_file: Option<PathBuf>,
+    /// The store's continuous backup. The console restores from no other location.
+    pub backup: Option<Bucket>,
+}
+
 /// The console of one store.
 #[derive(Clone, Debug)]
 pub struct Console(Arc<Shared>);
@@ -74,7 +94,7 @@ pub struct Console(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     parts: Parts,
-    cluster_name: Option<String>,
+    options: Options,
     tables: table::Tables,
 }
 
@@ -88,7 +108,13 @@ impl Console {
     /// Like [`Console::new`], with a name to show beside the cluster's id.
     #[must_use]
     pub fn named(parts: Parts, cluster_name: Option<String>) -> Self {
-        Self(Arc::new(Shared { parts, cluster_name, tables: table::Tables::default() }))
+        Self::with_options(parts, Options { cluster_name, ..Options::default() })
+    }
+
+    /// Like [`Console::new`], with the optional parts.
+    #[must_use]
+    pub fn with_options(parts: Parts, options: Options) -> Self {
+        Self(Arc::new(Shared { parts, options, tables: table::Tables::default() }))
     }
 
     /// The routes below `/console/`. Requests carry a [`ConnectionInfo`](pontoon_tls::ConnectionInfo) in their extensions; a request
@@ -103,6 +129,10 @@ impl Console {
             .route("/keyspace", get(keyspace::keyspace))
             .route("/keyspace/create", post(actions::create))
             .route("/keyspace/limits", post(actions::limits))
+            .route("/keyspace/settings", post(settings::change))
+            .route("/keyspace/credentials", post(certificates::issue))
+            .route("/keyspace/revoke", post(certificates::revoke))
+            .route("/store/drain", get(drain::status).post(drain::set))
             .route("/keyspace/access", post(actions::access))
             .route("/keyspace/delete", post(actions::delete))
             .route("/keyspace/purge", post(actions::purge))
@@ -193,16 +223,13 @@ impl Site {
         Ok(())
     }
 
-    /// Rejects a caller whose role may not read data, which is a viewer.
-    ///
-    /// The probe is `ReadLog`, which needs the same role. On a keyspace it fails after authorization, and reads nothing.
-    async fn check_reads_data(&self, caller: &Caller, keyspace: &str) -> Result<(), ApiError> {
-        let probe = caller.admin(api::ReadLogRequest { name: keyspace.to_owned(), ..Default::default() });
-        match rpc::admin(self.service()).read_log(probe).await {
-            Err(status) if matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated) => {
-                Err(status.into())
+    /// Rejects a viewer, whose role may not read data.
+    async fn check_reads_data(&self, caller: &Caller) -> Result<(), ApiError> {
+        match self.identify(caller).await?.1.role {
+            OperatorRole::Admin | OperatorRole::Operator | OperatorRole::Owner => Ok(()),
+            OperatorRole::Viewer | OperatorRole::Unknown => {
+                Err(ApiError::forbidden("a viewer may not read this data; log in as an operator or an admin"))
             }
-            _ => Ok(()),
         }
     }
 
@@ -212,16 +239,56 @@ impl Site {
         Ok(rpc::admin(self.service()).list_stores(request).await?.into_inner().stores)
     }
 
-    /// The gRPC services of a store.
-    fn reach(&self, store: &api::StoreSummary) -> Result<Service, Status> {
-        let store_parts = &self.console.0.parts;
-        if store.store == store_parts.store {
-            return Ok(store_parts.service.clone());
+    /// Authenticates the caller. Returns this store's identity, and the operator that the admin API saw.
+    async fn identify(&self, caller: &Caller) -> Result<(api::IdentityResponse, Operator), Status> {
+        let response = rpc::admin(self.service()).identity(caller.admin(api::IdentityRequest {})).await?;
+        let (_, identity, mut extensions) = response.into_parts();
+        let operator = extensions
+            .remove()
+            .ok_or_else(|| Status::internal("the admin API did not identify the caller"))?;
+        Ok((identity, operator))
+    }
+
+    /// Returns the gRPC services of a store, for calls on behalf of `caller`.
+    async fn connect(&self, caller: &Caller, store: &api::StoreSummary) -> Result<Service, Status> {
+        let Shared { parts, options, .. } = &*self.console.0;
+        if store.store == parts.store {
+            return Ok(parts.service.clone());
         }
         if store.client.is_empty() {
-            return Err(Status::unavailable("it has not said where it is reached"));
+            return Err(Status::unavailable("its client address is not known yet"));
         }
-        rpc::dial(&store_parts.dialer, &store.client)
+        let mut signed = tonic::Request::new(());
+        if let Some(relay) = &options.relay {
+            signed.extensions_mut().insert(self.identify(caller).await?.1);
+            relay.pass_on(&mut signed).await;
+        }
+        Ok(rpc::with_headers(rpc::dial(&parts.dialer, &store.client)?, signed.into_parts().0.into_headers()))
+    }
+
+    /// Returns a keyspace's entry in the registry.
+    async fn describe(&self, caller: &Caller, name: &str) -> Result<api::KeyspaceDescription, Status> {
+        let request = caller.admin(api::DescribeManyRequest { names: vec![name.to_owned()] });
+        let page =
+            rpc::keyspaces(self.service()).describe_many(request).await?.into_inner().message().await?;
+        let found = page.and_then(|mut page| page.keyspaces.pop());
+        found.ok_or_else(|| Status::not_found(format!("there is no keyspace {name:?}")))
+    }
+
+    /// Like [`Site::describe`], but fails if the name now belongs to another keyspace than the one with the `id` that the page showed.
+    async fn describe_same(
+        &self,
+        caller: &Caller,
+        name: &str,
+        id: &str,
+    ) -> Result<api::KeyspaceDescription, ApiError> {
+        let (id, found) = (parse_id(id)?, self.describe(caller, name).await?);
+        if found.keyspace.as_ref().is_some_and(|keyspace| keyspace.id == id) {
+            return Ok(found);
+        }
+        let message =
+            format!("nothing was changed; another keyspace now has the name {name:?}, so reload the page");
+        Err(ApiError::new(StatusCode::CONFLICT, message))
     }
 }
 

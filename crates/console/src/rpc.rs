@@ -11,13 +11,16 @@ use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::metadata::KEYSPACE;
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::console_client::ConsoleClient;
+use pontoon_proto::v1::credentials_client::CredentialsClient;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
 use pontoon_proto::v1::limits_client::LimitsClient;
 use pontoon_proto::v1::operators_client::OperatorsClient;
+use pontoon_proto::v1::placement_client::PlacementClient;
 use pontoon_tls::ConnectionInfo;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::metadata::{AsciiMetadataValue, MetadataValue};
+use tower::ServiceExt as _;
 use tower::util::BoxCloneSyncService;
 
 /// A store's gRPC services, with the middleware of the client listener.
@@ -26,6 +29,14 @@ pub type Service = BoxCloneSyncService<Request<Body>, Response<Body>, tonic::tra
 /// Connects to another store at its advertised client address.
 pub(crate) fn dial(dialer: &StoreDialer, address: &str) -> Result<Service, Status> {
     dialer.channel(address).map(Service::new)
+}
+
+/// Adds `headers` to every request of a service.
+pub(crate) fn with_headers(service: Service, headers: HeaderMap) -> Service {
+    Service::new(service.map_request(move |mut request: Request<Body>| {
+        request.headers_mut().extend(headers.clone());
+        request
+    }))
 }
 
 /// The timeout of calls to other stores. It is short because the user is waiting.
@@ -121,6 +132,16 @@ pub(crate) fn keyspaces(service: &Service) -> KeyspacesClient<Service> {
 /// Operators, and the closing and opening of keyspaces.
 pub(crate) fn operators(service: &Service) -> OperatorsClient<Service> {
     OperatorsClient::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+/// The client certificates of keyspaces.
+pub(crate) fn credentials(service: &Service) -> CredentialsClient<Service> {
+    CredentialsClient::new(service.clone())
+}
+
+/// Keyspace settings and store drains.
+pub(crate) fn placement(service: &Service) -> PlacementClient<Service> {
+    PlacementClient::new(service.clone())
 }
 
 /// The limits of keyspaces.

@@ -20,7 +20,7 @@ use pontoon_cluster::{
     Comparer, Followed, Granted, KeyspaceDirectory, Members, MembershipService, NodeConsensus, Reconciler,
     ReplicasService, Revivals, Schemes, Whereabouts, random_u64, seek, shutdown, states,
 };
-use pontoon_console::{Console, Own, Parts, Reach};
+use pontoon_console::{Console, Options, Own, Parts, Reach};
 use pontoon_gateway::files::Files;
 use pontoon_gateway::health::Measured;
 use pontoon_gateway::lately::Lately;
@@ -368,7 +368,12 @@ impl Store {
             asks_for_certificates: config.tls.client_auth,
             admin_is_apart: !config.listen_admin.is_empty(),
         };
-        Console::named(parts, config.cluster_name.clone())
+        let mut options = Options::default();
+        options.cluster_name.clone_from(&config.cluster_name);
+        options.relay = Some(Relay::new(self.registry.clone()));
+        options.ca_file = config.tls.clients.as_ref().map(|side| side.authority.clone());
+        options.backup = config.archive.as_ref().map(|archive| archive.bucket.clone());
+        Console::with_options(parts, options)
     }
 
     /// Starts exporting request traces to the `--otlp` collector, if one is configured.

@@ -17,14 +17,14 @@ pub(super) struct Done {}
 
 impl Site {
     /// Drops the cached keyspace tables, so that the next page shows the change.
-    fn changed(&self) -> Json<Done> {
+    pub(super) fn changed(&self) -> Json<Done> {
         self.console.0.tables.clear();
         Json(Done {})
     }
 }
 
-/// Checks that the user typed the keyspace's name, as the command line requires on a terminal.
-fn check_confirmation(name: &str, typed: &str) -> Result<(), ApiError> {
+/// Checks that the user typed the name of the keyspace or store, as the command line requires on a terminal.
+pub(super) fn check_confirmation(name: &str, typed: &str) -> Result<(), ApiError> {
     if typed.trim() == name {
         return Ok(());
     }

@@ -73,7 +73,7 @@ pub(super) async fn audit(State(site): State<Site>, req: ApiRequest) -> ApiResul
     if site.is_open(caller).await {
         return Ok(Json(Page::default()));
     }
-    site.check_reads_data(caller, AUDIT_NAME).await?;
+    site.check_reads_data(caller).await?;
     let prefix = match query.text("class") {
         "" => String::new(),
         class @ ("tenant-data" | "refused" | "unauthenticated") => format!("{class}/"),

@@ -50,7 +50,7 @@ impl Site {
                  use --listen-console",
             ));
         }
-        self.check_reads_data(&req.caller, name).await?;
+        self.check_reads_data(&req.caller).await?;
         Ok(name)
     }
 }
@@ -262,6 +262,8 @@ pub(super) async fn login(State(site): State<Site>, req: ApiRequest, body: Bytes
 pub(super) struct Users {
     /// The reason why the users are not shown.
     closed: Option<String>,
+    /// The keyspace has authentication enabled, and the caller has not logged in as one of its users.
+    needs_login: bool,
     enabled: bool,
     users: Vec<User>,
 }
@@ -300,7 +302,7 @@ async fn users(site: &Site, caller: &Caller, name: &str) -> Result<Users, Status
             roles: roles.map(|found| found.into_inner().roles).unwrap_or_default(),
         });
     }
-    Ok(Users { closed: None, enabled: status.enabled, users })
+    Ok(Users { closed: None, needs_login: false, enabled: status.enabled, users })
 }
 
 /// The changes of the latest revisions, newest first.
@@ -383,7 +385,11 @@ pub(super) async fn users_and_changes(site: &Site, req: &ApiRequest, name: &str)
         rpc::with_timeout(changes(site, &req.caller, name))
     );
     (
-        users.unwrap_or_else(|status| Users { closed: Some(why(&status)), ..Users::default() }),
+        users.unwrap_or_else(|status| Users {
+            closed: Some(why(&status)),
+            needs_login: wants_user(&status),
+            ..Users::default()
+        }),
         changes.unwrap_or_else(|status| Changes { closed: Some(why(&status)), ..Changes::default() }),
     )
 }

@@ -1,5 +1,7 @@
 //! One keyspace: its health, replicas, limits, users and recent changes.
 
+use std::collections::BTreeSet;
+
 use axum::extract::State;
 use pontoon_cluster::diagnosis::{self, Problem, Severity};
 use pontoon_node::meta::AUDIT_NAME;
@@ -7,8 +9,10 @@ use pontoon_proto::v1::{self as api, MemberPhase, MemberStatus};
 use serde::Serialize;
 use tonic::Status;
 
+use super::certificates::Certificate;
 use super::keys::{self, Changes, Users};
 use super::limits::{Class, Configured};
+use super::settings::Settings;
 use super::{ApiRequest, ApiResult, Json, Site, Sizes, id, name_of};
 use crate::rpc::{self, Caller, Service};
 
@@ -41,6 +45,11 @@ pub(super) struct Keyspace {
     compacted: Option<i64>,
     timer_ms: Option<u64>,
     limits: Option<Limits>,
+    /// `None` if the registry could not be read.
+    settings: Option<Settings>,
+    /// The zones of the cluster's stores, sorted.
+    zones: BTreeSet<String>,
+    certificates: Vec<Certificate>,
     users: Users,
     recent: Changes,
 }
@@ -112,7 +121,8 @@ fn failure(reported: &api::ReplicaHealth) -> String {
         }
         MemberStatus::Failed => "it has failed; the log of its store says why".to_owned(),
         MemberStatus::InDoubt => {
-            "it may have lost its last record, and does not count until it is up to date".to_owned()
+            "it may have lost the tail of its log, and does not count towards a quorum until it has caught up"
+                .to_owned()
         }
         _ => String::new(),
     }
@@ -204,7 +214,11 @@ pub(super) async fn keyspace(State(site): State<Site>, req: ApiRequest) -> ApiRe
     // Without a leader, ask any store whose replica reported.
     let knows = group.leader.or_else(|| group.replicas.first().map(|replica| replica.store));
     let source = health.stores.iter().find(|store| Some(store.store) == knows);
-    let service = source.map_or_else(|| Ok(site.service().clone()), |store| site.reach(store))?;
+    let service = match source {
+        Some(store) => site.connect(caller, store).await?,
+        None => site.service().clone(),
+    };
+    let definition = site.describe(caller, name).await.ok();
     let (details, (users, recent)) = tokio::join!(
         rpc::with_timeout(details(&service, caller, name)),
         keys::users_and_changes(&site, &req, name)
@@ -247,6 +261,13 @@ pub(super) async fn keyspace(State(site): State<Site>, req: ApiRequest) -> ApiRe
         compacted: described.as_ref().map(|described| described.compact_revision),
         timer_ms: status.map(|status| status.election_timer_ms),
         limits,
+        zones: health.stores.iter().map(|store| store.zone.clone()).filter(|zone| !zone.is_empty()).collect(),
+        certificates: definition
+            .iter()
+            .flat_map(|found| &found.certificates)
+            .map(Certificate::from)
+            .collect(),
+        settings: definition.and_then(|found| found.keyspace).map(Settings::from),
         users,
         recent,
     }))

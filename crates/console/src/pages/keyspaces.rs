@@ -118,7 +118,7 @@ pub(super) fn shown(row: &Row, stores: &[StoreSummary]) -> Shown {
 }
 
 async fn figures(site: &Site, caller: &Caller, store: &StoreSummary) -> Result<FiguresResponse, Status> {
-    let service = site.reach(store)?;
+    let service = site.connect(caller, store).await?;
     let request = caller.admin(FiguresRequest {});
     let reports = rpc::with_timeout(async { rpc::console(&service).figures(request).await });
     reports.await.map(tonic::Response::into_inner)

@@ -17,6 +17,7 @@ pub(super) struct Configured {
     leases: Option<u64>,
     connections: Option<u64>,
     class: Option<Class>,
+    record_authors: Option<bool>,
 }
 
 #[derive(Clone, Copy, Deserialize, Serialize)]
@@ -50,6 +51,7 @@ impl From<KeyspaceLimits> for Configured {
             leases: limits.leases,
             connections: limits.connections,
             class: Some(limits.class().into()),
+            record_authors: limits.record_authors,
         }
     }
 }
@@ -71,7 +73,7 @@ impl From<Configured> for KeyspaceLimits {
                 Class::Standard => ServiceClass::Standard.into(),
                 Class::Background => ServiceClass::Background.into(),
             }),
-            record_authors: None,
+            record_authors: limits.record_authors,
         }
     }
 }

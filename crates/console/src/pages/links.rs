@@ -123,15 +123,12 @@ pub(super) async fn links(State(site): State<Site>, req: ApiRequest) -> ApiResul
     let Some(source) = stores.iter().find(|store| store.store == wanted) else {
         return Err(ApiError::new(StatusCode::NOT_FOUND, "there is no such store in this cluster"));
     };
-    let service = site.reach(source)?;
+    let service = site.connect(&req.caller, source).await?;
     let request = req.caller.admin(api::StatusRequest::default());
     let response =
         rpc::with_timeout(async { rpc::admin(&service).status(request).await }).await?.into_inner();
     let Some(api::status_response::View::Cluster(status)) = response.view else {
-        return Err(ApiError::new(
-            StatusCode::BAD_GATEWAY,
-            "the store answered with something that was not asked for",
-        ));
+        return Err(ApiError::new(StatusCode::BAD_GATEWAY, "the store's response has no cluster status"));
     };
     let flow = status.flow.as_ref().map(|flow| Flow {
         mode: flow.mode.clone(),

@@ -103,7 +103,7 @@ impl Work {
 
 /// A store's tasks, including those that commands report to it. Empty if the store does not respond or predates the call.
 async fn works_at(site: &Site, caller: &Caller, store: &StoreSummary) -> Vec<Work> {
-    let Ok(service) = site.reach(store) else { return Vec::new() };
+    let Ok(service) = site.connect(caller, store).await else { return Vec::new() };
     let request = caller.admin(api::OngoingRequest {});
     let reported = rpc::with_timeout(async { rpc::console(&service).ongoing(request).await }).await;
     let works = reported.map(|response| response.into_inner().works).unwrap_or_default();
@@ -133,7 +133,7 @@ async fn progress(
     }
     let group = status.groups.iter().find(|group| group.group_id == one.group_id)?;
     let leader = status.stores.iter().find(|store| Some(store.store) == group.leader)?;
-    let mut client = rpc::admin(&site.reach(leader).ok()?);
+    let mut client = rpc::admin(&site.connect(caller, leader).await.ok()?);
     let request = caller.admin(api::StatusRequest { group: group.group.clone() });
     let response = rpc::with_timeout(client.status(request)).await.ok()?.into_inner();
     let Some(api::status_response::View::Group(led)) = response.view else { return None };

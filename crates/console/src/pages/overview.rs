@@ -25,6 +25,9 @@ struct Store {
     address: String,
     client: String,
     state: &'static str,
+    /// Empty if the store has no `--zone`.
+    zone: String,
+    draining: bool,
     leaders: u64,
     replicas: u64,
     /// The reason why the store does not respond.
@@ -110,6 +113,8 @@ pub(super) async fn overview(State(site): State<Site>, req: ApiRequest) -> ApiRe
             address: store.address.clone(),
             client: store.client.clone(),
             state: state_of(store),
+            zone: store.zone.clone(),
+            draining: store.draining,
             leaders: reported.map_or(store.leaders, |reported| reported.leaders),
             replicas: reported.map_or(store.replicas, |reported| reported.replicas),
             silent: silent.map(|silent| silent.reason.clone()),

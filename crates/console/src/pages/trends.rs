@@ -32,7 +32,7 @@ struct Store {
 }
 
 async fn of_store(site: &Site, caller: &Caller, store: &StoreSummary) -> Result<TrendsResponse, Status> {
-    let service = site.reach(store)?;
+    let service = site.connect(caller, store).await?;
     let request = caller.admin(TrendsRequest { points_max: 0 });
     rpc::with_timeout(async { rpc::console(&service).trends(request).await })
         .await
