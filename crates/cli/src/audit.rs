@@ -102,7 +102,7 @@ pub(crate) async fn run(args: AuditArgs, global: &Global) -> anyhow::Result<()> 
     let store = Store::connect(global).await?;
     let since = args.since.and_then(|ago| SystemTime::now().checked_sub(ago));
     let since = since.and_then(|at| at.duration_since(SystemTime::UNIX_EPOCH).ok()).unwrap_or_default();
-    // Keys are `[CLASS/]TIME…`, so each class of records is one range in the order of time.
+    // Keys have the form `[CLASS/]TIME…`, so each class of records is one key range, sorted by time.
     let since = format!("{:016x}", since.as_millis());
     let first_wanted = |key: &[u8]| {
         let class = key.iter().position(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
@@ -125,7 +125,8 @@ pub(crate) async fn run(args: AuditArgs, global: &Global) -> anyhow::Result<()> 
         };
         revision = revision.max(page.header.map_or(0, |header| header.revision));
         for kv in page.kvs.iter().filter(|kv| kv.key >= first_wanted(&kv.key)) {
-            let call: Value = serde_json::from_slice(&kv.value).context("a line of the audit is no JSON")?;
+            let call: Value =
+                serde_json::from_slice(&kv.value).context("an audit record is not valid JSON")?;
             calls.extend(Some(call).filter(|call| args.wants(call)));
         }
         let Some(last) = page.kvs.last().filter(|_| page.more) else { break };
@@ -156,7 +157,7 @@ fn refusal(store: &Store, status: &Status) -> anyhow::Error {
     if status.code() != Code::NotFound {
         return error;
     }
-    error.context("there is no audit trail that you may read: it begins with the first admin, and is for operators and admins")
+    error.context("there is no audit log that you may read: it starts with the first admin, and needs the operator or admin role")
 }
 
 async fn follow(args: &AuditArgs, store: &Store, revision: i64, output: OutputFormat) -> anyhow::Result<()> {
@@ -173,7 +174,8 @@ async fn follow(args: &AuditArgs, store: &Store, revision: i64, output: OutputFo
     let mut answers = watch.await.map_err(|status| refusal(store, &status))?.into_inner();
     while let Some(answer) = answers.message().await.map_err(|status| store.refusal(&status))? {
         for kv in answer.events.into_iter().filter_map(|event| event.kv).filter(|kv| !kv.value.is_empty()) {
-            let call: Value = serde_json::from_slice(&kv.value).context("a line of the audit is no JSON")?;
+            let call: Value =
+                serde_json::from_slice(&kv.value).context("an audit record is not valid JSON")?;
             // Skip a pending record: it is written again with the call's outcome.
             if args.wants(&call) && call["outcome"] != "Pending" {
                 print_line(&call, args, output)?;

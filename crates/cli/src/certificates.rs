@@ -74,19 +74,19 @@ impl Row {
         }
     }
 
-    /// The row of `keyspace describe`.
+    /// Returns this certificate's row in the output of `keyspace describe`.
     pub(crate) fn described(&self) -> (&'static str, String) {
         let Self { id, kind, common_name, expires, state, .. } = self;
         ("certificate", format!("{id} {kind} {common_name:?}, {state}, expires {expires}"))
     }
 }
 
-/// The first 16 hex digits of the key's digest.
+/// Returns a certificate's id: the first 16 hex digits of the SHA-256 of its public key.
 fn id(certificate: &KeyspaceCertificate) -> String {
     certificate.key_sha256.iter().take(8).map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A certificate as a keyspace lists it, without the DER of a CA.
+/// Converts a parsed certificate to the record that a keyspace stores. A CA's DER is not included.
 pub(crate) fn entry(summary: &Summary) -> KeyspaceCertificate {
     KeyspaceCertificate {
         key_sha256: summary.key.to_vec().into(),
@@ -148,7 +148,7 @@ fn rows(keyspace: &Described) -> Vec<Row> {
     rows
 }
 
-/// The certificates of one keyspace. A store of a version without bulk calls has none.
+/// Returns the certificates of one keyspace; none if the store is too old to have `DescribeMany`.
 pub(crate) async fn of(name: &str, global: &Global) -> anyhow::Result<Vec<Row>> {
     let found = ask_any(global, Repeat::Harmless, async |line| match describe(line, &[name]).await {
         Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(Vec::new())),
@@ -178,7 +178,8 @@ pub(crate) async fn revoke(
     revoked.await.map(drop)
 }
 
-/// The certificate of a file, if it is one of this keyspace. Revoking any other would have no effect, or hit another tenant.
+/// Reads the certificate to revoke from a file, and checks that it belongs to `keyspace`. Revoking any other
+/// certificate would have no effect, or would affect another tenant.
 fn of_file(keyspace: &Described, path: &Path) -> anyhow::Result<KeyspaceCertificate> {
     let chain = read(path)?;
     let leaf = &chain[0].0;
@@ -189,7 +190,7 @@ fn of_file(keyspace: &Described, path: &Path) -> anyhow::Result<KeyspaceCertific
     let is_listed = keyspace.certificates.iter().any(|listed| listed.key_sha256[..] == leaf.key);
     if !is_listed && !is_signed && !leaf.keyspaces.contains(&keyspace.name) {
         bail!(
-            "{} is not bound to the keyspace {}, and no CA of that keyspace signed it; to end an operator's certificate, run \
+            "{} is not bound to the keyspace {}, and no CA of that keyspace signed it; to withdraw an operator's certificate, run \
              `pontoon operator remove`",
             path.display(),
             keyspace.name
@@ -202,7 +203,8 @@ fn of_file(keyspace: &Described, path: &Path) -> anyhow::Result<KeyspaceCertific
             path.display()
         );
     }
-    // The revocation must outlast any renewal that keeps the key.
+    // Keep the revocation until the signing CA expires, so that it also covers renewed certificates with the
+    // same key.
     let issuers: Vec<_> = chain.iter().filter_map(|(it, _)| it.issuer_digests.first()).collect();
     let cas = keyspace.certificates.iter().filter_map(|ca| Summary::read(&ca.ca_der));
     let signers = cas.filter(|ca| ca.subject_digests.iter().any(|subject| issuers.contains(&subject)));
@@ -260,7 +262,7 @@ pub(crate) async fn run(command: CertificatesCommand, global: &Global) -> anyhow
         CertificatesCommand::AddCa { name, file } => {
             let Ok([(summary, der)]) = <[_; 1]>::try_from(read(&file)?) else {
                 bail!(UsageError::new(format!(
-                    "{} holds several certificates; give the CA's alone",
+                    "{} holds several certificates; give a file with only the CA's certificate",
                     file.display()
                 )));
             };

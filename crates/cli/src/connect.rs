@@ -33,27 +33,27 @@ pub type Line = InterceptedService<Channel, Login>;
 pub struct Dialer {
     timeout: Duration,
     tls: Option<ClientTls>,
-    shows: Shows,
+    tls_mode: TlsMode,
     login: Login,
-    /// The prefix of the TLS flags for these servers, for error messages.
+    /// The prefix of the TLS flags to mention in error messages: `--` for stores, `--etcd-` for an etcd.
     flags: &'static str,
 }
 
 /// The TLS identity that this process presents.
 #[derive(Clone, Copy, Debug)]
-enum Shows {
+enum TlsMode {
     /// No TLS.
     Plaintext,
     /// TLS without a client certificate.
-    Nothing,
+    ServerOnly,
     /// TLS with a client certificate.
-    Certificate,
+    Mutual,
 }
 
 impl Dialer {
     /// A dialer without TLS or a token, for stores that this process started.
     pub fn plain(timeout: Duration) -> Self {
-        Self { timeout, tls: None, shows: Shows::Plaintext, login: Login::default(), flags: "--" }
+        Self { timeout, tls: None, tls_mode: TlsMode::Plaintext, login: Login::default(), flags: "--" }
     }
 
     /// A dialer configured by the global flags.
@@ -77,13 +77,13 @@ impl Dialer {
         certificate: Option<(PathBuf, PathBuf)>,
     ) -> Result<Self, TlsError> {
         let certificate = certificate.map(|(chain, key)| Certificate { chain, key });
-        let shows = match (&authority, &certificate) {
-            (None, _) => Shows::Plaintext,
-            (Some(_), None) => Shows::Nothing,
-            (Some(_), Some(_)) => Shows::Certificate,
+        let tls_mode = match (&authority, &certificate) {
+            (None, _) => TlsMode::Plaintext,
+            (Some(_), None) => TlsMode::ServerOnly,
+            (Some(_), Some(_)) => TlsMode::Mutual,
         };
         let tls = authority.map(|authority| ClientTls::load(authority, certificate)).transpose()?;
-        Ok(Self { timeout, tls, shows, login: Login::default(), flags: "--etcd-" })
+        Ok(Self { timeout, tls, tls_mode, login: Login::default(), flags: "--etcd-" })
     }
 
     /// The timeout of a request to one store.
@@ -115,15 +115,16 @@ impl Dialer {
         }
     }
 
-    /// A hint for a store that closes the connection, which is its only way to reject a client without TLS or without a certificate.
+    /// Returns advice for a connection that the store closed. Closing is a store's only way to reject a
+    /// client that lacks TLS or a certificate.
     fn hint(&self) -> String {
         let flags = self.flags;
-        match self.shows {
-            Shows::Plaintext => format!("if the store speaks TLS, give {flags}cacert"),
-            Shows::Nothing => {
+        match self.tls_mode {
+            TlsMode::Plaintext => format!("if the store speaks TLS, give {flags}cacert"),
+            TlsMode::ServerOnly => {
                 format!("if the store wants a client certificate, give {flags}cert and {flags}key")
             }
-            Shows::Certificate => "the log of the store says more".to_owned(),
+            TlsMode::Mutual => "see the store's log for the reason".to_owned(),
         }
     }
 
@@ -133,7 +134,7 @@ impl Dialer {
     /// As for [`Dialer::channel`], or the address is a Unix socket.
     pub async fn socket(&self, address: &Endpoint) -> anyhow::Result<pontoon_tls::Stream> {
         let Endpoint::Network(address) = address else {
-            bail!("{address}: this command dials network addresses only; name one by --endpoints");
+            bail!("{address}: this command cannot use a Unix socket; give a network address in --endpoints");
         };
         let text = address.to_string();
         let dialing = pontoon_tls::dial(&text, self.tls.as_ref());
@@ -150,7 +151,8 @@ impl Dialer {
 pub(crate) enum Repeat {
     /// The call is idempotent.
     Harmless,
-    /// The first store may have executed it. Only a failure to connect moves on to the next store.
+    /// The call is not idempotent, and the first store may have executed it. The next store is tried only if
+    /// the connection fails.
     MightDoItTwice,
 }
 
@@ -160,7 +162,7 @@ pub(crate) struct Unanswered(String);
 
 impl std::fmt::Display for Unanswered {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "no store answers ({}); start one, or name others by --endpoints", self.0)
+        write!(f, "no store answers ({}); start one, or give other --endpoints", self.0)
     }
 }
 
@@ -175,7 +177,7 @@ pub(crate) async fn ask<T>(
     repeat: Repeat,
     call: impl AsyncFn(&mut AdminClient<Line>) -> Result<Response<T>, Status>,
 ) -> anyhow::Result<T> {
-    // The list of all groups has no size limit.
+    // Lift tonic's response size limit, because the list of all groups can be arbitrarily large.
     let client = |channel| AdminClient::new(channel).max_decoding_message_size(usize::MAX);
     ask_any(global, repeat, async |channel| call(&mut client(channel)).await).await
 }
@@ -200,7 +202,7 @@ pub(crate) async fn ask_any<T>(
         Box::pin(asking) as LocalBoxFuture<'_, _>
     };
     ask_each(global, repeat, &once).await?;
-    answer.into_inner().context("a call has been answered with nothing")
+    answer.into_inner().context("the call returned no response")
 }
 
 /// Calls each endpoint in turn until one responds. Not generic over the response type, so that it is compiled only once.
@@ -237,11 +239,11 @@ async fn ask_each<'a>(
 pub fn refusal(dialer: &Dialer, address: &Endpoint, status: &Status) -> anyhow::Error {
     match status.code() {
         Code::Unimplemented => anyhow!(
-            "{address} does not know this call; it is served by Pontoon stores of this version; check --endpoints"
+            "{address} does not know this call; it needs a Pontoon store of this version or later; check --endpoints"
         ),
         // etcd's message does not say that a login is needed.
         Code::InvalidArgument if status.message() == "etcdserver: user name is empty" => anyhow!(
-            "the keyspace has users, and asks who you are; log in by --user NAME:PASSWORD ({}, from {address})",
+            "the keyspace has authentication enabled; log in with --user NAME:PASSWORD ({}, from {address})",
             status.message()
         ),
         code => anyhow!("{} ({code:?}, from {address})", with_cause(dialer, status)),
@@ -292,7 +294,7 @@ mod tests {
 
     /// A store that closes the connection during the handshake must produce the TLS hint.
     #[test]
-    fn a_store_that_hangs_up_is_told_from_none() {
+    fn a_closed_connection_is_distinguished_from_a_refused_one() {
         let refused = pontoon_tls::ConnectError::Handshake {
             host: "a".to_owned(),
             source: io::Error::new(ErrorKind::InvalidData, "received fatal alert: CertificateRequired"),

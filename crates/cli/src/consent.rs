@@ -9,7 +9,7 @@ pub(crate) fn can_ask() -> bool {
     io::stdin().is_terminal() && io::stderr().is_terminal()
 }
 
-/// Requires the user to type `word`, which habit alone does not do.
+/// Requires the user to type `word`, so that a habitual "y" cannot confirm the action.
 ///
 /// # Errors
 /// The user typed something else. `or_else` describes the consequence.
@@ -17,7 +17,7 @@ pub(crate) fn have_typed(question: &str, word: &str, or_else: &str) -> anyhow::R
     typed(&mut io::stdin().lock(), &mut io::stderr(), question, word, or_else)
 }
 
-/// Asks for a yes.
+/// Asks a yes/no question, with no as the default.
 ///
 /// # Errors
 /// The user declined. `or_else` describes the consequence.
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_was_asked_for_counts() {
+    fn only_the_expected_input_confirms() {
         let name = |typed: &str| {
             self::typed(&mut typed.as_bytes(), &mut Vec::new(), "?", "prod", "nothing is deleted")
         };

@@ -31,7 +31,7 @@ const COMMON_NAME_CHARS_MAX: usize = 64;
 
 /// The form of the output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Form {
+enum OutputForm {
     /// The files' paths and the endpoints
     Files,
     /// A kubeadm configuration with its etcd.external section
@@ -50,7 +50,7 @@ pub(crate) struct CredentialsArgs {
     name: String,
     /// The form of the output
     #[arg(long, value_name = "FORM", value_enum, default_value = "files")]
-    print: Form,
+    print: OutputForm,
     /// Create the keyspace, closed, if it does not exist
     #[arg(long)]
     create: bool,
@@ -93,7 +93,7 @@ struct Credentials {
     text: String,
 }
 
-/// The URLs of the stores that stay in the cluster.
+/// Returns the client URLs of the stores that are full members, excluding those that are joining or leaving.
 fn endpoints(stores: &[StoreSummary], args: &CredentialsArgs) -> Vec<String> {
     let url = |store: &StoreSummary| {
         let address: HostPort = store.client.parse().ok()?;
@@ -111,17 +111,17 @@ fn render(args: &CredentialsArgs, dir: &Path, endpoints: &[String], ca: &str, is
     let paths = |dir: &Path| [CA, CERTIFICATE, KEY].map(|file| dir.join(file).display().to_string());
     let joined = endpoints.join(",");
     match args.print {
-        Form::Files => {
+        OutputForm::Files => {
             let [ca, certificate, key] = paths(dir);
             format!("endpoints  {joined}\ncacert     {ca}\ncert       {certificate}\nkey        {key}")
         }
-        Form::Flags => {
+        OutputForm::Flags => {
             let [ca, certificate, key] = paths(&args.install_dir);
             format!(
                 "--etcd-servers={joined}\n--etcd-cafile={ca}\n--etcd-certfile={certificate}\n--etcd-keyfile={key}"
             )
         }
-        Form::Kubeadm => {
+        OutputForm::Kubeadm => {
             // A JSON string is a quoted YAML scalar.
             let [ca, certificate, key] = paths(&args.install_dir).map(serde_json::Value::from);
             let list: String = endpoints.iter().map(|url| format!("      - {url}\n")).collect();
@@ -130,7 +130,7 @@ fn render(args: &CredentialsArgs, dir: &Path, endpoints: &[String], ca: &str, is
                  caFile: {ca}\n    certFile: {certificate}\n    keyFile: {key}"
             )
         }
-        Form::Secret => {
+        OutputForm::Secret => {
             let block = |(field, pem): (&str, &str)| {
                 format!(
                     "\n  {field}: |{}",
@@ -149,7 +149,8 @@ fn render(args: &CredentialsArgs, dir: &Path, endpoints: &[String], ca: &str, is
     }
 }
 
-/// Only the certificates of a PEM file: a CA file may also hold the CA's key, which is not for tenants.
+/// Strips everything but certificates from a PEM file. A CA file may also hold the CA's private key, which
+/// tenants must not get.
 fn only_certificates(pem: &str) -> String {
     const END: &str = "-----END CERTIFICATE-----";
     let blocks = pem.split("-----BEGIN CERTIFICATE-----").skip(1).filter_map(|rest| rest.split_once(END));
@@ -159,10 +160,10 @@ fn only_certificates(pem: &str) -> String {
 /// Checks the directory, and returns the certificate that `--renew` replaces.
 fn previous(args: &CredentialsArgs, dir: &Path) -> Result<Option<Summary>, UsageError> {
     let file = dir.join(CERTIFICATE);
-    if args.print == Form::Secret && !args.renew {
+    if args.print == OutputForm::Secret && !args.renew {
         return Ok(None);
     }
-    if args.print == Form::Secret {
+    if args.print == OutputForm::Secret {
         return Err(UsageError::new(
             "--renew replaces files; to renew a Secret, print a new one without --renew",
         ));
@@ -233,7 +234,7 @@ pub(crate) async fn run(args: CredentialsArgs, global: &Global) -> anyhow::Resul
     let credentials = Credentials {
         certificate: Row::new(name, &entry),
         text: render(&args, &dir, &endpoints, &ca, &issued),
-        dir: (args.print != Form::Secret).then_some(dir),
+        dir: (args.print != OutputForm::Secret).then_some(dir),
         endpoints,
     };
     let text = global.output.text(&credentials, |credentials| credentials.text.clone())?;
@@ -250,15 +251,16 @@ pub(crate) async fn run(args: CredentialsArgs, global: &Global) -> anyhow::Resul
     };
     let Row { id, expires, .. } = &credentials.certificate;
     if let Err(error) = delivered {
-        // A certificate whose key is lost would only cause expiry warnings.
+        // The private key was not delivered, so revoke the certificate. It would be unusable, and cause
+        // expiry warnings later.
         return Err(match certificates::revoke(name, &entry, global).await {
-            Ok(()) => error.context("the new certificate is revoked again"),
+            Ok(()) => error.context("the new certificate was revoked"),
             Err(_) => error.context(format!("revoke the new certificate {id}, whose key is lost")),
         });
     }
-    let place =
+    let location =
         credentials.dir.as_ref().map(|dir| format!(" is in {} and", dir.display())).unwrap_or_default();
-    note(&format!("the certificate {id}{place} expires at {expires}"));
+    note(&format!("the certificate {id}{location} expires at {expires}"));
     if let Some(old) = previous {
         let old = Row::new(name, &certificates::entry(&old)).id;
         note(&format!(

@@ -122,7 +122,7 @@ pub(crate) async fn delete(args: DeleteArgs, global: &Global) -> anyhow::Result<
     let name = name.unwrap_or_default();
     if let Some(again) = again.as_ref().filter(|again| **again != name) {
         bail!(UsageError::new(format!(
-            "{name:?} and {again:?} are two names: nothing is deleted; give one name twice"
+            "{name:?} and {again:?} differ: nothing is deleted; give the same name twice"
         )));
     }
     let is_certain = yes || again.is_some() || id.is_some();
@@ -132,7 +132,8 @@ pub(crate) async fn delete(args: DeleteArgs, global: &Global) -> anyhow::Result<
              keyspace's --id"
         )));
     }
-    // With --id the store chooses the default, so the command also works on a cluster too old to keep deleted keyspaces.
+    // With --id, leave the default grace period to the store, so that the command also works on a cluster too
+    // old to have one.
     let requested_grace = grace.or_else(|| id.is_none().then_some(GRACE));
     let id = match id.and_then(TypedId::certain) {
         Some(id) => id,
@@ -177,7 +178,7 @@ async fn retire(
         if !is_older || grace_ms.is_some_and(|grace| grace > 0) {
             return answer;
         }
-        // Stores without `Retire` have no grace period.
+        // Fall back to `DeleteKeyspace` for an older store that lacks `Retire`. It has no grace period.
         let request = DeleteKeyspaceRequest { name: name.to_owned(), id };
         let answer = AdminClient::new(channel).delete_keyspace(request).await;
         answer.map(|answer| answer.map(|_| RetireResponse { until_ms: None }))
@@ -233,6 +234,6 @@ pub(crate) async fn list(global: &Global) -> anyhow::Result<()> {
     global.output.print(&retired, |retired| {
         let row =
             |row: &RetiredRow| [row.name.clone(), row.id.to_string(), row.at.clone(), row.until.clone()];
-        table(&["name", "id", "deleted", "can come back until"], retired.deleted.iter().map(row))
+        table(&["name", "id", "deleted", "recoverable until"], retired.deleted.iter().map(row))
     })
 }

@@ -11,7 +11,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use super::Global;
 use super::output::note;
 use crate::units;
-use children::{Children, Death};
+use children::{Children, Exit};
 use plan::Plan;
 
 mod children;
@@ -80,13 +80,13 @@ impl Home {
 }
 
 /// The signals that stop the cluster.
-struct Stop {
+struct StopSignals {
     interrupt: Signal,
     terminate: Signal,
     hangup: Signal,
 }
 
-impl Stop {
+impl StopSignals {
     fn listen() -> anyhow::Result<Self> {
         Ok(Self {
             interrupt: signal(SignalKind::interrupt())?,
@@ -95,7 +95,7 @@ impl Stop {
         })
     }
 
-    async fn said(&mut self) {
+    async fn received(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}
             _ = self.terminate.recv() => {}
@@ -115,7 +115,7 @@ pub(crate) fn run(args: DevArgs, global: &Global) -> anyhow::Result<ExitCode> {
 
 async fn dev(args: DevArgs, global: &Global) -> anyhow::Result<()> {
     let began = Instant::now();
-    let mut stop = Stop::listen()?;
+    let mut stop = StopSignals::listen()?;
     let home = match &args.data_dir {
         Some(dir) => Home::Given(dir.clone()),
         None => Home::Temporary(tempfile::Builder::new().prefix("pontoon-dev-").tempdir()?),
@@ -134,28 +134,28 @@ async fn dev(args: DevArgs, global: &Global) -> anyhow::Result<()> {
 
     let mut children = Children::start(&plan)?;
     let up = tokio::select! {
-        up = ready::all_answer(&plan, &dialer) => up,
-        death = children.next_death() => Err(died_at_start(&death)),
-        () = stop.said() => {
-            note("told to stop before the cluster was up");
+        up = ready::all_ready(&plan, &dialer) => up,
+        exit = children.next_exit() => Err(died_at_start(&exit)),
+        () = stop.received() => {
+            note("interrupted before the cluster was up");
             shut_down(&mut children, &mut stop).await;
             return Ok(());
         }
     };
     let keyspaces: Vec<_> = (1..=args.keyspaces).map(|i| format!("ks-{i}")).collect();
     // From here on, a store's exit is not fatal: the other stores keep running.
-    let made = match up {
+    let created = match up {
         Ok(()) => {
-            let making = ready::make_keyspaces(&plan, &keyspaces, &dialer);
+            let making = ready::ensure_keyspaces(&plan, &keyspaces, &dialer);
             supervise(&mut children, &mut stop, args.restart, making).await
         }
         Err(error) => Err(error),
     };
-    match made.and_then(Option::transpose) {
+    match created.and_then(Option::transpose) {
         Ok(Some(())) => {}
         otherwise => {
             if otherwise.is_ok() {
-                note("told to stop before all keyspaces were made");
+                note("interrupted before all keyspaces were created");
             }
             shut_down(&mut children, &mut stop).await;
             return otherwise.map(drop);
@@ -172,7 +172,7 @@ async fn dev(args: DevArgs, global: &Global) -> anyhow::Result<()> {
 /// Supervises the children until `done` completes, and returns its output. Returns `None` on a stop signal.
 async fn supervise<T>(
     children: &mut Children<'_>,
-    stop: &mut Stop,
+    stop: &mut StopSignals,
     restart: bool,
     done: impl Future<Output = T>,
 ) -> anyhow::Result<Option<T>> {
@@ -180,14 +180,14 @@ async fn supervise<T>(
     loop {
         let restart_due = children.next_restart();
         tokio::select! {
-            () = stop.said() => return Ok(None),
+            () = stop.received() => return Ok(None),
             done = &mut done => return Ok(Some(done)),
-            death = children.next_death() => {
-                report(&death, restart);
+            exit = children.next_exit() => {
+                report(&exit, restart);
                 if restart {
-                    children.restart_later(&death);
+                    children.restart_later(&exit);
                 } else if children.none_runs() {
-                    tail(&death.log);
+                    tail(&exit.log);
                     bail!("all stores died; nothing is left to run; see the logs above");
                 }
             }
@@ -199,36 +199,36 @@ async fn supervise<T>(
     }
 }
 
-fn report(death: &Death, restart: bool) {
+fn report(exit: &Exit, restart: bool) {
     let fate = if restart { "it is started again" } else { "it stays down (--restart would start it again)" };
-    let Death { name, pid, status, log, .. } = death;
+    let Exit { name, pid, status, log, .. } = exit;
     note(&format!("{name} (pid {pid}) died: {status}; {fate}; its log is {}", log.display()));
 }
 
 /// Sleeps until the restart is due and returns the store's index. Never completes if `due` is `None`.
 async fn at(due: Option<(tokio::time::Instant, usize)>) -> usize {
-    let Some((moment, index)) = due else { return std::future::pending().await };
-    tokio::time::sleep_until(moment).await;
+    let Some((deadline, index)) = due else { return std::future::pending().await };
+    tokio::time::sleep_until(deadline).await;
     index
 }
 
 /// Stops all children gracefully, and kills them after the grace period or on a second signal.
-async fn shut_down(children: &mut Children<'_>, stop: &mut Stop) {
+async fn shut_down(children: &mut Children<'_>, stop: &mut StopSignals) {
     children.terminate();
     tokio::select! {
         () = children.all_gone() => return,
         () = tokio::time::sleep(STOP_GRACE) => {
             note(&format!("some stores still run after {STOP_GRACE:?}; killing them"));
         }
-        () = stop.said() => note("told to stop again; killing the stores"),
+        () = stop.received() => note("interrupted again; killing the stores"),
     }
     children.kill();
     children.all_gone().await;
 }
 
-fn died_at_start(death: &Death) -> anyhow::Error {
-    tail(&death.log);
-    anyhow!("{} died while the cluster was starting: {}; its last lines are above", death.name, death.status)
+fn died_at_start(exit: &Exit) -> anyhow::Error {
+    tail(&exit.log);
+    anyhow!("{} died while the cluster was starting: {}; its last lines are above", exit.name, exit.status)
 }
 
 /// Prints the end of a log to standard error, because a log in a temporary directory is deleted on exit.

@@ -71,7 +71,7 @@ pub(crate) async fn drain(args: DrainArgs, global: &Global) -> anyhow::Result<()
         let progress = format!("{} replicas and {leaders} leaders are still to move", found.movable_replicas);
         if start.elapsed() >= args.wait {
             bail!(
-                "store {name} is not drained yet: {progress}; the drain continues, and `pontoon status` shows what is in its way"
+                "store {name} is not drained yet: {progress}; the drain continues, and `pontoon status` shows what blocks it"
             );
         }
         if noted.elapsed() >= PROGRESS_INTERVAL {

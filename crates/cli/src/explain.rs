@@ -10,7 +10,7 @@ use pontoon_cluster::diagnosis::{Explanation, Severity, explain};
 use super::Global;
 use super::health::health;
 use super::paint::{Paint, Tone};
-use super::status::overview::whole;
+use super::status::overview::problem_text;
 
 /// The maximum number of secondary findings, of which only the first sentence is printed.
 const ALSO_MAX: usize = 5;
@@ -27,7 +27,7 @@ pub(crate) struct ExplainArgs {
 pub(crate) async fn run(args: ExplainArgs, global: &Global) -> anyhow::Result<ExitCode> {
     let health = health(global, &args.group).await?;
     let explanation = explain(&health).context(
-        "the store that was asked runs a version that cannot explain; ask a newer one, or see `pontoon status --group`",
+        "the contacted store is too old for `explain`; contact a newer one, or see `pontoon status --group`",
     )?;
     let paint = Paint::of_stdout();
     global.output.print(&explanation, |explanation| text(explanation, paint))?;
@@ -43,7 +43,7 @@ fn text(explanation: &Explanation, paint: Paint) -> String {
     };
     let mut out = paint.text(tone, &format!("{name} {state}"));
     if let Some(cause) = &explanation.cause {
-        let _ = write!(out, "\n\n{}", whole(cause, usize::MAX, paint));
+        let _ = write!(out, "\n\n{}", problem_text(cause, usize::MAX, paint));
     }
     if !explanation.also.is_empty() {
         out.push_str("\n\nIts stores have other problems, which do not explain this:");

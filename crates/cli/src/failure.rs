@@ -34,7 +34,7 @@ pub(crate) async fn run(args: FailureArgs, global: &Global) -> anyhow::Result<()
     let request = FailureTestRequest { test: args.test };
     ask(global, Repeat::MightDoItTwice, async |client| client.failure_test(request.clone()).await).await?;
     global.output.print(&Armed { test: request.test }, |armed| match armed.test.as_str() {
-        "clear" => "no failure is made any more".to_owned(),
-        test => format!("{test} is made from now on; `clear` ends it"),
+        "clear" => "all failpoints are disarmed".to_owned(),
+        test => format!("{test} is armed; `clear` disarms it"),
     })
 }

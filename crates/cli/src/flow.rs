@@ -50,7 +50,7 @@ impl std::fmt::Display for Settings {
         let Self { mode, regular_limit_bytes, elastic_limit_bytes, forced_limit_bytes } = self;
         write!(
             f,
-            "{mode} with {regular_limit_bytes} bytes, {elastic_limit_bytes} for elastic work, {forced_limit_bytes} by force"
+            "{mode} with {regular_limit_bytes} bytes, {elastic_limit_bytes} for elastic work, {forced_limit_bytes} without tokens"
         )
     }
 }

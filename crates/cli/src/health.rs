@@ -33,14 +33,12 @@ pub(crate) async fn health(global: &Global, group: &str) -> anyhow::Result<Healt
     let answer = ask(global, Repeat::Harmless, async |client| client.status(request.clone()).await).await?;
     match answer.view {
         Some(View::Cluster(status)) => Ok(of_status(status)),
-        _ => anyhow::bail!(
-            "the store answered with something that was not asked for; its version is not this one's"
-        ),
+        _ => anyhow::bail!("unexpected response from the store; it probably runs a different version"),
     }
 }
 
 fn of_status(status: ClusterStatus) -> HealthResponse {
-    let belongs = |store: &&StoreSummary| matches!(store.state(), StoreState::Member | StoreState::Leaving);
+    let is_member = |store: &&StoreSummary| matches!(store.state(), StoreState::Member | StoreState::Leaving);
     let silent = |store: &StoreSummary| SilentStore {
         store: store.store,
         reason: if store.alive { "older" } else { "no connection" }.to_owned(),
@@ -58,7 +56,7 @@ fn of_status(status: ClusterStatus) -> HealthResponse {
         .collect();
     HealthResponse {
         cluster: status.cluster,
-        silent: status.stores.iter().filter(belongs).map(silent).collect(),
+        silent: status.stores.iter().filter(is_member).map(silent).collect(),
         groups: status.groups.len() as u64,
         groups_without_leader: unwell.len() as u64,
         unwell_total: unwell.len() as u64,

@@ -132,7 +132,7 @@ pub(crate) struct Setup<'a> {
     pub(crate) dir: &'a Path,
     pub(crate) stores: &'a [Store],
     pub(crate) domain: Option<&'a str>,
-    /// Further names in every store's certificate for clients.
+    /// Additional subject alternative names for every store's client-facing certificate.
     pub(crate) more_hosts: &'a [String],
     pub(crate) lifetime: Duration,
 }
@@ -153,7 +153,8 @@ impl Setup<'_> {
         dir.join(ADMIN)
     }
 
-    /// Opens a CA, and creates it first if it does not exist. Returns it with the certificates that are trusted for it.
+    /// Opens a CA, creating it if needed. Also returns its trust bundle, which has a second CA during a
+    /// rotation.
     fn ca(&self, name: &str) -> anyhow::Result<(Ca, String)> {
         let (dir, common_name) = (self.dir.join("ca"), ca_name(name));
         let file = |extension| dir.join(format!("{name}.{extension}"));
@@ -167,7 +168,8 @@ impl Setup<'_> {
     pub(crate) fn write_certificates(&self) -> anyhow::Result<()> {
         let ((clients, client_pem), (peers, peer_pem)) = (self.ca("ca")?, self.ca("peer-ca")?);
         for store in self.stores {
-            // The prefix keeps a store's certificate from being an operator's, whatever the store is called.
+            // The `store:` prefix ensures that a store's common name never equals an operator's, whatever the
+            // store is called.
             let (dir, common_name) =
                 (Self::store_dir(self.dir, &store.name), format!("store:{}", store.name));
             let mut hosts = vec![store.client.host().to_owned()];
@@ -213,7 +215,7 @@ impl Setup<'_> {
             file("admin.pem"),
             file("admin.key")
         );
-        // For `keyspace credentials`.
+        // `keyspace credentials` reads `domain` from this file to build its endpoints.
         let domain = self.domain.map(|domain| format!("domain = {}\n", quoted(domain))).unwrap_or_default();
         write(&dir.join(CONFIG), &(text + &domain))
     }

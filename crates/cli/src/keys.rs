@@ -9,8 +9,8 @@ use pontoon_cluster::{keyspace_name, one_line};
 use pontoon_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
 use serde::Serialize;
 
-use self::call::Caller;
-use self::show::{KeyRow, Shown, laid_out, printable};
+use self::call::KeyspaceClient;
+use self::show::{JsonBytes, KeyRow, pretty_json, printable};
 use super::Global;
 use super::output::{OutputFormat, print_text, report_error};
 
@@ -21,8 +21,8 @@ pub(crate) mod usage;
 mod watch;
 
 /// The exit code when no key matched.
-const NOTHING: u8 = 1;
-/// The exit code of a failure. It differs from `NOTHING`, so that a script cannot mistake an outage for a missing key.
+const NO_MATCH: u8 = 1;
+/// The exit code of a failure. It differs from `NO_MATCH`, so that a script cannot mistake an outage for a missing key.
 const FAILED: u8 = 2;
 
 /// Keys per range request.
@@ -30,7 +30,7 @@ const PAGE: i64 = 1000;
 
 /// Flags that all key commands share.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct Place {
+pub(crate) struct KeyspaceArgs {
     /// The keyspace [default: the first label of the --endpoints host name, or `default`]
     #[arg(long, value_name = "NAME", value_parser = keyspace_name)]
     keyspace: Option<String>,
@@ -41,12 +41,12 @@ pub(crate) struct Place {
 
     /// The encoding of keys and values: `text`, `hex`, or `json` (text keys, JSON values)
     #[arg(long = "as", value_name = "FORM", value_enum, default_value_t, hide_possible_values = true)]
-    form: Form,
+    encoding: Encoding,
 }
 
 /// The encoding of keys and values on the command line and in the output.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Form {
+pub(crate) enum Encoding {
     /// Unchanged bytes.
     #[default]
     Text,
@@ -76,7 +76,7 @@ pub(crate) struct GetArgs {
     #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(i64).range(0..))]
     revision: i64,
     #[command(flatten)]
-    place: Place,
+    target: KeyspaceArgs,
 }
 
 /// Arguments of `put`.
@@ -89,7 +89,7 @@ pub(crate) struct PutArgs {
     #[arg(allow_hyphen_values = true)]
     value: String,
     #[command(flatten)]
-    place: Place,
+    target: KeyspaceArgs,
 }
 
 /// Arguments of `del`.
@@ -102,7 +102,7 @@ pub(crate) struct DelArgs {
     #[arg(long)]
     prefix: bool,
     #[command(flatten)]
-    place: Place,
+    target: KeyspaceArgs,
 }
 
 pub(crate) use watch::WatchArgs;
@@ -151,9 +151,9 @@ struct Found {
 }
 
 async fn get_some(args: GetArgs, global: &Global) -> anyhow::Result<u8> {
-    let GetArgs { key, prefix, keys, limit, revision, place } = args;
-    let (mut key, range_end) = range(place.form.key(&key.unwrap_or_default())?, prefix);
-    let caller = Caller::new(&place, global)?;
+    let GetArgs { key, prefix, keys, limit, revision, target } = args;
+    let (mut key, range_end) = range(target.encoding.key(&key.unwrap_or_default())?, prefix);
+    let caller = KeyspaceClient::new(&target, global)?;
     let mut left = limit.unwrap_or(i64::MAX);
     let mut found = Found { revision, keys: Vec::new() };
     let mut any = false;
@@ -180,17 +180,18 @@ async fn get_some(args: GetArgs, global: &Global) -> anyhow::Result<u8> {
         let more = page.more && left > 0;
         match global.output {
             OutputFormat::Json => {
-                found.keys.extend(page.kvs.iter().map(|kv| KeyRow::new(kv, place.form, keys)));
+                found.keys.extend(page.kvs.iter().map(|kv| KeyRow::new(kv, target.encoding, keys)));
             }
             OutputFormat::Table if !prefix && !keys => {
                 if let Some(kv) = page.kvs.first() {
-                    print_value(&kv.value, place.form)?;
+                    print_value(&kv.value, target.encoding)?;
                 }
             }
             OutputFormat::Table => {
                 for kv in &page.kvs {
-                    let key = place.form.shown(&kv.key);
-                    let line = if keys { key } else { format!("{key}\t{}", place.form.shown(&kv.value)) };
+                    let key = target.encoding.shown(&kv.key);
+                    let line =
+                        if keys { key } else { format!("{key}\t{}", target.encoding.shown(&kv.value)) };
                     print_text(&line)?;
                 }
             }
@@ -202,12 +203,12 @@ async fn get_some(args: GetArgs, global: &Global) -> anyhow::Result<u8> {
     if global.output == OutputFormat::Json {
         global.output.print(&found, |_| String::new())?;
     }
-    Ok(if any { 0 } else { NOTHING })
+    Ok(if any { 0 } else { NO_MATCH })
 }
 
 /// Prints one value: raw bytes and a newline to a pipe, or with control characters escaped to a terminal.
-fn print_value(value: &[u8], form: Form) -> anyhow::Result<()> {
-    if form == Form::Text && !std::io::stdout().is_terminal() {
+fn print_value(value: &[u8], encoding: Encoding) -> anyhow::Result<()> {
+    if encoding == Encoding::Text && !std::io::stdout().is_terminal() {
         let mut out = std::io::stdout().lock();
         let written = out.write_all(value).and_then(|()| out.write_all(b"\n")).and_then(|()| out.flush());
         return match written {
@@ -215,16 +216,16 @@ fn print_value(value: &[u8], form: Form) -> anyhow::Result<()> {
             _ => Ok(()),
         };
     }
-    print_text(&match form {
-        Form::Json => laid_out(value).unwrap_or_else(|| printable(value, true)),
-        Form::Text => printable(value, true),
-        Form::Hex => form.shown(value),
+    print_text(&match encoding {
+        Encoding::Json => pretty_json(value).unwrap_or_else(|| printable(value, true)),
+        Encoding::Text => printable(value, true),
+        Encoding::Hex => encoding.shown(value),
     })
 }
 
 #[derive(Serialize)]
 struct Written {
-    key: Shown,
+    key: JsonBytes,
     revision: i64,
 }
 
@@ -234,28 +235,28 @@ pub(crate) async fn put(args: PutArgs, global: &Global) -> anyhow::Result<ExitCo
 }
 
 async fn put_one(args: PutArgs, global: &Global) -> anyhow::Result<u8> {
-    let PutArgs { key, value, place } = args;
-    let key = place.form.key(&key)?;
+    let PutArgs { key, value, target } = args;
+    let key = target.encoding.key(&key)?;
     let value = match value.as_str() {
         "-" => {
             let mut bytes = Vec::new();
             std::io::stdin().lock().read_to_end(&mut bytes).context("cannot read standard input")?;
-            if place.form == Form::Text {
+            if target.encoding == Encoding::Text {
                 bytes
             } else {
-                place.form.value(&String::from_utf8_lossy(&bytes))?
+                target.encoding.value(&String::from_utf8_lossy(&bytes))?
             }
         }
-        text => place.form.value(text)?,
+        text => target.encoding.value(text)?,
     };
     let request = PutRequest { key: key.clone().into(), value: value.into(), ..PutRequest::default() };
-    let caller = Caller::new(&place, global)?;
+    let caller = KeyspaceClient::new(&target, global)?;
     let answer = caller.write(request, async |mut client, request| client.put(request).await).await?;
     let revision = answer.header.map_or(0, |header| header.revision);
-    let written = Written { key: Shown::new(&key, place.form), revision };
+    let written = Written { key: JsonBytes::new(&key, target.encoding), revision };
     global
         .output
-        .print(&written, |_| format!("{} is written, revision {revision}", place.form.shown(&key)))?;
+        .print(&written, |_| format!("{} is written, revision {revision}", target.encoding.shown(&key)))?;
     Ok(0)
 }
 
@@ -271,11 +272,11 @@ pub(crate) async fn del(args: DelArgs, global: &Global) -> anyhow::Result<ExitCo
 }
 
 async fn del_some(args: DelArgs, global: &Global) -> anyhow::Result<u8> {
-    let DelArgs { key, prefix, place } = args;
-    let (key, range_end) = range(place.form.key(&key)?, prefix);
+    let DelArgs { key, prefix, target } = args;
+    let (key, range_end) = range(target.encoding.key(&key)?, prefix);
     let request =
         DeleteRangeRequest { key: key.into(), range_end: range_end.into(), ..DeleteRangeRequest::default() };
-    let caller = Caller::new(&place, global)?;
+    let caller = KeyspaceClient::new(&target, global)?;
     let answer =
         caller.write(request, async |mut client, request| client.delete_range(request).await).await?;
     let revision = answer.header.map_or(0, |header| header.revision);
@@ -285,7 +286,7 @@ async fn del_some(args: DelArgs, global: &Global) -> anyhow::Result<u8> {
         1 => "1 key is deleted".to_owned(),
         n => format!("{n} keys are deleted"),
     })?;
-    Ok(if answer.deleted == 0 { NOTHING } else { 0 })
+    Ok(if answer.deleted == 0 { NO_MATCH } else { 0 })
 }
 
 /// Watches keys.

@@ -1,7 +1,9 @@
-//! Flag > environment > file > default, for every flag of every command alike.
+//! Layered configuration for every flag of every command: command line, then environment, then configuration
+//! file, then default.
 //!
-//! The environment and the file are read before clap parses, and their values become the defaults of the flags with the same names.
-//! A flag on the command line therefore overrides them, and clap validates them with the same rules and messages.
+//! The environment and the file are read before clap parses, and their values become the defaults of the
+//! flags with the same names. A flag on the command line therefore overrides them, and clap validates them
+//! with the same rules and messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -24,8 +26,9 @@ const COMMAND_LINE_ONLY: [&str; 5] = ["help", "version", "config", "exit-with-pa
 /// The global flags that `serve` uses. The others configure commands that call a store.
 const GLOBALS_OF_SERVE: [&str; 3] = ["log", "log-format", "failure-test"];
 
-/// Settings of clients and of etcd, each with the flag of `serve` that does what was probably meant.
-const MEANT_FOR_SERVE: [(&str, &str); 18] = [
+/// Client and etcd settings that users give to `serve` by mistake, each with the flag of `serve` to suggest
+/// instead.
+const SUGGESTIONS_FOR_SERVE: [(&str, &str); 18] = [
     ("cert", "tls-cert"),
     ("key", "tls-key"),
     ("cacert", "tls-ca"),
@@ -65,7 +68,7 @@ impl Sources<'_> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Setting {
     values: Vec<String>,
-    /// For messages: `PONTOON_NAME`, or `name in FILE`.
+    /// The setting's origin for error messages: `PONTOON_NAME`, or `name in FILE`.
     source: String,
 }
 
@@ -93,13 +96,13 @@ pub(crate) fn apply(
     Ok((command, settings.into_iter().map(|(flag, setting)| (flag, setting.source)).collect()))
 }
 
-/// The flag among `flags` that was probably meant by `flag`.
-fn probably_meant(flag: &str, flags: &BTreeSet<String>) -> Option<String> {
-    let known = MEANT_FOR_SERVE.iter().find(|(given, meant)| *given == flag && flags.contains(*meant));
+/// Returns the flag in `flags` to suggest for the unknown `flag`.
+fn suggestion(flag: &str, flags: &BTreeSet<String>) -> Option<String> {
+    let known = SUGGESTIONS_FOR_SERVE.iter().find(|(given, meant)| *given == flag && flags.contains(*meant));
     if let Some((_, meant)) = known {
         return Some((*meant).to_owned());
     }
-    // clap's own suggestion, so that a key gets the same one as a mistyped flag.
+    // Reuse clap's "did you mean" logic, so that a mistyped key gets the same suggestion as a mistyped flag.
     let command =
         Command::new("").disable_help_flag(true).args(flags.iter().map(|flag| Arg::new(flag).long(flag)));
     let error = command.try_get_matches_from([String::new(), format!("--{flag}")]).err()?;
@@ -109,8 +112,8 @@ fn probably_meant(flag: &str, flags: &BTreeSet<String>) -> Option<String> {
     }
 }
 
-/// Warnings about the settings that `serve` accepts and does not use. `origins` has those of the file and the environment; `typed` has
-/// the long flags of the command line.
+/// Returns warnings about settings that `serve` accepts but ignores. `origins` holds the settings from the
+/// file and the environment, and `typed` the long flags on the command line.
 pub(crate) fn unused_by_serve(
     serve: &Command,
     origins: &BTreeMap<String, String>,
@@ -123,9 +126,10 @@ pub(crate) fn unused_by_serve(
     let unused =
         given.iter().filter(|(flag, _)| !used.contains(*flag) && !COMMAND_LINE_ONLY.contains(&flag.as_str()));
     let warning = |(flag, origin): (&String, &String)| {
-        let meant = probably_meant(flag, &used);
+        let meant = suggestion(flag, &used);
         let spelled = if origin.starts_with(ENV_PREFIX) {
-            // A shell or a container exports its variables to all commands. Only one that looks like TLS settings is worth a warning.
+            // A shell or a container exports its variables to all commands, so warn only about those that
+            // look like misnamed TLS settings.
             let meant =
                 meant.filter(|meant| *meant == "tls-cert" || *meant == "tls-key" || *meant == "tls-ca")?;
             let has_tls = origins.contains_key(&meant) || typed.contains(&meant.as_str());
@@ -175,7 +179,7 @@ fn read_file(path: &Path, flags: &BTreeSet<String>) -> Result<BTreeMap<String, S
         UsageError::new(format!("cannot read the configuration file {file}: {error}; correct --config"))
     })?;
     let text = text::decode(bytes).map_err(|why| {
-        UsageError::new(format!("the configuration file {file} is no text: {why}; save it as UTF-8"))
+        UsageError::new(format!("the configuration file {file} cannot be decoded: {why}; save it as UTF-8"))
     })?;
     let table: toml::Table = text.parse().map_err(|error: toml::de::Error| {
         let line = error.span().map_or(1, |span| text[..span.start].lines().count().max(1));
@@ -187,7 +191,7 @@ fn read_file(path: &Path, flags: &BTreeSet<String>) -> Result<BTreeMap<String, S
     for (key, value) in table {
         let flag = key.replace('_', "-");
         if !flags.contains(&flag) {
-            let meant = probably_meant(&flag, flags).map(|meant| meant.replace('-', "_"));
+            let meant = suggestion(&flag, flags).map(|meant| meant.replace('-', "_"));
             let hint = meant.map(|meant| format!(" (did you mean `{meant}`?)")).unwrap_or_default();
             return Err(UsageError::new(format!(
                 "unknown key `{key}` in {file}{hint}; a key is a flag's name with `_` for `-`; \
@@ -333,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn switches_and_empty_variables_are_read_as_they_are_meant() {
+    fn boolean_spellings_are_accepted_and_empty_variables_are_unset() {
         let restart = |value| {
             let matches = parse(
                 "--data-dir d",
@@ -354,13 +358,13 @@ mod tests {
     }
 
     #[test]
-    fn a_setting_that_is_there_twice_is_refused_by_both_names() {
+    fn a_duplicate_setting_is_rejected_with_both_spellings() {
         let error = parse("", &[], Some("data_dir = 'a'\n\"data-dir\" = 'b'")).expect_err("twice");
         assert!(error.contains("`data_dir`") && error.contains("`data-dir`"), "{error}");
     }
 
     #[test]
-    fn what_is_wrong_with_a_file_is_said() {
+    fn file_errors_name_the_cause() {
         let error = |file| parse("--data-dir d", &[], Some(file)).expect_err(file);
         assert!(error("nmae = 'x'").contains("unknown key `nmae`"));
         assert!(error("data_dri = 'x'").contains("did you mean `data_dir`?"));

@@ -145,7 +145,7 @@ pub(crate) struct Taken {
 }
 
 impl From<KeyspaceUse> for Taken {
-    fn from(taken: KeyspaceUse) -> Self {
+    fn from(usage: KeyspaceUse) -> Self {
         let KeyspaceUse {
             storage_bytes,
             watches,
@@ -154,23 +154,22 @@ impl From<KeyspaceUse> for Taken {
             refused,
             requests_per_second,
             bytes_per_second,
-        } = taken;
+        } = usage;
         Self { storage_bytes, watches, leases, connections, refused, requests_per_second, bytes_per_second }
     }
 }
 
 impl Limits {
     /// A table row for each limit that is set.
-    pub(crate) fn rows(&self, taken: Option<&Taken>) -> Vec<(&'static str, String)> {
+    pub(crate) fn rows(&self, usage: Option<&Taken>) -> Vec<(&'static str, String)> {
         let count =
-            |of: fn(&Taken) -> u64| taken.map(|taken| format!(" ({} now)", of(taken))).unwrap_or_default();
-        let burst =
-            |burst: Option<String>| burst.map(|burst| format!(", {burst} at once")).unwrap_or_default();
+            |of: fn(&Taken) -> u64| usage.map(|usage| format!(" ({} now)", of(usage))).unwrap_or_default();
+        let burst = |burst: Option<String>| burst.map(|burst| format!(", burst {burst}")).unwrap_or_default();
         let rows = [
             (
                 "limit: storage",
                 self.storage_bytes.map(|n| {
-                    let now = taken
+                    let now = usage
                         .map(|t| format!(" ({} now)", units::bytes(t.storage_bytes)))
                         .unwrap_or_default();
                     units::bytes(n) + &now
@@ -195,8 +194,8 @@ impl Limits {
         let class = Some(self.class).filter(|class| *class != "standard").map(str::to_owned);
         let rows = [("class", class)].into_iter().chain(rows);
         let mut rows: Vec<_> = rows.filter_map(|(name, limit)| Some((name, limit?))).collect();
-        if let Some(taken) = taken.filter(|taken| taken.refused > 0) {
-            rows.push(("refused by limits", taken.refused.to_string()));
+        if let Some(usage) = usage.filter(|usage| usage.refused > 0) {
+            rows.push(("refused by limits", usage.refused.to_string()));
         }
         rows
     }
@@ -250,8 +249,8 @@ pub(crate) async fn limit(name: String, args: LimitArgs, global: &Global) -> any
     }
     if args.are_none() {
         return Err(UsageError::new(format!(
-            "which limit of {name:?} is to change? Give one, such as --requests 500/s; `pontoon keyspace limit --help` has \
-             all, and `pontoon keyspace describe {name}` shows those that there are"
+            "no limit to change for {name:?}; give one, such as --requests 500/s; `pontoon keyspace limit --help` lists \
+             the flags, and `pontoon keyspace describe {name}` shows the current limits"
         ))
         .into());
     }

@@ -86,7 +86,7 @@ pub(crate) enum LogCommand {
 }
 
 fn entry_id(text: &str) -> Result<EntryId, String> {
-    let wrong = || format!("{text:?} is no entry id: it has 32 hex digits");
+    let wrong = || format!("{text:?} is not an entry id, which has 32 hex digits");
     if text.len() != 32 || !text.bytes().all(|b| b.is_ascii_hexdigit()) {
         return Err(wrong());
     }
@@ -249,10 +249,10 @@ async fn append(
         AppendLogRequest { name, id: id_bytes(id), prerequisite: prereq.map(id_bytes), data: data.into() };
     let answer = ask(global, Repeat::Harmless, async |client| client.append_log(request.clone()).await)
         .await
-        .with_context(|| format!("entry {id} may not have been appended; --id {id} asks for it again"))?;
+        .with_context(|| format!("entry {id} may not have been appended; retry safely with --id {id}"))?;
     let appended = Appended { id: id_text(&answer.id), index: answer.index, repeated: answer.repeated };
     global.output.print(&appended, |a| {
-        let repeated = if a.repeated { " (it was there already)" } else { "" };
+        let repeated = if a.repeated { " (already appended)" } else { "" };
         format!("entry {} is at index {}{repeated}", a.id, a.index)
     })
 }
@@ -345,7 +345,7 @@ async fn tail(name: String, mut from: Option<u64>, global: &Global) -> anyhow::R
             failures.push(format!("{address}: {}", status.message()));
         }
         if !heard {
-            bail!("no store answers ({}); start one, or name others by --endpoints", failures.join("; "));
+            bail!("no store answers ({}); start one, or give other --endpoints", failures.join("; "));
         }
         if std::io::stderr().is_terminal() {
             note(&format!("cut off ({}); it tries again", failures.join("; ")));

@@ -28,5 +28,5 @@ pub(crate) async fn run(args: LogLevelArgs, global: &Global) -> anyhow::Result<(
         ask(global, Repeat::MightDoItTwice, async |client| client.set_log_filter(request.clone()).await)
             .await?;
     let changed = Changed { filter: answer.filter, before: answer.before };
-    global.output.print(&changed, |c| format!("{} is logged from now on, {} was before", c.filter, c.before))
+    global.output.print(&changed, |c| format!("the log filter is {}, was {}", c.filter, c.before))
 }

@@ -43,7 +43,7 @@ impl Login {
         };
         let token = OperatorToken::parse(text.trim()).ok_or_else(|| {
             UsageError::new(format!(
-                "{from} holds no token; a token is one word that begins with ptn_; `pontoon operator token new NAME` makes one"
+                "{from} holds no token; a token is one word that begins with ptn_; `pontoon operator token new NAME` creates one"
             ))
         })?;
         let value = MetadataValue::try_from(format!("Bearer {}", token.text()));
@@ -65,7 +65,8 @@ fn read(path: &Path) -> Result<String, UsageError> {
     let bytes = std::fs::read(path).map_err(|error| {
         UsageError::new(format!("cannot read the token file {shown}: {error}; correct --token-file"))
     })?;
-    text::decode(bytes).map_err(|why| UsageError::new(format!("the token file {shown} is no text: {why}")))
+    text::decode(bytes)
+        .map_err(|why| UsageError::new(format!("the token file {shown} cannot be decoded: {why}")))
 }
 
 /// Rejects a file that holds a secret and is world-readable.
@@ -88,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_others_can_read_is_refused_with_what_to_do() {
+    fn a_world_readable_token_file_is_rejected_with_the_fix() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(file.path(), "ptn_x\n").expect("written");
         let mode =
@@ -97,6 +98,6 @@ mod tests {
         let refused = read(file.path()).expect_err("others can read it").to_string();
         assert!(refused.contains("run `chmod 600 "), "{refused}");
         mode(0o640);
-        assert_eq!(read(file.path()).expect("a group is a choice"), "ptn_x\n");
+        assert_eq!(read(file.path()).expect("group access is allowed"), "ptn_x\n");
     }
 }

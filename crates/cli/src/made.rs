@@ -18,9 +18,9 @@ use crate::progress::Progress;
 /// Keyspaces per request of the stream.
 const BATCH: usize = 500;
 /// The timeout of one response.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Single calls in flight. Concurrent calls share their disk syncs.
-const AT_A_TIME: usize = 32;
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The maximum number of concurrent per-keyspace calls. Concurrent calls share disk syncs.
+const CONCURRENT_CALLS_MAX: usize = 32;
 
 /// A keyspace that was created.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,9 +44,9 @@ pub async fn create_keyspaces(
         .chunks(BATCH)
         .map(|batch| CreateManyRequest { keyspaces: batch.iter().map(new).collect() })
         .collect();
-    let answers = KeyspacesClient::new(channel.clone()).create_many(stream::iter(requests)).await;
-    let mut answers = match answers {
-        Ok(answers) => answers.into_inner(),
+    let responses = KeyspacesClient::new(channel.clone()).create_many(stream::iter(requests)).await;
+    let mut responses = match responses {
+        Ok(responses) => responses.into_inner(),
         // The store predates `CreateMany`.
         Err(status) if status.code() == Code::Unimplemented => {
             return create_singly(dialer, address, channel, names).await;
@@ -55,13 +55,14 @@ pub async fn create_keyspaces(
     };
     let (mut progress, mut made, mut done) = (Progress::new(), Vec::new(), 0);
     while done < names.len() {
-        let answer = tokio::time::timeout(PATIENCE, answers.message()).await;
-        let answer = answer.with_context(|| format!("{address} makes keyspaces, and does not answer"))?;
-        let answer = answer.map_err(|status| refusal(dialer, address, &status))?;
-        let Some(answer) = answer else {
-            bail!("{address} has ended its answer before all keyspaces are made")
+        let response = tokio::time::timeout(RESPONSE_TIMEOUT, responses.message()).await;
+        let response =
+            response.with_context(|| format!("timed out while {address} was creating keyspaces"))?;
+        let response = response.map_err(|status| refusal(dialer, address, &status))?;
+        let Some(response) = response else {
+            bail!("{address} ended the stream before all keyspaces were created")
         };
-        for KeyspaceOutcome { name, id, unchanged, error } in answer.outcomes {
+        for KeyspaceOutcome { name, id, unchanged, error } in response.outcomes {
             if !error.is_empty() {
                 bail!("creating keyspace {name}: {error}");
             }
@@ -73,7 +74,7 @@ pub async fn create_keyspaces(
         progress.at(
             done as u64,
             names.len() as u64,
-            &format!("{done} of {} keyspaces are made", names.len()),
+            &format!("{done} of {} keyspaces are created", names.len()),
         );
     }
     Ok(made)
@@ -106,12 +107,12 @@ async fn create_singly(
         }
     };
     let (mut progress, mut made) = (Progress::new(), Vec::new());
-    let mut answers = stream::iter(names).map(create).buffer_unordered(AT_A_TIME);
+    let mut responses = stream::iter(names).map(create).buffer_unordered(CONCURRENT_CALLS_MAX);
     let mut done = 0;
-    while let Some(answer) = answers.next().await {
-        made.extend(answer?);
+    while let Some(response) = responses.next().await {
+        made.extend(response?);
         done += 1;
-        progress.at(done, names.len() as u64, &format!("{done} of {} keyspaces are made", names.len()));
+        progress.at(done, names.len() as u64, &format!("{done} of {} keyspaces are created", names.len()));
     }
     Ok(made)
 }
@@ -131,10 +132,10 @@ pub async fn delete_keyspaces(dialer: &Dialer, address: &Endpoint, made: &[Made]
         }
     };
     let mut progress = Progress::new();
-    let mut answers = stream::iter(made).map(delete).buffer_unordered(AT_A_TIME);
+    let mut responses = stream::iter(made).map(delete).buffer_unordered(CONCURRENT_CALLS_MAX);
     let mut done = 0;
-    while let Some(answer) = answers.next().await {
-        answer?;
+    while let Some(response) = responses.next().await {
+        response?;
         done += 1;
         progress.at(done, made.len() as u64, &format!("{done} of {} keyspaces are deleted", made.len()));
     }

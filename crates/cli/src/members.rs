@@ -22,7 +22,7 @@ use crate::units;
 /// The default replica count of a keyspace.
 const REPLICAS_DEFAULT: usize = 3;
 /// The polling interval for replica moves.
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The width of the progress bar on a terminal.
 const BAR: usize = 30;
 
@@ -69,7 +69,7 @@ pub(crate) struct MovesArgs {
 }
 
 #[derive(Serialize)]
-struct Gone {
+struct Removed {
     store: Hex,
     name: String,
     /// `left`, `kicked`, or with --detach `leaving`.
@@ -92,7 +92,7 @@ pub(crate) async fn leave(args: LeaveArgs, global: &Global) -> anyhow::Result<()
     let known = others.filter_map(|s| s.client.parse::<HostPort>().ok()).map(Endpoint::from);
     let endpoints = known.chain(global.endpoints.iter().cloned()).collect();
     let others = Global { endpoints, ..global.clone() };
-    let left = Gone { store: Hex(answer.store), name: answer.name, state: "left" };
+    let left = Removed { store: Hex(answer.store), name: answer.name, state: "left" };
     gone(left, args.wait, global, &others).await
 }
 
@@ -102,28 +102,29 @@ async fn stores(global: &Global) -> anyhow::Result<ListStoresResponse> {
 
 /// Describes the effect of removing the matching store, and asks for confirmation. If no store matches, the removal call reports
 /// the error.
-fn have_agreed(stores: &[StoreSummary], is_meant: impl Fn(&StoreSummary) -> bool) -> anyhow::Result<()> {
-    match stores.iter().find(|store| is_meant(store)) {
-        Some(store) => consent::have_agreed(&what_happens(store, stores), "nothing is changed"),
+fn have_agreed(stores: &[StoreSummary], matches: impl Fn(&StoreSummary) -> bool) -> anyhow::Result<()> {
+    match stores.iter().find(|store| matches(store)) {
+        Some(store) => consent::have_agreed(&removal_prompt(store, stores), "nothing is changed"),
         None => Ok(()),
     }
 }
 
 /// The text of the confirmation prompt for a store's removal.
-fn what_happens(store: &StoreSummary, stores: &[StoreSummary]) -> String {
+fn removal_prompt(store: &StoreSummary, stores: &[StoreSummary]) -> String {
     let stay = stores.iter().filter(|s| s.store != store.store && s.state() == StoreState::Member).count();
     let runs = if store.alive { "runs" } else { "does not answer" };
     let replicas = match store.replicas {
         0 => "It has no replicas.".to_owned(),
         n if stay >= REPLICAS_DEFAULT => format!("Its {n} replicas move to the {stay} others."),
-        // Every remaining store already has a replica, so the replicas cannot move.
+        // Too few stores remain: each already holds a replica of a default-sized keyspace, so there is
+        // nowhere to move one.
         n => format!(
-            "It has {n} replicas, and {stay} other stores are left: keyspaces on all of them have one copy less then."
+            "It has {n} replicas, and {stay} other stores are left: keyspaces with a replica on every store will lose one."
         ),
     };
     format!(
-        "The store {} ({}) at {}, which {runs}, is about to go from the cluster for ever: its data directory cannot come \
-         back.\n{replicas}\nGo on?",
+        "The store {} ({}) at {}, which {runs}, will be removed permanently: its data directory cannot \
+         rejoin.\n{replicas}\nContinue?",
         store.name,
         Hex(store.store),
         store.address
@@ -134,20 +135,20 @@ fn what_happens(store: &StoreSummary, stores: &[StoreSummary]) -> String {
 pub(crate) async fn kick(args: KickArgs, global: &Global) -> anyhow::Result<()> {
     if !args.yes && consent::can_ask() {
         let id = args.store.to_ascii_lowercase();
-        let is_meant = |s: &StoreSummary| {
+        let matches = |s: &StoreSummary| {
             s.name == args.store || s.address == args.store || Hex(s.store).to_string().starts_with(&id)
         };
-        have_agreed(&stores(global).await?.stores, is_meant)?;
+        have_agreed(&stores(global).await?.stores, matches)?;
     }
     let request = KickStoreRequest { store: args.store };
     let answer =
         ask(global, Repeat::MightDoItTwice, async |client| client.kick_store(request.clone()).await).await?;
-    let kicked = Gone { store: Hex(answer.store), name: answer.name, state: "kicked" };
+    let kicked = Removed { store: Hex(answer.store), name: answer.name, state: "kicked" };
     gone(kicked, args.wait, global, global).await
 }
 
 /// Waits for a store's removal unless `--detach` is set, and prints the result.
-async fn gone(mut gone: Gone, wait: WaitArgs, global: &Global, asked: &Global) -> anyhow::Result<()> {
+async fn gone(mut gone: Removed, wait: WaitArgs, global: &Global, asked: &Global) -> anyhow::Result<()> {
     if wait.detach {
         gone.state = "leaving";
     } else {
@@ -181,13 +182,13 @@ async fn wait_until_gone(name: &str, store: u64, wait: Duration, global: &Global
             if started.elapsed() >= wait {
                 progress.end();
                 bail!(
-                    "{name} still has {} replicas after {wait:?}; it goes on without this command; `pontoon moves` shows \
+                    "{name} still has {} replicas after {wait:?}; the removal continues in the background; `pontoon moves` shows \
                      what is left",
                     answer.replicas
                 );
             }
         }
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -257,22 +258,22 @@ pub(crate) async fn moves(args: MovesArgs, global: &Global) -> anyhow::Result<()
         let request = ListMovesRequest { store: 0 };
         let answer = ask(global, Repeat::Harmless, async |client| client.list_moves(request).await).await?;
         let rows: Vec<_> = answer.moves.into_iter().map(MoveRow::from).collect();
-        let is_rest = rows.is_empty();
+        let is_idle = rows.is_empty();
         if shown.as_ref() != Some(&rows) {
             let moves = Moves { moves: rows };
             global.output.print(&moves, moves_table)?;
             shown = Some(moves.moves);
         }
-        if is_rest || !args.watch {
+        if is_idle || !args.watch {
             return Ok(());
         }
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 fn moves_table(moves: &Moves) -> String {
     if moves.moves.is_empty() {
-        return "nothing moves".to_owned();
+        return "no replicas are moving".to_owned();
     }
     let rows = moves.moves.iter().map(|m| {
         vec![
@@ -291,7 +292,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_asked_learns_what_becomes_of_the_replicas() {
+    fn the_prompt_describes_the_effect_on_replicas() {
         let store = |id: u64| StoreSummary {
             store: id,
             name: format!("n{id}"),
@@ -302,10 +303,10 @@ mod tests {
             ..StoreSummary::default()
         };
         let stores: Vec<_> = (1..=4).map(store).collect();
-        let says = what_happens(&stores[1], &stores);
-        assert!(says.contains("n2 (0000000000000002) at 10.0.0.2:2380, which does not answer"), "{says}");
-        assert!(says.contains("Its 7 replicas move to the 3 others."), "{says}");
-        let says = what_happens(&stores[0], &stores[..3]);
-        assert!(says.contains("2 other stores are left"), "{says}");
+        let prompt = removal_prompt(&stores[1], &stores);
+        assert!(prompt.contains("n2 (0000000000000002) at 10.0.0.2:2380, which does not answer"), "{prompt}");
+        assert!(prompt.contains("Its 7 replicas move to the 3 others."), "{prompt}");
+        let prompt = removal_prompt(&stores[0], &stores[..3]);
+        assert!(prompt.contains("2 other stores are left"), "{prompt}");
     }
 }

@@ -153,13 +153,13 @@ pub(crate) fn time(ms: u64) -> String {
 }
 
 /// A new token, and the file that it is saved to, if any.
-struct Fresh<'a> {
+struct PendingToken<'a> {
     token: OperatorToken,
     ends_ms: u64,
     file: Option<&'a Path>,
 }
 
-impl<'a> Fresh<'a> {
+impl<'a> PendingToken<'a> {
     /// Generates a random token, and saves it to its file before it is sent to the cluster.
     fn make(args: &'a TokenArgs) -> anyhow::Result<Self> {
         let token = OperatorToken::draw()?;
@@ -189,16 +189,22 @@ impl<'a> Fresh<'a> {
         match self.file {
             Some(path) if is_refused => _ = std::fs::remove_file(path),
             Some(path) => {
-                note(&format!("it may be done all the same: the token stays in {}", path.display()));
+                note(&format!(
+                    "the change may still have been applied: the token stays in {}",
+                    path.display()
+                ));
             }
             None if is_refused => {}
-            None => note(&format!("it may be done all the same: the token would be {}", self.token.text())),
+            None => note(&format!(
+                "the change may still have been applied: the token would be {}",
+                self.token.text()
+            )),
         }
         error
     }
 
-    /// Prints the result of a command. If the token is part of it and cannot be printed, `undo` takes the change back: a token that its
-    /// owner never saw could be the only way to log in.
+    /// Prints the result of a command. If it contains the token and printing fails, `undo` reverts the
+    /// change, because a token that its owner never saw could be the only way to log in.
     async fn print(
         &self,
         text: &str,
@@ -211,7 +217,7 @@ impl<'a> Fresh<'a> {
         // Unlike `print_text`, this counts a closed pipe as a failure.
         let mut out = std::io::stdout();
         let Err(error) = writeln!(out, "{text}").and_then(|()| out.flush()) else { return Ok(()) };
-        // After the first admin was added, the new token is the only login.
+        // If this command added the first admin, only the new token can authorize the undo.
         let with_token =
             Global { token: Some(self.token.text().to_owned()), token_file: None, ..global.clone() };
         let result = if undo(global).await.is_ok() || undo(&with_token).await.is_ok() {
@@ -233,8 +239,8 @@ impl<'a> Fresh<'a> {
         self.print(text, global, undo).await
     }
 
-    fn row(&self) -> FreshRow {
-        FreshRow {
+    fn row(&self) -> NewTokenRow {
+        NewTokenRow {
             id: Hex(self.token.id()),
             token: self.file.is_none().then(|| self.token.text().to_owned()),
             file: self.file.map(|path| path.display().to_string()),
@@ -244,14 +250,14 @@ impl<'a> Fresh<'a> {
 }
 
 #[derive(Serialize)]
-struct FreshRow {
+struct NewTokenRow {
     id: Hex,
     token: Option<String>,
     file: Option<String>,
     ends: Option<String>,
 }
 
-impl std::fmt::Display for FreshRow {
+impl std::fmt::Display for NewTokenRow {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match (&self.token, &self.file) {
             (Some(token), _) => write!(f, "its token, which is shown only now:\n{token}"),
@@ -331,10 +337,10 @@ async fn add(args: AddArgs, global: &Global) -> anyhow::Result<()> {
     struct Added {
         #[serde(flatten)]
         operator: OperatorRow,
-        token: Option<FreshRow>,
+        token: Option<NewTokenRow>,
     }
     let wants_token = !args.replace && args.certificate.is_empty();
-    let fresh = wants_token.then(|| Fresh::make(&args.token)).transpose()?;
+    let pending = wants_token.then(|| PendingToken::make(&args.token)).transpose()?;
     let role = match args.role {
         Role::Viewer => OperatorRole::Viewer,
         Role::Operator => OperatorRole::Operator,
@@ -346,7 +352,7 @@ async fn add(args: AddArgs, global: &Global) -> anyhow::Result<()> {
         role: role.into(),
         groups: args.owns,
         certificates: args.certificate,
-        token: fresh.as_ref().map(Fresh::request),
+        token: pending.as_ref().map(PendingToken::request),
         replace: args.replace,
         open_to_all: args.open_to_all,
     };
@@ -354,19 +360,19 @@ async fn add(args: AddArgs, global: &Global) -> anyhow::Result<()> {
     let answer = ask_any(global, Repeat::Harmless, async |line| {
         OperatorsClient::new(line).add_operator(request.clone()).await
     });
-    let answer = answer.await.map_err(|error| match &fresh {
-        Some(fresh) => fresh.failed(error),
+    let answer = answer.await.map_err(|error| match &pending {
+        Some(pending) => pending.failed(error),
         None => error,
     })?;
     let operator = OperatorRow::from(answer.operator.unwrap_or_default());
-    let added = Added { operator, token: fresh.as_ref().map(Fresh::row) };
+    let added = Added { operator, token: pending.as_ref().map(PendingToken::row) };
     let text = global.output.text(&added, |added| {
         let done = if request.replace { "changed" } else { "added" };
         let text = format!("{} is {done} with the role {}", added.operator.name, added.operator.role);
         added.token.as_ref().map_or_else(|| text.clone(), |token| format!("{text}; {token}"))
     })?;
-    let Some(fresh) = fresh else { return print_text(&text) };
-    // `open_to_all`: undoing the first admin restores the state without logins.
+    let Some(pending) = pending else { return print_text(&text) };
+    // Set `open_to_all`, because the operator to remove may be the first and only admin.
     let remove = RemoveOperatorRequest { name: request.name.clone(), open_to_all: true };
     let undo = async |global: &Global| {
         let removed = ask_any(global, Repeat::Harmless, async |line| {
@@ -374,7 +380,7 @@ async fn add(args: AddArgs, global: &Global) -> anyhow::Result<()> {
         });
         removed.await.map(drop)
     };
-    fresh.print(&text, global, undo).await
+    pending.print(&text, global, undo).await
 }
 
 async fn list(global: &Global) -> anyhow::Result<Operators> {
@@ -399,7 +405,7 @@ fn operators_table(all: &Operators) -> String {
     };
     let mut text = table(&["name", "role", "tokens>", "certificates", "owns"], all.operators.iter().map(row));
     if !all.login_needed {
-        text.push_str("\nNobody has to log in, as there is no admin.");
+        text.push_str("\nLogins are not required, because there is no admin.");
     }
     text
 }
@@ -408,14 +414,14 @@ fn tokens_table(all: &Operators) -> String {
     let rows = all.operators.iter().flat_map(|operator| {
         operator.tokens.iter().map(|token| {
             let ends = match &token.ends {
-                Some(ends) if token.is_over => format!("{ends} (over)"),
+                Some(ends) if token.is_over => format!("{ends} (expired)"),
                 Some(ends) => ends.clone(),
                 None => "-".to_owned(),
             };
             [token.id.to_string(), operator.name.clone(), token.made.clone(), ends]
         })
     });
-    table(&["id", "operator", "made", "ends"], rows)
+    table(&["id", "operator", "created", "expires"], rows)
 }
 
 async fn remove(name: String, open_to_all: bool, global: &Global) -> anyhow::Result<()> {
@@ -432,7 +438,7 @@ async fn remove(name: String, open_to_all: bool, global: &Global) -> anyhow::Res
     let removed = Removed { name: request.name, removed: true };
     global
         .output
-        .print(&removed, |removed| format!("{} is removed, and its tokens are worth nothing", removed.name))
+        .print(&removed, |removed| format!("{} is removed, and its tokens are revoked", removed.name))
 }
 
 async fn new_token(name: String, args: &TokenArgs, global: &Global) -> anyhow::Result<()> {
@@ -440,33 +446,33 @@ async fn new_token(name: String, args: &TokenArgs, global: &Global) -> anyhow::R
     struct Made {
         operator: String,
         #[serde(flatten)]
-        token: FreshRow,
+        token: NewTokenRow,
     }
-    let fresh = Fresh::make(args)?;
-    let request = AddTokenRequest { operator: name, token: Some(fresh.request()) };
+    let pending = PendingToken::make(args)?;
+    let request = AddTokenRequest { operator: name, token: Some(pending.request()) };
     let done = ask_any(global, Repeat::Harmless, async |line| {
         OperatorsClient::new(line).add_token(request.clone()).await
     });
-    done.await.map_err(|error| fresh.failed(error))?;
-    let made = Made { operator: request.operator, token: fresh.row() };
+    done.await.map_err(|error| pending.failed(error))?;
+    let made = Made { operator: request.operator, token: pending.row() };
     let text =
-        global.output.text(&made, |made| format!("{} has one more token; {}", made.operator, made.token))?;
-    fresh.print_or_revoke(&text, global).await
+        global.output.text(&made, |made| format!("{} has a new token; {}", made.operator, made.token))?;
+    pending.print_or_revoke(&text, global).await
 }
 
 /// Runs `pontoon store token`.
 pub(crate) async fn join_token(args: JoinTokenArgs, global: &Global) -> anyhow::Result<()> {
     let args = TokenArgs { expires_in: Some(args.expires_in), save_token: args.save_token };
-    let fresh = Fresh::make(&args)?;
-    let request = AddJoinTokenRequest { token: Some(fresh.request()) };
+    let pending = PendingToken::make(&args)?;
+    let request = AddJoinTokenRequest { token: Some(pending.request()) };
     let done = ask_any(global, Repeat::Harmless, async |line| {
         CredentialsClient::new(line).add_join_token(request.clone()).await
     });
-    done.await.map_err(|error| fresh.failed(error))?;
-    let text = global.output.text(&fresh.row(), |row| {
-        format!("one store may join with --join-token-file until {}; {row}", time(fresh.ends_ms))
+    done.await.map_err(|error| pending.failed(error))?;
+    let text = global.output.text(&pending.row(), |row| {
+        format!("one store may join with --join-token-file until {}; {row}", time(pending.ends_ms))
     })?;
-    fresh.print_or_revoke(&text, global).await
+    pending.print_or_revoke(&text, global).await
 }
 
 async fn revoke(id: u64, lock_out: bool, global: &Global) -> anyhow::Result<()> {

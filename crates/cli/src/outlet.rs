@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 /// The queue's capacity in bytes. Further lines are dropped.
 const QUEUED_BYTES_MAX: usize = 1 << 20;
 /// The delay before retrying after `WouldBlock`, which occurs if another process made the stream non-blocking.
-const BLOCKED_PAUSE: Duration = Duration::from_millis(10);
+const WOULD_BLOCK_DELAY: Duration = Duration::from_millis(10);
 /// The longest time that process exit waits for queued lines.
 const FLUSH_MAX: Duration = Duration::from_secs(1);
 
@@ -156,7 +156,7 @@ impl Shared {
 
     /// The writer thread's loop, which runs until the process exits.
     fn write(&self) {
-        let mut told = 0;
+        let mut reported = 0;
         // A full disk may have accepted only part of a line.
         let mut is_torn = false;
         loop {
@@ -179,13 +179,13 @@ impl Shared {
             match self.write_all(&line) {
                 Ok(()) => {
                     let lost = self.lost.load(Relaxed);
-                    if lost > told {
+                    if lost > reported {
                         // The warning goes through the queue, in the configured log format.
                         tracing::warn!(
-                            lines = lost - told,
-                            "log lines were lost: their reader did not take them"
+                            lines = lost - reported,
+                            "log lines were lost: the output was blocked or failed"
                         );
-                        told = lost;
+                        reported = lost;
                     }
                 }
                 Err(written) => {
@@ -196,6 +196,8 @@ impl Shared {
         }
     }
 
+    /// Writes all of `bytes`, retrying after interruptions and `WouldBlock`.
+    ///
     /// # Errors
     /// The write failed. The error holds the number of bytes written.
     fn write_all(&self, bytes: &[u8]) -> Result<(), usize> {
@@ -205,7 +207,7 @@ impl Shared {
                 Ok(0) => return Err(written),
                 Ok(n) => written += n,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => thread::sleep(BLOCKED_PAUSE),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => thread::sleep(WOULD_BLOCK_DELAY),
                 Err(_) => return Err(written),
             }
         }
@@ -254,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_that_is_gone_costs_the_lines_and_nothing_else() {
+    fn lines_for_a_closed_pipe_are_counted_as_lost() {
         let (outlet, reader) = into_pipe();
         drop(reader);
         for _ in 0..3 {
@@ -266,7 +268,7 @@ mod tests {
 
     /// The writer thread blocks on the pipe, but callers do not, and the queue stays bounded.
     #[test]
-    fn a_reader_that_does_not_read_holds_up_nobody() {
+    fn a_stalled_reader_does_not_block_callers() {
         let (outlet, mut reader) = into_pipe();
         let line = "x".repeat(1 << 10);
         for _ in 0..4096 {
@@ -288,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn half_a_line_on_a_full_disk_is_ended_before_the_next() {
+    fn a_partial_line_is_terminated_before_the_next() {
         let disk = Arc::new(Mutex::new((Vec::new(), 6)));
         let sink = Arc::clone(&disk);
         let outlet = Outlet::new("test", move |bytes| {

@@ -47,16 +47,16 @@ impl Paint {
     pub(crate) fn of_stdout() -> Self {
         let stdout = std::io::stdout();
         let wanted = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-        let knows = std::env::var_os("TERM").is_some_and(|term| !term.is_empty() && term != "dumb");
+        let is_capable = std::env::var_os("TERM").is_some_and(|term| !term.is_empty() && term != "dumb");
         Self {
-            colours: stdout.is_terminal() && wanted && knows,
+            colours: stdout.is_terminal() && wanted && is_capable,
             columns: screen::size(stdout).map_or(COLUMNS, |size| size.columns),
         }
     }
 
     /// Styles a text. Control characters become question marks, so remote input cannot control the terminal.
     pub(crate) fn text(self, tone: Tone, text: &str) -> String {
-        let text = screen::harmless(text);
+        let text = screen::sanitize(text);
         if self.colours { format!("\x1b[{}m{text}\x1b[0m", tone.code()) } else { text }
     }
 
@@ -64,7 +64,7 @@ impl Paint {
     pub(crate) fn wrapped(self, lead: &str, text: &str, indent: usize) -> String {
         let mut out = lead.to_owned();
         let (mut column, mut begins) = (lead.chars().count(), true);
-        for word in screen::harmless(text).split(' ').filter(|word| !word.is_empty()) {
+        for word in screen::sanitize(text).split(' ').filter(|word| !word.is_empty()) {
             let width = word.chars().count();
             if !begins && column + 1 + width > self.columns {
                 out.push('\n');
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_stay_whole_and_lines_short() {
+    fn text_wraps_at_word_boundaries() {
         let paint = Paint { colours: false, columns: 16 };
         assert_eq!(paint.wrapped("next: ", "start n2 and n3  now", 6), "next: start n2\n      and n3 now");
         assert_eq!(paint.wrapped("", "averyveryverylongword x", 2), "averyveryverylongword\n  x");
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn colours_end_and_others_cannot_bring_their_own() {
+    fn styles_are_reset_and_input_escapes_are_neutralised() {
         let paint = Paint { colours: true, columns: 80 };
         assert_eq!(paint.text(Tone::Bad, "a\x1b[2J"), "\x1b[31ma?[2J\x1b[0m");
         assert_eq!(Paint { colours: false, ..paint }.text(Tone::Bad, "a"), "a");

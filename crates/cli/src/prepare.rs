@@ -77,15 +77,15 @@ struct Prepared {
 
 /// Initialises the data directory of a new one-store cluster.
 pub(crate) fn create(args: CreateArgs, global: &Global) -> anyhow::Result<ExitCode> {
-    dialled(&args.advertise_peer)?;
+    check_dialable(&args.advertise_peer)?;
     let dir = &args.dir;
-    unused(dir)?;
+    check_empty(dir)?;
     let log = open_directory(dir)?;
     let own = InitialStore { store: random_id()?, name: args.name, address: args.advertise_peer };
     let bootstrap = Bootstrap { cluster: random_id()?, own: own.clone(), stores: vec![own] };
     found(dir, &log, &bootstrap, "", args.election_timeout)?;
     let Bootstrap { cluster, own, .. } = bootstrap;
-    say(
+    print_result(
         global,
         dir,
         Some(cluster),
@@ -99,26 +99,34 @@ pub(crate) fn create(args: CreateArgs, global: &Global) -> anyhow::Result<ExitCo
 /// Initialises the data directory of a store that joins the cluster on its first start.
 pub(crate) fn join(mut args: JoinArgs, global: &Global) -> anyhow::Result<ExitCode> {
     args.remote.append(&mut args.more_remotes);
-    dialled(&args.advertise_peer)?;
+    check_dialable(&args.advertise_peer)?;
     if args.remote.contains(&args.advertise_peer) {
         return Err(UsageError::new(format!(
-            "--remote {} is --advertise-peer; a store joins by another one; name one of those",
+            "--remote {} is --advertise-peer; a store must join through another store; give that store's peer address",
             args.advertise_peer
         ))
         .into());
     }
     let dir = &args.dir;
-    unused(dir)?;
+    check_empty(dir)?;
     // Creates and validates the directory as `serve` would. The log stays empty.
     drop(open_directory(dir)?);
     let remotes = args.remote.iter().map(ToString::to_string).collect();
     let address = args.advertise_peer.to_string();
     let note = JoinNote::new(random_id()?, args.name.clone(), address.clone(), args.cid, remotes);
     note.save(dir)?;
-    say(global, dir, args.cid, note.store, args.name, address, "it joins when `pontoon serve` starts it")
+    print_result(
+        global,
+        dir,
+        args.cid,
+        note.store,
+        args.name,
+        address,
+        "it joins when `pontoon serve` starts it",
+    )
 }
 
-fn say(
+fn print_result(
     global: &Global,
     dir: &Path,
     cluster: Option<u64>,
@@ -137,7 +145,7 @@ fn say(
 }
 
 /// Rejects a directory that is not empty.
-fn unused(dir: &Path) -> Result<(), UsageError> {
+fn check_empty(dir: &Path) -> Result<(), UsageError> {
     let refuse = |why: String| {
         Err(UsageError::new(format!(
             "{} {why}; a store needs a directory of its own; give a new one",
@@ -154,7 +162,7 @@ fn unused(dir: &Path) -> Result<(), UsageError> {
     }
 }
 
-fn dialled(address: &HostPort) -> Result<(), UsageError> {
+fn check_dialable(address: &HostPort) -> Result<(), UsageError> {
     if address.is_unspecified() {
         return Err(UsageError::new(format!(
             "--advertise-peer is {address}; peers cannot dial an unspecified address; give the one that they reach this \

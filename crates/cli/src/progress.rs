@@ -9,14 +9,14 @@ use crate::screen;
 /// The width of the bar.
 const BAR: u64 = 24;
 /// The minimum intervals between redraws of the bar, and between lines.
-const DRAWN_EVERY: Duration = Duration::from_millis(100);
-const TOLD_EVERY: Duration = Duration::from_secs(10);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
+const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A progress indicator. Dropping it erases the bar.
 #[derive(Debug)]
 pub struct Progress {
     is_terminal: bool,
-    told: Instant,
+    last_shown: Instant,
     drawn: bool,
 }
 
@@ -29,24 +29,24 @@ impl Default for Progress {
 impl Progress {
     /// Creates an indicator without drawing it.
     pub fn new() -> Self {
-        Self { is_terminal: std::io::stderr().is_terminal(), told: Instant::now(), drawn: false }
+        Self { is_terminal: std::io::stderr().is_terminal(), last_shown: Instant::now(), drawn: false }
     }
 
-    /// Reports that `done` of `total` units are complete. `words` is the text to show.
-    pub fn at(&mut self, done: u64, total: u64, words: &str) {
-        let rest = if self.is_terminal { DRAWN_EVERY } else { TOLD_EVERY };
-        if self.told.elapsed() < rest && (self.drawn || !self.is_terminal) {
+    /// Reports that `done` of `total` units are complete. `text` is the text to show.
+    pub fn at(&mut self, done: u64, total: u64, text: &str) {
+        let rest = if self.is_terminal { REDRAW_INTERVAL } else { LINE_INTERVAL };
+        if self.last_shown.elapsed() < rest && (self.drawn || !self.is_terminal) {
             return;
         }
-        self.told = Instant::now();
+        self.last_shown = Instant::now();
         if self.is_terminal {
             self.drawn = true;
             // Leave the last column empty: some terminals wrap when it is written.
             let columns = screen::size(std::io::stderr()).map_or(usize::MAX, |size| size.columns - 1);
-            let line = format!("\r{}\x1b[K", screen::clip(&bar(done, total, words), columns));
+            let line = format!("\r{}\x1b[K", screen::clip(&bar(done, total, text), columns));
             let _ = std::io::stderr().write_all(line.as_bytes());
         } else {
-            note(words);
+            note(text);
         }
     }
 }
@@ -59,10 +59,10 @@ impl Drop for Progress {
     }
 }
 
-fn bar(done: u64, total: u64, words: &str) -> String {
+fn bar(done: u64, total: u64, text: &str) -> String {
     let filled = (BAR * done.min(total)).checked_div(total).unwrap_or(0);
     let [filled, rest] = [filled, BAR - filled].map(|n| usize::try_from(n).unwrap_or(0));
-    format!("[{}{}] {words}", "#".repeat(filled), "-".repeat(rest))
+    format!("[{}{}] {text}", "#".repeat(filled), "-".repeat(rest))
 }
 
 #[cfg(test)]

@@ -13,9 +13,9 @@ use super::health::Names;
 use super::output::{Hex, note};
 
 /// The polling interval for the move's completion.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The number of polls after which the command reports that the move is still running.
-const TOLD_AFTER: u32 = 25;
+const POLLS_BEFORE_NOTE: u32 = 25;
 
 /// Flags of `move`.
 #[derive(Args, Debug)]
@@ -46,7 +46,7 @@ pub(crate) async fn run(args: MoveArgs, global: &Global) -> anyhow::Result<()> {
     })
     .await?;
     let request = DescribeKeyspaceRequest { name: name.clone() };
-    for looks in 0_u32.. {
+    for polls in 0_u32.. {
         let found =
             ask(global, Repeat::Harmless, async |client| client.describe_keyspace(request.clone()).await)
                 .await?;
@@ -54,10 +54,10 @@ pub(crate) async fn run(args: MoveArgs, global: &Global) -> anyhow::Result<()> {
         if replicas.contains(&decided.to) && !replicas.contains(&decided.from) {
             break;
         }
-        if looks == TOLD_AFTER {
-            note("the new replica catches up; that goes on by itself, whether or not this command waits");
+        if polls == POLLS_BEFORE_NOTE {
+            note("the new replica is catching up; the move continues even if you interrupt this command");
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     let names = Names::ask(global).await;
     let moved = Moved { name, from: Hex(decided.from), to: Hex(decided.to) };

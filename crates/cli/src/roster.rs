@@ -44,8 +44,8 @@ pub(crate) fn read(path: &Path) -> Result<Vec<Entry>, UsageError> {
     Ok(entries)
 }
 
-/// Excel saves CSV in the system's code page. Names and settings are ASCII, so lossy decoding affects only comments and values that are
-/// invalid anyway.
+/// Decodes a list, falling back to lossy UTF-8 because Excel saves CSV in the system's code page. Names and
+/// settings are ASCII, so that affects only comments and values that are invalid anyway.
 fn decode(bytes: Vec<u8>) -> String {
     text::decode(bytes.clone())
         .unwrap_or_else(|_| String::from_utf8_lossy(&bytes).replace("\r\n", "\n").replace('\r', "\n"))
@@ -115,7 +115,7 @@ fn deduplicate(found: Vec<Located>) -> Result<Vec<Entry>, String> {
                 continue;
             }
         };
-        // Deleted keyspaces can share a name.
+        // The id is part of the key, because several deleted keyspaces can share a name.
         let key = (entry.name.clone(), entry.id);
         match seen.get(&key) {
             None => {

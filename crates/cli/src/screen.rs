@@ -17,7 +17,7 @@ pub(crate) fn size(terminal: impl AsFd) -> Option<Size> {
 }
 
 /// Replaces control characters, so that remote text, such as a store's error message, cannot move the cursor.
-pub(crate) fn harmless(text: &str) -> String {
+pub(crate) fn sanitize(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { '?' } else { c }).collect()
 }
 
@@ -25,7 +25,7 @@ pub(crate) fn harmless(text: &str) -> String {
 pub(crate) fn clip(line: &str, columns: usize) -> String {
     let is_whole = line.chars().count() <= columns;
     let kept = if is_whole { columns } else { columns.saturating_sub(1) };
-    let mut clipped = harmless(&line.chars().take(kept).collect::<String>());
+    let mut clipped = sanitize(&line.chars().take(kept).collect::<String>());
     if !is_whole && columns > 0 {
         clipped.push('…');
     }
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_is_cut_where_the_terminal_ends_and_that_is_seen() {
+    fn a_long_line_is_truncated_with_an_ellipsis() {
         assert_eq!(clip("abcde", 5), "abcde");
         assert_eq!(clip("abcdef", 5), "abcd…");
         assert_eq!(clip("ä\x1b[2J\n", 9), "ä?[2J?");

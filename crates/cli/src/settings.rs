@@ -38,7 +38,7 @@ pub(crate) struct SetArgs {
     limits: LimitArgs,
 }
 
-/// A keyspace's own retention; `None` stands for that of the stores.
+/// A keyspace's auto-compaction setting; `None` means that it uses the stores' default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Retention(pub(crate) Option<AutoCompaction>);
 
@@ -68,7 +68,7 @@ pub(crate) struct Settings {
     leader_zone: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     aliases: Vec<String>,
-    /// In the form that `--auto-compaction` takes.
+    /// The retention, in the syntax of `--auto-compaction`.
     #[serde(skip_serializing_if = "Option::is_none")]
     auto_compaction: Option<String>,
 }

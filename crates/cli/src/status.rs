@@ -49,7 +49,7 @@ pub(crate) struct StatusArgs {
     check: bool,
 
     #[command(flatten)]
-    wanted: groups::Wanted,
+    wanted: groups::GroupFilter,
 }
 
 /// Exit codes of `--check`. Codes 1 and 2 are reserved for the failure of any command.
@@ -243,14 +243,14 @@ pub(crate) async fn run(args: StatusArgs, global: &Global) -> anyhow::Result<Exi
 async fn cluster_status(global: &Global) -> anyhow::Result<ClusterStatus> {
     match view("", global).await? {
         Some(View::Cluster(status)) => Ok(status),
-        _ => bail!("the store answered with something that was not asked for; its version is not this one's"),
+        _ => bail!("unexpected response from the store; it probably runs a different version"),
     }
 }
 
 async fn group_status(group: &str, global: &Global) -> anyhow::Result<GroupStatus> {
     match view(group, global).await? {
         Some(View::Group(status)) => Ok(status),
-        _ => bail!("the store answered with something that was not asked for; its version is not this one's"),
+        _ => bail!("unexpected response from the store; it probably runs a different version"),
     }
 }
 
@@ -313,7 +313,7 @@ fn cluster_table(status: &ClusterDocument) -> String {
     let flow = status.flow.as_ref().map_or_else(String::new, |flow| format!("\n\n{}", flow.table(name_of)));
     let leftovers = match status.leftovers {
         None | Some(0) => String::new(),
-        Some(n) => format!("\n\nreplicas that are being destroyed on the store that was asked: {n}"),
+        Some(n) => format!("\n\nreplicas that are being destroyed on the contacted store: {n}"),
     };
     let troubles: String = status.troubles.iter().map(|trouble| format!("\n\nTROUBLE: {trouble}")).collect();
     format!(
@@ -328,7 +328,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_clusters_document_has_the_contracts_fields() {
+    fn the_cluster_json_keeps_its_stable_fields() {
         let (connection, connection_json) = connection::example();
         let status = ClusterStatus {
             cluster: 0xc,
@@ -370,7 +370,7 @@ mod tests {
         let text = cluster_table(&document);
         assert!(
             text.contains("connection refused by h:2")
-                && text.contains("destroyed on the store that was asked: 7")
+                && text.contains("destroyed on the contacted store: 7")
                 && text.contains("TROUBLE: the replica of a differs")
         );
         let json = serde_json::to_value(&document).expect("plain");

@@ -11,14 +11,14 @@ use tracing_subscriber::{Layer as _, Registry, fmt, reload};
 use crate::{LogFormat, Logging, outlet};
 
 /// The log filter of this process.
-struct Filtering {
+struct FilterState {
     /// The filter at startup.
-    first: String,
-    now: Mutex<String>,
-    place: reload::Handle<Targets, Registry>,
+    initial: String,
+    current: Mutex<String>,
+    handle: reload::Handle<Targets, Registry>,
 }
 
-static FILTERING: OnceLock<Filtering> = OnceLock::new();
+static FILTER: OnceLock<FilterState> = OnceLock::new();
 
 /// Hides the routine messages of the storage libraries. A filter that names one of them overrides this.
 const LIBRARIES: &str = "fjall=warn,lsm_tree=warn,sled=warn";
@@ -26,8 +26,8 @@ const LIBRARIES: &str = "fjall=warn,lsm_tree=warn,sled=warn";
 fn parse(directives: &str) -> Result<Targets, UsageError> {
     let refuse = |why: &str| {
         UsageError::new(format!(
-            "the log filter `{directives}` is not one: {why}; it is a level, or target=level pairs with commas between \
-             them, such as info,pontoon_node=debug"
+            "the log filter `{directives}` is invalid: {why}; give a level, or comma-separated target=level \
+             pairs such as info,pontoon_node=debug"
         ))
     };
     let mut targets = Targets::new();
@@ -67,22 +67,23 @@ fn parse(directives: &str) -> Result<Targets, UsageError> {
 /// # Errors
 /// The filter is invalid, or logging was not initialised.
 pub fn set_filter(directives: &str) -> Result<(String, String), UsageError> {
-    let impossible = |why: &str| UsageError::new(format!("what is logged here cannot be changed now: {why}"));
-    let filtering = FILTERING.get().ok_or_else(|| impossible("nothing is"))?;
-    let directives = if directives.trim().is_empty() { &filtering.first } else { directives };
+    let impossible = |why: &str| UsageError::new(format!("cannot change the log filter: {why}"));
+    let state = FILTER.get().ok_or_else(|| impossible("logging is not initialised"))?;
+    let directives = if directives.trim().is_empty() { &state.initial } else { directives };
     let filter = parse(directives)?;
-    let mut now = filtering.now.lock().unwrap_or_else(PoisonError::into_inner);
-    let tell = || tracing::info!(before = now.as_str(), filter = directives, "what is logged changes");
+    let mut current = state.current.lock().unwrap_or_else(PoisonError::into_inner);
+    let log_change =
+        || tracing::info!(before = current.as_str(), filter = directives, "changing the log filter");
     // Log the change under whichever filter enables INFO, so that the log explains its own change in verbosity.
-    let is_heard = tracing::enabled!(tracing::Level::INFO);
-    if is_heard {
-        tell();
+    let was_enabled = tracing::enabled!(tracing::Level::INFO);
+    if was_enabled {
+        log_change();
     }
-    filtering.place.reload(filter).map_err(|error| impossible(&error.to_string()))?;
-    if !is_heard {
-        tell();
+    state.handle.reload(filter).map_err(|error| impossible(&error.to_string()))?;
+    if !was_enabled {
+        log_change();
     }
-    Ok((std::mem::replace(&mut *now, directives.to_owned()), directives.to_owned()))
+    Ok((std::mem::replace(&mut *current, directives.to_owned()), directives.to_owned()))
 }
 
 /// Sends all events at or above the filter's levels to standard error.
@@ -92,24 +93,24 @@ pub fn set_filter(directives: &str) -> Result<(String, String), UsageError> {
 ///
 /// # Errors
 /// The filter cannot be parsed.
-pub fn init(wished: Logging<'_>) -> Result<(), UsageError> {
+pub fn init(logging: Logging<'_>) -> Result<(), UsageError> {
     let from_env = std::env::var("RUST_LOG").ok().filter(|filter| !filter.is_empty());
     let directives =
-        wished.filter.map(str::to_owned).or(from_env).unwrap_or_else(|| wished.default.to_owned());
+        logging.filter.map(str::to_owned).or(from_env).unwrap_or_else(|| logging.default.to_owned());
     let filter = parse(&directives)?;
-    let (filter, place) = reload::Layer::new(filter);
+    let (filter, handle) = reload::Layer::new(filter);
     let lines = fmt::layer()
         .with_writer(outlet::stderr)
         // Internal errors would be printed with `eprintln!`, which can block or panic.
         .log_internal_errors(false)
         .with_ansi(false);
-    let lines = match wished.format {
+    let lines = match logging.format {
         LogFormat::Text => lines.boxed(),
         LogFormat::Json => lines.json().flatten_event(true).boxed(),
     };
     tracing_subscriber::registry().with(filter).with(lines).init();
     // `set` cannot fail: installing a second subscriber would have panicked above.
-    let _ = FILTERING.set(Filtering { first: directives.clone(), now: Mutex::new(directives), place });
+    let _ = FILTER.set(FilterState { initial: directives.clone(), current: Mutex::new(directives), handle });
     Ok(())
 }
 
@@ -128,7 +129,7 @@ mod tests {
         assert!(!enabled("info", "pontoon_node", Level::DEBUG) && !enabled("", "pontoon_node", Level::ERROR));
         assert!(enabled("WARN, pontoon_node=Debug", "pontoon_node::shard", Level::DEBUG));
         assert!(!enabled("warn,pontoon_node=debug", "pontoon_kv", Level::INFO));
-        assert!(enabled("off,pontoon_kv", "pontoon_kv", Level::TRACE), "a target alone is heard whole");
+        assert!(enabled("off,pontoon_kv", "pontoon_kv", Level::TRACE), "a bare target enables all levels");
         assert!(!enabled("trace", "fjall", Level::INFO) && enabled("trace,fjall=info", "fjall", Level::INFO));
         assert!(enabled("warn,pontoon_kv[request{path=/a}]=debug", "pontoon_kv", Level::DEBUG));
         assert!(enabled("[request]=debug", "pontoon_kv", Level::DEBUG));

@@ -27,7 +27,7 @@ fn utf8(bytes: &[u8]) -> Result<String, String> {
 fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
     let (units, rest) = bytes.as_chunks::<2>();
     let text = char::decode_utf16(units.iter().map(|pair| unit(*pair))).collect::<Result<String, _>>();
-    text.ok().filter(|_| rest.is_empty()).ok_or_else(|| "it begins as UTF-16 and is not".to_owned())
+    text.ok().filter(|_| rest.is_empty()).ok_or_else(|| "it is not valid UTF-16".to_owned())
 }
 
 #[cfg(test)]
@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_means_the_same_however_it_was_saved() {
+    fn all_encodings_and_line_ends_decode_to_the_same_text() {
         let text = "# Größe\nname = \"n1\"\n";
         let dos = text.replace('\n', "\r\n");
         let utf16 = |bytes: fn(u16) -> [u8; 2], mark: bool| -> Vec<u8> {
@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_text_is_told_with_its_line() {
+    fn invalid_text_is_rejected_with_its_line() {
         let latin = b"name = \"n1\"\n# Gr\xf6\xdfe\n".to_vec();
         assert!(decode(latin).expect_err("Latin-1").contains("line 2"));
         assert!(decode(b"\xff\xfen".to_vec()).is_err());

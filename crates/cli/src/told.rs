@@ -15,14 +15,14 @@ use super::connect::{Repeat, ask_any};
 
 /// The interval between reports, which also serve as heartbeats: a store considers a command dead after 15 seconds without one.
 /// A command that ends within one interval is never reported.
-const EVERY: Duration = Duration::from_secs(2);
+const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// The timeout of a report. The command waits for its final report before it exits.
-const ANSWER_MAX: Duration = Duration::from_secs(1);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reports progress from a background thread. Errors are ignored, because the command does not depend on the reports.
 pub(crate) struct Told {
     work: Option<watch::Sender<Work>>,
-    telling: Option<JoinHandle<()>>,
+    reporter: Option<JoinHandle<()>>,
 }
 
 impl Told {
@@ -35,15 +35,15 @@ impl Told {
             place: place.to_owned(),
             ..Work::default()
         };
-        let (work, news) = watch::channel(work);
+        let (work, updates) = watch::channel(work);
         let (global, id) = (global.clone(), random_id().unwrap_or_default());
-        let telling = move || {
+        let reporter = move || {
             if let Ok(runtime) = Builder::new_current_thread().enable_all().build() {
-                runtime.block_on(tell(&global, id, news));
+                runtime.block_on(report_loop(&global, id, updates));
             }
         };
-        let telling = thread::Builder::new().name("told".to_owned()).spawn(telling).ok();
-        Self { work: Some(work), telling }
+        let reporter = thread::Builder::new().name("progress-report".to_owned()).spawn(reporter).ok();
+        Self { work: Some(work), reporter }
     }
 
     /// Records that `done` of `total` units are complete. A `total` of 0 means unknown.
@@ -60,15 +60,15 @@ impl Told {
 impl Drop for Told {
     fn drop(&mut self) {
         self.work = None;
-        let _ = self.telling.take().map(JoinHandle::join);
+        let _ = self.reporter.take().map(JoinHandle::join);
     }
 }
 
-async fn tell(global: &Global, id: u64, mut news: watch::Receiver<Work>) {
+async fn report_loop(global: &Global, id: u64, mut updates: watch::Receiver<Work>) {
     let mut is_known = false;
-    let ended = async |news: &mut watch::Receiver<Work>| while news.changed().await.is_ok() {};
-    while timeout(EVERY, ended(&mut news)).await.is_err() {
-        let work = news.borrow().clone();
+    let ended = async |updates: &mut watch::Receiver<Work>| while updates.changed().await.is_ok() {};
+    while timeout(REPORT_INTERVAL, ended(&mut updates)).await.is_err() {
+        let work = updates.borrow().clone();
         // Failures are expected: an older store lacks the call, and a store may deny it to this caller.
         is_known |= report(global, id, Some(work)).await;
     }
@@ -82,5 +82,5 @@ async fn report(global: &Global, id: u64, work: Option<Work>) -> bool {
     let call = ask_any(global, Repeat::Harmless, async |channel| {
         ConsoleClient::new(channel).report(request.clone()).await
     });
-    matches!(timeout(ANSWER_MAX, call).await, Ok(Ok(_)))
+    matches!(timeout(REPORT_TIMEOUT, call).await, Ok(Ok(_)))
 }

@@ -209,7 +209,7 @@ fn page(before: &Sample, now: &Sample, health: &HealthResponse, asked: &str, row
         })
         .collect();
     let rate = |g: &GroupRow| g.entries_per_second.unwrap_or(0.0);
-    // A keyspace that only reads has no entries, and is still busy if it queues.
+    // A read-only keyspace applies no entries, so break ties by whether its requests wait in the fair queue.
     let queues = |g: &GroupRow| g.queue_wait_p99_us.is_some();
     groups.sort_by(|a, b| {
         rate(b).total_cmp(&rate(a)).then_with(|| (queues(b), a.group_id).cmp(&(queues(a), b.group_id)))
@@ -277,11 +277,8 @@ fn text(page: &Page) -> String {
             s.client.clone(),
         ]
     });
-    let _ = writeln!(
-        out,
-        "{}\n",
-        table(&["store", "state", "in touch", "leads>", "replicas>", "client"], stores)
-    );
+    let _ =
+        writeln!(out, "{}\n", table(&["store", "state", "alive", "leads>", "replicas>", "client"], stores));
     if !page.links.is_empty() {
         let links = page.links.iter().map(|l| {
             let lane = |name: &str| {
@@ -311,12 +308,12 @@ fn text(page: &Page) -> String {
     out
 }
 
-async fn look(global: &Global) -> anyhow::Result<Sample> {
+async fn fetch_sample(global: &Global) -> anyhow::Result<Sample> {
     let request = StatusRequest::default();
     let answer = ask(global, Repeat::Harmless, async |client| client.status(request.clone()).await).await?;
     match answer.view {
         Some(status_response::View::Cluster(status)) => Ok(Sample { at: Instant::now(), status }),
-        _ => bail!("the store answered with something that was not asked for; its version is not this one's"),
+        _ => bail!("unexpected response from the store; it probably runs a different version"),
     }
 }
 
@@ -329,11 +326,12 @@ async fn asked(global: &Global) -> anyhow::Result<String> {
 /// Runs the live view, or prints one page.
 pub(crate) async fn run(args: TopArgs, global: &Global) -> anyhow::Result<()> {
     let name = asked(global).await?;
-    let before = look(global).await?;
+    let before = fetch_sample(global).await?;
     tokio::time::sleep(args.interval).await;
     if !std::io::stdout().is_terminal() || global.output == OutputFormat::Json {
-        // The waits cover the last minute. A store that cannot report health leaves their column empty.
-        let (now, health) = tokio::join!(look(global), health(global, ""));
+        // The health reports supply the last minute's queue waits. If they are unavailable, that column stays
+        // empty.
+        let (now, health) = tokio::join!(fetch_sample(global), health(global, ""));
         return global
             .output
             .print(&page(&before, &now?, &health.unwrap_or_default(), &name, args.rows), text);
@@ -353,11 +351,11 @@ async fn live(interval: Duration, mut before: Sample, name: &str, global: &Globa
     let mut shown = None;
     loop {
         // `top` is often used on an unhealthy cluster, so the last page stays on screen until a refresh succeeds.
-        let looking = async { tokio::join!(look(global), health(global, "")) };
-        tokio::pin!(looking);
-        let looked = loop {
+        let fetching = async { tokio::join!(fetch_sample(global), health(global, "")) };
+        tokio::pin!(fetching);
+        let fetched = loop {
             tokio::select! {
-                looked = &mut looking => break looked,
+                fetched = &mut fetching => break fetched,
                 // Quitting must not wait for an unresponsive store.
                 key = keyboard.next() => {
                     if view.press(key, 1) == Pressed::Quit {
@@ -368,12 +366,12 @@ async fn live(interval: Duration, mut before: Sample, name: &str, global: &Globa
                 _ = term.recv() => return Ok(()),
             }
         };
-        let failed = match looked {
+        let failed = match fetched {
             (Ok(now), Ok(health)) => {
-                let mut lately = health.clone();
-                draw::since(&last, &mut lately);
-                let page = page(&before, &now, &lately, name, usize::MAX);
-                shown = Some((lately, problems(&health), page));
+                let mut recent = health.clone();
+                draw::since(&last, &mut recent);
+                let page = page(&before, &now, &recent, name, usize::MAX);
+                shown = Some((recent, problems(&health), page));
                 (before, last) = (now, health);
                 None
             }

@@ -15,7 +15,7 @@ pub fn duration(text: &str) -> Result<Duration, String> {
 /// Parses a duration that is not zero.
 pub fn positive_duration(text: &str) -> Result<Duration, String> {
     match duration(text)? {
-        Duration::ZERO => Err("it must be longer than zero".into()),
+        Duration::ZERO => Err("the duration must be greater than zero".into()),
         duration => Ok(duration),
     }
 }
@@ -45,7 +45,7 @@ fn limit(text: &str, parse: impl FnOnce(&str) -> Result<u64, String>) -> Result<
     match text.trim() {
         text if text.eq_ignore_ascii_case("none") => Ok(0),
         text => match parse(text)? {
-            0 => Err("a limit of 0 would refuse everything; `none` takes a limit away".to_owned()),
+            0 => Err("a limit of 0 would reject everything; `none` removes a limit".to_owned()),
             limit => Ok(limit),
         },
     }
@@ -66,7 +66,7 @@ pub(crate) fn limit_rate(text: &str) -> Result<u64, String> {
     limit(text, |text| {
         per_second(text)
             .and_then(|n| number(n).ok())
-            .ok_or_else(|| "a rate is a number a second: `500/s`, `2k/s`".into())
+            .ok_or_else(|| "a rate is a number per second: `500/s`, `2k/s`".into())
     })
 }
 
@@ -74,7 +74,7 @@ pub(crate) fn limit_rate(text: &str) -> Result<u64, String> {
 pub(crate) fn limit_size_rate(text: &str) -> Result<u64, String> {
     limit(text, |text| {
         let parsed = per_second(text).and_then(|n| size(n).ok());
-        parsed.ok_or_else(|| "a rate is a size a second: `500KiB/s`, `10MiB/s`".into())
+        parsed.ok_or_else(|| "a rate is a size per second: `500KiB/s`, `10MiB/s`".into())
     })
 }
 
@@ -125,7 +125,9 @@ pub fn flow_mode(text: &str) -> Result<pontoon_flow::Mode, String> {
 /// Parses the interval of watch progress notifications. More than ten per second to each idle watcher would only add load.
 pub fn progress_interval(text: &str) -> Result<Duration, String> {
     match duration(text)? {
-        interval if interval < Duration::from_millis(100) => Err("it is 100ms or longer".into()),
+        interval if interval < Duration::from_millis(100) => {
+            Err("the interval must be 100ms or longer".into())
+        }
         interval => Ok(interval),
     }
 }
@@ -133,7 +135,7 @@ pub fn progress_interval(text: &str) -> Result<Duration, String> {
 /// Parses the retention period of point-in-time recovery.
 pub fn backup_keep(text: &str) -> Result<Duration, String> {
     match duration(text)? {
-        keep if keep < Duration::from_secs(1) => Err("it is 1s or longer".into()),
+        keep if keep < Duration::from_secs(1) => Err("the duration must be 1s or longer".into()),
         keep => Ok(keep),
     }
 }
@@ -141,7 +143,7 @@ pub fn backup_keep(text: &str) -> Result<Duration, String> {
 /// Parses the lifetime of login tokens, whose expiry has a resolution of one second.
 pub fn token_ttl(text: &str) -> Result<Duration, String> {
     match duration(text)? {
-        ttl if ttl < Duration::from_secs(1) => Err("it is 1s or longer".into()),
+        ttl if ttl < Duration::from_secs(1) => Err("the duration must be 1s or longer".into()),
         ttl => Ok(ttl),
     }
 }
@@ -176,7 +178,9 @@ pub fn size(text: &str) -> Result<u64, String> {
 /// Parses the memory budget for large responses, which must hold at least the largest value and its key.
 pub fn answers_bytes(text: &str) -> Result<u64, String> {
     match size(text)? {
-        bytes if bytes < 4 << 20 => Err("it is 4MiB or more, so that the largest value can be read".into()),
+        bytes if bytes < 4 << 20 => {
+            Err("the size must be 4MiB or more, so that the largest value can be read".into())
+        }
         bytes => Ok(bytes),
     }
 }
@@ -190,7 +194,7 @@ pub fn quota(text: &str) -> Result<Quota, String> {
         }
         text => match size(text)? {
             bytes if bytes < QUOTA_MIN_BYTES => Err(format!(
-                "a quota is at least {} MiB, which one large request and its past take; -1 means none",
+                "a quota is at least {} MiB, to hold one large request and its history; -1 means none",
                 QUOTA_MIN_BYTES >> 20
             )),
             bytes => Ok(Quota(Some(bytes))),
@@ -198,7 +202,7 @@ pub fn quota(text: &str) -> Result<Quota, String> {
     }
 }
 
-/// etcd's default.
+/// etcd's default quota.
 const QUOTA_DEFAULT_BYTES: u64 = 2 << 30;
 
 /// Below this, a single request could exceed the quota.

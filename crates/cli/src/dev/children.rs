@@ -15,16 +15,16 @@ use tokio::time::Instant;
 use super::plan::{Plan, StorePlan};
 use crate::layers::ENV_PREFIX;
 
-/// Delay before the first restart; doubled each time until the store has run for [`STEADY`].
+/// Delay before the first restart; doubled each time until the store has run for [`STABLE_UPTIME`].
 const RESTART_DELAY_MIN: Duration = Duration::from_millis(200);
 /// Longest delay before a restart.
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(5);
 /// A store that ran for this long has its restart back-off reset.
-const STEADY: Duration = Duration::from_secs(10);
+const STABLE_UPTIME: Duration = Duration::from_secs(10);
 
 /// A store process that exited.
 #[derive(Debug)]
-pub(super) struct Death {
+pub(super) struct Exit {
     index: usize,
     pub(super) name: String,
     pub(super) pid: u32,
@@ -81,7 +81,7 @@ impl<'a> Children<'a> {
     ///
     /// # Cancel safety
     /// A process that exits between two calls is reported by the next call.
-    pub(super) async fn next_death(&mut self) -> Death {
+    pub(super) async fn next_exit(&mut self) -> Exit {
         let waits: Vec<Wait<'_>> = self
             .slots
             .iter_mut()
@@ -97,17 +97,17 @@ impl<'a> Children<'a> {
         let ((index, status), ..) = select_all(waits).await;
         let slot = &mut self.slots[index];
         let running = slot.running.take().expect("only running slots are waited for");
-        if running.since.elapsed() >= STEADY {
+        if running.since.elapsed() >= STABLE_UPTIME {
             slot.restart_delay = RESTART_DELAY_MIN;
         }
         // `wait` fails only if the child was reaped elsewhere, in which case its exit status is unknown.
         let status = status.unwrap_or_default();
-        Death { index, name: slot.plan.name.clone(), pid: running.pid, status, log: slot.plan.log.clone() }
+        Exit { index, name: slot.plan.name.clone(), pid: running.pid, status, log: slot.plan.log.clone() }
     }
 
     /// Schedules the store's restart, with exponential back-off.
-    pub(super) fn restart_later(&mut self, death: &Death) {
-        let slot = &mut self.slots[death.index];
+    pub(super) fn restart_later(&mut self, exit: &Exit) {
+        let slot = &mut self.slots[exit.index];
         slot.restart_at = Some(Instant::now() + slot.restart_delay);
         slot.restart_delay = (slot.restart_delay * 2).min(RESTART_DELAY_MAX);
     }
@@ -152,7 +152,7 @@ impl<'a> Children<'a> {
     /// Waits until no process is left.
     pub(super) async fn all_gone(&mut self) {
         while !self.none_runs() {
-            self.next_death().await;
+            self.next_exit().await;
         }
     }
 }
@@ -173,7 +173,8 @@ fn spawn(plan: &Plan, store: &StorePlan) -> anyhow::Result<Running> {
     command
         .args(&store.args)
         .stdin(Stdio::piped())
-        // The `ready` line goes to the log too.
+        // The store prints its `ready` line on standard output, where `ready.rs` looks for it in the log
+        // file.
         .stdout(log.try_clone()?)
         .stderr(log)
         .kill_on_drop(true)

@@ -1,4 +1,4 @@
-//! The plan of the stores: names, ports, directories and command lines.
+//! The configuration of the local cluster's stores: names, ports, directories and command lines.
 
 use std::io::ErrorKind;
 use std::net::TcpListener;
@@ -23,20 +23,20 @@ pub(super) const DEFAULT_BASE_PORT: u16 = 2379;
 pub(super) const BASE_PORT_MAX: u16 = u16::MAX - 2;
 
 /// The offset of a store's ports from the first store's: 2379, 22379, 32379, … As in etcd's local clusters, 12379 is skipped.
-fn distance(index: u8) -> u16 {
+fn port_offset(index: u8) -> u16 {
     if index == 0 { 0 } else { (u16::from(index) + 1) * 10_000 }
 }
 
 /// Checks that the last store's ports are in range.
-fn check_room(base_port: u16, nodes: u8) -> Result<(), UsageError> {
-    let most = BASE_PORT_MAX - distance(nodes - 1);
+fn check_port_range(base_port: u16, nodes: u8) -> Result<(), UsageError> {
+    let most = BASE_PORT_MAX - port_offset(nodes - 1);
     if base_port <= most {
         return Ok(());
     }
     Err(UsageError::new(format!(
         "--base-port {base_port} leaves no room for {nodes} stores: the ports of the last one are {} higher, and ports end \
          at {}; give {most} at most, or fewer --nodes",
-        distance(nodes - 1),
+        port_offset(nodes - 1),
         u16::MAX
     )))
 }
@@ -72,7 +72,7 @@ pub(super) struct Plan {
 impl Plan {
     /// Builds the plan. Fails if the directory holds a cluster with a different number of stores.
     pub(super) fn new(args: &DevArgs, home: &Path, global: &Global) -> anyhow::Result<Self> {
-        check_room(args.base_port, args.nodes)?;
+        check_port_range(args.base_port, args.nodes)?;
         let name = |i: u8| format!("n{}", i + 1);
         let there: Vec<_> = (0..u8::MAX).map(name).filter(|name| home.join(name).is_dir()).collect();
         let is_other_cluster = !there.is_empty() && there.len() != usize::from(args.nodes);
@@ -89,11 +89,11 @@ impl Plan {
         let credentials = std::path::absolute(home.join("credentials"))?;
         if credentials.exists() && !args.secure {
             bail!(UsageError::new(format!(
-                "--data-dir {} holds a cluster that asks for logins; give --secure or another directory",
+                "--data-dir {} holds a cluster that requires logins; give --secure or another directory",
                 home.display()
             )));
         }
-        let port = |i: u8, offset: u16| HostPort::loopback(args.base_port + offset + distance(i));
+        let port = |i: u8, offset: u16| HostPort::loopback(args.base_port + offset + port_offset(i));
         let members: Vec<_> = (0..args.nodes).map(|i| format!("{}={}", name(i), port(i, 1))).collect();
         let initial_cluster = members.join(",");
         let stores = (0..args.nodes).map(|i| {
@@ -198,10 +198,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_base_port_will_do_whose_stores_fit() {
+    fn the_base_port_must_leave_ports_for_all_stores() {
         for (nodes, most) in [(1, 65_533), (2, 45_533), (3, 35_533), (6, 5533)] {
-            assert!(check_room(most, nodes).is_ok(), "{nodes}");
-            let error = check_room(most + 1, nodes).expect_err("too high").to_string();
+            assert!(check_port_range(most, nodes).is_ok(), "{nodes}");
+            let error = check_port_range(most + 1, nodes).expect_err("too high").to_string();
             assert!(error.contains(&format!("give {most} at most")), "{error}");
         }
     }

@@ -105,7 +105,7 @@ fn text(plan: &Plan, summary: &Summary<'_>, took: Duration) -> String {
     line(format_args!("  {pontoon} status{endpoints}"));
     line(format_args!("  {pontoon} bench put --endpoints {all}"));
     if let (Some(pid), true) = (first.pid, summary.stores.len() > 2) {
-        line(format_args!("  kill -9 {pid}    # {} dies, the others go on", first.name));
+        line(format_args!("  kill -9 {pid}    # {} dies, the others keep serving", first.name));
     }
     line(format_args!("\netcd's tools and clients work too:"));
     let tls = |dir: PathBuf| {

@@ -13,19 +13,19 @@ use pontoon_proto::metadata::KEYSPACE;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::{Code, Request, Response, Status};
 
-use super::Place;
+use super::KeyspaceArgs;
 use crate::Global;
 use crate::connect::{Dialer, Line, refusal};
 
 /// The client does not limit the size of responses; stores do.
-const ANSWER_BYTES_MAX: usize = usize::MAX;
+const RESPONSE_BYTES_MAX: usize = usize::MAX;
 
 fn kv(line: Line) -> KvClient<Line> {
-    KvClient::new(line).max_decoding_message_size(ANSWER_BYTES_MAX)
+    KvClient::new(line).max_decoding_message_size(RESPONSE_BYTES_MAX)
 }
 
 /// Calls one keyspace.
-pub(super) struct Caller {
+pub(super) struct KeyspaceClient {
     pub(super) dialer: Dialer,
     pub(super) endpoints: Vec<Endpoint>,
     keyspace: Option<MetadataValue<Ascii>>,
@@ -40,20 +40,20 @@ pub(super) struct Caller {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Read,
-    /// Retried only if the store reports that it did not execute the request.
+    /// A write, which is retried only if the store reports that it did not execute the request.
     Write,
 }
 
-impl Caller {
-    pub(super) fn new(place: &Place, global: &Global) -> anyhow::Result<Self> {
-        let user = place.user.as_ref().map(|user| {
+impl KeyspaceClient {
+    pub(super) fn new(target: &KeyspaceArgs, global: &Global) -> anyhow::Result<Self> {
+        let user = target.user.as_ref().map(|user| {
             let (name, password) = user.split_once(':').unwrap_or((user, ""));
             (name.to_owned(), password.to_owned())
         });
         Ok(Self {
             dialer: Dialer::new(global)?,
             endpoints: global.endpoints.clone(),
-            keyspace: place.keyspace.as_deref().map(str::parse).transpose()?,
+            keyspace: target.keyspace.as_deref().map(str::parse).transpose()?,
             user,
             trace: format!("{:016x}{:016x}", random_id()?, random_id()?),
             token: RefCell::default(),
@@ -103,7 +103,7 @@ impl Caller {
                     continue;
                 }
             };
-            tracing::debug!(trace = self.trace, %address, "asks");
+            tracing::debug!(trace = self.trace, %address, "sending the request");
             let answer = async {
                 let request = self.request(&channel, message.clone()).await?;
                 rpc(channel, request).await
@@ -113,26 +113,26 @@ impl Caller {
                 Ok(Err(status)) => status,
                 Err(_) => Status::deadline_exceeded(format!("no answer within {:?}", self.dialer.timeout())),
             };
-            let passes = matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded);
-            let certain =
+            let is_transient = matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded);
+            let is_not_executed =
                 status.metadata().get(outcome::METADATA).is_some_and(|it| it == outcome::NOT_EXECUTED);
-            if passes && (kind == Kind::Read || certain) {
+            if is_transient && (kind == Kind::Read || is_not_executed) {
                 failures.push(format!("{address}: {}", status.message()));
                 continue;
             }
             let refused = refusal(&self.dialer, address, &status);
             tracing::debug!(trace = self.trace, %address, code = ?status.code(), "refused");
-            return Err(match passes {
+            return Err(match is_transient {
                 true => anyhow!(
-                    "{refused}; whether it was written is not known: read before you write again; the stores' logs \
-                     name it trace={}",
+                    "{refused}; the write may or may not have been applied: read the key before you retry; the stores' \
+                     logs show it as trace={}",
                     self.trace
                 ),
                 false => refused,
             });
         }
         bail!(
-            "no store answers ({}); start one, or name others by --endpoints; `pontoon status` may say more",
+            "no store answers ({}); start one, or give other --endpoints; `pontoon status` may say more",
             failures.join("; ")
         )
     }
@@ -178,7 +178,7 @@ impl Caller {
                 .token
                 .parse()
                 .map(Some)
-                .map_err(|_| Status::internal("the token is no text")),
+                .map_err(|_| Status::internal("the token is not valid ASCII")),
             Err(status) if status.message().ends_with("authentication is not enabled") => Ok(None),
             Err(status) => Err(status),
         }

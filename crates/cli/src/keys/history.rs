@@ -7,18 +7,19 @@ use clap::Args;
 use pontoon_proto::keyspace::v1::{Author, HistoryRequest, HistoryResponse, KeyVersion};
 use serde::Serialize;
 
-use super::call::Caller;
-use super::show::{Shown, printable};
-use super::{Form, NOTHING, Place, code};
+use super::call::KeyspaceClient;
+use super::show::{JsonBytes, printable};
+use super::{Encoding, KeyspaceArgs, NO_MATCH, code};
 use crate::output::{OutputFormat, note, or_dash, table};
 use crate::{Global, units};
 
 /// Versions per request.
 const PAGE: usize = 1000;
-/// The leading bytes of each value that the table shows, and that JSON output has.
+/// The number of leading bytes of each value to show, in the table and in JSON.
 const TABLE_VALUE_BYTES: u32 = 40;
 const JSON_VALUE_BYTES: u32 = 1024;
-/// The end of the year 9999. RFC 3339 has no later time, but a restored file may.
+/// The end of the year 9999, the latest time that RFC 3339 can express. A restored snapshot may hold later
+/// timestamps.
 const TIME_MS_MAX: u64 = 253_402_300_799_999;
 
 /// Arguments of `history`.
@@ -34,7 +35,7 @@ pub(crate) struct HistoryArgs {
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
     before: Option<i64>,
     #[command(flatten)]
-    place: Place,
+    target: KeyspaceArgs,
 }
 
 #[derive(Serialize)]
@@ -53,8 +54,8 @@ struct Version {
     version: i64,
     lease: String,
     value_bytes: u64,
-    /// Truncated if it is shorter than `value_bytes`.
-    value: Shown,
+    /// The first bytes of the value. It is truncated if it is shorter than `value_bytes`.
+    value: JsonBytes,
     author: Option<Identity>,
 }
 
@@ -93,8 +94,8 @@ pub(crate) async fn run(args: HistoryArgs, global: &Global) -> anyhow::Result<Ex
 }
 
 async fn fetch(args: &HistoryArgs, global: &Global) -> anyhow::Result<HistoryResponse> {
-    let caller = Caller::new(&args.place, global)?;
-    let key = args.place.form.key(&args.key)?;
+    let caller = KeyspaceClient::new(&args.target, global)?;
+    let key = args.target.encoding.key(&args.key)?;
     let value_bytes_max =
         if global.output == OutputFormat::Json { JSON_VALUE_BYTES } else { TABLE_VALUE_BYTES };
     let mut versions: Vec<KeyVersion> = Vec::new();
@@ -115,14 +116,14 @@ async fn fetch(args: &HistoryArgs, global: &Global) -> anyhow::Result<HistoryRes
 }
 
 async fn print(args: HistoryArgs, global: &Global) -> anyhow::Result<u8> {
-    let (found, form) = (fetch(&args, global).await?, args.place.form);
+    let (found, encoding) = (fetch(&args, global).await?, args.target.encoding);
     let versions = found.versions.iter().map(|version| Version {
         revision: version.revision,
         deleted: version.deleted,
         version: version.version,
         lease: format!("{:x}", version.lease),
         value_bytes: version.value_bytes,
-        value: Shown::new(&version.value, form),
+        value: JsonBytes::new(&version.value, encoding),
         author: version.author.as_ref().map(Identity::from),
     });
     let HistoryResponse { revision, compact_revision, records_authors, more, .. } = found;
@@ -131,7 +132,7 @@ async fn print(args: HistoryArgs, global: &Global) -> anyhow::Result<u8> {
         [] => "the key has no retained version".to_owned(),
         versions => table(
             &["revision>", "change", "time", "author", "size>", "value"],
-            versions.iter().map(|version| row(version, form)),
+            versions.iter().map(|version| row(version, encoding)),
         ),
     })?;
     if global.output == OutputFormat::Table {
@@ -148,10 +149,10 @@ async fn print(args: HistoryArgs, global: &Global) -> anyhow::Result<u8> {
             );
         }
     }
-    Ok(if found.versions.is_empty() { NOTHING } else { 0 })
+    Ok(if found.versions.is_empty() { NO_MATCH } else { 0 })
 }
 
-fn row(version: &KeyVersion, form: Form) -> [String; 6] {
+fn row(version: &KeyVersion, encoding: Encoding) -> [String; 6] {
     let change = match version.version {
         _ if version.deleted => "delete",
         1 => "create",
@@ -164,7 +165,7 @@ fn row(version: &KeyVersion, form: Form) -> [String; 6] {
         or_dash(version.author.as_ref().map(time)),
         or_dash(version.author.as_ref().map(describe)),
         or_dash((!version.deleted).then(|| units::bytes(version.value_bytes))),
-        form.shown(&version.value) + ellipsis,
+        encoding.shown(&version.value) + ellipsis,
     ]
 }
 

@@ -7,9 +7,9 @@ use pontoon_cluster::UsageError;
 use pontoon_proto::mvccpb::KeyValue;
 use serde::Serialize;
 
-use super::Form;
+use super::Encoding;
 
-impl Form {
+impl Encoding {
     /// Parses a key from the command line.
     pub(super) fn key(self, text: &str) -> anyhow::Result<Vec<u8>> {
         match self {
@@ -24,7 +24,7 @@ impl Form {
             && let Err(error) = serde_json::from_str::<serde::de::IgnoredAny>(text)
         {
             bail!(UsageError::new(format!(
-                "the value is no JSON: {error}; correct it, or leave out `--as json`"
+                "the value is not valid JSON: {error}; correct it, or leave out `--as json`"
             )));
         }
         if self == Self::Hex { unhex(text) } else { Ok(text.as_bytes().to_vec()) }
@@ -42,7 +42,7 @@ fn unhex(text: &str) -> anyhow::Result<Vec<u8>> {
     let byte = |[high, low]: &[Option<u32>; 2]| u8::try_from((*high)? << 4 | (*low)?).ok();
     let bytes = rest.is_empty().then(|| pairs.iter().map(byte).collect::<Option<Vec<_>>>()).flatten();
     bytes.with_context(|| {
-        UsageError::new(format!("{text:?} is no hexadecimal text; give two digits for each byte"))
+        UsageError::new(format!("{text:?} is not hexadecimal; give two digits for each byte"))
     })
 }
 
@@ -74,7 +74,7 @@ pub(super) fn printable(bytes: &[u8], lines: bool) -> String {
 }
 
 /// Pretty-prints JSON, preserving numbers and the order of members; `None` if the value is not JSON.
-pub(super) fn laid_out(value: &[u8]) -> Option<String> {
+pub(super) fn pretty_json(value: &[u8]) -> Option<String> {
     serde_json::from_slice::<serde::de::IgnoredAny>(value).ok()?;
     let json = std::str::from_utf8(value).ok()?;
     let (mut out, mut depth, mut in_text, mut escaped) = (String::new(), 0_usize, false, false);
@@ -124,15 +124,15 @@ pub(super) fn laid_out(value: &[u8]) -> Option<String> {
 /// Bytes in JSON output: a string, or `{"hex": "00ff"}` for invalid UTF-8 and with `--as hex`.
 #[derive(Serialize)]
 #[serde(untagged)]
-pub(super) enum Shown {
+pub(super) enum JsonBytes {
     Text(String),
     Hex { hex: String },
 }
 
-impl Shown {
-    pub(super) fn new(bytes: &[u8], form: Form) -> Self {
+impl JsonBytes {
+    pub(super) fn new(bytes: &[u8], encoding: Encoding) -> Self {
         match std::str::from_utf8(bytes) {
-            Ok(text) if form != Form::Hex => Self::Text(text.to_owned()),
+            Ok(text) if encoding != Encoding::Hex => Self::Text(text.to_owned()),
             _ => Self::Hex { hex: hex(bytes) },
         }
     }
@@ -141,9 +141,9 @@ impl Shown {
 /// A key in a JSON document.
 #[derive(Serialize)]
 pub(super) struct KeyRow {
-    key: Shown,
+    key: JsonBytes,
     #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<Shown>,
+    value: Option<JsonBytes>,
     create_revision: i64,
     mod_revision: i64,
     version: i64,
@@ -151,10 +151,10 @@ pub(super) struct KeyRow {
 }
 
 impl KeyRow {
-    pub(super) fn new(kv: &KeyValue, form: Form, name_alone: bool) -> Self {
+    pub(super) fn new(kv: &KeyValue, encoding: Encoding, keys_only: bool) -> Self {
         Self {
-            key: Shown::new(&kv.key, form),
-            value: (!name_alone).then(|| Shown::new(&kv.value, form)),
+            key: JsonBytes::new(&kv.key, encoding),
+            value: (!keys_only).then(|| JsonBytes::new(&kv.value, encoding)),
             create_revision: kv.create_revision,
             mod_revision: kv.mod_revision,
             version: kv.version,
@@ -168,37 +168,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_bytes_can_be_typed_and_shown() {
+    fn arbitrary_bytes_can_be_parsed_and_printed() {
         assert_eq!(unhex("00 ff\n7A").expect("three bytes"), [0, 255, 0x7a]);
         for bad in ["0", "0g", "é0"] {
             assert!(unhex(bad).expect_err(bad).to_string().contains("two digits"));
         }
-        assert_eq!(Form::Hex.shown(&[0, 255]), "00ff");
+        assert_eq!(Encoding::Hex.shown(&[0, 255]), "00ff");
         assert_eq!(printable("Grüße\x1b[2J\n\u{9b}".as_bytes(), false), "Grüße\\x1b[2J\\x0a\\xc2\\x9b");
         assert_eq!(printable(b"a\n\tb\xff", true), "a\n\tb\\xff");
     }
 
     #[test]
-    fn documents_have_text_where_it_is_text() {
-        let json = |bytes: &[u8], form| serde_json::to_string(&Shown::new(bytes, form)).expect("plain");
-        assert_eq!(json(b"a\"b", Form::Text), r#""a\"b""#);
-        assert_eq!(json(b"\xff", Form::Text), r#"{"hex":"ff"}"#);
-        assert_eq!(json(b"a", Form::Hex), r#"{"hex":"61"}"#);
+    fn json_output_uses_hex_only_when_needed() {
+        let json =
+            |bytes: &[u8], encoding| serde_json::to_string(&JsonBytes::new(bytes, encoding)).expect("plain");
+        assert_eq!(json(b"a\"b", Encoding::Text), r#""a\"b""#);
+        assert_eq!(json(b"\xff", Encoding::Text), r#"{"hex":"ff"}"#);
+        assert_eq!(json(b"a", Encoding::Hex), r#"{"hex":"61"}"#);
     }
 
     #[test]
-    fn documents_are_laid_out_and_stay_what_they_are() {
+    fn pretty_printing_preserves_numbers_and_order() {
         let json = br#"{"b": [1.50, 12345678901234567890123], "a":{}, "c" : "x: {, \"\\", "d":[ ]}"#;
         let expected = "{\n  \"b\": [\n    1.50,\n    12345678901234567890123\n  ],\n  \"a\": {},\n  \"c\": \"x: {, \\\"\\\\\",\n  \"d\": []\n}";
-        assert_eq!(laid_out(json).as_deref(), Some(expected));
-        assert_eq!(laid_out(b"\"a\"").as_deref(), Some("\"a\""));
-        assert_eq!(laid_out(b"{"), None);
+        assert_eq!(pretty_json(json).as_deref(), Some(expected));
+        assert_eq!(pretty_json(b"\"a\"").as_deref(), Some("\"a\""));
+        assert_eq!(pretty_json(b"{"), None);
     }
 
     #[test]
-    fn what_is_to_be_json_is_checked() {
-        assert!(Form::Json.value("{\"a\": 1}").is_ok());
-        assert!(Form::Json.value("{a}").expect_err("no JSON").to_string().contains("no JSON"));
-        assert_eq!(Form::Text.value("{a}").expect("text"), b"{a}");
+    fn json_values_are_validated() {
+        assert!(Encoding::Json.value("{\"a\": 1}").is_ok());
+        assert!(Encoding::Json.value("{a}").expect_err("no JSON").to_string().contains("not valid JSON"));
+        assert_eq!(Encoding::Text.value("{a}").expect("text"), b"{a}");
     }
 }

@@ -5,9 +5,9 @@ use pontoon_cluster::keyspace_name;
 use pontoon_proto::keyspace::v1::{PrefixUsage, Sample, UsageRequest, UsageResponse};
 use serde::Serialize;
 
-use super::call::Caller;
-use super::show::Shown;
-use super::{Form, Place};
+use super::call::KeyspaceClient;
+use super::show::JsonBytes;
+use super::{Encoding, KeyspaceArgs};
 use crate::output::table;
 use crate::{Global, units};
 
@@ -34,7 +34,7 @@ pub(crate) struct UsageArgs {
     user: Option<String>,
     /// The encoding of prefixes, keys and the separator: `text`, or `hex` for any bytes
     #[arg(long = "as", value_name = "FORM", value_enum, default_value_t, hide_possible_values = true)]
-    form: Form,
+    encoding: Encoding,
 }
 
 #[derive(Serialize)]
@@ -51,7 +51,7 @@ struct Report {
 
 #[derive(Serialize)]
 struct Prefix {
-    prefix: Shown,
+    prefix: JsonBytes,
     depth: u32,
     keys: u64,
     live_bytes: u64,
@@ -62,11 +62,11 @@ struct Prefix {
 
 #[derive(Serialize)]
 struct HotKey {
-    key: Shown,
+    key: JsonBytes,
     writes_per_second: f64,
 }
 
-/// The extent of a sample.
+/// The size of a sample, and of the population that it was drawn from.
 #[derive(Clone, Copy, Serialize)]
 struct Extent {
     sampled: u64,
@@ -82,18 +82,18 @@ impl From<Option<Sample>> for Extent {
 }
 
 pub(crate) async fn run(args: UsageArgs, global: &Global) -> anyhow::Result<()> {
-    let UsageArgs { name, prefix, depth, top, separator, user, form } = args;
-    let separator = if separator == "/" { b"/".to_vec() } else { form.key(&separator)? };
+    let UsageArgs { name, prefix, depth, top, separator, user, encoding } = args;
+    let separator = if separator == "/" { b"/".to_vec() } else { encoding.key(&separator)? };
     let request = UsageRequest {
-        prefix: form.key(&prefix)?.into(),
+        prefix: encoding.key(&prefix)?.into(),
         depth,
         children_max: top,
         separator: separator.into(),
     };
-    let caller = Caller::new(&Place { keyspace: Some(name), user, form }, global)?;
+    let caller = KeyspaceClient::new(&KeyspaceArgs { keyspace: Some(name), user, encoding }, global)?;
     let usage = caller.inspect(request, async |mut client, request| client.usage(request).await).await?;
     let prefixes = usage.prefixes.iter().map(|row| Prefix {
-        prefix: Shown::new(&row.prefix, form),
+        prefix: JsonBytes::new(&row.prefix, encoding),
         depth: row.depth,
         keys: row.keys,
         live_bytes: row.live_bytes,
@@ -102,8 +102,10 @@ pub(crate) async fn run(args: UsageArgs, global: &Global) -> anyhow::Result<()> 
         writes_per_second: row.writes_per_second,
     });
     let hot_keys = usage.hot_keys.iter();
-    let hot_keys = hot_keys
-        .map(|hot| HotKey { key: Shown::new(&hot.key, form), writes_per_second: hot.writes_per_second });
+    let hot_keys = hot_keys.map(|hot| HotKey {
+        key: JsonBytes::new(&hot.key, encoding),
+        writes_per_second: hot.writes_per_second,
+    });
     let report = Report {
         revision: usage.revision,
         size_bytes: usage.size_bytes,
@@ -114,39 +116,39 @@ pub(crate) async fn run(args: UsageArgs, global: &Global) -> anyhow::Result<()> 
         writes: usage.writes.into(),
         window_ms: usage.window_ms,
     };
-    global.output.print(&report, |_| text(&usage, form))
+    global.output.print(&report, |_| text(&usage, encoding))
 }
 
 /// Appends the rows of a subtree, whose root is its first element. A last row `(other)` accounts for the keys in no child.
-fn add_rows(subtree: &[PrefixUsage], form: Form, rows: &mut Vec<(String, PrefixUsage)>) {
+fn add_rows(subtree: &[PrefixUsage], encoding: Encoding, rows: &mut Vec<(String, PrefixUsage)>) {
     let Some((root, mut rest)) = subtree.split_first() else { return };
     let indent = "  ".repeat(root.depth as usize);
-    let name = if root.prefix.is_empty() { "(all keys)".to_owned() } else { form.shown(&root.prefix) };
+    let name = if root.prefix.is_empty() { "(all keys)".to_owned() } else { encoding.shown(&root.prefix) };
     rows.push((format!("{indent}{name}"), root.clone()));
     let mut other = root.clone();
     while let Some(child) = rest.first() {
         let len = 1 + rest[1..].iter().take_while(|below| below.depth > child.depth).count();
-        add_rows(&rest[..len], form, rows);
+        add_rows(&rest[..len], encoding, rows);
         other.keys = other.keys.saturating_sub(child.keys);
         other.live_bytes = other.live_bytes.saturating_sub(child.live_bytes);
         other.history_bytes = other.history_bytes.saturating_sub(child.history_bytes);
         other.writes_per_second = (other.writes_per_second - child.writes_per_second).max(0.0);
         rest = &rest[len..];
     }
-    // Estimates are rounded, so each child may leave a byte.
+    // Estimates are rounded, so ignore a remainder of up to one byte per child.
     if subtree.len() > 1 && (other.keys > 0 || other.history_bytes > subtree.len() as u64) {
         rows.push((format!("{indent}  (other)"), other));
     }
 }
 
-fn text(usage: &UsageResponse, form: Form) -> String {
+fn text(usage: &UsageResponse, encoding: Encoding) -> String {
     let (versions, writes) = (Extent::from(usage.versions), Extent::from(usage.writes));
     let mark = |is_exact: bool| if is_exact { "" } else { "~" };
     let rate = |rate: f64| {
         format!("{}{rate:.digits$}", mark(writes.exact), digits = if rate < 10.0 { 2 } else { 0 })
     };
     let mut rows = Vec::new();
-    add_rows(&usage.prefixes, form, &mut rows);
+    add_rows(&usage.prefixes, encoding, &mut rows);
     let rows = rows.into_iter().map(|(name, row)| {
         [
             name,
@@ -158,7 +160,7 @@ fn text(usage: &UsageResponse, form: Form) -> String {
     });
     let mut parts = vec![table(&["prefix", "keys>", "live>", "history>", "writes/s>"], rows)];
     if !usage.hot_keys.is_empty() {
-        let rows = usage.hot_keys.iter().map(|hot| [form.shown(&hot.key), rate(hot.writes_per_second)]);
+        let rows = usage.hot_keys.iter().map(|hot| [encoding.shown(&hot.key), rate(hot.writes_per_second)]);
         parts.push(table(&["hottest keys", "writes/s>"], rows));
     }
     let mut notes = vec![format!(
@@ -209,7 +211,7 @@ mod tests {
             versions: Some(Sample { size: 4, population: 99 }),
             ..UsageResponse::default()
         };
-        let text = text(&usage, Form::Text);
+        let text = text(&usage, Encoding::Text);
         let rows: Vec<Vec<_>> = text.lines().map(|line| line.split_whitespace().take(3).collect()).collect();
         assert_eq!(
             rows[3..6],

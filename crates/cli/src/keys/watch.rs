@@ -13,9 +13,9 @@ use pontoon_proto::mvccpb::event::EventType;
 use serde::Serialize;
 use tonic::{Code, Status};
 
-use super::call::Caller;
+use super::call::KeyspaceClient;
 use super::show::KeyRow;
-use super::{Form, Place, range};
+use super::{Encoding, KeyspaceArgs, range};
 use crate::Global;
 use crate::connect::{Line, refusal};
 use crate::output::{OutputFormat, note};
@@ -40,7 +40,7 @@ pub(crate) struct WatchArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     changes: Option<u64>,
     #[command(flatten)]
-    place: Place,
+    target: KeyspaceArgs,
 }
 
 #[derive(Serialize)]
@@ -50,56 +50,56 @@ struct Change {
     key: KeyRow,
 }
 
-/// Why a stream has ended.
+/// The reason why a watch stream ended.
 enum End {
     /// `--changes` events were printed, or standard output was closed.
     Done,
     Cut(Status),
 }
 
-struct Follower {
-    caller: Caller,
+struct Watcher {
+    caller: KeyspaceClient,
     request: WatchCreateRequest,
     left: u64,
-    form: Form,
+    encoding: Encoding,
     output: OutputFormat,
 }
 
 /// Watches until interrupted, or until `--changes` events were printed.
 pub(super) async fn run(args: WatchArgs, global: &Global) -> anyhow::Result<()> {
-    let WatchArgs { key, prefix, revision, changes, place } = args;
-    let (key, range_end) = range(place.form.key(&key.unwrap_or_default())?, prefix);
+    let WatchArgs { key, prefix, revision, changes, target } = args;
+    let (key, range_end) = range(target.encoding.key(&key.unwrap_or_default())?, prefix);
     let request = WatchCreateRequest {
         key: key.into(),
         range_end: range_end.into(),
         start_revision: revision,
         ..WatchCreateRequest::default()
     };
-    let caller = Caller::new(&place, global)?;
-    let (left, form, output) = (changes.unwrap_or(u64::MAX), place.form, global.output);
-    let mut follower = Follower { caller, request, left, form, output };
+    let caller = KeyspaceClient::new(&target, global)?;
+    let (left, encoding, output) = (changes.unwrap_or(u64::MAX), target.encoding, global.output);
+    let mut watcher = Watcher { caller, request, left, encoding, output };
     let mut heard = false;
     loop {
         let mut failures = Vec::new();
-        for address in follower.caller.endpoints.clone() {
-            let channel = match follower.caller.dialer.channel(&address).await {
+        for address in watcher.caller.endpoints.clone() {
+            let channel = match watcher.caller.dialer.channel(&address).await {
                 Ok(channel) => channel,
                 Err(refused) => {
                     failures.push(refused.to_string());
                     continue;
                 }
             };
-            let status = match follower.follow(channel, &mut heard).await? {
+            let status = match watcher.follow(channel, &mut heard).await? {
                 End::Done => return Ok(()),
                 End::Cut(status) => status,
             };
             if !matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Unknown) {
-                return Err(refusal(&follower.caller.dialer, &address, &status));
+                return Err(refusal(&watcher.caller.dialer, &address, &status));
             }
             failures.push(format!("{address}: {}", status.message()));
         }
         if !heard {
-            bail!("no store answers ({}); start one, or name others by --endpoints", failures.join("; "));
+            bail!("no store answers ({}); start one, or give other --endpoints", failures.join("; "));
         }
         if std::io::stderr().is_terminal() {
             note(&format!("cut off ({}); it tries again", failures.join("; ")));
@@ -108,7 +108,7 @@ pub(super) async fn run(args: WatchArgs, global: &Global) -> anyhow::Result<()> 
     }
 }
 
-impl Follower {
+impl Watcher {
     async fn follow(&mut self, channel: Line, heard: &mut bool) -> anyhow::Result<End> {
         let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(self.request.clone())) };
         // Keep the request stream open, because closing it would end the watch.
@@ -133,7 +133,7 @@ impl Follower {
             };
             if answer.compact_revision > 0 {
                 bail!(
-                    "what happened before revision {} is compacted; begin there, or read the keys first",
+                    "history before revision {} is compacted; start at that revision, or read the keys first",
                     answer.compact_revision
                 );
             }
@@ -142,13 +142,15 @@ impl Follower {
             }
             *heard = true;
             // A reconnect resumes after the last event, or at the start of the watch if there was none.
-            let told = answer.events.last().and_then(|event| event.kv.as_ref()).map(|kv| kv.mod_revision);
-            let seen = told.unwrap_or_else(|| answer.header.as_ref().map_or(0, |header| header.revision));
+            let last_event =
+                answer.events.last().and_then(|event| event.kv.as_ref()).map(|kv| kv.mod_revision);
+            let seen =
+                last_event.unwrap_or_else(|| answer.header.as_ref().map_or(0, |header| header.revision));
             if !answer.created || self.request.start_revision == 0 {
                 self.request.start_revision = seen + 1;
             }
             for event in &answer.events {
-                if !self.tell(event)? {
+                if !self.print(event)? {
                     return Ok(End::Done);
                 }
                 self.left -= 1;
@@ -160,17 +162,17 @@ impl Follower {
     }
 
     /// Prints a change; returns `false` if standard output is closed.
-    fn tell(&self, event: &Event) -> anyhow::Result<bool> {
+    fn print(&self, event: &Event) -> anyhow::Result<bool> {
         let Some(kv) = &event.kv else { return Ok(true) };
         let deleted = event.r#type() == EventType::Delete;
         let line = match self.output {
             OutputFormat::Json => {
                 let change = if deleted { "delete" } else { "put" };
-                serde_json::to_string(&Change { change, key: KeyRow::new(kv, self.form, deleted) })?
+                serde_json::to_string(&Change { change, key: KeyRow::new(kv, self.encoding, deleted) })?
             }
-            OutputFormat::Table if deleted => format!("del\t{}", self.form.shown(&kv.key)),
+            OutputFormat::Table if deleted => format!("del\t{}", self.encoding.shown(&kv.key)),
             OutputFormat::Table => {
-                format!("put\t{}\t{}", self.form.shown(&kv.key), self.form.shown(&kv.value))
+                format!("put\t{}\t{}", self.encoding.shown(&kv.key), self.encoding.shown(&kv.value))
             }
         };
         let mut out = std::io::stdout().lock();

@@ -22,7 +22,8 @@ use crate::output::Hex;
 use crate::roster::{self, Entry};
 use crate::{Global, consent};
 
-/// Calls in flight for keyspaces that are changed by id, which the bulk streams do not support.
+/// The maximum number of concurrent calls for keyspaces that are selected by id, which the bulk streams do
+/// not support.
 const CALLS_IN_FLIGHT_MAX: usize = 32;
 
 /// The ids of the keyspaces that have one name.
@@ -51,7 +52,8 @@ fn ambiguous() -> Step {
     )
 }
 
-/// `purge` is `--grace 0`, which also removes keyspaces that are already deleted.
+/// Chooses the action for one entry of `delete --from`. `purge` is `--grace 0`, which also removes keyspaces
+/// that are already deleted.
 fn deletion_step(id: Option<u64>, ids: &Ids, purge: bool) -> Step {
     match (id, ids.live, &ids.deleted[..]) {
         (Some(id), Some(live), _) if id == live => Step::ById(id),
@@ -64,7 +66,7 @@ fn deletion_step(id: Option<u64>, ids: &Ids, purge: bool) -> Step {
         )),
         (Some(_), None, _) => Step::Unchanged,
         (None, None, [only]) if purge => Step::ById(*only),
-        // A purge cannot be undone, so it never guesses.
+        // A purge cannot be undone, so reject a name that matches several keyspaces.
         (None, _, [_, ..]) if purge => ambiguous(),
         (None, ..) => Step::ByName,
     }
@@ -81,7 +83,7 @@ fn undeletion_step(id: Option<u64>, ids: &Ids) -> Step {
     }
 }
 
-/// The entries of a list, sorted by their step.
+/// The entries of a list, grouped by the action that they need.
 #[derive(Default)]
 struct Plan {
     by_id: Vec<(String, u64)>,

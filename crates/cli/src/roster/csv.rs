@@ -55,7 +55,7 @@ fn find_header(text: &str) -> Option<(usize, char)> {
             has_name.then_some((titles.len(), delimiter))
         };
         match DELIMITERS.into_iter().rev().filter_map(header).max_by_key(|(columns, _)| *columns) {
-            // In a plain list, `name` below other names is a keyspace.
+            // A one-column `name` row below other names is a keyspace in a plain list, not a header.
             Some((1, _)) if follows_a_name => return None,
             Some((_, delimiter)) => return Some((index, delimiter)),
             None => follows_a_name |= Entry::named(line.split('#').next()?.trim().trim_matches('"')).is_ok(),
@@ -83,7 +83,8 @@ fn cells(record: &str, delimiter: char) -> Option<Vec<String>> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Column {
     Setting(&'static str),
-    /// The title starts with `#`, or it is the untitled row number that data frames save as the first column.
+    /// A column to skip: its title starts with `#`, or it is the untitled index that pandas and R save as the
+    /// first column.
     Ignored,
     /// Padding without a title, which must be empty.
     Untitled,
@@ -96,7 +97,7 @@ fn columns(titles: &[String]) -> Result<Vec<Column>, String> {
             Some(setting) => Column::Setting(setting),
             None if title.starts_with('#') || (title.is_empty() && columns.is_empty()) => Column::Ignored,
             None if title.is_empty() => Column::Untitled,
-            // Ignoring a misspelt `closed` would create open keyspaces.
+            // Reject unknown columns: ignoring a misspelt `closed` would silently create public keyspaces.
             None => {
                 return Err(format!(
                     "unknown column {title:?}; start its title with # to ignore it; the columns are {SETTINGS}"

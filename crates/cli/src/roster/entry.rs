@@ -14,11 +14,12 @@ use crate::units;
 pub(crate) struct Entry {
     pub(crate) name: String,
     pub(crate) id: Option<u64>,
-    /// Whether `--output json` printed the entry. Its replica count is then a target, which may exceed the number of stores.
+    /// Whether the entry came from `--output json`. Its replica count is then a target, which may exceed the
+    /// number of stores.
     pub(crate) is_output: bool,
     replicas: Option<u32>,
     closed: Option<bool>,
-    /// A limit of 0 cancels the flag's limit.
+    /// The entry's limits. A value of 0 removes the limit that the command's flag would set.
     limits: KeyspaceLimits,
     settings: KeyspaceSettings,
 }
@@ -120,7 +121,7 @@ impl Entry {
         Ok(())
     }
 
-    /// The keyspace to create: each setting of this entry, or else that of `flags`.
+    /// Returns the keyspace to create. Settings that this entry lacks are taken from `flags`.
     pub(crate) fn definition(&self, flags: &NewKeyspace) -> NewKeyspace {
         // Decoding concatenated messages merges them: the fields present in the second override the first.
         let both = [flags.limits.unwrap_or_default().encode_to_vec(), self.limits.encode_to_vec()].concat();

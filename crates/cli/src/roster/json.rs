@@ -28,7 +28,7 @@ fn entry(value: &Value) -> Result<Entry, String> {
 fn set_all(entry: &mut Entry, fields: &Map<String, Value>) -> Result<(), String> {
     for (field, value) in fields {
         match (setting(field), value) {
-            // An array holds the stores that have the replicas now.
+            // In `--output json`, `replicas` is the array of stores that hold replicas, not a count to apply.
             (_, Value::Null) | (Some("replicas"), Value::Array(_)) => {}
             (Some("id"), Value::Number(_)) => {
                 return Err(format!("the id {value} is ambiguous; write it as a string of hex digits"));

@@ -78,7 +78,7 @@ pub(super) fn connection_table(
             "lane",
             "up",
             "for s>",
-            "in all s>",
+            "total s>",
             "attempts>",
             "successes>",
             "lost>",

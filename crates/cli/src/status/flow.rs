@@ -70,7 +70,7 @@ impl FlowDocument {
         let pools = table(
             &[
                 "tokens for",
-                "begin KiB>",
+                "admit KiB>",
                 "elastic>",
                 "send KiB>",
                 "elastic>",

@@ -183,7 +183,7 @@ impl GroupDocument {
         ];
         let fields = table(&["field", "value"], fields.map(|(field, value)| [field.to_owned(), value]));
         let servers = table(
-            &["member", "address", "role", "phase", "next>", "match>", "heard ms ago>"],
+            &["member", "address", "role", "phase", "next>", "match>", "last message ms>"],
             self.servers.iter().map(|server| {
                 [
                     if server.own { format!("{} (self)", server.name) } else { server.name.clone() },
@@ -209,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_groups_document_has_the_contracts_fields() {
+    fn the_group_json_keeps_its_stable_fields() {
         let (connection, connection_json) = example();
         let status = GroupStatus {
             group: "default".into(),

@@ -10,8 +10,8 @@ use crate::output::{Hex, or_dash, table};
 
 /// Flags that filter the groups.
 #[derive(Args, Debug, Default)]
-#[command(next_help_heading = "Which groups to show")]
-pub(crate) struct Wanted {
+#[command(next_help_heading = "Group filters")]
+pub(crate) struct GroupFilter {
     /// Groups whose name matches this pattern; `*` is a wildcard, as in `tenant-*`
     #[arg(long, value_name = "PATTERN")]
     find: Option<String>,
@@ -29,7 +29,7 @@ pub(crate) struct Wanted {
     leaderless: bool,
 }
 
-impl Wanted {
+impl GroupFilter {
     pub(super) fn is_some(&self) -> bool {
         self.find.is_some() || self.on.is_some() || self.led_by.is_some() || self.leaderless
     }
@@ -37,7 +37,7 @@ impl Wanted {
     /// Removes the groups that do not match the filters.
     pub(super) fn keep(&self, status: &mut ClusterStatus) -> anyhow::Result<()> {
         let store =
-            |text: &Option<String>| text.as_ref().map(|text| store_meant(text, &status.stores)).transpose();
+            |text: &Option<String>| text.as_ref().map(|text| find_store(text, &status.stores)).transpose();
         let (on, led_by) = (store(&self.on)?, store(&self.led_by)?);
         let is_wanted = |group: &GroupSummary| {
             self.find.as_ref().is_none_or(|pattern| matches(pattern, &group.group))
@@ -52,7 +52,7 @@ impl Wanted {
 }
 
 /// Finds a store by name, address, id or unique id prefix.
-fn store_meant(text: &str, stores: &[StoreSummary]) -> anyhow::Result<u64> {
+fn find_store(text: &str, stores: &[StoreSummary]) -> anyhow::Result<u64> {
     let named = |store: &&StoreSummary| {
         store.name == text || store.address == text || store.client == text || is_id(text, store.store)
     };
@@ -86,7 +86,7 @@ fn matches(pattern: &str, name: &str) -> bool {
 /// The groups as a table.
 pub(super) fn table_of(status: &ClusterDocument) -> String {
     if status.groups.is_empty() {
-        return "no group is like that".to_owned();
+        return "no group matches".to_owned();
     }
     table(
         &["group", "id", "kind", "leader", "term>", "replicas"],
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_star_stands_for_anything() {
+    fn a_star_matches_any_characters() {
         for (pattern, name) in [
             ("a", "a"),
             ("*", ""),
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_are_chosen_by_name_place_and_leader() {
+    fn groups_are_filtered_by_name_store_and_leader() {
         let group = |name: &str, leader, replicas: &[u64], applied| GroupSummary {
             group: name.into(),
             leader,
@@ -150,19 +150,22 @@ mod tests {
             ],
             ..ClusterStatus::default()
         };
-        let kept = |wanted: Wanted| {
+        let kept = |wanted: GroupFilter| {
             let mut status = status.clone();
             wanted.keep(&mut status).map(|()| status.groups.into_iter().map(|g| g.group).collect::<Vec<_>>())
         };
-        let on = |store: &str| Wanted { on: Some(store.into()), ..Wanted::default() };
+        let on = |store: &str| GroupFilter { on: Some(store.into()), ..GroupFilter::default() };
         assert_eq!(
-            kept(Wanted { find: Some("a*".into()), ..Wanted::default() }).expect("fine"),
+            kept(GroupFilter { find: Some("a*".into()), ..GroupFilter::default() }).expect("fine"),
             ["a1", "a2"]
         );
         assert_eq!(kept(on("n2")).expect("a name"), ["a2", "elsewhere"]);
         assert_eq!(kept(on("205")).expect("an id in decimal"), ["a2", "elsewhere"]);
-        assert_eq!(kept(Wanted { led_by: Some("ab".into()), ..Wanted::default() }).expect("an id"), ["a1"]);
-        assert_eq!(kept(Wanted { leaderless: true, ..Wanted::default() }).expect("fine"), ["b"]);
+        assert_eq!(
+            kept(GroupFilter { led_by: Some("ab".into()), ..GroupFilter::default() }).expect("an id"),
+            ["a1"]
+        );
+        assert_eq!(kept(GroupFilter { leaderless: true, ..GroupFilter::default() }).expect("fine"), ["b"]);
         assert!(kept(on("n3")).expect_err("no such store").to_string().contains("n1, n2"));
     }
 }

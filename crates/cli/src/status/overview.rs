@@ -44,7 +44,7 @@ pub(super) fn verdict(problems: &[Problem], paint: Paint) -> String {
         out.push_str(&paint.text(Tone::Good, "healthy"));
         problems
     } else {
-        out.push_str(&whole(&problems[0], EVIDENCE_MAX, paint));
+        out.push_str(&problem_text(&problems[0], EVIDENCE_MAX, paint));
         &problems[1..]
     };
     if !others.is_empty() {
@@ -61,7 +61,7 @@ pub(super) fn verdict(problems: &[Problem], paint: Paint) -> String {
 }
 
 /// Formats a problem with its next step and at most `evidence` lines of evidence.
-pub(crate) fn whole(problem: &Problem, evidence: usize, paint: Paint) -> String {
+pub(crate) fn problem_text(problem: &Problem, evidence: usize, paint: Paint) -> String {
     let what = paint.wrapped("", &problem.what, 2);
     let (first, rest) =
         what.split_once('\n').map_or((what.as_str(), None), |(first, rest)| (first, Some(rest)));
@@ -87,7 +87,7 @@ pub(super) fn all(problems: &[Problem], paint: Paint) -> String {
             Severity::Risk => "risk",
             Severity::Note => "note",
         };
-        format!("{severity}: {}\n{}", problem.name, whole(problem, usize::MAX, paint))
+        format!("{severity}: {}\n{}", problem.name, problem_text(problem, usize::MAX, paint))
     });
     blocks.collect::<Vec<_>>().join("\n\n")
 }
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn it_fits_a_small_terminal_whatever_happens() {
+    fn the_overview_always_fits_a_small_terminal() {
         for (stores, dead) in [(1, 0), (3, 0), (3, 1), (3, 2), (9, 4), (30, 20)] {
             let health = health(stores, dead);
             let page = page(&health, &problems(&health), PAINT);

@@ -102,11 +102,11 @@ fn footer(view: &View, shown: usize, all: usize) -> String {
     }
     let filter = if view.filter.is_empty() { String::new() } else { format!(" with {:?}", view.filter) };
     let order = if view.reversed { ", reversed" } else { "" };
-    let first = if all == 0 { 0 } else { view.above + 1 };
+    let first = if all == 0 { 0 } else { view.offset + 1 };
     format!(
         "q quit  s sort: {}{order}  r reverse  / filter  {first}-{} of {all}{filter}",
         view.sort.name(),
-        view.above + shown
+        view.offset + shown
     )
 }
 
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_are_of_the_time_between_two_looks() {
+    fn rates_cover_the_time_between_two_samples() {
         let mut now = health(3000, 12_000);
         since(&health(1000, 10_000), &mut now);
         let latency = &now.reports[0].latencies[0];
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn it_fills_a_small_terminal_and_not_more() {
+    fn the_page_fills_a_small_terminal_exactly() {
         let lines = lines(&health(0, 1), &[], &page(500), &mut View::default(), 24);
         assert_eq!(lines.len(), 24);
         let text: Vec<_> = lines.iter().map(|(_, line)| line.as_str()).collect();
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_covers_the_one_before() {
+    fn a_frame_overwrites_the_previous_one() {
         let paint = Paint { colours: true, columns: 80 };
         let lines = [(Some(Tone::Bad), "abc".to_owned()), (None, "b".to_owned())];
         let size = Some(Size { columns: 2, rows: 9 });

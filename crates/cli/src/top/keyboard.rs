@@ -106,10 +106,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_and_sequences_are_told_apart() {
+    fn characters_and_escape_sequences_are_parsed() {
         use Key::{Backspace, Char, Down, Enter, Escape, PageDown, PageUp, Up};
         assert_eq!(read(b"q\x1b[A\x1bOB\x1b[5~\x1b[6~"), [Char('q'), Up, Down, PageUp, PageDown]);
         assert_eq!(read("/ä\r\x7f\x1b".as_bytes()), [Char('/'), Char('ä'), Enter, Backspace, Escape]);
-        assert_eq!(read(b"\x1b[1;5Cx\x01\x1b["), [Char('x')], "what means nothing");
+        assert_eq!(read(b"\x1b[1;5Cx\x01\x1b["), [Char('x')], "unknown input is skipped");
     }
 }

@@ -53,7 +53,7 @@ pub(super) struct View {
     /// Whether the user is typing the filter.
     pub(super) typing: bool,
     /// The scroll offset, in groups.
-    pub(super) above: usize,
+    pub(super) offset: usize,
 }
 
 impl View {
@@ -62,23 +62,23 @@ impl View {
         match key {
             Key::Enter => self.typing = false,
             Key::Escape if self.typing || !self.filter.is_empty() => {
-                (self.typing, self.above) = (false, 0);
+                (self.typing, self.offset) = (false, 0);
                 self.filter.clear();
             }
             Key::Escape => return Pressed::Quit,
             Key::Backspace if self.typing => _ = self.filter.pop(),
             Key::Char(c) if self.typing => {
                 self.filter.push(c);
-                self.above = 0;
+                self.offset = 0;
             }
             Key::Char('q') => return Pressed::Quit,
-            Key::Char('s') => (self.sort, self.above) = (self.sort.next(), 0),
-            Key::Char('r') => (self.reversed, self.above) = (!self.reversed, 0),
+            Key::Char('s') => (self.sort, self.offset) = (self.sort.next(), 0),
+            Key::Char('r') => (self.reversed, self.offset) = (!self.reversed, 0),
             Key::Char('/') => self.typing = true,
-            Key::Up | Key::Char('k') => self.above = self.above.saturating_sub(1),
-            Key::Down | Key::Char('j') => self.above += 1,
-            Key::PageUp => self.above = self.above.saturating_sub(page),
-            Key::PageDown | Key::Char(' ') => self.above += page,
+            Key::Up | Key::Char('k') => self.offset = self.offset.saturating_sub(1),
+            Key::Down | Key::Char('j') => self.offset += 1,
+            Key::PageUp => self.offset = self.offset.saturating_sub(page),
+            Key::PageDown | Key::Char(' ') => self.offset += page,
             Key::Char(_) | Key::Backspace => {}
         }
         Pressed::Changed
@@ -100,8 +100,8 @@ impl View {
             order.then_with(|| a.group_id.cmp(&b.group_id))
         });
         let all = wanted.len();
-        self.above = self.above.min(all.saturating_sub(page));
-        (wanted.into_iter().skip(self.above).take(page).collect(), all)
+        self.offset = self.offset.min(all.saturating_sub(page));
+        (wanted.into_iter().skip(self.offset).take(page).collect(), all)
     }
 }
 

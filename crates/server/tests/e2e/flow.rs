@@ -79,8 +79,8 @@ async fn flow_control_changes_while_the_store_runs() {
         }
     });
     let (code, out, err) = set(&["--mode", "all", "--regular", "8MiB", "--elastic", "4MiB"]);
-    let now = "flow control is all with 8388608 bytes, 4194304 for elastic work, 33554432 by force";
-    let was = "was elastic with 16777216 bytes, 8388608 for elastic work, 33554432 by force\n";
+    let now = "flow control is all with 8388608 bytes, 4194304 for elastic work, 33554432 without tokens";
+    let was = "was elastic with 16777216 bytes, 8388608 for elastic work, 33554432 without tokens\n";
     assert_eq!((code, out), (Some(0), format!("{now}, {was}")), "{err}");
     for (flags, word) in [
         (["--regular", "1KiB"], "out of bounds"),

@@ -10,7 +10,7 @@ async fn what_is_logged_changes_while_a_store_runs_and_names_groups_and_entries(
     assert!(!cluster.log(0).contains("proposed"), "nobody asked for it");
     let (code, out, err) = pontoon(&cluster, &["log-level", "info,pontoon_node=trace"]);
     assert_eq!(code, Some(0), "{err}");
-    assert!(out.contains("info was before"), "{out}");
+    assert!(out.contains(", was info"), "{out}");
     cluster.put(0, "w/y", "1").await;
     retry("a command with its group and its entry", || async {
         let log = cluster.log(0);
@@ -23,7 +23,7 @@ async fn what_is_logged_changes_while_a_store_runs_and_names_groups_and_entries(
     assert_eq!(code, Some(1), "{err}");
     assert!(err.contains("loud") && err.contains("level"), "{err}");
     let (code, out, _) = pontoon(&cluster, &["log-level"]);
-    assert!(code == Some(0) && out.starts_with("info is logged"), "{out}");
+    assert!(code == Some(0) && out.starts_with("the log filter is info,"), "{out}");
     // A filter change is logged once and not as an error, even if the old or the new filter would hide the line.
     let before = changed(&cluster, 2).await.lines().count();
     cluster.put(0, "w/z", "1").await;
@@ -39,9 +39,9 @@ async fn what_is_logged_changes_while_a_store_runs_and_names_groups_and_entries(
 async fn changed(cluster: &Cluster, times: usize) -> String {
     let log = retry("the last change", || async {
         let log = cluster.log(0);
-        if log.matches("what is logged ").count() >= times { Ok(log) } else { Err(log) }
+        if log.matches("changing the log filter").count() >= times { Ok(log) } else { Err(log) }
     })
     .await;
-    assert!(log.matches("what is logged ").count() == times && !log.contains(" ERROR "), "{log}");
+    assert!(log.matches("changing the log filter").count() == times && !log.contains(" ERROR "), "{log}");
     log
 }
