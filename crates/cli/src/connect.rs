@@ -1,8 +1,14 @@
 //! Connections and admin calls to stores, with the TLS settings and the token from the flags.
+//!
+//! Every command tries its endpoints through [`failover`]; streams reconnect through [`follow`].
+//!
+//! This does not use `pontoon-client`, which is built for long-running programs. That client keeps a session and
+//! retries with back-off until its deadline, whereas a command tries each endpoint once and reports why each one
+//! failed. It also has no Unix sockets, which are the way into a cluster that has lost its admin, and no streams.
 
 use std::cell::OnceCell;
 use std::error::Error;
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, IsTerminal as _};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -17,6 +23,10 @@ use tonic::{Code, Response, Status};
 
 use super::Global;
 use super::login::Login;
+use super::output::note;
+
+/// The delay between two passes over the endpoints while a stream reconnects.
+const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
 /// Parses a client address. An `http://` or `https://` prefix is accepted as in etcd, and ignored: `--cacert` enables TLS.
 pub(crate) fn endpoint(text: &str) -> Result<Endpoint, String> {
@@ -212,27 +222,85 @@ async fn ask_each<'a>(
     call: &'a dyn Fn(Line) -> LocalBoxFuture<'a, Result<(), Status>>,
 ) -> anyhow::Result<()> {
     let dialer = Dialer::new(global)?;
-    let mut failures = Vec::new();
-    for address in &global.endpoints {
-        let channel = match dialer.channel(address).await {
-            Ok(channel) => channel,
-            Err(refused) => {
-                failures.push(refused.to_string());
-                continue;
-            }
-        };
+    failover(&dialer, &global.endpoints, async |address, channel| {
         let status = match tokio::time::timeout(global.timeout, call(channel)).await {
-            Ok(Ok(())) => return Ok(()),
+            Ok(Ok(())) => return Ok(Attempt::Done(())),
             Ok(Err(status)) => status,
             Err(_elapsed) => Status::unavailable(format!("no answer within {:?}", global.timeout)),
         };
         if repeat == Repeat::Harmless && matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded) {
-            failures.push(format!("{address}: {}", with_cause(&dialer, &status)));
-            continue;
+            return Ok(Attempt::TryNext(with_cause(&dialer, &status)));
         }
-        return Err(refusal(&dialer, address, &status));
+        Err(refusal(&dialer, address, &status))
+    })
+    .await
+}
+
+/// The result of a call to one endpoint, unless it failed permanently.
+pub(crate) enum Attempt<T> {
+    Done(T),
+    /// The call failed for this reason, and may be retried at the next endpoint.
+    TryNext(String),
+}
+
+/// Connects to each endpoint in order and runs `attempt` on the connection, until an attempt is done.
+///
+/// # Errors
+/// The first error of `attempt`, or [`Unanswered`] after the last endpoint.
+pub(crate) async fn failover<T>(
+    dialer: &Dialer,
+    endpoints: &[Endpoint],
+    mut attempt: impl AsyncFnMut(&Endpoint, Line) -> anyhow::Result<Attempt<T>>,
+) -> anyhow::Result<T> {
+    let mut failures = Vec::new();
+    for address in endpoints {
+        match dialer.channel(address).await {
+            Ok(channel) => match attempt(address, channel).await? {
+                Attempt::Done(result) => return Ok(result),
+                Attempt::TryNext(reason) => failures.push(format!("{address}: {reason}")),
+            },
+            Err(error) => failures.push(error.to_string()),
+        }
     }
     Err(Unanswered(failures.join("; ")).into())
+}
+
+/// The reason why a followed stream ended.
+pub(crate) enum StreamEnd {
+    /// The command has printed all it was asked for, or standard output is closed.
+    Done,
+    Disconnected(Status),
+}
+
+/// Runs `stream` until it is done, reconnecting after transient failures.
+///
+/// `stream` sets its flag once a store has accepted it. From then on it is retried through elections, restarts and
+/// network faults. Before that, one failed pass over the endpoints is an error.
+pub(crate) async fn follow(
+    dialer: &Dialer,
+    endpoints: &[Endpoint],
+    mut stream: impl AsyncFnMut(Line, &mut bool) -> anyhow::Result<StreamEnd>,
+) -> anyhow::Result<()> {
+    let mut is_established = false;
+    loop {
+        let pass = failover(dialer, endpoints, async |address, channel| {
+            let StreamEnd::Disconnected(status) = stream(channel, &mut is_established).await? else {
+                return Ok(Attempt::Done(()));
+            };
+            if matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Unknown) {
+                return Ok(Attempt::TryNext(status.message().to_owned()));
+            }
+            Err(refusal(dialer, address, &status))
+        });
+        let Err(error) = pass.await else { return Ok(()) };
+        let Some(Unanswered(reasons)) = error.downcast_ref().filter(|_| is_established) else {
+            return Err(error);
+        };
+        if io::stderr().is_terminal() {
+            note(&format!("disconnected ({reasons}); reconnecting"));
+        }
+        tokio::time::sleep(RECONNECT_DELAY).await;
+    }
 }
 
 /// Converts a store's error status into an error with advice.

@@ -1,9 +1,8 @@
 //! `pontoon log`: creates logs, appends to them, and reads and tails them.
 
-use std::io::{IsTerminal as _, Read as _, Write as _};
-use std::time::Duration;
+use std::io::{Read as _, Write as _};
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use bytes::Bytes;
 use clap::Subcommand;
 use pontoon_cluster::{keyspace_name, random_entry_id};
@@ -14,16 +13,13 @@ use pontoon_proto::v1::{
 };
 use pontoon_raft_core::types::EntryId;
 use serde::Serialize;
-use tonic::Code;
+use tonic::Status;
 
 use super::Global;
-use super::connect::{Dialer, Repeat, ask, refusal};
+use super::connect::{Dialer, Repeat, StreamEnd, ask, follow};
 use super::health::Names;
-use super::output::{OutputFormat, note, or_dash, print_text};
+use super::output::{OutputFormat, or_dash, print_text};
 use super::placed::{Placed, TypedId, print_deleted, typed_id};
-
-/// The delay between two passes over the endpoints while tailing.
-const FOLLOW_PAUSE: Duration = Duration::from_millis(500);
 
 /// The subcommands of `log`.
 #[derive(Debug, Subcommand)]
@@ -304,54 +300,30 @@ fn print_followed(row: &EntryRow, output: OutputFormat) -> anyhow::Result<bool> 
 /// Tails a log. After a disconnect it resumes from the same index at the next endpoint.
 async fn tail(name: String, mut from: Option<u64>, global: &Global) -> anyhow::Result<()> {
     let dialer = Dialer::new(global)?;
-    let mut heard = false;
-    loop {
-        let mut failures = Vec::new();
-        for address in &global.endpoints {
-            let channel = match dialer.channel(address).await {
-                Ok(channel) => channel,
-                Err(refused) => {
-                    failures.push(refused.to_string());
-                    continue;
+    follow(&dialer, &global.endpoints, async |channel, is_established| {
+        let request = TailLogRequest { name: name.clone(), from };
+        let mut stream = match AdminClient::new(channel).tail_log(request).await {
+            Ok(stream) => stream.into_inner(),
+            Err(status) => return Ok(StreamEnd::Disconnected(status)),
+        };
+        *is_established = true;
+        loop {
+            let page = match stream.message().await {
+                Ok(Some(page)) => page,
+                Ok(None) => {
+                    return Ok(StreamEnd::Disconnected(Status::unavailable("the store ended the stream")));
                 }
+                Err(status) => return Ok(StreamEnd::Disconnected(status)),
             };
-            let mut client = AdminClient::new(channel);
-            let request = TailLogRequest { name: name.clone(), from };
-            let status = match client.tail_log(request).await {
-                Err(status) => status,
-                Ok(stream) => {
-                    heard = true;
-                    let mut stream = stream.into_inner();
-                    loop {
-                        match stream.message().await {
-                            Ok(Some(page)) => {
-                                from = Some(page.next);
-                                for row in page.entries.into_iter().map(EntryRow::from) {
-                                    if !print_followed(&row, global.output)? {
-                                        return Ok(());
-                                    }
-                                }
-                            }
-                            Ok(None) => break tonic::Status::unavailable("the store ended the stream"),
-                            Err(status) => break status,
-                        }
-                    }
+            from = Some(page.next);
+            for row in page.entries.into_iter().map(EntryRow::from) {
+                if !print_followed(&row, global.output)? {
+                    return Ok(StreamEnd::Done);
                 }
-            };
-            // An established tail retries through elections, restarts and network faults. A failure at the start is reported at once.
-            if !matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Unknown) {
-                return Err(refusal(&dialer, address, &status));
             }
-            failures.push(format!("{address}: {}", status.message()));
         }
-        if !heard {
-            bail!("no store answers ({}); start one, or give other --endpoints", failures.join("; "));
-        }
-        if std::io::stderr().is_terminal() {
-            note(&format!("cut off ({}); it tries again", failures.join("; ")));
-        }
-        tokio::time::sleep(FOLLOW_PAUSE).await;
-    }
+    })
+    .await
 }
 
 async fn delete(name: String, id: TypedId, global: &Global) -> anyhow::Result<()> {

@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 
-use anyhow::{anyhow, bail};
+use anyhow::anyhow;
 use pontoon_cluster::{Endpoint, random_id};
 use pontoon_kv::outcome;
 use pontoon_proto::etcdserverpb::AuthenticateRequest;
@@ -15,7 +15,7 @@ use tonic::{Code, Request, Response, Status};
 
 use super::KeyspaceArgs;
 use crate::Global;
-use crate::connect::{Dialer, Line, refusal};
+use crate::connect::{Attempt, Dialer, Line, Unanswered, failover, refusal};
 
 /// The client does not limit the size of responses; stores do.
 const RESPONSE_BYTES_MAX: usize = usize::MAX;
@@ -27,7 +27,7 @@ fn kv(line: Line) -> KvClient<Line> {
 /// Calls one keyspace.
 pub(super) struct KeyspaceClient {
     pub(super) dialer: Dialer,
-    pub(super) endpoints: Vec<Endpoint>,
+    endpoints: Vec<Endpoint>,
     keyspace: Option<MetadataValue<Ascii>>,
     user: Option<(String, String)>,
     /// The W3C trace id, which identifies all attempts of the request in the stores' logs.
@@ -94,22 +94,14 @@ impl KeyspaceClient {
         message: T,
         rpc: impl AsyncFn(Line, Request<T>) -> Result<Response<R>, Status>,
     ) -> anyhow::Result<R> {
-        let mut failures = Vec::new();
-        for address in &self.endpoints {
-            let channel = match self.dialer.channel(address).await {
-                Ok(channel) => channel,
-                Err(refused) => {
-                    failures.push(refused.to_string());
-                    continue;
-                }
-            };
+        let result = failover(&self.dialer, &self.endpoints, async |address, channel| {
             tracing::debug!(trace = self.trace, %address, "sending the request");
             let answer = async {
                 let request = self.request(&channel, message.clone()).await?;
                 rpc(channel, request).await
             };
             let status = match tokio::time::timeout(self.dialer.timeout(), answer).await {
-                Ok(Ok(answer)) => return Ok(answer.into_inner()),
+                Ok(Ok(answer)) => return Ok(Attempt::Done(answer.into_inner())),
                 Ok(Err(status)) => status,
                 Err(_) => Status::deadline_exceeded(format!("no answer within {:?}", self.dialer.timeout())),
             };
@@ -117,24 +109,23 @@ impl KeyspaceClient {
             let is_not_executed =
                 status.metadata().get(outcome::METADATA).is_some_and(|it| it == outcome::NOT_EXECUTED);
             if is_transient && (kind == Kind::Read || is_not_executed) {
-                failures.push(format!("{address}: {}", status.message()));
-                continue;
+                return Ok(Attempt::TryNext(status.message().to_owned()));
             }
             let refused = refusal(&self.dialer, address, &status);
             tracing::debug!(trace = self.trace, %address, code = ?status.code(), "refused");
-            return Err(match is_transient {
+            Err(match is_transient {
                 true => anyhow!(
                     "{refused}; the write may or may not have been applied: read the key before you retry; the stores' \
                      logs show it as trace={}",
                     self.trace
                 ),
                 false => refused,
-            });
-        }
-        bail!(
-            "no store answers ({}); start one, or give other --endpoints; `pontoon status` may say more",
-            failures.join("; ")
-        )
+            })
+        });
+        result.await.map_err(|error| match error.is::<Unanswered>() {
+            true => anyhow!("{error}; `pontoon status` may say more"),
+            false => error,
+        })
     }
 
     /// Builds a request with the keyspace, the trace id and the user's token.

@@ -1,7 +1,6 @@
 //! `pontoon watch`: streams key changes. After a disconnect it resumes from the same revision at the next endpoint.
 
-use std::io::{IsTerminal as _, Write as _};
-use std::time::Duration;
+use std::io::Write as _;
 
 use anyhow::bail;
 use clap::Args;
@@ -11,17 +10,14 @@ use pontoon_proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use pontoon_proto::mvccpb::Event;
 use pontoon_proto::mvccpb::event::EventType;
 use serde::Serialize;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::call::KeyspaceClient;
 use super::show::KeyRow;
 use super::{Encoding, KeyspaceArgs, range};
 use crate::Global;
-use crate::connect::{Line, refusal};
-use crate::output::{OutputFormat, note};
-
-/// The delay between two passes over the endpoints.
-const PAUSE: Duration = Duration::from_millis(500);
+use crate::connect::{Line, StreamEnd, follow};
+use crate::output::OutputFormat;
 
 /// Arguments of `watch`.
 #[derive(Args, Debug)]
@@ -50,13 +46,6 @@ struct Change {
     key: KeyRow,
 }
 
-/// The reason why a watch stream ended.
-enum End {
-    /// `--changes` events were printed, or standard output was closed.
-    Done,
-    Cut(Status),
-}
-
 struct Watcher {
     caller: KeyspaceClient,
     request: WatchCreateRequest,
@@ -78,38 +67,15 @@ pub(super) async fn run(args: WatchArgs, global: &Global) -> anyhow::Result<()> 
     let caller = KeyspaceClient::new(&target, global)?;
     let (left, encoding, output) = (changes.unwrap_or(u64::MAX), target.encoding, global.output);
     let mut watcher = Watcher { caller, request, left, encoding, output };
-    let mut heard = false;
-    loop {
-        let mut failures = Vec::new();
-        for address in watcher.caller.endpoints.clone() {
-            let channel = match watcher.caller.dialer.channel(&address).await {
-                Ok(channel) => channel,
-                Err(refused) => {
-                    failures.push(refused.to_string());
-                    continue;
-                }
-            };
-            let status = match watcher.follow(channel, &mut heard).await? {
-                End::Done => return Ok(()),
-                End::Cut(status) => status,
-            };
-            if !matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Unknown) {
-                return Err(refusal(&watcher.caller.dialer, &address, &status));
-            }
-            failures.push(format!("{address}: {}", status.message()));
-        }
-        if !heard {
-            bail!("no store answers ({}); start one, or give other --endpoints", failures.join("; "));
-        }
-        if std::io::stderr().is_terminal() {
-            note(&format!("cut off ({}); it tries again", failures.join("; ")));
-        }
-        tokio::time::sleep(PAUSE).await;
-    }
+    let dialer = watcher.caller.dialer.clone();
+    follow(&dialer, &global.endpoints, async |channel, is_established| {
+        watcher.watch(channel, is_established).await
+    })
+    .await
 }
 
 impl Watcher {
-    async fn follow(&mut self, channel: Line, heard: &mut bool) -> anyhow::Result<End> {
+    async fn watch(&mut self, channel: Line, is_established: &mut bool) -> anyhow::Result<StreamEnd> {
         let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(self.request.clone())) };
         // Keep the request stream open, because closing it would end the watch.
         let requests = futures_util::StreamExt::chain(
@@ -118,18 +84,20 @@ impl Watcher {
         );
         let request = match self.caller.request(&channel, requests).await {
             Ok(request) => request,
-            Err(status) => return Ok(End::Cut(status)),
+            Err(status) => return Ok(StreamEnd::Disconnected(status)),
         };
         let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
         let mut answers = match client.watch(request).await {
             Ok(answers) => answers.into_inner(),
-            Err(status) => return Ok(End::Cut(status)),
+            Err(status) => return Ok(StreamEnd::Disconnected(status)),
         };
         loop {
             let answer = match answers.message().await {
                 Ok(Some(answer)) => answer,
-                Ok(None) => return Ok(End::Cut(Status::unavailable("the store ended the stream"))),
-                Err(status) => return Ok(End::Cut(status)),
+                Ok(None) => {
+                    return Ok(StreamEnd::Disconnected(Status::unavailable("the store ended the stream")));
+                }
+                Err(status) => return Ok(StreamEnd::Disconnected(status)),
             };
             if answer.compact_revision > 0 {
                 bail!(
@@ -138,9 +106,9 @@ impl Watcher {
                 );
             }
             if answer.canceled {
-                return Ok(End::Cut(Status::failed_precondition(answer.cancel_reason)));
+                return Ok(StreamEnd::Disconnected(Status::failed_precondition(answer.cancel_reason)));
             }
-            *heard = true;
+            *is_established = true;
             // A reconnect resumes after the last event, or at the start of the watch if there was none.
             let last_event =
                 answer.events.last().and_then(|event| event.kv.as_ref()).map(|kv| kv.mod_revision);
@@ -151,11 +119,11 @@ impl Watcher {
             }
             for event in &answer.events {
                 if !self.print(event)? {
-                    return Ok(End::Done);
+                    return Ok(StreamEnd::Done);
                 }
                 self.left -= 1;
                 if self.left == 0 {
-                    return Ok(End::Done);
+                    return Ok(StreamEnd::Done);
                 }
             }
         }
