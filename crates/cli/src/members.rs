@@ -7,8 +7,8 @@ use anyhow::bail;
 use clap::Args;
 use pontoon_cluster::{Endpoint, HostPort};
 use pontoon_proto::v1::{
-    IdentityRequest, KickStoreRequest, LeaveRequest, ListMovesRequest, ListMovesResponse, ListStoresRequest,
-    ListStoresResponse, MemberPhase, Move, StoreState, StoreSummary,
+    IdentityRequest, KickStoreRequest, LeaveRequest, ListMovesRequest, ListStoresRequest, ListStoresResponse,
+    MemberPhase, Move, StoreState, StoreSummary,
 };
 use serde::Serialize;
 
@@ -16,15 +16,13 @@ use super::Global;
 use super::connect::{Repeat, ask};
 use super::consent;
 use super::output::{Hex, note, table};
-use super::screen;
+use super::progress::Progress;
 use crate::units;
 
 /// The default replica count of a keyspace.
 const REPLICAS_DEFAULT: usize = 3;
 /// The polling interval for replica moves.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The width of the progress bar on a terminal.
-const BAR: usize = 30;
 
 /// Flags that control the wait for a store's removal.
 #[derive(Args, Debug)]
@@ -160,27 +158,24 @@ async fn gone(mut gone: Removed, wait: WaitArgs, global: &Global, asked: &Global
 
 async fn wait_until_gone(name: &str, store: u64, wait: Duration, global: &Global) -> anyhow::Result<()> {
     let started = Instant::now();
-    let mut progress = Progress::default();
+    let mut progress = RemovalProgress::default();
     loop {
         let request = ListMovesRequest { store };
         let answer = ask(global, Repeat::Harmless, async |client| client.list_moves(request).await).await;
         let answer = match answer {
             Ok(answer) if !answer.known => {
-                progress.end();
                 return Ok(());
             }
             Ok(answer) => Some(answer),
             // Elections and restarts cause transient errors, so an error is fatal only after the timeout.
             Err(error) if started.elapsed() >= wait => {
-                progress.end();
                 return Err(error);
             }
             Err(_) => None,
         };
         if let Some(answer) = answer {
-            progress.show(name, &answer);
+            progress.show(name, answer.replicas);
             if started.elapsed() >= wait {
-                progress.end();
                 bail!(
                     "{name} still has {} replicas after {wait:?}; the removal continues in the background; `pontoon moves` shows \
                      what is left",
@@ -192,37 +187,24 @@ async fn wait_until_gone(name: &str, store: u64, wait: Duration, global: &Global
     }
 }
 
-/// Shows a progress bar on a terminal, and otherwise one line per change.
+/// The progress of a store's removal: a bar on a terminal, and otherwise one line per change.
 #[derive(Default)]
-struct Progress {
-    most: u64,
-    last: Option<u64>,
+struct RemovalProgress {
+    bar: Progress,
+    /// The highest replica count seen.
+    total: u64,
+    remaining: Option<u64>,
 }
 
-impl Progress {
-    fn show(&mut self, name: &str, answer: &ListMovesResponse) {
-        self.most = self.most.max(answer.replicas);
-        if self.last.replace(answer.replicas) == Some(answer.replicas) {
-            return;
-        }
-        let (done, most) = (self.most - answer.replicas, self.most);
+impl RemovalProgress {
+    fn show(&mut self, name: &str, remaining: u64) {
+        self.total = self.total.max(remaining);
+        let has_changed = self.remaining.replace(remaining) != Some(remaining);
+        let (done, total) = (self.total - remaining, self.total);
         if std::io::stderr().is_terminal() {
-            let filled = if most == 0 { 0 } else { BAR * done as usize / most as usize };
-            let bar = "#".repeat(filled) + &"-".repeat(BAR - filled);
-            // The bar and the counts come first, so that they survive clipping on a narrow terminal.
-            let line = format!("[{bar}] {done}/{most} replicas moved from {name}");
-            // Leave the last column empty: some terminals wrap when it is written.
-            let columns = screen::size(std::io::stderr()).map_or(usize::MAX, |size| size.columns - 1);
-            let line = format!("\r{}\x1b[K", screen::clip(&line, columns));
-            let _ = std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes());
-        } else {
-            note(&format!("{name}: {} of {most} replicas left", answer.replicas));
-        }
-    }
-
-    fn end(&self) {
-        if self.last.is_some() && std::io::stderr().is_terminal() {
-            let _ = std::io::Write::write_all(&mut std::io::stderr(), b"\n");
+            self.bar.at(done, total, &format!("{done}/{total} replicas moved from {name}"));
+        } else if has_changed {
+            note(&format!("{name}: {remaining} of {total} replicas left"));
         }
     }
 }

@@ -1,6 +1,8 @@
-//! Terminal colours and line wrapping.
+//! Terminal colours and line wrapping. The escape sequences come from `anstyle`, which clap re-exports.
 
 use std::io::IsTerminal as _;
+
+use clap::builder::styling::{AnsiColor, Style};
 
 use crate::screen;
 
@@ -20,14 +22,13 @@ pub(crate) enum Tone {
 }
 
 impl Tone {
-    /// The ANSI SGR code.
-    const fn code(self) -> u8 {
+    const fn style(self) -> Style {
         match self {
-            Self::Good => 32,
-            Self::Warning => 33,
-            Self::Bad => 31,
-            Self::Strong => 1,
-            Self::Faint => 2,
+            Self::Good => AnsiColor::Green.on_default(),
+            Self::Warning => AnsiColor::Yellow.on_default(),
+            Self::Bad => AnsiColor::Red.on_default(),
+            Self::Strong => Style::new().bold(),
+            Self::Faint => Style::new().dimmed(),
         }
     }
 }
@@ -57,7 +58,8 @@ impl Paint {
     /// Styles a text. Control characters become question marks, so remote input cannot control the terminal.
     pub(crate) fn text(self, tone: Tone, text: &str) -> String {
         let text = screen::sanitize(text);
-        if self.colours { format!("\x1b[{}m{text}\x1b[0m", tone.code()) } else { text }
+        let style = tone.style();
+        if self.colours { format!("{style}{text}{style:#}") } else { text }
     }
 
     /// Word-wraps `text` after `lead`, and indents continuation lines by `indent` spaces.
