@@ -37,12 +37,8 @@ pub(super) fn message(schema: &Schema, shape: TypeId, text: &[u8], out: &mut Vec
     parser.object(shape, out)
 }
 
-pub(super) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
-    while value >= 0x80 {
-        out.push(value as u8 | 0x80);
-        value >>= 7;
-    }
-    out.push(value as u8);
+fn put_varint(out: &mut Vec<u8>, value: u64) {
+    prost::encoding::encode_varint(value, out);
 }
 
 struct Parser<'a> {

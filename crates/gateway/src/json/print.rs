@@ -48,15 +48,7 @@ struct Printer<'a> {
 
 /// Consumes a varint from the front of `wire`.
 pub(crate) fn varint(wire: &mut &[u8]) -> Result<u64, Malformed> {
-    let mut value = 0;
-    for (n, byte) in wire.iter().enumerate().take(10) {
-        value |= u64::from(byte & 0x7f) << (7 * n);
-        if byte & 0x80 == 0 {
-            *wire = &wire[n + 1..];
-            return Ok(value);
-        }
-    }
-    Err(Malformed)
+    prost::encoding::decode_varint(wire).map_err(|_| Malformed)
 }
 
 /// Consumes `bytes` bytes from the front of `wire`.
