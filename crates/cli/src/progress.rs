@@ -1,4 +1,7 @@
 //! Progress output on standard error: a bar on a terminal, and otherwise a periodic line.
+//!
+//! indicatif is not used because it draws nothing when standard error is not a terminal, so the periodic lines for CI
+//! and service logs would stay here. It would add four crates to replace the 20 lines that draw the bar.
 
 use std::io::{IsTerminal as _, Write as _};
 use std::time::{Duration, Instant};

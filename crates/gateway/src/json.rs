@@ -11,8 +11,8 @@
 //! A JSON request therefore selects its keyspace, is limited and is forwarded exactly like a gRPC call. The paths and
 //! message types come from the `.proto` files (`schema.rs`).
 //!
-//! JSON is translated directly to and from protobuf bytes. A dynamic message or the generated types would copy each key
-//! and value once more.
+//! JSON is translated directly to and from protobuf bytes. prost-reflect and pbjson build the whole message in between,
+//! which copies each key and value once more, into memory that admission control does not charge.
 //!
 //! Each response of a stream is one line, sent as one chunk. The status line waits for the first response, so a call
 //! that fails at once gets the status of its failure. `GET` with `Upgrade: websocket` serves the same calls message by

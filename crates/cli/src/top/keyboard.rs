@@ -1,4 +1,7 @@
 //! Unbuffered keyboard input.
+//!
+//! This turns off only echo and line buffering. crossterm offers only full raw mode, in which Ctrl-C no longer sends
+//! SIGINT and Ctrl-Z no longer suspends the process.
 
 use std::io::{IsTerminal as _, Read as _};
 

@@ -2,6 +2,9 @@
 //!
 //! The body is read only when the service polls it, so admission, deadlines and authentication run first. Buffered text is
 //! charged and timed like a gRPC body; see `admission/receiving.rs`.
+//!
+//! A stream is split into requests by [`ObjectEnd`], which scans each byte once. serde_json's `StreamDeserializer` cannot
+//! resume within a value, so it would parse an incomplete request again for each chunk, in quadratic time.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};

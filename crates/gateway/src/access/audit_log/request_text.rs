@@ -1,5 +1,8 @@
 //! Formats requests for the audit log, in protobuf's text format on one line. User-supplied strings stay quoted, and bytes
 //! that are not printable ASCII are escaped.
+//!
+//! prost-reflect can print this format, but it rejects the truncated messages of rejected calls. Its text format would
+//! also add the `logos` lexer generator to the build of the binary.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Write as _;
