@@ -3,6 +3,9 @@
 //! A client that stops reading leaves up to one stream window of data in this store's connection to the upstream store. That
 //! buffer cannot be inspected. So a stream that has not drained it for [`LAG_MAX`] is charged a full window, and is cancelled
 //! upstream if the client's share does not cover that.
+//!
+//! If the upstream stream breaks, for example because its store has died, the response ends with UNAVAILABLE. Passing
+//! the error on would reset the client's stream, which gRPC clients report as INTERNAL and do not retry.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -25,13 +28,13 @@ const LAG_MAX: Duration = Duration::from_secs(2);
 pub(super) struct ForwardedBody {
     state: Arc<Mutex<State>>,
     watchdog: Option<JoinHandle<()>>,
-    /// Whether the trailers that report the cancellation were sent to the client.
+    /// Whether this store has ended the response with trailers of its own.
     has_ended: bool,
     _slot: StreamSlot,
 }
 
 struct State {
-    /// `None` after the cancellation.
+    /// `None` once the stream was cancelled or has broken.
     upstream: Option<Body>,
     /// The time of the first frame since the upstream buffer was last empty.
     lags_since: Option<Instant>,
@@ -70,13 +73,19 @@ async fn watchdog(state: Weak<Mutex<State>>, mut deadline: Instant) {
     }
 }
 
-/// Returns the trailers of a stream that was cancelled for lagging. UNAVAILABLE makes etcd's clients resume a
-/// watch where it stopped.
-fn cancelled() -> Result<Frame<Bytes>, Status> {
-    let text = "pontoon: the client reads this forwarded response too slowly, and the store has no memory left to buffer it; try again";
+/// Returns trailers with the status UNAVAILABLE, which makes etcd's clients resume a watch where it stopped.
+fn unavailable(message: impl Into<String>) -> Result<Frame<Bytes>, Status> {
     let mut trailers = HeaderMap::new();
-    Status::unavailable(text).add_header(&mut trailers)?;
+    Status::unavailable(message).add_header(&mut trailers)?;
     Ok(Frame::trailers(trailers))
+}
+
+/// Returns the trailers of a stream that was cancelled for lagging.
+fn cancelled() -> Result<Frame<Bytes>, Status> {
+    unavailable(
+        "pontoon: the client reads this forwarded response too slowly, and the store has no memory left to buffer it; \
+         try again",
+    )
 }
 
 impl http_body::Body for ForwardedBody {
@@ -99,6 +108,12 @@ impl http_body::Body for ForwardedBody {
         } else {
             state.lags_since = None;
             state.charge.resize(0);
+        }
+        if let Poll::Ready(Some(Err(error))) = &polled {
+            (state.upstream, this.has_ended) = (None, true);
+            let message =
+                format!("pontoon: the connection to the keyspace's store broke: {}", error.message());
+            return Poll::Ready(Some(unavailable(message)));
         }
         polled
     }

@@ -5,8 +5,10 @@ use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
 use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
 use http::HeaderMap;
 use pontoon_proto::etcdserverpb::request_op::Request as Op;
+use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::etcdserverpb::{
     PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
@@ -238,4 +240,21 @@ async fn transactions_nest_as_deeply_as_their_operations_allow_on_all_replicas()
     for store in 0..3 {
         assert_eq!(cluster.range(store, "k", false).await.kvs[0].version, 2);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forwarded_watch_ends_with_unavailable_when_its_upstream_store_dies() {
+    let mut cluster = with_forwarding().await;
+    let described = json(&cluster, &["keyspace", "describe", "one"]);
+    let upstream = usize::from(described["replicas"][0] != json(&cluster, &["sid"])["store"]);
+
+    let requests = stream::iter([watch_of("k")]).chain(stream::pending());
+    let mut client = WatchClient::new(cluster.channel(1 - upstream).await);
+    let mut events = client.watch(addressed(requests, "one")).await.expect("opens").into_inner();
+    assert!(events.message().await.expect("no error").expect("a response").created);
+
+    cluster.kill(upstream);
+    let ended = tokio::time::timeout(PATIENCE, events.message()).await.expect("the stream ends");
+    let status = ended.expect_err("the upstream store is gone");
+    assert_eq!(status.code(), Code::Unavailable, "{status:?}");
 }
