@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   POST /v3/kv/put {"key":"Zm9v",…}          {"header":{…}}
-//!        | requests.rs: parse.rs                    ^ answers.rs: print.rs
+//!        | requests.rs: parse.rs                    ^ responses.rs: print.rs
 //!        v                                          |
 //!   /etcdserverpb.KV/Put, protobuf  ->  admission, deadline, keyspace, auth, forwarding, service
 //! ```
@@ -19,12 +19,12 @@
 //! message (`websocket.rs`). Every request that is not gRPC passes this layer, including health checks and metrics: it
 //! adds the CORS headers and translates rejections into HTTP statuses.
 
-mod answers;
 mod errors;
 pub(crate) mod fuzzing;
 mod parse;
 mod print;
 mod requests;
+mod responses;
 mod schema;
 mod scrape;
 mod websocket;
@@ -47,8 +47,8 @@ use tower::{Layer, Service};
 
 pub(crate) use print::{Malformed, take, varint};
 
-use answers::{JsonBody, Lines, Messages};
 use requests::{Refusal, Requests};
+use responses::{JsonBody, Lines, Messages};
 use schema::{Call, SCHEMA};
 
 use crate::access::browsers::{self, Browsers};
@@ -331,7 +331,7 @@ where
         while let Some(more) = poll_fn(|cx| messages.poll(cx)).await {
             more?;
         }
-        answers::text(call, &message)
+        responses::text(call, &message)
     };
     match text.await {
         Ok(text) => {

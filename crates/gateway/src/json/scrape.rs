@@ -8,7 +8,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::Service;
 
-use super::answers::JsonBody;
+use super::responses::JsonBody;
 use super::{errors, failure, metadata, wrong_method};
 use crate::protocol::{GATEWAY_METADATA, SCRAPE_CALL, SCRAPE_METADATA};
 

@@ -30,7 +30,7 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::Service;
 
-use super::answers::{JsonBody, Lines};
+use super::responses::{JsonBody, Lines};
 use super::schema::Call;
 use super::{JsonLayer, errors, refusal};
 use crate::admission::{self, Account};
