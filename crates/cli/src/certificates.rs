@@ -83,7 +83,9 @@ impl Row {
 
 /// Returns a certificate's id: the first 16 hex digits of the SHA-256 of its public key.
 fn id(certificate: &KeyspaceCertificate) -> String {
-    certificate.key_sha256.iter().take(8).map(|byte| format!("{byte:02x}")).collect()
+    let mut id = hex::encode(&certificate.key_sha256);
+    id.truncate(16);
+    id
 }
 
 /// Converts a parsed certificate to the record that a keyspace stores. A CA's DER is not included.

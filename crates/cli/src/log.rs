@@ -141,10 +141,9 @@ struct EntryRow {
 
 impl From<LogEntry> for EntryRow {
     fn from(entry: LogEntry) -> Self {
-        let hex = |bytes: &[u8]| bytes.iter().map(|b| format!("{b:02x}")).collect();
         let (data, data_hex) = match std::str::from_utf8(&entry.data) {
             Ok(text) => (Some(text.to_owned()), None),
-            Err(_) => (None, Some(hex(&entry.data))),
+            Err(_) => (None, Some(hex::encode(&entry.data))),
         };
         Self { index: entry.index, id: id_text(&entry.id), data, data_hex }
     }

@@ -32,26 +32,16 @@ impl Encoding {
 
     /// Formats bytes on one line.
     pub(super) fn shown(self, bytes: &[u8]) -> String {
-        if self == Self::Hex { hex(bytes) } else { printable(bytes, false) }
+        if self == Self::Hex { hex::encode(bytes) } else { printable(bytes, false) }
     }
 }
 
 fn unhex(text: &str) -> anyhow::Result<Vec<u8>> {
-    let digits: Vec<_> = text.chars().filter(|c| !c.is_whitespace()).map(|c| c.to_digit(16)).collect();
-    let (pairs, rest) = digits.as_chunks::<2>();
-    let byte = |[high, low]: &[Option<u32>; 2]| u8::try_from((*high)? << 4 | (*low)?).ok();
-    let bytes = rest.is_empty().then(|| pairs.iter().map(byte).collect::<Option<Vec<_>>>()).flatten();
+    let digits: String = text.split_whitespace().collect();
+    let bytes = hex::decode(digits).ok();
     bytes.with_context(|| {
         UsageError::new(format!("{text:?} is not hexadecimal; give two digits for each byte"))
     })
-}
-
-fn hex(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(2 * bytes.len());
-    for byte in bytes {
-        let _ = write!(text, "{byte:02x}");
-    }
-    text
 }
 
 /// Escapes control characters and invalid UTF-8 as `\xNN`. With `lines`, newlines and tabs are kept.
@@ -133,7 +123,7 @@ impl JsonBytes {
     pub(super) fn new(bytes: &[u8], encoding: Encoding) -> Self {
         match std::str::from_utf8(bytes) {
             Ok(text) if encoding != Encoding::Hex => Self::Text(text.to_owned()),
-            _ => Self::Hex { hex: hex(bytes) },
+            _ => Self::Hex { hex: hex::encode(bytes) },
         }
     }
 }

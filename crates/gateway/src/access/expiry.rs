@@ -81,7 +81,8 @@ fn certificate_warnings(registry: &Registry, now_ms: u64) -> Vec<String> {
         .collect();
     expiring.sort_by_key(|(_, certificate, _)| certificate.ends_ms);
     let named = expiring.iter().take(NAMED_MAX).map(|(keyspace, certificate, expires)| {
-        let id: String = certificate.key_sha256.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
+        let mut id = hex::encode(&certificate.key_sha256);
+        id.truncate(16);
         let kind = if certificate.is_ca { "CA" } else { "client certificate" };
         format!("{KEYSPACE_CERTIFICATE}: the {kind} {id} of {keyspace} {expires}")
     });

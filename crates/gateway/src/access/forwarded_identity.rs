@@ -13,7 +13,6 @@
 //! certificate instead would not work: any client could claim to be forwarding, and nothing in a certificate marks it as a
 //! store's.
 
-use std::fmt::Write as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -77,20 +76,6 @@ fn statement(keyspace: &str, user: &str, end: u64) -> Vec<u8> {
     bytes
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::with_capacity(2 * bytes.len()), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
-}
-
-fn unhex(text: &str) -> Option<Vec<u8>> {
-    if !text.len().is_multiple_of(2) || !text.bytes().all(|b| b.is_ascii_hexdigit()) {
-        return None;
-    }
-    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).ok()).collect()
-}
-
 impl IdentitySigner {
     /// Creates a signer that uses the secrets in the registry.
     pub(crate) fn new(registry: watch::Receiver<Arc<Registry>>) -> Self {
@@ -130,7 +115,7 @@ impl IdentitySigner {
         let secret = registry.vouch_secrets.first()?;
         let end = now + SIGNATURE_TTL_SECONDS;
         let signature = hmac::sign(&key(secret), &statement(name, end));
-        let signed = format!("{}.{end}.{}", hex(name.as_bytes()), hex(signature.as_ref()));
+        let signed = format!("{}.{end}.{}", hex::encode(name), hex::encode(signature));
         Some(signed).filter(|signed| signed.len() <= SIGNED_BYTES_MAX)
     }
 
@@ -145,13 +130,13 @@ impl IdentitySigner {
         if parts.next().is_some() || signed.len() > SIGNED_BYTES_MAX {
             return None;
         }
-        let name = String::from_utf8(unhex(name)?).ok()?;
+        let name = String::from_utf8(hex::decode(name).ok()?).ok()?;
         let end: u64 = end.parse().ok()?;
         // Also reject an expiry far in the future, so that a store with a fast clock cannot issue long-lived signatures.
         if end <= now || end > now + 2 * SIGNATURE_TTL_SECONDS {
             return None;
         }
-        let (statement, signature) = (statement(&name, end), unhex(signature)?);
+        let (statement, signature) = (statement(&name, end), hex::decode(signature).ok()?);
         let registry = self.registry();
         let mut secrets = registry.vouch_secrets.iter();
         secrets.any(|secret| hmac::verify(&key(secret), &statement, &signature).is_ok()).then_some(name)
