@@ -51,7 +51,7 @@ pub(super) fn run(args: &SinkArgs) -> anyhow::Result<ExitCode> {
 
 async fn serve(socket: TcpStream) {
     let _ = socket.set_nodelay(true);
-    let (socket, mut outlet) = pontoon_tls::gather(socket);
+    let (socket, mut outlet) = pontoon_tls::coalesce_writes(socket);
     let handshake = Builder::new().initial_connection_window_size(8 << 20).handshake::<_, Bytes>(socket);
     let Ok(mut connection) = handshake.await else { return };
     let mut calls = FuturesUnordered::new();

@@ -91,7 +91,7 @@ async fn connect(dialer: &Dialer, address: &Endpoint) -> Result<SendRequest<Byte
             .enable_push(false)
             .initial_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
-        let (socket, outlet) = pontoon_tls::gather(socket);
+        let (socket, outlet) = pontoon_tls::coalesce_writes(socket);
         let (sender, connection) =
             builder.handshake::<_, Bytes>(socket).await.map_err(|e| format!("{address}: {e}"))?;
         Ok::<_, String>((sender, run(connection, outlet)))
@@ -106,7 +106,7 @@ async fn connect(dialer: &Dialer, address: &Endpoint) -> Result<SendRequest<Byte
 }
 
 /// Drives a connection until it closes. Requests that are ready together are sent in one write.
-async fn run<T, E>(connection: impl Future<Output = Result<(), E>>, mut outlet: pontoon_tls::Outlet<T>)
+async fn run<T, E>(connection: impl Future<Output = Result<(), E>>, mut outlet: pontoon_tls::Flusher<T>)
 where
     T: AsyncWrite + Unpin,
 {

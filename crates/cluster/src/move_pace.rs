@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use pontoon_flow::Usual;
+use pontoon_flow::LatencyBaseline;
 
 /// The minimum length of a sampling interval.
 const JUDGE_MS: u64 = 100;
@@ -30,7 +30,7 @@ pub(crate) struct MovePace {
     working: bool,
     /// The node's counters at the start of the interval: completed commands, and their total latency in microseconds.
     counted: (u64, u64),
-    usual: Usual,
+    usual: LatencyBaseline,
 }
 
 impl MovePace {

@@ -81,7 +81,7 @@ impl Way {
 
 /// The in-flight window for one group's large commands.
 #[derive(Clone, Debug)]
-pub struct Berths {
+pub struct LargeCommandWindow {
     under_way: VecDeque<UnderWay>,
     /// Bytes that were permitted but are not yet appended. The host checks both origins before it appends anything.
     begun: u64,
@@ -93,7 +93,7 @@ pub struct Berths {
     waits: [bool; 2],
 }
 
-impl Default for Berths {
+impl Default for LargeCommandWindow {
     fn default() -> Self {
         Self {
             under_way: VecDeque::new(),
@@ -106,7 +106,7 @@ impl Default for Berths {
     }
 }
 
-impl Berths {
+impl LargeCommandWindow {
     /// Returns the bytes in flight, including those not yet appended.
     fn held(&self) -> u64 {
         self.begun + self.under_way.iter().map(|one| one.bytes).sum::<u64>()
@@ -159,11 +159,11 @@ impl Berths {
     }
 
     /// Starts a scan of the waiting commands from one origin.
-    pub fn look(&mut self, from: Origin) -> Turn {
+    pub fn look(&mut self, from: Origin) -> QueueScan {
         let begins = self.held();
         let may_begin = !(self.last == from && self.waits[other(from) as usize]);
         self.waits[from as usize] = false;
-        Turn { from, begins, may_begin }
+        QueueScan { from, begins, may_begin }
     }
 }
 
@@ -176,7 +176,7 @@ const fn other(from: Origin) -> Origin {
 
 /// One scan of an origin's waiting commands, in arrival order.
 #[derive(Clone, Copy, Debug)]
-pub struct Turn {
+pub struct QueueScan {
     from: Origin,
     /// Bytes in flight, including the commands permitted in this scan.
     begins: u64,
@@ -184,9 +184,9 @@ pub struct Turn {
     may_begin: bool,
 }
 
-impl Turn {
+impl QueueScan {
     /// Returns whether the window permits a command of `bytes`, and reserves space for it if it is large.
-    pub fn passes(&mut self, berths: &mut Berths, bytes: u64) -> bool {
+    pub fn passes(&mut self, berths: &mut LargeCommandWindow, bytes: u64) -> bool {
         if bytes < LARGE_BYTES {
             return true;
         }
@@ -204,7 +204,7 @@ impl Turn {
     }
 
     /// Releases the reservation of a permitted command that is held back for another reason.
-    pub fn stays(&mut self, berths: &mut Berths, bytes: u64) {
+    pub fn stays(&mut self, berths: &mut LargeCommandWindow, bytes: u64) {
         if bytes >= LARGE_BYTES {
             self.begins = self.begins.saturating_sub(bytes);
             berths.begun = berths.begun.saturating_sub(bytes);
@@ -221,7 +221,7 @@ mod tests {
     /// Simulates closed-loop clients with large commands on a link of `rate` bytes per second. Returns the longest
     /// commit latency after the warm-up, in milliseconds, and the number of completed commands per origin.
     fn play(clients: [usize; 2], rate: u64, ms: u64) -> (u64, [usize; 2]) {
-        let mut berths = Berths::default();
+        let mut berths = LargeCommandWindow::default();
         let (mut waiting, mut on_the_way) = (clients, VecDeque::new());
         let (mut last, mut longest, mut done) = (0, 0, [0; 2]);
         for now in 0..ms {
@@ -278,7 +278,7 @@ mod tests {
     /// Every command takes about 150 ms, regardless of its size.
     #[test]
     fn a_long_way_is_no_slow_one() {
-        let mut berths = Berths::default();
+        let mut berths = LargeCommandWindow::default();
         let mut last = 0;
         for turn in 0..40_u64 {
             let now = turn * 1000;
@@ -294,7 +294,7 @@ mod tests {
 
     #[test]
     fn small_commands_always_pass() {
-        let mut berths = Berths::default();
+        let mut berths = LargeCommandWindow::default();
         berths.appended(0, LogIndex(1), MIB);
         berths.committed(1_000, LogIndex(1));
         berths.appended(1_000, LogIndex(2), MIB);

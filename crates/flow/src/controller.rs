@@ -108,7 +108,7 @@ impl Controller {
     /// Sets the mean size of entries that were in the log before their stream opened, whose sizes the controller does
     /// not know. Call it before [`sent`](Self::sent) with the mean of the entries being sent, or the rate limit is
     /// charged wrongly. Call it before [`settle`](Self::settle) with the mean of the entries that [will
-    /// wait](Self::joins_line).
+    /// wait](Self::unsized_backlog).
     pub const fn set_mean_entry_bytes(&mut self, bytes: u64) {
         self.mean_bytes = bytes;
     }
@@ -286,7 +286,11 @@ impl Controller {
     /// [`Verdict::Wait`](crate::Verdict::Wait), if entries were appended, or if the configuration changed. Most rounds
     /// only process acknowledgements and take the fast path.
     #[must_use]
-    pub fn rests(&self, now: u64, mut followers: impl Iterator<Item = (ReplicaId, FollowerState)>) -> bool {
+    pub fn can_skip_round(
+        &self,
+        now: u64,
+        mut followers: impl Iterator<Item = (ReplicaId, FollowerState)>,
+    ) -> bool {
         let next = FollowerState::Replicate { next: self.next };
         let as_before = |(replica, link): (&ReplicaId, &Link)| {
             followers.next() == Some((*replica, next))
@@ -320,7 +324,7 @@ impl Controller {
     /// Returns the longest range of old entries that is about to wait for tokens, usually `None`. Old entries were
     /// appended before their stream opened, so only the host knows their sizes.
     #[must_use]
-    pub fn joins_line(&self, pools: &Pools) -> Option<Range<LogIndex>> {
+    pub fn unsized_backlog(&self, pools: &Pools) -> Option<Range<LogIndex>> {
         let queues = self.links.iter().filter_map(|(replica, link)| match link {
             Link::Open(stream)
                 if stream.from < stream.initial

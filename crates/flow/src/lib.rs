@@ -140,6 +140,7 @@ mod check;
 mod class;
 mod controller;
 mod credits;
+mod deprecated;
 mod eval;
 pub mod fair;
 mod fifo;
@@ -156,11 +157,12 @@ mod tail;
 mod usual;
 mod window;
 
-pub use berths::{Berths, LARGE_BYTES, Origin, Turn};
+pub use berths::{LARGE_BYTES, LargeCommandWindow, Origin, QueueScan};
 pub use check::{Violation, check};
 pub use class::{Bytes, Class, PerClass};
 pub use controller::{Controller, FollowerState};
 pub use credits::Credits;
+pub use deprecated::*;
 pub use eval::Verdict;
 pub use follower::{Admitted, BacklogLimits, LogTracker};
 pub use limits::{
@@ -171,4 +173,4 @@ pub use pools::{Counters, Pools, StoreView};
 #[allow(deprecated, reason = "released items stay exported")]
 pub use shares::{Part, Shares, Waits};
 pub use stream::EntryCost;
-pub use usual::Usual;
+pub use usual::LatencyBaseline;

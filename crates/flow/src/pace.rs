@@ -10,7 +10,7 @@
 //! commands are so slow that they are about to be rejected. Elastic commands have no such guarantee, and may wait for a
 //! long time.
 
-use crate::usual::Usual;
+use crate::usual::LatencyBaseline;
 
 /// Minimum sampling interval, in milliseconds.
 const JUDGE_MS: u64 = 100;
@@ -71,7 +71,7 @@ pub(crate) struct Pace {
     /// Peak size of the send queues since `judged_at`, in bytes; `None` if there were none.
     backlog: Option<u64>,
     /// The baseline latency of regular commands.
-    usual: Usual,
+    usual: LatencyBaseline,
     /// Moving average of their latency, in microseconds.
     recent: u64,
 }
@@ -90,7 +90,7 @@ impl Default for Pace {
             queued: 0,
             short: false,
             backlog: None,
-            usual: Usual::default(),
+            usual: LatencyBaseline::default(),
             recent: 0,
         };
         pace.allowance = pace.burst();

@@ -5,14 +5,14 @@ const SLACK_MICROS: u64 = 250;
 
 /// The baseline latency of regular commands, as a moving average over sampling intervals.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Usual {
+pub struct LatencyBaseline {
     /// The baseline, in microseconds.
     micros: Option<u64>,
     /// Whether regular commands completed in the last interval.
     had_commands: bool,
 }
 
-impl Usual {
+impl LatencyBaseline {
     /// The baseline latency in microseconds; 0 before the first command.
     pub(crate) fn micros(&self) -> u64 {
         self.micros.unwrap_or(0)

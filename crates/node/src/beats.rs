@@ -68,7 +68,7 @@ impl Shard {
         let Some(host) = self.groups.get_mut(&group) else { return };
         let outgoing = &mut self.outgoing;
         let is_quiet = is_quiet && !self.failed && !self.failures.is_armed();
-        if is_quiet && host.core.take_beats(|message| outgoing.push(group, message)) {
+        if is_quiet && host.core.take_heartbeats(|message| outgoing.push(group, message)) {
             set_timer(&mut self.timers, host);
         } else {
             mark(&mut self.dirty, host);

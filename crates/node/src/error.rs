@@ -335,7 +335,7 @@ mod tests {
         for (outcome, status, heard) in outcomes {
             assert_eq!(outcome.status(), status, "{outcome:?}");
             let mut attempt = Attempt::default();
-            attempt.handed_on(Term(3));
+            attempt.forwarded(Term(3));
             assert_eq!(attempt.heard(Term(3), status), heard, "{outcome:?}");
             let told = ProposeError::refused(outcome).status();
             if let Heard::End(status) = heard {

@@ -16,8 +16,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
 use pontoon_flow::{
-    ASK_AFTER_MS, Admitted, BacklogLimits, Berths, Class, Controller, EntryCost, FollowerState, Limits,
-    LogTracker, Mode, Origin, PerClass, Pools, StoreView, Turn, Verdict,
+    ASK_AFTER_MS, Admitted, BacklogLimits, Class, Controller, EntryCost, FollowerState, LargeCommandWindow,
+    Limits, LogTracker, Mode, Origin, PerClass, Pools, QueueScan, StoreView, Verdict,
 };
 use pontoon_raft_core::Group;
 use pontoon_raft_core::message::{AppendReply, Body, Entries, Message};
@@ -203,7 +203,7 @@ pub(crate) struct GroupFlow {
     /// Enables a fast path: since `begin`, nothing has happened that the controller needs to know.
     is_unchanged: bool,
     /// Limits the large commands in flight, so that they do not block small ones.
-    berths: Berths,
+    berths: LargeCommandWindow,
     /// The commit index that `announce_commit` last announced.
     announced_commit: LogIndex,
 }
@@ -219,7 +219,7 @@ impl GroupFlow {
             poll_at: None,
             configured_at: LogIndex::ZERO,
             is_unchanged: false,
-            berths: Berths::default(),
+            berths: LargeCommandWindow::default(),
             announced_commit: LogIndex::ZERO,
         }
     }
@@ -248,7 +248,7 @@ impl GroupFlow {
     }
 
     /// Prepares to admit the waiting commands of one origin: this store's callers, or other stores.
-    pub(crate) fn look(&mut self, from: Origin) -> Turn {
+    pub(crate) fn look(&mut self, from: Origin) -> QueueScan {
         self.berths.look(from)
     }
 
@@ -391,7 +391,7 @@ impl GroupFlow {
                 Sends::Replicate => (follower.id, FollowerState::Replicate { next: follower.next_index }),
                 Sends::Probe | Sends::Snapshot => (follower.id, FollowerState::Probe),
             });
-            controller.rests(now, followers)
+            controller.can_skip_round(now, followers)
         };
         if self.is_unchanged {
             return;
@@ -463,7 +463,7 @@ impl GroupFlow {
                 }
                 controller.sent(&mut pools, now, *to, range.clone());
             }
-            if let Some(queue) = controller.joins_line(&pools) {
+            if let Some(queue) = controller.unsized_backlog(&pools) {
                 let some = (queue.end.0 - queue.start.0).min(SAMPLE_ENTRIES);
                 let bytes = log.size_bytes(effects.group, queue.start..queue.start + some);
                 controller.set_mean_entry_bytes(bytes / some);
@@ -504,7 +504,7 @@ impl Gate {
         &mut self,
         own: &mut GroupFlow,
         flow: &Flow,
-        turn: &mut Turn,
+        turn: &mut QueueScan,
         class: Class,
         bytes: usize,
     ) -> bool {

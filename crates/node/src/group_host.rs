@@ -259,7 +259,7 @@ impl GroupHost {
             self.flow.quiesce();
         }
         if std::mem::replace(&mut self.is_shrunk, is_silent) != is_silent && is_silent {
-            self.core.give_memory_back();
+            self.core.shrink_to_fit();
             self.shared.waiters.lock().shrink_to_fit();
             self.size.marks.shrink_to_fit();
             self.arrived.shrink_to_fit();

@@ -17,7 +17,7 @@ impl Shard {
             host.inherit(closed);
         }
         let while_dormant = self.dormant.end(group);
-        if host.core.rests() {
+        if host.core.are_elections_suspended() {
             match while_dormant {
                 Some(_) => self.starting.add_needed(group),
                 None => self.starting.add(now, &host.core, group, is_first),

@@ -14,8 +14,8 @@ use pontoon_raft_core::message::{Body, Message};
 use pontoon_raft_core::types::{Entry, GroupId, LogIndex, ReplicaId, StoreId, Term};
 use pontoon_storage::LogStore;
 use pontoon_transport::{
-    Claim, EntrySource, Inbound, OnDisk, ProposalReply, ReceivePermit, Refused, RelayedProposal, Report,
-    SnapshotSink, StateWanted, Unwelcome,
+    Claim, EntrySource, Inbound, OnDisk, PeerRejected, ProposalReply, ReceivePermit, Refused,
+    RelayedProposal, Report, SnapshotSink, StateWanted,
 };
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -126,11 +126,11 @@ impl Inbound for Delivery {
         self.everywhere(|| Input::LinkUp { store });
     }
 
-    fn admit(&self, from: StoreId, claim: Option<Claim>) -> Result<(), Unwelcome> {
+    fn admit(&self, from: StoreId, claim: Option<Claim>) -> Result<(), PeerRejected> {
         self.lineages.admit(from, claim)
     }
 
-    fn meet(&self, from: StoreId, claim: Option<Claim>) -> Result<(), Unwelcome> {
+    fn meet(&self, from: StoreId, claim: Option<Claim>) -> Result<(), PeerRejected> {
         self.lineages.meet(from, claim)
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use pontoon_raft_core::message::{AppendEntries, Body, Entries, Heartbeat, Message};
 use pontoon_raft_core::types::{Configuration, Entry, GroupId, LogIndex, Payload, StoreId};
 use pontoon_storage::NoSpace;
-use pontoon_transport::{Direction, Parcel, Transport};
+use pontoon_transport::{Direction, OutboundMessage, Transport};
 
 use crate::crash_points::DriverStep;
 use crate::failure::{FailureTest, Failures, MemberSteps, die};
@@ -166,14 +166,14 @@ impl Failures {
     /// last forwarded command. Returns the summary that [`Self::sent`] needs.
     pub(crate) fn sends(
         &self,
-        messages: &[Parcel],
+        messages: &[OutboundMessage],
         relayed_upto: impl Fn(GroupId) -> Option<LogIndex>,
     ) -> Sends {
         let mut sends = Sends::default();
         if !self.is_armed() {
             return sends;
         }
-        for Parcel { group, message, .. } in messages {
+        for OutboundMessage { group, message, .. } in messages {
             let leader_commit = match &message.body {
                 Body::AppendEntries(append) => {
                     if has_entries(append) {

@@ -1,4 +1,4 @@
-//! Leader leases: reads skip the heartbeat round if a quorum answered one very recently ([`Group::promise_briefly`]).
+//! Leader leases: reads skip the heartbeat round if a quorum answered one very recently ([`Group::enable_short_leases`]).
 //!
 //! With [`Node::use_leases`](crate::Node::use_leases), a store's replicas grant leases, and the store advertises that
 //! in its handshakes. A leader relies on a lease only while the stores of all its followers are connected and
@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use pontoon_raft_core::types::StoreId;
-use pontoon_raft_core::{BRIEF_PROMISE_MS, Group};
+use pontoon_raft_core::{Group, VOTE_SUPPRESSION_MS};
 use pontoon_storage::GroupLog;
-use pontoon_transport::FEATURE_PROMISES;
+use pontoon_transport::FEATURE_VOTE_SUPPRESSION;
 
 use crate::features::Features;
 use crate::group_host::GroupHost;
@@ -40,7 +40,7 @@ impl Leases {
     /// responded to any leader since this process started.
     pub(crate) fn open(&self, core: &mut Group<GroupLog>, now: u64, was_silent: bool) {
         if self.are_on() {
-            core.promise_briefly(now, !was_silent || now < BRIEF_PROMISE_MS);
+            core.enable_short_leases(now, !was_silent || now < VOTE_SUPPRESSION_MS);
         }
     }
 
@@ -51,9 +51,10 @@ impl Leases {
         }
         // A disconnected store may have restarted with leases disabled.
         let promises = |store| {
-            linked.contains(&store) && self.features.of(store).is_some_and(|has| has & FEATURE_PROMISES != 0)
+            linked.contains(&store)
+                && self.features.of(store).is_some_and(|has| has & FEATURE_VOTE_SUPPRESSION != 0)
         };
         let all_promise = host.core.followers().all(|follower| promises(follower.id.store));
-        host.core.rely_on_promises(all_promise && !host.flow.needs_heartbeats());
+        host.core.use_short_leases(all_promise && !host.flow.needs_heartbeats());
     }
 }

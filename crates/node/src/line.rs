@@ -23,7 +23,7 @@ const REGULAR_MS_MAX: u64 = 2_000;
 /// The maximum wait once the queue has been non-empty for longer than `REGULAR_MS_MAX`.
 const REGULAR_STANDING_MS_MAX: u64 = 500;
 /// The maximum wait of a large command, in milliseconds. On a slow link, large commands start one at a time
-/// ([`pontoon_flow::Berths`]), and callers time out after five seconds.
+/// ([`pontoon_flow::LargeCommandWindow`]), and callers time out after five seconds.
 const LARGE_MS_MAX: u64 = 4_000;
 /// The maximum wait of an elastic (low-priority) command, in milliseconds. Such a command is not urgent, but
 /// should be rejected before its caller times out.

@@ -69,7 +69,7 @@ use std::time::Duration;
 use bytes::{Buf as _, BufMut as _};
 use pontoon_raft_core::types::StoreId;
 use pontoon_storage::{LogStore, NoteError};
-use pontoon_transport::{Claim, Identity, Unwelcome};
+use pontoon_transport::{Claim, Identity, PeerRejected};
 use tokio::sync::watch;
 
 mod given_up;
@@ -358,7 +358,7 @@ impl Lineages {
 
     /// Checks a peer's handshake; see [`pontoon_transport::Inbound::meet`]. Blocks on disk I/O for an unknown
     /// store.
-    pub(crate) fn meet(&self, from: StoreId, claim: Option<Claim>) -> Result<(), Unwelcome> {
+    pub(crate) fn meet(&self, from: StoreId, claim: Option<Claim>) -> Result<(), PeerRejected> {
         let known = self.known(from).map_err(|error| retryable(error.to_string()))?;
         if known.is_none() {
             // Persist before responding: this acceptance may complete the peer's first-start handshake.
@@ -369,7 +369,7 @@ impl Lineages {
 
     /// Checks and records a peer's process before its first Raft message; see
     /// [`pontoon_transport::Inbound::admit`]. Blocks on disk I/O.
-    pub(crate) fn admit(&self, from: StoreId, claim: Option<Claim>) -> Result<(), Unwelcome> {
+    pub(crate) fn admit(&self, from: StoreId, claim: Option<Claim>) -> Result<(), PeerRejected> {
         let Some(_permit) = CheckPermit::take(&self.pending_checks) else {
             return Err(retryable("too many handshakes wait for this store's disk".to_owned()));
         };
@@ -390,7 +390,7 @@ impl Lineages {
         &self,
         from: StoreId,
         checked: Result<Option<PeerRecord>, Mismatch>,
-    ) -> Result<Option<PeerRecord>, Unwelcome> {
+    ) -> Result<Option<PeerRecord>, PeerRejected> {
         match checked {
             Ok(next) => {
                 self.peers().refused.remove(&from);
@@ -403,11 +403,11 @@ impl Lineages {
         }
     }
 
-    fn unwelcome(&self, mismatch: Mismatch) -> Unwelcome {
+    fn unwelcome(&self, mismatch: Mismatch) -> PeerRejected {
         // Until the other stores have accepted this directory once, this store may be the one that was wiped,
         // so its rejections are not final.
         let final_ = mismatch.is_final() && self.is_introduced();
-        Unwelcome { final_, reason: mismatch.to_string() }
+        PeerRejected { final_, reason: mismatch.to_string() }
     }
 
     fn remember(&self, store: StoreId, known: PeerRecord) -> Result<(), NoteError> {
@@ -623,8 +623,8 @@ impl Lineages {
 }
 
 /// Returns a rejection that the peer may retry.
-fn retryable(reason: String) -> Unwelcome {
-    Unwelcome { final_: false, reason }
+fn retryable(reason: String) -> PeerRejected {
+    PeerRejected { final_: false, reason }
 }
 
 fn peer_note(store: StoreId) -> String {

@@ -294,10 +294,10 @@ impl Node {
                 continue;
             }
             return match waiters.remove(&id) {
-                Some(waiter) if !waiter.attempt.is_under_way() && shared.waits_for_room() => {
+                Some(waiter) if !waiter.attempt.is_in_flight() && shared.waits_for_room() => {
                     Err(ProposeError::Overloaded { what: "the flow-control window of the replicas' stores" })
                 }
-                Some(waiter) if !waiter.attempt.is_under_way() => Err(ProposeError::NoLeader),
+                Some(waiter) if !waiter.attempt.is_in_flight() => Err(ProposeError::NoLeader),
                 Some(_) => Err(ProposeError::TimedOut),
                 None => answer.try_recv().unwrap_or(Err(ProposeError::TimedOut)),
             };

@@ -2,13 +2,13 @@
 
 use pontoon_raft_core::message::{AppendReply, Body, Message};
 use pontoon_raft_core::types::{GroupId, StoreId};
-use pontoon_transport::{Parcel, Report};
+use pontoon_transport::{OutboundMessage, Report};
 
 /// The outgoing messages of one event-loop iteration, grouped by destination so that each send queue is
 /// locked once. There are few stores, so a list suffices.
 #[derive(Default)]
 pub(crate) struct Outgoing {
-    pub(crate) by_store: Vec<(StoreId, Vec<Parcel>)>,
+    pub(crate) by_store: Vec<(StoreId, Vec<OutboundMessage>)>,
     pub(crate) reports: Vec<Report>,
 }
 
@@ -30,7 +30,7 @@ impl Outgoing {
     pub(crate) fn report(&mut self, report: Report) {
         let Report { group, to, admitted, .. } = report;
         let upto = admitted.upto;
-        let says_it = |parcel: &&mut Parcel| {
+        let says_it = |parcel: &&mut OutboundMessage| {
             let accepted = Body::AppendReply(AppendReply::Accepted { match_index: upto.regular });
             parcel.message.term == admitted.term && parcel.message.body == accepted
         };

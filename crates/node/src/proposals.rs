@@ -69,7 +69,7 @@ impl Waiters {
     /// Returns the attempts in flight, with their sequence numbers.
     pub(crate) fn attempts(&self) -> Vec<(EntryId, u64)> {
         let waiters = self.lock();
-        let under_way = waiters.iter().filter(|(_, waiter)| waiter.attempt.is_under_way());
+        let under_way = waiters.iter().filter(|(_, waiter)| waiter.attempt.is_in_flight());
         under_way.map(|(id, waiter)| (*id, waiter.number)).collect()
     }
 
@@ -144,7 +144,7 @@ mod tests {
         let hand_on = |id, term| {
             let (reply, answer) = oneshot::channel();
             let mut waiter = Waiter::new(reply, Class::Regular, Bytes::new());
-            waiter.attempt.handed_on(term);
+            waiter.attempt.forwarded(term);
             waiters.lock().insert(EntryId(id), waiter);
             answer
         };

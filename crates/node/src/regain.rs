@@ -56,7 +56,7 @@ pub(crate) fn look(
         return;
     }
     let group = shared.id;
-    if let Some(meta) = lost.snapshot.take_if(|meta| core.state_regained(meta.index)) {
+    if let Some(meta) = lost.snapshot.take_if(|meta| core.state_restored(meta.index)) {
         tracing::debug!(%group, index = %meta.index, "replacing the lost state with a snapshot");
         // The snapshot is now the durable state, which limits log compaction.
         *synced = meta.index;

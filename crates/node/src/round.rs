@@ -61,7 +61,9 @@ impl Shard {
                 regain::look(host, &self.transport, &self.apply, &self.snapshot_permit, now);
                 let lost = host.lost.is_some();
                 host.hand_over.find_successor(&mut host.core, group, now, disk, lost);
-                if host.core.rests() && !(host.arrived.is_empty() && host.readers.is_empty()) {
+                if host.core.are_elections_suspended()
+                    && !(host.arrived.is_empty() && host.readers.is_empty())
+                {
                     // The replica was opened with its election timer suspended, and does not know a leader
                     // yet.
                     if lost || armed || disk.hangs(&host.core) {

@@ -100,7 +100,7 @@ pub(crate) fn route_commands(
                 host.flow.note_proposed(range, classes.into_iter());
                 for id in &ids {
                     if let Some(waiter) = waiters.get_mut(id) {
-                        waiter.attempt.handed_on(term);
+                        waiter.attempt.forwarded(term);
                         waiter.number = 0;
                     }
                 }
@@ -148,7 +148,7 @@ pub(crate) fn route_commands(
             let relayed = RelayedProposal { group: host.shared.id, term, id, at, asks: false, class, data };
             match transport.send_proposal(leader.store, relayed) {
                 Ok(()) => {
-                    waiter.attempt.handed_on(term);
+                    waiter.attempt.forwarded(term);
                     waiter.number = at.number;
                     waiter.slot = None;
                 }
@@ -311,7 +311,7 @@ pub(crate) fn ask_relayed(host: &mut GroupHost, transport: &Transport, now: u64)
     let Some(leader) = host.core.leader() else { return host.relay.later(now, timer) };
     let mut waiters = host.shared.waiters.lock();
     let is_open = |id, number| {
-        waiters.get(&id).is_some_and(|waiter| waiter.attempt.is_under_way() && waiter.number == number)
+        waiters.get(&id).is_some_and(|waiter| waiter.attempt.is_in_flight() && waiter.number == number)
     };
     let due = host.relay.due(now, timer, is_open);
     if due.ask.iter().any(|(_, of, _)| *of == term) {

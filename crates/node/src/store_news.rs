@@ -67,14 +67,17 @@ impl Shard {
         };
         let Some(late) = self.starting.look(now, has_leader) else { return };
         for group in late {
-            self.on(group, |host| host.core.rest());
+            self.on(group, |host| host.core.suspend_elections());
         }
         let mut unreached = Vec::new();
         while unreached.len() < UNREACHED_MAX
             && let Some(group) = self.starting.take(now)
         {
             // Skip a group that was closed, or that a message or request has already woken.
-            let Some(host) = self.groups.get_mut(&group).filter(|host| host.core.rests()) else { continue };
+            let Some(host) = self.groups.get_mut(&group).filter(|host| host.core.are_elections_suspended())
+            else {
+                continue;
+            };
             if disk.hangs(&host.core) || !has_quorum(&host.core, &self.linked) {
                 unreached.push(group);
                 continue;

@@ -12,8 +12,8 @@ use pontoon_raft_core::types::{Entry, GroupId, LogIndex, ReplicaId, StoreId, Ter
 use pontoon_storage::disk::memory::MemoryDisk;
 use pontoon_storage::{LogStore, Options};
 use pontoon_transport::{
-    Claim, EntrySource, Inbound, ProposalReply, ReceivePermit, Refused, RelayedProposal, SnapshotSink,
-    Transport, TransportConfig, Unwelcome,
+    Claim, EntrySource, Inbound, PeerRejected, ProposalReply, ReceivePermit, Refused, RelayedProposal,
+    SnapshotSink, Transport, TransportConfig,
 };
 use tokio::net::TcpListener;
 use tokio::time::timeout;
@@ -28,7 +28,7 @@ const QUIET_PERIOD: Duration = Duration::from_millis(1500);
 /// Accepts or rejects handshakes, as the test chooses.
 #[derive(Clone, Default)]
 struct HandshakePolicy {
-    unwelcome: Arc<Mutex<Option<Unwelcome>>>,
+    unwelcome: Arc<Mutex<Option<PeerRejected>>>,
     asked: Arc<AtomicUsize>,
 }
 
@@ -43,7 +43,7 @@ impl Inbound for HandshakePolicy {
         Err(Refused::UnknownReplica)
     }
     fn snapshot_sent(&self, _: StoreId, _: GroupId, _: ReplicaId, _: bool) {}
-    fn meet(&self, _: StoreId, claim: Option<Claim>) -> Result<(), Unwelcome> {
+    fn meet(&self, _: StoreId, claim: Option<Claim>) -> Result<(), PeerRejected> {
         assert!(claim.is_some(), "a node always says which directory it has");
         self.asked.fetch_add(1, Ordering::SeqCst);
         self.unwelcome.lock().unwrap_or_else(PoisonError::into_inner).clone().map_or(Ok(()), Err)
@@ -85,7 +85,7 @@ impl Peer {
 
     fn refuse(&self, final_: bool) {
         *self.policy.unwelcome.lock().expect("not poisoned") =
-            Some(Unwelcome { final_, reason: "it is not the one".to_owned() });
+            Some(PeerRejected { final_, reason: "it is not the one".to_owned() });
     }
 
     fn relent(&self) {

@@ -33,10 +33,10 @@ pub enum Heard {
 /// use pontoon_raft_core::{Attempt, Term};
 ///
 /// let mut attempt = Attempt::default();
-/// attempt.handed_on(Term(3)); // To the leader of term 3, which may be this replica.
+/// attempt.forwarded(Term(3)); // To the leader of term 3, which may be this replica.
 /// assert!(!attempt.settled(Term(3))); // Its entry may still come.
 /// assert!(attempt.settled(Term(4))); // It did not come before an entry of term 4, so it never will.
-/// attempt.handed_on(Term(4)); // Again, under the same id.
+/// attempt.forwarded(Term(4)); // Again, under the same id.
 /// assert!(!attempt.refused(Term(3))); // A late answer to the first attempt says nothing about the second.
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -45,7 +45,7 @@ pub struct Attempt(Option<Term>);
 impl Attempt {
     /// Whether an attempt is in flight. If not, no earlier attempt can be applied, and the command may be forwarded.
     #[must_use]
-    pub fn is_under_way(self) -> bool {
+    pub fn is_in_flight(self) -> bool {
         self.0.is_some()
     }
 
@@ -59,7 +59,7 @@ impl Attempt {
     ///
     /// # Panics
     /// If an attempt is already in flight, because the command could then be applied twice.
-    pub fn handed_on(&mut self, term: Term) {
+    pub fn forwarded(&mut self, term: Term) {
         assert!(self.0.is_none(), "a command is handed on while an attempt in term {:?} is open", self.0);
         self.0 = Some(term);
     }
@@ -93,8 +93,8 @@ impl Attempt {
 
     /// The status to report when the caller stops waiting.
     #[must_use]
-    pub fn given_up(self) -> CommandStatus {
-        if self.is_under_way() { CommandStatus::TimedOut } else { CommandStatus::NotLeader }
+    pub fn timeout_status(self) -> CommandStatus {
+        if self.is_in_flight() { CommandStatus::TimedOut } else { CommandStatus::NotLeader }
     }
 
     /// Records that an entry of `term` was applied locally without the command having been applied first. Returns
@@ -120,14 +120,14 @@ mod tests {
     fn only_proof_opens_the_way_again() {
         let of = |term| {
             let mut attempt = Attempt::default();
-            attempt.handed_on(Term(term));
+            attempt.forwarded(Term(term));
             attempt
         };
         for term in 1..6 {
             let mut refused = of(3);
-            assert_eq!((refused.refused(Term(term)), refused.is_under_way()), (term == 3, term != 3));
+            assert_eq!((refused.refused(Term(term)), refused.is_in_flight()), (term == 3, term != 3));
             let mut settled = of(3);
-            assert_eq!((settled.settled(Term(term)), settled.is_under_way()), (term > 3, term <= 3));
+            assert_eq!((settled.settled(Term(term)), settled.is_in_flight()), (term > 3, term <= 3));
             // A snapshot that ends before the attempt's term cannot contain it.
             assert_eq!(of(3).skipped(Term(term)), term >= 3);
         }
@@ -140,13 +140,13 @@ mod tests {
     fn every_answer_means_something() {
         for status in CommandStatus::ALL {
             let mut attempt = Attempt::default();
-            attempt.handed_on(Term(3));
+            attempt.forwarded(Term(3));
             for other in [2, 4] {
                 assert_eq!(attempt.heard(Term(other), status), Heard::Late, "{status} of term {other}");
             }
             let heard = attempt.heard(Term(3), status);
             // A command is retried only if it definitely was not executed.
-            assert_eq!(heard == Heard::HandOn, !attempt.is_under_way(), "{status}");
+            assert_eq!(heard == Heard::HandOn, !attempt.is_in_flight(), "{status}");
             assert!(heard != Heard::HandOn || status.executed() == Some(false), "{status}");
             // `InProgress` and `Success` wait for the local log; a final status is passed through unchanged.
             let waits = matches!(status, CommandStatus::InProgress | CommandStatus::Success);
@@ -158,17 +158,17 @@ mod tests {
                 "{status} twice"
             );
         }
-        assert_eq!(Attempt::default().given_up(), CommandStatus::NotLeader);
+        assert_eq!(Attempt::default().timeout_status(), CommandStatus::NotLeader);
         let mut attempt = Attempt::default();
-        attempt.handed_on(Term(3));
-        assert_eq!(attempt.given_up(), CommandStatus::TimedOut);
+        attempt.forwarded(Term(3));
+        assert_eq!(attempt.timeout_status(), CommandStatus::TimedOut);
     }
 
     #[test]
     #[should_panic(expected = "while an attempt in term")]
     fn two_attempts_at_once_are_a_bug() {
         let mut attempt = Attempt::default();
-        attempt.handed_on(Term(1));
-        attempt.handed_on(Term(2));
+        attempt.forwarded(Term(1));
+        attempt.forwarded(Term(2));
     }
 }

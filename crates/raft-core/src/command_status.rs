@@ -5,7 +5,7 @@
 //! | the leader's core, on a proposal | [`ProposeError::status`](crate::ProposeError::status) |
 //! | a core whose log held the command | [`Dropped`](crate::Dropped) |
 //! | the leader's host, to the forwarding host | [`Verdict::status`](crate::relay::Verdict::status) |
-//! | the caller's host | [`Attempt::heard`](crate::Attempt::heard), [`Attempt::given_up`](crate::Attempt::given_up) |
+//! | the caller's host | [`Attempt::heard`](crate::Attempt::heard), [`Attempt::timeout_status`](crate::Attempt::timeout_status) |
 //!
 //! A command ends with [`Success`](CommandStatus::Success) when an entry with its id is applied; a leader change alone
 //! never ends it. [`Attempt::heard`](crate::Attempt::heard) interprets another host's response for a waiting caller.

@@ -123,7 +123,7 @@ mod tests {
         let initial = InitialState { snapshot, ..InitialState::default() };
         let mut group =
             Group::new(config, initial, MemLog::new(LogIndex::ZERO, Term::ZERO), 0).expect("a new group");
-        group.take_turns_from(first_turn);
+        group.set_election_offset(first_turn);
         let heartbeat = Heartbeat { leader_commit: LogIndex::ZERO, round: 1, quiesce: false };
         let message = Message {
             from: replica(1),

@@ -260,7 +260,7 @@ impl Raft {
     }
 
     /// Suspends the election timer of a leaderless replica until a message arrives or the host wakes it.
-    pub(crate) fn rest(&mut self) {
+    pub(crate) fn suspend_elections(&mut self) {
         if self.failed || self.doubt.is_some() || self.leader().is_some() {
             return;
         }
@@ -270,7 +270,7 @@ impl Raft {
         self.quiesced = true;
     }
 
-    pub(crate) fn rests(&self) -> bool {
+    pub(crate) fn are_elections_suspended(&self) -> bool {
         self.quiesced && self.leader().is_none()
     }
 

@@ -176,7 +176,7 @@ impl<L: LogView> Group<L> {
     }
 
     /// Reports that the state machine's data is lost or untrustworthy while the log is intact. The replica keeps voting
-    /// and acknowledging, but delivers no committed entries until [`Group::state_regained`] or until a snapshot
+    /// and acknowledging, but delivers no committed entries until [`Group::state_restored`] or until a snapshot
     /// replaces the log. The host must fetch a new state, and must ensure that another replica leads in the meantime.
     pub fn state_lost(&mut self) {
         self.raft.log.lose_state();
@@ -190,7 +190,7 @@ impl<L: LogView> Group<L> {
     /// Reports that the host is about to restore the state machine from another replica's state as of `index`. Delivery
     /// of committed entries resumes after `index`. Returns `false` and does nothing if the state is not lost, if the
     /// log is compacted beyond `index`, or if `index` is not yet known to be committed and locally durable.
-    pub fn state_regained(&mut self, index: LogIndex) -> bool {
+    pub fn state_restored(&mut self, index: LogIndex) -> bool {
         self.raft.log.regain_state(index)
     }
 
@@ -274,7 +274,7 @@ impl<L: LogView> Group<L> {
     /// Sets the offset of this group's election order. Voters campaign in a staggered order that rotates with the term.
     /// A host of many groups should use a different `first` per group, and the same value on all hosts of a group. The
     /// leaderships of a failed host are then spread over the remaining hosts.
-    pub fn take_turns_from(&mut self, first: u64) {
+    pub fn set_election_offset(&mut self, first: u64) {
         self.raft.first_turn = first;
     }
 
@@ -285,18 +285,18 @@ impl<L: LogView> Group<L> {
 
     /// Enables short leader leases, replacing [`Config::lease_margin_ms`]. Call it before any other method. After each
     /// message from a leader, this replica neither votes nor campaigns for
-    /// [`BRIEF_PROMISE_MS`](crate::BRIEF_PROMISE_MS) (its *promise*). If `is_bound` is set, such a period also starts
+    /// [`VOTE_SUPPRESSION_MS`](crate::VOTE_SUPPRESSION_MS) (its *promise*). If `is_bound` is set, such a period also starts
     /// now, because the replica may have made a promise just before it was opened. Requires [`Config::check_quorum`].
-    pub fn promise_briefly(&mut self, now: u64, is_bound: bool) {
+    pub fn enable_short_leases(&mut self, now: u64, is_bound: bool) {
         self.raft.told(now);
-        self.raft.promise_briefly(is_bound);
+        self.raft.enable_short_leases(is_bound);
     }
 
-    /// Declares whether all other replicas also have [short leases enabled](Self::promise_briefly). If so, a leader
-    /// serves reads without a round trip for half of `BRIEF_PROMISE_MS` after a heartbeat that a quorum acknowledged.
+    /// Declares whether all other replicas also have [short leases enabled](Self::enable_short_leases). If so, a leader
+    /// serves reads without a round trip for half of `VOTE_SUPPRESSION_MS` after a heartbeat that a quorum acknowledged.
     /// The leader's clock must run at least half as fast as the followers' clocks.
-    pub fn rely_on_promises(&mut self, relies: bool) {
-        self.raft.rely_on_promises(relies);
+    pub fn use_short_leases(&mut self, relies: bool) {
+        self.raft.use_short_leases(relies);
     }
 
     /// Stops reporting overwritten commands, so [`Ready::dropped`] stays empty. This saves reading them back from the
@@ -329,23 +329,23 @@ impl<L: LogView> Group<L> {
     /// Suspends the election timer of a replica without a leader, such as one that has just started or whose elections
     /// keep failing. A host of many groups uses this to rate-limit elections ([`Group::seek_leader`]). Does nothing if
     /// a leader is known or the replica is in doubt (`in_doubt`).
-    pub fn rest(&mut self) {
-        self.raft.rest();
+    pub fn suspend_elections(&mut self) {
+        self.raft.suspend_elections();
     }
 
-    /// Resumes a replica that `rest` suspended, and campaigns immediately: it either discovers the leader or is
+    /// Resumes a replica that `suspend_elections` suspended, and campaigns immediately: it either discovers the leader or is
     /// elected. Does nothing if the replica knows a leader or its election timer is running.
     pub fn seek_leader(&mut self, now: u64) {
         self.raft.told(now);
-        if self.raft.rests() {
+        if self.raft.are_elections_suspended() {
             self.raft.wake();
             self.raft.start_election(Cause::Timeout);
         }
     }
 
-    /// Whether the replica has no leader and its election timer is suspended (`rest`).
-    pub fn rests(&self) -> bool {
-        self.raft.rests()
+    /// Whether the replica has no leader and its election timer is suspended (`suspend_elections`).
+    pub fn are_elections_suspended(&self) -> bool {
+        self.raft.are_elections_suspended()
     }
 
     /// Wakes the replica if it is quiesced.
@@ -377,8 +377,8 @@ impl<L: LogView> Group<L> {
     /// Fast path for idle groups on a host of many groups. If the only pending work is heartbeats and heartbeat
     /// responses, or there is none, passes those messages to `send` and returns `true`; the host can then skip
     /// [`Group::ready`]. Otherwise does nothing and returns `false`.
-    pub fn take_beats(&mut self, send: impl FnMut(Message)) -> bool {
-        self.raft.take_beats(send)
+    pub fn take_heartbeats(&mut self, send: impl FnMut(Message)) -> bool {
+        self.raft.take_heartbeats(send)
     }
 
     /// Whether [`Group::ready`] would contain anything.
@@ -465,8 +465,8 @@ impl<L: LogView> Group<L> {
 
     /// Releases spare buffer capacity. Intended for hosts of many groups, most of which are usually quiesced
     /// ([`Group::is_quiesced`]).
-    pub fn give_memory_back(&mut self) {
-        self.raft.give_memory_back();
+    pub fn shrink_to_fit(&mut self) {
+        self.raft.shrink_to_fit();
     }
 
     /// Whether the replica is in doubt: its log may lack entries that it acknowledged (`InitialState::doubt`). Becomes

@@ -17,7 +17,7 @@
 //! A follower's acknowledgement counts towards the lease only if the heartbeat's commit index covered the latest
 //! committed change of T. The follower suppresses its vote for *its own* T, and an older value may be shorter.
 //!
-//! **Short leases** (`Group::promise_briefly`) suppress votes for the minimum election timeout instead of T, and the
+//! **Short leases** (`Group::enable_short_leases`) suppress votes for the minimum election timeout instead of T, and the
 //! lease lasts half of that. So election timeouts may differ, one clock may run twice as fast as another, and failover
 //! is barely delayed. Under load, the first read that finds the lease expired renews it.
 
@@ -29,7 +29,7 @@ use crate::raft::{Raft, RoleState};
 use crate::types::{LogIndex, ReplicaId};
 
 /// The duration of vote suppression with short leases, in milliseconds. The lease itself lasts half as long.
-pub const BRIEF_PROMISE_MS: u64 = ELECTION_TIMER_MS_MIN;
+pub const VOTE_SUPPRESSION_MS: u64 = ELECTION_TIMER_MS_MIN;
 
 /// The maximum number of heartbeat rounds whose send time is kept. With more rounds per election timeout, the lease may
 /// be slightly shorter.
@@ -55,23 +55,23 @@ impl Lease {
 }
 
 impl Raft {
-    /// See `Group::promise_briefly`.
-    pub(crate) fn promise_briefly(&mut self, is_bound: bool) {
+    /// See `Group::enable_short_leases`.
+    pub(crate) fn enable_short_leases(&mut self, is_bound: bool) {
         self.promises_briefly = true;
         self.bound_since = is_bound.then_some(self.now);
-        self.rely_on_promises(false);
+        self.use_short_leases(false);
     }
 
-    /// See `Group::rely_on_promises`.
-    pub(crate) fn rely_on_promises(&mut self, relies: bool) {
+    /// See `Group::use_short_leases`.
+    pub(crate) fn use_short_leases(&mut self, relies: bool) {
         if self.promises_briefly {
-            self.config.lease_margin_ms = Some(if relies { BRIEF_PROMISE_MS / 2 } else { u64::MAX });
+            self.config.lease_margin_ms = Some(if relies { VOTE_SUPPRESSION_MS / 2 } else { u64::MAX });
         }
     }
 
     /// The duration of vote suppression after a message from the leader.
     fn promise_ms(&self) -> u64 {
-        if self.promises_briefly { BRIEF_PROMISE_MS } else { self.election_timer_ms }
+        if self.promises_briefly { VOTE_SUPPRESSION_MS } else { self.election_timer_ms }
     }
 
     /// The lease margin, if leases are enabled. Leases require check-quorum, without which voters do not protect a live

@@ -80,7 +80,7 @@
 //! # Non-goals
 //! The core does not read entries in order to send them, keep entries after passing them to the host, or retry client
 //! commands. Its safety does not depend on clocks unless leases are enabled ([`Config::lease_margin_ms`],
-//! [`Group::promise_briefly`]).
+//! [`Group::enable_short_leases`]).
 
 pub mod attempt;
 pub mod command_status;
@@ -102,6 +102,7 @@ pub mod types;
 mod candidate;
 mod check;
 mod commands;
+mod deprecated;
 mod doubt;
 mod election_timer;
 mod follower;
@@ -123,12 +124,13 @@ pub use attempt::{Attempt, Heard};
 pub use command_status::CommandStatus;
 pub use confchange::{ConfigurationChange, InvalidChange, MemberChange};
 pub use config::{Config, InitialState};
+pub use deprecated::*;
 pub use error::{
     ConfigurationError, InitError, ProposeError, ServerChangeError, StepError, TimerError, TransferError,
 };
 pub use group::{Group, Proposal};
 pub use group_map::{GroupMap, GroupSet};
-pub use lease::BRIEF_PROMISE_MS;
+pub use lease::VOTE_SUPPRESSION_MS;
 pub use log_view::{LogReadError, LogView};
 pub use mem_log::MemLog;
 pub use message::{AppendEntries, AppendReply, Body, Entries, Heartbeat, Message, VoteRequest};

@@ -62,7 +62,7 @@ impl Outbox {
     }
 
     /// If all ready messages are heartbeats or heartbeat responses, passes them to `send` and returns `true`.
-    pub(crate) fn take_beats(&mut self, send: impl FnMut(Message)) -> bool {
+    pub(crate) fn take_heartbeats(&mut self, send: impl FnMut(Message)) -> bool {
         let is_beat = |m: &Message| matches!(m.body, Body::Heartbeat(_) | Body::HeartbeatReply { .. });
         let only_beats = self.messages.iter().all(is_beat);
         if only_beats {

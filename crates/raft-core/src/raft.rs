@@ -64,9 +64,9 @@ pub(crate) struct Raft {
     pub(crate) election_timer_ms: u64,
     /// The time at which the replica campaigns, unless a leader contacts it first.
     pub(crate) election_deadline: u64,
-    /// See [`Group::take_turns_from`](crate::Group::take_turns_from).
+    /// See [`Group::set_election_offset`](crate::Group::set_election_offset).
     pub(crate) first_turn: u64,
-    /// Whether the timers are stopped, because the group is idle or the host called `rest`.
+    /// Whether the timers are stopped, because the group is idle or the host called `suspend_elections`.
     pub(crate) quiesced: bool,
     pub(crate) reads: Vec<ReadOutcome>,
     pub(crate) dropped: Vec<Dropped>,
@@ -78,7 +78,7 @@ pub(crate) struct Raft {
     /// With leases, the start of the current vote suppression: the last contact with a leader of any term, or else the
     /// replica's start.
     pub(crate) bound_since: Option<u64>,
-    /// Whether vote suppression lasts `BRIEF_PROMISE_MS` instead of the election timeout.
+    /// Whether vote suppression lasts `VOTE_SUPPRESSION_MS` instead of the election timeout.
     pub(crate) promises_briefly: bool,
     /// The remaining flow-control credit per peer, in bytes of entries. A peer without an entry is unlimited.
     pub(crate) credits: ByReplica<u64>,
@@ -481,11 +481,11 @@ impl Raft {
             || (!self.failed && (self.hard_state_dirty || self.log.has_work() || self.log.has_committed()))
     }
 
-    pub(crate) fn take_beats(&mut self, send: impl FnMut(Message)) -> bool {
-        !self.has_more_than_messages() && self.outbox.take_beats(send)
+    pub(crate) fn take_heartbeats(&mut self, send: impl FnMut(Message)) -> bool {
+        !self.has_more_than_messages() && self.outbox.take_heartbeats(send)
     }
 
-    pub(crate) fn give_memory_back(&mut self) {
+    pub(crate) fn shrink_to_fit(&mut self) {
         self.log.shrink();
         self.outbox.shrink();
         self.tickets.shrink();

@@ -88,7 +88,7 @@ impl BackoffLimits {
 
 /// Returns the timeout of a connection attempt: the current back-off, but at least one second.
 #[must_use]
-pub const fn attempt_patience_ms(backoff_ms: u64) -> u64 {
+pub const fn connect_timeout_ms(backoff_ms: u64) -> u64 {
     if backoff_ms > FLOOR_MS { backoff_ms } else { FLOOR_MS }
 }
 

@@ -95,13 +95,15 @@
 //! errors. One machine manages one connection, so use several machines for several connections.
 
 mod backoff;
+mod deprecated;
 #[cfg(feature = "tokio")]
 pub mod driver;
 mod machine;
 mod state;
 mod stats;
 
-pub use backoff::{BackoffLimits, DEFAULT_MAX_BACKOFF_MS, FLOOR_MS, attempt_patience_ms};
+pub use backoff::{BackoffLimits, DEFAULT_MAX_BACKOFF_MS, FLOOR_MS, connect_timeout_ms};
+pub use deprecated::*;
 pub use machine::{DEFAULT_PROBE_INTERVAL_MS, ELECTION_RANGE_MS, JOINING_PROBE_INTERVAL_MS, Reconnect};
 pub use state::{Action, State};
 pub use stats::Stats;

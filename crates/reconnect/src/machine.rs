@@ -1,6 +1,6 @@
 //! The state machine: inputs, deadlines and decisions.
 
-use crate::backoff::{BackoffLimits, FLOOR_MS, attempt_patience_ms};
+use crate::backoff::{BackoffLimits, FLOOR_MS, connect_timeout_ms};
 use crate::state::{Action, State};
 use crate::stats::Stats;
 
@@ -320,7 +320,7 @@ impl Reconnect {
         match self.state {
             State::Void | State::Listening => None,
             State::Backoff => Some(self.entered.saturating_add(self.backoff_ms)),
-            State::Connecting => Some(self.entered.saturating_add(attempt_patience_ms(self.backoff_ms))),
+            State::Connecting => Some(self.entered.saturating_add(connect_timeout_ms(self.backoff_ms))),
             State::Reconnect => Some(self.entered),
             State::Active => self.probe_deadline(now, self.last_activity.max(self.entered)),
             State::Idle => self.probe_deadline(now, self.entered),

@@ -17,7 +17,7 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::Connected;
 
-use crate::belongings::Belongings;
+use crate::belongings::ConnectionState;
 use crate::certificate::{PeerCertificate, validity};
 use crate::eviction::Tenure;
 use crate::greeting::Greeting;
@@ -56,7 +56,7 @@ pub struct ConnectionInfo {
     /// The client's verified certificate, if it presented one.
     pub certificate: Option<Arc<PeerCertificate>>,
     /// Connection-scoped state, dropped when the connection closes.
-    pub belongings: Belongings,
+    pub belongings: ConnectionState,
     /// The client connected through a Unix socket, and runs as this process's user or as root.
     pub is_own_user: bool,
 }
@@ -271,7 +271,7 @@ fn tls_info(remote: SocketAddr, stream: &TlsStream<TcpStream>) -> ConnectionInfo
         encrypted: true,
         server_name: session.server_name().map(Arc::from),
         certificate: certificate.map(Arc::new),
-        belongings: Belongings::default(),
+        belongings: ConnectionState::default(),
         is_own_user: false,
     }
 }

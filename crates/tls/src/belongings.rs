@@ -10,18 +10,18 @@ type Kept = Vec<(u64, Box<dyn Any + Send>)>;
 
 /// Values that are dropped when the connection closes. Clones refer to the same connection.
 #[derive(Clone, Default)]
-pub struct Belongings {
+pub struct ConnectionState {
     kept: Arc<Mutex<Kept>>,
     pub(crate) credential: Option<Arc<BoundCredential>>,
 }
 
-impl fmt::Debug for Belongings {
+impl fmt::Debug for ConnectionState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Belongings").finish_non_exhaustive()
+        f.debug_struct("ConnectionState").finish_non_exhaustive()
     }
 }
 
-impl Belongings {
+impl ConnectionState {
     /// Stores the result of `make` under `key`, unless the key already has a value.
     ///
     /// # Errors
@@ -42,7 +42,7 @@ mod tests {
     #[test]
     fn each_key_has_one_thing_until_the_last_clone_is_gone() {
         let thing = Arc::new(());
-        let connection = Belongings::default();
+        let connection = ConnectionState::default();
         let request = connection.clone();
         assert_eq!(request.keep(1, || Err::<(), _>("no")), Err("no"));
         for key in [1, 1, 2] {

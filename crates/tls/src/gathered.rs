@@ -38,18 +38,18 @@ impl<T: AsyncWrite + Unpin> Line<T> {
     }
 }
 
-/// A connection that buffers writes and ignores flushes. Its [`Outlet`] sends the buffer.
+/// A connection that buffers writes and ignores flushes. Its [`Flusher`] sends the buffer.
 #[derive(Debug)]
-pub struct Gathered<T>(Arc<Mutex<Line<T>>>);
+pub struct Coalesced<T>(Arc<Mutex<Line<T>>>);
 
-/// Flushes the buffer of a [`Gathered`] connection.
+/// Flushes the buffer of a [`Coalesced`] connection.
 #[derive(Debug)]
-pub struct Outlet<T>(Arc<Mutex<Line<T>>>);
+pub struct Flusher<T>(Arc<Mutex<Line<T>>>);
 
 /// Adds write coalescing to a connection. Both halves must be polled by the same task, because they share its waker.
-pub fn gather<T>(io: T) -> (Gathered<T>, Outlet<T>) {
+pub fn coalesce_writes<T>(io: T) -> (Coalesced<T>, Flusher<T>) {
     let line = Arc::new(Mutex::new(Line { io, waiting: Vec::new(), sent: 0 }));
-    (Gathered(Arc::clone(&line)), Outlet(line))
+    (Coalesced(Arc::clone(&line)), Flusher(line))
 }
 
 /// The lock is never held for longer than one call.
@@ -57,7 +57,7 @@ fn lock<T>(line: &Mutex<Line<T>>) -> MutexGuard<'_, Line<T>> {
     line.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl<T: AsyncWrite + Unpin> Outlet<T> {
+impl<T: AsyncWrite + Unpin> Flusher<T> {
     /// Sends the buffered bytes. Call it whenever the connection has been polled and has no more work.
     ///
     /// # Errors
@@ -72,13 +72,13 @@ impl<T: AsyncWrite + Unpin> Outlet<T> {
     }
 }
 
-impl<T: AsyncRead + Unpin> AsyncRead for Gathered<T> {
+impl<T: AsyncRead + Unpin> AsyncRead for Coalesced<T> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut lock(&self.0).io).poll_read(cx, buf)
     }
 }
 
-impl<T: AsyncWrite + Unpin> AsyncWrite for Gathered<T> {
+impl<T: AsyncWrite + Unpin> AsyncWrite for Coalesced<T> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let mut line = lock(&self.0);
         if line.waiting.len() >= GATHERED_MAX {
@@ -116,7 +116,7 @@ mod tests {
     #[tokio::test]
     async fn what_was_written_goes_out_together_and_nothing_before() {
         let (near, mut far) = tokio::io::duplex(1 << 20);
-        let (mut io, mut outlet) = gather(near);
+        let (mut io, mut outlet) = coalesce_writes(near);
         for part in ["a", "bc", "def"] {
             io.write_all(part.as_bytes()).await.expect("gathered");
             io.flush().await.expect("does nothing");
@@ -135,7 +135,7 @@ mod tests {
     #[tokio::test]
     async fn much_is_bounded_whole_and_in_order_and_the_end_sends_the_rest() {
         let (near, mut far) = tokio::io::duplex(1_000);
-        let (mut io, outlet) = gather(near);
+        let (mut io, outlet) = coalesce_writes(near);
         let all: Vec<u8> = (0..300_000_u32).map(|n| (n % 251) as u8).collect();
         let sent = all.clone();
         let writing = tokio::spawn(async move {

@@ -33,6 +33,7 @@ mod belongings;
 mod certificate;
 mod channel;
 mod connect;
+mod deprecated;
 mod eviction;
 mod files;
 mod gathered;
@@ -48,13 +49,14 @@ mod trust;
 pub use accept::{
     ClientStream, ConnectionInfo, HANDSHAKE_MAX, accept, accept_local, accept_until, accept_within,
 };
-pub use belongings::Belongings;
+pub use belongings::ConnectionState;
 pub use certificate::PeerCertificate;
 pub use channel::{channel, channel_over, lazy_channel, local_channel};
 pub use connect::{ClientTls, ConnectError, Stream, connector, dial, local_connector};
+pub use deprecated::*;
 pub use eviction::Tenure;
 pub use files::{Certificate, TlsError};
-pub use gathered::{Gathered, Outlet, gather};
+pub use gathered::{Coalesced, Flusher, coalesce_writes};
 pub use places::Places;
 pub use reload::{Reloader, ServerTls, watch};
 pub use summary::{Sha256, Summary};

@@ -9,7 +9,7 @@ use pontoon_raft_core::message::Message;
 use pontoon_raft_core::relay::RelayNumber;
 use pontoon_raft_core::types::{Entry, EntryId, GroupId, LogIndex, ReplicaId, StoreId, Term};
 
-use crate::error::{Refused, Unwelcome};
+use crate::error::{PeerRejected, Refused};
 use crate::identity::Claim;
 use crate::receive_budget::ReceivePermit;
 use crate::snapshot_io::SnapshotSink;
@@ -63,7 +63,7 @@ pub struct StateWanted {
 
 /// A message to another store.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Parcel {
+pub struct OutboundMessage {
     /// The group that sends it.
     pub group: GroupId,
     /// The message.
@@ -73,7 +73,7 @@ pub struct Parcel {
     pub admits: bool,
 }
 
-impl From<(GroupId, Message)> for Parcel {
+impl From<(GroupId, Message)> for OutboundMessage {
     fn from((group, message): (GroupId, Message)) -> Self {
         Self { group, message, admits: false }
     }
@@ -82,13 +82,13 @@ impl From<(GroupId, Message)> for Parcel {
 /// Bit of [`Inbound::features`]: the store sends admission reports for flow control.
 pub const FEATURE_REPORTS: u64 = 1;
 /// Bit of [`Inbound::features`]: the store accepts coalesced heartbeats.
-pub const FEATURE_BEATS: u64 = 1 << 1;
+pub const FEATURE_COALESCED_HEARTBEATS: u64 = 1 << 1;
 /// Bit of [`Inbound::features`]: the store grants and respects credits on the log lane.
 pub const FEATURE_CREDITS: u64 = 1 << 2;
 /// Bit of [`Inbound::features`]: the store accepts fragmented messages on the log lane.
-pub const FEATURE_PIECES: u64 = 1 << 3;
+pub const FEATURE_FRAGMENTS: u64 = 1 << 3;
 /// Bit of [`Inbound::features`]: the store accepts append acknowledgements in the coalesced heartbeats of
-/// [`FEATURE_BEATS`].
+/// [`FEATURE_COALESCED_HEARTBEATS`].
 pub const FEATURE_ACKNOWLEDGEMENTS: u64 = 1 << 4;
 /// Bit of [`Inbound::features`]: the store sends snapshots in response to [`StateWanted`].
 pub const FEATURE_STATES: u64 = 1 << 5;
@@ -105,7 +105,7 @@ pub const FEATURE_FOLLOWS: u64 = 1 << 9;
 pub const FEATURE_MOVES: u64 = 1 << 10;
 /// Bit of [`Inbound::features`]: the store's replicas briefly withhold votes after acknowledging a leader, as lease
 /// reads require. It is set only if the host [announces it](crate::Transport::announce).
-pub const FEATURE_PROMISES: u64 = 1 << 11;
+pub const FEATURE_VOTE_SUPPRESSION: u64 = 1 << 11;
 /// Bit of [`Inbound::features`]: the store's registry knows zones, drains and keyspace settings.
 pub const FEATURE_PLACEMENT: u64 = 1 << 12;
 /// Bit of [`Inbound::features`]: the store's registry has certificates of keyspaces, and join tokens.
@@ -119,9 +119,9 @@ pub const FEATURES: u64 = FEATURE_REPORTS
     | FEATURE_PLACEMENT
     | FEATURE_DEEP_TXNS
     | FEATURE_AUTHORS
-    | FEATURE_BEATS
+    | FEATURE_COALESCED_HEARTBEATS
     | FEATURE_CREDITS
-    | FEATURE_PIECES
+    | FEATURE_FRAGMENTS
     | FEATURE_ACKNOWLEDGEMENTS
     | FEATURE_STATES
     | FEATURE_RETIRED_GROUPS
@@ -215,7 +215,7 @@ pub trait Inbound: Send + Sync + 'static {
     }
 
     /// Reports the feature bits of `store` whenever the control lane to it opens, before [`Inbound::link_up`]. They
-    /// include [`FEATURE_REPORTS`], [`FEATURE_BEATS`], [`FEATURE_CREDITS`], [`FEATURE_PIECES`],
+    /// include [`FEATURE_REPORTS`], [`FEATURE_COALESCED_HEARTBEATS`], [`FEATURE_CREDITS`], [`FEATURE_FRAGMENTS`],
     /// [`FEATURE_ACKNOWLEDGEMENTS`], [`FEATURE_STATES`], [`FEATURE_RETIRED_GROUPS`], [`FEATURE_LIMITS`] and
     /// [`FEATURE_FOLLOWS`], and may include bits unknown to this version.
     fn features(&self, store: StoreId, features: u64) {
@@ -259,7 +259,7 @@ pub trait Inbound: Send + Sync + 'static {
     ///
     /// # Errors
     /// The process must not act as that store, or cannot be accepted now.
-    fn meet(&self, from: StoreId, claim: Option<Claim>) -> Result<(), Unwelcome> {
+    fn meet(&self, from: StoreId, claim: Option<Claim>) -> Result<(), PeerRejected> {
         let _ = (from, claim);
         Ok(())
     }
@@ -270,7 +270,7 @@ pub trait Inbound: Send + Sync + 'static {
     ///
     /// # Errors
     /// As for [`Inbound::meet`]. An error closes the stream.
-    fn admit(&self, from: StoreId, claim: Option<Claim>) -> Result<(), Unwelcome> {
+    fn admit(&self, from: StoreId, claim: Option<Claim>) -> Result<(), PeerRejected> {
         let _ = (from, claim);
         Ok(())
     }

@@ -19,7 +19,7 @@ use pontoon_raft_core::message::{AppendEntries, Body, Entries, Message};
 use pontoon_raft_core::types::{Entry, GroupId, StoreId};
 use tokio_stream::Stream;
 
-use crate::api::{EntrySource, FEATURE_PIECES, FEATURE_STATES, OnDisk, RelayedProposal};
+use crate::api::{EntrySource, FEATURE_FRAGMENTS, FEATURE_STATES, OnDisk, RelayedProposal};
 use crate::beats::{self, BEAT_BYTES, Beat};
 use crate::receive_budget::{MESSAGE_CHARGE_BYTES, charge};
 use crate::send_queue::{Content, Helping, Item, KEEP_CAPACITY, Large, PIECE_BYTES, SendQueue, Sent};
@@ -124,7 +124,7 @@ impl FrameStream {
             messages: 0,
             bytes: 0,
             limits: FrameLimits { several: self.limits.several.min(room.bytes), ..self.limits },
-            large: if features & FEATURE_PIECES != 0 { self.limits.several } else { usize::MAX },
+            large: if features & FEATURE_FRAGMENTS != 0 { self.limits.several } else { usize::MAX },
             any_one: room.any_one,
             credit: room.credit,
             features,

@@ -11,7 +11,7 @@ use pontoon_proto::peer::v1 as pb;
 use pontoon_raft_core::message::{AppendReply, Body, Heartbeat, Message};
 use pontoon_raft_core::types::{GroupId, LogIndex, ReplicaId, Term};
 
-use crate::api::{FEATURE_ACKNOWLEDGEMENTS, FEATURE_BEATS, Parcel, Report};
+use crate::api::{FEATURE_ACKNOWLEDGEMENTS, FEATURE_COALESCED_HEARTBEATS, OutboundMessage, Report};
 use crate::checked::{Ends, number};
 use crate::error::WireError;
 
@@ -47,7 +47,7 @@ enum What {
     },
     Answer,
     Accepted {
-        /// See [`Parcel::admits`].
+        /// See [`OutboundMessage::admits`].
         admits: bool,
     },
 }
@@ -55,8 +55,8 @@ enum What {
 impl Beat {
     /// Converts a message to a beat, if possible. A message with a `doubt` id cannot be one, because a beat has no such
     /// field.
-    pub(crate) fn of(parcel: &Parcel) -> Option<Self> {
-        let Parcel { group, message, admits } = parcel;
+    pub(crate) fn of(parcel: &OutboundMessage) -> Option<Self> {
+        let OutboundMessage { group, message, admits } = parcel;
         let (round, what) = match &message.body {
             _ if message.doubt.is_some() => return None,
             Body::Heartbeat(Heartbeat { leader_commit, round, quiesce }) => {
@@ -108,7 +108,7 @@ impl Beat {
 /// Returns whether a peer with `features` accepts these beats in coalesced form.
 pub(crate) fn packs(features: u64, beats: &[Beat]) -> bool {
     let acknowledges = |beat: &Beat| matches!(beat.what, What::Accepted { .. });
-    features & FEATURE_BEATS != 0
+    features & FEATURE_COALESCED_HEARTBEATS != 0
         && (features & FEATURE_ACKNOWLEDGEMENTS != 0 || !beats.iter().any(acknowledges))
 }
 

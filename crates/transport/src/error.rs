@@ -68,7 +68,7 @@ pub enum Refused {
 /// The host has rejected a peer process's claim to be a store ([`Inbound::meet`](crate::Inbound::meet)).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
-pub struct Unwelcome {
+pub struct PeerRejected {
     /// Whether the rejection is permanent. If so, the peer is told to stop; otherwise it may retry.
     pub final_: bool,
     /// The error text, which both sides log.

@@ -104,6 +104,7 @@ mod beats;
 mod checked;
 mod config;
 mod credit_book;
+mod deprecated;
 mod dial;
 mod error;
 mod frames;
@@ -129,16 +130,17 @@ mod welcome;
 mod wire;
 
 pub use api::{
-    EntrySource, FEATURE_ACKNOWLEDGEMENTS, FEATURE_AUTHORS, FEATURE_BEATS, FEATURE_CREDENTIALS,
-    FEATURE_CREDITS, FEATURE_DEEP_TXNS, FEATURE_FOLLOWS, FEATURE_LIMITS, FEATURE_MOVES, FEATURE_OPERATORS,
-    FEATURE_PIECES, FEATURE_PLACEMENT, FEATURE_PROMISES, FEATURE_REPORTS, FEATURE_RETIRED_GROUPS,
-    FEATURE_STATES, FEATURES, Inbound, OnDisk, Parcel, ProposalOutcome, ProposalReply, RelayedProposal,
-    Report, StateWanted,
+    EntrySource, FEATURE_ACKNOWLEDGEMENTS, FEATURE_AUTHORS, FEATURE_COALESCED_HEARTBEATS,
+    FEATURE_CREDENTIALS, FEATURE_CREDITS, FEATURE_DEEP_TXNS, FEATURE_FOLLOWS, FEATURE_FRAGMENTS,
+    FEATURE_LIMITS, FEATURE_MOVES, FEATURE_OPERATORS, FEATURE_PLACEMENT, FEATURE_REPORTS,
+    FEATURE_RETIRED_GROUPS, FEATURE_STATES, FEATURE_VOTE_SUPPRESSION, FEATURES, Inbound, OnDisk,
+    OutboundMessage, ProposalOutcome, ProposalReply, RelayedProposal, Report, StateWanted,
 };
 #[doc(hidden)]
 pub use assembly::pass_gate;
 pub use config::{Limits, TransportConfig};
-pub use error::{NotQueued, QueueFull, Refused, Unwelcome, WireError};
+pub use deprecated::*;
+pub use error::{NotQueued, PeerRejected, QueueFull, Refused, WireError};
 pub use identity::{Claim, Identity};
 pub use receive_budget::ReceivePermit;
 pub use service::{PeerService, incoming, server_builder};

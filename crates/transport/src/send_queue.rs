@@ -21,7 +21,7 @@ use pontoon_proto::peer::v1 as pb;
 use pontoon_raft_core::types::GroupId;
 use tokio::sync::Notify;
 
-use crate::api::FEATURE_PIECES;
+use crate::api::FEATURE_FRAGMENTS;
 use crate::error::NotQueued;
 use crate::status::WaitsFor;
 use credit::Credit;
@@ -446,7 +446,7 @@ impl Inner {
 
     /// Returns whether new items can be fragmented. Items queued before the handshake are queued as ordinary ones.
     fn has_pieces(&self) -> bool {
-        self.phase == Phase::Open && self.features & FEATURE_PIECES != 0
+        self.phase == Phase::Open && self.features & FEATURE_FRAGMENTS != 0
     }
 
     fn admit(&self, item: &Item, messages_max: usize, bytes_max: usize) -> Result<(), NotQueued> {

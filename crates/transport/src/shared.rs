@@ -16,7 +16,7 @@ use crate::api::{EntrySource, Inbound};
 use crate::config::TransportConfig;
 use crate::credit_book::CreditBook;
 use crate::dial::PROTOCOL_VERSION;
-use crate::error::Unwelcome;
+use crate::error::PeerRejected;
 use crate::identity::{self, Claim};
 use crate::lane::OutboundLane;
 use crate::log_limit::LogLimit;
@@ -102,7 +102,11 @@ impl Shared {
     }
 
     /// See [`Inbound::meet`].
-    pub(crate) async fn meet(self: &Arc<Self>, from: StoreId, claim: Option<Claim>) -> Result<(), Unwelcome> {
+    pub(crate) async fn meet(
+        self: &Arc<Self>,
+        from: StoreId,
+        claim: Option<Claim>,
+    ) -> Result<(), PeerRejected> {
         self.ask(move |inbound| inbound.meet(from, claim)).await
     }
 
@@ -111,19 +115,20 @@ impl Shared {
         self: &Arc<Self>,
         from: StoreId,
         claim: Option<Claim>,
-    ) -> Result<(), Unwelcome> {
+    ) -> Result<(), PeerRejected> {
         self.ask(move |inbound| inbound.admit(from, claim)).await
     }
 
     /// Runs a host callback on a blocking thread, because it may wait for the disk.
     async fn ask(
         &self,
-        question: impl FnOnce(&dyn Inbound) -> Result<(), Unwelcome> + Send + 'static,
-    ) -> Result<(), Unwelcome> {
+        question: impl FnOnce(&dyn Inbound) -> Result<(), PeerRejected> + Send + 'static,
+    ) -> Result<(), PeerRejected> {
         let inbound = Arc::clone(&self.inbound);
         let answer = self.handle.spawn_blocking(move || question(&*inbound)).await;
-        answer
-            .unwrap_or_else(|_| Err(Unwelcome { final_: false, reason: "the store is stopping".to_owned() }))
+        answer.unwrap_or_else(|_| {
+            Err(PeerRejected { final_: false, reason: "the store is stopping".to_owned() })
+        })
     }
 
     /// Stops all sending and receiving, because `by` has permanently rejected this store or reports that it was

@@ -16,7 +16,7 @@ use tonic::service::Routes;
 
 use crate::acceptor::Acceptor;
 use crate::api::{
-    EntrySource, FEATURES, Inbound, Parcel, ProposalReply, RelayedProposal, Report, StateWanted,
+    EntrySource, FEATURES, Inbound, OutboundMessage, ProposalReply, RelayedProposal, Report, StateWanted,
 };
 use crate::beats::{self, Beat};
 use crate::config::TransportConfig;
@@ -145,12 +145,12 @@ impl Transport {
 
     /// Sends several messages to one store, in order per lane. This is cheaper than separate calls, and the messages
     /// share frames. Consecutive heartbeats and acknowledgements of any groups are coalesced.
-    pub fn send_all(&self, to: StoreId, messages: impl IntoIterator<Item = impl Into<Parcel>>) {
+    pub fn send_all(&self, to: StoreId, messages: impl IntoIterator<Item = impl Into<OutboundMessage>>) {
         let messages = messages.into_iter();
         let at_least = messages.size_hint().0;
         let (mut control, mut log) = (Vec::new(), Vec::new());
         for parcel in messages {
-            let parcel: Parcel = parcel.into();
+            let parcel: OutboundMessage = parcel.into();
             let message = &parcel.message;
             if message.to.store != to || message.from.store != self.shared.config.store {
                 if let Some(left_out) = self.shared.misdirected.allow() {
@@ -160,7 +160,7 @@ impl Transport {
                 continue;
             }
             let beat = Beat::of(&parcel);
-            let Parcel { group, message, admits } = parcel;
+            let OutboundMessage { group, message, admits } = parcel;
             match beat {
                 Some(beat) => Item::gather(&mut control, beat),
                 // Empty appends also use the log lane. A leader sends one to check that its earlier appends arrived,

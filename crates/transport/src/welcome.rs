@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use crate::acceptor::{InboundLane, ReceiveCounters};
 use crate::credit_book::Account;
 use crate::dial::PROTOCOL_VERSION;
-use crate::error::Unwelcome;
+use crate::error::PeerRejected;
 use crate::identity::Claim;
 use crate::lane::Challenge;
 use crate::receive_budget::PeerShare;
@@ -214,7 +214,7 @@ pub(crate) async fn welcome(
     if let Err(refusal) = alone(shared, store, claim) {
         // Reject a stale process permanently, so that it does not retry forever.
         return Err(match shared.meet(store, claim).await {
-            Err(Unwelcome { final_: true, reason }) => (pb::Refusal::Fenced, reason),
+            Err(PeerRejected { final_: true, reason }) => (pb::Refusal::Fenced, reason),
             _ => refusal,
         });
     }

@@ -12,7 +12,7 @@ use pontoon_proto::peer::v1::peer_server::{Peer, PeerServer};
 use pontoon_raft_core::message::Message;
 use pontoon_raft_core::types::{EntryId, GroupId, StoreId};
 use pontoon_transport::{
-    Direction, FEATURE_CREDITS, FEATURE_PIECES, Lane, ProposalOutcome, incoming, server_builder,
+    Direction, FEATURE_CREDITS, FEATURE_FRAGMENTS, Lane, ProposalOutcome, incoming, server_builder,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -183,7 +183,7 @@ fn runtime() -> tokio::runtime::Runtime {
 #[test]
 fn a_store_that_takes_no_pieces_gets_messages_whole() {
     let runtime = runtime();
-    for features in [0, FEATURE_PIECES] {
+    for features in [0, FEATURE_FRAGMENTS] {
         let frames = Arc::new(Mutex::new(Vec::new()));
         let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
         let address = listener.local_addr().unwrap();

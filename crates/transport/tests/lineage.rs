@@ -10,7 +10,7 @@ use common::{CLUSTER, Store, eventually, heartbeat, linked};
 use pontoon_proto::peer::v1 as pb;
 use pontoon_proto::peer::v1::peer_client::PeerClient;
 use pontoon_raft_core::types::{GroupId, StoreId};
-use pontoon_transport::{Direction, Lane, Unwelcome};
+use pontoon_transport::{Direction, Lane, PeerRejected};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -60,7 +60,7 @@ fn runtime() -> tokio::runtime::Runtime {
 }
 
 fn refuse(at: &Store, whom: StoreId, final_: bool) {
-    let unwelcome = Unwelcome { final_, reason: "its directory is not the one".to_owned() };
+    let unwelcome = PeerRejected { final_, reason: "its directory is not the one".to_owned() };
     at.host.unwelcome.lock().unwrap().insert(whom, unwelcome);
 }
 
@@ -98,7 +98,7 @@ fn both_sides_hear_which_directory_the_other_one_has_and_how_far_it_is() {
 #[test]
 fn a_process_that_may_be_connected_and_not_act_is_cut_off_at_its_first_message() {
     let (a, b) = identified_pair();
-    let refusal = Unwelcome { final_: false, reason: "not now".to_owned() };
+    let refusal = PeerRejected { final_: false, reason: "not now".to_owned() };
     b.host.not_admitted.lock().unwrap().insert(a.id, refusal);
     a.host.durable.store(55, Ordering::Relaxed);
     a.transport.send(b.id, GROUP, heartbeat(a.id, b.id, 1));

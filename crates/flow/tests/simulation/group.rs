@@ -183,8 +183,8 @@ impl Group {
             };
             (*replica, state)
         });
-        let rests =
-            *controller.configuration() == self.configuration && controller.rests(now, states.clone());
+        let rests = *controller.configuration() == self.configuration
+            && controller.can_skip_round(now, states.clone());
         if !rests {
             controller.set_configuration(pools, &self.configuration);
             for (replica, state) in states {

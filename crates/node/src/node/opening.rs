@@ -155,7 +155,7 @@ impl Node {
         let was_silent = is_new || self.inner.dormant.has(group);
         self.inner.leases.open(&mut host.core, self.inner.clock.now(), was_silent);
         if rests {
-            host.core.rest();
+            host.core.suspend_elections();
         }
         let is_first =
             creation.initial_voters().filter(|_| is_new).map(|voters| self.campaigns_first(group, voters));
@@ -224,7 +224,7 @@ impl Node {
         // The core need not report overwritten entries: the shard detects lost commands itself, from
         // `GroupHost::applied_term`.
         core.ignore_overwritten();
-        core.take_turns_from(group.0);
+        core.set_election_offset(group.0);
         if lost {
             if core.configuration().members().len() < 2 {
                 let source = MachineError::new(ONLY_REPLICA);

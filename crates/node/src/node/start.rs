@@ -4,9 +4,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
-use pontoon_raft_core::{BRIEF_PROMISE_MS, GroupMap};
+use pontoon_raft_core::{GroupMap, VOTE_SUPPRESSION_MS};
 use pontoon_storage::LogStore;
-use pontoon_transport::{FEATURE_PROMISES, Transport, TransportConfig};
+use pontoon_transport::{FEATURE_VOTE_SUPPRESSION, Transport, TransportConfig};
 use tokio::sync::broadcast;
 use tokio::sync::mpsc::unbounded_channel;
 
@@ -185,11 +185,11 @@ impl Node {
         let groups = self.inner.groups.read().unwrap_or_else(PoisonError::into_inner);
         assert!(groups.is_empty(), "replicas that are open would not keep the promise");
         self.inner.leases.switch_on();
-        self.inner.transport.announce(FEATURE_PROMISES);
+        self.inner.transport.announce(FEATURE_VOTE_SUPPRESSION);
     }
 
     /// Waits until any lease that an earlier process of this store granted has expired.
     pub(crate) async fn wait_for_lease_expiry(&self) {
-        tokio::time::sleep_until(self.inner.clock.instant(BRIEF_PROMISE_MS).into()).await;
+        tokio::time::sleep_until(self.inner.clock.instant(VOTE_SUPPRESSION_MS).into()).await;
     }
 }

@@ -57,7 +57,7 @@ impl Interpreter {
 
     /// Times out the client that waits for command `id` at host `n`.
     pub(super) fn give_up(&mut self, n: u64, id: u128) {
-        let status = self.hosts[&n].asked.get(&id).expect("its client waits").attempt.given_up();
+        let status = self.hosts[&n].asked.get(&id).expect("its client waits").attempt.timeout_status();
         self.end(n, id, status);
     }
 
@@ -84,7 +84,7 @@ impl Interpreter {
             return;
         };
         let (mut lines, mut ends) = (Vec::new(), Vec::new());
-        let ready = |asked: &Asked| !asked.attempt.is_under_way() && asked.not_before <= now;
+        let ready = |asked: &Asked| !asked.attempt.is_in_flight() && asked.not_before <= now;
         for (id, asked) in host.asked.iter_mut().filter(|(_, asked)| ready(asked)) {
             let prerequisite = asked.prerequisite;
             if leader != n {
@@ -95,14 +95,14 @@ impl Interpreter {
                 ));
                 let relayed = Relayed { run: host.life, term, at, id: *id, prerequisite, asks: false };
                 self.waiting.push_back(Parcel::Command { from: n, to: leader, relayed });
-                asked.attempt.handed_on(term);
+                asked.attempt.forwarded(term);
                 asked.number = number;
                 continue;
             }
             match group.propose(now, [proposal(*id, prerequisite)]) {
                 Ok(range) => {
                     lines.push(format!("{n} proposes {id:x} as entry {}", range.start));
-                    asked.attempt.handed_on(term);
+                    asked.attempt.forwarded(term);
                     asked.number = 0;
                 }
                 // Keep the command for the next leader.
@@ -121,7 +121,7 @@ impl Interpreter {
     /// The next time at which host `n` must query a forwarded command or retry a rejected one.
     pub(super) fn clients_deadline(&self, n: u64) -> Option<u64> {
         let host = &self.hosts[&n];
-        let retries = host.asked.values().filter(|asked| !asked.attempt.is_under_way());
+        let retries = host.asked.values().filter(|asked| !asked.attempt.is_in_flight());
         let retry = retries.map(|asked| asked.not_before).filter(|at| *at > self.now).min();
         [retry, host.relay.next_deadline()].into_iter().flatten().min()
     }
@@ -140,7 +140,7 @@ impl Interpreter {
         };
         let asked = &host.asked;
         let due = host.relay.due(now, timer, |id, number| {
-            asked.get(&id.0).is_some_and(|asked| asked.attempt.is_under_way() && asked.number == number)
+            asked.get(&id.0).is_some_and(|asked| asked.attempt.is_in_flight() && asked.number == number)
         });
         let run = host.life;
         // Skip attempts of earlier terms, which the log resolves.

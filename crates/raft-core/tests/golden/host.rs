@@ -123,8 +123,8 @@ impl Interpreter {
         };
         let group = host.group.insert(Group::new(config, initial, host.log.clone(), now).unwrap());
         if self.promises_briefly {
-            group.promise_briefly(now, true);
-            group.rely_on_promises(true);
+            group.enable_short_leases(now, true);
+            group.use_short_leases(true);
         }
     }
 

@@ -344,7 +344,7 @@ impl Interpreter {
             "lost" => self.group(arg(1)).leader_lost(now),
             "unanswered" => self.group(arg(1)).leader_does_not_answer(now),
             "wake" => self.group(arg(1)).wake(now),
-            "rest" => self.group(arg(1)).rest(),
+            "rest" => self.group(arg(1)).suspend_elections(),
             "seek" => self.group(arg(1)).seek_leader(now),
             "unreachable" => self.group(arg(1)).unreachable(now, replica(arg(2))),
             "cut" => {

@@ -24,7 +24,7 @@ const EVENTS_MAX: u64 = 1_500_000;
 /// The interval at which a store checks its connections; a fraction of the election timeout.
 const LINKS_EVERY_MS: u64 = 300;
 
-/// The maximum number of suspended replicas (`Group::rest`) that a store resumes per connection check.
+/// The maximum number of suspended replicas (`Group::suspend_elections`) that a store resumes per connection check.
 const SOUGHT_AT_ONCE: usize = 30;
 
 /// The increase per group of `EVENTS_AT_ONCE_MAX` and `EVENTS_MAX`, because each group adds its own load.
@@ -304,7 +304,8 @@ impl Cluster {
     /// Resumes a batch of the replicas whose election timers were suspended at startup.
     fn seek_leaders(&mut self, id: StoreId, life: u64) -> Result<(), Violation> {
         let replicas = self.store(id).replicas.iter();
-        let resting = replicas.filter(|(_, host)| host.group.as_ref().is_some_and(Group::rests));
+        let resting =
+            replicas.filter(|(_, host)| host.group.as_ref().is_some_and(Group::are_elections_suspended));
         let some: Vec<GroupId> = resting.map(|(group, _)| *group).take(SOUGHT_AT_ONCE).collect();
         for group in some {
             self.act(id, group, Some(life), |host, local| {

@@ -61,7 +61,7 @@ pub struct Profile {
     pub clocks: (u64, u64),
     /// The clock-drift margin for leader leases; `None` disables these leases.
     pub lease_margin_ms: Option<u64>,
-    /// Whether short leader leases (`Group::promise_briefly`) are enabled. They tolerate all simulated clock rates.
+    /// Whether short leader leases (`Group::enable_short_leases`) are enabled. They tolerate all simulated clock rates.
     pub brief_leases: bool,
     /// Whether leadership moves around partial partitions (`Config::stand_in`).
     pub stand_in: bool,

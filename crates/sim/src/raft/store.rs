@@ -202,11 +202,11 @@ impl Store {
             let started = Group::new(config, initial, replica.disk.clone(), local);
             let mut core = started.expect("the disk kept its promises");
             if profile.brief_leases {
-                core.promise_briefly(local, true);
-                core.rely_on_promises(true);
+                core.enable_short_leases(local, true);
+                core.use_short_leases(true);
             }
             if profile.links {
-                core.rest();
+                core.suspend_elections();
             }
             replica.group = Some(core);
         }

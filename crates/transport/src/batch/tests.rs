@@ -254,7 +254,7 @@ fn a_stream_that_breaks_anywhere_reports_what_was_not_whole() {
 
 #[test]
 fn a_peer_without_pieces_gets_none() {
-    let mut scene = Scene::new(FEATURES & !FEATURE_PIECES, &[(1, 2 << 20), (2, 1000)]);
+    let mut scene = Scene::new(FEATURES & !FEATURE_FRAGMENTS, &[(1, 2 << 20), (2, 1000)]);
     scene.push(1, 0, 1);
     scene.push(2, 0, 1);
     let mut cx = Context::from_waker(Waker::noop());

@@ -91,7 +91,7 @@ fn heartbeats_keep_their_place_among_other_messages() {
     let old = frame(0, items(&messages));
     assert_eq!((old.messages.len(), old.beats.len()), (messages.len(), 0));
     assert_eq!(arrives(&old), messages);
-    let new = frame(FEATURE_BEATS, items(&messages));
+    let new = frame(FEATURE_COALESCED_HEARTBEATS, items(&messages));
     assert_eq!((new.messages.len(), new.beats.len()), (3, 3));
     assert_eq!(arrives(&new), messages);
 }
@@ -100,11 +100,11 @@ fn heartbeats_keep_their_place_among_other_messages() {
 #[test]
 fn acknowledgements_say_what_is_admitted() {
     let messages = [accepted(1), heartbeat(2), accepted(3), accepted(4)];
-    let all = FEATURE_BEATS | FEATURE_ACKNOWLEDGEMENTS;
-    for (features, listed) in [(0, 4), (FEATURE_BEATS, 4), (all, 0)] {
+    let all = FEATURE_COALESCED_HEARTBEATS | FEATURE_ACKNOWLEDGEMENTS;
+    for (features, listed) in [(0, 4), (FEATURE_COALESCED_HEARTBEATS, 4), (all, 0)] {
         let mut items = Vec::new();
         for (at, message) in messages.iter().enumerate() {
-            let parcel = Parcel { admits: at != 2, ..message.clone().into() };
+            let parcel = OutboundMessage { admits: at != 2, ..message.clone().into() };
             Item::gather(&mut items, Beat::of(&parcel).unwrap());
         }
         let frame = frame(features, items);
@@ -133,7 +133,7 @@ fn a_thousand_heartbeats_are_one_message_of_a_few_bytes_each() {
     let items_of = items(&messages);
     assert_eq!(items_of.len(), 1);
     let old = frame(0, items(&messages)).encoded_len();
-    let new = frame(FEATURE_BEATS, items_of);
+    let new = frame(FEATURE_COALESCED_HEARTBEATS, items_of);
     assert_eq!(arrives(&new), messages);
     let new = new.encoded_len();
     assert!(new <= 10_000 && 2 * new < old, "{new} bytes, {old} one by one");

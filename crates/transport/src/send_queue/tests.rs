@@ -297,7 +297,7 @@ fn small_commands_pass_by_large_ones() {
     let queue = queue(100, 8 << 20);
     let epoch = queue.begin(pb::Hello::default());
     assert_eq!(take(&queue, epoch), Some(0));
-    queue.opened(FEATURE_PIECES, None);
+    queue.opened(FEATURE_FRAGMENTS, None);
     queue.push([proposal(1, LARGE), proposal(2, LARGE)]).unwrap();
     assert!(matches!(queue.push([proposal(3, LARGE)]), Err(NotQueued::Bytes { .. })), "its caller keeps it");
     assert_eq!(queue.status().counters.dropped, 0);

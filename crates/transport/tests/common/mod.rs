@@ -15,9 +15,9 @@ use pontoon_raft_core::types::{
     Configuration, Entry, EntryId, GroupId, LogIndex, Payload, ReplicaId, SnapshotMeta, StoreId, Term,
 };
 use pontoon_transport::{
-    Claim, EntrySource, Identity, Inbound, LinkStatus, ProposalReply, ReceivePermit, Refused,
-    RelayedProposal, SnapshotReader, SnapshotSink, StateWanted, Transport, TransportConfig, Unwelcome,
-    incoming, server_builder,
+    Claim, EntrySource, Identity, Inbound, LinkStatus, PeerRejected, ProposalReply, ReceivePermit, Refused,
+    RelayedProposal, SnapshotReader, SnapshotSink, StateWanted, Transport, TransportConfig, incoming,
+    server_builder,
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -63,9 +63,9 @@ pub struct Host {
     pub counted: AtomicUsize,
     pub refuse_snapshots: AtomicBool,
     /// The stores that `meet` rejects, with their errors.
-    pub unwelcome: Mutex<HashMap<StoreId, Unwelcome>>,
+    pub unwelcome: Mutex<HashMap<StoreId, PeerRejected>>,
     /// The stores that `admit` rejects, with their errors.
-    pub not_admitted: Mutex<HashMap<StoreId, Unwelcome>>,
+    pub not_admitted: Mutex<HashMap<StoreId, PeerRejected>>,
     /// The last durable batch that this host reports.
     pub durable: AtomicU64,
     pub disk_waits_ms: AtomicU64,
@@ -230,11 +230,11 @@ impl Inbound for HostInbound {
     fn snapshot_sent(&self, to: StoreId, group: GroupId, _: ReplicaId, ok: bool) {
         self.0.note(|log| log.snapshots_sent.push((to, group, ok)));
     }
-    fn meet(&self, from: StoreId, claim: Option<Claim>) -> Result<(), Unwelcome> {
+    fn meet(&self, from: StoreId, claim: Option<Claim>) -> Result<(), PeerRejected> {
         self.0.note(|log| log.claims.push((from, claim)));
         self.0.unwelcome.lock().unwrap().get(&from).cloned().map_or(Ok(()), Err)
     }
-    fn admit(&self, from: StoreId, claim: Option<Claim>) -> Result<(), Unwelcome> {
+    fn admit(&self, from: StoreId, claim: Option<Claim>) -> Result<(), PeerRejected> {
         self.0.note(|log| log.admitted.push((from, claim, log.received.len())));
         self.0.not_admitted.lock().unwrap().get(&from).cloned().map_or(Ok(()), Err)
     }

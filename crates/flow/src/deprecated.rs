@@ -1,0 +1,37 @@
+//! Former names of public items, kept so that existing programs still compile.
+
+use std::ops::Range;
+
+use pontoon_raft_core::types::{LogIndex, ReplicaId};
+
+use crate::berths::{LargeCommandWindow, QueueScan};
+use crate::controller::{Controller, FollowerState};
+use crate::pools::Pools;
+use crate::usual::LatencyBaseline;
+
+/// Former name of [`LargeCommandWindow`].
+#[deprecated(note = "renamed to `LargeCommandWindow`")]
+pub type Berths = LargeCommandWindow;
+
+/// Former name of [`QueueScan`].
+#[deprecated(note = "renamed to `QueueScan`")]
+pub type Turn = QueueScan;
+
+/// Former name of [`LatencyBaseline`].
+#[deprecated(note = "renamed to `LatencyBaseline`")]
+pub type Usual = LatencyBaseline;
+
+impl Controller {
+    /// Former name of [`Self::unsized_backlog`].
+    #[deprecated(note = "renamed to `unsized_backlog`")]
+    #[must_use]
+    pub fn joins_line(&self, pools: &Pools) -> Option<Range<LogIndex>> {
+        self.unsized_backlog(pools)
+    }
+
+    /// Former name of [`Self::can_skip_round`].
+    #[deprecated(note = "renamed to `can_skip_round`")]
+    pub fn rests(&self, now: u64, followers: impl Iterator<Item = (ReplicaId, FollowerState)>) -> bool {
+        self.can_skip_round(now, followers)
+    }
+}
