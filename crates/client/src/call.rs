@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 use tonic::{Code, ConnectError, Request, Response, Status};
 
 use crate::error::CallError;
-use crate::names::{Name, Names};
+use crate::idempotency::{Name, Names};
 use crate::session::{Link, Session, Spent};
 use crate::trace::Trace;
 

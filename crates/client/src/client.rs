@@ -9,8 +9,8 @@ use crate::admin::Admin;
 use crate::call::Caller;
 use crate::config::{Config, check_keyspace};
 use crate::error::ConfigError;
+use crate::idempotency::Names;
 use crate::keyspace::Keyspace;
-use crate::names::Names;
 use crate::session::Session;
 
 /// At this number of keyspaces, the idempotency-key state of those without a live [`Keyspace`] handle is

@@ -69,10 +69,10 @@
 //! | `client.rs` | [`Client`]: creates and shares sessions |
 //! | `keyspace.rs`, `admin.rs` | the KV and admin calls |
 //! | `call.rs` | the retry loop: attempts, error classification, deadline |
-//! | `names.rs` | idempotency keys |
+//! | `idempotency.rs` | idempotency keys |
 //! | `trace.rs` | trace ids |
 //! | `session.rs` | the connections to one store; leader checks |
-//! | `tap.rs` | connection liveness |
+//! | `liveness.rs` | connection liveness |
 //! | `remotes.rs` | choice of the next store |
 //! | `config.rs`, `error.rs` | configuration and errors |
 //!
@@ -86,11 +86,11 @@ mod call;
 mod client;
 mod config;
 mod error;
+mod idempotency;
 mod keyspace;
-mod names;
+mod liveness;
 mod remotes;
 mod session;
-mod tap;
 mod trace;
 
 pub use admin::Admin;

@@ -22,8 +22,8 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Code, Request, Status};
 
 use crate::config::Config;
+use crate::liveness::{Life, Tap};
 use crate::remotes::Remotes;
-use crate::tap::{Life, Tap};
 
 /// How long a connection attempt waits for a store without a leader to learn of one. Below the connect timeout.
 const ELECTION_PATIENCE: Duration = Duration::from_millis(250);

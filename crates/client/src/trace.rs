@@ -6,7 +6,7 @@ use std::fmt;
 use tonic::Status;
 use tonic::metadata::AsciiMetadataValue;
 
-use crate::names::number;
+use crate::idempotency::number;
 
 /// The header name.
 const PARENT: &str = "traceparent";

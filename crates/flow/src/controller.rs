@@ -8,8 +8,8 @@ use pontoon_raft_core::types::{Configuration, GroupId, LogIndex, ReplicaId, Term
 use crate::class::{Bytes, Class, PerClass};
 use crate::follower::Admitted;
 use crate::limits::{ASK_AFTER_MS, GRANT_BYTES_MIN, Mode, PROBE_GRACE_MS};
-use crate::pace::COMMAND_CHARGE_BYTES;
 use crate::pools::{Held, Pools};
+use crate::rate_limit::COMMAND_CHARGE_BYTES;
 use crate::stream::{EntryCost, Force, Stream};
 
 /// Raft's current replication mode for a follower.

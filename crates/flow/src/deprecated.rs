@@ -4,10 +4,10 @@ use std::ops::Range;
 
 use pontoon_raft_core::types::{LogIndex, ReplicaId};
 
-use crate::berths::{LargeCommandWindow, QueueScan};
+use crate::baseline::LatencyBaseline;
 use crate::controller::{Controller, FollowerState};
+use crate::large_commands::{LargeCommandWindow, QueueScan};
 use crate::pools::Pools;
-use crate::usual::LatencyBaseline;
 
 /// Former name of [`LargeCommandWindow`].
 #[deprecated(note = "renamed to `LargeCommandWindow`")]

@@ -118,13 +118,13 @@
 //! # Code map
 //! - `class.rs`, `limits.rs`: work classes, settings and constants.
 //! - `pools.rs`: the token pools that all groups share, with their wait queues in `fifo.rs` and `queues.rs`.
-//! - `window.rs`: the per-store window. `pace.rs`: the elastic rate limit, with its latency baseline in `usual.rs`.
+//! - `window.rs`: the per-store window. `rate_limit.rs`: the elastic rate limit, with its latency baseline in `baseline.rs`.
 //! - `controller.rs`: one group's events. `stream.rs`: its state per follower. `eval.rs`, `plan.rs`: its two decisions.
 //! - `follower.rs`, `credits.rs`: the receiving side. `check.rs`: the invariant checker.
-//! - `berths.rs`: limits large commands in flight, to avoid head-of-line blocking of small ones.
-//! - [`fair`]: fair queueing of client requests among tenants. It replaces the deprecated throttle in `shares.rs` and
-//!   `tail.rs`.
-//! - `part.rs`: divides one rate limit among stores.
+//! - `large_commands.rs`: limits large commands in flight, to avoid head-of-line blocking of small ones.
+//! - [`fair`]: fair queueing of client requests among tenants. It replaces the deprecated throttle in `throttle.rs` and
+//!   `tail_latency.rs`.
+//! - `limit_share.rs`: divides one rate limit among stores.
 //!
 //! # Differences from CockroachDB
 //! The design follows CockroachDB's replication admission control v2, with these differences:
@@ -135,7 +135,7 @@
 //! - Forced sends are capped over all groups.
 //! - The leader's own store has no tokens. Its disk limits the commit rate, and Raft bounds the uncommitted log.
 
-mod berths;
+mod baseline;
 mod check;
 mod class;
 mod controller;
@@ -145,19 +145,19 @@ mod eval;
 pub mod fair;
 mod fifo;
 mod follower;
+mod large_commands;
+mod limit_share;
 mod limits;
-mod pace;
-mod part;
 mod plan;
 mod pools;
 mod queues;
-mod shares;
+mod rate_limit;
 mod stream;
-mod tail;
-mod usual;
+mod tail_latency;
+mod throttle;
 mod window;
 
-pub use berths::{LARGE_BYTES, LargeCommandWindow, Origin, QueueScan};
+pub use baseline::LatencyBaseline;
 pub use check::{Violation, check};
 pub use class::{Bytes, Class, PerClass};
 pub use controller::{Controller, FollowerState};
@@ -165,12 +165,12 @@ pub use credits::Credits;
 pub use deprecated::*;
 pub use eval::Verdict;
 pub use follower::{Admitted, BacklogLimits, LogTracker};
+pub use large_commands::{LARGE_BYTES, LargeCommandWindow, Origin, QueueScan};
+pub use limit_share::part_of;
 pub use limits::{
     ASK_AFTER_MS, FORCED_BYTES_MAX, Limits, Mode, POOL_BYTES_MAX, POOL_BYTES_MIN, PROBE_GRACE_MS,
 };
-pub use part::part_of;
 pub use pools::{Counters, Pools, StoreView};
-#[allow(deprecated, reason = "released items stay exported")]
-pub use shares::{Part, Shares, Waits};
 pub use stream::EntryCost;
-pub use usual::LatencyBaseline;
+#[allow(deprecated, reason = "released items stay exported")]
+pub use throttle::{Part, Shares, Waits};

@@ -7,8 +7,8 @@ use pontoon_raft_core::types::{GroupId, StoreId};
 use crate::class::{Bytes, Class, PerClass};
 use crate::fifo::Fifo;
 use crate::limits::{GRANT_BYTES_MAX, GRANT_BYTES_MIN, GRANT_BYTES_PACED, GRANT_BYTES_SHARED, Limits, Mode};
-use crate::pace::Pace;
 use crate::queues::{Queues, StreamKey};
+use crate::rate_limit::Pace;
 use crate::window::Window;
 
 /// One token pool. It stores the held tokens instead of the available ones, so a return can never exceed the limit, and

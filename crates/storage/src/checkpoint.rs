@@ -19,10 +19,10 @@ use crate::journal::segment::Segment;
 use crate::state::Shared;
 use crate::stats::Counters;
 
-mod choice;
 mod rewrite;
+mod schedule;
 
-use choice::{Choice, Oldest};
+use schedule::{Choice, Oldest};
 
 /// Bytes copied and applied per chunk. The rate limit is enforced between chunks.
 const CHUNK_BYTES: usize = 256 << 10;

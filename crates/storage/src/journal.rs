@@ -1,5 +1,8 @@
 //! The hot tier: records in preallocated, recycled segment files. The layout is in `docs/src/journal-format.md`.
 
+pub(crate) mod batch_cache;
 pub(crate) mod blocks;
+pub(crate) mod committer;
 pub(crate) mod record;
 pub(crate) mod segment;
+pub(crate) mod spares;

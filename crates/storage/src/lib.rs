@@ -78,14 +78,12 @@
 //! # Modules
 //!
 //! - `log_store`: the public handle.
-//! - `committer`: group commit.
 //! - `index`: maps a group and a log index to the entry's location.
-//! - `recent`: the cache of recent batches.
 //! - `state`: state shared between threads.
-//! - `journal`: segments and records.
-//! - `spares`, `checkpoint`: the background threads.
+//! - `journal`: segments and records, group commit, the cache of recent batches, and preallocation.
+//! - `checkpoint`: the thread that moves live data from the journal to the cold tier.
 //! - `cold`: the cold tier.
-//! - `marker`, `header`: the metadata files.
+//! - `metadata`: the files `HEADER`, `MARKER` and `LOCK`.
 //! - `recovery`: opening a store.
 //! - [`records`]: read-only access to a stopped store.
 //! - [`check`]: checks the records of several stores against Raft's safety properties.
@@ -103,30 +101,25 @@ pub mod check;
 mod checkpoint;
 mod codec;
 mod cold;
-mod committer;
 mod config;
 pub mod disk;
 mod error;
-mod header;
 mod index;
 mod journal;
-mod lock;
 mod log_store;
-mod marker;
+mod metadata;
 mod reader;
-mod recent;
 pub mod records;
 mod recovery;
 mod space;
-mod spares;
 mod state;
 mod stats;
 
 pub use batch::{Batch, BatchSeq, GroupState, GroupWrite};
 pub use config::Options;
 pub use error::{InitializeError, NoteError, OpenError, StoreFailed};
-pub use header::Header;
 pub use log_store::{GroupLog, LogStore};
+pub use metadata::header::Header;
 pub use recovery::{RecoveryReport, TornTail};
 pub use space::{NoSpace, Space, SpaceReport};
 pub use stats::Stats;

@@ -13,11 +13,11 @@ use crate::cold::{self, Changes, Cold};
 use crate::config::Options;
 use crate::disk::Disk;
 use crate::error::OpenError;
-use crate::header::Header;
+use crate::journal::batch_cache::Recent;
 use crate::journal::record::HEAD_BYTES;
 use crate::journal::segment::{self, RECORDS_AT, Segment};
-use crate::marker::{self, Marker, MarkerFile, Unreadable};
-use crate::recent::Recent;
+use crate::metadata::header::Header;
+use crate::metadata::marker::{self, Marker, MarkerFile, Unreadable};
 use crate::state::{LiveSegment, Shared, State};
 
 pub(crate) mod replay;

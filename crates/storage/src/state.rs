@@ -17,11 +17,11 @@ use crate::cold::tier::ColdTier;
 use crate::config::Options;
 use crate::disk::Disk;
 use crate::error::StoreFailed;
-use crate::header::Header;
 use crate::index::{CLEAN, ColdGarbage, GroupIndex};
+use crate::journal::batch_cache::Recent;
 use crate::journal::segment::Segment;
-use crate::marker::MarkerFile;
-use crate::recent::Recent;
+use crate::metadata::header::Header;
+use crate::metadata::marker::MarkerFile;
 use crate::space::{SpaceReport, SpaceSeen};
 use crate::stats::Counters;
 

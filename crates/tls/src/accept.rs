@@ -17,11 +17,11 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::Connected;
 
-use crate::belongings::ConnectionState;
 use crate::certificate::{PeerCertificate, validity};
+use crate::connection_limit::{Place, Places};
+use crate::connection_state::ConnectionState;
 use crate::eviction::Tenure;
-use crate::greeting::Greeting;
-use crate::places::{Place, Places};
+use crate::preface::Greeting;
 use crate::reload::ServerTls;
 use crate::trust::{BoundCredential, Verifier};
 

@@ -1,7 +1,7 @@
 //! Former names of public items, kept so that existing programs still compile.
 
-use crate::belongings::ConnectionState;
-use crate::gathered::{Coalesced, Flusher, coalesce_writes};
+use crate::coalesce::{Coalesced, Flusher, coalesce_writes};
+use crate::connection_state::ConnectionState;
 
 /// Former name of [`ConnectionState`].
 #[deprecated(note = "renamed to `ConnectionState`")]

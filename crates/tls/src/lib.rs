@@ -29,17 +29,17 @@
 //! TLS 1.2 and 1.3 come from rustls with ring. HTTP/2 is advertised (ALPN `h2`), which gRPC clients require.
 
 mod accept;
-mod belongings;
 mod certificate;
 mod channel;
+mod coalesce;
 mod connect;
+mod connection_limit;
+mod connection_state;
 mod deprecated;
 mod eviction;
 mod files;
-mod gathered;
-mod greeting;
 pub mod issue;
-mod places;
+mod preface;
 mod reload;
 mod summary;
 #[cfg(feature = "testing")]
@@ -49,15 +49,15 @@ mod trust;
 pub use accept::{
     ClientStream, ConnectionInfo, HANDSHAKE_MAX, accept, accept_local, accept_until, accept_within,
 };
-pub use belongings::ConnectionState;
 pub use certificate::PeerCertificate;
 pub use channel::{channel, channel_over, lazy_channel, local_channel};
+pub use coalesce::{Coalesced, Flusher, coalesce_writes};
 pub use connect::{ClientTls, ConnectError, Stream, connector, dial, local_connector};
+pub use connection_limit::Places;
+pub use connection_state::ConnectionState;
 pub use deprecated::*;
 pub use eviction::Tenure;
 pub use files::{Certificate, TlsError};
-pub use gathered::{Coalesced, Flusher, coalesce_writes};
-pub use places::Places;
 pub use reload::{Reloader, ServerTls, watch};
 pub use summary::{Sha256, Summary};
 pub use trust::{Accepted, BoundCredential, KeyspaceTrust};

@@ -11,7 +11,7 @@ use pontoon_raft_core::types::{Entry, EntryId, GroupId, LogIndex, ReplicaId, Sto
 
 use crate::error::{PeerRejected, Refused};
 use crate::identity::Claim;
-use crate::receive_budget::ReceivePermit;
+use crate::inbound::receive_budget::ReceivePermit;
 use crate::snapshot_io::SnapshotSink;
 
 /// A command forwarded to the store of the group's leader. The caller waits for the result on the sending store.

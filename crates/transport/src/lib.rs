@@ -67,19 +67,14 @@
 //! | `transport.rs` | the public handle: peers, sending, status and run-time settings |
 //! | `api.rs` | the traits that the host implements, and the non-Raft messages |
 //! | `send_queue.rs` | one lane's queue and its loss reports; `waiting.rs` schedules groups, and `large.rs` fragments messages |
-//! | `beats.rs` | coalesced heartbeats and acknowledgements |
-//! | `batch.rs` | builds frames from the queue; `reads.rs` prefetches entries from disk |
-//! | `lane.rs`, `lane_task.rs` | one outbound lane, and the task that dials, probes and reports for it |
-//! | `dial.rs`, `io.rs` | connecting: a new channel over a socket that can be force-closed |
-//! | `service.rs`, `welcome.rs`, `acceptor.rs` | the gRPC service, the handshake, and the table of inbound streams |
+//! | `heartbeats.rs` | coalesced heartbeats and acknowledgements |
+//! | `outbound/` | the dialling side: one lane and its task, connecting, and building frames from the queue |
+//! | `inbound/` | the accepting side: the gRPC service, the handshake, reading frames, reassembly, and the receive budget with its credits |
+//! | `snapshot/`, `snapshot_io.rs` | snapshot transfer on a separate connection |
 //! | `shared.rs` | state shared by all tasks of a transport |
-//! | `receive.rs`, `receive_budget.rs` | reads inbound streams within a memory budget |
-//! | `assembly.rs` | reassembles fragmented messages |
-//! | `credit_book.rs` | grants send credits, so that all peers together stay within the budget |
-//! | `identity.rs` | the data-directory identity in a hello |
-//! | `frames.rs` | gRPC framing in HTTP/2 bodies |
-//! | `wire.rs` | converts between protobuf and core types, and validates all peer input; `wire/outgoing.rs` and `wire/quick.rs` are the fast path for appends |
-//! | `snapshot_send.rs`, `snapshot_receive.rs`, `staging.rs`, `snapshot_io.rs` | snapshot transfer on a separate connection |
+//! | `identity.rs` | the data-directory identity in the handshake |
+//! | `grpc_framing.rs` | gRPC framing in HTTP/2 bodies |
+//! | `wire.rs` | converts between protobuf and core types, and validates all peer input; `wire/outgoing.rs` and `wire/fast_path.rs` are the fast path for appends |
 //!
 //! # Concurrency
 //! A send queue has many producers and one consumer, the stream. One lock protects it and is never held across an
@@ -96,37 +91,24 @@
 //! elections. The host decides which entries may be sent (`pontoon-flow`); this crate only limits what fits on the
 //! link.
 
-mod acceptor;
 mod api;
-mod assembly;
-mod batch;
-mod beats;
 mod checked;
 mod config;
-mod credit_book;
 mod deprecated;
-mod dial;
 mod error;
-mod frames;
+mod grpc_framing;
+mod heartbeats;
 mod identity;
-mod io;
-mod lane;
-mod lane_task;
+mod inbound;
 mod log_limit;
-mod receive;
-mod receive_budget;
+mod outbound;
 mod send_queue;
-mod service;
 mod shared;
+mod snapshot;
 pub mod snapshot_io;
-mod snapshot_receive;
-mod snapshot_resume;
-mod snapshot_send;
-mod staging;
 mod status;
 mod tls;
 mod transport;
-mod welcome;
 mod wire;
 
 pub use api::{
@@ -136,14 +118,14 @@ pub use api::{
     FEATURE_RETIRED_GROUPS, FEATURE_STATES, FEATURE_VOTE_SUPPRESSION, FEATURES, Inbound, OnDisk,
     OutboundMessage, ProposalOutcome, ProposalReply, RelayedProposal, Report, StateWanted,
 };
-#[doc(hidden)]
-pub use assembly::pass_gate;
 pub use config::{Limits, TransportConfig};
 pub use deprecated::*;
 pub use error::{NotQueued, PeerRejected, QueueFull, Refused, WireError};
 pub use identity::{Claim, Identity};
-pub use receive_budget::ReceivePermit;
-pub use service::{PeerService, incoming, server_builder};
+#[doc(hidden)]
+pub use inbound::reassembly::pass_gate;
+pub use inbound::receive_budget::ReceivePermit;
+pub use inbound::service::{PeerService, incoming, server_builder};
 pub use snapshot_io::{SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReader, SnapshotSink};
 pub use status::{Direction, Lane, LinkErrorKind, LinkStatus, WaitsFor};
 pub use transport::Transport;

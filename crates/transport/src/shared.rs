@@ -11,18 +11,18 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::acceptor::Acceptor;
 use crate::api::{EntrySource, Inbound};
 use crate::config::TransportConfig;
-use crate::credit_book::CreditBook;
-use crate::dial::PROTOCOL_VERSION;
 use crate::error::PeerRejected;
 use crate::identity::{self, Claim};
-use crate::lane::OutboundLane;
+use crate::inbound::acceptor::Acceptor;
+use crate::inbound::credit_book::CreditBook;
+use crate::inbound::receive_budget::ReceiveBudget;
 use crate::log_limit::LogLimit;
-use crate::receive_budget::ReceiveBudget;
+use crate::outbound::dial::PROTOCOL_VERSION;
+use crate::outbound::lane::OutboundLane;
 use crate::send_queue::QueueLimits;
-use crate::staging::Parked;
+use crate::snapshot::staging::Parked;
 use crate::status::Lane;
 
 /// Allowance for a frame's overhead beyond its largest message.

@@ -14,23 +14,24 @@ use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
-use crate::acceptor::Acceptor;
 use crate::api::{
     EntrySource, FEATURES, Inbound, OutboundMessage, ProposalReply, RelayedProposal, Report, StateWanted,
 };
-use crate::beats::{self, Beat};
 use crate::config::TransportConfig;
-use crate::credit_book::CreditBook;
 use crate::error::{NotQueued, QueueFull};
-use crate::lane::OutboundLane;
+use crate::heartbeats::{self, Beat};
+use crate::inbound::acceptor::Acceptor;
+use crate::inbound::credit_book::CreditBook;
+use crate::inbound::receive_budget::ReceiveBudget;
+use crate::inbound::service::PeerService;
 use crate::log_limit::LogLimit;
-use crate::receive_budget::ReceiveBudget;
+use crate::outbound::lane::OutboundLane;
+use crate::outbound::lane_task;
 use crate::send_queue::{Item, QueueLimits};
-use crate::service::PeerService;
 use crate::shared::{FRAME_SLACK_BYTES, Peer, Shared};
+use crate::snapshot;
 use crate::snapshot_io::SnapshotReader;
 use crate::status::{Lane, LinkStatus};
-use crate::{lane_task, snapshot_send};
 
 /// This store's connections to all peers, shared by all groups. Cheap to clone.
 #[derive(Clone)]
@@ -173,7 +174,7 @@ impl Transport {
                     log.push(Item::Raft(group, message));
                 }
                 None => {
-                    control.extend(beats::report(group, &message, admits).map(Item::Report));
+                    control.extend(heartbeats::report(group, &message, admits).map(Item::Report));
                     control.push(Item::Raft(group, message));
                 }
             }
@@ -238,7 +239,7 @@ impl Transport {
         reader: Box<dyn SnapshotReader>,
     ) {
         let shared = Arc::clone(&self.shared);
-        self.shared.handle.spawn(snapshot_send::run(shared, to, group, message, reader));
+        self.shared.handle.spawn(snapshot::send::run(shared, to, group, message, reader));
     }
 
     /// Adds `features` to the [`FEATURES`] that this store advertises in future handshakes.

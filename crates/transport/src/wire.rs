@@ -9,10 +9,10 @@
 //!
 //! A message's store ids come from the handshake. The wire format has no field in which a peer could claim others.
 
+mod fast_path;
+pub(crate) mod fragments;
 mod keys;
 pub(crate) mod outgoing;
-pub(crate) mod pieces;
-mod quick;
 mod scan;
 
 use std::collections::BTreeSet;
@@ -31,10 +31,10 @@ use pontoon_raft_core::types::{
 use prost::Message as _;
 
 use crate::api::{ProposalOutcome, ProposalReply, RelayedProposal, Report, StateWanted};
-use crate::beats;
 use crate::checked::in_range;
 pub(crate) use crate::checked::{Ends, NUMBER_MAX, number};
 use crate::error::WireError;
+use crate::heartbeats;
 
 /// Maximum members in one configuration, over all its lists.
 const MEMBERS_MAX: usize = 1024;
@@ -285,7 +285,7 @@ fn read_message(
     keep: Keep,
     entries: &mut usize,
 ) -> Result<(GroupId, Message), WireError> {
-    if let Some(read) = quick::append(encoded, frame, ends, keep, entries) {
+    if let Some(read) = fast_path::append(encoded, frame, ends, keep, entries) {
         return Ok(read);
     }
     scan::message(encoded, entries)?;
@@ -343,13 +343,13 @@ fn with_beats(
     let mut runs = beats.iter().peekable();
     for (before, message) in listed.into_iter().enumerate() {
         while let Some(beats) = runs.next_if(|beats| beats.after as usize <= before) {
-            beats::from_wire(beats, ends, &mut messages, reports)?;
+            heartbeats::from_wire(beats, ends, &mut messages, reports)?;
         }
         messages.push(message);
     }
     for beats in runs {
         in_range("a place among messages", beats.after.into(), 0, last)?;
-        beats::from_wire(beats, ends, &mut messages, reports)?;
+        heartbeats::from_wire(beats, ends, &mut messages, reports)?;
     }
     Ok(messages)
 }

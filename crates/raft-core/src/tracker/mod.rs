@@ -2,8 +2,8 @@
 
 mod by_replica;
 pub(crate) mod inflights;
-mod patience;
 pub(crate) mod progress;
+mod retransmit_timeout;
 
 pub(crate) use by_replica::ByReplica;
 pub(crate) use progress::{FollowerDoubt, Progress, SendState};

@@ -1,7 +1,7 @@
 //! The leader's replication progress for one follower.
 
 use super::inflights::Inflights;
-use super::patience::Patience;
+use super::retransmit_timeout::Patience;
 use crate::types::{DoubtId, LogIndex};
 
 /// The replication mode for a follower.

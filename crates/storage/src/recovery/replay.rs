@@ -15,7 +15,7 @@ use crate::cold::contents::Contents;
 use crate::cold::{self, Cold, Key, Meta, Tombstone};
 use crate::error::OpenError;
 use crate::index::{CLEAN, ColdGarbage, GroupIndex, Place};
-use crate::marker::Marker;
+use crate::metadata::marker::Marker;
 use crate::recovery::scan::{Replayed, ReplayedItem};
 use crate::state::{Note, Tomb};
 

@@ -10,7 +10,7 @@ use crate::disk::{Disk, DiskFile};
 use crate::error::OpenError;
 use crate::journal::record::{self, Found, HEAD_BYTES, Head};
 use crate::journal::segment::{self, FORMAT, Header, RECORDS_AT, Segment};
-use crate::marker::Marker;
+use crate::metadata::marker::Marker;
 use crate::recovery::TornTail;
 use crate::state::LiveSegment;
 

@@ -1,6 +1,6 @@
 //! The sender's view of one stream's credit.
 
-/// The credit of one stream. Offsets are sums of message charges ([`charge`](crate::receive_budget::charge)).
+/// The credit of one stream. Offsets are sums of message charges ([`charge`](crate::inbound::receive_budget::charge)).
 #[derive(Debug, Default)]
 pub(super) struct Credit {
     /// The offset up to which the peer allows sending; `None` if unlimited.

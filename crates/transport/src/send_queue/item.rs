@@ -5,7 +5,7 @@ use pontoon_raft_core::message::{Body, Entries, Message};
 use pontoon_raft_core::types::{EntryId, GroupId, Term};
 
 use crate::api::{ProposalReply, RelayedProposal, Report, StateWanted};
-use crate::beats::{BEATS_MAX, Beat};
+use crate::heartbeats::{BEATS_MAX, Beat};
 
 /// Fixed charge per message in addition to its payload, approximating its memory overhead.
 const ITEM_CHARGE_BYTES: usize = 160;
@@ -106,7 +106,7 @@ pub(crate) struct Room {
     pub(crate) bytes: usize,
     /// Nothing is in flight, so one message of any size may be sent. An oversized message could otherwise never go.
     pub(crate) any_one: bool,
-    /// The remaining credit, in units of [`charge`](crate::receive_budget::charge).
+    /// The remaining credit, in units of [`charge`](crate::inbound::receive_budget::charge).
     pub(crate) credit: u64,
 }
 

@@ -13,7 +13,7 @@ use pontoon_raft_core::types::GroupId;
 
 use super::item::Item;
 use crate::api::RelayedProposal;
-use crate::wire::pieces;
+use crate::wire::fragments;
 
 /// Maximum number of fragmented messages in progress. This is part of the protocol (`peer.proto`, `Piece.message`).
 pub(crate) const LARGE_MAX: usize = 8;
@@ -122,7 +122,7 @@ impl Larges {
                 item: Item::Proposal(without_data),
                 of: pb::PieceOf::Proposal,
                 charge: 0,
-                rest: pieces::proposal(command),
+                rest: fragments::proposal(command),
             };
             self.add(large, true);
         }

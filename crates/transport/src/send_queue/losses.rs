@@ -4,7 +4,7 @@ use pontoon_raft_core::GroupSet;
 use pontoon_raft_core::types::GroupId;
 
 use super::item::{Events, Item};
-use crate::beats::Beat;
+use crate::heartbeats::Beat;
 
 #[derive(Debug, Default)]
 pub(super) struct Losses {

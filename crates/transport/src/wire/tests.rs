@@ -4,7 +4,7 @@ use proptest::collection::{btree_set, vec};
 use proptest::prelude::*;
 
 use super::*;
-use crate::beats::Beat;
+use crate::heartbeats::Beat;
 
 const ENDS: Ends = Ends { from: StoreId(0xa), to: StoreId(0xb) };
 
@@ -204,7 +204,7 @@ fn encode((messages, proposals, replies, reports, ping): Parts) -> Vec<u8> {
             continue;
         }
         if !run.is_empty() {
-            beats.push(beats::to_wire(listed.len(), &std::mem::take(&mut run)));
+            beats.push(heartbeats::to_wire(listed.len(), &std::mem::take(&mut run)));
         }
         let entries = match &mut message.body {
             Body::AppendEntries(AppendEntries { entries: Entries::Inline(entries), .. }) => {
@@ -215,7 +215,7 @@ fn encode((messages, proposals, replies, reports, ping): Parts) -> Vec<u8> {
         listed.push(message_to_wire(group, message, entries));
     }
     if !run.is_empty() {
-        beats.push(beats::to_wire(listed.len(), &run));
+        beats.push(heartbeats::to_wire(listed.len(), &run));
     }
     pb::LaneFrame {
         reached: 77,
@@ -364,7 +364,7 @@ proptest! {
             for (encoded, good) in good.iter().map(|m| (m, true)).chain(changed.iter().map(|m| (m, false))) {
                 let keep = Keep { frame_bytes: encoded.len() };
                 let (before, mut entries) = (7, 7);
-                let read = quick::append(encoded, encoded, ENDS, keep, &mut entries);
+                let read = fast_path::append(encoded, encoded, ENDS, keep, &mut entries);
                 prop_assert!(read.is_some() || !(good && quick), "not the quick way: {encoded:?}");
                 match read {
                     Some(read) => prop_assert_eq!(slowly(encoded, keep), Ok((read, entries - before))),

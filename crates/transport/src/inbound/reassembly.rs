@@ -14,11 +14,11 @@ use pontoon_proto::peer::v1 as pb;
 use pontoon_raft_core::message::Message;
 use pontoon_raft_core::types::{GroupId, StoreId};
 
-use crate::credit_book::Account;
 use crate::error::WireError;
-use crate::receive_budget::{PeerShare, ReceiveBudget, ReceivePermit, charge_bytes};
+use crate::inbound::credit_book::Account;
+use crate::inbound::receive_budget::{PeerShare, ReceiveBudget, ReceivePermit, charge_bytes};
 use crate::send_queue::LARGE_MAX;
-use crate::wire::pieces::{Whole, whole};
+use crate::wire::fragments::{Whole, whole};
 use crate::wire::{self, Ends};
 
 /// Maximum amount by which a message's encoding may exceed its credit charge, for headers that are not charged.

@@ -10,7 +10,7 @@ use prost::Message as _;
 use super::*;
 use crate::api::FEATURES;
 use crate::send_queue::QueueLimits;
-use crate::wire::pieces::{Whole, whole};
+use crate::wire::fragments::{Whole, whole};
 
 const KIB: usize = 1 << 10;
 const LIMITS: FrameLimits = FrameLimits { target: 256 * KIB, several: 1024 * KIB, single: 64 << 20 };

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use pontoon_raft_core::types::StoreId;
 use tokio_util::sync::CancellationToken;
 
+use crate::inbound::receive_budget::PeerShare;
 use crate::log_limit::LogLimit;
-use crate::receive_budget::PeerShare;
 use crate::status::{Direction, Lane, LinkErrorKind, LinkStatus};
 
 /// The counters of one inbound lane.

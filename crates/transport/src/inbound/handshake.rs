@@ -8,13 +8,13 @@ use pontoon_proto::peer::v1 as pb;
 use pontoon_raft_core::types::StoreId;
 use tokio_util::sync::CancellationToken;
 
-use crate::acceptor::{InboundLane, ReceiveCounters};
-use crate::credit_book::Account;
-use crate::dial::PROTOCOL_VERSION;
 use crate::error::PeerRejected;
 use crate::identity::Claim;
-use crate::lane::Challenge;
-use crate::receive_budget::PeerShare;
+use crate::inbound::acceptor::{InboundLane, ReceiveCounters};
+use crate::inbound::credit_book::Account;
+use crate::inbound::receive_budget::PeerShare;
+use crate::outbound::dial::PROTOCOL_VERSION;
+use crate::outbound::lane::Challenge;
 use crate::shared::Shared;
 use crate::status::Lane;
 use crate::wire::cut;
@@ -104,7 +104,7 @@ pub(crate) fn alone(shared: &Arc<Shared>, store: StoreId, claim: Option<Claim>) 
 }
 
 /// Returns the current time and the election timer, for
-/// [`Acceptor::other_process`](crate::acceptor::Acceptor::other_process).
+/// [`Acceptor::other_process`](crate::inbound::acceptor::Acceptor::other_process).
 fn clocks(shared: &Shared) -> (u64, u64) {
     (shared.now_ms(), *shared.election_timer.borrow())
 }

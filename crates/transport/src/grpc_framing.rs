@@ -15,7 +15,7 @@ use tonic::body::Body;
 use tonic::codec::{BufferSettings, Codec};
 use tonic_prost::{ProstCodec, ProstDecoder, ProstEncoder};
 
-use crate::batch::FrameStream;
+use crate::outbound::frame_builder::FrameStream;
 
 /// The gRPC prefix: a compression flag, always 0 here, and a four-byte length.
 const PREFIX_BYTES: usize = 5;

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use pontoon_raft_core::message::{AppendEntries, Body, Entries, Message};
 use pontoon_raft_core::types::Entry;
 
-use crate::credit_book::Charge;
+use crate::inbound::credit_book::Charge;
 
 /// Fixed charge per message in addition to its payload, for its queue slots and the entry headers of small commands.
 pub(crate) const MESSAGE_CHARGE_BYTES: u64 = 128;

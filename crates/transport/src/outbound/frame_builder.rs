@@ -20,8 +20,8 @@ use pontoon_raft_core::types::{Entry, GroupId, StoreId};
 use tokio_stream::Stream;
 
 use crate::api::{EntrySource, FEATURE_FRAGMENTS, FEATURE_STATES, OnDisk, RelayedProposal};
-use crate::beats::{self, BEAT_BYTES, Beat};
-use crate::receive_budget::{MESSAGE_CHARGE_BYTES, charge};
+use crate::heartbeats::{self, BEAT_BYTES, Beat};
+use crate::inbound::receive_budget::{MESSAGE_CHARGE_BYTES, charge};
 use crate::send_queue::{Content, Helping, Item, KEEP_CAPACITY, Large, PIECE_BYTES, SendQueue, Sent};
 use crate::wire;
 use crate::wire::outgoing::Outgoing;
@@ -295,20 +295,20 @@ impl Builder<'_> {
     }
 
     fn add_beats(&mut self, beats: Vec<Beat>) -> Added {
-        let packs = beats::packs(self.features, &beats);
+        let packs = heartbeats::packs(self.features, &beats);
         let bytes =
             if packs { MESSAGE_BYTES + beats.len() * BEAT_BYTES } else { beats.len() * MESSAGE_BYTES };
         if self.has_no_room(bytes) {
             return Added::NoRoom(Item::Beats(beats));
         }
         if packs {
-            self.frame.rest.beats.push(beats::to_wire(self.frame.messages(), &beats));
+            self.frame.rest.beats.push(heartbeats::to_wire(self.frame.messages(), &beats));
         } else {
             // The store ids are placeholders; only replica numbers are encoded.
             let ends = wire::Ends { from: StoreId(0), to: StoreId(0) };
             for beat in &beats {
                 let (group, message) = beat.message(ends);
-                let report = beats::report(group, &message, beat.admits());
+                let report = heartbeats::report(group, &message, beat.admits());
                 self.frame.rest.admitted.extend(report.map(wire::report_to_wire));
                 self.frame.push(group, message);
             }
@@ -327,7 +327,7 @@ impl Builder<'_> {
                 item: Item::Proposal(without_data),
                 of: pb::PieceOf::Proposal,
                 charge: 0,
-                rest: wire::pieces::proposal(proposal.clone()),
+                rest: wire::fragments::proposal(proposal.clone()),
             });
             return if begun { Added::Yes } else { Added::Later(Item::Proposal(proposal)) };
         }
@@ -415,7 +415,7 @@ impl Builder<'_> {
             item: Item::Raft(group, message.clone()),
             of: pb::PieceOf::Append,
             charge,
-            rest: wire::pieces::append(group, message.clone(), &entries),
+            rest: wire::fragments::append(group, message.clone(), &entries),
         });
         if begun {
             self.credit -= charge;

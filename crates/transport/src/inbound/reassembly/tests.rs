@@ -10,9 +10,9 @@ use prost::Message as _;
 
 use super::*;
 use crate::api::RelayedProposal;
-use crate::credit_book::CreditBook;
-use crate::receive_budget::charge;
-use crate::wire::pieces;
+use crate::inbound::credit_book::CreditBook;
+use crate::inbound::receive_budget::charge;
+use crate::wire::fragments;
 
 const ENDS: Ends = Ends { from: StoreId(0xa), to: StoreId(0xb) };
 const MAX: usize = 4 << 20;
@@ -104,7 +104,7 @@ fn cut(message: u64, of: pb::PieceOf, rope: &VecDeque<Bytes>, charge: u64, size:
 fn what_is_cut_becomes_what_it_was() {
     for sizes in [&[100][..], &[4095, 4096, 4097, 0, 1], &[1 << 20], &[0], &[70_000, 3, 70_000]] {
         let (message, entries) = append(sizes);
-        let rope = pieces::append(GroupId(u64::MAX), message.clone(), &entries);
+        let rope = fragments::append(GroupId(u64::MAX), message.clone(), &entries);
         let charge = charge(&entries);
         assert!(total(&rope) as u64 <= charge, "{} bytes are charged as {charge}", total(&rope));
         for size in [1000, 4096, 65_536, usize::MAX] {
@@ -122,7 +122,7 @@ fn what_is_cut_becomes_what_it_was() {
             assert!(scene.assembler.is_empty());
         }
     }
-    let rope = pieces::proposal(proposal(500_000));
+    let rope = fragments::proposal(proposal(500_000));
     let mut scene = Scene::new(true);
     let mut come = None;
     for piece in cut(1, pb::PieceOf::Proposal, &rope, 0, 65_536) {
@@ -140,7 +140,7 @@ fn what_is_cut_becomes_what_it_was() {
 #[test]
 fn a_rope_holds_slices_of_what_is_sent() {
     let (message, entries) = append(&[1 << 20, 100]);
-    let rope = pieces::append(GroupId(1), message.clone(), &entries);
+    let rope = fragments::append(GroupId(1), message.clone(), &entries);
     let Payload::Command(data) = &entries[0].payload else { panic!() };
     assert!(rope.iter().any(|slice| slice.as_ptr() == data.as_ptr() && slice.len() == data.len()));
     assert_eq!(rope.len(), 3);
@@ -155,7 +155,7 @@ fn messages_take_turns() {
     let ropes: Vec<_> = (1..=3u64)
         .map(|n| {
             let (message, entries) = append(&[40_000 * n as usize]);
-            let rope = pieces::append(GroupId(n), message, &entries);
+            let rope = fragments::append(GroupId(n), message, &entries);
             cut(n, pb::PieceOf::Append, &rope, charge(&entries), 10_000)
         })
         .collect();
@@ -203,7 +203,7 @@ fn what_no_honest_peer_sends_is_refused() {
     let many: Vec<_> = (1..=LARGE_MAX as u64 + 1).map(ok).collect();
     refused("too many", &many);
     // The declared kind does not match the content.
-    let rope = pieces::proposal(proposal(10));
+    let rope = fragments::proposal(proposal(10));
     refused("a proposal as an append", &cut(1, Append, &rope, 500, 1000));
     let (message, entries) = append(&[100]);
     let mut vote = wire::message_to_wire(GroupId(1), message, entries);
@@ -214,7 +214,7 @@ fn what_no_honest_peer_sends_is_refused() {
 #[test]
 fn credit_counts_from_the_first_piece_and_must_be_there() {
     let (message, entries) = append(&[1 << 20]);
-    let rope = pieces::append(GroupId(1), message, &entries);
+    let rope = fragments::append(GroupId(1), message, &entries);
     let charge = charge(&entries);
     // A stream starts with 256 KiB of credit.
     let mut scene = Scene::new(true);

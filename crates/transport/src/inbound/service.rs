@@ -17,11 +17,12 @@ use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::dial::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
-use crate::frames::{AcceptCodec, Frames};
+use crate::grpc_framing::{AcceptCodec, Frames};
+use crate::inbound::receive;
+use crate::outbound::dial::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
 use crate::shared::Shared;
+use crate::snapshot;
 use crate::snapshot_io::FRAME_BYTES_MAX;
-use crate::{receive, snapshot_receive};
 
 /// Returns the listener's connections with `TCP_NODELAY` set, for `serve_with_incoming`. Without it, small frames wait
 /// for delayed ACKs and throughput drops to a sixth.
@@ -132,6 +133,6 @@ impl Peer for Calls {
         &self,
         request: Request<Streaming<pb::SnapshotFrame>>,
     ) -> Result<Response<pb::SnapshotResult>, Status> {
-        Ok(Response::new(snapshot_receive::run(&self.shared, request.into_inner()).await))
+        Ok(Response::new(snapshot::receive::run(&self.shared, request.into_inner()).await))
     }
 }

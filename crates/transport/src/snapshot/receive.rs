@@ -14,13 +14,13 @@ use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 
 use crate::error::Refused;
-use crate::receive_budget::MESSAGE_CHARGE_BYTES;
+use crate::inbound::handshake::{Greeted, check_hello, stranger, welcome};
+use crate::inbound::receive_budget::MESSAGE_CHARGE_BYTES;
 use crate::shared::Shared;
+use crate::snapshot::resume::{Arrived, Incoming};
+use crate::snapshot::staging::{Parked, Piece, Staging, Writer, ended_early, failed};
 use crate::snapshot_io::SNAPSHOT_CHUNK_BYTES_MAX;
-use crate::snapshot_resume::{Arrived, Incoming};
-use crate::staging::{Parked, Piece, Staging, Writer, ended_early, failed};
 use crate::status::Lane;
-use crate::welcome::{Greeted, check_hello, stranger, welcome};
 use crate::wire::{self, Ends, cut};
 
 /// How long a call waits for an earlier call of the same snapshot to hand over its partial data.

@@ -15,10 +15,10 @@ use bytes::Bytes;
 
 use crate::config::Options;
 use crate::error::StoreFailed;
+use crate::journal::batch_cache::Recent;
 use crate::journal::blocks::{BLOCK, Blocks};
 use crate::journal::record::{self, HEAD_BYTES, Head};
 use crate::journal::segment::{RECORDS_AT, Segment};
-use crate::recent::Recent;
 use crate::state::{LiveSegment, Pending, Shared};
 use crate::stats::Counters;
 

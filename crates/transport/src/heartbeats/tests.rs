@@ -9,7 +9,7 @@ use tokio_stream::Stream as _;
 
 use super::*;
 use crate::api::EntrySource;
-use crate::batch::{FrameLimits, FrameStream};
+use crate::outbound::frame_builder::{FrameLimits, FrameStream};
 use crate::send_queue::{Item, QueueLimits, SendQueue};
 use crate::wire;
 

@@ -10,7 +10,7 @@
 //! commands are so slow that they are about to be rejected. Elastic commands have no such guarantee, and may wait for a
 //! long time.
 
-use crate::usual::LatencyBaseline;
+use crate::baseline::LatencyBaseline;
 
 /// Minimum sampling interval, in milliseconds.
 const JUDGE_MS: u64 = 100;

@@ -15,12 +15,12 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use crate::api::{ProposalOutcome, ProposalReply};
-use crate::batch::{FrameLimits, FrameStream};
-use crate::dial::{self, DialError, Session};
-use crate::lane::{Challenge, OutboundLane, Requests, Told, lock};
+use crate::inbound::handshake;
+use crate::outbound::dial::{self, DialError, Session};
+use crate::outbound::frame_builder::{FrameLimits, FrameStream};
+use crate::outbound::lane::{Challenge, OutboundLane, Requests, Told, lock};
 use crate::shared::{FRAME_SLACK_BYTES, Shared};
 use crate::status::{Lane, LinkErrorKind};
-use crate::welcome;
 
 /// Attempts without back-off after a working session ends or the peer shows signs of life. Spaced by [`ATTEMPT_PAUSE`],
 /// they cover a typical process restart.
@@ -230,7 +230,7 @@ impl Driver {
         self.attempt = Some(Box::pin(async move {
             let session = dial::open_lane(address, &shared.config, store, frames).await?;
             let not_admitted = |reason| DialError::NotAdmitted { store, reason };
-            welcome::alone(&shared, store, session.claim).map_err(|(_, reason)| not_admitted(reason))?;
+            handshake::alone(&shared, store, session.claim).map_err(|(_, reason)| not_admitted(reason))?;
             let met = shared.meet(store, session.claim).await;
             met.map_err(|unwelcome| not_admitted(unwelcome.reason))?;
             Ok(session)

@@ -20,11 +20,11 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status, Streaming};
 use tower::ServiceExt as _;
 
-use crate::batch::FrameStream;
 use crate::config::TransportConfig;
-use crate::frames::{DialCodec, FrameBody};
+use crate::grpc_framing::{DialCodec, FrameBody};
 use crate::identity::Claim;
-use crate::io::{KillOnDrop, PeerSocket};
+use crate::outbound::frame_builder::FrameStream;
+use crate::outbound::socket::{KillOnDrop, PeerSocket};
 use crate::status::LinkErrorKind;
 use crate::tls::{ClientTls, ConnectError, channel_over};
 use crate::wire::cut;

@@ -1,5 +1,5 @@
 //! Sends a snapshot on a separate connection, with a bounded number of chunks in flight. It reconnects and resumes if
-//! the connection breaks (`snapshot_resume.rs`).
+//! the connection breaks (`resume.rs`).
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
@@ -18,11 +18,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::dial::{self, DialError};
-use crate::io::KillOnDrop;
+use crate::outbound::dial::{self, DialError};
+use crate::outbound::socket::KillOnDrop;
 use crate::shared::{Peer, Shared};
+use crate::snapshot::resume::{Outgoing, Piece, Place};
 use crate::snapshot_io::{FRAME_BYTES_MAX, SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReader};
-use crate::snapshot_resume::{Outgoing, Piece, Place};
 use crate::status::Lane;
 use crate::wire;
 

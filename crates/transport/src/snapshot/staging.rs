@@ -9,8 +9,8 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::time::timeout;
 
 use crate::error::Refused;
+use crate::snapshot::resume::Incoming;
 use crate::snapshot_io::SnapshotSink;
-use crate::snapshot_resume::Incoming;
 
 /// Maximum chunks queued for the writer thread.
 const CHUNKS_WAITING_MAX: usize = 2;

@@ -17,16 +17,16 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use crate::api::{FEATURE_CREDITS, ProposalOutcome, ProposalReply, RelayedProposal};
-use crate::assembly::{Added, Assembler, Purse};
-use crate::dial::PROTOCOL_VERSION;
 use crate::error::WireError;
-use crate::frames::Frames;
-use crate::receive_budget::{MESSAGE_CHARGE_BYTES, ReceivePermit, charge_bytes};
+use crate::grpc_framing::Frames;
+use crate::inbound::handshake::{Greeted, stranger, welcome};
+use crate::inbound::reassembly::{Added, Assembler, Purse};
+use crate::inbound::receive_budget::{MESSAGE_CHARGE_BYTES, ReceivePermit, charge_bytes};
+use crate::outbound::dial::PROTOCOL_VERSION;
 use crate::send_queue::Item;
 use crate::shared::Shared;
 use crate::status::Lane;
-use crate::welcome::{Greeted, stranger, welcome};
-use crate::wire::pieces::Whole;
+use crate::wire::fragments::Whole;
 use crate::wire::{self, Ends, Frame};
 
 /// Timeout for the hello of a new stream.

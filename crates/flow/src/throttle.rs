@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 
 use pontoon_raft_core::types::GroupId;
 
-use crate::tail::Tail;
+use crate::tail_latency::Tail;
 
 /// A tenant is heavy if its load exceeds this multiple of the other tenants' mean load.
 const LARGE: f64 = 4.0;

@@ -1,0 +1,7 @@
+//! The dialling side of a link: connecting, reconnecting, and building frames from the send queue.
+
+pub(crate) mod dial;
+pub(crate) mod frame_builder;
+pub(crate) mod lane;
+pub(crate) mod lane_task;
+pub(crate) mod socket;
