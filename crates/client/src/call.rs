@@ -14,14 +14,14 @@ use tonic::transport::Channel;
 use tonic::{Code, ConnectError, Request, Response, Status};
 
 use crate::error::CallError;
-use crate::idempotency::{Name, Names};
-use crate::session::{Link, Session, Spent};
+use crate::idempotency::{IdempotencyKey, IdempotencyKeys};
+use crate::session::{ConnectionClosed, Link, Session};
 use crate::trace::Trace;
 
 /// Initial delay between attempts on the same connection. It is short, so that a call succeeds soon after an
-/// election, and doubles up to `PAUSE_MAX` to relieve an overloaded store.
-const PAUSE_MIN: Duration = Duration::from_millis(10);
-const PAUSE_MAX: Duration = Duration::from_millis(500);
+/// election, and doubles up to `RETRY_DELAY_MAX` to relieve an overloaded store.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(500);
 /// Cap on the retry delay that a server can request.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(5);
 
@@ -39,7 +39,7 @@ pub(crate) enum Kind {
 pub(crate) struct Caller {
     pub(crate) session: Arc<Session>,
     /// Source of idempotency keys for the keyspace's writes.
-    pub(crate) names: Arc<Names>,
+    pub(crate) names: Arc<IdempotencyKeys>,
     pub(crate) keyspace: Option<AsciiMetadataValue>,
     pub(crate) timeout: Duration,
     pub(crate) retry_unknown_writes: bool,
@@ -66,7 +66,7 @@ enum Verdict {
     Settled,
 }
 
-fn judge(status: &Status) -> Verdict {
+fn classify(status: &Status) -> Verdict {
     if let Some(cause) = status.source() {
         return if is_unsent(cause) { Verdict::NotExecuted } else { Verdict::Unknown };
     }
@@ -98,7 +98,7 @@ fn retry_after(status: &Status) -> Option<Duration> {
 /// Whether a call failed because there was no connection to send it on.
 pub(crate) fn is_unsent(mut cause: &(dyn std::error::Error + 'static)) -> bool {
     loop {
-        if cause.is::<ConnectError>() || cause.is::<Spent>() {
+        if cause.is::<ConnectError>() || cause.is::<ConnectionClosed>() {
             return true;
         }
         match cause.source() {
@@ -118,13 +118,13 @@ impl Caller {
     {
         let deadline = Instant::now() + self.timeout;
         let trace = Trace::new();
-        let mut name = (kind == Kind::Repeatable).then_some(Name::None);
+        let mut name = (kind == Kind::Repeatable).then_some(IdempotencyKey::None);
         let mut renewed = false;
         let mut current = self.session.current();
-        let (mut attempts, mut pause) = (0, PAUSE_MIN);
-        // `latest` is the last error of an attempt that had no effect. `doubtful` is that of a write with an
+        let (mut attempts, mut pause) = (0, RETRY_DELAY_MIN);
+        // `latest` is the last error of an attempt that had no effect. `unknown` is that of a write with an
         // unknown outcome; it is kept separately, so that later errors do not overwrite it.
-        let (mut latest, mut doubtful): (Option<Status>, Option<Status>) = (None, None);
+        let (mut latest, mut unknown): (Option<Status>, Option<Status>) = (None, None);
         loop {
             let Some(link) = connected(&mut current, deadline).await else { break };
             let current_name = match &name {
@@ -142,7 +142,7 @@ impl Caller {
                 // Only the request for the log position was sent, not the write itself.
                 Err(status) => {
                     latest = Some(status);
-                    if !rest(&mut current, &mut pause, deadline).await {
+                    if !back_off(&mut current, &mut pause, deadline).await {
                         break;
                     }
                     continue;
@@ -155,8 +155,8 @@ impl Caller {
             if let Some(keyspace) = &self.keyspace {
                 request.metadata_mut().insert(KEYSPACE, keyspace.clone());
             }
-            let named = matches!(current_name, Name::Given(_));
-            if let Name::Given(name) = current_name {
+            let named = matches!(current_name, IdempotencyKey::Given(_));
+            if let IdempotencyKey::Given(name) = current_name {
                 request.metadata_mut().insert(ENTRY_ID, name);
             }
             let answer = unless_dead(&link, send(link.channel(), request));
@@ -172,20 +172,20 @@ impl Caller {
             tracing::debug!(%trace, attempts, code = ?status.code(), "a call has failed: {}", status.message());
             let status = trace.mark(status);
             let asked = retry_after(&status);
-            match judge(&status) {
-                Verdict::Refused if doubtful.is_none() => return Err(CallError::Refused(Box::new(status))),
+            match classify(&status) {
+                Verdict::Refused if unknown.is_none() => return Err(CallError::Refused(Box::new(status))),
                 // An earlier attempt may have caused the refusal, for example by creating the key.
                 Verdict::Refused => break,
                 Verdict::NotLeader => {
-                    link.doubt();
+                    link.mark_not_leader();
                     latest = Some(status);
                 }
                 Verdict::NotExecuted => latest = Some(status),
                 Verdict::Settled => return Err(CallError::Refused(Box::new(status))),
                 Verdict::Executed => return Err(CallError::Executed(Box::new(status))),
                 Verdict::Expired => {
-                    self.names.begin_anew(status.metadata());
-                    if doubtful.is_some() {
+                    self.names.reset_position(status.metadata());
+                    if unknown.is_some() {
                         break;
                     }
                     // Nothing was executed under the old idempotency key, so a new one is safe. The first
@@ -200,7 +200,7 @@ impl Caller {
                     if kind == Kind::Repeatable {
                         latest = Some(status);
                     } else {
-                        doubtful = Some(status);
+                        unknown = Some(status);
                     }
                     if !again {
                         break;
@@ -210,11 +210,11 @@ impl Caller {
             if let Some(asked) = asked {
                 pause = pause.max(asked);
             }
-            if !rest(&mut current, &mut pause, deadline).await {
+            if !back_off(&mut current, &mut pause, deadline).await {
                 break;
             }
         }
-        Err(match (doubtful, latest) {
+        Err(match (unknown, latest) {
             (Some(status), _) => CallError::OutcomeUnknown { attempts, status: Box::new(status) },
             (None, Some(status)) => CallError::NotExecuted { attempts, status: Box::new(status) },
             (None, None) => CallError::NotConnected {
@@ -239,7 +239,7 @@ async fn unless_dead<T>(link: &Link, answer: impl Future<Output = Result<T, Stat
 }
 
 /// Backs off before the next attempt. Returns `false` if the deadline has passed.
-async fn rest(
+async fn back_off(
     current: &mut watch::Receiver<Option<Arc<Link>>>,
     pause: &mut Duration,
     deadline: Instant,
@@ -247,7 +247,7 @@ async fn rest(
     // Retry immediately if the connection changes.
     tokio::select! {
         _ = current.changed() => {}
-        () = sleep(*pause) => *pause = PAUSE_MAX.min(*pause * 2),
+        () = sleep(*pause) => *pause = RETRY_DELAY_MAX.min(*pause * 2),
     }
     Instant::now() < deadline
 }
@@ -258,7 +258,7 @@ async fn connected(current: &mut watch::Receiver<Option<Arc<Link>>>, deadline: I
     link.clone()
 }
 
-/// Returns a status for a client-side failure. `judge` classifies it as an unknown outcome.
+/// Returns a status for a client-side failure. `classify` classifies it as an unknown outcome.
 fn lost(what: &str) -> Status {
     Status::deadline_exceeded(what)
 }
@@ -300,9 +300,9 @@ mod tests {
             ),
             (Status::failed_precondition("etcdserver: lease already exists"), Verdict::Refused),
             (Status::from_error(Box::new(std::io::Error::other("broken pipe"))), Verdict::Unknown),
-            (Status::from_error(Box::new(Spent)), Verdict::NotExecuted),
+            (Status::from_error(Box::new(ConnectionClosed)), Verdict::NotExecuted),
         ] {
-            assert_eq!(judge(&status), verdict, "{status:?}");
+            assert_eq!(classify(&status), verdict, "{status:?}");
         }
         for (outcome, verdict) in [
             ("not-executed", Verdict::NotExecuted),
@@ -313,7 +313,7 @@ mod tests {
         ] {
             let mut told = Status::unavailable("anything");
             told.metadata_mut().insert(OUTCOME, outcome.parse().unwrap());
-            assert_eq!(judge(&told), verdict);
+            assert_eq!(classify(&told), verdict);
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::admin::Admin;
 use crate::call::Caller;
 use crate::config::{Config, check_keyspace};
 use crate::error::ConfigError;
-use crate::idempotency::Names;
+use crate::idempotency::IdempotencyKeys;
 use crate::keyspace::Keyspace;
 use crate::session::Session;
 
@@ -36,7 +36,7 @@ struct Inner {
     /// Sessions to keyspace leaders, by keyspace name. The empty name is the remotes' default keyspace.
     leaders: Mutex<HashMap<String, Weak<Session>>>,
     /// Idempotency-key state, by keyspace name.
-    names: Mutex<HashMap<String, Arc<Names>>>,
+    names: Mutex<HashMap<String, Arc<IdempotencyKeys>>>,
 }
 
 impl Client {
@@ -86,7 +86,7 @@ impl Client {
     /// Panics outside a tokio runtime.
     #[must_use]
     pub fn admin(&self) -> Admin {
-        Admin::new(self.caller(self.any(), Arc::new(Names::nameless()), None))
+        Admin::new(self.caller(self.any(), Arc::new(IdempotencyKeys::unsupported()), None))
     }
 
     fn open(&self, name: Option<&str>) -> Keyspace {
@@ -94,7 +94,7 @@ impl Client {
         Keyspace::new(self.caller(session, self.names(name), name))
     }
 
-    fn caller(&self, session: Arc<Session>, names: Arc<Names>, keyspace: Option<&str>) -> Caller {
+    fn caller(&self, session: Arc<Session>, names: Arc<IdempotencyKeys>, keyspace: Option<&str>) -> Caller {
         Caller {
             session,
             names,
@@ -106,7 +106,7 @@ impl Client {
     }
 
     /// Returns the keyspace's idempotency-key state, creating it if needed.
-    fn names(&self, keyspace: Option<&str>) -> Arc<Names> {
+    fn names(&self, keyspace: Option<&str>) -> Arc<IdempotencyKeys> {
         let mut names = self.inner.names.lock().unwrap_or_else(PoisonError::into_inner);
         if names.len() >= KEYSPACES_KNOWN_MAX {
             names.retain(|_, names| Arc::strong_count(names) > 1);

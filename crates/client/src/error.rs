@@ -2,7 +2,7 @@
 
 use tonic::Status;
 
-use crate::trace::name_of;
+use crate::trace::id_of;
 
 /// An invalid client configuration or keyspace name.
 #[derive(Debug, thiserror::Error)]
@@ -99,14 +99,14 @@ pub enum CallError {
 
 /// Formats the request id for an error message, so that the user can search the store's log for it.
 fn named(status: &Status) -> String {
-    name_of(status).map_or_else(String::new, |name| format!(" (request {name})"))
+    id_of(status).map_or_else(String::new, |name| format!(" (request {name})"))
 }
 
 impl CallError {
     /// Returns the id that identifies this call in the stores' logs (as `trace=`), or `None` if nothing was sent.
     #[must_use]
     pub fn request_id(&self) -> Option<&str> {
-        name_of(self.status()?)
+        id_of(self.status()?)
     }
 
     /// Returns the known effect of the call.

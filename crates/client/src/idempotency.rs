@@ -19,35 +19,35 @@ use tonic::{Request, Status};
 
 /// Generates the idempotency keys for one keyspace. Shared by all calls to that keyspace.
 #[derive(Debug, Default)]
-pub(crate) struct Names(Mutex<Known>);
+pub(crate) struct IdempotencyKeys(Mutex<LogPosition>);
 
 #[derive(Clone, Copy, Debug, Default)]
-enum Known {
+enum LogPosition {
     /// No store has been asked for the position yet.
     #[default]
     Nothing,
     /// The keyspace has applied its log at least up to this position.
     Position(u64),
     /// The server does not support idempotency keys.
-    Nameless,
+    Unsupported,
 }
 
 /// The idempotency key of a write.
 #[derive(Clone, Debug)]
-pub(crate) enum Name {
+pub(crate) enum IdempotencyKey {
     /// The value to send with every attempt.
     Given(AsciiMetadataValue),
     /// No idempotency key is sent, because the call needs none or the server does not support them.
     None,
 }
 
-impl Names {
+impl IdempotencyKeys {
     /// Returns a generator for services without idempotency keys.
-    pub(crate) fn nameless() -> Self {
-        Self(Mutex::new(Known::Nameless))
+    pub(crate) fn unsupported() -> Self {
+        Self(Mutex::new(LogPosition::Unsupported))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Known> {
+    fn lock(&self) -> MutexGuard<'_, LogPosition> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -56,20 +56,20 @@ impl Names {
         &self,
         channel: impl FnOnce() -> Channel,
         keyspace: Option<&AsciiMetadataValue>,
-    ) -> Result<Name, Status> {
+    ) -> Result<IdempotencyKey, Status> {
         let mut known = *self.lock();
-        if matches!(known, Known::Nothing) {
+        if matches!(known, LogPosition::Nothing) {
             let mut request = Request::new(StatusRequest {});
             if let Some(keyspace) = keyspace {
                 request.metadata_mut().insert(KEYSPACE, keyspace.clone());
             }
             let answer = MaintenanceClient::new(channel()).status(request).await?;
-            known = position(answer.metadata()).map_or(Known::Nameless, Known::Position);
+            known = position(answer.metadata()).map_or(LogPosition::Unsupported, LogPosition::Position);
             *self.lock() = known;
         }
         Ok(match known {
-            Known::Position(position) => Name::Given(name(position)),
-            Known::Nothing | Known::Nameless => Name::None,
+            LogPosition::Position(position) => IdempotencyKey::Given(name(position)),
+            LogPosition::Nothing | LogPosition::Unsupported => IdempotencyKey::None,
         })
     }
 
@@ -78,16 +78,16 @@ impl Names {
         if let Some(position) = position(answer) {
             let mut known = self.lock();
             *known = match *known {
-                Known::Position(before) => Known::Position(before.max(position)),
-                Known::Nothing | Known::Nameless => Known::Position(position),
+                LogPosition::Position(before) => LogPosition::Position(before.max(position)),
+                LogPosition::Nothing | LogPosition::Unsupported => LogPosition::Position(position),
             };
         }
     }
 
     /// Resets the position after an idempotency key was rejected as expired, even if the reported position is
     /// lower.
-    pub(crate) fn begin_anew(&self, refusal: &MetadataMap) {
-        *self.lock() = position(refusal).map_or(Known::Nothing, Known::Position);
+    pub(crate) fn reset_position(&self, refusal: &MetadataMap) {
+        *self.lock() = position(refusal).map_or(LogPosition::Nothing, LogPosition::Position);
     }
 }
 
@@ -128,15 +128,15 @@ mod tests {
             metadata.insert(POSITION, text.parse().unwrap());
             metadata
         };
-        let names = Names::default();
+        let names = IdempotencyKeys::default();
         names.learn(&told("9"));
         names.learn(&told("5"));
         names.learn(&told("-1"));
         names.learn(&MetadataMap::new());
-        assert!(matches!(*names.lock(), Known::Position(9)));
-        names.begin_anew(&told("5"));
-        assert!(matches!(*names.lock(), Known::Position(5)));
-        names.begin_anew(&MetadataMap::new());
-        assert!(matches!(*names.lock(), Known::Nothing));
+        assert!(matches!(*names.lock(), LogPosition::Position(9)));
+        names.reset_position(&told("5"));
+        assert!(matches!(*names.lock(), LogPosition::Position(5)));
+        names.reset_position(&MetadataMap::new());
+        assert!(matches!(*names.lock(), LogPosition::Nothing));
     }
 }

@@ -14,8 +14,8 @@ use tokio::sync::{Notify, watch};
 ///
 /// Any task may set a flag. The single task that waits on `changed` consumes them.
 #[derive(Debug)]
-pub(crate) struct Life {
-    /// For each connection, whether it has received data since `take_heard` last returned `true`.
+pub(crate) struct Liveness {
+    /// For each connection, whether it has received data since `take_received` last returned `true`.
     heard: Box<[AtomicBool]>,
     /// The reason why the first connection closed.
     closed: OnceLock<String>,
@@ -24,26 +24,26 @@ pub(crate) struct Life {
     /// The store is healthy but no longer suitable, because it is not the leader.
     unsuitable: AtomicBool,
     /// The store responded to a call with "not leader".
-    doubted: AtomicBool,
+    is_not_leader: AtomicBool,
     changed: Notify,
     /// Set once in-flight calls can no longer get a response.
     dead: watch::Sender<bool>,
 }
 
-impl Life {
+impl Liveness {
     pub(crate) fn new(connections: usize) -> Self {
         Self {
             heard: (0..connections).map(|_| AtomicBool::new(false)).collect(),
             closed: OnceLock::new(),
             sick: OnceLock::new(),
             unsuitable: AtomicBool::new(false),
-            doubted: AtomicBool::new(false),
+            is_not_leader: AtomicBool::new(false),
             changed: Notify::new(),
             dead: watch::Sender::new(false),
         }
     }
 
-    fn hear(&self, connection: usize) {
+    fn mark_received(&self, connection: usize) {
         // Fast path: the flag is usually set already, and a load is cheaper than a swap and a wake-up.
         let heard = &self.heard[connection];
         if !heard.load(Ordering::Relaxed) && !heard.swap(true, Ordering::AcqRel) {
@@ -70,14 +70,14 @@ impl Life {
         }
     }
 
-    pub(crate) fn doubt(&self) {
-        if !self.doubted.swap(true, Ordering::AcqRel) {
+    pub(crate) fn mark_not_leader(&self) {
+        if !self.is_not_leader.swap(true, Ordering::AcqRel) {
             self.changed.notify_one();
         }
     }
 
-    pub(crate) fn take_doubt(&self) -> bool {
-        self.doubted.swap(false, Ordering::AcqRel)
+    pub(crate) fn take_not_leader(&self) -> bool {
+        self.is_not_leader.swap(false, Ordering::AcqRel)
     }
 
     pub(crate) fn closed(&self) -> Option<&str> {
@@ -94,7 +94,7 @@ impl Life {
 
     /// Returns whether *every* connection has received data, and if so clears the flags. A session is alive
     /// only if all its connections are.
-    pub(crate) fn take_heard(&self) -> bool {
+    pub(crate) fn take_received(&self) -> bool {
         let all = self.heard.iter().all(|heard| heard.load(Ordering::Acquire));
         if all {
             self.heard.iter().for_each(|heard| heard.store(false, Ordering::Release));
@@ -108,45 +108,45 @@ impl Life {
     }
 
     /// Declares the link dead, which fails all in-flight calls.
-    pub(crate) fn condemn(&self) {
+    pub(crate) fn mark_dead(&self) {
         self.dead.send_replace(true);
     }
 
-    /// Waits until `condemn` has been called.
+    /// Waits until `mark_dead` has been called.
     pub(crate) async fn dead(&self) {
         // `self` owns the sender, so the wait cannot fail.
         let _ = self.dead.subscribe().wait_for(|dead| *dead).await;
     }
 }
 
-/// A TCP stream wrapper that reports received data, errors and closure to a [`Life`].
+/// A TCP stream wrapper that reports received data, errors and closure to a [`Liveness`].
 #[derive(Debug)]
-pub(crate) struct Tap {
+pub(crate) struct MonitoredStream {
     stream: TcpStream,
-    life: Arc<Life>,
+    liveness: Arc<Liveness>,
     connection: usize,
 }
 
-impl Tap {
-    pub(crate) fn new(stream: TcpStream, life: Arc<Life>, connection: usize) -> Self {
-        Self { stream, life, connection }
+impl MonitoredStream {
+    pub(crate) fn new(stream: TcpStream, liveness: Arc<Liveness>, connection: usize) -> Self {
+        Self { stream, liveness, connection }
     }
 
     fn note<T>(&self, result: io::Result<T>) -> Poll<io::Result<T>> {
         if let Err(error) = &result {
-            self.life.close(error.to_string());
+            self.liveness.close(error.to_string());
         }
         Poll::Ready(result)
     }
 }
 
-impl Drop for Tap {
+impl Drop for MonitoredStream {
     fn drop(&mut self) {
-        self.life.close("the connection broke an HTTP/2 rule or was given up".to_owned());
+        self.liveness.close("the connection broke an HTTP/2 rule or was given up".to_owned());
     }
 }
 
-impl AsyncRead for Tap {
+impl AsyncRead for MonitoredStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -156,16 +156,16 @@ impl AsyncRead for Tap {
         let result = ready!(Pin::new(&mut self.stream).poll_read(cx, buffer));
         if result.is_ok() && room > 0 {
             if buffer.filled().len() > before {
-                self.life.hear(self.connection);
+                self.liveness.mark_received(self.connection);
             } else {
-                self.life.close("closed by the store".to_owned());
+                self.liveness.close("closed by the store".to_owned());
             }
         }
         self.note(result)
     }
 }
 
-impl AsyncWrite for Tap {
+impl AsyncWrite for MonitoredStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let result = ready!(Pin::new(&mut self.stream).poll_write(cx, bytes));
         self.note(result)

@@ -22,13 +22,13 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Code, Request, Status};
 
 use crate::config::Config;
-use crate::liveness::{Life, Tap};
+use crate::liveness::{Liveness, MonitoredStream};
 use crate::remotes::Remotes;
 
 /// How long a connection attempt waits for a store without a leader to learn of one. Below the connect timeout.
-const ELECTION_PATIENCE: Duration = Duration::from_millis(250);
+const ELECTION_WAIT_MAX: Duration = Duration::from_millis(250);
 /// Polling interval during that wait.
-const ELECTION_PAUSE: Duration = Duration::from_millis(20);
+const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The status of a session, for status pages and metrics.
 #[derive(Clone, Debug)]
@@ -72,7 +72,7 @@ impl Session {
         let (count, (publish, current)) = (remotes.len(), watch::channel(None));
         let (mut driver, handle) = Driver::new(Dialer {
             remotes: Arc::new(Mutex::new(remotes)),
-            terms: Arc::new(Terms {
+            settings: Arc::new(SessionSettings {
                 leader_only: config.leader_only,
                 channels: config.channels_per_store,
                 check_interval: config.leader_check_interval.max(Duration::from_millis(1)),
@@ -122,7 +122,7 @@ pub(crate) struct Link {
     turn: AtomicUsize,
     /// Whether any call on this link has succeeded.
     worked: AtomicBool,
-    life: Arc<Life>,
+    liveness: Arc<Liveness>,
 }
 
 impl Link {
@@ -133,7 +133,7 @@ impl Link {
 
     /// Waits until the link is declared dead, after which no response can arrive.
     pub(crate) async fn dead(&self) {
-        self.life.dead().await;
+        self.liveness.dead().await;
     }
 
     /// Records that a call on this link succeeded.
@@ -142,13 +142,13 @@ impl Link {
     }
 
     /// Records that the store responded to a call with "not leader".
-    pub(crate) fn doubt(&self) {
-        self.life.doubt();
+    pub(crate) fn mark_not_leader(&self) {
+        self.liveness.mark_not_leader();
     }
 }
 
 /// The settings that a session applies to each store it connects to.
-struct Terms {
+struct SessionSettings {
     leader_only: bool,
     channels: usize,
     check_interval: Duration,
@@ -158,7 +158,7 @@ struct Terms {
 
 struct Dialer {
     remotes: Arc<Mutex<Remotes>>,
-    terms: Arc<Terms>,
+    settings: Arc<SessionSettings>,
     publish: watch::Sender<Option<Arc<Link>>>,
 }
 
@@ -174,42 +174,42 @@ enum AttemptError {
 }
 
 impl Connector for Dialer {
-    type Connection = Held;
+    type Connection = SessionConnection;
     type Error = AttemptError;
 
-    fn connect(&mut self) -> Attempt<Held, AttemptError> {
+    fn connect(&mut self) -> Attempt<SessionConnection, AttemptError> {
         let (remote, endpoint) = lock(&self.remotes).choose();
-        let (remotes, terms) = (Arc::clone(&self.remotes), Arc::clone(&self.terms));
+        let (remotes, settings) = (Arc::clone(&self.remotes), Arc::clone(&self.settings));
         let publish = self.publish.clone();
         Box::pin(async move {
             let name = endpoint.uri().authority().map_or_else(String::new, ToString::to_string);
-            let life = Arc::new(Life::new(terms.channels));
-            let mut channels = Vec::with_capacity(terms.channels);
-            for connection in 0..terms.channels {
-                let channel = open(&endpoint, &life, connection).await.map_err(|error| {
+            let liveness = Arc::new(Liveness::new(settings.channels));
+            let mut channels = Vec::with_capacity(settings.channels);
+            for connection in 0..settings.channels {
+                let channel = open(&endpoint, &liveness, connection).await.map_err(|error| {
                     AttemptError::Connect { remote: name.clone(), reason: reasons(&error) }
                 })?;
                 if connection == 0 {
                     // Check the store before opening the other connections, because most stores are not the
                     // leader.
-                    examine(&channel, remote, &name, &remotes, &terms).await?;
+                    check_suitable(&channel, remote, &name, &remotes, &settings).await?;
                 }
                 channels.push(channel);
             }
             lock(&remotes).settle();
             tracing::debug!(remote = %name, "connected");
             let (turn, worked) = (AtomicUsize::new(0), AtomicBool::new(false));
-            let link = Arc::new(Link { name, channels, turn, worked, life });
+            let link = Arc::new(Link { name, channels, turn, worked, liveness });
             publish.send_replace(Some(Arc::clone(&link)));
-            let mut check = interval(terms.check_interval);
+            let mut check = interval(settings.check_interval);
             check.set_missed_tick_behavior(MissedTickBehavior::Delay);
             // Skip the immediate first tick, because the store has just been checked.
             check.reset();
-            Ok(Held {
+            Ok(SessionConnection {
                 link,
                 remote,
                 remotes,
-                terms,
+                settings,
                 publish,
                 check,
                 checks: JoinSet::new(),
@@ -224,31 +224,31 @@ impl Connector for Dialer {
 ///
 /// If the session needs the leader and the store knows of none, an election is in progress. The other stores
 /// would not know either, and trying them would quickly use up the attempts that have no back-off. So this
-/// polls the same store for up to `ELECTION_PATIENCE`.
-async fn examine(
+/// polls the same store for up to `ELECTION_WAIT_MAX`.
+async fn check_suitable(
     channel: &Channel,
     remote: usize,
     name: &str,
     remotes: &Mutex<Remotes>,
-    terms: &Terms,
+    settings: &SessionSettings,
 ) -> Result<(), AttemptError> {
-    let give_up = Instant::now() + ELECTION_PATIENCE;
+    let give_up = Instant::now() + ELECTION_WAIT_MAX;
     loop {
-        match (ask(channel, terms).await, terms.leader_only) {
+        match (ask(channel, settings).await, settings.leader_only) {
             (Ok(standing), leader_only) => {
                 lock(remotes).learn(remote, standing.member);
                 if !leader_only || standing.leads() {
                     return Ok(());
                 }
                 if standing.leader == 0 && Instant::now() < give_up {
-                    sleep(ELECTION_PAUSE).await;
+                    sleep(ELECTION_POLL_INTERVAL).await;
                     continue;
                 }
                 lock(remotes).suggest(remote, standing.leader);
                 return Err(AttemptError::NotLeader { remote: name.to_owned() });
             }
             // The store is responsive but does not know this RPC or keyspace. Let the actual calls report that.
-            (Err(status), false) if !is_unwell(&status) => return Ok(()),
+            (Err(status), false) if !is_unavailable(&status) => return Ok(()),
             (Err(status), _) => {
                 return Err(AttemptError::Unwell { remote: name.to_owned(), status: Box::new(status) });
             }
@@ -257,51 +257,51 @@ async fn examine(
 }
 
 /// Returns whether `status` means that the store cannot serve any request: a transport error or `Unavailable`.
-fn is_unwell(status: &Status) -> bool {
+fn is_unavailable(status: &Status) -> bool {
     std::error::Error::source(status).is_some() || status.code() == Code::Unavailable
 }
 
 /// A store's own member id and the id of the leader that it knows, or 0 for no leader.
-struct Standing {
+struct LeaderView {
     member: u64,
     leader: u64,
 }
 
-impl Standing {
+impl LeaderView {
     fn leads(&self) -> bool {
         self.leader != 0 && self.leader == self.member
     }
 }
 
-async fn ask(channel: &Channel, terms: &Terms) -> Result<Standing, Status> {
+async fn ask(channel: &Channel, settings: &SessionSettings) -> Result<LeaderView, Status> {
     let mut request = Request::new(StatusRequest {});
-    if let Some(keyspace) = &terms.keyspace {
+    if let Some(keyspace) = &settings.keyspace {
         request.metadata_mut().insert(KEYSPACE, keyspace.clone());
     }
     let answer = MaintenanceClient::new(channel.clone()).status(request).await?.into_inner();
-    Ok(Standing { member: answer.header.map_or(0, |header| header.member_id), leader: answer.leader })
+    Ok(LeaderView { member: answer.header.map_or(0, |header| header.member_id), leader: answer.leader })
 }
 
 /// Opens a channel that uses a single TCP connection and never reconnects.
 async fn open(
     endpoint: &Endpoint,
-    life: &Arc<Life>,
+    liveness: &Arc<Liveness>,
     connection: usize,
 ) -> Result<Channel, tonic::transport::Error> {
-    let (life, used) = (Arc::clone(life), AtomicBool::new(false));
+    let (liveness, used) = (Arc::clone(liveness), AtomicBool::new(false));
     let connector = tower::service_fn(move |uri: Uri| {
-        let (life, used) = (Arc::clone(&life), used.swap(true, Ordering::AcqRel));
+        let (liveness, used) = (Arc::clone(&liveness), used.swap(true, Ordering::AcqRel));
         async move {
             if used {
-                return Err(Spent.into());
+                return Err(ConnectionClosed.into());
             }
             let host = uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']');
-            let port = uri.port_u16().ok_or(Spent)?;
+            let port = uri.port_u16().ok_or(ConnectionClosed)?;
             let stream = TcpStream::connect((host, port)).await?;
             // Disable Nagle's algorithm, so that a request does not wait for the ACK of the previous one.
             stream.set_nodelay(true)?;
-            Ok::<_, Box<dyn std::error::Error + Send + Sync>>(TokioIo::new(Tap::new(
-                stream, life, connection,
+            Ok::<_, Box<dyn std::error::Error + Send + Sync>>(TokioIo::new(MonitoredStream::new(
+                stream, liveness, connection,
             )))
         }
     });
@@ -311,7 +311,7 @@ async fn open(
 /// The error of a channel whose only connection is closed. A call that gets this error was not sent.
 #[derive(Debug, thiserror::Error)]
 #[error("the connection is gone")]
-pub(crate) struct Spent;
+pub(crate) struct ConnectionClosed;
 
 /// Formats an error with its chain of causes, because outer transport errors have little detail.
 fn reasons(error: &dyn std::error::Error) -> String {
@@ -332,11 +332,11 @@ fn lock(remotes: &Mutex<Remotes>) -> MutexGuard<'_, Remotes> {
 }
 
 /// The driver's handle to a link. It lives as long as the driver keeps the session connected to this store.
-struct Held {
+struct SessionConnection {
     link: Arc<Link>,
     remote: usize,
     remotes: Arc<Mutex<Remotes>>,
-    terms: Arc<Terms>,
+    settings: Arc<SessionSettings>,
     publish: watch::Sender<Option<Arc<Link>>>,
     check: Interval,
     /// The leader check in flight, at most one. Aborted on drop.
@@ -347,39 +347,39 @@ struct Held {
     graceful: bool,
 }
 
-impl Connection for Held {
+impl Connection for SessionConnection {
     async fn event(&mut self) -> Event {
         loop {
-            let life = &self.link.life;
-            if let Some(reason) = life.closed() {
+            let liveness = &self.link.liveness;
+            if let Some(reason) = liveness.closed() {
                 return Event::Closed(format!("{}: {reason}", self.link.name));
             }
-            if let Some(reason) = life.sick() {
+            if let Some(reason) = liveness.sick() {
                 return Event::Sick(format!("{}: {reason}", self.link.name));
             }
-            if life.is_unsuitable() {
+            if liveness.is_unsuitable() {
                 self.graceful = true;
-                return Event::Unsuitable { remotes: self.terms.remotes };
+                return Event::Unsuitable { remotes: self.settings.remotes };
             }
-            if life.take_doubt() {
-                if self.terms.leader_only {
+            if liveness.take_not_leader() {
+                if self.settings.leader_only {
                     // Check first: the store may be the leader again by now, and otherwise it can name the leader.
                     self.check_leader();
                 } else if self.link.worked.load(Ordering::Relaxed) {
-                    life.mark_unsuitable();
+                    liveness.mark_unsuitable();
                 } else {
                     // No call has succeeded here. Back off, or the session would cycle through such stores
                     // forever.
-                    life.mark_sick("does not lead".to_owned());
+                    liveness.mark_sick("does not lead".to_owned());
                 }
                 continue;
             }
-            if life.take_heard() {
+            if liveness.take_received() {
                 return Event::Activity;
             }
             tokio::select! {
-                () = life.changed() => {}
-                _ = self.check.tick(), if self.terms.leader_only => self.check_leader(),
+                () = liveness.changed() => {}
+                _ = self.check.tick(), if self.settings.leader_only => self.check_leader(),
             }
         }
     }
@@ -390,38 +390,38 @@ impl Connection for Held {
         self.probes.abort_all();
         while self.probes.try_join_next().is_some() {}
         for channel in self.link.channels.clone() {
-            let terms = Arc::clone(&self.terms);
-            self.probes.spawn(async move { drop(ask(&channel, &terms).await) });
+            let settings = Arc::clone(&self.settings);
+            self.probes.spawn(async move { drop(ask(&channel, &settings).await) });
         }
     }
 }
 
-impl Held {
+impl SessionConnection {
     /// Starts a background check of whether the store is still the leader, unless one is already in flight.
     fn check_leader(&mut self) {
         while self.checks.try_join_next().is_some() {}
         if !self.checks.is_empty() {
             return;
         }
-        let (channel, terms, life) =
-            (self.link.channels[0].clone(), Arc::clone(&self.terms), Arc::clone(&self.link.life));
+        let (channel, settings, liveness) =
+            (self.link.channels[0].clone(), Arc::clone(&self.settings), Arc::clone(&self.link.liveness));
         let (remote, remotes) = (self.remote, Arc::clone(&self.remotes));
         self.checks.spawn(async move {
             // Probes detect an unresponsive store. This timeout only allows the next check to start.
-            let patience = terms.check_interval.max(Duration::from_secs(1));
-            match timeout(patience, ask(&channel, &terms)).await {
+            let check_timeout = settings.check_interval.max(Duration::from_secs(1));
+            match timeout(check_timeout, ask(&channel, &settings)).await {
                 Ok(Ok(standing)) if !standing.leads() => {
                     lock(&remotes).suggest(remote, standing.leader);
-                    life.mark_unsuitable();
+                    liveness.mark_unsuitable();
                 }
-                Ok(Err(status)) if is_unwell(&status) => life.mark_sick(status.message().to_owned()),
+                Ok(Err(status)) if is_unavailable(&status) => liveness.mark_sick(status.message().to_owned()),
                 _ => {}
             }
         });
     }
 }
 
-impl Drop for Held {
+impl Drop for SessionConnection {
     fn drop(&mut self) {
         self.publish.send_if_modified(|current| {
             let ours = current.as_ref().is_some_and(|current| Arc::ptr_eq(current, &self.link));
@@ -431,7 +431,7 @@ impl Drop for Held {
             ours
         });
         if !self.graceful {
-            self.link.life.condemn();
+            self.link.liveness.mark_dead();
         }
         tracing::debug!(remote = %self.link.name, graceful = self.graceful, "dropped");
     }
@@ -447,14 +447,14 @@ mod tests {
     async fn a_broken_channel_stays_broken() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = Endpoint::from_shared(format!("http://{}", listener.local_addr().unwrap())).unwrap();
-        let life = Arc::new(Life::new(1));
-        let (channel, accepted) = tokio::join!(open(&endpoint, &life, 0), listener.accept());
+        let liveness = Arc::new(Liveness::new(1));
+        let (channel, accepted) = tokio::join!(open(&endpoint, &liveness, 0), listener.accept());
         let channel = channel.unwrap();
         drop(accepted);
-        while life.closed().is_none() {
-            life.changed().await;
+        while liveness.closed().is_none() {
+            liveness.changed().await;
         }
-        let terms = Terms {
+        let settings = SessionSettings {
             leader_only: false,
             channels: 1,
             check_interval: Duration::from_secs(1),
@@ -462,8 +462,8 @@ mod tests {
             remotes: 1,
         };
         // The first call may still be attempted on the broken connection.
-        let _ = ask(&channel, &terms).await;
-        let status = ask(&channel, &terms).await.err().expect("the connection is gone");
+        let _ = ask(&channel, &settings).await;
+        let status = ask(&channel, &settings).await.err().expect("the connection is gone");
         assert!(is_unsent(std::error::Error::source(&status).unwrap()), "{status:?}");
         assert!(timeout(Duration::from_millis(50), listener.accept()).await.is_err(), "it connected again");
     }

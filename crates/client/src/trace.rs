@@ -9,9 +9,9 @@ use tonic::metadata::AsciiMetadataValue;
 use crate::idempotency::number;
 
 /// The header name.
-const PARENT: &str = "traceparent";
+const HEADER_NAME: &str = "traceparent";
 /// The position of the trace id in the header value, `00-TRACEID-SPANID-FLAGS`.
-const NAME: std::ops::Range<usize> = 3..35;
+const TRACE_ID_RANGE: std::ops::Range<usize> = 3..35;
 
 /// The `traceparent` value of one call, shared by all its attempts.
 #[derive(Clone, Debug)]
@@ -26,25 +26,25 @@ impl Trace {
     }
 
     pub(crate) fn put<T>(&self, request: &mut tonic::Request<T>) {
-        request.metadata_mut().insert(PARENT, self.0.clone());
+        request.metadata_mut().insert(HEADER_NAME, self.0.clone());
     }
 
     /// Attaches the trace id to the call's error status.
     pub(crate) fn mark(&self, mut status: Status) -> Status {
-        status.metadata_mut().insert(PARENT, self.0.clone());
+        status.metadata_mut().insert(HEADER_NAME, self.0.clone());
         status
     }
 }
 
 impl fmt::Display for Trace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.0.to_str().ok().and_then(|header| header.get(NAME)).unwrap_or_default())
+        f.write_str(self.0.to_str().ok().and_then(|header| header.get(TRACE_ID_RANGE)).unwrap_or_default())
     }
 }
 
 /// Returns the trace id that `Trace::mark` attached to `status`.
-pub(crate) fn name_of(status: &Status) -> Option<&str> {
-    status.metadata().get(PARENT)?.to_str().ok()?.get(NAME)
+pub(crate) fn id_of(status: &Status) -> Option<&str> {
+    status.metadata().get(HEADER_NAME)?.to_str().ok()?.get(TRACE_ID_RANGE)
 }
 
 #[cfg(test)]
@@ -60,8 +60,8 @@ mod tests {
         assert!(parts[1..3].iter().all(|part| part.bytes().any(|digit| digit != b'0')));
         assert_eq!(trace.to_string(), parts[1]);
         let failed = trace.mark(Status::unavailable("no"));
-        assert_eq!(name_of(&failed), Some(parts[1]));
-        assert_eq!(name_of(&Status::unavailable("no")), None);
+        assert_eq!(id_of(&failed), Some(parts[1]));
+        assert_eq!(id_of(&Status::unavailable("no")), None);
         assert_ne!(Trace::new().to_string(), trace.to_string());
     }
 }

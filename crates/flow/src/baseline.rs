@@ -23,16 +23,16 @@ impl LatencyBaseline {
     pub fn judge(&mut self, commands: u64, micros: u64, working: bool) -> bool {
         let mean = micros.checked_div(commands);
         let disturbed = match (mean, self.micros) {
-            (Some(mean), Some(usual)) => mean > usual + usual / 4 + SLACK_MICROS,
+            (Some(mean), Some(baseline)) => mean > baseline + baseline / 4 + SLACK_MICROS,
             (Some(_), None) => false,
             // Completions have just stopped, so the commands may be stuck.
             (None, _) => self.had_commands,
         };
         if let Some(mean) = mean {
-            let usual = self.micros.unwrap_or(mean);
+            let baseline = self.micros.unwrap_or(mean);
             // While elastic work runs, let the baseline rise only slowly, so that it does not absorb the slowdown.
-            let weight = if mean > usual && working { 256 } else { 8 };
-            self.micros = Some(usual.saturating_add(mean / weight).saturating_sub(usual / weight));
+            let weight = if mean > baseline && working { 256 } else { 8 };
+            self.micros = Some(baseline.saturating_add(mean / weight).saturating_sub(baseline / weight));
         }
         self.had_commands = commands > 0;
         disturbed

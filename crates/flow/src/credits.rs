@@ -37,7 +37,7 @@ struct Window {
     /// The window size at the last grant.
     size: u64,
     /// Whether the sender has used most of the window, or ran out before the next grant arrived.
-    pressed: bool,
+    is_limiting: bool,
     /// The offset that the sender needs for its next message. The stream is starving if this exceeds `granted`.
     wanted: u64,
 }
@@ -49,7 +49,7 @@ impl Window {
 }
 
 /// One stream's window is at most the budget divided by this.
-const WINDOW_PART: u64 = 8;
+const WINDOW_DIVISOR: u64 = 8;
 
 impl Credits {
     /// Creates credits for a budget of `budget_bytes`. Each stream gets at least `floor_bytes` while the budget allows.
@@ -76,7 +76,7 @@ impl Credits {
         let Some(window) = self.windows.get_mut(&stream) else { return };
         // A request proves that the window was too small. A receiver that processes data immediately never sees a full
         // window, although the sender waits for every grant.
-        window.pressed = true;
+        window.is_limiting = true;
         // An honest sender needs at most one message beyond what it has sent.
         let most = window.received.saturating_add(self.message_bytes.max(self.floor_bytes));
         window.wanted = window.wanted.max(offset.min(most));
@@ -115,7 +115,7 @@ impl Credits {
             return false;
         }
         window.received += bytes;
-        window.pressed |= allowed - bytes < window.size / 2;
+        window.is_limiting |= allowed - bytes < window.size / 2;
         true
     }
 
@@ -139,22 +139,22 @@ impl Credits {
         let fair = (budget - budget / 4) / streams.max(1);
         // While a stream starves, limit the others to the smaller of the fair share and the floor.
         let widest = if self.starving.is_empty() {
-            fair.min(budget / WINDOW_PART).max(floor)
+            fair.min(budget / WINDOW_DIVISOR).max(floor)
         } else {
             fair.min(floor)
         };
         // Double a window that was too small, but use at most half of the free budget beyond the reserve.
-        let wanted = if window.pressed { window.size.saturating_mul(2) } else { window.size };
+        let wanted = if window.is_limiting { window.size.saturating_mul(2) } else { window.size };
         let room = left.saturating_sub(reserve) / 2;
         let most = (window.open() + room).max(floor.min(window.open() + left));
         let target = wanted.clamp(floor.min(widest), widest).min(most);
         let granted = window.processed + target;
-        let news = granted.saturating_sub(window.granted);
+        let increase = granted.saturating_sub(window.granted);
         // Do not send a grant for a small increase, unless the sender has run out.
-        if news == 0 || (news < target / 4 && window.received < window.granted) {
+        if increase == 0 || (increase < target / 4 && window.received < window.granted) {
             return None;
         }
-        (window.granted, window.size, window.pressed) = (granted, target, false);
+        (window.granted, window.size, window.is_limiting) = (granted, target, false);
         Some(granted)
     }
 
@@ -300,17 +300,17 @@ mod tests {
         let mut sent = 0;
         for _ in 0..20 {
             // Grants arrive at the end of the round trip.
-            let mut news = allowed;
+            let mut increase = allowed;
             while allowed - sent >= MESSAGE {
                 assert!(credits.received(busy, MESSAGE));
                 sent += MESSAGE;
-                news = credits.processed(busy, MESSAGE).unwrap_or(news);
+                increase = credits.processed(busy, MESSAGE).unwrap_or(increase);
             }
             credits.wants(busy, sent + MESSAGE);
             while let Some((_, offset)) = credits.next_grant() {
-                news = offset;
+                increase = offset;
             }
-            allowed = news;
+            allowed = increase;
             assert!(credits.committed_bytes() <= credits.budget_bytes());
         }
         assert!(allowed - sent >= 4 << 20, "it has grown: {}", allowed - sent);

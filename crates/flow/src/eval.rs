@@ -5,7 +5,7 @@ use pontoon_raft_core::types::{ReplicaId, StoreId};
 
 use crate::class::Class;
 use crate::controller::{Controller, Link};
-use crate::limits::{Mode, TURN_BYTES};
+use crate::limits::{CONTENDED_ROUND_BYTES_MAX, Mode};
 use crate::plan::quorum;
 use crate::pools::Pools;
 
@@ -89,13 +89,15 @@ impl Controller {
         }
         if least > 0 {
             let contended = stores().any(|store| pools.is_contended(store, class, self.group));
-            return Verdict::Go { bytes: if contended { least.min(TURN_BYTES) } else { least } };
+            return Verdict::Go {
+                bytes: if contended { least.min(CONTENDED_ROUND_BYTES_MAX) } else { least },
+            };
         }
         let mut without: Vec<_> = stores().filter(|store| tokens(*store) == 0).collect();
         if without.is_empty() {
             // Tokens are available, so the command waits for the rate limit. Any store's wait queue will wake it.
             without.extend(stores().next());
-            pools.is_short();
+            pools.mark_limited();
         }
         for store in without {
             pools.wait_to_begin(store, class, self.group);

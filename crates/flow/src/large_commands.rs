@@ -20,7 +20,7 @@ const TARGET_MS: u64 = 100;
 /// Minimum window, in bytes. One command may always be in flight, whatever its size.
 const WINDOW_BYTES_MIN: u64 = 128 << 10;
 /// Number of small commands in one measurement of the base latency.
-const PROBES: u32 = 32;
+const LATENCY_SAMPLES: u32 = 32;
 /// Maximum window, equal to a group's limit on uncommitted bytes.
 const WINDOW_BYTES_MAX: u64 = 64 << 20;
 
@@ -34,7 +34,7 @@ pub enum Origin {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct UnderWay {
+struct InFlight {
     index: LogIndex,
     bytes: u64,
     /// The bytes of this command plus those in flight before it.
@@ -44,7 +44,7 @@ struct UnderWay {
 
 /// The base latency: the commit time of a small command while no large one is in flight.
 #[derive(Clone, Copy, Debug, Default)]
-struct Way {
+struct BaseLatency {
     /// Index and append time of the command being measured.
     probe: Option<(LogIndex, u64)>,
     /// Minimum latency in the current measurement, which has `probes` samples.
@@ -54,7 +54,7 @@ struct Way {
     known: u64,
 }
 
-impl Way {
+impl BaseLatency {
     fn appended(&mut self, now: u64, index: LogIndex) {
         self.probe.get_or_insert((index, now));
     }
@@ -64,7 +64,7 @@ impl Way {
         let took = now.saturating_sub(since);
         self.least = Some(self.least.map_or(took, |least| least.min(took)));
         self.probes += 1;
-        if self.probes >= PROBES {
+        if self.probes >= LATENCY_SAMPLES {
             (self.known, self.least, self.probes) = (self.least.unwrap_or(0), None, 0);
         }
     }
@@ -82,12 +82,12 @@ impl Way {
 /// The in-flight window for one group's large commands.
 #[derive(Clone, Debug)]
 pub struct LargeCommandWindow {
-    under_way: VecDeque<UnderWay>,
+    in_flight: VecDeque<InFlight>,
     /// Bytes that were permitted but are not yet appended. The host checks both origins before it appends anything.
     begun: u64,
     /// Limit on the bytes of large commands in flight.
-    window: u64,
-    way: Way,
+    limit: u64,
+    way: BaseLatency,
     last: Origin,
     /// Whether large commands had to wait in the last scan, by origin.
     waits: [bool; 2],
@@ -96,10 +96,10 @@ pub struct LargeCommandWindow {
 impl Default for LargeCommandWindow {
     fn default() -> Self {
         Self {
-            under_way: VecDeque::new(),
+            in_flight: VecDeque::new(),
             begun: 0,
-            window: WINDOW_BYTES_MAX,
-            way: Way::default(),
+            limit: WINDOW_BYTES_MAX,
+            way: BaseLatency::default(),
             last: Origin::Here,
             waits: [false; 2],
         }
@@ -109,18 +109,18 @@ impl Default for LargeCommandWindow {
 impl LargeCommandWindow {
     /// Returns the bytes in flight, including those not yet appended.
     fn held(&self) -> u64 {
-        self.begun + self.under_way.iter().map(|one| one.bytes).sum::<u64>()
+        self.begun + self.in_flight.iter().map(|one| one.bytes).sum::<u64>()
     }
 
     /// Returns whether a large command is being replicated, which would delay the next appended entry.
     #[must_use]
     pub fn is_busy(&self) -> bool {
-        !self.under_way.is_empty()
+        !self.in_flight.is_empty()
     }
 
     /// Forgets all commands in flight. Call it when the leader or the term changes.
     pub fn clear(&mut self) {
-        self.under_way.clear();
+        self.in_flight.clear();
         self.begun = 0;
         self.way.probe = None;
     }
@@ -135,9 +135,9 @@ impl LargeCommandWindow {
         if bytes >= LARGE_BYTES {
             self.begun = self.begun.saturating_sub(bytes);
             let together = self.held() + bytes;
-            self.under_way.push_back(UnderWay { index, bytes, together, since: now });
+            self.in_flight.push_back(InFlight { index, bytes, together, since: now });
             self.way.probe = None;
-        } else if self.under_way.is_empty() {
+        } else if self.in_flight.is_empty() {
             self.way.appended(now, index);
         }
     }
@@ -145,12 +145,12 @@ impl LargeCommandWindow {
     /// Records that the log is committed up to `index`, and adapts the window.
     pub fn committed(&mut self, now: u64, index: LogIndex) {
         self.way.committed(now, index);
-        while let Some(one) = self.under_way.front().copied().filter(|one| one.index <= index) {
-            self.under_way.pop_front();
+        while let Some(one) = self.in_flight.front().copied().filter(|one| one.index <= index) {
+            self.in_flight.pop_front();
             let took = now.saturating_sub(one.since).saturating_sub(self.way.takes()).max(1);
-            self.window = match took {
-                ..=TARGET_MS if 2 * took <= TARGET_MS => self.window.saturating_mul(2),
-                ..=TARGET_MS => self.window,
+            self.limit = match took {
+                ..=TARGET_MS if 2 * took <= TARGET_MS => self.limit.saturating_mul(2),
+                ..=TARGET_MS => self.limit,
                 // Shrink to the bytes that would have committed within the target.
                 _ => one.together * TARGET_MS / took,
             }
@@ -186,28 +186,28 @@ pub struct QueueScan {
 
 impl QueueScan {
     /// Returns whether the window permits a command of `bytes`, and reserves space for it if it is large.
-    pub fn passes(&mut self, berths: &mut LargeCommandWindow, bytes: u64) -> bool {
+    pub fn passes(&mut self, window: &mut LargeCommandWindow, bytes: u64) -> bool {
         if bytes < LARGE_BYTES {
             return true;
         }
-        let fits = self.begins == 0 || self.begins + bytes <= berths.window;
+        let fits = self.begins == 0 || self.begins + bytes <= window.limit;
         if self.may_begin && fits {
             self.begins += bytes;
-            berths.begun += bytes;
-            berths.last = self.from;
+            window.begun += bytes;
+            window.last = self.from;
             return true;
         }
         // Large commands stay in FIFO order.
         self.may_begin = false;
-        berths.waits[self.from as usize] = true;
+        window.waits[self.from as usize] = true;
         false
     }
 
     /// Releases the reservation of a permitted command that is held back for another reason.
-    pub fn stays(&mut self, berths: &mut LargeCommandWindow, bytes: u64) {
+    pub fn stays(&mut self, window: &mut LargeCommandWindow, bytes: u64) {
         if bytes >= LARGE_BYTES {
             self.begins = self.begins.saturating_sub(bytes);
-            berths.begun = berths.begun.saturating_sub(bytes);
+            window.begun = window.begun.saturating_sub(bytes);
         }
     }
 }
@@ -220,8 +220,8 @@ mod tests {
 
     /// Simulates closed-loop clients with large commands on a link of `rate` bytes per second. Returns the longest
     /// commit latency after the warm-up, in milliseconds, and the number of completed commands per origin.
-    fn play(clients: [usize; 2], rate: u64, ms: u64) -> (u64, [usize; 2]) {
-        let mut berths = LargeCommandWindow::default();
+    fn simulate(clients: [usize; 2], rate: u64, ms: u64) -> (u64, [usize; 2]) {
+        let mut window = LargeCommandWindow::default();
         let (mut waiting, mut on_the_way) = (clients, VecDeque::new());
         let (mut last, mut longest, mut done) = (0, 0, [0; 2]);
         for now in 0..ms {
@@ -240,18 +240,18 @@ mod tests {
                     on_the_way.pop_front();
                 }
             }
-            berths.committed(now, LogIndex(last - on_the_way.len() as u64));
+            window.committed(now, LogIndex(last - on_the_way.len() as u64));
             // Append only after both origins were scanned, as the host does.
             let mut begun = Vec::new();
             for from in [Origin::Elsewhere, Origin::Here] {
-                let mut look = berths.look(from);
-                let passed = (0..waiting[from as usize]).filter(|_| look.passes(&mut berths, MIB)).count();
+                let mut look = window.look(from);
+                let passed = (0..waiting[from as usize]).filter(|_| look.passes(&mut window, MIB)).count();
                 waiting[from as usize] -= passed;
                 begun.extend(std::iter::repeat_n(from, passed));
             }
             for from in begun {
                 last += 1;
-                berths.appended(now, LogIndex(last), MIB);
+                window.appended(now, LogIndex(last), MIB);
                 on_the_way.push_back((now, MIB, from));
             }
         }
@@ -260,55 +260,55 @@ mod tests {
 
     #[test]
     fn on_a_slow_link_one_goes_after_the_other() {
-        let (longest, done) = play([8, 8], 10_000_000, 20_000);
+        let (longest, done) = simulate([8, 8], 10_000_000, 20_000);
         assert!(longest <= 110, "{longest} ms");
         let all = done[0] + done[1];
         assert!(all >= 175, "the link is never idle for long: {done:?}");
         assert!(done[0].abs_diff(done[1]) <= all / 10, "both have their turn: {done:?}");
-        let (_, done) = play([0, 3], 10_000_000, 2_000);
+        let (_, done) = simulate([0, 3], 10_000_000, 2_000);
         assert!(done[1] >= 17, "who is alone waits for nobody: {done:?}");
     }
 
     #[test]
     fn a_quick_link_is_kept_full() {
-        let (longest, done) = play([16, 16], 1_000_000_000, 5_000);
+        let (longest, done) = simulate([16, 16], 1_000_000_000, 5_000);
         assert!(done[0] + done[1] >= 4_500, "{done:?} in {longest} ms each");
     }
 
     /// Every command takes about 150 ms, regardless of its size.
     #[test]
     fn a_long_way_is_no_slow_one() {
-        let mut berths = LargeCommandWindow::default();
+        let mut window = LargeCommandWindow::default();
         let mut last = 0;
         for turn in 0..40_u64 {
             let now = turn * 1000;
-            berths.appended(now, LogIndex(last + 1), 100);
-            berths.committed(now + 150, LogIndex(last + 1));
-            berths.appended(now + 200, LogIndex(last + 2), MIB);
-            berths.committed(now + 360, LogIndex(last + 2));
+            window.appended(now, LogIndex(last + 1), 100);
+            window.committed(now + 150, LogIndex(last + 1));
+            window.appended(now + 200, LogIndex(last + 2), MIB);
+            window.committed(now + 360, LogIndex(last + 2));
             last += 2;
         }
-        let mut look = berths.look(Origin::Here);
-        assert_eq!((0..16).filter(|_| look.passes(&mut berths, MIB)).count(), 16);
+        let mut look = window.look(Origin::Here);
+        assert_eq!((0..16).filter(|_| look.passes(&mut window, MIB)).count(), 16);
     }
 
     #[test]
     fn small_commands_always_pass() {
-        let mut berths = LargeCommandWindow::default();
-        berths.appended(0, LogIndex(1), MIB);
-        berths.committed(1_000, LogIndex(1));
-        berths.appended(1_000, LogIndex(2), MIB);
-        let mut look = berths.look(Origin::Here);
-        let mut passes = |bytes| look.passes(&mut berths, bytes);
+        let mut window = LargeCommandWindow::default();
+        window.appended(0, LogIndex(1), MIB);
+        window.committed(1_000, LogIndex(1));
+        window.appended(1_000, LogIndex(2), MIB);
+        let mut look = window.look(Origin::Here);
+        let mut passes = |bytes| look.passes(&mut window, bytes);
         assert!(passes(100) && !passes(MIB) && passes(LARGE_BYTES - 1));
         assert!(!passes(LARGE_BYTES), "it does not overtake the one before it");
-        berths.clear();
-        assert!(berths.look(Origin::Here).passes(&mut berths, MIB));
-        assert!(!berths.look(Origin::Elsewhere).passes(&mut berths, 64 * MIB), "it is about to be appended");
-        berths.not_begun();
-        let mut look = berths.look(Origin::Elsewhere);
-        assert!(look.passes(&mut berths, MIB));
-        look.stays(&mut berths, MIB);
-        assert!(berths.look(Origin::Elsewhere).passes(&mut berths, 64 * MIB), "nothing is under way");
+        window.clear();
+        assert!(window.look(Origin::Here).passes(&mut window, MIB));
+        assert!(!window.look(Origin::Elsewhere).passes(&mut window, 64 * MIB), "it is about to be appended");
+        window.not_begun();
+        let mut look = window.look(Origin::Elsewhere);
+        assert!(look.passes(&mut window, MIB));
+        look.stays(&mut window, MIB);
+        assert!(window.look(Origin::Elsewhere).passes(&mut window, 64 * MIB), "nothing is under way");
     }
 }

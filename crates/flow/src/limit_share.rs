@@ -1,7 +1,7 @@
 //! Distributed rate limiting: divides one limit among stores in proportion to their demand.
 
 /// Fraction of the limit that is divided evenly, so a store without recent demand can still admit requests.
-const EVEN: f64 = 0.1;
+const EVEN_FRACTION: f64 = 0.1;
 
 /// Returns this store's fraction of a shared limit. `own` is its recent demand, and `others` is the demand at the other
 /// stores that share the limit. The fractions of all stores add up to 1.
@@ -16,7 +16,7 @@ const EVEN: f64 = 0.1;
 pub fn part_of(own: u64, others: &[u64]) -> f64 {
     let stores = others.len() as f64 + 1.0;
     let all = own as f64 + others.iter().map(|asked| *asked as f64).sum::<f64>();
-    if all == 0.0 { 1.0 / stores } else { EVEN / stores + (1.0 - EVEN) * own as f64 / all }
+    if all == 0.0 { 1.0 / stores } else { EVEN_FRACTION / stores + (1.0 - EVEN_FRACTION) * own as f64 / all }
 }
 
 #[cfg(test)]

@@ -10,13 +10,13 @@ pub const FORCED_BYTES_MAX: u64 = 2 * POOL_BYTES_MAX;
 /// Minimum grant to a send queue. Smaller grants would send entries one by one.
 pub(crate) const GRANT_BYTES_MIN: u64 = 4 << 10;
 /// A send queue may be granted this much even if it overdraws the elastic rate limit. Later grants repay the debt.
-pub(crate) const GRANT_BYTES_PACED: u64 = 32 << 10;
+pub(crate) const GRANT_OVERDRAFT_BYTES: u64 = 32 << 10;
 /// Maximum grant to a send queue while no other queue waits.
 pub(crate) const GRANT_BYTES_MAX: u64 = 4 << 20;
 /// Maximum grant while other queues wait. It is about one append message, so many groups are served round-robin.
 pub(crate) const GRANT_BYTES_SHARED: u64 = 256 << 10;
 /// Maximum bytes that a group may propose in one round while other groups wait for the same stores.
-pub(crate) const TURN_BYTES: u64 = 1 << 20;
+pub(crate) const CONTENDED_ROUND_BYTES_MAX: u64 = 1 << 20;
 /// Maximum payload of a Raft probe, if the store has tokens. Probes hold no tokens (I7), so this must be small.
 pub(crate) const PROBE_BYTES: u64 = 4 << 10;
 

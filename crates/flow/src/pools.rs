@@ -6,9 +6,11 @@ use pontoon_raft_core::types::{GroupId, StoreId};
 
 use crate::class::{Bytes, Class, PerClass};
 use crate::fifo::Fifo;
-use crate::limits::{GRANT_BYTES_MAX, GRANT_BYTES_MIN, GRANT_BYTES_PACED, GRANT_BYTES_SHARED, Limits, Mode};
+use crate::limits::{
+    GRANT_BYTES_MAX, GRANT_BYTES_MIN, GRANT_BYTES_SHARED, GRANT_OVERDRAFT_BYTES, Limits, Mode,
+};
 use crate::queues::{Queues, StreamKey};
-use crate::rate_limit::Pace;
+use crate::rate_limit::ElasticRateLimit;
 use crate::window::Window;
 
 /// One token pool. It stores the held tokens instead of the available ones, so a return can never exceed the limit, and
@@ -75,7 +77,7 @@ pub(crate) struct StorePools {
 
 impl StorePools {
     /// Returns whether no group or send queue waits for this store's tokens.
-    fn serves_nobody(&self) -> bool {
+    fn has_no_waiters(&self) -> bool {
         self.queues.is_empty() && Class::ALL.into_iter().all(|class| self.waiting.get(class).is_empty())
     }
 
@@ -140,7 +142,7 @@ pub struct Pools {
     wakes: BTreeSet<GroupId>,
     unaccounted: u64,
     /// The rate limit of elastic work, over all destinations.
-    pace: Pace,
+    rate_limit: ElasticRateLimit,
     /// The destination that was served first in the last dispatch.
     first: Option<StoreId>,
 }
@@ -190,11 +192,11 @@ impl Pools {
     /// since the last call, and `micros` their total latency from proposal to response; the rate limit adapts to them.
     /// Call this in every iteration of the host's loop, and at the time that [`next_pass`](Self::next_pass) returns.
     pub fn pass(&mut self, now: u64, commands: u64, micros: u64) {
-        self.pace.pass(now, commands, micros);
+        self.rate_limit.pass(now, commands, micros);
         let mut grown = false;
         let with_queues = self.stores.values().filter(|p| !p.queues.is_empty() || !p.grants.is_empty());
         if let Some(bytes) = with_queues.map(|pools| pools.queues.bytes()).reduce(u64::saturating_add) {
-            self.pace.has_queues(bytes);
+            self.rate_limit.has_queues(bytes);
         }
         for pools in self.stores.values_mut() {
             grown |= pools.window.pass(now, pools.send.held.total());
@@ -214,13 +216,13 @@ impl Pools {
                     && pools.turn.elastic.is_none()
                     && (pools.stalled || pools.eval_available(limits, Class::Elastic) > 0))
         };
-        self.stores.values().any(waits).then(|| self.pace.next_pass())
+        self.stores.values().any(waits).then(|| self.rate_limit.next_pass())
     }
 
     /// Returns the current rate limit of elastic work, in bytes per second.
     #[must_use]
     pub const fn elastic_bytes_per_second(&self) -> u64 {
-        self.pace.rate()
+        self.rate_limit.rate()
     }
 
     /// Takes the groups whose tokens have become available. The host must soon call
@@ -316,17 +318,17 @@ impl Pools {
 
     /// Returns the bytes that the elastic rate limit allows now, regardless of tokens.
     pub(crate) fn allowance(&self) -> u64 {
-        self.pace.allowance()
+        self.rate_limit.allowance()
     }
 
     /// Charges the rate limit for elastic work outside a grant: proposed commands, or bytes sent beyond a grant.
     pub(crate) fn spend(&mut self, bytes: u64) {
-        self.pace.spend(bytes);
+        self.rate_limit.spend(bytes);
     }
 
     /// Records that elastic commands are waiting only for the rate limit.
-    pub(crate) fn is_short(&mut self) {
-        self.pace.is_short();
+    pub(crate) fn mark_limited(&mut self) {
+        self.rate_limit.mark_limited();
     }
 
     /// Returns the bytes that may still be forced onto `store`.
@@ -349,7 +351,7 @@ impl Pools {
     /// Reclassifies the evaluation tokens of regular entries that joined a send queue, which is sent at elastic
     /// priority.
     pub(crate) fn eval_becomes_elastic(&mut self, store: StoreId, regular: u64) {
-        self.pace.queued(regular);
+        self.rate_limit.queued(regular);
         self.take_eval(store, Bytes::of(Class::Elastic, regular));
         self.give(store, Held { eval: Bytes::of(Class::Regular, regular), ..Held::default() });
     }
@@ -409,7 +411,7 @@ impl Pools {
     pub(crate) fn give_grant(&mut self, store: StoreId, bytes: u64) {
         let send = Bytes::of(Class::Elastic, bytes);
         self.of(store).counters.deducted -= send;
-        self.pace.give_back(bytes);
+        self.rate_limit.refund(bytes);
         self.give(store, Held { send, ..Held::default() });
     }
 
@@ -460,7 +462,7 @@ impl Pools {
     }
 
     pub(crate) fn dispatch_all(&mut self) {
-        if self.stores.values().all(StorePools::serves_nobody) {
+        if self.stores.values().all(StorePools::has_no_waiters) {
             return;
         }
         // Rotate the first destination, because all of them share the rate limit.
@@ -475,24 +477,24 @@ impl Pools {
 
     /// Grants the available tokens of `store` to its waiters, in FIFO order.
     pub(crate) fn dispatch(&mut self, store: StoreId) {
-        let (limits, pace) = (self.limits, &mut self.pace);
+        let (limits, rate_limit) = (self.limits, &mut self.rate_limit);
         let pools = self.stores.entry(store).or_default();
         while let Ok(available @ 1..) = u64::try_from(pools.send.available(&limits, Class::Elastic)) {
             if pools.queues.is_empty() {
                 break;
             }
-            let allowance = pace.allowance();
+            let allowance = rate_limit.allowance();
             if allowance == 0 {
-                pace.is_short();
+                rate_limit.mark_limited();
                 break;
             }
             let Some((key, wants)) = pools.queues.pop() else { break };
             let most = if pools.queues.is_empty() { GRANT_BYTES_MAX } else { GRANT_BYTES_SHARED };
             // Overdraw the rate limit if necessary: even a tiny message costs both stores a loop iteration.
-            let paced = allowance.max(GRANT_BYTES_PACED);
+            let paced = allowance.max(GRANT_OVERDRAFT_BYTES);
             let bytes = available.min(most).min(wants).min(paced).max(GRANT_BYTES_MIN);
             let send = Bytes::of(Class::Elastic, bytes);
-            pace.spend(bytes);
+            rate_limit.spend(bytes);
             pools.send.held += send;
             pools.counters.deducted += send;
             pools.grants.insert(key, bytes);
@@ -506,8 +508,8 @@ impl Pools {
             {
                 continue;
             }
-            if class == Class::Elastic && pace.allowance() == 0 {
-                pace.is_short();
+            if class == Class::Elastic && rate_limit.allowance() == 0 {
+                rate_limit.mark_limited();
                 continue;
             }
             if let Some(group) = pools.waiting.get_mut(class).pop() {

@@ -13,11 +13,11 @@
 use crate::baseline::LatencyBaseline;
 
 /// Minimum sampling interval, in milliseconds.
-const JUDGE_MS: u64 = 100;
-/// An interval also needs this many regular commands to be meaningful, unless it reaches `JUDGE_MS_MAX`.
-const JUDGE_COMMANDS: u64 = 32;
+const SAMPLE_MS_MIN: u64 = 100;
+/// An interval also needs this many regular commands to be meaningful, unless it reaches `SAMPLE_MS_MAX`.
+const SAMPLE_COMMANDS_MIN: u64 = 32;
 /// Maximum sampling interval, in milliseconds.
-const JUDGE_MS_MAX: u64 = 1_000;
+const SAMPLE_MS_MAX: u64 = 1_000;
 /// Base of the rate floor while send queues exist, in bytes per second. The floor adds 1.25 times their growth rate.
 const RATE_MIN: u64 = 512 << 10;
 /// The floor also adds the backlog divided by this time, which drains 63 % of it in that time. A follower that lacks a
@@ -25,10 +25,10 @@ const RATE_MIN: u64 = 512 << 10;
 const BACKLOG_SECONDS: u64 = 300;
 /// Latency of regular commands, in microseconds, above which the store counts as overloaded and close to rejecting
 /// them. Beyond it, `BACKLOG_SECONDS` is stretched in proportion to the latency.
-const STRAIN_MICROS: u64 = 50_000;
+const OVERLOAD_LATENCY_MICROS: u64 = 50_000;
 /// Maximum factor by which `BACKLOG_SECONDS` is stretched. A follower that never catches up is worse than slow
 /// commands.
-const STRAIN_MAX: u64 = 10;
+const OVERLOAD_FACTOR_MAX: u64 = 10;
 /// A store with at most this many regular commands per second is lightly loaded. It has spare capacity, and its few
 /// latency samples are too noisy to control the rate.
 const LIGHT_COMMANDS_PER_SECOND: u64 = 1_000;
@@ -50,55 +50,55 @@ const STEP_MS: u64 = 5;
 
 /// A token bucket whose rate adapts to the latency of regular commands.
 #[derive(Clone, Debug)]
-pub(crate) struct Pace {
+pub(crate) struct ElasticRateLimit {
     /// The refill rate, in bytes per second.
     rate: u64,
     /// The rate after the last slowdown, like TCP's slow-start threshold. The rate grows fast below it and slowly above
     /// it.
-    good: u64,
+    threshold: u64,
     /// The bucket's balance, in bytes; negative if overdrawn.
     allowance: i64,
     refilled_at: u64,
-    judged_at: u64,
-    /// Regular commands completed since `judged_at`. `micros` is their total latency.
+    sampled_at: u64,
+    /// Regular commands completed since `sampled_at`. `micros` is their total latency.
     commands: u64,
     micros: u64,
-    /// Bytes spent since `judged_at`. `queued` counts the bytes that joined send queues.
+    /// Bytes spent since `sampled_at`. `queued` counts the bytes that joined send queues.
     spent: u64,
     queued: u64,
-    /// Whether work had to wait for the rate limit since `judged_at`.
+    /// Whether work had to wait for the rate limit since `sampled_at`.
     short: bool,
-    /// Peak size of the send queues since `judged_at`, in bytes; `None` if there were none.
+    /// Peak size of the send queues since `sampled_at`, in bytes; `None` if there were none.
     backlog: Option<u64>,
     /// The baseline latency of regular commands.
-    usual: LatencyBaseline,
+    baseline: LatencyBaseline,
     /// Moving average of their latency, in microseconds.
     recent: u64,
 }
 
-impl Default for Pace {
+impl Default for ElasticRateLimit {
     fn default() -> Self {
-        let mut pace = Self {
+        let mut limit = Self {
             rate: RATE_MIN,
-            good: RATE_MAX,
+            threshold: RATE_MAX,
             allowance: 0,
             refilled_at: 0,
-            judged_at: 0,
+            sampled_at: 0,
             commands: 0,
             micros: 0,
             spent: 0,
             queued: 0,
             short: false,
             backlog: None,
-            usual: LatencyBaseline::default(),
+            baseline: LatencyBaseline::default(),
             recent: 0,
         };
-        pace.allowance = pace.burst();
-        pace
+        limit.allowance = limit.burst();
+        limit
     }
 }
 
-impl Pace {
+impl ElasticRateLimit {
     fn burst(&self) -> i64 {
         i64::try_from((self.rate / 1000 * BURST_MS).max(BURST_BYTES_MIN)).unwrap_or(i64::MAX)
     }
@@ -120,7 +120,7 @@ impl Pace {
     }
 
     /// Refunds bytes that were charged but not used.
-    pub(crate) fn give_back(&mut self, bytes: u64) {
+    pub(crate) fn refund(&mut self, bytes: u64) {
         self.spent = self.spent.saturating_sub(bytes);
         self.allowance = self.allowance.saturating_add_unsigned(bytes).min(self.burst());
     }
@@ -136,7 +136,7 @@ impl Pace {
     }
 
     /// Records that work is waiting only for the rate limit.
-    pub(crate) fn is_short(&mut self) {
+    pub(crate) fn mark_limited(&mut self) {
         self.short = true;
     }
 
@@ -157,51 +157,52 @@ impl Pace {
             self.allowance =
                 self.allowance.saturating_add(i64::try_from(more).unwrap_or(i64::MAX)).min(self.burst());
         }
-        let judged = now.saturating_sub(self.judged_at);
-        if judged >= JUDGE_MS_MAX || (judged >= JUDGE_MS && self.commands >= JUDGE_COMMANDS) {
-            self.judge(judged);
-            self.judged_at = now;
+        let judged = now.saturating_sub(self.sampled_at);
+        if judged >= SAMPLE_MS_MAX || (judged >= SAMPLE_MS_MIN && self.commands >= SAMPLE_COMMANDS_MIN) {
+            self.adapt_rate(judged);
+            self.sampled_at = now;
         }
     }
 
     /// Returns the rate after `steps` periods of 100 ms without a slowdown. A quiet store has longer sampling
     /// intervals, so it takes several steps at once, always at the fast growth rate.
     fn grown(&self, steps: u64) -> u64 {
-        let fast = |rate| rate < self.good || self.commands < JUDGE_COMMANDS;
+        let fast = |rate| rate < self.threshold || self.commands < SAMPLE_COMMANDS_MIN;
         let step = |rate: u64, _| (rate + rate / if fast(rate) { 8 } else { 64 }).min(RATE_MAX);
-        (0..steps.clamp(1, JUDGE_MS_MAX / JUDGE_MS)).fold(self.rate, step)
+        (0..steps.clamp(1, SAMPLE_MS_MAX / SAMPLE_MS_MIN)).fold(self.rate, step)
     }
 
-    fn judge(&mut self, judged_ms: u64) {
-        let disturbed = self.usual.judge(self.commands, self.micros, self.spent > 0);
+    fn adapt_rate(&mut self, judged_ms: u64) {
+        let disturbed = self.baseline.judge(self.commands, self.micros, self.spent > 0);
         if let Some(mean) = self.micros.checked_div(self.commands) {
             self.recent = self.recent - self.recent / 8 + mean / 8;
         }
         let rate = if disturbed {
             let less = self.rate / 4 * 3;
             if self.commands > 0 {
-                self.good = less;
+                self.threshold = less;
             }
             // Without completed commands, either they are stuck or the load has stopped. Neither is a reason to change
-            // `good`.
+            // `threshold`.
             less
         } else if self.short {
-            self.grown(judged_ms / JUDGE_MS)
+            self.grown(judged_ms / SAMPLE_MS_MIN)
         } else if self.spent == 0 && self.rate > RATE_MIN {
             // Decay while idle: the last good rate may not be good when elastic work resumes.
-            self.good = RATE_MAX;
+            self.threshold = RATE_MAX;
             self.rate - (self.rate - RATE_MIN) / 8
         } else {
             self.rate
         };
         let growth = self.queued.saturating_mul(1000) / judged_ms.max(1);
         let least = if let Some(backlog) = self.backlog {
-            let seconds = BACKLOG_SECONDS * self.recent.clamp(STRAIN_MICROS, STRAIN_MAX * STRAIN_MICROS)
-                / STRAIN_MICROS;
+            let seconds = BACKLOG_SECONDS
+                * self.recent.clamp(OVERLOAD_LATENCY_MICROS, OVERLOAD_FACTOR_MAX * OVERLOAD_LATENCY_MICROS)
+                / OVERLOAD_LATENCY_MICROS;
             let more = growth.saturating_add(growth / 4).saturating_add(backlog / seconds);
             let is_stuck = disturbed && self.commands == 0;
             let is_light = self.commands.saturating_mul(1000) <= LIGHT_COMMANDS_PER_SECOND * judged_ms
-                && self.recent <= self.usual.micros().saturating_mul(2).min(STRAIN_MICROS);
+                && self.recent <= self.baseline.micros().saturating_mul(2).min(OVERLOAD_LATENCY_MICROS);
             more.saturating_add(if is_light && !is_stuck { LIGHT_RATE_MIN } else { RATE_MIN }).min(RATE_MAX)
         } else {
             COMMANDS_RATE_MIN
@@ -218,7 +219,14 @@ mod tests {
 
     /// Simulates a store on which a regular command takes 1 ms, and longer when elastic work exceeds `room` bytes per
     /// second. Returns the mean elastic rate and the mean latency of the last ten seconds.
-    fn play(pace: &mut Pace, from: u64, seconds: u64, room: u64, elastic: bool, growth: u64) -> (u64, u64) {
+    fn simulate(
+        limit: &mut ElasticRateLimit,
+        from: u64,
+        seconds: u64,
+        room: u64,
+        elastic: bool,
+        growth: u64,
+    ) -> (u64, u64) {
         let (mut spent, mut micros, mut recent) = (0, 0, 0u64);
         let steps = seconds * 200;
         for step in 0..steps {
@@ -226,15 +234,15 @@ mod tests {
             // The elastic rate over about the last 100 ms.
             let load = recent * 10;
             let took = 1_000 + load.saturating_sub(room) / 1_000;
-            pace.pass(now, 10, 10 * took);
+            limit.pass(now, 10, 10 * took);
             recent -= recent / 20;
             if elastic {
-                let bytes = pace.allowance();
-                pace.spend(bytes);
-                pace.is_short();
-                pace.queued(growth / 200);
+                let bytes = limit.allowance();
+                limit.spend(bytes);
+                limit.mark_limited();
+                limit.queued(growth / 200);
                 if growth > 0 {
-                    pace.has_queues(0);
+                    limit.has_queues(0);
                 }
                 recent += bytes;
                 if step + 2_000 >= steps {
@@ -249,9 +257,9 @@ mod tests {
     #[test]
     fn it_uses_the_room_that_there_is_and_regular_commands_hardly_notice() {
         for room in [8 << 20, 50 << 20, 200 << 20] {
-            let mut pace = Pace::default();
-            play(&mut pace, 0, 5, room, false, 0);
-            let (rate, took) = play(&mut pace, 5_000, 40, room, true, 0);
+            let mut limit = ElasticRateLimit::default();
+            simulate(&mut limit, 0, 5, room, false, 0);
+            let (rate, took) = simulate(&mut limit, 5_000, 40, room, true, 0);
             assert!(rate > room / 2 && rate < room + room / 4, "{rate} of {room}");
             assert!(took < 1_600, "{took} us with room for {room}");
         }
@@ -259,25 +267,25 @@ mod tests {
 
     #[test]
     fn without_regular_commands_it_grows_without_a_bound() {
-        let mut pace = Pace::default();
+        let mut limit = ElasticRateLimit::default();
         for now in (0..90_000).step_by(5) {
-            pace.pass(now, 0, 0);
-            pace.spend(pace.allowance());
-            pace.is_short();
+            limit.pass(now, 0, 0);
+            limit.spend(limit.allowance());
+            limit.mark_limited();
         }
-        assert_eq!(pace.rate(), RATE_MAX);
+        assert_eq!(limit.rate(), RATE_MAX);
         for now in (90_000..210_000).step_by(5) {
-            pace.pass(now, 0, 0);
+            limit.pass(now, 0, 0);
         }
-        assert!(pace.rate() < 2 * RATE_MIN, "what was once fast need not be so later: {}", pace.rate());
+        assert!(limit.rate() < 2 * RATE_MIN, "what was once fast need not be so later: {}", limit.rate());
     }
 
     #[test]
     fn a_queue_is_fed_faster_than_it_grows_even_if_that_disturbs() {
-        let mut pace = Pace::default();
-        play(&mut pace, 0, 5, 0, false, 0);
+        let mut limit = ElasticRateLimit::default();
+        simulate(&mut limit, 0, 5, 0, false, 0);
         let growth = 10 << 20;
-        let (rate, took) = play(&mut pace, 5_000, 30, 1 << 20, true, growth);
+        let (rate, took) = simulate(&mut limit, 5_000, 30, 1 << 20, true, growth);
         assert!(rate >= growth + growth / 5, "{rate}");
         assert!(took > 2_000, "the test is about a store that suffers: {took} us");
     }
@@ -285,19 +293,19 @@ mod tests {
     /// Returns the seconds needed to drain 512 MiB while regular commands take `micros` each. Commands are fast now and
     /// then, because a constant latency would become the baseline and no longer count as a slowdown.
     fn backlog_takes(micros: u64) -> u64 {
-        let mut pace = Pace::default();
-        play(&mut pace, 0, 5, 0, false, 0);
+        let mut limit = ElasticRateLimit::default();
+        simulate(&mut limit, 0, 5, 0, false, 0);
         let growth = 300 << 10;
         let (mut now, mut backlog) = (5_000, 512 << 20);
         while backlog > 1 << 20 {
             now += 5;
             let micros = if now / 100 % 8 == 0 { 1_000 } else { micros };
-            pace.pass(now, 10, 10 * micros);
-            pace.queued(growth / 200);
-            pace.has_queues(backlog);
-            let bytes = pace.allowance().min(backlog);
-            pace.spend(bytes);
-            pace.is_short();
+            limit.pass(now, 10, 10 * micros);
+            limit.queued(growth / 200);
+            limit.has_queues(backlog);
+            let bytes = limit.allowance().min(backlog);
+            limit.spend(bytes);
+            limit.mark_limited();
             backlog = backlog + growth / 200 - bytes;
         }
         now / 1000
@@ -323,21 +331,21 @@ mod tests {
     fn on_a_quiet_store_a_backlog_ends_in_seconds() {
         for (commands_per_second, backlog, seconds) in [(0, 1 << 30, 10), (0, 16 << 20, 6), (5, 1 << 30, 10)]
         {
-            let mut pace = Pace::default();
+            let mut limit = ElasticRateLimit::default();
             // Start from a store whose regular commands were just slowed by elastic work.
             let start = 10_000;
-            play(&mut pace, 0, 5, 200 << 20, false, 0);
-            play(&mut pace, 5_000, 5, 1 << 10, true, 0);
+            simulate(&mut limit, 0, 5, 200 << 20, false, 0);
+            simulate(&mut limit, 5_000, 5, 1 << 10, true, 0);
             let (mut now, mut left): (u64, u64) = (start, backlog);
             while left > 0 {
                 now += 5;
                 let commands =
                     u64::from(commands_per_second > 0 && now % (1_000 / commands_per_second.max(1)) == 0);
-                pace.pass(now, commands, commands * 1_000);
-                pace.has_queues(left);
-                let bytes = pace.allowance().min(left);
-                pace.spend(bytes);
-                pace.is_short();
+                limit.pass(now, commands, commands * 1_000);
+                limit.has_queues(left);
+                let bytes = limit.allowance().min(left);
+                limit.spend(bytes);
+                limit.mark_limited();
                 left -= bytes;
             }
             let took = now - start;
@@ -348,14 +356,14 @@ mod tests {
     /// Returns the mean rate over a minute with 200 commands per second. `took` maps the time to their latency in
     /// microseconds.
     fn rate_under_light_load(took: impl Fn(u64) -> u64) -> u64 {
-        let (mut pace, mut spent) = (Pace::default(), 0);
-        (0..5_000).step_by(5).for_each(|now| pace.pass(now, 1, 1_000));
+        let (mut limit, mut spent) = (ElasticRateLimit::default(), 0);
+        (0..5_000).step_by(5).for_each(|now| limit.pass(now, 1, 1_000));
         for now in (5_000..65_000).step_by(5) {
-            pace.pass(now, 1, took(now));
-            pace.has_queues(1 << 30);
-            spent += pace.allowance();
-            pace.spend(pace.allowance());
-            pace.is_short();
+            limit.pass(now, 1, took(now));
+            limit.has_queues(1 << 30);
+            spent += limit.allowance();
+            limit.spend(limit.allowance());
+            limit.mark_limited();
         }
         spent / 60
     }
@@ -370,25 +378,25 @@ mod tests {
 
     #[test]
     fn commands_that_are_stuck_do_not_count_as_none() {
-        let mut pace = Pace::default();
-        play(&mut pace, 0, 20, 200 << 20, true, 0);
-        pace.pass(21_000, 0, 0);
-        let before = pace.rate();
-        pace.is_short();
-        pace.pass(22_000, 0, 0);
-        assert!(pace.rate() < before, "{} and {before}", pace.rate());
+        let mut limit = ElasticRateLimit::default();
+        simulate(&mut limit, 0, 20, 200 << 20, true, 0);
+        limit.pass(21_000, 0, 0);
+        let before = limit.rate();
+        limit.mark_limited();
+        limit.pass(22_000, 0, 0);
+        assert!(limit.rate() < before, "{} and {before}", limit.rate());
     }
 
     #[test]
     fn what_is_spent_follows_the_rate_and_debts_are_paid() {
-        let mut pace = Pace::default();
-        pace.pass(1_000, 0, 0);
-        assert_eq!(pace.allowance(), BURST_BYTES_MIN);
-        pace.spend(1 << 20);
-        assert_eq!(pace.allowance(), 0);
-        pace.pass(1_100, 0, 0);
-        assert_eq!(pace.allowance(), 0, "a mebibyte takes a second");
-        pace.give_back(1 << 20);
-        assert!(pace.allowance() > 0);
+        let mut limit = ElasticRateLimit::default();
+        limit.pass(1_000, 0, 0);
+        assert_eq!(limit.allowance(), BURST_BYTES_MIN);
+        limit.spend(1 << 20);
+        assert_eq!(limit.allowance(), 0);
+        limit.pass(1_100, 0, 0);
+        assert_eq!(limit.allowance(), 0, "a mebibyte takes a second");
+        limit.refund(1 << 20);
+        assert!(limit.allowance() > 0);
     }
 }

@@ -5,28 +5,28 @@
 
 /// Minimum fraction of requests above the bound. It is typically 1 %, because the bound falls ever faster while no
 /// request exceeds it.
-const BEYOND: f64 = 0.005;
+const SLOW_FRACTION_MIN: f64 = 0.005;
 /// Acceleration of the bound's fall, for each slow request that was expected but did not occur.
-const FASTER: f64 = 4.0;
+const FALL_ACCELERATION: f64 = 4.0;
 /// Change of the bound per slow request, as a natural logarithm.
 const STEP: f64 = 0.15;
 /// Maximum change of the bound per update, as a natural logarithm.
 const STEP_MAX: f64 = 0.4;
 /// Approximate number of requests in the moving average.
-const MEAN_OF: f64 = 100.0;
+const MEAN_SAMPLES: f64 = 100.0;
 /// The bound is at least this multiple of the mean, plus `SLACK_MICROS`. With uniform latencies, the slightest noise
 /// would otherwise exceed it.
-const MEANS_MIN: f64 = 1.5;
+const BOUND_FACTOR_MIN: f64 = 1.5;
 const SLACK_MICROS: f64 = 100.0;
 /// The initial bound, as a multiple of the mean.
-const MEANS_FIRST: f64 = 4.0;
+const BOUND_FACTOR_INITIAL: f64 = 4.0;
 /// The maximum bound, as a multiple of the mean. A store's first requests can be a hundred times slower than later
 /// ones.
-const MEANS_MAX: f64 = 16.0;
+const BOUND_FACTOR_MAX: f64 = 16.0;
 
 /// The current estimate. Times are in microseconds.
 #[derive(Clone, Copy, Debug)]
-struct Known {
+struct Estimate {
     mean: f64,
     bound: f64,
     /// Requests since the last slow one. The bound falls faster as this grows, because the estimate from a store's
@@ -36,12 +36,12 @@ struct Known {
 
 /// A streaming estimator of tail latency.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Tail(Option<Known>);
+pub(crate) struct TailLatency(Option<Estimate>);
 
-impl Tail {
+impl TailLatency {
     /// Returns the latency above which a request is slow, in microseconds, or `None` before the first sample.
     pub(crate) fn slow_micros(&self) -> Option<f64> {
-        self.0.map(|Known { mean, bound, .. }| bound.max(MEANS_MIN * mean + SLACK_MICROS))
+        self.0.map(|Estimate { mean, bound, .. }| bound.max(BOUND_FACTOR_MIN * mean + SLACK_MICROS))
     }
 
     /// Updates the estimate with `requests` that took `micros` in total, of which `slow` exceeded the bound. `weight`
@@ -52,20 +52,20 @@ impl Tail {
         }
         let count = requests as f64;
         let lately = micros as f64 / count;
-        let Some(Known { mean, bound, within }) = &mut self.0 else {
-            self.0 = Some(Known { mean: lately, bound: MEANS_FIRST * lately, within: 0.0 });
+        let Some(Estimate { mean, bound, within }) = &mut self.0 else {
+            self.0 = Some(Estimate { mean: lately, bound: BOUND_FACTOR_INITIAL * lately, within: 0.0 });
             return;
         };
         let before = *mean;
-        *mean += (lately - *mean) * (count / MEAN_OF).min(1.0) * weight;
+        *mean += (lately - *mean) * (count / MEAN_SAMPLES).min(1.0) * weight;
         // Scale the bound with the mean. Otherwise it would stay too high for many seconds after a busy period, and no
         // tenant would be throttled.
         *bound *= ((*mean + SLACK_MICROS) / (before + SLACK_MICROS)).powf(weight);
         *within = if slow > 0 { 0.0 } else { *within + count * weight };
-        let falls = BEYOND * count * (1.0 + FASTER * BEYOND * *within);
+        let falls = SLOW_FRACTION_MIN * count * (1.0 + FALL_ACCELERATION * SLOW_FRACTION_MIN * *within);
         *bound *= (STEP * (slow as f64 - falls) * weight).clamp(-STEP_MAX, STEP_MAX).exp();
         // Keep the bound above its effective minimum, or it would take long to rise again.
-        *bound = bound.min(MEANS_MAX * *mean).max(MEANS_MIN * *mean + SLACK_MICROS);
+        *bound = bound.min(BOUND_FACTOR_MAX * *mean).max(BOUND_FACTOR_MIN * *mean + SLACK_MICROS);
     }
 }
 
@@ -75,7 +75,7 @@ mod tests {
 
     /// Returns the bound after requests of 1 ms, of which one in `every` takes 5 ms.
     fn bound_after(every: u64) -> f64 {
-        let mut tail = Tail::default();
+        let mut tail = TailLatency::default();
         for n in 0..20_000 {
             let micros = if n % every == 0 { 5000 } else { 1000 };
             let is_slow = tail.slow_micros().is_some_and(|bound| micros as f64 > bound);
@@ -96,13 +96,13 @@ mod tests {
 
     #[test]
     fn what_the_first_seconds_taught_is_soon_forgotten() {
-        let mut tail = Tail::default();
+        let mut tail = TailLatency::default();
         tail.learn(100, 1_000_000, 0, 1.0);
         (0..20).for_each(|_| tail.learn(100, 100_000, 0, 1.0));
         let bound = tail.slow_micros().expect("it has learnt");
         assert!(bound < 5000.0, "{bound}");
         // A lightly loaded store whose first requests took 100 ms.
-        let mut tail = Tail::default();
+        let mut tail = TailLatency::default();
         (0..5).for_each(|_| tail.learn(6, 600_000, 0, 1.0));
         (0..60).for_each(|_| tail.learn(7, 9_800, 0, 1.0));
         let bound = tail.slow_micros().expect("it has learnt");
@@ -111,7 +111,7 @@ mod tests {
 
     #[test]
     fn the_bound_of_a_busy_time_is_gone_after_some_hundred_requests() {
-        let mut tail = Tail::default();
+        let mut tail = TailLatency::default();
         (0..100).for_each(|_| tail.learn(200, 2_000_000, 1, 1.0));
         assert!(tail.slow_micros() > Some(30_000.0));
         // Latency drops to a fifth, and the expected 1 % of requests exceed the bound.
@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn what_is_learnt_beside_large_work_counts_little() {
-        let mut tail = Tail::default();
+        let mut tail = TailLatency::default();
         tail.learn(100, 100_000, 0, 1.0);
         let before = tail.slow_micros().expect("it has learnt");
         tail.learn(100, 10_000_000, 100, 0.01);

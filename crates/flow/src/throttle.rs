@@ -2,7 +2,7 @@
 //!
 //! A tenant's *load* is its mean number of requests in flight, which reflects its use of CPU, disk, workers and links.
 //! A heavy tenant has dozens, and a quiet one about 0.01. There is no limit while light tenants keep their baseline
-//! tail latency ([`Tail`]). When that rises, heavy tenants get a concurrency limit, called `pace` in the code. Each
+//! tail latency ([`TailLatency`]). When that rises, heavy tenants get a concurrency limit, called `pace` in the code. Each
 //! slow request lowers the limit and each fast one raises it a little, so it settles where few requests are slow.
 //! Requests over the limit wait; none is rejected.
 //!
@@ -20,74 +20,74 @@ use std::collections::BTreeMap;
 
 use pontoon_raft_core::types::GroupId;
 
-use crate::tail_latency::Tail;
+use crate::tail_latency::TailLatency;
 
 /// A tenant is heavy if its load exceeds this multiple of the other tenants' mean load.
-const LARGE: f64 = 4.0;
+const HEAVY_LOAD_FACTOR: f64 = 4.0;
 /// Minimum load of a heavy tenant, per unit of weight.
-const LARGE_MIN: f64 = 0.1;
+const HEAVY_LOAD_MIN: f64 = 0.1;
 /// Factor on the time spent sending large responses, when classifying a tenant. That time is all work, whereas a
 /// request mostly waits.
-const SENT_COUNTS: u64 = 3;
+const SEND_TIME_FACTOR: u64 = 3;
 /// A tenant is dropped when the moving average of its load falls below this.
-const FORGOTTEN: f64 = 0.001;
+const TRACKED_LOAD_MIN: f64 = 0.001;
 /// Minimum concurrency limit, per unit of weight.
-const PACE_MIN: f64 = 0.005;
+const LIMIT_MIN: f64 = 0.005;
 /// Maximum concurrency limit; a higher one would have no effect.
-const PACE_MAX: f64 = 64.0;
+const LIMIT_MAX: f64 = 64.0;
 /// The initial limit, as a fraction of the heaviest tenant's load.
-const FIRST: f64 = 0.05;
+const INITIAL_LIMIT_FRACTION: f64 = 0.05;
 /// Maximum initial limit. A limit that starts too low costs heavy tenants a few seconds, but one that starts too high
 /// is corrected only by slow requests of light tenants.
-const FIRST_MAX: f64 = 0.25;
+const INITIAL_LIMIT_MAX: f64 = 0.25;
 /// Decrease of the limit per slow request of a light tenant, as a natural logarithm. `STEP_MORE` is added in proportion
 /// to the fraction of slow requests.
 const STEP: f64 = 0.2;
 const STEP_MORE: f64 = 0.5;
-/// Factor on the decrease in the first `STEEP_FOR` intervals of throttling. Every slow request during the descent shows
+/// Factor on the decrease in the first `STEEP_INTERVALS` intervals of throttling. Every slow request during the descent shows
 /// in a light tenant's p99.
-const STEEP: f64 = 4.0;
-const STEEP_FOR: u32 = 20;
+const STEEP_FACTOR: f64 = 4.0;
+const STEEP_INTERVALS: u32 = 20;
 /// A request faster than this is never slow, in microseconds.
-const BORNE_MICROS: f64 = 2000.0;
+const SLOW_MICROS_MIN: f64 = 2000.0;
 /// Fraction of slow requests at which the limit stays constant.
-const MAY_BE_SLOW: f64 = 0.012;
-/// Maximum number of requests counted per interval. `LESS` and `MORE` bound the limit's change per interval. On a store
+const SLOW_FRACTION_TARGET: f64 = 0.012;
+/// Maximum number of requests counted per interval. `DECREASE_MAX` and `INCREASE_MAX` bound the limit's change per interval. On a store
 /// that serves thousands of requests, one hiccup makes a hundred of them slow.
 const COUNTED_MAX: f64 = 8.0;
-const LESS: f64 = 0.5;
-const MORE: f64 = 1.05;
-/// Throttling starts after this many slow requests in excess of the fraction `EVIDENCE_BEYOND`.
-const EVIDENCE: f64 = 2.0;
-const EVIDENCE_BEYOND: f64 = 0.05;
+const DECREASE_MAX: f64 = 0.5;
+const INCREASE_MAX: f64 = 1.05;
+/// Throttling starts after this many slow requests in excess of the fraction `TOLERATED_SLOW_FRACTION`.
+const EXCESS_SLOW_REQUESTS_MIN: f64 = 2.0;
+const TOLERATED_SLOW_FRACTION: f64 = 0.05;
 /// Maximum number of intervals until a peer reports that it has a heavy tenant.
-const HEARD_AFTER: u32 = 10;
+const PEER_REPORT_DELAY_INTERVALS: u32 = 10;
 /// A peer's report of a heavy tenant expires after this many intervals.
-const ALONE_ELSEWHERE: u32 = 20;
-/// Number of requests in the per-request moving averages. `LATELY` is the smoothing factor of the per-interval ones.
-const LATELY_OF: f64 = 16.0;
-const LATELY: f64 = 0.2;
+const PEER_REPORT_TTL_INTERVALS: u32 = 20;
+/// Number of requests in the per-request moving averages. `SMOOTHING` is the smoothing factor of the per-interval ones.
+const AVERAGE_REQUESTS: f64 = 16.0;
+const SMOOTHING: f64 = 0.2;
 /// Smoothing factor of the slow moving average of the heaviest tenant's load.
-const SECONDS: f64 = 0.02;
+const SLOW_SMOOTHING: f64 = 0.02;
 /// Factor on the learning rate of the baseline while a heavy tenant is active.
-const BESIDE_LARGE: f64 = 1.0 / 32.0;
+const LOADED_LEARNING_RATE: f64 = 1.0 / 32.0;
 /// A heavy tenant counts as gone after this many intervals without a request.
-const ALONE: u32 = 5;
-/// Replaces `ALONE` while a tenant is throttled, because that tenant may pause for over a second.
-const ALONE_HELD: u32 = 15;
+const HEAVY_IDLE_INTERVALS_MAX: u32 = 5;
+/// Replaces `HEAVY_IDLE_INTERVALS_MAX` while a tenant is throttled, because that tenant may pause for over a second.
+const THROTTLED_IDLE_INTERVALS_MAX: u32 = 15;
 /// After this many intervals without requests from light tenants, the limit starts to rise.
-const SILENT: u32 = 10;
+const LIGHT_IDLE_INTERVALS_MAX: u32 = 10;
 /// After this many intervals at the minimum limit, the light tenants' latency becomes the baseline.
-const USUAL: u32 = 300;
+const REBASELINE_INTERVALS: u32 = 300;
 /// A tenant's limit is removed after this many intervals below half of it.
-const CALM: u32 = 100;
+const UNDERUSED_INTERVALS_MAX: u32 = 100;
 /// Throttling is suspended after this many intervals in which the minimum limit did not reduce the fraction of slow
-/// requests below `AS_SLOW` times its peak.
-const VAIN: u32 = 20;
-const AS_SLOW: f64 = 0.9;
-/// Length of the suspension, in intervals. It ends early if the light tenants' latency rises by the factor `WORSE`.
-const REST: u32 = 300;
-const WORSE: f64 = 1.5;
+/// requests below `INEFFECTIVE_RATIO` times its peak.
+const INEFFECTIVE_INTERVALS_MAX: u32 = 20;
+const INEFFECTIVE_RATIO: f64 = 0.9;
+/// Length of the suspension, in intervals. It ends early if the light tenants' latency rises by the factor `RESUME_LATENCY_FACTOR`.
+const SUSPENSION_INTERVALS: u32 = 300;
+const RESUME_LATENCY_FACTOR: f64 = 1.5;
 
 /// One tenant's request statistics for one sampling interval.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -125,14 +125,14 @@ pub struct Waits {
 #[derive(Debug, Default)]
 #[deprecated(note = "this throttle starves busy tenants; use `fair::Scheduler`")]
 pub struct Shares {
-    tail: Tail,
+    tail: TailLatency,
     /// The concurrency limit of heavy tenants, per unit of weight; `None` if unlimited.
     pace: Option<f64>,
     /// Moving average of each tenant's load, per unit of weight. Smoothing keeps one slow request from making a tenant
     /// heavy.
-    takes: BTreeMap<GroupId, f64>,
+    loads: BTreeMap<GroupId, f64>,
     /// The throttled tenants.
-    held: BTreeMap<GroupId, Held>,
+    held: BTreeMap<GroupId, Throttled>,
     /// Moving average of the heaviest tenant's load, per unit of weight.
     most: f64,
     /// Like `most`, but averaged over seconds, because a throttled tenant is served only intermittently.
@@ -142,11 +142,11 @@ pub struct Shares {
     slow_most: f64,
     /// Accumulated excess of slow requests while no tenant is throttled.
     evidence: f64,
-    /// Consecutive intervals without requests from light tenants (`silent`), with the limit underused (`calm`), and in
-    /// which the minimum limit did not help (`vain`).
-    silent: u32,
-    calm: u32,
-    vain: u32,
+    /// Consecutive intervals without requests from light tenants (`light_idle`), with the limit underused (`underused`), and in
+    /// which the minimum limit did not help (`ineffective`).
+    light_idle: u32,
+    underused: u32,
+    ineffective: u32,
     /// Intervals since throttling began.
     age: u32,
     /// Consecutive intervals at or near the minimum limit.
@@ -154,10 +154,10 @@ pub struct Shares {
     /// Remaining intervals without a heavy tenant until the light tenants count as undisturbed.
     disturbed: u32,
     /// Remaining intervals for which throttling is suspended.
-    rest: u32,
-    /// Recent mean latency of light tenants, in microseconds. `in_vain` is its value when throttling was suspended.
-    lately: f64,
-    in_vain: f64,
+    suspended_for: u32,
+    /// Recent mean latency of light tenants, in microseconds. `latency_at_suspension` is its value when throttling was suspended.
+    recent_latency: f64,
+    latency_at_suspension: f64,
     /// Cumulative statistics of this store's light tenants.
     waits: Waits,
     /// Moving average of the load of light tenants on other stores.
@@ -166,16 +166,16 @@ pub struct Shares {
     /// Remaining intervals for which a peer's report of a heavy tenant is valid.
     large_elsewhere: u32,
     /// Two earlier baselines. A peer's report of a heavy tenant arrives late, so the baseline is then rolled back.
-    tails: [Tail; 2],
+    tails: [TailLatency; 2],
     passes: u32,
 }
 
 /// A throttled tenant.
 #[derive(Clone, Copy, Debug)]
-struct Held {
+struct Throttled {
     weight: u32,
     /// Consecutive intervals in which it used less than half of its limit.
-    calm: u32,
+    underused: u32,
 }
 
 impl Shares {
@@ -189,13 +189,13 @@ impl Shares {
     #[must_use]
     pub fn slow_micros(&self) -> u64 {
         // Real latencies are far too small to overflow the cast.
-        self.tail.slow_micros().map_or(u64::MAX, |micros| micros.max(BORNE_MICROS) as u64)
+        self.tail.slow_micros().map_or(u64::MAX, |micros| micros.max(SLOW_MICROS_MIN) as u64)
     }
 
     /// Returns the tenants whose load is high enough to slow tenants on other stores.
     pub fn busy(&self) -> impl Iterator<Item = GroupId> {
-        let takes_much = |group, takes: f64| takes > LARGE_MIN || self.held.contains_key(group);
-        self.takes.iter().filter(move |(group, takes)| takes_much(group, **takes)).map(|(group, _)| *group)
+        let takes_much = |group, loads: f64| loads > HEAVY_LOAD_MIN || self.held.contains_key(group);
+        self.loads.iter().filter(move |(group, loads)| takes_much(group, **loads)).map(|(group, _)| *group)
     }
 
     /// Returns whether any tenant is heavy.
@@ -211,54 +211,55 @@ impl Shares {
             if self.large_elsewhere == 0 && self.tails[1].slow_micros().is_some() {
                 self.tail = self.tails[1];
             }
-            self.large_elsewhere = ALONE_ELSEWHERE;
+            self.large_elsewhere = PEER_REPORT_TTL_INTERVALS;
         }
         self.waits
     }
 
-    /// Ends a sampling interval of `stretch_micros`. Returns the concurrency limit of each throttled tenant; `None`
+    /// Ends a sampling interval of `interval_micros`. Returns the concurrency limit of each throttled tenant; `None`
     /// removes its limit.
-    pub fn pass(&mut self, stretch_micros: u64, parts: &[Part]) -> Vec<(GroupId, Option<f64>)> {
-        self.pass_beside(stretch_micros, parts, Waits::default())
+    pub fn pass(&mut self, interval_micros: u64, parts: &[Part]) -> Vec<(GroupId, Option<f64>)> {
+        self.pass_beside(interval_micros, parts, Waits::default())
     }
 
     /// Like [`Shares::pass`], but also counts the light tenants of other stores.
     pub fn pass_beside(
         &mut self,
-        stretch_micros: u64,
+        interval_micros: u64,
         parts: &[Part],
         elsewhere: Waits,
     ) -> Vec<(GroupId, Option<f64>)> {
         let weight = |part: &Part| part.weight.max(1);
         let counted = |part: &Part, sent_counts| {
             let micros = part.micros.saturating_add(part.sent_micros.saturating_mul(sent_counts));
-            micros as f64 / stretch_micros.max(1) as f64 / f64::from(weight(part))
+            micros as f64 / interval_micros.max(1) as f64 / f64::from(weight(part))
         };
-        let (share, size) = (|part: &Part| counted(part, 1), |part: &Part| counted(part, SENT_COUNTS));
-        self.takes.values_mut().for_each(|takes| *takes *= 1.0 - LATELY);
+        let (share, size) = (|part: &Part| counted(part, 1), |part: &Part| counted(part, SEND_TIME_FACTOR));
+        self.loads.values_mut().for_each(|loads| *loads *= 1.0 - SMOOTHING);
         for part in parts {
-            *self.takes.entry(part.group).or_default() += size(part) * LATELY;
+            *self.loads.entry(part.group).or_default() += size(part) * SMOOTHING;
         }
-        self.takes.retain(|_, takes| *takes > FORGOTTEN);
-        let takes = |part: &Part| self.takes.get(&part.group).copied().unwrap_or_default();
-        let take_elsewhere = elsewhere.micros as f64 / stretch_micros.max(1) as f64;
-        self.elsewhere += (take_elsewhere - self.elsewhere) * LATELY;
+        self.loads.retain(|_, loads| *loads > TRACKED_LOAD_MIN);
+        let loads = |part: &Part| self.loads.get(&part.group).copied().unwrap_or_default();
+        let take_elsewhere = elsewhere.micros as f64 / interval_micros.max(1) as f64;
+        self.elsewhere += (take_elsewhere - self.elsewhere) * SMOOTHING;
         let others = (parts.len() as f64 + elsewhere.tenants as f64 - 1.0).max(0.0);
-        let stands_out =
-            |takes: f64, sum: f64| others > 0.0 && takes > (LARGE * (sum - takes) / others).max(LARGE_MIN);
-        let sum = parts.iter().map(takes).sum::<f64>() + self.elsewhere;
+        let stands_out = |loads: f64, sum: f64| {
+            others > 0.0 && loads > (HEAVY_LOAD_FACTOR * (sum - loads) / others).max(HEAVY_LOAD_MIN)
+        };
+        let sum = parts.iter().map(loads).sum::<f64>() + self.elsewhere;
         let is_large = |part: &&Part| {
             // A throttled tenant stays heavy, although throttling has lowered its load.
             let held = self.held.contains_key(&part.group);
-            held || stands_out(takes(part), sum)
+            held || stands_out(loads(part), sum)
         };
         let (large, small): (Vec<&Part>, Vec<&Part>) = parts.iter().partition(is_large);
         let most = large.iter().map(|part| share(part)).fold(0.0, f64::max);
-        self.most += (most - self.most) * LATELY;
-        self.uses += (most - self.uses) * SECONDS;
+        self.most += (most - self.most) * SMOOTHING;
+        self.uses += (most - self.uses) * SLOW_SMOOTHING;
         let sum_of = |of: fn(&Part) -> u64| small.iter().map(|part| of(part)).sum::<u64>();
         let here = Waits {
-            tenants: self.takes.len().saturating_sub(large.len()) as u64,
+            tenants: self.loads.len().saturating_sub(large.len()) as u64,
             requests: sum_of(|part| part.requests),
             micros: sum_of(|part| part.micros),
             slow: sum_of(|part| part.slow),
@@ -271,23 +272,24 @@ impl Shares {
         let begins =
             |part: &Part| (part.requests > 1 || part.sent_micros > 0) && stands_out(size(part), sum_now);
         let is_disturbed = !large.is_empty() || parts.iter().any(begins);
-        let alone = if self.holds() { ALONE_HELD } else { ALONE };
+        let alone = if self.holds() { THROTTLED_IDLE_INTERVALS_MAX } else { HEAVY_IDLE_INTERVALS_MAX };
         self.disturbed = if is_disturbed { alone } else { self.disturbed.saturating_sub(1) };
         self.is_anybody_large = !large.is_empty();
         self.large_elsewhere = self.large_elsewhere.saturating_sub(1);
-        self.passes = (self.passes + 1) % HEARD_AFTER;
+        self.passes = (self.passes + 1) % PEER_REPORT_DELAY_INTERVALS;
         if self.passes == 0 && self.large_elsewhere == 0 {
             self.tails = [self.tail, self.tails[0]];
         }
         self.learn(here, seen, self.disturbed > 0);
-        if self.rest > 0 {
-            let was_of_use = !large.is_empty() && self.lately > WORSE * self.in_vain;
-            self.rest = if was_of_use { 0 } else { self.rest - 1 };
+        if self.suspended_for > 0 {
+            let was_of_use =
+                !large.is_empty() && self.recent_latency > RESUME_LATENCY_FACTOR * self.latency_at_suspension;
+            self.suspended_for = if was_of_use { 0 } else { self.suspended_for - 1 };
             return Vec::new();
         }
         self.pace = match self.pace {
             None => self.begin(seen, !large.is_empty()),
-            Some(pace) => self.go_on(pace, seen),
+            Some(pace) => self.next_limit(pace, seen),
         };
         self.hold(seen, &large, share)
     }
@@ -300,25 +302,28 @@ impl Shares {
         share: impl Fn(&Part) -> f64,
     ) -> Vec<(GroupId, Option<f64>)> {
         let pace = self.pace.unwrap_or(f64::MAX);
-        self.held.values_mut().for_each(|held| held.calm += 1);
+        self.held.values_mut().for_each(|held| held.underused += 1);
         for part in large {
             let weight = part.weight.max(1);
             match self.held.get_mut(&part.group) {
                 Some(held) => {
-                    *held = Held { weight, calm: if 2.0 * share(part) > pace { 0 } else { held.calm } }
+                    *held = Throttled {
+                        weight,
+                        underused: if 2.0 * share(part) > pace { 0 } else { held.underused },
+                    }
                 }
                 None if self.pace.is_some() && seen.slow > 0 => {
-                    self.held.insert(part.group, Held { weight, calm: 0 });
+                    self.held.insert(part.group, Throttled { weight, underused: 0 });
                 }
                 None => {}
             }
         }
-        let told = |(group, held): (&GroupId, &Held)| {
-            let pace = self.pace.filter(|_| held.calm < CALM);
+        let told = |(group, held): (&GroupId, &Throttled)| {
+            let pace = self.pace.filter(|_| held.underused < UNDERUSED_INTERVALS_MAX);
             (*group, pace.map(|pace| pace * f64::from(held.weight)))
         };
         let told: Vec<_> = self.held.iter().map(told).collect();
-        self.held.retain(|_, held| self.pace.is_some() && held.calm < CALM);
+        self.held.retain(|_, held| self.pace.is_some() && held.underused < UNDERUSED_INTERVALS_MAX);
         if self.held.is_empty() && !told.is_empty() {
             self.pace = None;
         }
@@ -329,64 +334,69 @@ impl Shares {
     fn learn(&mut self, here: Waits, seen: Waits, beside_large: bool) {
         let Waits { requests, micros, slow, .. } = seen;
         if requests == 0 {
-            self.silent = self.silent.saturating_add(1);
+            self.light_idle = self.light_idle.saturating_add(1);
             return;
         }
-        self.silent = 0;
+        self.light_idle = 0;
         // Latency that persists at the minimum limit has another cause. Accept it as the baseline, or throttling would
         // never end.
-        let is_usual = self.pace.is_none() || self.least >= USUAL || !beside_large;
+        let is_usual = self.pace.is_none() || self.least >= REBASELINE_INTERVALS || !beside_large;
         if here.requests > 0 && is_usual {
-            let disturbed = self.rest == 0 || self.lately > WORSE * self.in_vain;
+            let disturbed = self.suspended_for == 0
+                || self.recent_latency > RESUME_LATENCY_FACTOR * self.latency_at_suspension;
             let is_beside = beside_large || self.large_elsewhere > 0;
-            let weight = if is_beside && disturbed { BESIDE_LARGE } else { 1.0 };
+            let weight = if is_beside && disturbed { LOADED_LEARNING_RATE } else { 1.0 };
             self.tail.learn(here.requests, here.micros, here.slow, weight);
         }
         let count = requests as f64;
-        self.lately += (micros as f64 / count - self.lately) * (count / LATELY_OF).min(1.0);
-        self.slow += (slow as f64 / count - self.slow) * (count / LATELY_OF).min(1.0);
+        self.recent_latency +=
+            (micros as f64 / count - self.recent_latency) * (count / AVERAGE_REQUESTS).min(1.0);
+        self.slow += (slow as f64 / count - self.slow) * (count / AVERAGE_REQUESTS).min(1.0);
     }
 
     /// Returns the initial limit if throttling should start now.
     fn begin(&mut self, seen: Waits, are_there: bool) -> Option<f64> {
-        let evidence = self.evidence + seen.slow_beyond(EVIDENCE_BEYOND);
+        let evidence = self.evidence + seen.slow_beyond(TOLERATED_SLOW_FRACTION);
         self.evidence = if self.disturbed > 0 { evidence.max(0.0) } else { 0.0 };
-        if self.evidence < EVIDENCE || !are_there {
+        if self.evidence < EXCESS_SLOW_REQUESTS_MIN || !are_there {
             return None;
         }
-        (self.evidence, self.slow_most, self.calm, self.vain) = (0.0, self.slow, 0, 0);
+        (self.evidence, self.slow_most, self.underused, self.ineffective) = (0.0, self.slow, 0, 0);
         (self.uses, self.least, self.age) = (self.most, 0, 0);
-        Some((self.most * FIRST).clamp(PACE_MIN, FIRST_MAX))
+        Some((self.most * INITIAL_LIMIT_FRACTION).clamp(LIMIT_MIN, INITIAL_LIMIT_MAX))
     }
 
     /// Returns the next limit, or `None` to stop throttling.
-    fn go_on(&mut self, before: f64, seen: Waits) -> Option<f64> {
+    fn next_limit(&mut self, before: f64, seen: Waits) -> Option<f64> {
         self.age = self.age.saturating_add(1);
         let change = if seen.requests > 0 {
             let counted = (COUNTED_MAX / seen.requests as f64).min(1.0);
-            let steep = if self.age <= STEEP_FOR && seen.slow > 0 { STEEP } else { 1.0 };
+            let steep = if self.age <= STEEP_INTERVALS && seen.slow > 0 { STEEP_FACTOR } else { 1.0 };
             let step = steep * (STEP + STEP_MORE * self.slow);
-            (-step * seen.slow_beyond(MAY_BE_SLOW) * counted).exp().clamp(LESS / steep.sqrt(), MORE)
-        } else if self.silent > SILENT {
-            MORE
+            (-step * seen.slow_beyond(SLOW_FRACTION_TARGET) * counted)
+                .exp()
+                .clamp(DECREASE_MAX / steep.sqrt(), INCREASE_MAX)
+        } else if self.light_idle > LIGHT_IDLE_INTERVALS_MAX {
+            INCREASE_MAX
         } else {
             1.0
         };
         // An unused limit must not grow, or a burst that resumes after a pause would be unlimited.
         let grows = before < 4.0 * self.most;
-        let pace = if change < 1.0 || grows { (before * change).clamp(PACE_MIN, PACE_MAX) } else { before };
-        self.least = if pace > 2.0 * PACE_MIN { 0 } else { self.least + 1 };
-        if pace > PACE_MIN {
-            (self.slow_most, self.vain) = (self.slow_most.max(self.slow), 0);
+        let pace = if change < 1.0 || grows { (before * change).clamp(LIMIT_MIN, LIMIT_MAX) } else { before };
+        self.least = if pace > 2.0 * LIMIT_MIN { 0 } else { self.least + 1 };
+        if pace > LIMIT_MIN {
+            (self.slow_most, self.ineffective) = (self.slow_most.max(self.slow), 0);
         } else if seen.requests > 0 {
-            self.vain = if self.slow >= AS_SLOW * self.slow_most { self.vain + 1 } else { 0 };
+            self.ineffective =
+                if self.slow >= INEFFECTIVE_RATIO * self.slow_most { self.ineffective + 1 } else { 0 };
         }
-        self.calm = if pace > 2.0 * self.uses { self.calm + 1 } else { 0 };
-        if self.vain >= VAIN {
-            (self.rest, self.in_vain) = (REST, self.lately);
+        self.underused = if pace > 2.0 * self.uses { self.underused + 1 } else { 0 };
+        if self.ineffective >= INEFFECTIVE_INTERVALS_MAX {
+            (self.suspended_for, self.latency_at_suspension) = (SUSPENSION_INTERVALS, self.recent_latency);
             return None;
         }
-        (self.calm < CALM).then_some(pace)
+        (self.underused < UNDERUSED_INTERVALS_MAX).then_some(pace)
     }
 }
 

@@ -16,16 +16,16 @@ pub(crate) const WINDOW_BYTES_MIN: u64 = 512 << 10;
 /// Maximum window; no pool limit exceeds it.
 pub(crate) const WINDOW_BYTES_MAX: u64 = POOL_BYTES_MAX;
 /// Sampling interval, in milliseconds. It is longer than the time between two admission reports under load.
-const STRETCH_MS: u64 = 250;
+const INTERVAL_MS: u64 = 250;
 /// Number of intervals kept. The window uses their highest rate, so a short stall does not shrink it.
-const STRETCHES: usize = 4;
+const INTERVALS_KEPT: usize = 4;
 
 /// The window of one destination store.
 #[derive(Clone, Debug)]
 pub(crate) struct Window {
     bytes: u64,
     /// Ring buffer of recent intervals: the bytes that each one's rate would admit in [`TARGET_MS`].
-    fits: [u64; STRETCHES],
+    fits: [u64; INTERVALS_KEPT],
     /// Index of the oldest element of `fits`.
     at: usize,
     /// Start time of the current interval. `admitted` counts the bytes admitted in it.
@@ -35,7 +35,7 @@ pub(crate) struct Window {
 
 impl Default for Window {
     fn default() -> Self {
-        Self { bytes: WINDOW_BYTES_MAX, fits: [0; STRETCHES], at: 0, since: 0, admitted: 0 }
+        Self { bytes: WINDOW_BYTES_MAX, fits: [0; INTERVALS_KEPT], at: 0, since: 0, admitted: 0 }
     }
 }
 
@@ -50,22 +50,22 @@ impl Window {
         self.admitted = self.admitted.saturating_add(bytes);
     }
 
-    /// Updates the window at `now`, with `under_way` bytes sent but not admitted. Returns whether the window grew.
-    pub(crate) fn pass(&mut self, now: u64, under_way: u64) -> bool {
+    /// Updates the window at `now`, with `in_flight` bytes sent but not admitted. Returns whether the window grew.
+    pub(crate) fn pass(&mut self, now: u64, in_flight: u64) -> bool {
         let passed = now.saturating_sub(self.since);
-        if passed < STRETCH_MS {
+        if passed < INTERVAL_MS {
             return false;
         }
         self.since = now;
         let admitted = u128::from(std::mem::take(&mut self.admitted));
         let fits = u64::try_from(admitted * u128::from(TARGET_MS) / u128::from(passed)).unwrap_or(u64::MAX);
         self.fits[self.at] = fits;
-        self.at = (self.at + 1) % STRETCHES;
+        self.at = (self.at + 1) % INTERVALS_KEPT;
         let before = self.bytes;
         let best = self.fits.into_iter().max().unwrap_or(0);
         // Grow while the delay is below half the target, which leaves headroom for bursts. Above that, follow the rate.
-        let quick = under_way.saturating_mul(2) <= fits;
-        let bytes = match under_way {
+        let quick = in_flight.saturating_mul(2) <= fits;
+        let bytes = match in_flight {
             _ if quick => before.saturating_mul(2).max(best),
             // A nearly idle store reveals nothing about its capacity.
             ..=WINDOW_BYTES_MIN => before,
@@ -80,45 +80,45 @@ impl Window {
 mod tests {
     use super::*;
 
-    /// A model store with a latency of `way_ms` and a throughput of `rate` bytes per second.
+    /// A model store with a latency of `latency_ms` and a throughput of `rate` bytes per second.
     struct Store {
         window: Window,
         rate: u64,
-        way_ms: u64,
+        latency_ms: u64,
         now: u64,
         /// Send time and remaining bytes of each message in flight.
-        under_way: std::collections::VecDeque<(u64, u64)>,
+        in_flight: std::collections::VecDeque<(u64, u64)>,
         admitted: u64,
-        /// Longest time from send to admission in the last `play`, in milliseconds.
+        /// Longest time from send to admission in the last `simulate`, in milliseconds.
         longest_ms: u64,
     }
 
     const STEP_MS: u64 = 5;
 
     impl Store {
-        fn new(rate: u64, way_ms: u64) -> Self {
-            let (window, under_way) = (Window::default(), std::collections::VecDeque::new());
-            Self { window, rate, way_ms, now: 0, under_way, admitted: 0, longest_ms: 0 }
+        fn new(rate: u64, latency_ms: u64) -> Self {
+            let (window, in_flight) = (Window::default(), std::collections::VecDeque::new());
+            Self { window, rate, latency_ms, now: 0, in_flight, admitted: 0, longest_ms: 0 }
         }
 
         /// Offers `offered` bytes per second for `ms`, and sends as much as the window allows.
-        fn play(&mut self, ms: u64, offered: u64) {
+        fn simulate(&mut self, ms: u64, offered: u64) {
             let mut waits = 0;
             self.admitted = 0;
             self.longest_ms = 0;
             for _ in 0..ms / STEP_MS {
                 self.now += STEP_MS;
-                let held: u64 = self.under_way.iter().map(|(_, bytes)| bytes).sum();
+                let held: u64 = self.in_flight.iter().map(|(_, bytes)| bytes).sum();
                 self.window.pass(self.now, held);
                 waits = (waits + offered * STEP_MS / 1000).min(offered);
                 let begins = waits.min(self.window.bytes().min(16 << 20).saturating_sub(held));
                 if begins > 0 {
                     waits -= begins;
-                    self.under_way.push_back((self.now, begins));
+                    self.in_flight.push_back((self.now, begins));
                 }
                 let mut left = self.rate * STEP_MS / 1000;
-                while let Some((sent, bytes)) = self.under_way.front_mut()
-                    && *sent + self.way_ms <= self.now
+                while let Some((sent, bytes)) = self.in_flight.front_mut()
+                    && *sent + self.latency_ms <= self.now
                     && left > 0
                 {
                     let taken = left.min(*bytes);
@@ -127,7 +127,7 @@ mod tests {
                     self.admitted += taken;
                     self.longest_ms = self.longest_ms.max(self.now - *sent);
                     if *bytes == 0 {
-                        self.under_way.pop_front();
+                        self.in_flight.pop_front();
                     }
                 }
             }
@@ -138,8 +138,8 @@ mod tests {
     fn what_a_slow_store_has_under_way_is_never_old() {
         for rate in [600 << 10, 2 << 20, 20 << 20] {
             let mut store = Store::new(rate, 1);
-            store.play(5_000, 4 * rate);
-            store.play(20_000, 4 * rate);
+            store.simulate(5_000, 4 * rate);
+            store.simulate(20_000, 4 * rate);
             assert!(store.admitted >= 20 * rate / 100 * 98, "{} at {rate}", store.admitted);
             // At low rates, the minimum window determines the delay.
             let most = (3 * TARGET_MS / 2).max(WINDOW_BYTES_MIN * 1000 / rate + 2 * STEP_MS);
@@ -149,31 +149,31 @@ mod tests {
 
     #[test]
     fn a_long_way_costs_no_throughput() {
-        for way_ms in [1, 50, 150, 400] {
-            let mut store = Store::new(30 << 20, way_ms);
+        for latency_ms in [1, 50, 150, 400] {
+            let mut store = Store::new(30 << 20, latency_ms);
             // Idle, then light load, then saturation.
-            store.play(3_000, 0);
-            store.play(3_000, 10 << 10);
-            store.play(2_000, 40 << 20);
-            store.play(5_000, 40 << 20);
-            let limit = (16 << 20) * 1000 / (way_ms + STEP_MS);
+            store.simulate(3_000, 0);
+            store.simulate(3_000, 10 << 10);
+            store.simulate(2_000, 40 << 20);
+            store.simulate(5_000, 40 << 20);
+            let limit = (16 << 20) * 1000 / (latency_ms + STEP_MS);
             let most = (5 * (30 << 20)).min(5 * limit);
-            assert!(store.admitted >= most / 10 * 9, "{} of {most} with {way_ms} ms", store.admitted);
+            assert!(store.admitted >= most / 10 * 9, "{} of {most} with {latency_ms} ms", store.admitted);
         }
     }
 
     #[test]
     fn a_stall_is_forgotten_at_once_and_a_slow_time_soon() {
         let mut store = Store::new(30 << 20, 2);
-        store.play(5_000, 20 << 20);
+        store.simulate(5_000, 20 << 20);
         store.rate = 0;
-        store.play(400, 20 << 20);
+        store.simulate(400, 20 << 20);
         assert!(store.window.bytes() >= 8 << 20, "{} in a short stall", store.window.bytes());
-        store.play(3_000, 20 << 20);
+        store.simulate(3_000, 20 << 20);
         assert_eq!(store.window.bytes(), WINDOW_BYTES_MIN, "it has hung for long");
         store.rate = 30 << 20;
-        store.play(2_000, 20 << 20);
-        store.play(2_000, 20 << 20);
+        store.simulate(2_000, 20 << 20);
+        store.simulate(2_000, 20 << 20);
         assert!(store.admitted >= 2 * (20 << 20) / 10 * 9, "{} two seconds later", store.admitted);
         assert!(store.window.bytes() >= 16 << 20, "{}", store.window.bytes());
     }

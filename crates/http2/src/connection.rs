@@ -28,7 +28,7 @@ use crate::stream::{Answer, Incoming, Shared};
 /// The size of the read buffer. It is on the stack, so an idle connection holds no buffer.
 const READ_BYTES: usize = 32 << 10;
 /// The task yields to the runtime after this many reads or writes.
-const AT_A_TIME: usize = 4;
+const IO_CALLS_PER_POLL: usize = 4;
 /// An empty buffer with a larger capacity is freed.
 const KEPT_BYTES_MAX: usize = 4 << 10;
 
@@ -37,7 +37,7 @@ const HEADS_MAX: usize = 8;
 const HEAD_BYTES_MAX: usize = 2 << 10;
 
 /// The timeout for flushing the last frames of a closing connection.
-const FAREWELL: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Handles the requests of one connection.
 pub trait Handler {
@@ -119,7 +119,7 @@ where
         running: FuturesUnordered::new(),
         writing: Vec::new(),
         written: 0,
-        life: Life::Silent,
+        life: KeepAlive::Silent,
     };
     let (mut stop, mut timer) = (pin!(stop.fuse()), pin!(tokio::time::sleep(rules.silence_max)));
     let ended = poll_fn(|cx| {
@@ -140,26 +140,26 @@ where
     if matches!(ended, Ok(()) | Err(Ended::Rule(_))) {
         connection.shared.with(Session::close);
         connection.running.clear();
-        let farewell = async {
+        let final_flush = async {
             poll_fn(|cx| connection.poll_write(cx)).await?;
             connection.io.shutdown().await
         };
         // The client may be gone.
-        let _ = tokio::time::timeout(FAREWELL, farewell).await;
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, final_flush).await;
     }
     ended
 }
 
 /// The client's keep-alive state since the last timer tick.
 #[derive(Clone, Copy, Debug)]
-enum Life {
+enum KeepAlive {
     Heard,
     Silent,
     Asked,
 }
 
 /// An entry of the header cache: the encoded fields, and the handler's parsed form.
-type Known<Head> = (Box<[u8]>, Arc<Head>);
+type CachedHead<Head> = (Box<[u8]>, Arc<Head>);
 
 struct Connection<Io, H: Handler> {
     io: Io,
@@ -167,13 +167,13 @@ struct Connection<Io, H: Handler> {
     rules: Rules,
     shared: Shared,
     /// The header cache, newest first.
-    heads: VecDeque<Known<H::Head>>,
+    heads: VecDeque<CachedHead<H::Head>>,
     /// An empty buffer that is swapped with the session's.
     arrivals: Arrivals,
     running: FuturesUnordered<Abortable<CatchUnwind<AssertUnwindSafe<BoxFuture<'static, ()>>>>>,
     writing: Vec<u8>,
     written: usize,
-    life: Life,
+    life: KeepAlive,
 }
 
 impl<Io, H: Handler> Drop for Connection<Io, H> {
@@ -186,12 +186,12 @@ impl<Io: AsyncRead + AsyncWrite + Unpin, H: Handler> Connection<Io, H> {
     fn keep_alive(&mut self, cx: &mut Context<'_>, mut timer: Pin<&mut Sleep>) -> Result<(), Ended> {
         while timer.as_mut().poll(cx).is_ready() {
             let (life, pause) = match self.life {
-                Life::Heard => (Life::Silent, self.rules.silence_max),
-                Life::Silent => {
+                KeepAlive::Heard => (KeepAlive::Silent, self.rules.silence_max),
+                KeepAlive::Silent => {
                     self.shared.with(|session| session.ping([0; 8]));
-                    (Life::Asked, self.rules.pong_max)
+                    (KeepAlive::Asked, self.rules.pong_max)
                 }
-                Life::Asked => return Err(Ended::Silent),
+                KeepAlive::Asked => return Err(Ended::Silent),
             };
             self.life = life;
             timer.as_mut().reset(tokio::time::Instant::now() + pause);
@@ -200,20 +200,20 @@ impl<Io: AsyncRead + AsyncWrite + Unpin, H: Handler> Connection<Io, H> {
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Ended>> {
-        let was_clogged = self.shared.with(|session| session.is_clogged());
+        let was_clogged = self.shared.with(|session| session.is_output_full());
         if !was_clogged && self.poll_read(cx)?.is_ready() {
             return Poll::Ready(Ok(()));
         }
         while let Poll::Ready(Some(_)) = self.running.poll_next_unpin(cx) {}
         // The calls may have used up the task's cooperative budget. Their responses should not wait for the next poll.
         let written = tokio::task::unconstrained(poll_fn(|cx| self.poll_write(cx))).poll_unpin(cx)?;
-        let (is_over, is_clogged) = self.shared.with(|session| {
+        let (is_over, is_output_full) = self.shared.with(|session| {
             if written.is_ready() {
                 session.sender = Some(cx.waker().clone());
             }
-            (session.is_over(), session.is_clogged())
+            (session.is_over(), session.is_output_full())
         });
-        if was_clogged && !is_clogged {
+        if was_clogged && !is_output_full {
             cx.waker().wake_by_ref();
         }
         if is_over && written.is_ready() { Poll::Ready(Ok(())) } else { Poll::Pending }
@@ -222,13 +222,13 @@ impl<Io: AsyncRead + AsyncWrite + Unpin, H: Handler> Connection<Io, H> {
     /// Ready when the client has closed the connection.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Ended>> {
         let mut buffer = [MaybeUninit::uninit(); READ_BYTES];
-        for _ in 0..AT_A_TIME {
+        for _ in 0..IO_CALLS_PER_POLL {
             let mut buffer = ReadBuf::uninit(&mut buffer);
             ready!(Pin::new(&mut self.io).poll_read(cx, &mut buffer))?;
             if buffer.filled().is_empty() {
                 return Poll::Ready(Ok(()));
             }
-            self.life = Life::Heard;
+            self.life = KeepAlive::Heard;
             let received = self.shared.with(|session| {
                 let received = session.receive(buffer.filled(), &Instant::now);
                 std::mem::swap(&mut session.arrivals, &mut self.arrivals);
@@ -282,7 +282,7 @@ impl<Io: AsyncRead + AsyncWrite + Unpin, H: Handler> Connection<Io, H> {
 
     /// Ready when all is written.
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        for _ in 0..AT_A_TIME {
+        for _ in 0..IO_CALLS_PER_POLL {
             if self.written == self.writing.len() {
                 self.writing.clear();
                 self.written = 0;

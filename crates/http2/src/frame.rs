@@ -9,7 +9,7 @@ pub(crate) const PAYLOAD_BYTES_MAX: usize = 16 << 10;
 /// The largest stream id and window size.
 pub(crate) const NUMBER_MAX: u32 = u32::MAX >> 1;
 /// The initial window size, until SETTINGS changes it.
-pub(crate) const FIRST_WINDOW_BYTES: u32 = 65_535;
+pub(crate) const INITIAL_WINDOW_BYTES: u32 = 65_535;
 
 pub(crate) const DATA: u8 = 0;
 pub(crate) const HEADERS: u8 = 1;

@@ -7,7 +7,7 @@ use http::{HeaderName, HeaderValue, Method, Request, Uri, Version};
 pub(crate) const TIMEOUT: &[u8] = b"grpc-timeout";
 
 /// Returns whether a field is one of HTTP/1.1's connection-specific fields, which HTTP/2 forbids.
-pub(crate) fn is_of_connection(name: &[u8]) -> bool {
+pub(crate) fn is_connection_specific(name: &[u8]) -> bool {
     matches!(name, b"connection" | b"keep-alive" | b"proxy-connection" | b"transfer-encoding" | b"upgrade")
 }
 
@@ -45,7 +45,7 @@ pub(crate) fn content_length(value: &[u8]) -> Option<u64> {
 pub(crate) fn is_valid_trailer(name: &[u8], value: &[u8]) -> bool {
     HeaderName::from_lowercase(name).is_ok()
         && HeaderValue::from_bytes(value).is_ok()
-        && !is_of_connection(name)
+        && !is_connection_specific(name)
 }
 
 /// Builds the request from fields written by [`put_field`]. Returns `None` if the request is malformed.
@@ -59,7 +59,7 @@ pub(crate) fn parse(mut fields: &[u8]) -> Option<Request<()>> {
             b":scheme" => &mut scheme,
             b":authority" => &mut host,
             b":path" => &mut path,
-            _ if is_of_connection(name) || (name == b"te" && value != b"trailers") => return None,
+            _ if is_connection_specific(name) || (name == b"te" && value != b"trailers") => return None,
             _ => {
                 let name = HeaderName::from_lowercase(name).ok()?;
                 request.headers_mut().try_append(name, HeaderValue::from_bytes(value).ok()?).ok()?;

@@ -16,10 +16,10 @@ const DECODED_BYTES_MAX: usize = 128 << 10;
 
 // The prefixes of the representations: indexed field, literal with incremental indexing, and table size update.
 const INDEXED: u8 = 0x80;
-const REMEMBERED: u8 = 0x40;
+const INCREMENTAL: u8 = 0x40;
 const RESIZE: u8 = 0x20;
 /// The flag in a string's length that marks Huffman coding.
-const CODED: u8 = 0x80;
+const HUFFMAN: u8 = 0x80;
 
 /// Decodes an integer with a prefix of `bits` bits.
 fn take_number(block: &mut &[u8], bits: u32) -> Option<usize> {
@@ -39,7 +39,7 @@ fn take_number(block: &mut &[u8], bits: u32) -> Option<usize> {
 }
 
 fn take_string(block: &mut &[u8], text: &mut Vec<u8>) -> Option<()> {
-    let is_coded = block.first()? & CODED != 0;
+    let is_coded = block.first()? & HUFFMAN != 0;
     let length = take_number(block, 7)?;
     let string = block.split_off(..length)?;
     if is_coded {
@@ -111,7 +111,7 @@ impl Decoder {
                 show(name, value)?;
                 continue;
             }
-            let is_remembered = first & REMEMBERED != 0;
+            let is_remembered = first & INCREMENTAL != 0;
             if !is_remembered && first & RESIZE != 0 {
                 return None;
             }
@@ -136,12 +136,12 @@ impl Decoder {
 
 /// The fields of every successful gRPC response. They are the only ones that are added to the client's dynamic table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Usual {
+pub(crate) enum CommonField {
     Grpc,
     Success,
 }
 
-impl Usual {
+impl CommonField {
     fn field(self) -> (&'static [u8], &'static [u8]) {
         match self {
             Self::Grpc => (b"content-type", b"application/grpc"),
@@ -154,7 +154,7 @@ impl Usual {
 #[derive(Debug, Default)]
 pub(crate) struct Encoder {
     /// The client's dynamic table, newest first.
-    remembered: Vec<Usual>,
+    remembered: Vec<CommonField>,
     /// The client has requested a table smaller than the default, so the encoder uses none.
     has_no_table: bool,
     /// The table size update to zero has not been sent yet.
@@ -185,18 +185,21 @@ impl Encoder {
         }
     }
 
-    pub(crate) fn usual(&mut self, out: &mut Vec<u8>, usual: Usual) {
+    pub(crate) fn usual(&mut self, out: &mut Vec<u8>, usual: CommonField) {
         if let Some(at) = self.remembered.iter().position(|known| *known == usual) {
             return out.push(INDEXED | (STATIC.len() + 1 + at) as u8);
         }
         if !self.has_no_table {
             self.remembered.insert(0, usual);
         }
-        literal(out, if self.has_no_table { 0 } else { REMEMBERED }, usual.field());
+        literal(out, if self.has_no_table { 0 } else { INCREMENTAL }, usual.field());
     }
 
     pub(crate) fn field(&mut self, out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
-        match [Usual::Grpc, Usual::Success].into_iter().find(|usual| usual.field() == (name, value)) {
+        match [CommonField::Grpc, CommonField::Success]
+            .into_iter()
+            .find(|usual| usual.field() == (name, value))
+        {
             Some(usual) => self.usual(out, usual),
             None => literal(out, 0, (name, value)),
         }

@@ -15,14 +15,14 @@ const INTERVAL_MIN: Duration = Duration::from_secs(5);
 const STRIKES_MAX: u32 = 2;
 
 #[derive(Debug, Default)]
-pub(crate) struct Judge {
+pub(crate) struct PingPolicy {
     last: Option<Instant>,
     strikes: u32,
     /// The server has sent headers or data since the last ping.
     pub(crate) answered: bool,
 }
 
-impl Judge {
+impl PingPolicy {
     /// Records a ping. Returns `false` if it exceeds the limit.
     pub(crate) fn ping(&mut self, now: Instant) -> bool {
         let last = self.last.replace(now);
@@ -43,11 +43,11 @@ mod tests {
     fn the_third_hasty_ping_is_too_many_unless_something_was_answered() {
         let t = Instant::now();
         let second = |n: u64| t + Duration::from_secs(n);
-        let mut judge = Judge::default();
+        let mut judge = PingPolicy::default();
         assert!((0..100).all(|n| judge.ping(second(5 * n))), "one in five seconds is welcome");
-        let mut judge = Judge::default();
+        let mut judge = PingPolicy::default();
         assert_eq!([0, 1, 2, 3].map(|n| judge.ping(second(n))), [true, true, true, false]);
-        let mut judge = Judge::default();
+        let mut judge = PingPolicy::default();
         for n in 0..100 {
             judge.answered = n % 3 == 0;
             assert!(judge.ping(second(0)), "who gets answers may measure");

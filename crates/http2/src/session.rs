@@ -14,9 +14,9 @@ use futures_util::future::AbortHandle;
 use http::HeaderValue;
 
 use crate::budget::Budget;
-use crate::frame::{self, Code, FIRST_WINDOW_BYTES, Fault, NUMBER_MAX, PREFACE};
+use crate::frame::{self, Code, Fault, INITIAL_WINDOW_BYTES, NUMBER_MAX, PREFACE};
 use crate::hpack::{Decoder, Encoder};
-use crate::pings::Judge;
+use crate::pings::PingPolicy;
 use crate::rules::Rules;
 
 /// The receive window of a stream. A value of 1.5 MiB fits without a round trip.
@@ -27,7 +27,7 @@ const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 const FIELDS_BYTES_MAX: usize = 16 << 10;
 
 /// The ping that follows the first GOAWAY. Once it is acknowledged, no new request is in flight.
-const LAST_CALL: [u8; 8] = *b"farewell";
+const SHUTDOWN_PING: [u8; 8] = *b"farewell";
 
 /// A receive window.
 #[derive(Debug)]
@@ -61,7 +61,7 @@ impl Window {
 #[derive(Debug)]
 struct Stream {
     /// The unread bytes of the request body. One buffer, however small the frames are.
-    come: Vec<u8>,
+    unread: Vec<u8>,
     window: Window,
     has_come_whole: bool,
     /// The body bytes that `content-length` still announces.
@@ -71,11 +71,11 @@ struct Stream {
     reader: Option<Waker>,
     /// Response bytes that are not framed yet.
     pending: Bytes,
-    /// The send window relative to [`Session::first_window`], so that a change of that setting need not update each
+    /// The send window relative to [`Session::initial_window`], so that a change of that setting need not update each
     /// stream.
     credit: i64,
     /// It is in [`Session::ready`].
-    is_in_line: bool,
+    is_queued: bool,
     writer: Option<Waker>,
     /// Aborts the handler's future.
     work: Option<AbortHandle>,
@@ -109,7 +109,7 @@ struct Block {
 enum Phase {
     Open,
     /// The first GOAWAY was sent. Requests in flight are still accepted.
-    LastCall,
+    Draining,
     /// No more requests are accepted.
     Closing,
 }
@@ -130,21 +130,21 @@ pub(crate) struct Session {
     last_reset: u32,
     streams: BTreeMap<u32, Box<Stream>>,
     window: Window,
-    /// The sum of [`Stream::come`] over all streams.
+    /// The sum of [`Stream::unread`] over all streams.
     unread_bytes: usize,
     /// The size of the batch that the connection's task is writing.
     writing_bytes: usize,
     budget: Box<dyn Budget>,
     /// The last amount that `budget` accepted.
     charged_bytes: usize,
-    pings: Judge,
+    pings: PingPolicy,
     pub(crate) arrivals: Arrivals,
     /// Frames to be sent.
     out: Vec<u8>,
     encoder: Encoder,
     /// The send window of the connection, and the initial one of a stream.
     credit: i64,
-    first_window: i64,
+    initial_window: i64,
     /// Streams with pending data, served round-robin.
     ready: VecDeque<u32>,
     /// The waker of the connection's task, while it has nothing to send.
@@ -161,8 +161,8 @@ impl Session {
         let settings = settings.map(|(name, value)| [&name.to_be_bytes()[..], &value.to_be_bytes()].concat());
         let mut out = Vec::new();
         frame::put(&mut out, frame::SETTINGS, 0, 0, &settings.concat());
-        let mut window = Window::new(FIRST_WINDOW_BYTES);
-        window.free((CONNECTION_WINDOW_BYTES - FIRST_WINDOW_BYTES) as usize, 0, &mut out);
+        let mut window = Window::new(INITIAL_WINDOW_BYTES);
+        window.free((CONNECTION_WINDOW_BYTES - INITIAL_WINDOW_BYTES) as usize, 0, &mut out);
         Self {
             rules,
             phase: Phase::Open,
@@ -178,12 +178,12 @@ impl Session {
             writing_bytes: 0,
             budget,
             charged_bytes: 0,
-            pings: Judge::default(),
+            pings: PingPolicy::default(),
             arrivals: Arrivals::default(),
             out,
             encoder: Encoder::default(),
-            credit: FIRST_WINDOW_BYTES.into(),
-            first_window: FIRST_WINDOW_BYTES.into(),
+            credit: INITIAL_WINDOW_BYTES.into(),
+            initial_window: INITIAL_WINDOW_BYTES.into(),
             ready: VecDeque::new(),
             sender: None,
         }
@@ -192,9 +192,9 @@ impl Session {
     /// Begins a graceful shutdown. Open requests and those in flight are still served.
     pub(crate) fn stop(&mut self) {
         if self.phase == Phase::Open {
-            self.phase = Phase::LastCall;
+            self.phase = Phase::Draining;
             self.go_away(NUMBER_MAX, Fault(Code::NoError, ""));
-            self.ping(LAST_CALL);
+            self.ping(SHUTDOWN_PING);
         }
     }
 
@@ -223,11 +223,11 @@ impl Session {
     /// Aborts a request, if it is still open, and sends RST_STREAM.
     pub(crate) fn reset(&mut self, id: u32, code: Code) {
         if self.abort(id) {
-            self.say_reset(id, code);
+            self.send_reset(id, code);
         }
     }
 
-    fn say_reset(&mut self, id: u32, code: Code) {
+    fn send_reset(&mut self, id: u32, code: Code) {
         self.last_reset = self.last_reset.max(id);
         frame::put(&mut self.out, frame::RST_STREAM, 0, id, &(code as u32).to_be_bytes());
     }
@@ -239,7 +239,7 @@ impl Session {
 
     fn remove(&mut self, id: u32) -> Option<Box<Stream>> {
         let mut stream = self.streams.remove(&id)?;
-        self.release_unread(stream.come.len());
+        self.release_unread(stream.unread.len());
         [stream.reader.take(), stream.writer.take()].into_iter().flatten().for_each(Waker::wake);
         // A client that grants no window and resets the waiting streams would grow the queue without bound.
         if self.ready.len() > 2 * self.streams.len() + 64 {

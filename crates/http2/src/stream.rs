@@ -97,7 +97,7 @@ impl Body for Incoming {
 impl Drop for Incoming {
     fn drop(&mut self) {
         if let Source::Stream(shared, id) = &self.0 {
-            shared.with(|session| session.forget_body(*id));
+            shared.with(|session| session.discard_body(*id));
         }
     }
 }

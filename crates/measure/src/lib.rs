@@ -14,9 +14,9 @@ use std::time::Duration;
 pub mod works;
 
 /// Buckets per power of two.
-const PER_DOUBLING: usize = 4;
+const BUCKETS_PER_DOUBLING: usize = 4;
 /// Number of buckets. The last one starts at 117 seconds.
-const STEPS: usize = 26 * PER_DOUBLING;
+const BUCKETS: usize = 26 * BUCKETS_PER_DOUBLING;
 /// Number of counter shards; about the number of busy threads on a typical machine.
 const SHARDS: usize = 8;
 
@@ -28,13 +28,13 @@ pub struct Histogram([Shard; SHARDS]);
 #[derive(Debug)]
 #[repr(align(128))]
 struct Shard {
-    steps: [AtomicU64; STEPS],
+    steps: [AtomicU64; BUCKETS],
     micros: AtomicU64,
 }
 
 impl Default for Shard {
     fn default() -> Self {
-        Self { steps: [const { AtomicU64::new(0) }; STEPS], micros: AtomicU64::new(0) }
+        Self { steps: [const { AtomicU64::new(0) }; BUCKETS], micros: AtomicU64::new(0) }
     }
 }
 
@@ -53,21 +53,21 @@ fn own_shard() -> usize {
 }
 
 /// Returns the bucket of a duration.
-fn step_of(micros: u64) -> usize {
-    if micros < PER_DOUBLING as u64 {
+fn bucket_of(micros: u64) -> usize {
+    if micros < BUCKETS_PER_DOUBLING as u64 {
         return micros as usize;
     }
     let doubling = micros.ilog2() as usize;
-    let within = (micros >> (doubling - 2)) as usize % PER_DOUBLING;
-    ((doubling - 1) * PER_DOUBLING + within).min(STEPS - 1)
+    let within = (micros >> (doubling - 2)) as usize % BUCKETS_PER_DOUBLING;
+    ((doubling - 1) * BUCKETS_PER_DOUBLING + within).min(BUCKETS - 1)
 }
 
 /// Returns the lower bound of a bucket, in microseconds.
-fn begin_of(step: usize) -> u64 {
-    if step < PER_DOUBLING {
+fn lower_bound(step: usize) -> u64 {
+    if step < BUCKETS_PER_DOUBLING {
         return step as u64;
     }
-    ((PER_DOUBLING + step % PER_DOUBLING) as u64) << (step / PER_DOUBLING - 1)
+    ((BUCKETS_PER_DOUBLING + step % BUCKETS_PER_DOUBLING) as u64) << (step / BUCKETS_PER_DOUBLING - 1)
 }
 
 impl Histogram {
@@ -75,14 +75,14 @@ impl Histogram {
     pub fn record(&self, time: Duration) {
         let micros = time.as_secs().saturating_mul(1_000_000).saturating_add(time.subsec_micros().into());
         let shard = &self.0[own_shard()];
-        shard.steps[step_of(micros)].fetch_add(1, Relaxed);
+        shard.steps[bucket_of(micros)].fetch_add(1, Relaxed);
         shard.micros.fetch_add(micros, Relaxed);
     }
 
     /// Returns a snapshot of the counts.
     #[must_use]
     pub fn times(&self) -> Times {
-        let mut times = Times { steps: vec![0; STEPS], micros: 0 };
+        let mut times = Times { steps: vec![0; BUCKETS], micros: 0 };
         for shard in &self.0 {
             for (sum, step) in times.steps.iter_mut().zip(&shard.steps) {
                 *sum += step.load(Relaxed);
@@ -129,7 +129,7 @@ impl Times {
     /// Returns the number of samples below `2^doubling` microseconds.
     #[must_use]
     pub fn below(&self, doubling: u32) -> u64 {
-        let end = step_of(1 << doubling.min(63)).min(self.steps.len());
+        let end = bucket_of(1 << doubling.min(63)).min(self.steps.len());
         self.steps[..end].iter().sum()
     }
 
@@ -142,7 +142,7 @@ impl Times {
         for (step, here) in self.steps.iter().enumerate().filter(|(_, here)| **here > 0) {
             if before + here >= wanted {
                 // Interpolate linearly within the bucket.
-                let (begin, end) = (begin_of(step), begin_of(step + 1));
+                let (begin, end) = (lower_bound(step), lower_bound(step + 1));
                 let within = (wanted - before) as f64 / *here as f64;
                 return Duration::from_micros(begin + ((end - begin) as f64 * within) as u64);
             }
@@ -179,11 +179,11 @@ mod tests {
 
     #[test]
     fn every_time_has_a_step_and_every_step_begins_where_the_last_one_ends() {
-        for step in 0..STEPS {
-            assert_eq!(step_of(begin_of(step)), step);
-            assert_eq!(step_of(begin_of(step + 1) - 1), step);
+        for step in 0..BUCKETS {
+            assert_eq!(bucket_of(lower_bound(step)), step);
+            assert_eq!(bucket_of(lower_bound(step + 1) - 1), step);
         }
-        assert_eq!(step_of(u64::MAX), STEPS - 1);
+        assert_eq!(bucket_of(u64::MAX), BUCKETS - 1);
     }
 
     #[test]
@@ -211,7 +211,7 @@ mod tests {
         let lately = histogram.times().since(&before);
         assert_eq!((lately.count(), lately.total()), (2000, Duration::from_secs(2)));
         assert_eq!(lately.clone().and(&before), histogram.times());
-        let told = Times::of_steps(histogram.times().steps().to_vec());
-        assert_eq!((told.count(), told.quantile(0.5)), (2005, histogram.times().quantile(0.5)));
+        let remote = Times::of_steps(histogram.times().steps().to_vec());
+        assert_eq!((remote.count(), remote.quantile(0.5)), (2005, histogram.times().quantile(0.5)));
     }
 }

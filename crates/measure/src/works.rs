@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 /// A remote operation counts as ended after this long without a report.
 pub const HEARD_WITHIN: Duration = Duration::from_secs(15);
 /// Maximum number of remote operations. It is bounded because any client of the store can report them.
-const TOLD_MAX: usize = 100;
+const REMOTE_OPERATIONS_MAX: usize = 100;
 /// Maximum length of each text field of a remote operation, in characters.
 const TEXT_MAX: usize = 200;
 
@@ -40,7 +40,7 @@ struct Entry {
     state: State,
     begun: Instant,
     /// Time of the last remote report; `None` for an operation of this process.
-    heard: Option<Instant>,
+    reported_at: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
@@ -48,7 +48,7 @@ struct All {
     next: u64,
     own: BTreeMap<u64, Entry>,
     /// Remote operations, by the random id that their command chose.
-    told: BTreeMap<u64, Entry>,
+    remote: BTreeMap<u64, Entry>,
 }
 
 /// The list of running operations. Clones share it.
@@ -67,7 +67,7 @@ impl Works {
         let mut all = self.lock();
         let id = all.next;
         all.next += 1;
-        all.own.insert(id, Entry { state, begun: Instant::now(), heard: None });
+        all.own.insert(id, Entry { state, begun: Instant::now(), reported_at: None });
         Work { works: self.clone(), id }
     }
 
@@ -75,9 +75,9 @@ impl Works {
     pub fn tell(&self, id: u64, state: Option<State>) {
         let now = Instant::now();
         let mut all = self.lock();
-        all.forget(now);
+        all.remove_expired(now);
         let Some(mut state) = state else {
-            all.told.remove(&id);
+            all.remote.remove(&id);
             return;
         };
         for text in [&mut state.kind, &mut state.place, &mut state.unit, &mut state.trouble] {
@@ -85,10 +85,10 @@ impl Works {
                 text.truncate(end);
             }
         }
-        if let Some(entry) = all.told.get_mut(&id) {
-            (entry.state, entry.heard) = (state, Some(now));
-        } else if all.told.len() < TOLD_MAX {
-            all.told.insert(id, Entry { state, begun: now, heard: Some(now) });
+        if let Some(entry) = all.remote.get_mut(&id) {
+            (entry.state, entry.reported_at) = (state, Some(now));
+        } else if all.remote.len() < REMOTE_OPERATIONS_MAX {
+            all.remote.insert(id, Entry { state, begun: now, reported_at: Some(now) });
         }
     }
 
@@ -97,8 +97,8 @@ impl Works {
     pub fn list(&self) -> Vec<(State, Duration)> {
         let now = Instant::now();
         let mut all = self.lock();
-        all.forget(now);
-        let mut entries: Vec<_> = all.own.values().chain(all.told.values()).collect();
+        all.remove_expired(now);
+        let mut entries: Vec<_> = all.own.values().chain(all.remote.values()).collect();
         entries.sort_by_key(|entry| entry.begun);
         entries.into_iter().map(|entry| (entry.state.clone(), now - entry.begun)).collect()
     }
@@ -106,8 +106,9 @@ impl Works {
 
 impl All {
     /// Removes remote operations whose last report has expired.
-    fn forget(&mut self, now: Instant) {
-        self.told.retain(|_, entry| entry.heard.is_none_or(|heard| now - heard < HEARD_WITHIN));
+    fn remove_expired(&mut self, now: Instant) {
+        self.remote
+            .retain(|_, entry| entry.reported_at.is_none_or(|reported_at| now - reported_at < HEARD_WITHIN));
     }
 }
 
@@ -173,14 +174,14 @@ mod tests {
     #[test]
     fn commands_tell_of_themselves_within_reason() {
         let works = Works::default();
-        let told = State { kind: "export".into(), place: "ä".repeat(1000), ..State::default() };
+        let remote = State { kind: "export".into(), place: "ä".repeat(1000), ..State::default() };
         for id in 0..1000 {
-            works.tell(id, Some(told.clone()));
+            works.tell(id, Some(remote.clone()));
         }
-        assert_eq!(works.list().len(), TOLD_MAX);
+        assert_eq!(works.list().len(), REMOTE_OPERATIONS_MAX);
         assert_eq!(works.list()[0].0.place, "ä".repeat(TEXT_MAX));
-        works.tell(3, Some(State { done: 9, ..told }));
-        assert_eq!((works.list().len(), works.list()[3].0.done), (TOLD_MAX, 9));
+        works.tell(3, Some(State { done: 9, ..remote }));
+        assert_eq!((works.list().len(), works.list()[3].0.done), (REMOTE_OPERATIONS_MAX, 9));
         (0..1000).for_each(|id| works.tell(id, None));
         assert!(works.list().is_empty());
     }
@@ -189,7 +190,7 @@ mod tests {
     fn who_is_not_heard_of_has_ended() {
         let works = Works::default();
         works.tell(1, Some(State::default()));
-        works.lock().forget(Instant::now() + HEARD_WITHIN);
+        works.lock().remove_expired(Instant::now() + HEARD_WITHIN);
         assert!(works.list().is_empty());
     }
 }

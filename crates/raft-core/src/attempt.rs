@@ -151,7 +151,7 @@ mod tests {
             // `InProgress` and `Success` wait for the local log; a final status is passed through unchanged.
             let waits = matches!(status, CommandStatus::InProgress | CommandStatus::Success);
             assert_eq!(heard == Heard::Wait, waits, "{status}");
-            assert!(!matches!(heard, Heard::End(told) if told != status), "{status}");
+            assert!(!matches!(heard, Heard::End(advance_clock) if advance_clock != status), "{status}");
             assert_eq!(
                 attempt.heard(Term(3), status) == Heard::Late,
                 heard == Heard::HandOn,

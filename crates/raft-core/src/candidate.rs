@@ -1,6 +1,6 @@
 //! Elections (thesis 3.4): requesting, granting and counting votes.
 
-use crate::doubt::{self, Answers};
+use crate::doubt::{self, VoteResponses};
 use crate::message::{Body, VoteRequest};
 use crate::quorum::VoteResult;
 use crate::raft::{NUMBER_MAX, Raft, RoleState};
@@ -9,12 +9,12 @@ use crate::types::{DoubtId, HardState, ReplicaId};
 /// The votes received in one election or pre-vote.
 #[derive(Clone, Debug)]
 pub(crate) struct Election {
-    pub(crate) votes: Answers,
+    pub(crate) votes: VoteResponses,
 }
 
 /// One voter's response.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Answer {
+pub(crate) struct VoteResponse {
     pub(crate) granted: bool,
     /// Set if the voter may have lost its log tail (`doubt.rs`). Its vote then counts only in a unanimous election.
     pub(crate) doubt: Option<DoubtId>,
@@ -22,13 +22,13 @@ pub(crate) struct Answer {
 
 impl Election {
     pub(crate) fn of(own: ReplicaId, doubt: Option<DoubtId>) -> Self {
-        Self { votes: [(own, Answer { granted: true, doubt })].into() }
+        Self { votes: [(own, VoteResponse { granted: true, doubt })].into() }
     }
 
     /// Records a vote. Only a voter's first response counts, so a duplicate cannot change it. The tally ignores
     /// non-voters.
     pub(crate) fn answer(&mut self, from: ReplicaId, granted: bool, doubt: Option<DoubtId>) {
-        self.votes.entry(from).or_insert(Answer { granted, doubt });
+        self.votes.entry(from).or_insert(VoteResponse { granted, doubt });
     }
 }
 
@@ -64,7 +64,7 @@ impl Raft {
             return;
         }
         if cause != Cause::Leader
-            && let Some(until) = self.bound_until()
+            && let Some(until) = self.votes_suppressed_until()
         {
             // The leader's lease relies on this replica not campaigning before `until` (`lease.rs`).
             self.election_deadline = until;
@@ -141,7 +141,7 @@ impl Raft {
             Some(candidate) => candidate == from,
             None => self.leader().is_none(),
         };
-        let bound = !request.leadership_transfer && self.bound_until().is_some();
+        let bound = !request.leadership_transfer && self.votes_suppressed_until().is_some();
         let granted = free && !bound && self.is_up_to_date(&request);
         if granted {
             self.set_hard_state(HardState { voted_for: Some(from), ..self.hard_state });
@@ -167,12 +167,12 @@ impl Raft {
 
     fn count_votes(&mut self) {
         let RoleState::Candidate(election) = &self.role else { return };
-        let everybody = self.log.voters_until_commit();
-        match doubt::election_result(election, self.log.configuration(), &everybody, self.id()) {
+        let all_voters = self.log.voters_until_commit();
+        match doubt::election_result(election, self.log.configuration(), &all_voters, self.id()) {
             VoteResult::Won => {
                 let election = election.clone();
                 self.become_leader();
-                self.elected_with_doubts(&election, &everybody);
+                self.elected_with_doubts(&election, &all_voters);
             }
             VoteResult::Lost => self.lose_election(),
             VoteResult::Pending => {}

@@ -45,7 +45,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::candidate::{Answer, Election};
+use crate::candidate::{Election, VoteResponse};
 use crate::error::StepError;
 use crate::message::Body;
 use crate::quorum::{VoteResult, joint};
@@ -67,11 +67,11 @@ impl OwnDoubt {
     }
 }
 
-/// Tallies an election. Votes from replicas in doubt count only if all voters in `everybody` grant their vote.
+/// Tallies an election. Votes from replicas in doubt count only if all voters in `all_voters` grant their vote.
 pub(crate) fn election_result(
     election: &Election,
     configuration: &Configuration,
-    everybody: &BTreeSet<ReplicaId>,
+    all_voters: &BTreeSet<ReplicaId>,
     own: ReplicaId,
 ) -> VoteResult {
     let granted = |id: &ReplicaId| election.votes.get(id).is_some_and(|answer| answer.granted);
@@ -84,33 +84,33 @@ pub(crate) fn election_result(
     let in_doubt = election.votes.get(&own).is_some_and(|answer| answer.doubt.is_some());
     match firm {
         VoteResult::Won if !in_doubt => VoteResult::Won,
-        VoteResult::Won | VoteResult::Pending if is_unanimous(election, everybody) => VoteResult::Won,
+        VoteResult::Won | VoteResult::Pending if is_unanimous(election, all_voters) => VoteResult::Won,
         VoteResult::Won | VoteResult::Pending => {
             // One rejection rules out a unanimous result.
             let refused =
-                in_doubt && everybody.iter().any(|id| election.votes.contains_key(id) && !granted(id));
+                in_doubt && all_voters.iter().any(|id| election.votes.contains_key(id) && !granted(id));
             if refused { VoteResult::Lost } else { VoteResult::Pending }
         }
         VoteResult::Lost => VoteResult::Lost,
     }
 }
 
-fn is_unanimous(election: &Election, everybody: &BTreeSet<ReplicaId>) -> bool {
-    !everybody.is_empty()
-        && everybody.iter().all(|id| election.votes.get(id).is_some_and(|answer| answer.granted))
+fn is_unanimous(election: &Election, all_voters: &BTreeSet<ReplicaId>) -> bool {
+    !all_voters.is_empty()
+        && all_voters.iter().all(|id| election.votes.get(id).is_some_and(|answer| answer.granted))
 }
 
 impl Raft {
     /// On winning an election, records which voters were in doubt. A unanimous result settles this replica's own doubt.
-    pub(crate) fn elected_with_doubts(&mut self, election: &Election, everybody: &BTreeSet<ReplicaId>) {
-        let unanimous = is_unanimous(election, everybody);
+    pub(crate) fn elected_with_doubts(&mut self, election: &Election, all_voters: &BTreeSet<ReplicaId>) {
+        let unanimous = is_unanimous(election, all_voters);
         if unanimous && self.doubt.take().is_some() {
             self.state_changed = true;
         }
         let since = self.now;
         let RoleState::Leader(leader) = &mut self.role else { return };
         let first = leader.first_index;
-        for (id, Answer { doubt, .. }) in &election.votes {
+        for (id, VoteResponse { doubt, .. }) in &election.votes {
             if let (Some(doubt), Some(progress)) = (doubt, leader.followers.get_mut(id)) {
                 // The term's first entry was appended after these votes, so it serves as entry E.
                 progress.doubt =
@@ -121,7 +121,7 @@ impl Raft {
 
     /// On a leader, records the doubt id of a message from the current term. Returns `false` if the message may predate
     /// the start or the end of the sender's doubt, in which case its acknowledgements must be ignored.
-    pub(crate) fn hear_doubt(&mut self, from: ReplicaId, doubt: Option<DoubtId>) -> bool {
+    pub(crate) fn record_doubt(&mut self, from: ReplicaId, doubt: Option<DoubtId>) -> bool {
         let (next, now) = (self.log.last().next(), self.now);
         let RoleState::Leader(leader) = &mut self.role else { return true };
         let Some(progress) = leader.followers.get_mut(&from) else { return true };
@@ -223,4 +223,4 @@ impl Raft {
 }
 
 /// The vote responses of an election, each with the voter's doubt id, if any.
-pub(crate) type Answers = BTreeMap<ReplicaId, Answer>;
+pub(crate) type VoteResponses = BTreeMap<ReplicaId, VoteResponse>;

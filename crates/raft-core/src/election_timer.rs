@@ -36,36 +36,36 @@ impl Raft {
     /// further delay.
     pub(crate) fn reset_election_deadline(&mut self) {
         let timer = self.election_timer_ms;
-        let turn = self.turn(timer / 2);
+        let turn = self.staggered_delay(timer / 2);
         let reluctance = timer * u64::from(PRIORITY_MAX - self.config.priority.min(PRIORITY_MAX)) / 100;
         // A replica in doubt (`doubt.rs`) can win only unanimously, so let the others campaign first.
-        let modesty = if self.doubt.is_some() { timer } else { 0 };
-        self.election_deadline = self.now.saturating_add(timer + turn + reluctance + modesty);
+        let recovery_delay = if self.doubt.is_some() { timer } else { 0 };
+        self.election_deadline = self.now.saturating_add(timer + turn + reluctance + recovery_delay);
     }
 
     /// Schedules an early election after the leader's store has died. Deadlines are staggered, because all followers
     /// may learn of the failure at once.
-    pub(crate) fn stand_in_for_the_leader(&mut self) {
+    pub(crate) fn campaign_after_leader_loss(&mut self) {
         let timer = self.election_timer_ms;
-        self.election_deadline = self.now.saturating_add(timer / 20 + self.turn(timer / 3));
+        self.election_deadline = self.now.saturating_add(timer / 20 + self.staggered_delay(timer / 3));
     }
 
     /// Schedules an early election after this leaderless follower has rejected a candidate with an outdated log. Never
     /// postpones the existing deadline.
-    pub(crate) fn stand_soon(&mut self) {
+    pub(crate) fn campaign_soon(&mut self) {
         let waits = matches!(&self.role, RoleState::Follower(follower) if follower.leader.is_none());
         if !waits || self.doubt.is_some() {
             return;
         }
         let deadline = self.election_deadline;
-        self.stand_in_for_the_leader();
+        self.campaign_after_leader_loss();
         self.election_deadline = self.election_deadline.min(deadline);
     }
 
     /// Returns a random delay below `width`. Each voter except the leader has its own slot, so that two rarely campaign
     /// at once. The slots rotate with the term and with the host's per-group offset, so that no store leads every
     /// group.
-    fn turn(&mut self, width: u64) -> u64 {
+    fn staggered_delay(&mut self, width: u64) -> u64 {
         let leader = self.leader();
         let (mut place, mut n) = (0, 0);
         for voter in &self.log.configuration().voters {
@@ -77,7 +77,7 @@ impl Raft {
             n += 1;
         }
         let n = n.max(1);
-        let slot = (place + self.term().0 % n + self.first_turn % n) % n;
+        let slot = (place + self.term().0 % n + self.election_offset % n) % n;
         let start = width * slot / n;
         self.rng.between(start, (width * (slot + 1) / n).max(start + 1))
     }
@@ -116,14 +116,14 @@ mod tests {
     }
 
     /// The time at which replica `n` campaigns after the store of its leader, replica 1, has died.
-    fn stands_at(n: u64, first_turn: u64) -> u64 {
+    fn campaigns_at(n: u64, election_offset: u64) -> u64 {
         let configuration = Configuration::of_voters((1..=3).map(replica));
         let snapshot = SnapshotMeta { configuration, ..SnapshotMeta::default() };
         let config = Config { id: replica(n), seed: n, ..Config::default() };
         let initial = InitialState { snapshot, ..InitialState::default() };
         let mut group =
             Group::new(config, initial, MemLog::new(LogIndex::ZERO, Term::ZERO), 0).expect("a new group");
-        group.set_election_offset(first_turn);
+        group.set_election_offset(election_offset);
         let heartbeat = Heartbeat { leader_commit: LogIndex::ZERO, round: 1, quiesce: false };
         let message = Message {
             from: replica(1),
@@ -140,7 +140,7 @@ mod tests {
     /// The groups that a failed store led must not all elect the same successor.
     #[test]
     fn who_stands_first_differs_from_group_to_group() {
-        let first = |group| stands_at(2, group) < stands_at(3, group);
+        let first = |group| campaigns_at(2, group) < campaigns_at(3, group);
         let stands: Vec<_> = (0..6).map(first).collect();
         assert!(stands[0] != stands[1], "{stands:?}");
         assert_eq!(stands, [stands[0], stands[1]].repeat(3));

@@ -4,8 +4,8 @@ use crate::error::StepError;
 use crate::log_view::LogView;
 use crate::message::{AppendEntries, AppendReply, Body, Entries, Heartbeat};
 use crate::raft::{Raft, RoleState};
-use crate::read_index::AskedReads;
-use crate::stand_in::Help;
+use crate::read_index::FollowerReads;
+use crate::stand_in::PartitionReports;
 use crate::types::{Entry, LogIndex, ReplicaId, SnapshotMeta};
 
 /// The state of the follower role.
@@ -20,13 +20,13 @@ pub(crate) struct Follower {
     /// The highest index acknowledged to this leader.
     acknowledged: LogIndex,
     /// Reads that wait for a read index from the leader.
-    pub(crate) asked: AskedReads,
-    pub(crate) help: Help,
+    pub(crate) asked: FollowerReads,
+    pub(crate) help: PartitionReports,
 }
 
 impl Follower {
     pub(crate) fn new(leader: Option<ReplicaId>, now: u64, first_batch: u64) -> Self {
-        Self { leader, heard_at: now, asked: AskedReads::new(first_batch), ..Self::default() }
+        Self { leader, heard_at: now, asked: FollowerReads::new(first_batch), ..Self::default() }
     }
 
     pub(crate) fn heard_at(&self) -> u64 {
@@ -41,7 +41,7 @@ impl Follower {
 
 impl Raft {
     /// Whether this replica has a live leader, and must therefore ignore candidates (thesis 4.2.3).
-    pub(crate) fn hears_leader(&self) -> bool {
+    pub(crate) fn has_live_leader(&self) -> bool {
         if !self.config.check_quorum {
             return false;
         }
@@ -58,7 +58,7 @@ impl Raft {
     /// Whether this replica rejects candidates, other than those of a leader transfer, because of a live leader or a
     /// lease.
     pub(crate) fn protects_leader(&self) -> bool {
-        self.hears_leader() || self.bound_until().is_some()
+        self.has_live_leader() || self.votes_suppressed_until().is_some()
     }
 
     /// Records a message from `from` as the leader of this term, and resets the election timer.
@@ -283,7 +283,7 @@ impl Raft {
         if self.leader().is_none() {
             return;
         }
-        self.stand_in_for_the_leader();
+        self.campaign_after_leader_loss();
         let RoleState::Follower(follower) = &mut self.role else { return };
         follower.leader = None;
         self.state_changed = true;

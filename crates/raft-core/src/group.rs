@@ -74,7 +74,7 @@ impl<L: LogView> Group<L> {
         now: u64,
         proposals: impl IntoIterator<Item = Proposal>,
     ) -> Result<Range<LogIndex>, ProposeError> {
-        self.raft.told(now);
+        self.raft.advance_clock(now);
         self.raft.propose(&self.view, proposals)
     }
 
@@ -89,7 +89,7 @@ impl<L: LogView> Group<L> {
         id: EntryId,
         change: &ConfigurationChange,
     ) -> Result<LogIndex, ConfigurationError> {
-        self.raft.told(now);
+        self.raft.advance_clock(now);
         self.raft.propose_configuration(id, change)
     }
 
@@ -100,7 +100,7 @@ impl<L: LogView> Group<L> {
     /// # Errors
     /// See [`ServerChangeError`].
     pub fn add_server(&mut self, now: u64, replica: ReplicaId) -> Result<ServerPhase, ServerChangeError> {
-        self.raft.told(now);
+        self.raft.advance_clock(now);
         self.raft.add_server(replica)
     }
 
@@ -110,7 +110,7 @@ impl<L: LogView> Group<L> {
     /// # Errors
     /// See [`ServerChangeError`].
     pub fn remove_server(&mut self, now: u64, replica: ReplicaId) -> Result<ServerPhase, ServerChangeError> {
-        self.raft.told(now);
+        self.raft.advance_clock(now);
         self.raft.remove_server(replica)
     }
 
@@ -124,7 +124,7 @@ impl<L: LogView> Group<L> {
         id: EntryId,
         millis: u64,
     ) -> Result<LogIndex, TimerError> {
-        self.raft.told(now);
+        self.raft.advance_clock(now);
         self.raft.propose_election_timer(id, millis)
     }
 
@@ -196,7 +196,7 @@ impl<L: LogView> Group<L> {
 
     /// Requests a read index for a linearizable read. Produces exactly one `Ready::reads` item with this context.
     pub fn read_index(&mut self, now: u64, context: u64) {
-        self.raft.told(now);
+        self.raft.advance_clock(now);
         self.raft.read_index(context);
     }
 
@@ -206,14 +206,14 @@ impl<L: LogView> Group<L> {
     /// # Errors
     /// See [`TransferError`].
     pub fn transfer_leadership(&mut self, now: u64, to: Option<ReplicaId>) -> Result<(), TransferError> {
-        self.raft.told(now);
+        self.raft.advance_clock(now);
         self.raft.transfer_leadership(to)
     }
 
     /// Steps down without waiting for a successor, and tells the most up-to-date follower to campaign immediately. Use
     /// it when the host cannot serve the group, for example because its disk hangs. Does nothing on a non-leader.
     pub fn resign(&mut self, now: u64) {
-        self.raft.told(now);
+        self.raft.advance_clock(now);
         if self.is_leader() {
             self.raft.resign();
         }
@@ -222,7 +222,7 @@ impl<L: LogView> Group<L> {
     /// Forces an immediate election, even if the group has a live leader. Does nothing on a leader or a non-voter. With
     /// leader leases, a live leader does prevent the election; use a leader transfer instead.
     pub fn campaign(&mut self, now: u64) {
-        self.raft.told(now);
+        self.raft.advance_clock(now);
         if !self.raft.failed {
             self.raft.start_election(Cause::Host);
         }
@@ -239,14 +239,14 @@ impl<L: LogView> Group<L> {
     /// Reports that the transport lost messages to `peer`. The leader falls back to probing it, at most once per
     /// heartbeat.
     pub fn unreachable(&mut self, now: u64, peer: ReplicaId) {
-        self.raft.told(now);
+        self.raft.advance_clock(now);
         self.raft.unreachable(peer);
     }
 
     /// Reports that the link to `peer` has reconnected. Anything in flight on the old link, including a snapshot, is
     /// presumed lost.
     pub fn link_established(&mut self, now: u64, peer: ReplicaId) {
-        self.raft.told(now);
+        self.raft.advance_clock(now);
         self.raft.link_established(peer);
     }
 
@@ -258,14 +258,14 @@ impl<L: LogView> Group<L> {
     /// survives role changes, so it also applies to a replica that becomes leader later. Appends are charged by
     /// [`Entry::size_bytes`](crate::Entry), or by an upper bound if the entries are read back from the host's log.
     pub fn send_credit(&mut self, now: u64, peer: ReplicaId, bytes: Option<u64>) {
-        self.raft.told(now);
+        self.raft.advance_clock(now);
         self.raft.send_credit(peer, bytes);
     }
 
     /// Reports that the leader's store appears to be dead. The replica campaigns early instead of waiting a full
     /// election timeout.
     pub fn leader_lost(&mut self, now: u64) {
-        self.raft.told(now);
+        self.raft.advance_clock(now);
         if !self.raft.failed {
             self.raft.leader_lost();
         }
@@ -275,7 +275,7 @@ impl<L: LogView> Group<L> {
     /// A host of many groups should use a different `first` per group, and the same value on all hosts of a group. The
     /// leaderships of a failed host are then spread over the remaining hosts.
     pub fn set_election_offset(&mut self, first: u64) {
-        self.raft.first_turn = first;
+        self.raft.election_offset = first;
     }
 
     /// Changes [`Config::quiesce_after_ms`]. Takes effect at the leader's next idle check.
@@ -288,7 +288,7 @@ impl<L: LogView> Group<L> {
     /// [`VOTE_SUPPRESSION_MS`](crate::VOTE_SUPPRESSION_MS) (its *promise*). If `is_bound` is set, such a period also starts
     /// now, because the replica may have made a promise just before it was opened. Requires [`Config::check_quorum`].
     pub fn enable_short_leases(&mut self, now: u64, is_bound: bool) {
-        self.raft.told(now);
+        self.raft.advance_clock(now);
         self.raft.enable_short_leases(is_bound);
     }
 
@@ -308,7 +308,7 @@ impl<L: LogView> Group<L> {
     /// Reports that a request from this host to the leader's host is overdue. With [`Config::stand_in`], leadership
     /// then moves to a replica that both can reach.
     pub fn leader_does_not_answer(&mut self, now: u64) {
-        self.raft.told(now);
+        self.raft.advance_clock(now);
         if !self.raft.failed {
             self.raft.leader_does_not_answer();
         }
@@ -336,7 +336,7 @@ impl<L: LogView> Group<L> {
     /// Resumes a replica that `suspend_elections` suspended, and campaigns immediately: it either discovers the leader or is
     /// elected. Does nothing if the replica knows a leader or its election timer is running.
     pub fn seek_leader(&mut self, now: u64) {
-        self.raft.told(now);
+        self.raft.advance_clock(now);
         if self.raft.are_elections_suspended() {
             self.raft.wake();
             self.raft.start_election(Cause::Timeout);
@@ -350,14 +350,14 @@ impl<L: LogView> Group<L> {
 
     /// Wakes the replica if it is quiesced.
     pub fn wake(&mut self, now: u64) {
-        self.raft.told(now);
+        self.raft.advance_clock(now);
         self.raft.wake();
     }
 
     /// Reports the result of a snapshot transfer that `InstallSnapshot` requested. `ok` means that `to` received and
     /// accepted the complete snapshot.
     pub fn snapshot_sent(&mut self, now: u64, to: ReplicaId, ok: bool) {
-        self.raft.told(now);
+        self.raft.advance_clock(now);
         self.raft.snapshot_sent(to, ok);
     }
 

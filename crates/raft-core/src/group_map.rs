@@ -18,7 +18,7 @@ pub type GroupMap<V> = HashMap<GroupId, V, BuildHasherDefault<GroupHasher>>;
 pub type GroupSet = HashSet<GroupId, BuildHasherDefault<GroupHasher>>;
 
 /// The multiplier of Fibonacci hashing: 2^64 divided by the golden ratio. It spreads consecutive ids far apart.
-const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
+const FIBONACCI_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// A multiplicative hasher. Not suitable for keys that an attacker can choose.
 #[derive(Clone, Copy, Debug, Default)]
@@ -32,7 +32,7 @@ impl Hasher for GroupHasher {
     }
 
     fn write_u64(&mut self, number: u64) {
-        self.0 = (self.0 ^ number).wrapping_mul(SPREAD);
+        self.0 = (self.0 ^ number).wrapping_mul(FIBONACCI_MULTIPLIER);
     }
 
     fn finish(&self) -> u64 {

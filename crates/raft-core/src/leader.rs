@@ -13,7 +13,7 @@ use crate::quorum::{VoteResult, joint};
 use crate::raft::{NUMBER_MAX, Raft, RoleState};
 use crate::read_index::LeaderReads;
 use crate::server_change::ServerChanges;
-use crate::stand_in::StandsIn;
+use crate::stand_in::Takeover;
 use crate::tracker::{ByReplica, Progress};
 use crate::transfer::Transfer;
 use crate::types::{Configuration, Entry, EntryId, LogIndex, Payload, ReplicaId, StoreId};
@@ -48,7 +48,7 @@ pub(crate) struct Leader {
     /// Whether there may be messages to send.
     pub(crate) dirty: bool,
     /// Set if this leader took over because of a partial partition (`stand_in.rs`).
-    pub(crate) stands_in: Option<StandsIn>,
+    pub(crate) stands_in: Option<Takeover>,
     /// Whether a configuration in which this replica is not a voter is committed. The leader sends the new commit index
     /// and then steps down (thesis 4.2.2).
     pub(crate) resigns: bool,
@@ -93,7 +93,7 @@ impl Raft {
         self.end_role();
         let now = self.now;
         let first_index = self.log.last().next();
-        let stands_in = self.take_place();
+        let stands_in = self.take_takeover_request();
         self.role = RoleState::Leader(Box::new(Leader {
             followers: ByReplica::default(),
             since: now,
@@ -329,15 +329,15 @@ impl Raft {
             return;
         }
         leader.heartbeat_due = next;
-        if self.config.check_quorum && !self.hears_quorum() {
+        if self.config.check_quorum && !self.has_quorum_contact() {
             // Step down: another leader may exist, and this one cannot commit (thesis 6.2). Then campaign immediately,
             // as ovsdb does. With pre-vote that is not disruptive, and if no other replica was elected, the group has a
             // leader again as soon as a quorum is reachable. TimeoutNow spares followers that still receive this
             // replica's messages the wait for their election timeout.
-            let heir = self.heir_of_a_deaf_leader();
+            let successor = self.successor_after_lost_quorum();
             self.become_follower(self.term(), None);
-            if let Some(heir) = heir {
-                self.send(heir, Body::TimeoutNow);
+            if let Some(successor) = successor {
+                self.send(successor, Body::TimeoutNow);
             }
             if self.config.pre_vote {
                 self.start_election(Cause::Timeout);
@@ -357,7 +357,7 @@ impl Raft {
     }
 
     /// Whether a quorum responded within the last election timeout.
-    fn hears_quorum(&self) -> bool {
+    fn has_quorum_contact(&self) -> bool {
         let RoleState::Leader(leader) = &self.role else { return false };
         let heard = joint::reached(self.log.configuration(), |voter| {
             if voter == self.id() {
@@ -438,7 +438,7 @@ impl Raft {
             // Without a reachable quorum another leader may be elected, so stay awake to detect that.
             return false;
         }
-        self.say_silence(&reached);
+        self.send_quiesce(&reached);
         if let RoleState::Leader(leader) = &mut self.role {
             leader.busy_at = None;
             leader.silent_at = self.now;
@@ -453,7 +453,7 @@ impl Raft {
 
     /// Sends a quiesce heartbeat to up-to-date followers. A follower that cannot quiesce responds, which wakes the
     /// leader.
-    pub(crate) fn say_silence(&mut self, to: &[ReplicaId]) {
+    pub(crate) fn send_quiesce(&mut self, to: &[ReplicaId]) {
         let leader_commit = self.log.commit();
         let RoleState::Leader(leader) = &mut self.role else { return };
         leader.round += 1;

@@ -57,21 +57,21 @@ impl Lease {
 impl Raft {
     /// See `Group::enable_short_leases`.
     pub(crate) fn enable_short_leases(&mut self, is_bound: bool) {
-        self.promises_briefly = true;
+        self.has_short_leases = true;
         self.bound_since = is_bound.then_some(self.now);
         self.use_short_leases(false);
     }
 
     /// See `Group::use_short_leases`.
     pub(crate) fn use_short_leases(&mut self, relies: bool) {
-        if self.promises_briefly {
+        if self.has_short_leases {
             self.config.lease_margin_ms = Some(if relies { VOTE_SUPPRESSION_MS / 2 } else { u64::MAX });
         }
     }
 
     /// The duration of vote suppression after a message from the leader.
-    fn promise_ms(&self) -> u64 {
-        if self.promises_briefly { VOTE_SUPPRESSION_MS } else { self.election_timer_ms }
+    fn vote_suppression_ms(&self) -> u64 {
+        if self.has_short_leases { VOTE_SUPPRESSION_MS } else { self.election_timer_ms }
     }
 
     /// The lease margin, if leases are enabled. Leases require check-quorum, without which voters do not protect a live
@@ -81,9 +81,9 @@ impl Raft {
     }
 
     /// The end of this voter's vote suppression, or `None` if it is not active.
-    pub(crate) fn bound_until(&self) -> Option<u64> {
+    pub(crate) fn votes_suppressed_until(&self) -> Option<u64> {
         self.leases()?;
-        let until = self.bound_since?.saturating_add(self.promise_ms());
+        let until = self.bound_since?.saturating_add(self.vote_suppression_ms());
         (self.now < until).then_some(until)
     }
 
@@ -139,6 +139,6 @@ impl Raft {
         });
         // 0 means "never acknowledged". If the clock starts at 0, a heartbeat at that instant yields no lease, which is
         // safe.
-        since > 0 && self.now.saturating_add(margin) < since.saturating_add(self.promise_ms())
+        since > 0 && self.now.saturating_add(margin) < since.saturating_add(self.vote_suppression_ms())
     }
 }

@@ -37,12 +37,12 @@ impl Raft {
         } else {
             self.send(from, Body::PreVoteReply { granted: false });
             if !protects && !self.is_up_to_date(&request) {
-                self.stand_soon();
+                self.campaign_soon();
             }
             // A sender that missed a term adopts it from this response, unless it cannot receive from this replica
             // either. Only a sender with a current term counts towards a leader transfer (`stand_in.rs`).
             if term > self.term() {
-                self.asked_for_help(from);
+                self.handle_partition_report(from);
             }
         }
     }
@@ -69,8 +69,8 @@ impl Raft {
 
     fn count_pre_votes(&mut self) {
         let RoleState::PreCandidate(election) = &self.role else { return };
-        let everybody = self.log.voters_until_commit();
-        match doubt::election_result(election, self.log.configuration(), &everybody, self.id()) {
+        let all_voters = self.log.voters_until_commit();
+        match doubt::election_result(election, self.log.configuration(), &all_voters, self.id()) {
             VoteResult::Won => self.become_candidate(false),
             VoteResult::Lost => self.lose_election(),
             VoteResult::Pending => {}

@@ -13,7 +13,7 @@ use crate::message::{AppendReply, Body, Message};
 use crate::outbox::Outbox;
 use crate::pcg::Pcg;
 use crate::ready::{Dropped, Persist, ReadOutcome, Ready, StateChange};
-use crate::stand_in::StandsIn;
+use crate::stand_in::Takeover;
 use crate::status::ServerChangeDone;
 use crate::tickets::Tickets;
 use crate::tracker::ByReplica;
@@ -65,7 +65,7 @@ pub(crate) struct Raft {
     /// The time at which the replica campaigns, unless a leader contacts it first.
     pub(crate) election_deadline: u64,
     /// See [`Group::set_election_offset`](crate::Group::set_election_offset).
-    pub(crate) first_turn: u64,
+    pub(crate) election_offset: u64,
     /// Whether the timers are stopped, because the group is idle or the host called `suspend_elections`.
     pub(crate) quiesced: bool,
     pub(crate) reads: Vec<ReadOutcome>,
@@ -79,7 +79,7 @@ pub(crate) struct Raft {
     /// replica's start.
     pub(crate) bound_since: Option<u64>,
     /// Whether vote suppression lasts `VOTE_SUPPRESSION_MS` instead of the election timeout.
-    pub(crate) promises_briefly: bool,
+    pub(crate) has_short_leases: bool,
     /// The remaining flow-control credit per peer, in bytes of entries. A peer without an entry is unlimited.
     pub(crate) credits: ByReplica<u64>,
     /// Membership changes that finished since the last `Ready`.
@@ -92,7 +92,7 @@ pub(crate) struct Raft {
     /// unanimous result needs.
     pub(crate) met_doubt: bool,
     /// Set when this follower has asked the leader to transfer leadership to it (`stand_in.rs`).
-    pub(crate) place_asked: Option<StandsIn>,
+    pub(crate) takeover_request: Option<Takeover>,
 }
 
 impl Raft {
@@ -110,7 +110,7 @@ impl Raft {
             now,
             election_timer_ms: 0,
             election_deadline: 0,
-            first_turn: 0,
+            election_offset: 0,
             quiesced: false,
             reads: Vec::new(),
             dropped: Vec::new(),
@@ -118,13 +118,13 @@ impl Raft {
             last_command: LastCommand::Unknown,
             overwritten: Some(Overwritten::default()),
             bound_since: config.lease_margin_ms.map(|_| now),
-            promises_briefly: false,
+            has_short_leases: false,
             credits: ByReplica::default(),
             server_changes: Vec::new(),
             failed: false,
             doubt,
             met_doubt: false,
-            place_asked: None,
+            takeover_request: None,
             config,
         };
         raft.role = RoleState::Follower(raft.new_follower(None));
@@ -182,13 +182,13 @@ impl Raft {
     }
 
     /// Advances the clock to `now`. The clock never moves backwards.
-    pub(crate) fn told(&mut self, now: u64) {
+    pub(crate) fn advance_clock(&mut self, now: u64) {
         self.now = self.now.max(now);
     }
 
     /// Processes an untrusted message.
     pub(crate) fn step(&mut self, view: &dyn LogView, now: u64, message: Message) -> Result<(), StepError> {
-        self.told(now);
+        self.advance_clock(now);
         if self.failed {
             return Err(StepError::Failed);
         }
@@ -216,7 +216,7 @@ impl Raft {
             self.step_stale(from, term, doubt, body);
             return Ok(());
         }
-        let counts = term != self.term() || self.hear_doubt(from, doubt);
+        let counts = term != self.term() || self.record_doubt(from, doubt);
         match body {
             Body::PreVote(request) => self.handle_pre_vote(from, term, request),
             Body::PreVoteReply { granted } => self.handle_pre_vote_reply(from, term, granted, doubt),
@@ -271,7 +271,7 @@ impl Raft {
 
     /// Fires the timers that are due. `reaches` returns whether the host is connected to a store.
     pub(crate) fn tick(&mut self, now: u64, reaches: &dyn Fn(StoreId) -> bool) {
-        self.told(now);
+        self.advance_clock(now);
         if self.failed || self.quiesced {
             return;
         }
@@ -279,7 +279,7 @@ impl Raft {
             RoleState::Leader(_) => self.tick_leader(reaches),
             RoleState::Follower(_) | RoleState::PreCandidate(_) | RoleState::Candidate(_) => {
                 self.tick_asked_reads();
-                self.ask_for_help();
+                self.report_partition();
                 if self.may_campaign() && self.now >= self.election_deadline {
                     self.start_election(Cause::Timeout);
                 }
@@ -295,7 +295,10 @@ impl Raft {
             RoleState::Leader(leader) => self.leader_deadline(leader),
             RoleState::Follower(follower) => {
                 let election = self.may_campaign().then_some(self.election_deadline);
-                [election, follower.asked.deadline(), self.help_deadline()].into_iter().flatten().min()
+                [election, follower.asked.deadline(), self.partition_report_deadline()]
+                    .into_iter()
+                    .flatten()
+                    .min()
             }
             RoleState::PreCandidate(_) | RoleState::Candidate(_) => Some(self.election_deadline),
         }
@@ -432,7 +435,7 @@ impl Raft {
     }
 
     pub(crate) fn persisted(&mut self, now: u64, ticket: Ticket) {
-        self.told(now);
+        self.advance_clock(now);
         if self.failed {
             return;
         }
@@ -452,11 +455,11 @@ impl Raft {
         }
         // A leader that can no longer write asks the most up-to-date follower to take over. This is safe because
         // TimeoutNow does not depend on durable state.
-        let heir = self.best_heir();
+        let successor = self.best_successor();
         self.end_role();
         self.outbox.clear();
-        if let Some(heir) = heir {
-            self.send(heir, Body::TimeoutNow);
+        if let Some(successor) = successor {
+            self.send(successor, Body::TimeoutNow);
         }
         self.role = RoleState::Follower(self.new_follower(None));
         self.failed = true;

@@ -21,7 +21,7 @@ const REMOTE_READS_MAX: usize = 4096;
 
 /// The limit on a follower's in-flight bytes for the ReadIndex fast path. Above it, the commit index in appends queues
 /// behind too much data, so the leader uses a heartbeat round, which delivers it separately.
-const PROMPT_BYTES: u64 = 128 << 10;
+const FAST_PATH_INFLIGHT_BYTES_MAX: u64 = 128 << 10;
 
 /// A pending read at the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,10 +57,10 @@ impl LeaderReads {
     }
 
     /// Whether to start a round now. New reads are batched while a round is in flight, unless that round is older than
-    /// `patience_ms`.
-    fn should_start(&self, now: u64, patience_ms: u64) -> bool {
+    /// `timeout_ms`.
+    fn should_start(&self, now: u64, timeout_ms: u64) -> bool {
         !self.waiting.is_empty()
-            && self.rounds.back().is_none_or(|round| now >= round.started_at.saturating_add(patience_ms))
+            && self.rounds.back().is_none_or(|round| now >= round.started_at.saturating_add(timeout_ms))
     }
 
     /// Assigns all waiting reads to `round`.
@@ -108,7 +108,7 @@ impl LeaderReads {
 
 /// A follower's batch of reads with an outstanding ReadIndex request.
 #[derive(Clone, Debug)]
-struct Asked {
+struct PendingBatch {
     id: u64,
     contexts: Vec<u64>,
     ask_again_at: u64,
@@ -117,17 +117,17 @@ struct Asked {
 
 /// A follower's pending reads.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct AskedReads {
+pub(crate) struct FollowerReads {
     /// The id of the next batch. It starts at a random value, so that a response from before a restart matches no
     /// batch.
     next_id: u64,
     /// The contexts of the next batch.
     gathering: Vec<u64>,
     /// The batch whose request is outstanding.
-    asked: Option<Box<Asked>>,
+    asked: Option<Box<PendingBatch>>,
 }
 
-impl AskedReads {
+impl FollowerReads {
     pub(crate) fn new(next_id: u64) -> Self {
         Self { next_id, ..Self::default() }
     }
@@ -146,7 +146,7 @@ impl AskedReads {
     }
 
     /// The time `millis` before the outstanding request times out, if there is one.
-    pub(crate) fn before_the_end(&self, millis: u64) -> Option<u64> {
+    pub(crate) fn before_timeout(&self, millis: u64) -> Option<u64> {
         self.asked.as_ref().map(|asked| asked.give_up_at.saturating_sub(millis))
     }
 
@@ -160,7 +160,7 @@ impl AskedReads {
 
 /// Whether appends deliver the commit index to this follower promptly, so that it needs no heartbeat.
 fn is_prompt(progress: &Progress) -> bool {
-    progress.state == SendState::Replicate && progress.inflights.bytes() <= PROMPT_BYTES
+    progress.state == SendState::Replicate && progress.inflights.bytes() <= FAST_PATH_INFLIGHT_BYTES_MAX
 }
 
 impl Raft {
@@ -214,7 +214,7 @@ impl Raft {
     /// Serves waiting reads under the lease, or starts a round for them. Both wait for the term's first commit, because
     /// until then the leader's commit index may be stale (thesis 6.4, step 1).
     pub(crate) fn start_read_round(&mut self) {
-        let patience = self.heartbeat_ms();
+        let retransmit = self.heartbeat_ms();
         let RoleState::Leader(leader) = &self.role else { return };
         if leader.reads.waiting.is_empty() {
             return;
@@ -223,7 +223,7 @@ impl Raft {
             return self.answer_under_lease();
         }
         let RoleState::Leader(leader) = &self.role else { return };
-        if leader.commits(self.log.commit()) && leader.reads.should_start(self.now, patience) {
+        if leader.commits(self.log.commit()) && leader.reads.should_start(self.now, retransmit) {
             self.broadcast_heartbeat();
         }
     }
@@ -280,9 +280,9 @@ impl Raft {
     /// Fails all reads once the oldest has waited two election timeouts. With check-quorum, the leader steps down well
     /// before that.
     pub(crate) fn expire_reads(&mut self) {
-        let patience = self.election_timer_ms * 2;
+        let retransmit = self.election_timer_ms * 2;
         let RoleState::Leader(leader) = &mut self.role else { return };
-        if leader.reads.oldest().is_some_and(|since| self.now >= since.saturating_add(patience)) {
+        if leader.reads.oldest().is_some_and(|since| self.now >= since.saturating_add(retransmit)) {
             let remote = leader.reads.fail(&mut self.reads);
             for (from, context) in remote {
                 self.send(from, Body::ReadIndexReply { context, index: None });
@@ -298,7 +298,7 @@ impl Raft {
         let reads = &mut follower.asked;
         let id = reads.next_id;
         reads.next_id = id.wrapping_add(1);
-        reads.asked = Some(Box::new(Asked {
+        reads.asked = Some(Box::new(PendingBatch {
             id,
             contexts: std::mem::take(&mut reads.gathering),
             ask_again_at: now.saturating_add(again),

@@ -40,7 +40,7 @@ pub const GAPS_MAX: u64 = 1 << 17;
 
 /// The maximum number of rejections that a ledger tracks. It covers those of a correct host since its oldest pending
 /// attempt, at a few hundred thousand per second.
-const VOID_MAX: usize = 1 << 20;
+const REJECTIONS_MAX: usize = 1 << 20;
 
 /// The sequence number of one forwarding attempt, with the sender's lowest pending number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -257,7 +257,7 @@ impl Ledger {
             return Verdict::Silent;
         }
         if number > self.last {
-            if self.gaps.len() as u64 + (number - self.last) > GAPS_MAX || self.void.len() >= VOID_MAX {
+            if self.gaps.len() as u64 + (number - self.last) > GAPS_MAX || self.void.len() >= REJECTIONS_MAX {
                 // Only a faulty host exceeds these limits, and it gets no response.
                 return Verdict::Silent;
             }
@@ -350,7 +350,7 @@ mod tests {
     #[test]
     fn a_host_that_lies_about_what_is_open_is_not_listened_to_for_ever() {
         let mut ledger = Ledger::after(Term(1));
-        let max = VOID_MAX as u64;
+        let max = REJECTIONS_MAX as u64;
         for number in 1..=max + 10 {
             let verdict = ledger.asked(Term(2), RelayNumber { number, floor: 1 }, true);
             assert_eq!(verdict, if number <= max { Verdict::NotTaken } else { Verdict::Silent });

@@ -58,8 +58,8 @@ impl Raft {
     /// Steps down, and sends TimeoutNow to the most up-to-date follower so that it need not wait for its election
     /// timeout.
     pub(crate) fn resign(&mut self) {
-        if let Some(heir) = self.best_heir() {
-            self.send(heir, Body::TimeoutNow);
+        if let Some(successor) = self.best_successor() {
+            self.send(successor, Body::TimeoutNow);
         }
         self.become_follower(self.term(), None);
     }
@@ -112,7 +112,7 @@ impl Raft {
                 }
                 let RoleState::Leader(leader) = &mut self.role else { return Ok(()) };
                 let Some(progress) = leader.followers.get_mut(&from) else { return Ok(()) };
-                let refusal = Refusal { prev: prev_log_index, hint_index, hint_term, now, interval };
+                let refusal = Rejection { prev: prev_log_index, hint_index, hint_term, now, interval };
                 if refused(progress, &self.log, &refusal) {
                     leader.touched(now);
                 }
@@ -133,7 +133,7 @@ impl Raft {
         let Some(progress) = leader.followers.get_mut(&from) else { return Ok(()) };
         let news = round > progress.acked_round;
         progress.acked_round = progress.acked_round.max(round);
-        if progress.chase(now, interval) {
+        if progress.probe_if_overdue(now, interval) {
             leader.dirty = true;
         }
         if news {
@@ -180,7 +180,7 @@ impl Raft {
             // The follower may have restarted or timed out on this leader. Mark it as live and tell it to quiesce, so
             // that it learns the leader without waking the group.
             progress.heard_at = progress.heard_at.max(Some(leader.silent_at));
-            self.say_silence(&[peer]);
+            self.send_quiesce(&[peer]);
         } else {
             self.wake();
         }
@@ -227,9 +227,9 @@ impl Raft {
 impl Progress {
     /// Called on a heartbeat response. If an append's acknowledgement is overdue, schedules an empty append and returns
     /// `true`. That probe resends no entries, and a rejection shows which ones are missing.
-    fn chase(&mut self, now: u64, interval: u64) -> bool {
-        let patience = self.patience.ms(interval);
-        let late = |since: u64| now >= since.saturating_add(patience);
+    fn probe_if_overdue(&mut self, now: u64, interval: u64) -> bool {
+        let retransmit = self.retransmit.ms(interval);
+        let late = |since: u64| now >= since.saturating_add(retransmit);
         match self.state {
             SendState::Probe { sent_at: Some(at), .. } if late(at) => {
                 self.state = SendState::Probe { sent_at: None, retry: true, paced: false };
@@ -240,13 +240,13 @@ impl Progress {
             }
             SendState::Probe { .. } | SendState::Replicate | SendState::Snapshot { .. } => return false,
         }
-        self.patience.asks();
+        self.retransmit.asks();
         true
     }
 }
 
 /// A follower's rejection of the append whose `prev_log_index` is `prev`.
-struct Refusal {
+struct Rejection {
     prev: LogIndex,
     hint_index: LogIndex,
     hint_term: Term,
@@ -255,8 +255,8 @@ struct Refusal {
 }
 
 /// Handles a rejected append. Returns whether the leader should send a new probe.
-fn refused(progress: &mut Progress, log: &Log, refusal: &Refusal) -> bool {
-    let &Refusal { prev, hint_index, hint_term, now, interval } = refusal;
+fn refused(progress: &mut Progress, log: &Log, refusal: &Rejection) -> bool {
+    let &Rejection { prev, hint_index, hint_term, now, interval } = refusal;
     match progress.state {
         // Stale: the follower has since accepted that index.
         SendState::Replicate if prev <= progress.match_index => return false,
@@ -280,7 +280,7 @@ fn refused(progress: &mut Progress, log: &Log, refusal: &Refusal) -> bool {
         SendState::Probe { sent_at, .. } => sent_at,
         _ => None,
     };
-    progress.patience.answered(sent_at, now);
+    progress.retransmit.answered(sent_at, now);
     // Skip back to where the local log may match the follower's hint: at most one round trip per term.
     let (agree, _) = log.terms.last_at_most(hint_index, hint_term);
     progress.become_probe(agree.next().min(prev));

@@ -13,7 +13,7 @@
 //!    the requester (thesis 3.10).
 //!
 //! This mechanism only triggers an ordinary leader transfer, so it can cost time but cannot violate safety. If no voter
-//! reaches all others, leadership could rotate forever, so a stand-in leader refuses such requests for [`KEEPS_TIMERS`]
+//! reaches all others, leadership could rotate forever, so a stand-in leader refuses such requests for [`STAND_IN_COOLDOWN_TIMEOUTS`]
 //! election timeouts.
 //!
 //! A leader that receives nothing may still be able to send, so its followers would time out a full election timeout
@@ -27,15 +27,15 @@ use crate::raft::{Raft, RoleState};
 use crate::types::ReplicaId;
 
 /// The number of election timeouts for which a stand-in leader refuses further stand-in requests.
-const KEEPS_TIMERS: u64 = 30;
+const STAND_IN_COOLDOWN_TIMEOUTS: u64 = 30;
 
 /// The number of election timeouts for which leadership should not return to the previous leader. This replica cannot
 /// tell whether the broken link has recovered.
-const STANDS_IN_TIMERS: u64 = 600;
+const STAND_IN_HOLD_TIMEOUTS: u64 = 600;
 
 /// A follower's state for detecting a partial partition.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Help {
+pub(crate) struct PartitionReports {
     /// Until this time, the leader counts as unresponsive, because the host called `Group::leader_does_not_answer`.
     unanswered_until: u64,
     /// The time at which this follower last sent pre-votes to report the partition.
@@ -46,7 +46,7 @@ pub(crate) struct Help {
 
 /// A takeover from a partially partitioned leader.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct StandsIn {
+pub(crate) struct Takeover {
     /// The previous leader, which could not reach all voters.
     pub(crate) instead_of: ReplicaId,
     /// The time at which this replica requested the transfer.
@@ -55,7 +55,7 @@ pub(crate) struct StandsIn {
 
 impl Raft {
     /// The time at which this follower should next report the leader as unreachable, unless a message arrives first.
-    pub(crate) fn help_deadline(&self) -> Option<u64> {
+    pub(crate) fn partition_report_deadline(&self) -> Option<u64> {
         let RoleState::Follower(follower) = &self.role else { return None };
         if !self.config.stand_in || follower.leader.is_none() || self.doubt.is_some() || !self.is_voter() {
             return None;
@@ -64,14 +64,14 @@ impl Raft {
         let unanswered = (self.now < follower.help.unanswered_until).then_some(self.now);
         let silent = follower.heard_at().saturating_add(half);
         let reason =
-            [Some(silent), follower.asked.before_the_end(half), unanswered].into_iter().flatten().min()?;
+            [Some(silent), follower.asked.before_timeout(half), unanswered].into_iter().flatten().min()?;
         let again = follower.help.asked_at.map_or(0, |at| at.saturating_add(self.heartbeat_ms()));
         Some(reason.max(again))
     }
 
     /// Reports the leader as unreachable by sending pre-votes to the other voters, if that is due.
-    pub(crate) fn ask_for_help(&mut self) {
-        if self.help_deadline().is_none_or(|at| self.now < at) {
+    pub(crate) fn report_partition(&mut self) {
+        if self.partition_report_deadline().is_none_or(|at| self.now < at) {
             return;
         }
         let (now, leader) = (self.now, self.leader());
@@ -90,7 +90,7 @@ impl Raft {
         if let RoleState::Follower(follower) = &mut self.role {
             follower.help.unanswered_until = until;
         }
-        self.ask_for_help();
+        self.report_partition();
     }
 
     /// See `Group::leader_answers`.
@@ -102,7 +102,7 @@ impl Raft {
 
     /// Handles a rejected pre-vote as a report that `from` cannot reach the leader. If the reports persist while this
     /// follower can, it requests a leader transfer.
-    pub(crate) fn asked_for_help(&mut self, from: ReplicaId) {
+    pub(crate) fn handle_partition_report(&mut self, from: ReplicaId) {
         let (now, timer, heartbeat) = (self.now, self.election_timer_ms, self.heartbeat_ms());
         let votes = self.is_voter() && self.log.configuration().is_voter(from) && self.doubt.is_none();
         let RoleState::Follower(follower) = &mut self.role else { return };
@@ -117,7 +117,7 @@ impl Raft {
                 // Wait for over one interval: a voter that was only paused or reconnecting recovers with the next
                 // heartbeat.
                 if now >= at.saturating_add(heartbeat + heartbeat / 2) {
-                    self.place_asked = Some(StandsIn { instead_of: leader, since: now });
+                    self.takeover_request = Some(Takeover { instead_of: leader, since: now });
                     self.send(leader, Body::TimeoutNow);
                 }
             }
@@ -126,14 +126,15 @@ impl Raft {
     }
 
     /// Handles a follower's request for a leader transfer. Grants it if another voter is unresponsive.
-    pub(crate) fn asked_for_place(&mut self, from: ReplicaId) {
+    pub(crate) fn handle_takeover_request(&mut self, from: ReplicaId) {
         let (now, timer) = (self.now, self.election_timer_ms);
         let RoleState::Leader(leader) = &mut self.role else { return };
         if self.config.stand_in {
             // Stay awake long enough to detect unresponsive voters.
             leader.asked(now);
         }
-        let keeps = |stands_in: StandsIn| now < stands_in.since.saturating_add(KEEPS_TIMERS * timer);
+        let keeps =
+            |stands_in: Takeover| now < stands_in.since.saturating_add(STAND_IN_COOLDOWN_TIMEOUTS * timer);
         if !self.config.stand_in || self.quiesced || leader.stands_in.is_some_and(keeps) {
             return;
         }
@@ -149,27 +150,27 @@ impl Raft {
 
     /// The successor of a leader that fails check-quorum: the most up-to-date voter as of the last response from any
     /// voter.
-    pub(crate) fn heir_of_a_deaf_leader(&self) -> Option<ReplicaId> {
+    pub(crate) fn successor_after_lost_quorum(&self) -> Option<ReplicaId> {
         let RoleState::Leader(leader) = &self.role else { return None };
         if !self.config.stand_in {
             return None;
         }
         let voters = &self.log.configuration().voters;
         let heard = leader.followers.iter().filter(|(id, _)| voters.contains(id));
-        self.best_heir_at(heard.filter_map(|(_, progress)| progress.heard_at).max()?)
+        self.best_successor_at(heard.filter_map(|(_, progress)| progress.heard_at).max()?)
     }
 
     /// On becoming leader, takes this replica's stand-in request, if it made one within the last two election timeouts.
-    pub(crate) fn take_place(&mut self) -> Option<StandsIn> {
-        let patience = 2 * self.election_timer_ms;
-        self.place_asked.take().filter(|asked| self.now <= asked.since.saturating_add(patience))
+    pub(crate) fn take_takeover_request(&mut self) -> Option<Takeover> {
+        let retransmit = 2 * self.election_timer_ms;
+        self.takeover_request.take().filter(|asked| self.now <= asked.since.saturating_add(retransmit))
     }
 
     /// See `Group::stands_in_for`.
     pub(crate) fn stands_in_for(&self) -> Option<ReplicaId> {
         let RoleState::Leader(leader) = &self.role else { return None };
         let stands_in = leader.stands_in?;
-        let until = stands_in.since.saturating_add(STANDS_IN_TIMERS * self.election_timer_ms);
+        let until = stands_in.since.saturating_add(STAND_IN_HOLD_TIMEOUTS * self.election_timer_ms);
         (self.now < until).then_some(stands_in.instead_of)
     }
 }

@@ -35,8 +35,8 @@ impl Raft {
                 return Err(TransferError::Silent(to));
             }
             Some(to) => to,
-            None => match self.best_heir() {
-                Some(heir) => heir,
+            None => match self.best_successor() {
+                Some(successor) => successor,
                 None => {
                     self.wake();
                     return Err(TransferError::Nobody);
@@ -72,12 +72,12 @@ impl Raft {
 
     /// The best successor: the voter with the highest match index among those that responded within the election
     /// timeout and are not in doubt.
-    pub(crate) fn best_heir(&self) -> Option<ReplicaId> {
-        self.best_heir_at(self.last_awake())
+    pub(crate) fn best_successor(&self) -> Option<ReplicaId> {
+        self.best_successor_at(self.last_awake())
     }
 
-    /// Like `best_heir`, with liveness evaluated at the time `moment`.
-    pub(crate) fn best_heir_at(&self, moment: u64) -> Option<ReplicaId> {
+    /// Like `best_successor`, with liveness evaluated at the time `moment`.
+    pub(crate) fn best_successor_at(&self, moment: u64) -> Option<ReplicaId> {
         let RoleState::Leader(leader) = &self.role else { return None };
         let voters = &self.log.configuration().voters;
         let alive =
@@ -112,7 +112,7 @@ impl Raft {
             }
             // The sender is not the leader, or an election is already in progress.
             RoleState::Follower(_) | RoleState::Candidate(_) => {}
-            RoleState::Leader(_) => self.asked_for_place(from),
+            RoleState::Leader(_) => self.handle_takeover_request(from),
             RoleState::PreCandidate(_) => self.start_election(Cause::Leader),
         }
     }

@@ -172,7 +172,7 @@ enum Phase<C: Connector> {
     Open(C::Connection),
 }
 
-enum Happened<C: Connector> {
+enum Outcome<C: Connector> {
     Attempted(Result<C::Connection, C::Error>),
     Event(Event),
 }
@@ -180,11 +180,11 @@ enum Happened<C: Connector> {
 impl<C: Connector> Phase<C> {
     /// Waits for the attempt's result or a connection event. Cancel safe: the attempt resumes and no event is
     /// lost.
-    async fn next(&mut self) -> Happened<C> {
+    async fn next(&mut self) -> Outcome<C> {
         match self {
             Self::Closed => pending().await,
-            Self::Attempting(attempt) => Happened::Attempted(attempt.await),
-            Self::Open(connection) => Happened::Event(connection.event().await),
+            Self::Attempting(attempt) => Outcome::Attempted(attempt.await),
+            Self::Open(connection) => Outcome::Event(connection.event().await),
         }
     }
 }
@@ -323,7 +323,7 @@ impl<C: Connector> Driver<C> {
         self.shared.update(|inner, now| inner.machine.enable(now));
         let mut phase = Phase::Closed;
         loop {
-            self.turn(&mut phase).await;
+            self.iterate(&mut phase).await;
         }
     }
 
@@ -336,13 +336,13 @@ impl<C: Connector> Driver<C> {
         self.shared.update(|inner, now| inner.machine.enable(now));
         let mut phase = Phase::Closed;
         while self.shared.lock().machine.is_enabled() {
-            self.turn(&mut phase).await;
+            self.iterate(&mut phase).await;
         }
     }
 
     /// One loop iteration: performs the due actions, waits for an event or the deadline, and reports the result.
-    async fn turn(&mut self, phase: &mut Phase<C>) {
-        let deadline = self.obey(phase);
+    async fn iterate(&mut self, phase: &mut Phase<C>) {
+        let deadline = self.perform_actions(phase);
         let sleep = async {
             match deadline {
                 // A deadline too distant to represent never fires.
@@ -377,34 +377,34 @@ impl<C: Connector> Driver<C> {
         match happened {
             None => {}
             // A handle disabled the machine in the meantime, so discard the stale result.
-            Some(Happened::Attempted(_)) if state != State::Connecting => *phase = Phase::Closed,
-            Some(Happened::Event(_)) if !state.is_connected() => {}
-            Some(Happened::Attempted(Ok(connection))) => {
+            Some(Outcome::Attempted(_)) if state != State::Connecting => *phase = Phase::Closed,
+            Some(Outcome::Event(_)) if !state.is_connected() => {}
+            Some(Outcome::Attempted(Ok(connection))) => {
                 *phase = Phase::Open(connection);
                 self.report(now, None, Reconnect::connected);
             }
-            Some(Happened::Attempted(Err(error))) => {
+            Some(Outcome::Attempted(Err(error))) => {
                 *phase = Phase::Closed;
                 self.report(now, Some(error.to_string()), Reconnect::connect_failed);
             }
-            Some(Happened::Event(Event::Activity)) => self.report(now, None, Reconnect::activity),
-            Some(Happened::Event(Event::Closed(reason))) => {
+            Some(Outcome::Event(Event::Activity)) => self.report(now, None, Reconnect::activity),
+            Some(Outcome::Event(Event::Closed(reason))) => {
                 *phase = Phase::Closed;
                 self.report(now, Some(reason), Reconnect::disconnected);
             }
-            Some(Happened::Event(Event::Unsuitable { remotes })) => {
+            Some(Outcome::Event(Event::Unsuitable { remotes })) => {
                 self.report(now, Some("the remote no longer suits".to_owned()), |machine, now| {
                     machine.graceful_reconnect(now, remotes);
                 });
             }
-            Some(Happened::Event(Event::Sick(reason))) => {
+            Some(Outcome::Event(Event::Sick(reason))) => {
                 self.report(now, Some(reason), Reconnect::force_reconnect);
             }
         }
     }
 
     /// Performs the machine's actions until none is due. Returns the next deadline.
-    fn obey(&mut self, phase: &mut Phase<C>) -> Option<u64> {
+    fn perform_actions(&mut self, phase: &mut Phase<C>) -> Option<u64> {
         loop {
             let shared = Arc::clone(&self.shared);
             let now = shared.now();
@@ -465,7 +465,7 @@ impl<C: Connector> Driver<C> {
         }
         if let (State::Backoff, false, Some(jitter)) = (inner.machine.state(), waited, &mut self.jitter) {
             let backoff_ms = inner.machine.backoff_ms();
-            self.not_before = now.saturating_add(backoff_ms).saturating_add(jitter.draw(backoff_ms));
+            self.not_before = now.saturating_add(backoff_ms).saturating_add(jitter.delay_ms(backoff_ms));
         }
         self.shared.publish(&inner);
     }
@@ -473,7 +473,7 @@ impl<C: Connector> Driver<C> {
 
 impl Jitter {
     /// Returns a random delay of up to `percent` of `backoff_ms`. Uses SplitMix64 with `seed` as its state.
-    fn draw(&mut self, backoff_ms: u64) -> u64 {
+    fn delay_ms(&mut self, backoff_ms: u64) -> u64 {
         self.seed = self.seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.seed;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

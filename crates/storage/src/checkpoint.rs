@@ -14,7 +14,7 @@ use pontoon_raft_core::types::{GroupId, LogIndex};
 
 use crate::codec;
 use crate::cold::{self, Changes, Meta, Tombstone};
-use crate::index::{CLEAN, ColdGarbage, GroupIndex, Place};
+use crate::index::{CLEAN, ColdGarbage, EntryLocation, GroupIndex};
 use crate::journal::segment::Segment;
 use crate::state::Shared;
 use crate::stats::Counters;
@@ -22,14 +22,14 @@ use crate::stats::Counters;
 mod rewrite;
 mod schedule;
 
-use schedule::{Choice, Oldest};
+use schedule::{Oldest, Scheduler};
 
 /// Bytes copied and applied per chunk. The rate limit is enforced between chunks.
 const CHUNK_BYTES: usize = 256 << 10;
 /// Keys removed per chunk. A removal reads the old value, so this is about as much work as one chunk of copies.
 const CHUNK_KEYS: usize = 1024;
 /// Factor by which the checkpoint rate limit rises for each further segment that the journal is over its limit.
-const HURRY: u32 = 4;
+const RATE_FACTOR_PER_SEGMENT: u32 = 4;
 /// The thread's nice value.
 const NICE: i32 = 10;
 
@@ -41,7 +41,7 @@ pub(crate) fn run(shared: &Shared) {
     // Checkpoints are not urgent and should not take CPU from client requests. If the process may not change
     // its priority, the thread keeps the default.
     let _ = rustix::process::setpriority_process(None, NICE);
-    let mut choice = Choice::default();
+    let mut choice = Scheduler::default();
     while let Some(oldest) = choice.wait(shared) {
         let outcome = Checkpoint::new(shared, oldest).run().and_then(|()| rewrite::if_bloated(shared));
         match outcome {
@@ -79,13 +79,13 @@ struct Checkpoint<'a> {
     /// `changes` reflects batches up to this one, and may be applied only once this batch is durable.
     as_of: u64,
     /// The entries that this checkpoint copies to the cold tier, contiguous by group.
-    moved: Vec<(GroupId, LogIndex, Place)>,
+    moved: Vec<(GroupId, LogIndex, EntryLocation)>,
     wrote: bool,
-    pace: Pace,
+    limiter: RateLimiter,
 }
 
 /// Rate limiter for writes to the cold tier.
-struct Pace {
+struct RateLimiter {
     /// Time of the last write.
     since: Instant,
     /// Delay from the last write to the next one, while the journal is within its size limit.
@@ -102,7 +102,7 @@ impl<'a> Checkpoint<'a> {
             as_of: 0,
             moved: Vec::new(),
             wrote: false,
-            pace: Pace::new(),
+            limiter: RateLimiter::new(),
         }
     }
 
@@ -178,7 +178,13 @@ impl<'a> Checkpoint<'a> {
         }
     }
 
-    fn copy_entry(&mut self, id: GroupId, index: LogIndex, place: Place, at: u64) -> Result<(), Failure> {
+    fn copy_entry(
+        &mut self,
+        id: GroupId,
+        index: LogIndex,
+        place: EntryLocation,
+        at: u64,
+    ) -> Result<(), Failure> {
         let mut bytes = vec![0; place.shape.encoded_len()];
         self.oldest.file.read_at(at, &mut bytes).map_err(io("reading the journal"))?;
         // Verify the checksum, so that a corrupt entry is not silently copied.
@@ -220,7 +226,7 @@ impl<'a> Checkpoint<'a> {
         self.as_of = state.next_batch - 1;
         for (key, note) in state.notes.iter_mut().filter(|(_, note)| note.dirty < self.batches.end) {
             note.dirty = CLEAN;
-            self.changes.put(cold::note_key(key), codec::sealed(&note.value));
+            self.changes.put(cold::note_key(key), codec::with_checksum(&note.value));
         }
     }
 
@@ -283,7 +289,7 @@ impl<'a> Checkpoint<'a> {
     }
 
     fn apply(&mut self, changes: Changes) -> Result<(), Failure> {
-        self.pace.keep(self.shared, changes.bytes)?;
+        self.limiter.keep(self.shared, changes.bytes)?;
         Counters::add(&self.shared.counters.checkpoint_bytes, changes.bytes as u64);
         self.wrote = true;
         self.shared.cold.apply(changes).map_err(io("writing the cold tier"))
@@ -371,7 +377,7 @@ fn put_meta(changes: &mut Changes, id: GroupId, group: &mut GroupIndex, as_of: u
     group.begins_later = false;
 }
 
-impl Pace {
+impl RateLimiter {
     fn new() -> Self {
         Self { since: Instant::now(), rest: Duration::ZERO }
     }
@@ -385,9 +391,9 @@ impl Pace {
             if state.stopping || state.failed.is_some() {
                 return Err(Stopped);
             }
-            let late = state.segments_too_many(options).saturating_sub(1);
+            let late = state.excess_segments(options).saturating_sub(1);
             drop(state);
-            let rest = self.rest / HURRY.saturating_pow(late as u32);
+            let rest = self.rest / RATE_FACTOR_PER_SEGMENT.saturating_pow(late as u32);
             let left = rest.saturating_sub(self.since.elapsed());
             if left.is_zero() {
                 break;

@@ -166,7 +166,7 @@ impl Decoder<'_> {
             if ENTRY_HEAD + data_len >= ENTRY_BYTES_MAX {
                 return Err(DecodeError("an entry is too long"));
             }
-            slots.push(Slot { term, offset, shape: Shape::new(ENTRY_HEAD + data_len, kind) });
+            slots.push(Slot { term, offset, shape: LenAndKind::new(ENTRY_HEAD + data_len, kind) });
         }
         Ok(slots)
     }

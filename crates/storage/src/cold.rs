@@ -198,11 +198,11 @@ impl Meta {
         codec::put_u64(&mut out, self.last_index.0);
         codec::put_u64(&mut out, self.last_term.0);
         codec::put_snapshot(&mut out, &self.snapshot);
-        codec::sealed(&out)
+        codec::with_checksum(&out)
     }
 
     pub(crate) fn decode(value: &[u8]) -> Result<Self, DecodeError> {
-        let mut d = Decoder::new(codec::unsealed(value)?);
+        let mut d = Decoder::new(codec::strip_checksum(value)?);
         Ok(Self {
             as_of: d.u64()?,
             replica: d.replica()?,
@@ -227,19 +227,19 @@ impl Tombstone {
         let mut out = Vec::with_capacity(24);
         codec::put_u64(&mut out, self.as_of);
         codec::put_replica(&mut out, self.replica);
-        codec::sealed(&out)
+        codec::with_checksum(&out)
     }
     pub(crate) fn decode(value: &[u8]) -> Result<Self, DecodeError> {
-        let mut d = Decoder::new(codec::unsealed(value)?);
+        let mut d = Decoder::new(codec::strip_checksum(value)?);
         Ok(Self { as_of: d.u64()?, replica: d.replica()? })
     }
 }
 
 pub(crate) fn encode_number(n: u64) -> Vec<u8> {
-    codec::sealed(&n.to_le_bytes())
+    codec::with_checksum(&n.to_le_bytes())
 }
 pub(crate) fn decode_number(value: &[u8]) -> Result<u64, DecodeError> {
-    Decoder::new(codec::unsealed(value)?).u64()
+    Decoder::new(codec::strip_checksum(value)?).u64()
 }
 
 /// Adds an encoded entry to `changes`, split into chunks if it is large. The first chunk starts with the

@@ -195,23 +195,23 @@ pub fn make_directory(dir: &Path) -> io::Result<()> {
 
 /// A file system with fewer free inodes than this counts as full. Segments, markers and storage-engine tables
 /// are created constantly, and failing to create a file is as bad as failing to write one.
-const FILES_MIN: u64 = 64;
+const FREE_INODES_MIN: u64 = 64;
 
 /// Returns the free space of a file system in bytes, or 0 if it is nearly out of inodes.
-fn room(stat: &rustix::fs::StatVfs) -> u64 {
+fn usable_bytes(stat: &rustix::fs::StatVfs) -> u64 {
     // File systems without a fixed number of inodes report `f_files` as 0.
-    let has_files = stat.f_files == 0 || stat.f_favail >= FILES_MIN;
+    let has_files = stat.f_files == 0 || stat.f_favail >= FREE_INODES_MIN;
     if has_files { stat.f_bavail.saturating_mul(stat.f_frsize) } else { 0 }
 }
 
 /// Delay before retrying an open that failed for lack of file descriptors.
-const DESCRIPTOR_PAUSE: Duration = Duration::from_millis(20);
+const DESCRIPTOR_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Minimum interval between warnings about the lack of file descriptors.
-const DESCRIPTOR_NEWS: Duration = Duration::from_secs(60);
+const DESCRIPTOR_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Calls `open`, retrying while the process or the system is out of file descriptors, which is usually
 /// transient. Callers see a stalled disk, which they tolerate, whereas an error would be fatal to the store.
-fn patiently(open: impl Fn() -> io::Result<File>) -> io::Result<File> {
+fn open_with_retry(open: impl Fn() -> io::Result<File>) -> io::Result<File> {
     let mut told: Option<Instant> = None;
     loop {
         let result = open();
@@ -219,13 +219,13 @@ fn patiently(open: impl Fn() -> io::Result<File>) -> io::Result<File> {
         if !matches!(errno, Some(rustix::io::Errno::MFILE | rustix::io::Errno::NFILE)) {
             return result;
         }
-        if told.is_none_or(|told| told.elapsed() >= DESCRIPTOR_NEWS) {
+        if told.is_none_or(|told| told.elapsed() >= DESCRIPTOR_WARNING_INTERVAL) {
             tracing::warn!(
                 "too many open files: the log waits until one is closed; raise the limit of this process (ulimit -n)"
             );
             told = Some(Instant::now());
         }
-        std::thread::sleep(DESCRIPTOR_PAUSE);
+        std::thread::sleep(DESCRIPTOR_RETRY_DELAY);
     }
 }
 
@@ -265,13 +265,14 @@ impl RealDisk {
 impl Disk for RealDisk {
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let path = self.dir.join(name);
-        let file = patiently(|| OpenOptions::new().read(true).write(!self.read_only).open(&path))?;
+        let file = open_with_retry(|| OpenOptions::new().read(true).write(!self.read_only).open(&path))?;
         Ok(Arc::new(RealFile { file, path, direct: OnceLock::new() }))
     }
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let path = self.to_change(name)?;
-        let file =
-            patiently(|| OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&path))?;
+        let file = open_with_retry(|| {
+            OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&path)
+        })?;
         Ok(Arc::new(RealFile { file, path, direct: OnceLock::new() }))
     }
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -299,7 +300,7 @@ impl Disk for RealDisk {
         if matches!(may_write, Err(Errno::ACCESS | Errno::ROFS)) {
             return Ok(0);
         }
-        Ok(room(&rustix::fs::fstatvfs(&self.handle)?))
+        Ok(usable_bytes(&rustix::fs::fstatvfs(&self.handle)?))
     }
     fn place(&self) -> String {
         self.dir.display().to_string()
@@ -329,7 +330,7 @@ impl RealFile {
         let open = || {
             let flags = i32::try_from(rustix::fs::OFlags::DIRECT.bits()).ok()?;
             let open = || OpenOptions::new().write(true).custom_flags(flags).open(&self.path);
-            let file = patiently(open).ok()?;
+            let file = open_with_retry(open).ok()?;
             // The path may refer to a different file by now.
             let same = rustix::fs::fstat(&file).ok()?;
             let own = rustix::fs::fstat(&self.file).ok()?;
@@ -459,12 +460,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut stat = rustix::fs::statvfs(dir.path()).unwrap();
         (stat.f_bavail, stat.f_frsize, stat.f_files) = (1 << 20, 4096, 1 << 16);
-        stat.f_favail = FILES_MIN;
-        assert_eq!(room(&stat), 4 << 30);
-        stat.f_favail = FILES_MIN - 1;
-        assert_eq!(room(&stat), 0);
+        stat.f_favail = FREE_INODES_MIN;
+        assert_eq!(usable_bytes(&stat), 4 << 30);
+        stat.f_favail = FREE_INODES_MIN - 1;
+        assert_eq!(usable_bytes(&stat), 0);
         stat.f_files = 0;
-        assert_eq!(room(&stat), 4 << 30, "it has as many as it likes");
+        assert_eq!(usable_bytes(&stat), 4 << 30, "it has as many as it likes");
     }
 
     /// During a temporary shortage of file descriptors, opening a file waits and then succeeds.
@@ -481,9 +482,9 @@ mod tests {
                 _ => File::create(&path),
             }
         };
-        patiently(open).unwrap();
+        open_with_retry(open).unwrap();
         assert_eq!(tries.get(), 3);
-        let missing = patiently(|| File::open(dir.path().join("b"))).unwrap_err();
+        let missing = open_with_retry(|| File::open(dir.path().join("b"))).unwrap_err();
         assert_eq!(missing.kind(), io::ErrorKind::NotFound);
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use pontoon_raft_core::types::{GroupId, HardState, LogIndex, ReplicaId, SnapshotMeta, Term};
 
 use crate::batch::GroupState;
-use crate::codec::{self, Change, Decoder, Shape};
+use crate::codec::{self, Change, Decoder, LenAndKind};
 
 /// Value of a `dirty` field when the cold tier has all journal changes to that group, tombstone or note.
 pub(crate) const CLEAN: u64 = u64::MAX;
@@ -15,12 +15,12 @@ pub(crate) const CLEAN: u64 = u64::MAX;
 /// The location of an entry, in 12 bytes. It is relative to the entry's batch, so it is known at submission.
 /// The batch's position in the journal is resolved on read; see `State::location`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct EntryLocation {
     /// Low 32 bits of the batch's sequence number. That is unambiguous, because far fewer batches are live.
     batch: u32,
     /// Byte offset within the batch, or `COLD` or `NOWHERE`.
     offset: u32,
-    pub(crate) shape: Shape,
+    pub(crate) shape: LenAndKind,
 }
 
 /// Sentinel offset: the entry is in the cold tier.
@@ -28,16 +28,16 @@ const COLD: u32 = u32::MAX;
 /// Sentinel offset: recovery has not found the entry yet.
 const NOWHERE: u32 = u32::MAX - 1;
 
-impl Place {
+impl EntryLocation {
     /// Placeholder for an entry that recovery has not found yet.
-    pub(crate) const MISSING: Self = Self { batch: 0, offset: NOWHERE, shape: Shape::MISSING };
+    pub(crate) const MISSING: Self = Self { batch: 0, offset: NOWHERE, shape: LenAndKind::MISSING };
 
     /// A location in the journal, at `offset` within `batch`. Batches are far below 4 GiB; see `BATCH_BYTES_MAX`.
-    pub(crate) fn in_batch(batch: u64, offset: u32, shape: Shape) -> Self {
+    pub(crate) fn in_batch(batch: u64, offset: u32, shape: LenAndKind) -> Self {
         Self { batch: batch as u32, offset, shape }
     }
 
-    pub(crate) fn cold(shape: Shape) -> Self {
+    pub(crate) fn cold(shape: LenAndKind) -> Self {
         Self { batch: 0, offset: COLD, shape }
     }
 
@@ -81,7 +81,7 @@ pub(crate) struct GroupIndex {
     base_term: Term,
     base: Arc<[u8]>,
     /// The location of each entry, starting at index `base_index + 1`.
-    places: VecDeque<Place>,
+    places: VecDeque<EntryLocation>,
     /// The first index of each term. Terms with no entry after `base_index` are dropped.
     terms: Vec<(LogIndex, Term)>,
     /// The first batch that changed this group and is not reflected in the cold tier, or `CLEAN`.
@@ -118,7 +118,7 @@ impl GroupIndex {
         hard_state: HardState,
         commit: LogIndex,
         meta: &SnapshotMeta,
-        entries: impl Iterator<Item = (Place, Term)>,
+        entries: impl Iterator<Item = (EntryLocation, Term)>,
     ) -> Self {
         let mut group = Self { hard_state, commit, ..Self::new(replica) };
         group.base_index = meta.index;
@@ -149,7 +149,7 @@ impl GroupIndex {
     pub(crate) fn last_term(&self) -> Term {
         self.terms.last().map_or(self.base_term, |(_, term)| *term)
     }
-    pub(crate) fn place(&self, index: LogIndex) -> Option<Place> {
+    pub(crate) fn place(&self, index: LogIndex) -> Option<EntryLocation> {
         let at = index.0.checked_sub(self.first_index().0)?;
         self.places.get(usize::try_from(at).ok()?).copied()
     }
@@ -216,7 +216,7 @@ impl GroupIndex {
         }
     }
 
-    fn push_place(&mut self, place: Place) {
+    fn push_place(&mut self, place: EntryLocation) {
         // Grow by half: doubling could use twice the memory needed.
         if self.places.len() == self.places.capacity() && self.places.len() >= 64 {
             self.places.reserve_exact(self.places.len() / 2);
@@ -326,7 +326,7 @@ impl GroupIndex {
         for slot in change.slots.iter() {
             index = index.next();
             self.push_term(index, slot.term);
-            self.push_place(Place::in_batch(batch, slot.offset - batch_at, slot.shape));
+            self.push_place(EntryLocation::in_batch(batch, slot.offset - batch_at, slot.shape));
         }
         if let Some(commit) = change.commit {
             self.commit = self.commit.max(commit.min(self.last_index()));
@@ -414,11 +414,11 @@ impl GroupIndex {
     }
 
     /// Marks the entry at `index` as cold, provided it is still at `place`. Returns whether it was.
-    pub(crate) fn moved_to_cold(&mut self, index: LogIndex, place: Place) -> bool {
+    pub(crate) fn moved_to_cold(&mut self, index: LogIndex, place: EntryLocation) -> bool {
         let at = index.0.checked_sub(self.base_index.0 + 1);
         match at.and_then(|at| self.places.get_mut(at as usize)) {
             Some(own) if *own == place => {
-                *own = Place::cold(place.shape);
+                *own = EntryLocation::cold(place.shape);
                 true
             }
             _ => false,
@@ -436,7 +436,7 @@ impl GroupIndex {
     /// Returns the group's heap usage in addition to `size_of::<Self>()`, excluding cached entries.
     pub(crate) fn heap_bytes(&self) -> usize {
         self.base.len()
-            + self.places.capacity() * size_of::<Place>()
+            + self.places.capacity() * size_of::<EntryLocation>()
             + self.terms.capacity() * size_of::<(LogIndex, Term)>()
     }
 
@@ -453,12 +453,13 @@ mod tests {
 
     use super::*;
 
-    /// A `Place` stores only the low 32 bits of its batch number, which wrap around.
+    /// A `EntryLocation` stores only the low 32 bits of its batch number, which wrap around.
     #[test]
     fn batches_are_told_apart_where_the_low_half_of_their_numbers_begins_again() {
         let start = (1 << 32) - 2;
-        let hot = (0..5).map(|n| Place::in_batch(start + n, 10 * n as u32, Shape::MISSING));
-        let places = [Place::cold(Shape::MISSING)].into_iter().chain(hot).map(|place| (place, Term(1)));
+        let hot = (0..5).map(|n| EntryLocation::in_batch(start + n, 10 * n as u32, LenAndKind::MISSING));
+        let places =
+            [EntryLocation::cold(LenAndKind::MISSING)].into_iter().chain(hot).map(|place| (place, Term(1)));
         let meta = SnapshotMeta { index: LogIndex(6), ..SnapshotMeta::default() };
         let group =
             GroupIndex::recovered(ReplicaId::default(), HardState::default(), LogIndex(6), &meta, places);
@@ -479,11 +480,11 @@ mod tests {
     /// 10,000 idle groups must not cost more than a few megabytes.
     #[test]
     fn an_idle_group_is_small() {
-        assert_eq!(size_of::<Place>(), 12);
+        assert_eq!(size_of::<EntryLocation>(), 12);
         let replica = |n| ReplicaId { store: StoreId(n), number: 1 };
         let configuration = Configuration::of_voters([replica(1), replica(2), replica(3)]);
         let meta = SnapshotMeta { configuration, ..SnapshotMeta::default() };
-        let entries = (0..3).map(|_| (Place::cold(Shape::MISSING), Term(1)));
+        let entries = (0..3).map(|_| (EntryLocation::cold(LenAndKind::MISSING), Term(1)));
         let group = GroupIndex::recovered(replica(1), HardState::default(), LogIndex(3), &meta, entries);
         // The group map has up to 16 buckets per 7 groups, each holding an id and a pointer.
         let table = (size_of::<(GroupId, Box<GroupIndex>)>() + 1) * 16 / 7;

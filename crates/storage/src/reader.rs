@@ -14,7 +14,7 @@ use crate::state::{Shared, State};
 use crate::stats::Counters;
 
 /// Maximum attempts per read. A read can fail because a concurrent checkpoint moved its entries.
-const TRIES: usize = 8;
+const ATTEMPTS_MAX: usize = 8;
 /// Adjacent entries are coalesced into one disk read of up to this many bytes.
 const READ_BYTES_MAX: usize = 1 << 20;
 
@@ -80,7 +80,7 @@ pub(crate) fn entries(
     bytes_max: u64,
 ) -> Result<Vec<Entry>, LogReadError> {
     let mut failure = None;
-    for _ in 0..TRIES {
+    for _ in 0..ATTEMPTS_MAX {
         let sources = plan(&shared.lock(), group, &range, bytes_max)?;
         if !are_in_memory(&sources) {
             Counters::add(&shared.counters.disk_reads, 1);

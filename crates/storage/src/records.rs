@@ -18,7 +18,7 @@ use pontoon_raft_core::types::{
 
 use crate::batch::GroupState;
 use crate::codec::{self, Change};
-use crate::cold::tier::Place;
+use crate::cold::tier::ColdLocation;
 use crate::cold::{self, Cold, Key, Meta, Tombstone};
 use crate::config::Options;
 use crate::disk::{Disk, RealDisk};
@@ -166,7 +166,7 @@ impl StoreRecords {
         let marker = recovery::read_marker(&*disk)?;
         let Some(marker) = marker else { return Err(no_marker(&*disk, header.is_some())) };
         let files = Files::read(&*disk, &marker)?;
-        let place = Place::new(disk, Options::default().cold_cache_bytes);
+        let place = ColdLocation::new(disk, Options::default().cold_cache_bytes);
         let name = place.name(marker.cold_generation);
         if !place.has(marker.cold_generation).map_err(OpenError::io("look for", &name))? {
             let rule = "MARKER says that this store has a cold tier";
@@ -176,7 +176,7 @@ impl StoreRecords {
         let cold = place.open_copy(marker.cold_generation, copies).map_err(unusable)?;
         let mut replay = Replay::default();
         replay.load_cold(&*cold, &marker, &name, files.entries_max())?;
-        let mut gathered = Gathered { whole, ..Gathered::default() };
+        let mut gathered = HistoryBuilder { whole, ..HistoryBuilder::default() };
         gathered.read_cold(&*cold).map_err(unusable)?;
         drop(cold);
         let mut refused = None;
@@ -230,9 +230,9 @@ fn temp_place() -> String {
 /// Removes the temporary copy, with retries: sled's threads may hold its files briefly after its handle is
 /// dropped.
 fn remove(copies: tempfile::TempDir) {
-    const TRIES: u32 = 100;
+    const ATTEMPTS_MAX: u32 = 100;
     let path = copies.path().to_owned();
-    for _ in 0..TRIES {
+    for _ in 0..ATTEMPTS_MAX {
         if std::fs::remove_dir_all(&path).is_ok() {
             return;
         }
@@ -258,7 +258,7 @@ fn no_marker(disk: &dyn Disk, has_header: bool) -> OpenError {
 
 /// Accumulates the group histories during reading.
 #[derive(Default)]
-struct Gathered<'a> {
+struct HistoryBuilder<'a> {
     whole: &'a [GroupId],
     histories: BTreeMap<GroupId, Vec<Recorded>>,
     entries: BTreeMap<GroupId, BTreeMap<LogIndex, Entry>>,
@@ -267,7 +267,7 @@ struct Gathered<'a> {
     cold_marks: BTreeMap<GroupId, Vec<(LogIndex, EntryMark)>>,
 }
 
-impl Gathered<'_> {
+impl HistoryBuilder<'_> {
     /// Loads the cold tier, which has already been verified. Skips unreadable entries: they are either
     /// garbage or reported as missing later.
     fn read_cold(&mut self, cold: &dyn Cold) -> io::Result<()> {

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use crate::cold::contents::Contents;
-use crate::cold::tier::{self, ColdTier, Place};
+use crate::cold::tier::{self, ColdLocation, ColdTier};
 use crate::cold::{self, Changes, Cold};
 use crate::config::Options;
 use crate::disk::Disk;
 use crate::error::OpenError;
-use crate::journal::batch_cache::Recent;
+use crate::journal::batch_cache::BatchCache;
 use crate::journal::record::HEAD_BYTES;
 use crate::journal::segment::{self, RECORDS_AT, Segment};
 use crate::metadata::header::Header;
@@ -31,7 +31,7 @@ const FIRST_SEGMENT_BYTES_MAX: u64 = 4 << 20;
 
 /// sled retains small allocations for each page that it reads, which fragments the heap. After scanning more
 /// keys than this, recovery reopens sled to release that memory.
-const READ_KEYS_KEPT_MAX: u64 = 10_000;
+const REOPEN_AFTER_KEYS: u64 = 10_000;
 
 /// A summary of the recovery that ran when the store was opened.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -88,7 +88,7 @@ pub(crate) fn open(disk: Arc<dyn Disk>, options: Options) -> Result<Recovered, O
     let opened = Instant::now();
     let header = Header::read(&*disk)?;
     let found = read_marker(&*disk)?;
-    let place = Place::new(Arc::clone(&disk), options.cold_cache_bytes);
+    let place = ColdLocation::new(Arc::clone(&disk), options.cold_cache_bytes);
     let (marker, created) = match found {
         Some(marker) => (marker, false),
         None => (create(&*disk, &place, &options, header.is_some())?, true),
@@ -101,7 +101,7 @@ pub(crate) fn open(disk: Arc<dyn Disk>, options: Options) -> Result<Recovered, O
     let mut replay = Replay::default();
     let name = place.name(marker.cold_generation);
     let contents = replay.load_cold(&*cold, &marker, &name, files.entries_max())?;
-    if contents.keys > READ_KEYS_KEPT_MAX {
+    if contents.keys > REOPEN_AFTER_KEYS {
         drop(cold);
         cold = open_cold(&place, marker.cold_generation, true)?;
     }
@@ -116,7 +116,7 @@ pub(crate) fn open(disk: Arc<dyn Disk>, options: Options) -> Result<Recovered, O
 ///
 /// This is cheap if the journal is written with direct I/O. The metadata files need no eviction, because they
 /// are replaced atomically and only after a successful sync.
-fn read_from_disk(disk: &dyn Disk, place: &Place, cold_generation: u64) -> Result<(), OpenError> {
+fn read_from_disk(disk: &dyn Disk, place: &ColdLocation, cold_generation: u64) -> Result<(), OpenError> {
     for name in disk.list().map_err(OpenError::io("list", disk.place()))? {
         if segment::file_number(&name).is_some() {
             let read = disk.open(&name).and_then(|file| file.read_from_disk());
@@ -160,13 +160,13 @@ fn finish(
 
     // If the previous process was killed, the replayed records may be only in the page cache.
     scanned.active.file.sync().map_err(OpenError::io("sync", &name))?;
-    if !marker.cold_is_summed {
+    if !marker.cold_has_digest {
         // Write the contents digest before a marker in the new format claims that it exists.
         let path = || tier.place.name(marker.cold_generation);
         let reason = |e: std::io::Error| OpenError::Cold { path: path(), reason: e.to_string() };
         tier.apply(Changes::default()).map_err(reason)?;
         tier.sync().map_err(reason)?;
-        marker.cold_is_summed = true;
+        marker.cold_has_digest = true;
     }
     if replayed.checkpoint > marker.checkpoint {
         // An interrupted checkpoint wrote this number. Do not reuse it: the number would then no longer prove
@@ -237,7 +237,7 @@ fn finish(
         spare_wanted: None,
         spare_error: None,
         retired: scanned.retired,
-        recent: Recent::new(scanned.next_batch),
+        recent: BatchCache::new(scanned.next_batch),
         garbage: replayed.garbage,
         failed: None,
         stopping: false,
@@ -261,7 +261,7 @@ fn erase(segment: &Segment, from: u64) -> std::io::Result<()> {
 }
 
 /// Opens the cold tier. A missing tier is an error if `must_be_there`, and is created otherwise.
-fn open_cold(place: &Place, generation: u64, must_be_there: bool) -> Result<Arc<dyn Cold>, OpenError> {
+fn open_cold(place: &ColdLocation, generation: u64, must_be_there: bool) -> Result<Arc<dyn Cold>, OpenError> {
     let name = place.name(generation);
     if must_be_there && !place.has(generation).map_err(OpenError::io("look for", &name))? {
         return Err(OpenError::MissingFile {
@@ -273,7 +273,12 @@ fn open_cold(place: &Place, generation: u64, must_be_there: bool) -> Result<Arc<
 }
 
 /// Creates a new store. `MARKER` is written last, so no write can have been acknowledged before it exists.
-fn create(disk: &dyn Disk, place: &Place, options: &Options, has_header: bool) -> Result<Marker, OpenError> {
+fn create(
+    disk: &dyn Disk,
+    place: &ColdLocation,
+    options: &Options,
+    has_header: bool,
+) -> Result<Marker, OpenError> {
     let missing = |rule| OpenError::MissingFile { file: marker::FILE.to_owned(), rule };
     if has_header {
         return Err(missing("there is a HEADER, so this was a working store"));
@@ -325,7 +330,7 @@ fn create(disk: &dyn Disk, place: &Place, options: &Options, has_header: bool) -
         clean: false,
         doubt: false,
         cold_generation: 0,
-        cold_is_summed: true,
+        cold_has_digest: true,
         format: marker::FORMAT,
     };
     marker.write(disk).map_err(OpenError::io("write", marker::FILE))?;

@@ -31,9 +31,9 @@ pub struct NoSpace {
 
 /// The most recently observed `Space`, stored atomically.
 #[derive(Debug, Default)]
-pub(crate) struct SpaceSeen(AtomicU8);
+pub(crate) struct AtomicSpace(AtomicU8);
 
-impl SpaceSeen {
+impl AtomicSpace {
     pub(crate) fn get(&self) -> Space {
         match self.0.load(Relaxed) {
             0 => Space::Enough,
@@ -55,7 +55,7 @@ impl SpaceSeen {
 /// A handle through which a state machine reports its own lack of space. The log store then reports the worse of the
 /// two, so that writes stop before either runs out. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct SpaceReport(Arc<(SpaceSeen, Mutex<Option<NoSpace>>)>);
+pub struct SpaceReport(Arc<(AtomicSpace, Mutex<Option<NoSpace>>)>);
 
 impl SpaceReport {
     /// Reports the status of the file system of `dir`, relative to the reserve that the state machine needs there.
@@ -80,7 +80,14 @@ impl SpaceReport {
 
 /// Computes the new status from the previous one, `was`. `ready` means that a spare segment exists, and
 /// `refused` that creating one failed.
-pub(crate) fn judge(was: Space, free: u64, reserve: u64, segment: u64, ready: bool, refused: bool) -> Space {
+pub(crate) fn next_status(
+    was: Space,
+    free: u64,
+    reserve: u64,
+    segment: u64,
+    ready: bool,
+    refused: bool,
+) -> Space {
     if free < reserve / 2 {
         Space::AlmostNone
     } else if free < reserve || refused {
@@ -99,15 +106,27 @@ mod tests {
 
     #[test]
     fn the_way_back_asks_for_more_than_the_way_there() {
-        let at = |was, free| judge(was, free, 100, 20, true, false);
+        let at = |was, free| next_status(was, free, 100, 20, true, false);
         assert_eq!(at(Space::Enough, 100), Space::Enough);
         assert_eq!(at(Space::Enough, 99), Space::Low);
         assert_eq!(at(Space::Low, 119), Space::Low);
         assert_eq!(at(Space::Low, 120), Space::Enough);
         assert_eq!(at(Space::Low, 49), Space::AlmostNone);
         assert_eq!(at(Space::AlmostNone, 50), Space::Low);
-        assert_eq!(judge(Space::Enough, 1000, 100, 20, false, true), Space::Low, "no segment could be made");
-        assert_eq!(judge(Space::Low, 1000, 100, 20, false, false), Space::Low, "and there still is none");
-        assert_eq!(judge(Space::Enough, 0, 0, 20, true, false), Space::Enough, "no reserve, no refusal");
+        assert_eq!(
+            next_status(Space::Enough, 1000, 100, 20, false, true),
+            Space::Low,
+            "no segment could be made"
+        );
+        assert_eq!(
+            next_status(Space::Low, 1000, 100, 20, false, false),
+            Space::Low,
+            "and there still is none"
+        );
+        assert_eq!(
+            next_status(Space::Enough, 0, 0, 20, true, false),
+            Space::Enough,
+            "no reserve, no refusal"
+        );
     }
 }

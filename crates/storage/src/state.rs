@@ -18,11 +18,11 @@ use crate::config::Options;
 use crate::disk::Disk;
 use crate::error::StoreFailed;
 use crate::index::{CLEAN, ColdGarbage, GroupIndex};
-use crate::journal::batch_cache::Recent;
+use crate::journal::batch_cache::BatchCache;
 use crate::journal::segment::Segment;
 use crate::metadata::header::Header;
 use crate::metadata::marker::MarkerFile;
-use crate::space::{SpaceReport, SpaceSeen};
+use crate::space::{AtomicSpace, SpaceReport};
 use crate::stats::Counters;
 
 /// Callback for a submitted batch. Called with `Ok` once the batch is durable, or with the store's fatal error.
@@ -40,7 +40,7 @@ pub(crate) struct Pending {
 
 /// The tombstone of a destroyed group.
 #[derive(Debug)]
-pub(crate) struct Tomb {
+pub(crate) struct TombstoneState {
     pub(crate) replica: ReplicaId,
     pub(crate) dirty: u64,
 }
@@ -94,7 +94,7 @@ pub(crate) struct SpareError {
 pub(crate) struct State {
     /// Boxed, so that the map's empty buckets stay small.
     pub(crate) groups: GroupMap<Box<GroupIndex>>,
-    pub(crate) tombs: GroupMap<Tomb>,
+    pub(crate) tombs: GroupMap<TombstoneState>,
     pub(crate) notes: BTreeMap<String, Note>,
     pub(crate) header: Option<Header>,
     pub(crate) queue: VecDeque<Pending>,
@@ -118,7 +118,7 @@ pub(crate) struct State {
     pub(crate) spare_error: Option<SpareError>,
     /// Segments without live data. Their files can be recycled once no reader references them.
     pub(crate) retired: Vec<Arc<Segment>>,
-    pub(crate) recent: Recent,
+    pub(crate) recent: BatchCache,
     pub(crate) garbage: Vec<ColdGarbage>,
     pub(crate) failed: Option<StoreFailed>,
     pub(crate) stopping: bool,
@@ -181,7 +181,7 @@ pub(crate) struct Shared {
     pub(crate) marker: MarkerFile,
     pub(crate) journal: u64,
     pub(crate) counters: Counters,
-    pub(crate) space: SpaceSeen,
+    pub(crate) space: AtomicSpace,
     /// The free space of the state machine.
     pub(crate) state_space: SpaceReport,
     pub(crate) opened: Instant,
@@ -218,7 +218,7 @@ impl Shared {
             marker,
             journal,
             counters: Counters::default(),
-            space: SpaceSeen::default(),
+            space: AtomicSpace::default(),
             state_space: SpaceReport::default(),
             opened,
             recovery_seconds,
@@ -299,7 +299,7 @@ impl State {
             let (replica, dirty) = (group.replica, group.dirty);
             self.groups.remove(&id);
             let older = self.tombs.get(&id).map_or(CLEAN, |tomb| tomb.dirty);
-            self.tombs.insert(id, Tomb { replica, dirty: dirty.min(older) });
+            self.tombs.insert(id, TombstoneState { replica, dirty: dirty.min(older) });
         }
         Ok(())
     }
@@ -348,7 +348,7 @@ impl State {
     }
 
     /// Returns the number of segments by which the journal exceeds its limit, not counting retained ones.
-    pub(crate) fn segments_too_many(&self, options: &Options) -> usize {
+    pub(crate) fn excess_segments(&self, options: &Options) -> usize {
         self.segments.len().saturating_sub(options.live_segments_max + self.kept_segments)
     }
 

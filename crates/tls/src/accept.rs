@@ -18,10 +18,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::Connected;
 
 use crate::certificate::{PeerCertificate, validity};
-use crate::connection_limit::{Place, Places};
+use crate::connection_limit::{ConnectionSlot, Places};
 use crate::connection_state::ConnectionState;
 use crate::eviction::Tenure;
-use crate::preface::Greeting;
+use crate::preface::PrefaceTimeout;
 use crate::reload::ServerTls;
 use crate::trust::{BoundCredential, Verifier};
 
@@ -32,7 +32,7 @@ const HANDSHAKES_MAX: usize = 1024;
 /// A handshake counts against [`HANDSHAKES_MAX`] for at most this long, so that silent clients cannot stall the listener.
 const HANDSHAKE_COUNTED_MAX: Duration = Duration::from_secs(1);
 /// The timeout for a connected client to send the HTTP/2 preface or its first HTTP/1 request header.
-const GREETING_MAX: Duration = Duration::from_secs(10);
+const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The back-off after `accept` fails, for example for lack of file descriptors. An immediate retry would fail again.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// TCP keep-alive: the idle time before the first probe, the interval between probes, and their number. A dead client is
@@ -76,13 +76,13 @@ pub struct ClientStream {
     io: Io,
     info: ConnectionInfo,
     /// Enforces the preface timeout. `None` once the preface or first request header is complete.
-    greeting: Option<Greeting>,
+    preface: Option<PrefaceTimeout>,
     /// Fires when the client's certificate expires, which ends the connection and all its streams.
     expiry: Option<Pin<Box<Sleep>>>,
     /// Fires when the client's certificate is revoked. Closing the connection makes the client reconnect with its renewed files.
     revocation: Option<oneshot::Receiver<()>>,
     is_revoked: bool,
-    place: Place,
+    slot: ConnectionSlot,
 }
 
 #[derive(Debug)]
@@ -131,7 +131,7 @@ pub fn accept_local(
 ) -> impl Stream<Item = io::Result<ClientStream>> + Send + Unpin + 'static {
     let (ready, accepted) = mpsc::channel(16);
     tokio::spawn(async move {
-        let failures = Refusals::new("cannot accept a connection by a Unix socket");
+        let failures = RejectionLog::new("cannot accept a connection by a Unix socket");
         loop {
             let accepted = tokio::select! {
                 () = ready.closed() => return,
@@ -140,16 +140,16 @@ pub fn accept_local(
             let socket = match accepted {
                 Ok((socket, _)) => socket,
                 Err(error) => {
-                    failures.tell(None, &error.to_string());
+                    failures.log(None, &error.to_string());
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                     continue;
                 }
             };
-            let Some(place) = places.admit(None).await else { continue };
+            let Some(slot) = places.admit(None).await else { continue };
             let own = rustix::process::geteuid().as_raw();
             let is_own_user = socket.peer_cred().is_ok_and(|peer| peer.uid() == own || peer.uid() == 0);
             let info = ConnectionInfo { is_own_user, ..ConnectionInfo::default() };
-            if ready.send(Ok(ClientStream::new(Io::Local(socket), info, place))).await.is_err() {
+            if ready.send(Ok(ClientStream::new(Io::Local(socket), info, slot))).await.is_err() {
                 return;
             }
         }
@@ -167,9 +167,9 @@ async fn accept_all(
     let mut stop = pin!(stop);
     let (mut listener, mut last) = (Some(listener), Vec::new().into_iter());
     let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
-    let refusals = Arc::new(Refusals::new("a TLS handshake failed"));
-    let full = Refusals::new("a connection is closed at once: all places for connections are taken");
-    let failures = Refusals::new("cannot accept a connection");
+    let refusals = Arc::new(RejectionLog::new("a TLS handshake failed"));
+    let full = RejectionLog::new("a connection is closed at once: all places for connections are taken");
+    let failures = RejectionLog::new("cannot accept a connection");
     loop {
         let accepted = if let Some(open) = &listener {
             tokio::select! {
@@ -188,13 +188,13 @@ async fn accept_all(
         let (socket, remote) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
-                failures.tell(None, &error.to_string());
+                failures.log(None, &error.to_string());
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             }
         };
-        let Some(mut place) = places.admit(Some(remote.ip())).await else {
-            full.tell(Some(remote), &format!("there are {}", places.max()));
+        let Some(mut slot) = places.admit(Some(remote.ip())).await else {
+            full.log(Some(remote), &format!("there are {}", places.max()));
             continue;
         };
         // Otherwise small responses wait for delayed ACKs. If the socket is already dead, later I/O reports that.
@@ -202,7 +202,7 @@ async fn accept_all(
         let _ = keep_alive(&socket);
         let Some(tls) = &tls else {
             let info = ConnectionInfo { remote: Some(remote), ..ConnectionInfo::default() };
-            if ready.send(Ok(ClientStream::new(Io::Plain(socket), info, place))).await.is_err() {
+            if ready.send(Ok(ClientStream::new(Io::Plain(socket), info, slot))).await.is_err() {
                 return;
             }
             continue;
@@ -219,30 +219,30 @@ async fn accept_all(
             };
             let accepted = tokio::select! {
                 accepted = tokio::time::timeout(HANDSHAKE_MAX, acceptor.accept(socket)) => accepted,
-                () = std::future::poll_fn(|cx| place.poll_evicted(cx)) => return,
+                () = std::future::poll_fn(|cx| slot.poll_evicted(cx)) => return,
                 () = release_permit => return,
             };
             match accepted {
                 Ok(Ok(stream)) => {
                     let mut info = tls_info(remote, &stream);
                     if let Some(Err(error)) = verifier.as_ref().map(|it| bind(&mut info, &stream, it)) {
-                        return refusals.tell(Some(remote), &error.to_string());
+                        return refusals.log(Some(remote), &error.to_string());
                     }
                     let is_bound = info.certificate.as_ref().is_some_and(|shown| !shown.keyspaces.is_empty());
                     if is_for_peers && is_bound {
                         let reason = "a certificate that is bound to keyspaces cannot act as a store";
-                        return refusals.tell(Some(remote), reason);
+                        return refusals.log(Some(remote), reason);
                     }
                     let left = time_to_expiry(&stream, &info).filter(|_| !is_for_peers);
                     let watched = verifier.zip(info.belongings.credential.clone());
-                    let mut stream = ClientStream::new(Io::Tls(Box::new(stream)), info, place);
+                    let mut stream = ClientStream::new(Io::Tls(Box::new(stream)), info, slot);
                     stream.expiry = left.map(|left| Box::pin(tokio::time::sleep(left)));
                     stream.revocation = watched.and_then(|(verifier, credential)| verifier.watch(credential));
                     // Fails only when the listener is being closed.
                     let _ = ready.send(Ok(stream)).await;
                 }
-                Ok(Err(error)) => refusals.tell(Some(remote), &error.to_string()),
-                Err(_) => refusals.tell(Some(remote), "the handshake took too long"),
+                Ok(Err(error)) => refusals.log(Some(remote), &error.to_string()),
+                Err(_) => refusals.log(Some(remote), "the handshake took too long"),
             }
         });
     }
@@ -315,18 +315,18 @@ fn time_to_expiry(stream: &TlsStream<TcpStream>, info: &ConnectionInfo) -> Optio
 
 /// Logs rejected connections with a rate limit, because any client that reaches the port can cause them.
 #[derive(Debug)]
-struct Refusals {
+struct RejectionLog {
     what: &'static str,
     /// The start of the current period, and the number of rejections in it.
     counted: std::sync::Mutex<(Option<tokio::time::Instant>, u32)>,
 }
 
-impl Refusals {
+impl RejectionLog {
     fn new(what: &'static str) -> Self {
         Self { what, counted: std::sync::Mutex::default() }
     }
 
-    fn tell(&self, remote: Option<SocketAddr>, reason: &str) {
+    fn log(&self, remote: Option<SocketAddr>, reason: &str) {
         let mut state = self.counted.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         let (now, what) = (tokio::time::Instant::now(), self.what);
         if state.0.is_none_or(|begun| now - begun > LOG_PERIOD) {
@@ -344,9 +344,9 @@ impl Refusals {
 }
 
 impl ClientStream {
-    fn new(io: Io, info: ConnectionInfo, place: Place) -> Self {
-        let greeting = Some(Greeting::within(GREETING_MAX));
-        Self { io, info, greeting, expiry: None, revocation: None, is_revoked: false, place }
+    fn new(io: Io, info: ConnectionInfo, slot: ConnectionSlot) -> Self {
+        let preface = Some(PrefaceTimeout::within(PREFACE_TIMEOUT));
+        Self { io, info, preface, expiry: None, revocation: None, is_revoked: false, slot }
     }
 
     /// Fails once the client's certificate has expired or is revoked.
@@ -366,11 +366,11 @@ impl ClientStream {
     /// Returns the handle that protects this connection, if its listener [evicts](Places::evicting) connections.
     #[must_use]
     pub fn tenure(&self) -> Option<Arc<Tenure>> {
-        self.place.tenure()
+        self.slot.tenure()
     }
 
     fn check_evicted(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        match self.place.poll_evicted(cx) {
+        match self.slot.poll_evicted(cx) {
             Poll::Ready(()) => {
                 Err(io::Error::new(io::ErrorKind::ConnectionAborted, "evicted by a full listener"))
             }
@@ -400,12 +400,12 @@ impl AsyncRead for ClientStream {
             Io::Tls(io) => Pin::new(io).poll_read(cx, buf),
             Io::Local(io) => Pin::new(io).poll_read(cx, buf),
         };
-        let Some(greeting) = &mut self.greeting else { return read };
+        let Some(preface) = &mut self.preface else { return read };
         if read.is_pending() {
-            return greeting.wait(cx);
+            return preface.wait(cx);
         }
-        if greeting.hear(&buf.filled()[before..]) {
-            self.greeting = None;
+        if preface.consume(&buf.filled()[before..]) {
+            self.preface = None;
         }
         read
     }

@@ -11,20 +11,20 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// The buffer is flushed when it reaches this size.
-const GATHERED_MAX: usize = 64 << 10;
+const BUFFER_BYTES_MAX: usize = 64 << 10;
 
 /// A write of at least this size is assumed to be part of a large response.
-const LARGE: usize = 4 << 10;
+const LARGE_WRITE_BYTES: usize = 4 << 10;
 
 #[derive(Debug)]
-struct Line<T> {
+struct WriteBuffer<T> {
     io: T,
     waiting: Vec<u8>,
     /// The number of bytes of `waiting` that have been sent.
     sent: usize,
 }
 
-impl<T: AsyncWrite + Unpin> Line<T> {
+impl<T: AsyncWrite + Unpin> WriteBuffer<T> {
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.sent < self.waiting.len() {
             match ready!(Pin::new(&mut self.io).poll_write(cx, &self.waiting[self.sent..]))? {
@@ -40,21 +40,21 @@ impl<T: AsyncWrite + Unpin> Line<T> {
 
 /// A connection that buffers writes and ignores flushes. Its [`Flusher`] sends the buffer.
 #[derive(Debug)]
-pub struct Coalesced<T>(Arc<Mutex<Line<T>>>);
+pub struct Coalesced<T>(Arc<Mutex<WriteBuffer<T>>>);
 
 /// Flushes the buffer of a [`Coalesced`] connection.
 #[derive(Debug)]
-pub struct Flusher<T>(Arc<Mutex<Line<T>>>);
+pub struct Flusher<T>(Arc<Mutex<WriteBuffer<T>>>);
 
 /// Adds write coalescing to a connection. Both halves must be polled by the same task, because they share its waker.
 pub fn coalesce_writes<T>(io: T) -> (Coalesced<T>, Flusher<T>) {
-    let line = Arc::new(Mutex::new(Line { io, waiting: Vec::new(), sent: 0 }));
-    (Coalesced(Arc::clone(&line)), Flusher(line))
+    let buffer = Arc::new(Mutex::new(WriteBuffer { io, waiting: Vec::new(), sent: 0 }));
+    (Coalesced(Arc::clone(&buffer)), Flusher(buffer))
 }
 
 /// The lock is never held for longer than one call.
-fn lock<T>(line: &Mutex<Line<T>>) -> MutexGuard<'_, Line<T>> {
-    line.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock<T>(buffer: &Mutex<WriteBuffer<T>>) -> MutexGuard<'_, WriteBuffer<T>> {
+    buffer.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl<T: AsyncWrite + Unpin> Flusher<T> {
@@ -63,12 +63,12 @@ impl<T: AsyncWrite + Unpin> Flusher<T> {
     /// # Errors
     /// The connection is broken.
     pub fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut line = lock(&self.0);
-        if line.waiting.is_empty() {
+        let mut buffer = lock(&self.0);
+        if buffer.waiting.is_empty() {
             return Poll::Ready(Ok(()));
         }
-        ready!(line.poll_send(cx))?;
-        Pin::new(&mut line.io).poll_flush(cx)
+        ready!(buffer.poll_send(cx))?;
+        Pin::new(&mut buffer.io).poll_flush(cx)
     }
 }
 
@@ -80,17 +80,17 @@ impl<T: AsyncRead + Unpin> AsyncRead for Coalesced<T> {
 
 impl<T: AsyncWrite + Unpin> AsyncWrite for Coalesced<T> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        let mut line = lock(&self.0);
-        if line.waiting.len() >= GATHERED_MAX {
-            ready!(line.poll_send(cx))?;
+        let mut buffer = lock(&self.0);
+        if buffer.waiting.len() >= BUFFER_BYTES_MAX {
+            ready!(buffer.poll_send(cx))?;
         }
-        let room = GATHERED_MAX - line.waiting.len();
+        let room = BUFFER_BYTES_MAX - buffer.waiting.len();
         let taken = buf.len().min(room);
         // More usually follows a large write. Reserve once, or the buffer would be reallocated several times.
-        if taken >= LARGE && taken > line.waiting.capacity() - line.waiting.len() {
-            line.waiting.reserve_exact(room);
+        if taken >= LARGE_WRITE_BYTES && taken > buffer.waiting.capacity() - buffer.waiting.len() {
+            buffer.waiting.reserve_exact(room);
         }
-        line.waiting.extend_from_slice(&buf[..taken]);
+        buffer.waiting.extend_from_slice(&buf[..taken]);
         Poll::Ready(Ok(taken))
     }
 
@@ -99,9 +99,9 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Coalesced<T> {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut line = lock(&self.0);
-        ready!(line.poll_send(cx))?;
-        Pin::new(&mut line.io).poll_shutdown(cx)
+        let mut buffer = lock(&self.0);
+        ready!(buffer.poll_send(cx))?;
+        Pin::new(&mut buffer.io).poll_shutdown(cx)
     }
 }
 
@@ -141,7 +141,7 @@ mod tests {
         let writing = tokio::spawn(async move {
             for part in sent.chunks(7_001) {
                 io.write_all(part).await.expect("taken");
-                assert!(lock(&outlet.0).waiting.len() <= GATHERED_MAX);
+                assert!(lock(&outlet.0).waiting.len() <= BUFFER_BYTES_MAX);
             }
             io.shutdown().await.expect("sent");
         });

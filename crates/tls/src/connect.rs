@@ -105,9 +105,9 @@ pub enum ConnectError {
 /// Presents the certificate regardless of the server's CA hints. A rejected certificate gives a clearer error than a missing
 /// one.
 #[derive(Debug)]
-struct Always(SingleCertAndKey);
+struct AlwaysPresent(SingleCertAndKey);
 
-impl ResolvesClientCert for Always {
+impl ResolvesClientCert for AlwaysPresent {
     fn resolve(&self, hints: &[&[u8]], schemes: &[rustls::SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         ResolvesClientCert::resolve(&self.0, hints, schemes)
     }
@@ -124,9 +124,8 @@ fn client_config(authority: &Path, certificate: Option<&Certificate>) -> Result<
         .with_root_certificates(authorities(authority)?);
     let mut config = match certificate {
         None => builder.with_no_client_auth(),
-        Some(certificate) => {
-            builder.with_client_cert_resolver(Arc::new(Always(SingleCertAndKey::from(certificate.read()?))))
-        }
+        Some(certificate) => builder
+            .with_client_cert_resolver(Arc::new(AlwaysPresent(SingleCertAndKey::from(certificate.read()?)))),
     };
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(Arc::new(config))

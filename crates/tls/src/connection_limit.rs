@@ -76,36 +76,36 @@ impl Places {
         last.is_some_and(|last| last.elapsed() <= time)
     }
 
-    pub(crate) fn take(self: &Arc<Self>) -> Option<Place> {
+    pub(crate) fn take(self: &Arc<Self>) -> Option<ConnectionSlot> {
         let more = |open: usize| (open < self.max).then_some(open + 1);
         if self.open.fetch_update(Relaxed, Relaxed, more).is_err() {
             self.refused.fetch_add(1, Relaxed);
             *self.last_refused.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
             return None;
         }
-        Some(Place(Arc::clone(self), None))
+        Some(ConnectionSlot(Arc::clone(self), None))
     }
 
     /// Takes a slot for a connection from `remote`, by eviction if necessary. A connection without an address is never
     /// evicted.
-    pub(crate) async fn admit(self: &Arc<Self>, remote: Option<IpAddr>) -> Option<Place> {
+    pub(crate) async fn admit(self: &Arc<Self>, remote: Option<IpAddr>) -> Option<ConnectionSlot> {
         let released = self.released.notified();
-        let mut place = self.take();
-        if place.is_none() && self.candidates.as_ref()?.evict() {
+        let mut slot = self.take();
+        if slot.is_none() && self.candidates.as_ref()?.evict() {
             tokio::time::timeout(EVICTION_TIMEOUT, released).await.ok()?;
-            place = self.take();
+            slot = self.take();
         }
-        let mut place = place?;
-        place.1 = self.candidates.as_ref().zip(remote).map(|(candidates, remote)| candidates.add(remote));
-        Some(place)
+        let mut slot = slot?;
+        slot.1 = self.candidates.as_ref().zip(remote).map(|(candidates, remote)| candidates.add(remote));
+        Some(slot)
     }
 }
 
 /// A connection's slot, held for as long as it is open.
 #[derive(Debug)]
-pub(crate) struct Place(Arc<Places>, Option<Eviction>);
+pub(crate) struct ConnectionSlot(Arc<Places>, Option<Eviction>);
 
-impl Place {
+impl ConnectionSlot {
     pub(crate) fn tenure(&self) -> Option<Arc<Tenure>> {
         self.1.as_ref().map(|eviction| Arc::clone(&eviction.tenure))
     }
@@ -116,7 +116,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         self.0.open.fetch_sub(1, Relaxed);
         self.0.released.notify_waiters();

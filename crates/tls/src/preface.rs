@@ -14,13 +14,13 @@ const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// The progress and deadline of an incomplete preface or header.
 #[derive(Debug)]
-pub(crate) struct Greeting {
+pub(crate) struct PrefaceTimeout {
     until: Pin<Box<Sleep>>,
-    heard: Heard,
+    heard: Progress,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Heard {
+enum Progress {
     /// The number of preface bytes matched so far.
     Preface(usize),
     /// An HTTP/1 header. `line` is the length of its current line, without the line ending.
@@ -30,8 +30,8 @@ enum Heard {
     All,
 }
 
-impl Heard {
-    fn hear(mut self, bytes: &[u8]) -> Self {
+impl Progress {
+    fn consume(mut self, bytes: &[u8]) -> Self {
         for byte in bytes {
             self = match self {
                 Self::Preface(n) if *byte == PREFACE[n] => {
@@ -42,7 +42,7 @@ impl Heard {
                     }
                 }
                 // Not the preface after all: count the bytes so far as a header line.
-                Self::Preface(n) => Self::Header { line: n }.hear(&[*byte]),
+                Self::Preface(n) => Self::Header { line: n }.consume(&[*byte]),
                 Self::Header { line: 0 } if *byte == b'\n' => Self::All,
                 Self::Header { .. } if *byte == b'\n' => Self::Header { line: 0 },
                 Self::Header { line } if *byte == b'\r' => Self::Header { line },
@@ -54,15 +54,15 @@ impl Heard {
     }
 }
 
-impl Greeting {
+impl PrefaceTimeout {
     pub(crate) fn within(time: Duration) -> Self {
-        Self { until: Box::pin(sleep(time)), heard: Heard::Preface(0) }
+        Self { until: Box::pin(sleep(time)), heard: Progress::Preface(0) }
     }
 
     /// Consumes received bytes. Returns `true` once the preface or header is complete.
-    pub(crate) fn hear(&mut self, bytes: &[u8]) -> bool {
-        self.heard = self.heard.hear(bytes);
-        self.heard == Heard::All
+    pub(crate) fn consume(&mut self, bytes: &[u8]) -> bool {
+        self.heard = self.heard.consume(bytes);
+        self.heard == Progress::All
     }
 
     /// Polls the deadline. Call it when a read is pending.
@@ -82,7 +82,7 @@ mod tests {
 
     #[test]
     fn greetings_end_where_the_protocols_say() {
-        let heard = |text: &str| Heard::Preface(0).hear(text.as_bytes()) == Heard::All;
+        let heard = |text: &str| Progress::Preface(0).consume(text.as_bytes()) == Progress::All;
         assert!(heard("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"));
         assert!(!heard("PRI * HTTP/2.0\r\n\r\nSM\r\n\r"));
         assert!(heard("GET /health HTTP/1.1\r\nhost: a\r\n\r\n"));
@@ -92,7 +92,7 @@ mod tests {
         assert!(!heard(""));
         // The same, one byte at a time.
         let all = b"PUT / HTTP/1.1\r\n\r\n";
-        let pieces = all.iter().fold(Heard::Preface(0), |heard, byte| heard.hear(&[*byte]));
-        assert_eq!(pieces, Heard::All);
+        let pieces = all.iter().fold(Progress::Preface(0), |heard, byte| heard.consume(&[*byte]));
+        assert_eq!(pieces, Progress::All);
     }
 }

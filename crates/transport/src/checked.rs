@@ -10,7 +10,7 @@ pub(crate) const NUMBER_MAX: u64 = 1 << 62;
 
 /// The sender and receiver of a stream, as established by its handshake.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Ends {
+pub(crate) struct Endpoints {
     pub(crate) from: StoreId,
     pub(crate) to: StoreId,
 }

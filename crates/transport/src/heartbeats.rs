@@ -12,7 +12,7 @@ use pontoon_raft_core::message::{AppendReply, Body, Heartbeat, Message};
 use pontoon_raft_core::types::{GroupId, LogIndex, ReplicaId, Term};
 
 use crate::api::{FEATURE_ACKNOWLEDGEMENTS, FEATURE_COALESCED_HEARTBEATS, OutboundMessage, Report};
-use crate::checked::{Ends, number};
+use crate::checked::{Endpoints, number};
 use crate::error::WireError;
 
 /// Maximum beats in one message. More would fill an entire frame of the control lane.
@@ -36,11 +36,11 @@ pub(crate) struct Beat {
     term: Term,
     /// The heartbeat's sequence number, or the acknowledged index.
     round: u64,
-    what: What,
+    what: BeatKind,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum What {
+enum BeatKind {
     Heartbeat {
         leader_commit: LogIndex,
         quiesce: bool,
@@ -60,11 +60,11 @@ impl Beat {
         let (round, what) = match &message.body {
             _ if message.doubt.is_some() => return None,
             Body::Heartbeat(Heartbeat { leader_commit, round, quiesce }) => {
-                (*round, What::Heartbeat { leader_commit: *leader_commit, quiesce: *quiesce })
+                (*round, BeatKind::Heartbeat { leader_commit: *leader_commit, quiesce: *quiesce })
             }
-            Body::HeartbeatReply { round } => (*round, What::Answer),
+            Body::HeartbeatReply { round } => (*round, BeatKind::Answer),
             Body::AppendReply(AppendReply::Accepted { match_index }) => {
-                (match_index.0, What::Accepted { admits: *admits })
+                (match_index.0, BeatKind::Accepted { admits: *admits })
             }
             _ => return None,
         };
@@ -80,17 +80,17 @@ impl Beat {
 
     /// Returns whether the beat also serves as an admission report.
     pub(crate) fn admits(&self) -> bool {
-        self.what == What::Accepted { admits: true }
+        self.what == BeatKind::Accepted { admits: true }
     }
 
     /// Converts the beat back to a message.
-    pub(crate) fn message(self, ends: Ends) -> (GroupId, Message) {
+    pub(crate) fn message(self, ends: Endpoints) -> (GroupId, Message) {
         let body = match self.what {
-            What::Heartbeat { leader_commit, quiesce } => {
+            BeatKind::Heartbeat { leader_commit, quiesce } => {
                 Body::Heartbeat(Heartbeat { leader_commit, round: self.round, quiesce })
             }
-            What::Answer => Body::HeartbeatReply { round: self.round },
-            What::Accepted { .. } => {
+            BeatKind::Answer => Body::HeartbeatReply { round: self.round },
+            BeatKind::Accepted { .. } => {
                 Body::AppendReply(AppendReply::Accepted { match_index: LogIndex(self.round) })
             }
         };
@@ -107,7 +107,7 @@ impl Beat {
 
 /// Returns whether a peer with `features` accepts these beats in coalesced form.
 pub(crate) fn packs(features: u64, beats: &[Beat]) -> bool {
-    let acknowledges = |beat: &Beat| matches!(beat.what, What::Accepted { .. });
+    let acknowledges = |beat: &Beat| matches!(beat.what, BeatKind::Accepted { .. });
     features & FEATURE_COALESCED_HEARTBEATS != 0
         && (features & FEATURE_ACKNOWLEDGEMENTS != 0 || !beats.iter().any(acknowledges))
 }
@@ -131,15 +131,15 @@ pub(crate) fn report(group: GroupId, message: &Message, admits: bool) -> Option<
 /// Encodes beats as columns, positioned after the frame's first `after` messages.
 pub(crate) fn to_wire(after: usize, beats: &[Beat]) -> pb::Beats {
     let kind = |beat: &Beat| match beat.what {
-        What::Heartbeat { quiesce: false, .. } => HEARTBEAT,
-        What::Heartbeat { quiesce: true, .. } => QUIESCE,
-        What::Answer => ANSWER,
-        What::Accepted { admits: false } => ACCEPTED,
-        What::Accepted { admits: true } => ADMITTED,
+        BeatKind::Heartbeat { quiesce: false, .. } => HEARTBEAT,
+        BeatKind::Heartbeat { quiesce: true, .. } => QUIESCE,
+        BeatKind::Answer => ANSWER,
+        BeatKind::Accepted { admits: false } => ACCEPTED,
+        BeatKind::Accepted { admits: true } => ADMITTED,
     };
     let commit = |beat: &Beat| match beat.what {
-        What::Heartbeat { leader_commit, .. } => Some(leader_commit.0),
-        What::Answer | What::Accepted { .. } => None,
+        BeatKind::Heartbeat { leader_commit, .. } => Some(leader_commit.0),
+        BeatKind::Answer | BeatKind::Accepted { .. } => None,
     };
     // Most replica numbers are 1, so omit a column that contains only ones.
     let numbers = |of: fn(&Beat) -> u64| {
@@ -164,7 +164,7 @@ pub(crate) fn to_wire(after: usize, beats: &[Beat]) -> pb::Beats {
 /// Validates the columns and appends their contents to `messages` and `reports`. `scan` must have checked their sizes.
 pub(crate) fn from_wire(
     beats: &pb::Beats,
-    ends: Ends,
+    ends: Endpoints,
     messages: &mut Vec<(GroupId, Message)>,
     reports: &mut Vec<Report>,
 ) -> Result<(), WireError> {
@@ -183,13 +183,13 @@ pub(crate) fn from_wire(
         let what = match kind {
             HEARTBEAT | QUIESCE => {
                 let commit = commits.next().ok_or(WireError::Columns { what: "commit indexes" })?;
-                What::Heartbeat {
+                BeatKind::Heartbeat {
                     leader_commit: LogIndex(number("a commit index", *commit)?),
                     quiesce: kind == QUIESCE,
                 }
             }
-            ANSWER => What::Answer,
-            ACCEPTED | ADMITTED => What::Accepted { admits: kind == ADMITTED },
+            ANSWER => BeatKind::Answer,
+            ACCEPTED | ADMITTED => BeatKind::Accepted { admits: kind == ADMITTED },
             _ => return Err(WireError::Missing { what: "a beat's kind" }),
         };
         let beat = Beat {

@@ -10,7 +10,7 @@ const INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum interval between two lines.
 const INTERVAL_MAX: Duration = Duration::from_secs(3_600);
 /// The back-off is reset after this long without an event. It is longer than the delay between connection attempts.
-const OVER: Duration = Duration::from_secs(60);
+const RESET_AFTER: Duration = Duration::from_secs(60);
 
 /// Allows one log line per interval, and counts the suppressed ones.
 #[derive(Debug, Default)]
@@ -24,7 +24,7 @@ struct State {
     last: Option<Instant>,
     next: Option<Instant>,
     interval: Duration,
-    left_out: u64,
+    suppressed: u64,
 }
 
 impl LogLimit {
@@ -37,16 +37,16 @@ impl LogLimit {
 impl State {
     fn allow(&mut self, now: Instant) -> Option<u64> {
         let before = self.last.replace(now);
-        if before.is_none_or(|before| now.duration_since(before) >= OVER) {
+        if before.is_none_or(|before| now.duration_since(before) >= RESET_AFTER) {
             self.interval = INTERVAL;
         } else if self.next.is_some_and(|next| now < next) {
-            self.left_out += 1;
+            self.suppressed += 1;
             return None;
         } else {
             self.interval = (2 * self.interval).min(INTERVAL_MAX);
         }
         self.next = Some(now + self.interval);
-        Some(std::mem::take(&mut self.left_out))
+        Some(std::mem::take(&mut self.suppressed))
     }
 }
 
@@ -63,8 +63,8 @@ mod tests {
             let told: Vec<_> = day.clone().filter_map(|second| state.allow(at(second))).collect();
             assert!((20..40).contains(&told.len()), "{told:?}");
             assert!(told.iter().sum::<u64>() as usize + told.len() <= day.count());
-            let left_out = state.allow(at(86_500));
-            assert!(left_out.is_some(), "it had been over for a minute");
+            let suppressed = state.allow(at(86_500));
+            assert!(suppressed.is_some(), "it had been over for a minute");
             assert_eq!((state.allow(at(86_501)), state.allow(at(86_510))), (None, Some(1)));
         }
     }

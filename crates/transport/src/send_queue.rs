@@ -26,19 +26,19 @@ use crate::error::NotQueued;
 use crate::status::WaitsFor;
 use credit::Credit;
 use in_flight::InFlight;
-pub(crate) use item::{Batch, Content, Counters, Events, Held, Helping, Item, Room, Sent};
-pub(crate) use large::{LARGE_MAX, Large, PIECE_BYTES};
-use large::{Larges, Next, is_large};
+pub(crate) use item::{Batch, Content, Counters, Events, FrameInput, Item, QueueStatus, SendCapacity, Sent};
+pub(crate) use large::{FRAGMENT_BYTES_MAX, FRAGMENTED_MESSAGES_MAX, Large};
+use large::{FragmentedSends, Next, is_large};
 use losses::Losses;
 pub(crate) use waiting::KEEP_CAPACITY;
 use waiting::Waiting;
 
 /// With fewer bytes in flight, the peer may not acknowledge by itself (it does so every 64 KiB). A blocked queue then
 /// sends a ping to request an acknowledgement.
-const ASK_BELOW_BYTES: usize = 256 << 10;
+const ACK_REQUEST_BELOW_BYTES: usize = 256 << 10;
 
 /// Extra credit requested beyond the next message; about one frame.
-const WANTS_BEYOND_BYTES: u64 = 256 << 10;
+const EXTRA_CREDIT_BYTES: u64 = 256 << 10;
 
 /// The limits of all queues of a transport. They can change at run time.
 #[derive(Debug)]
@@ -77,9 +77,9 @@ struct Inner {
     /// The number of the last ping.
     pings: u64,
     waiting: Waiting,
-    larges: Larges,
+    fragmented: FragmentedSends,
     /// Whether the next frame is for fragments. While both are pending, fragments and ordinary items alternate frames.
-    pieces_next: bool,
+    fragments_next: bool,
     /// The waker of the frame-building task, while it is idle.
     waker: Option<Waker>,
     losses: Losses,
@@ -119,8 +119,8 @@ impl SendQueue {
                 ping: None,
                 pings: 0,
                 waiting: Waiting::default(),
-                larges: Larges::default(),
-                pieces_next: false,
+                fragmented: FragmentedSends::default(),
+                fragments_next: false,
                 waker: None,
                 losses: Losses::default(),
                 overflowed: false,
@@ -150,7 +150,7 @@ impl SendQueue {
     fn finish(&self, mut inner: MutexGuard<'_, Inner>) {
         let events = inner.losses.any();
         let said = inner.hello.is_some() || inner.ping.is_some() || inner.credit.wants();
-        let work = said || inner.waiting.len() > 0 || !inner.larges.is_empty();
+        let work = said || inner.waiting.len() > 0 || !inner.fragmented.is_empty();
         let over = matches!(inner.phase, Phase::Closed | Phase::Retired);
         let waker = if over || (work && inner.phase == Phase::Open) { inner.waker.take() } else { None };
         drop(inner);
@@ -235,11 +235,11 @@ impl SendQueue {
         inner.epoch += 1;
         inner.hello = None;
         inner.ping = None;
-        for item in inner.larges.drain().chain(inner.waiting.drain()) {
+        for item in inner.fragmented.drain().chain(inner.waiting.drain()) {
             inner.counters.dropped += 1;
             inner.losses.drop(item);
         }
-        inner.losses.lose_under_way();
+        inner.losses.lose_in_flight();
         inner.new_stream();
         // Wake the old stream's task, so that it terminates.
         self.finish(inner);
@@ -270,16 +270,16 @@ impl SendQueue {
     }
 
     /// Returns the queue's gauges and counters.
-    pub(crate) fn status(&self) -> Held {
+    pub(crate) fn status(&self) -> QueueStatus {
         let inner = self.lock();
         let room = inner.room(window(self.bytes_max()));
-        let waits = inner.waiting.len() > 0 || !inner.larges.is_empty();
-        let (commands, command_bytes) = inner.larges.commands();
-        Held {
+        let waits = inner.waiting.len() > 0 || !inner.fragmented.is_empty();
+        let (commands, command_bytes) = inner.fragmented.commands();
+        QueueStatus {
             messages: inner.waiting.len() + commands,
             bytes: inner.waiting.bytes() + command_bytes,
             in_flight_bytes: inner.in_flight.bytes(),
-            large_bytes: inner.larges.bytes(),
+            large_bytes: inner.fragmented.bytes(),
             credit_bytes: inner.credit.left(),
             waits_for: match inner.phase {
                 _ if !waits => None,
@@ -296,19 +296,24 @@ impl SendQueue {
 
     /// Polls for the initial contents of the next frame of stream `epoch`. If `items` is false, queued items are left
     /// out. Returns `None` once that stream has ended.
-    pub(crate) fn poll_helping(&self, epoch: u64, cx: &Context<'_>, items: bool) -> Poll<Option<Helping>> {
+    pub(crate) fn poll_frame_input(
+        &self,
+        epoch: u64,
+        cx: &Context<'_>,
+        items: bool,
+    ) -> Poll<Option<FrameInput>> {
         let mut inner = self.lock();
         if inner.epoch != epoch {
             return Poll::Ready(None);
         }
         if let Some(hello) = inner.hello.take() {
             inner.sent_frames += 1;
-            return Poll::Ready(Some(Helping::Hello(hello)));
+            return Poll::Ready(Some(FrameInput::Hello(hello)));
         }
         if inner.phase == Phase::Open {
             let room = inner.room(window(self.bytes_max()));
             if let Some(content) = inner.content(room, items) {
-                return Poll::Ready(Some(Helping::Items(content)));
+                return Poll::Ready(Some(FrameInput::Items(content)));
             }
         }
         match &inner.waker {
@@ -343,11 +348,11 @@ impl SendQueue {
             return false;
         }
         inner.waiting.stop(group);
-        let room = inner.larges.has_room(bytes, self.bytes_max());
+        let room = inner.fragmented.has_room(bytes, self.bytes_max());
         if room {
-            inner.larges.begin(make());
+            inner.fragmented.begin(make());
         } else {
-            inner.larges.wait(group);
+            inner.fragmented.wait(group);
         }
         room
     }
@@ -360,13 +365,13 @@ impl SendQueue {
             return pieces;
         }
         while bytes_max > 0
-            && let Some(Next { piece, group, ends, go_on }) = inner.larges.next_piece(bytes_max)
+            && let Some(Next { piece, group, ends, resume }) = inner.fragmented.next_fragment(bytes_max)
         {
             bytes_max -= piece.data.len();
             sent.messages += u64::from(ends);
             sent.appends.push(group);
-            for group in go_on {
-                inner.waiting.go_on(group);
+            for group in resume {
+                inner.waiting.resume(group);
             }
             pieces.push(piece);
         }
@@ -408,14 +413,14 @@ impl SendQueue {
             }
             // A fragmented message can use all credit for a while. Request extra for the messages behind the next one,
             // so that each does not need its own request.
-            let behind = !inner.larges.is_empty() && inner.waiting.len() > 1;
-            let beyond = if behind { WANTS_BEYOND_BYTES } else { 0 };
+            let behind = !inner.fragmented.is_empty() && inner.waiting.len() > 1;
+            let beyond = if behind { EXTRA_CREDIT_BYTES } else { 0 };
             inner.credit.sent(sent.charge, sent.starved, beyond);
             // An item that lacks credit or waits for a disk read is not blocked on an acknowledgement.
             inner.blocked |= back > 0 && !frame && sent.starved.is_none() && !sent.reads;
-            inner.losses.under_way(sent.appends.drain(..));
-            for group in inner.larges.retry() {
-                inner.waiting.go_on(group);
+            inner.losses.record_in_flight(sent.appends.drain(..));
+            for group in inner.fragmented.retry() {
+                inner.waiting.resume(group);
             }
         } else {
             // The stream closed while the frame was being built, so all its contents are lost.
@@ -439,13 +444,13 @@ impl Inner {
     /// Returns the size of `item` if it is a command that will be fragmented.
     fn large_command(&self, item: &Item) -> Option<usize> {
         match item {
-            Item::Proposal(command) if self.has_pieces() && is_large(command) => Some(command.data.len()),
+            Item::Proposal(command) if self.can_fragment() && is_large(command) => Some(command.data.len()),
             _ => None,
         }
     }
 
     /// Returns whether new items can be fragmented. Items queued before the handshake are queued as ordinary ones.
-    fn has_pieces(&self) -> bool {
+    fn can_fragment(&self) -> bool {
         self.phase == Phase::Open && self.features & FEATURE_FRAGMENTS != 0
     }
 
@@ -455,7 +460,7 @@ impl Inner {
             Phase::Retired => return Err(NotQueued::UnknownStore),
             Phase::Opening | Phase::Open => {}
         }
-        let (commands, command_bytes) = self.larges.commands();
+        let (commands, command_bytes) = self.fragmented.commands();
         if self.waiting.len() + commands >= messages_max {
             return Err(NotQueued::Messages { max: messages_max });
         }
@@ -476,56 +481,57 @@ impl Inner {
 
     fn take_in(&mut self, item: Item) {
         match item {
-            Item::Proposal(command) if self.has_pieces() && self.larges.takes(&command) => {
-                self.larges.push(command);
+            Item::Proposal(command) if self.can_fragment() && self.fragmented.takes(&command) => {
+                self.fragmented.push(command);
             }
             item => self.waiting.push(item),
         }
     }
 
     /// Returns the free part of the in-flight window.
-    fn room(&self, window: usize) -> Room {
+    fn room(&self, window: usize) -> SendCapacity {
         let credit = self.credit.left().unwrap_or(u64::MAX);
         if self.blocked {
-            return Room { bytes: 0, any_one: false, credit };
+            return SendCapacity { bytes: 0, allows_oversized: false, credit };
         }
         let in_flight = self.in_flight.bytes();
-        Room {
+        SendCapacity {
             bytes: window.min(self.in_flight.limit()).saturating_sub(in_flight),
-            any_one: in_flight == 0,
+            allows_oversized: in_flight == 0,
             credit,
         }
     }
 
     /// Selects the contents of the next frame. Returns `None` if there is nothing to send or the window is full.
-    fn content(&mut self, room: Room, items: bool) -> Option<Content> {
-        let pieces = room.any() && !self.larges.is_empty();
+    fn content(&mut self, room: SendCapacity, items: bool) -> Option<Content> {
+        let pieces = room.any() && !self.fragmented.is_empty();
         let mut batch = Batch::default();
-        let mut pieces_bytes_max = 0;
-        if pieces && self.pieces_next {
-            self.pieces_next = false;
-            pieces_bytes_max = PIECE_BYTES;
+        let mut fragment_bytes_max = 0;
+        if pieces && self.fragments_next {
+            self.fragments_next = false;
+            fragment_bytes_max = FRAGMENT_BYTES_MAX;
         } else {
             if items && room.any() && !self.credit.starves() {
                 batch = self.help();
             }
             if pieces {
                 // Fragments fill the space that the items leave.
-                pieces_bytes_max = usize::MAX;
-                self.pieces_next = !batch.items.is_empty();
+                fragment_bytes_max = usize::MAX;
+                self.fragments_next = !batch.items.is_empty();
             }
         }
-        if !room.any() && (!self.larges.is_empty() || (self.waiting.len() > 0 && !self.credit.starves())) {
+        if !room.any() && (!self.fragmented.is_empty() || (self.waiting.len() > 0 && !self.credit.starves()))
+        {
             self.ask();
         }
         let (ping, wants) = (self.ping.take(), self.credit.take_wants());
-        let any = ping.is_some() || wants.is_some() || !batch.items.is_empty() || pieces_bytes_max > 0;
-        any.then_some(Content { ping, wants, batch, pieces_bytes_max, room, features: self.features })
+        let any = ping.is_some() || wants.is_some() || !batch.items.is_empty() || fragment_bytes_max > 0;
+        any.then_some(Content { ping, wants, batch, fragment_bytes_max, room, features: self.features })
     }
 
     /// Requests an acknowledgement with a ping, if the peer would not send one by itself.
     fn ask(&mut self) {
-        if !self.asked && self.in_flight.bytes() < ASK_BELOW_BYTES {
+        if !self.asked && self.in_flight.bytes() < ACK_REQUEST_BELOW_BYTES {
             self.asked = true;
             self.ping.get_or_insert(self.pings);
         }
@@ -535,8 +541,8 @@ impl Inner {
         self.sent_frames = 0;
         self.losses.new_stream();
         self.in_flight = InFlight::default();
-        self.larges = Larges::default();
-        self.pieces_next = false;
+        self.fragmented = FragmentedSends::default();
+        self.fragments_next = false;
         self.blocked = false;
         self.emptied = false;
         self.credit = Credit::default();

@@ -32,7 +32,7 @@ use prost::Message as _;
 
 use crate::api::{ProposalOutcome, ProposalReply, RelayedProposal, Report, StateWanted};
 use crate::checked::in_range;
-pub(crate) use crate::checked::{Ends, NUMBER_MAX, number};
+pub(crate) use crate::checked::{Endpoints, NUMBER_MAX, number};
 use crate::error::WireError;
 use crate::heartbeats;
 
@@ -41,7 +41,7 @@ const MEMBERS_MAX: usize = 1024;
 /// Maximum election timer: one hour. The largest configurable value is ten minutes.
 const ELECTION_TIMER_MS_MAX: u64 = 3_600_000;
 /// Maximum length of peer-supplied text, which may be logged.
-pub(crate) const WORDS_BYTES_MAX: usize = 512;
+pub(crate) const TEXT_BYTES_MAX: usize = 512;
 
 /// A validated frame after the hello.
 #[derive(Debug, Default)]
@@ -221,7 +221,7 @@ fn id_to_wire(id: EntryId) -> (u64, u64) {
 
 /// Truncates text to the length that a peer accepts.
 pub(crate) fn cut(mut words: String) -> String {
-    let mut end = words.len().min(WORDS_BYTES_MAX);
+    let mut end = words.len().min(TEXT_BYTES_MAX);
     while !words.is_char_boundary(end) {
         end -= 1;
     }
@@ -241,8 +241,8 @@ pub(crate) fn hello(encoded: &Bytes) -> Option<pb::Hello> {
 }
 
 /// Decodes and validates a frame after the hello.
-pub(crate) fn open(encoded: &Bytes, ends: Ends) -> Result<Frame, WireError> {
-    let keep = Keep { frame_bytes: encoded.len() };
+pub(crate) fn open(encoded: &Bytes, ends: Endpoints) -> Result<Frame, WireError> {
+    let keep = CopyPolicy { frame_bytes: encoded.len() };
     let (mut messages, mut entries) = (Vec::with_capacity(scan::frame(encoded)?), 0);
     let rest = split(encoded, |message| {
         messages.push(read_message(message, encoded, ends, keep, &mut entries)?);
@@ -281,8 +281,8 @@ fn split(
 fn read_message(
     encoded: &[u8],
     frame: &Bytes,
-    ends: Ends,
-    keep: Keep,
+    ends: Endpoints,
+    keep: CopyPolicy,
     entries: &mut usize,
 ) -> Result<(GroupId, Message), WireError> {
     if let Some(read) = fast_path::append(encoded, frame, ends, keep, entries) {
@@ -297,8 +297,8 @@ fn read_message(
 fn check(
     frame: pb::LaneFrame,
     messages: Vec<(GroupId, Message)>,
-    ends: Ends,
-    keep: Keep,
+    ends: Endpoints,
+    keep: CopyPolicy,
 ) -> Result<Frame, WireError> {
     if frame.hello.is_some() {
         return Err(WireError::Malformed { reason: "a second hello".to_owned() });
@@ -334,7 +334,7 @@ fn check(
 fn with_beats(
     listed: Vec<(GroupId, Message)>,
     beats: &[pb::Beats],
-    ends: Ends,
+    ends: Endpoints,
     reports: &mut Vec<Report>,
 ) -> Result<Vec<(GroupId, Message)>, WireError> {
     // The list is already decoded, so its length is trustworthy.
@@ -359,11 +359,11 @@ fn with_beats(
 /// A slice pins the entire receive buffer, and a group's last entry may be kept for days. So only a command that fills
 /// much of its frame stays in place, and smaller ones are copied.
 #[derive(Clone, Copy)]
-struct Keep {
+struct CopyPolicy {
     frame_bytes: usize,
 }
 
-impl Keep {
+impl CopyPolicy {
     fn in_place(self, data: &[u8]) -> bool {
         data.len() >= 4096 && data.len() >= self.frame_bytes / 4
     }
@@ -381,9 +381,9 @@ impl Keep {
 /// Validates the message in a snapshot header, which must be an `InstallSnapshot`.
 pub(crate) fn install_snapshot(
     message: pb::RaftMessage,
-    ends: Ends,
+    ends: Endpoints,
 ) -> Result<(GroupId, Message), WireError> {
-    let (group, message) = message_from_wire(message, ends, Keep { frame_bytes: 0 })?;
+    let (group, message) = message_from_wire(message, ends, CopyPolicy { frame_bytes: 0 })?;
     match message.body {
         Body::InstallSnapshot(_) => Ok((group, message)),
         _ => Err(WireError::Missing { what: "the snapshot header's install_snapshot" }),
@@ -392,8 +392,8 @@ pub(crate) fn install_snapshot(
 
 fn message_from_wire(
     message: pb::RaftMessage,
-    ends: Ends,
-    keep: Keep,
+    ends: Endpoints,
+    keep: CopyPolicy,
 ) -> Result<(GroupId, Message), WireError> {
     use pb::raft_message::Body as Wire;
     let group = GroupId(message.group);
@@ -447,7 +447,7 @@ fn vote_from_wire(v: pb::VoteRequest) -> Result<VoteRequest, WireError> {
     })
 }
 
-fn append_from_wire(a: pb::AppendEntries, term: Term, keep: Keep) -> Result<AppendEntries, WireError> {
+fn append_from_wire(a: pb::AppendEntries, term: Term, keep: CopyPolicy) -> Result<AppendEntries, WireError> {
     let prev = number("a log index", a.prev_log_index)?;
     // The count is capped by `scan`, so the last index cannot overflow.
     let mut before = in_range("a log term", a.prev_log_term, 0, term.0)?;
@@ -467,7 +467,7 @@ fn append_from_wire(a: pb::AppendEntries, term: Term, keep: Keep) -> Result<Appe
     })
 }
 
-fn entry_from_wire(index: LogIndex, entry: pb::Entry, keep: Keep) -> Result<Entry, WireError> {
+fn entry_from_wire(index: LogIndex, entry: pb::Entry, keep: CopyPolicy) -> Result<Entry, WireError> {
     use pb::entry::Payload as Wire;
     let payload = match entry.payload.ok_or(WireError::Missing { what: "an entry's payload" })? {
         Wire::Noop(_) => Payload::Noop,
@@ -526,7 +526,7 @@ fn configuration_from_wire(c: &pb::Configuration) -> Result<Configuration, WireE
     })
 }
 
-fn proposal_from_wire(p: pb::RelayedProposal, keep: Keep) -> Result<RelayedProposal, WireError> {
+fn proposal_from_wire(p: pb::RelayedProposal, keep: CopyPolicy) -> Result<RelayedProposal, WireError> {
     let id = id_from_wire(p.id_high, p.id_low);
     if id == EntryId::NONE {
         return Err(WireError::Missing { what: "a proposal's id" });
@@ -548,7 +548,7 @@ fn proposal_from_wire(p: pb::RelayedProposal, keep: Keep) -> Result<RelayedPropo
     })
 }
 
-fn report_from_wire(r: &pb::Admitted, ends: Ends) -> Result<Report, WireError> {
+fn report_from_wire(r: &pb::Admitted, ends: Endpoints) -> Result<Report, WireError> {
     let upto = PerClass {
         regular: LogIndex(number("an admitted index", r.regular)?),
         elastic: LogIndex(number("an admitted index", r.elastic)?),
@@ -561,7 +561,7 @@ fn report_from_wire(r: &pb::Admitted, ends: Ends) -> Result<Report, WireError> {
     })
 }
 
-fn state_wanted_from_wire(w: &pb::StateWanted, ends: Ends) -> Result<StateWanted, WireError> {
+fn state_wanted_from_wire(w: &pb::StateWanted, ends: Endpoints) -> Result<StateWanted, WireError> {
     Ok(StateWanted {
         group: GroupId(w.group),
         from: ReplicaId { store: ends.from, number: w.from_number },

@@ -18,9 +18,9 @@ impl Store {
 
     /// Simulates tenants given as (id, weight, offered concurrency). Returns the final latency as a multiple of the
     /// minimum, and each tenant's concurrency.
-    fn play(&mut self, stretches: usize, tenants: &[(u64, u32, f64)]) -> (f64, Vec<f64>) {
+    fn simulate(&mut self, intervals: usize, tenants: &[(u64, u32, f64)]) -> (f64, Vec<f64>) {
         let (mut slowness, mut got) = (0.0, Vec::new());
-        for _ in 0..stretches {
+        for _ in 0..intervals {
             got = tenants
                 .iter()
                 .map(|(id, _, wants)| wants.min(self.paces.get(&GroupId(*id)).copied().unwrap_or(f64::MAX)))
@@ -57,12 +57,12 @@ fn quiet() -> Vec<(u64, u32, f64)> {
 #[test]
 fn one_that_floods_steps_back_until_the_others_are_well_and_comes_back() {
     let mut store = Store::new();
-    store.play(50, &quiet());
+    store.simulate(50, &quiet());
     let flood = [&[(1, 1, 64.0)][..], &quiet()[..]].concat();
-    let (slowness, got) = store.play(100, &flood);
+    let (slowness, got) = store.simulate(100, &flood);
     assert!(slowness < 2.0, "{slowness}");
     assert!(got[0] > 1.5, "it is left what nobody needs: {}", got[0]);
-    store.play(150, &quiet());
+    store.simulate(150, &quiet());
     assert!(!store.shares.holds(), "it has gone long ago");
 }
 
@@ -105,20 +105,20 @@ fn another_store_may_say_anything() {
 #[test]
 fn nobody_steps_back_for_long_where_it_is_of_no_use() {
     let mut store = Store::new();
-    store.play(50, &quiet());
+    store.simulate(50, &quiet());
     store.troubled = 5.0;
     let busy = [&[(1, 1, 3.0)][..], &quiet()[..]].concat();
-    let held = (0..1000).filter(|_| store.play(1, &busy).1[0] < 3.0).count();
+    let held = (0..1000).filter(|_| store.simulate(1, &busy).1[0] < 3.0).count();
     assert!(held < 200, "{held} of 1000 stretches");
 }
 
 /// Two light tenants whose requests take 1 ms.
 const QUICK: [Part; 2] = [part(2, 10, 10_000, 0), part(3, 10, 10_000, 0)];
 
-/// Returns the throttle after `stretches` intervals with only those light tenants.
-fn after_quiet(stretches: usize) -> Shares {
+/// Returns the throttle after `intervals` intervals with only those light tenants.
+fn after_quiet(intervals: usize) -> Shares {
     let mut shares = Shares::default();
-    for _ in 0..stretches {
+    for _ in 0..intervals {
         shares.pass(STRETCH, &QUICK);
     }
     shares
@@ -235,9 +235,9 @@ fn nobody_has_the_least_pace_for_ever() {
         let told = shares.pass(STRETCH, &[floods, part(2, 10, 13_000, slow), part(3, 10, 10_000, 0)]);
         paces.extend(told.into_iter().filter_map(|(_, pace)| pace));
     }
-    let least = paces.iter().position(|pace| *pace <= PACE_MIN);
+    let least = paces.iter().position(|pace| *pace <= LIMIT_MIN);
     assert!(least.is_some_and(|at| at < 300), "{least:?}");
-    assert!(paces.last().is_some_and(|pace| *pace > 10.0 * PACE_MIN), "{:?}", paces.last());
+    assert!(paces.last().is_some_and(|pace| *pace > 10.0 * LIMIT_MIN), "{:?}", paces.last());
 }
 
 /// An external cause slows all requests for a while, so throttling appears useless. Later only the heavy tenant slows
@@ -245,35 +245,35 @@ fn nobody_has_the_least_pace_for_ever() {
 #[test]
 fn who_has_given_up_holding_finds_out_that_it_was_of_use() {
     let mut store = Store::new();
-    store.play(50, &quiet());
+    store.simulate(50, &quiet());
     let flood = [&[(1, 1, 64.0)][..], &quiet()[..]].concat();
     store.troubled = 5.0;
     let given_up = (0..200).find(|_| {
-        store.play(1, &flood);
-        store.shares.rest > 0
+        store.simulate(1, &flood);
+        store.shares.suspended_for > 0
     });
     assert!(given_up.is_some());
     store.troubled = 1.0;
-    let stretches = (0..REST).take_while(|_| store.play(1, &flood).1[0] > 20.0).count();
-    assert!(stretches < 5, "{stretches}");
+    let intervals = (0..SUSPENSION_INTERVALS).take_while(|_| store.simulate(1, &flood).1[0] > 20.0).count();
+    assert!(intervals < 5, "{intervals}");
 }
 
 #[test]
 fn who_is_alone_or_like_all_others_is_never_held() {
     let mut store = Store::new();
-    store.play(100, &[(1, 1, 64.0)]);
+    store.simulate(100, &[(1, 1, 64.0)]);
     assert!(!store.shares.holds());
     let equal: Vec<_> = (1..100).map(|id| (id, 1, 1.0)).collect();
-    store.play(20, &quiet());
-    store.play(100, &equal);
+    store.simulate(20, &quiet());
+    store.simulate(100, &equal);
     assert!(!store.shares.holds());
 }
 
 #[test]
 fn weight_is_a_larger_share() {
     let mut store = Store::new();
-    store.play(50, &quiet());
-    let (_, got) = store.play(200, &[&[(1, 4, 64.0), (2, 1, 64.0)][..], &quiet()[..]].concat());
+    store.simulate(50, &quiet());
+    let (_, got) = store.simulate(200, &[&[(1, 4, 64.0), (2, 1, 64.0)][..], &quiet()[..]].concat());
     assert!(got[0] > 3.9 * got[1], "{got:?}");
 }
 
@@ -281,9 +281,9 @@ fn weight_is_a_larger_share() {
 #[test]
 fn a_pace_does_not_grow_while_the_flood_pauses() {
     let mut store = Store::new();
-    store.play(50, &quiet());
-    store.play(20, &[&[(1, 1, 64.0)][..], &quiet()[..]].concat());
+    store.simulate(50, &quiet());
+    store.simulate(20, &[&[(1, 1, 64.0)][..], &quiet()[..]].concat());
     let before = store.paces[&GroupId(1)];
-    store.play(80, &[]);
+    store.simulate(80, &[]);
     assert!(store.paces[&GroupId(1)] < 2.0 * before, "{before} became {:?}", store.paces);
 }

@@ -31,7 +31,7 @@ impl Session {
                 self.charged_bytes = bytes;
                 return Ok(());
             }
-            let largest = self.streams.iter().map(|(id, stream)| (stream.come.len(), *id)).max();
+            let largest = self.streams.iter().map(|(id, stream)| (stream.unread.len(), *id)).max();
             let Some((1.., id)) = largest else {
                 return Err(Fault(Code::EnhanceYourCalm, "the client does not read its responses"));
             };

@@ -8,7 +8,7 @@ use futures_util::future::AbortHandle;
 use http::{HeaderMap, HeaderValue, StatusCode};
 
 use super::{
-    Arrival, Block, FIELDS_BYTES_MAX, LAST_CALL, Phase, STREAM_WINDOW_BYTES, Session, Stream, Window,
+    Arrival, Block, FIELDS_BYTES_MAX, Phase, SHUTDOWN_PING, STREAM_WINDOW_BYTES, Session, Stream, Window,
 };
 use crate::frame::{self, ACK, Code, END_HEADERS, END_STREAM, Fault, Frame, NUMBER_MAX};
 use crate::head;
@@ -35,10 +35,10 @@ fn check_priority(id: u32, [parent @ .., _weight]: [u8; 5]) -> Result<(), Fault>
 impl Session {
     /// Processes bytes from the client. A fault closes the session and queues GOAWAY with the reason.
     pub(crate) fn receive(&mut self, bytes: &[u8], now: &dyn Fn() -> Instant) -> Result<(), Fault> {
-        let first_window = self.first_window;
+        let initial_window = self.initial_window;
         let mut taken = self.take_frames(bytes, now).and_then(|()| self.enforce_budget());
-        if taken.is_ok() && self.first_window > first_window {
-            taken = self.line_up_all();
+        if taken.is_ok() && self.initial_window > initial_window {
+            taken = self.queue_all();
         }
         if let Err(fault) = taken {
             self.close();
@@ -75,7 +75,7 @@ impl Session {
 
     fn take_frame(&mut self, frame: Frame<'_>, now: &dyn Fn() -> Instant) -> Result<(), Fault> {
         if let Some(block) = self.block.take() {
-            return self.go_on_with(block, frame);
+            return self.continue_block(block, frame);
         }
         let is_begun = frame.stream % 2 == 1 && frame.stream <= self.last_stream;
         match (frame.kind, frame.stream) {
@@ -117,7 +117,7 @@ impl Session {
         Ok(())
     }
 
-    fn go_on_with(&mut self, mut block: Block, frame: Frame<'_>) -> Result<(), Fault> {
+    fn continue_block(&mut self, mut block: Block, frame: Frame<'_>) -> Result<(), Fault> {
         if (frame.kind, frame.stream) != (frame::CONTINUATION, block.stream) {
             return Err(Fault(Code::Protocol, "a frame is in the midst of headers"));
         }
@@ -164,10 +164,10 @@ impl Session {
         });
         decoded.ok_or(UNDECODABLE)?;
         if !is_taken {
-            self.say_reset(id, Code::RefusedStream);
+            self.send_reset(id, Code::RefusedStream);
         } else if is_malformed || ends_stream && length.is_some_and(|bytes| bytes > 0) {
             fields.truncate(begin);
-            self.say_reset(id, Code::Protocol);
+            self.send_reset(id, Code::Protocol);
         } else {
             self.streams.insert(id, Box::new(Stream::new(ends_stream, length)));
             if size > FIELDS_BYTES_MAX {
@@ -226,7 +226,7 @@ impl Session {
                 self.reset(id, Code::FlowControl);
             }
         } else if id > self.last_reset {
-            self.say_reset(id, Code::StreamClosed);
+            self.send_reset(id, Code::StreamClosed);
         }
         Ok(())
     }
@@ -241,7 +241,7 @@ impl Session {
         for &[a, b, value @ ..] in settings {
             match (u16::from_be_bytes([a, b]), u32::from_be_bytes(value)) {
                 (frame::HEADER_TABLE_SIZE, bytes) => self.encoder.table_may_have(bytes),
-                (frame::INITIAL_WINDOW_SIZE, bytes @ ..=NUMBER_MAX) => self.first_window = bytes.into(),
+                (frame::INITIAL_WINDOW_SIZE, bytes @ ..=NUMBER_MAX) => self.initial_window = bytes.into(),
                 (frame::INITIAL_WINDOW_SIZE, _) => {
                     return Err(Fault(Code::FlowControl, "a window is too large"));
                 }
@@ -262,7 +262,7 @@ impl Session {
                 return Err(Fault(Code::EnhanceYourCalm, "too_many_pings"));
             }
             frame::put(&mut self.out, frame::PING, ACK, 0, &payload);
-        } else if payload == LAST_CALL && self.phase == Phase::LastCall {
+        } else if payload == SHUTDOWN_PING && self.phase == Phase::Draining {
             self.phase = Phase::Closing;
             self.go_away(self.last_stream, Fault(Code::NoError, ""));
         }
@@ -273,10 +273,10 @@ impl Session {
     pub(crate) fn begin(&mut self, id: u32, work: AbortHandle) -> Option<Option<Bytes>> {
         let stream = self.streams.get_mut(&id)?;
         stream.work = Some(work);
-        if !stream.has_come_whole || stream.come.len() > SMALL_BYTES {
+        if !stream.has_come_whole || stream.unread.len() > SMALL_BYTES {
             return Some(None);
         }
-        let body = std::mem::take(&mut stream.come);
+        let body = std::mem::take(&mut stream.unread);
         self.release_unread(body.len());
         Some(Some(body.into()))
     }
@@ -284,21 +284,21 @@ impl Session {
     /// Returns the received bytes of a body and whether they are its last, or `None` if the request has ended.
     pub(crate) fn poll_body(&mut self, id: u32, cx: &Context<'_>) -> Poll<Option<(Bytes, bool)>> {
         let Some(stream) = self.streams.get_mut(&id) else { return Poll::Ready(None) };
-        if stream.come.is_empty() && !stream.has_come_whole {
+        if stream.unread.is_empty() && !stream.has_come_whole {
             stream.reader = Some(cx.waker().clone());
             return Poll::Pending;
         }
-        let come = std::mem::take(&mut stream.come);
-        stream.free(come.len(), id, &mut self.out);
+        let unread = std::mem::take(&mut stream.unread);
+        stream.free(unread.len(), id, &mut self.out);
         let is_last = stream.has_come_whole;
-        self.release_unread(come.len());
-        Poll::Ready(Some((come.into(), is_last)))
+        self.release_unread(unread.len());
+        Poll::Ready(Some((unread.into(), is_last)))
     }
 
     /// Discards the rest of a body.
-    pub(crate) fn forget_body(&mut self, id: u32) {
+    pub(crate) fn discard_body(&mut self, id: u32) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
-        let bytes = std::mem::take(&mut stream.come).len();
+        let bytes = std::mem::take(&mut stream.unread).len();
         (stream.is_read, stream.reader) = (false, None);
         stream.free(bytes, id, &mut self.out);
         self.release_unread(bytes);
@@ -308,7 +308,7 @@ impl Session {
 impl Stream {
     fn new(has_come_whole: bool, expected_bytes: Option<u64>) -> Self {
         Self {
-            come: Vec::new(),
+            unread: Vec::new(),
             window: Window::new(STREAM_WINDOW_BYTES),
             has_come_whole,
             expected_bytes,
@@ -316,7 +316,7 @@ impl Stream {
             reader: None,
             pending: Bytes::new(),
             credit: 0,
-            is_in_line: false,
+            is_queued: false,
             writer: None,
             work: None,
         }
@@ -330,7 +330,7 @@ impl Stream {
     }
 
     fn add(&mut self, data: &[u8], is_last: bool) {
-        self.come.extend_from_slice(data);
+        self.unread.extend_from_slice(data);
         self.has_come_whole = is_last;
         if let Some(reader) = self.reader.take() {
             reader.wake();

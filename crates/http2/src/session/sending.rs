@@ -8,17 +8,17 @@ use http::{HeaderMap, StatusCode};
 
 use super::{Session, Stream};
 use crate::frame::{self, Code, END_STREAM, Fault, NUMBER_MAX, PAYLOAD_BYTES_MAX};
-use crate::head::is_of_connection;
-use crate::hpack::Usual;
+use crate::head::is_connection_specific;
+use crate::hpack::CommonField;
 
 /// Data is framed until the output buffer has this size.
 pub(super) const BATCH_BYTES: usize = 128 << 10;
 /// The client is not read while the output buffer has this size, because each of its frames could add to it.
-const CLOGGED_BYTES: usize = 1 << 20;
+const OUTPUT_BYTES_MAX: usize = 1 << 20;
 
 impl Session {
-    pub(crate) fn is_clogged(&self) -> bool {
-        self.out.len() >= CLOGGED_BYTES
+    pub(crate) fn is_output_full(&self) -> bool {
+        self.out.len() >= OUTPUT_BYTES_MAX
     }
 
     /// Swaps an empty buffer for the output.
@@ -50,7 +50,7 @@ impl Session {
         self.pings.answered = true;
         frame::put_headers(&mut self.out, if is_last { END_STREAM } else { 0 }, id, |out| {
             self.encoder.begin(out, status);
-            for (name, value) in fields.iter().filter(|(name, _)| !is_of_connection(name.as_ref())) {
+            for (name, value) in fields.iter().filter(|(name, _)| !is_connection_specific(name.as_ref())) {
                 self.encoder.field(out, name.as_ref(), value.as_bytes());
             }
         });
@@ -62,7 +62,7 @@ impl Session {
     /// Sends the complete response to a successful gRPC call, if the windows and the buffer allow that now.
     pub(crate) fn send_success(&mut self, id: u32, message: &[u8]) -> bool {
         let Some(stream) = self.streams.get(&id) else { return true };
-        let credit = self.credit.min(self.first_window + stream.credit).min(PAYLOAD_BYTES_MAX as i64);
+        let credit = self.credit.min(self.initial_window + stream.credit).min(PAYLOAD_BYTES_MAX as i64);
         if message.len() as i64 > credit || self.out.len() >= BATCH_BYTES {
             return false;
         }
@@ -70,10 +70,12 @@ impl Session {
         self.pings.answered = true;
         frame::put_headers(&mut self.out, 0, id, |out| {
             self.encoder.begin(out, Some(StatusCode::OK));
-            self.encoder.usual(out, Usual::Grpc);
+            self.encoder.usual(out, CommonField::Grpc);
         });
         frame::put(&mut self.out, frame::DATA, 0, id, message);
-        frame::put_headers(&mut self.out, END_STREAM, id, |out| self.encoder.usual(out, Usual::Success));
+        frame::put_headers(&mut self.out, END_STREAM, id, |out| {
+            self.encoder.usual(out, CommonField::Success);
+        });
         self.answered(id);
         true
     }
@@ -81,7 +83,7 @@ impl Session {
     fn answered(&mut self, id: u32) {
         if self.remove(id).is_some_and(|stream| !stream.has_come_whole) {
             // The client may stop sending (section 8.1).
-            self.say_reset(id, Code::NoError);
+            self.send_reset(id, Code::NoError);
         }
     }
 
@@ -89,7 +91,7 @@ impl Session {
     pub(crate) fn send_data(&mut self, id: u32, data: Bytes) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.pending = data;
-            self.ready.extend(stream.line_up().then_some(id));
+            self.ready.extend(stream.mark_queued().then_some(id));
             self.fill();
         }
     }
@@ -118,8 +120,8 @@ impl Session {
         }
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.credit += i64::from(bytes);
-            match judge(self.first_window + stream.credit) {
-                Ok(()) => self.ready.extend(stream.line_up().then_some(id)),
+            match judge(self.initial_window + stream.credit) {
+                Ok(()) => self.ready.extend(stream.mark_queued().then_some(id)),
                 Err(Fault(code, _)) => self.reset(id, code),
             }
         }
@@ -130,11 +132,12 @@ impl Session {
     ///
     /// # Errors
     /// The window of a stream now exceeds the maximum (section 6.9.2).
-    pub(super) fn line_up_all(&mut self) -> Result<(), Fault> {
-        if self.streams.values().any(|stream| self.first_window + stream.credit > NUMBER_MAX.into()) {
+    pub(super) fn queue_all(&mut self) -> Result<(), Fault> {
+        if self.streams.values().any(|stream| self.initial_window + stream.credit > NUMBER_MAX.into()) {
             return Err(Fault(Code::FlowControl, "a window is too large"));
         }
-        self.ready.extend(self.streams.iter_mut().filter_map(|(id, stream)| stream.line_up().then_some(*id)));
+        self.ready
+            .extend(self.streams.iter_mut().filter_map(|(id, stream)| stream.mark_queued().then_some(*id)));
         Ok(())
     }
 
@@ -143,8 +146,9 @@ impl Session {
         while self.out.len() < BATCH_BYTES && self.credit > 0 {
             let Some(id) = self.ready.pop_front() else { return };
             let Some(stream) = self.streams.get_mut(&id) else { continue };
-            stream.is_in_line = false;
-            let Ok(credit @ 1..) = usize::try_from(self.credit.min(self.first_window + stream.credit)) else {
+            stream.is_queued = false;
+            let Ok(credit @ 1..) = usize::try_from(self.credit.min(self.initial_window + stream.credit))
+            else {
                 continue;
             };
             if stream.pending.len() > PAYLOAD_BYTES_MAX {
@@ -157,7 +161,7 @@ impl Session {
             stream.credit -= bytes as i64;
             self.credit -= bytes as i64;
             self.pings.answered = true;
-            if stream.line_up() {
+            if stream.mark_queued() {
                 self.ready.push_back(id);
             } else {
                 // An empty slice would keep all of its buffer.
@@ -172,7 +176,7 @@ impl Session {
 
 impl Stream {
     /// Marks the stream as queued. Returns whether the caller must add it to the queue.
-    fn line_up(&mut self) -> bool {
-        !self.pending.is_empty() && !std::mem::replace(&mut self.is_in_line, true)
+    fn mark_queued(&mut self) -> bool {
+        !self.pending.is_empty() && !std::mem::replace(&mut self.is_queued, true)
     }
 }

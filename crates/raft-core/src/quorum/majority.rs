@@ -6,7 +6,7 @@ use super::VoteResult;
 use crate::types::ReplicaId;
 
 /// The largest voter set whose values are sorted on the stack. Groups typically have 1 to 7 voters.
-const ON_STACK: usize = 8;
+const STACK_VOTERS_MAX: usize = 8;
 
 /// The largest value that more than half of the voters have reached; 0 for an empty set, which can agree on nothing.
 pub fn reached(voters: &BTreeSet<ReplicaId>, value: impl Fn(ReplicaId) -> u64) -> u64 {
@@ -14,9 +14,9 @@ pub fn reached(voters: &BTreeSet<ReplicaId>, value: impl Fn(ReplicaId) -> u64) -
     if n == 0 {
         return 0;
     }
-    let mut stack = [0; ON_STACK];
+    let mut stack = [0; STACK_VOTERS_MAX];
     let mut heap = Vec::new();
-    let values: &mut [u64] = if n <= ON_STACK {
+    let values: &mut [u64] = if n <= STACK_VOTERS_MAX {
         &mut stack[..n]
     } else {
         heap.resize(n, 0);

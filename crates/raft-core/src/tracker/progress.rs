@@ -1,7 +1,7 @@
 //! The leader's replication progress for one follower.
 
 use super::inflights::Inflights;
-use super::retransmit_timeout::Patience;
+use super::retransmit_timeout::RetransmitTimeout;
 use crate::types::{DoubtId, LogIndex};
 
 /// The replication mode for a follower.
@@ -65,7 +65,7 @@ pub(crate) struct Progress {
     /// The start of the retransmission timeout: the last send into an empty window, advance of `match_index`, or retry.
     pub(crate) awaited_since: u64,
     /// The retransmission timeout.
-    pub(crate) patience: Patience,
+    pub(crate) retransmit: RetransmitTimeout,
     /// Whether to send an empty append that checks if the follower has received all earlier ones.
     pub(crate) asks: bool,
     /// The latest heartbeat round that the follower acknowledged.
@@ -99,7 +99,7 @@ impl Progress {
             inflights: Inflights::default(),
             heard_at: None,
             awaited_since: now,
-            patience: Patience::default(),
+            retransmit: RetransmitTimeout::default(),
             asks: false,
             acked_round: 0,
             lease_from: 0,
@@ -143,13 +143,13 @@ impl Progress {
         match self.state {
             SendState::Replicate => {
                 if let Some(sent_at) = self.inflights.free_to(index) {
-                    self.patience.answered(Some(sent_at), now);
+                    self.retransmit.answered(Some(sent_at), now);
                 }
             }
             // Only the probe's own response ends probing. A lower index comes from an earlier append.
             SendState::Probe { paced, sent_at, .. } => {
                 if reaches_probe && !paced {
-                    self.patience.answered(sent_at, now);
+                    self.retransmit.answered(sent_at, now);
                     self.become_replicate();
                 }
             }

@@ -7,14 +7,14 @@ const INTERVALS_MAX: u64 = 64;
 /// retry. Appends queue behind other groups' traffic, so on a slow link they are usually late rather than lost, and a
 /// short timeout would congest the link with probes.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Patience {
+pub(crate) struct RetransmitTimeout {
     /// The last measured round-trip time, in milliseconds.
     took: u64,
     /// The number of retries since the last response.
     asked: u32,
 }
 
-impl Patience {
+impl RetransmitTimeout {
     /// The current timeout in milliseconds, for a heartbeat interval of `interval` milliseconds.
     pub(crate) fn ms(&self, interval: u64) -> u64 {
         let first = interval.max(self.took.saturating_mul(2));
@@ -38,19 +38,19 @@ mod tests {
 
     #[test]
     fn it_doubles_with_each_question_and_knows_how_long_answers_take() {
-        let mut patience = Patience::default();
+        let mut retransmit = RetransmitTimeout::default();
         let mut all = Vec::new();
         for _ in 0..8 {
-            all.push(patience.ms(100));
-            patience.asks();
+            all.push(retransmit.ms(100));
+            retransmit.asks();
         }
         assert_eq!(all, [100, 200, 400, 800, 1600, 3200, 6400, 6400]);
-        patience.answered(Some(1000), 2500);
-        assert_eq!(patience.ms(100), 3000);
-        patience.asks();
-        patience.answered(None, 9000);
-        assert_eq!(patience.ms(100), 3000);
-        patience.answered(Some(9000), 9001);
-        assert_eq!(patience.ms(100), 100);
+        retransmit.answered(Some(1000), 2500);
+        assert_eq!(retransmit.ms(100), 3000);
+        retransmit.asks();
+        retransmit.answered(None, 9000);
+        assert_eq!(retransmit.ms(100), 3000);
+        retransmit.answered(Some(9000), 9001);
+        assert_eq!(retransmit.ms(100), 100);
     }
 }

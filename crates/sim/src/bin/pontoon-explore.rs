@@ -29,12 +29,12 @@ struct Arguments {
     #[arg(long)]
     exhaust: bool,
     /// The search order.
-    #[arg(long, value_enum, default_value_t = Way::Depth)]
-    order: Way,
+    #[arg(long, value_enum, default_value_t = SearchOrder::Depth)]
+    order: SearchOrder,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Way {
+enum SearchOrder {
     /// Breadth-first: finds the shortest counterexamples, but needs more memory.
     Breadth,
     /// Depth-first: needs little memory.
@@ -66,8 +66,8 @@ fn main() -> ExitCode {
     let limits =
         Limits { states_max: arguments.states_max, time_max: arguments.seconds_max.map(Duration::from_secs) };
     let order = match arguments.order {
-        Way::Breadth => Order::Breadth,
-        Way::Depth => Order::Depth,
+        SearchOrder::Breadth => Order::Breadth,
+        SearchOrder::Depth => Order::Depth,
     };
     let (mut states, mut exhausted) = (0, 0);
     let all = models.len();

@@ -13,10 +13,10 @@ use std::collections::BinaryHeap;
 use clap::Parser;
 use pontoon_sim::raft::rng::Rng;
 
-/// The number of groups that a store notifies of a dead leader per batch; `TOLD_EVERY_US` is the interval between
+/// The number of groups that a store notifies of a dead leader per batch; `NOTIFY_INTERVAL_US` is the interval between
 /// batches (`node/src/waking.rs`).
-const TOLD_AT_ONCE: usize = 64;
-const TOLD_EVERY_US: u64 = 10_000;
+const NOTIFIED_PER_BATCH: usize = 64;
+const NOTIFY_INTERVAL_US: u64 = 10_000;
 
 /// Models a store failure and a cold start in a cluster of many keyspaces, and reports which limit is reached first.
 #[derive(Debug, Parser)]
@@ -102,7 +102,7 @@ fn one_dies(arguments: &Arguments, groups: &[Vec<usize>]) -> u64 {
         let others = &places[1..];
         let first = others.iter().copied().min_by_key(|store| told[*store]).unwrap_or_default();
         others.iter().for_each(|store| told[*store] += 1);
-        let at = (told[first] / TOLD_AT_ONCE) as u64 * TOLD_EVERY_US;
+        let at = (told[first] / NOTIFIED_PER_BATCH) as u64 * NOTIFY_INTERVAL_US;
         others.iter().map(|store| stores[*store].work(at, arguments.election_us)).max().unwrap_or(at)
     });
     elected.max().unwrap_or_default()

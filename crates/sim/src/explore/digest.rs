@@ -5,7 +5,7 @@ use std::fmt::{Debug, Write as _};
 use std::hash::{DefaultHasher, Hasher};
 
 /// Fields that hold a past timestamp, in milliseconds of the replica's clock.
-const PAST: [&str; 13] = [
+const TIMESTAMP_FIELDS: [&str; 13] = [
     "heard_at",
     "since",
     "busy_at",
@@ -21,7 +21,7 @@ const PAST: [&str; 13] = [
     "round_started",
 ];
 /// Fields that hold a deadline.
-const COMING: [&str; 7] = [
+const DEADLINE_FIELDS: [&str; 7] = [
     "election_deadline",
     "heartbeat_due",
     "deadline",
@@ -31,7 +31,7 @@ const COMING: [&str; 7] = [
     "unanswered_until",
 ];
 /// Fields whose absolute value does not affect behaviour.
-const IDLE: [&str; 3] = ["now", "next_id", "seed"];
+const IGNORED_FIELDS: [&str; 3] = ["now", "next_id", "seed"];
 
 /// The reference values for normalizing a replica's timestamps and tickets.
 #[derive(Clone, Copy, Debug)]
@@ -92,11 +92,11 @@ fn canonicalize(text: &str, scale: Scale, out: &mut Vec<u8>) {
         } else if word == "Pcg" {
             at += bytes[at..].iter().position(|byte| *byte == b'}').expect("a struct ends");
         } else if bytes.get(at) == Some(&b':') {
-            let rule = if PAST.contains(&word) {
+            let rule = if TIMESTAMP_FIELDS.contains(&word) {
                 past
-            } else if COMING.contains(&word) {
+            } else if DEADLINE_FIELDS.contains(&word) {
                 coming
-            } else if IDLE.contains(&word) {
+            } else if IGNORED_FIELDS.contains(&word) {
                 |_, _| 0
             } else {
                 continue;
@@ -172,7 +172,7 @@ mod tests {
     fn the_lists_match_the_fields_of_the_core() {
         let mut names = Vec::new();
         numeric_fields(concat!(env!("CARGO_MANIFEST_DIR"), "/../raft-core/src").as_ref(), &mut names);
-        let listed = [&PAST[..], &COMING, &IDLE].concat();
+        let listed = [&TIMESTAMP_FIELDS[..], &DEADLINE_FIELDS, &IGNORED_FIELDS].concat();
         for name in &listed {
             assert!(names.iter().any(|field| field == name), "the core has no field {name}");
         }

@@ -98,7 +98,7 @@ impl fmt::Display for Counterexample {
 
 /// A path from the initial state, as a linked list from its last step backwards.
 #[derive(Debug)]
-struct Way {
+struct Path {
     action: Action,
     before: Option<Rc<Self>>,
 }
@@ -107,7 +107,7 @@ struct Way {
 #[derive(Debug)]
 struct Open {
     world: World,
-    way: Option<Rc<Way>>,
+    path: Option<Rc<Path>>,
     depth: u32,
 }
 
@@ -135,8 +135,8 @@ pub fn explore(model: &Model, order: Order, limits: Limits) -> Result<Report, Bo
         }
     };
     let mut seen = Seen::default();
-    seen.is_news(&first);
-    let mut frontier = VecDeque::from([Open { world: first, way: None, depth: 0 }]);
+    seen.insert_if_new(&first);
+    let mut frontier = VecDeque::from([Open { world: first, path: None, depth: 0 }]);
     let mut actions = Vec::new();
     while let Some(open) = match order {
         Order::Breadth => frontier.pop_front(),
@@ -155,11 +155,11 @@ pub fn explore(model: &Model, order: Order, limits: Limits) -> Result<Report, Bo
                 Ok(None) => continue,
                 Err(violation) => {
                     let before = open.world.show();
-                    let steps = retell(model, open.way.as_deref(), &open.world, action);
+                    let steps = describe_path(model, open.path.as_deref(), &open.world, action);
                     return Err(Box::new(Counterexample { report, violation, steps, before }));
                 }
             };
-            if !seen.is_news(&next) {
+            if !seen.insert_if_new(&next) {
                 continue;
             }
             let depth = open.depth + 1;
@@ -167,17 +167,17 @@ pub fn explore(model: &Model, order: Order, limits: Limits) -> Result<Report, Bo
             report.depth = report.depth.max(depth);
             report.committed_max = report.committed_max.max(next.committed_max().0);
             report.leaders_max = report.leaders_max.max(next.leaders());
-            let way = Some(Rc::new(Way { action, before: open.way.clone() }));
-            frontier.push_back(Open { world: next, way, depth });
+            let path = Some(Rc::new(Path { action, before: open.path.clone() }));
+            frontier.push_back(Open { world: next, path, depth });
         }
     }
     Ok(report)
 }
 
 /// Replays a path to describe each of its steps.
-fn retell(model: &Model, way: Option<&Way>, last: &World, action: Action) -> Vec<String> {
+fn describe_path(model: &Model, path: Option<&Path>, last: &World, action: Action) -> Vec<String> {
     let mut actions = Vec::new();
-    let mut at = way;
+    let mut at = path;
     while let Some(step) = at {
         actions.push(step.action);
         at = step.before.as_deref();

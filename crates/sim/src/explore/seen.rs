@@ -27,13 +27,13 @@ impl Hasher for Identity {
 /// The part of a state that is compared by inclusion instead of equality: the remaining bounds and the messages in
 /// transit.
 #[derive(Debug)]
-struct Rest {
+struct Remaining {
     left: Bounds,
     /// The sorted message digests.
     network: Box<[u64]>,
 }
 
-impl Rest {
+impl Remaining {
     /// Whether `self` subsumes `other`: every step sequence that is possible from `other` is also possible from `self`.
     fn covers(&self, other: &Self) -> bool {
         self.left.covers(&other.left) && contains(&self.network, &other.network)
@@ -51,12 +51,12 @@ fn contains(most: &[u64], least: &[u64]) -> bool {
 
 /// The visited states, keyed by `World::digest`. Keeps only states that no other state with the same key subsumes.
 #[derive(Debug, Default)]
-pub(super) struct Seen(HashMap<u64, Vec<Rest>, BuildHasherDefault<Identity>>);
+pub(super) struct Seen(HashMap<u64, Vec<Remaining>, BuildHasherDefault<Identity>>);
 
 impl Seen {
     /// Records `world` as visited. Returns `false` if a visited state already subsumes it.
-    pub(super) fn is_news(&mut self, world: &World) -> bool {
-        let rest = Rest { left: *world.left(), network: world.network().collect() };
+    pub(super) fn insert_if_new(&mut self, world: &World) -> bool {
+        let rest = Remaining { left: *world.left(), network: world.network().collect() };
         let known = self.0.entry(world.digest()).or_default();
         if known.iter().any(|known| known.covers(&rest)) {
             return false;
@@ -90,7 +90,7 @@ mod tests {
 
     #[test]
     fn more_of_anything_covers_less() {
-        let rest = |timeouts, crashes, network: &[u64]| Rest {
+        let rest = |timeouts, crashes, network: &[u64]| Remaining {
             left: Bounds { timeouts, crashes, ..Bounds::default() },
             network: network.into(),
         };

@@ -159,7 +159,7 @@ impl World {
                 if self.left.timeouts > 0
                     && group.term().0 < model.term_max
                     && group.next_deadline().is_some()
-                    && self.may_stand(model, place)
+                    && self.may_campaign(model, place)
                 {
                     actions.push(Action::Timeout(place));
                 }
@@ -184,7 +184,7 @@ impl World {
         }
     }
 
-    fn may_stand(&self, model: &Model, place: usize) -> bool {
+    fn may_campaign(&self, model: &Model, place: usize) -> bool {
         match model.campaigners.get(self.elections) {
             Some(next) => *next == place as u64 + 1,
             None if model.campaigners.is_empty() => {

@@ -25,7 +25,7 @@ const EVENTS_MAX: u64 = 1_500_000;
 const LINKS_EVERY_MS: u64 = 300;
 
 /// The maximum number of suspended replicas (`Group::suspend_elections`) that a store resumes per connection check.
-const SOUGHT_AT_ONCE: usize = 30;
+const RESUMED_PER_CHECK: usize = 30;
 
 /// The increase per group of `EVENTS_AT_ONCE_MAX` and `EVENTS_MAX`, because each group adds its own load.
 const EVENTS_PER_GROUP: (u64, u64) = (500, 100_000);
@@ -86,7 +86,7 @@ pub struct Cluster {
     /// The number of events so far.
     pub events: u64,
     /// The number of events within the current millisecond.
-    calm: u64,
+    events_this_ms: u64,
     queue: BinaryHeap<Reverse<(u64, u64)>>,
     /// The queued events, by sequence number.
     scheduled: BTreeMap<u64, Event>,
@@ -138,7 +138,7 @@ impl Cluster {
             trace: Trace::new(keep_trace),
             now: 0,
             events: 0,
-            calm: 0,
+            events_this_ms: 0,
             queue: BinaryHeap::new(),
             scheduled: BTreeMap::new(),
             numbers: 0,
@@ -169,8 +169,8 @@ impl Cluster {
         self.groups.get_mut(&group).expect("every group is there")
     }
 
-    pub(super) fn life(&self, store: StoreId) -> u64 {
-        self.stores[&store].life
+    pub(super) fn incarnation(&self, store: StoreId) -> u64 {
+        self.stores[&store].incarnation
     }
 
     /// Runs the next event if it is due by `until`. Returns whether there was one.
@@ -181,12 +181,12 @@ impl Cluster {
             return Ok(false);
         }
         self.queue.pop();
-        self.calm = if at > self.now { 0 } else { self.calm + 1 };
+        self.events_this_ms = if at > self.now { 0 } else { self.events_this_ms + 1 };
         self.now = at;
         self.events += 1;
         let (at_once, in_all) = EVENTS_PER_GROUP;
         let at_once_max = EVENTS_AT_ONCE_MAX + at_once * self.profile.groups;
-        if self.calm > at_once_max {
+        if self.events_this_ms > at_once_max {
             let detail = format!("more than {at_once_max} events within one millisecond");
             return violated("no livelock", detail);
         }
@@ -242,15 +242,15 @@ impl Cluster {
                     }
                 })
             }
-            Event::Flush(id, group, life) => {
-                if self.life(id) == life {
+            Event::Flush(id, group, incarnation) => {
+                if self.incarnation(id) == incarnation {
                     self.flush(id, group)
                 } else {
                     Ok(())
                 }
             }
-            Event::Synced(id, life) => self.synced(id, life),
-            Event::Frame(life, group, message) => self.frame(life, group, message),
+            Event::Synced(id, incarnation) => self.synced(id, incarnation),
+            Event::Frame(incarnation, group, message) => self.frame(incarnation, group, message),
             Event::Arrive(group, message) => {
                 self.trace.note(&(group, &message));
                 let mut terms = None;
@@ -268,15 +268,15 @@ impl Cluster {
             Event::Snapshot(sender_life, group, message, machine) => {
                 self.snapshot_arrives(sender_life, group, message, *machine)
             }
-            Event::SnapshotSent(id, life, group, to, ok) => {
-                self.act(id, group, Some(life), |replica, now| {
+            Event::SnapshotSent(id, incarnation, group, to, ok) => {
+                self.act(id, group, Some(incarnation), |replica, now| {
                     if let Some(group) = &mut replica.group {
                         group.snapshot_sent(now, super::cluster::replica(to), ok);
                     }
                 })
             }
             Event::LinkDown(id, dead) => self.link_down(id, dead),
-            Event::Links(id, life) => self.look_at_links(id, life),
+            Event::Links(id, incarnation) => self.check_links(id, incarnation),
             Event::Restart(id) => self.restart(id),
             Event::Flap(a, b, times) => {
                 self.flap(a, b, times);
@@ -302,13 +302,13 @@ impl Cluster {
     }
 
     /// Resumes a batch of the replicas whose election timers were suspended at startup.
-    fn seek_leaders(&mut self, id: StoreId, life: u64) -> Result<(), Violation> {
+    fn seek_leaders(&mut self, id: StoreId, incarnation: u64) -> Result<(), Violation> {
         let replicas = self.store(id).replicas.iter();
         let resting =
             replicas.filter(|(_, host)| host.group.as_ref().is_some_and(Group::are_elections_suspended));
-        let some: Vec<GroupId> = resting.map(|(group, _)| *group).take(SOUGHT_AT_ONCE).collect();
+        let some: Vec<GroupId> = resting.map(|(group, _)| *group).take(RESUMED_PER_CHECK).collect();
         for group in some {
-            self.act(id, group, Some(life), |host, local| {
+            self.act(id, group, Some(incarnation), |host, local| {
                 if let Some(core) = &mut host.group {
                     core.seek_leader(local);
                 }
@@ -319,21 +319,21 @@ impl Cluster {
 
     /// Updates a store's connections and reports each change to its replicas, with the delay of the polling interval. A
     /// connection breaks when the peer dies or a direction is cut, and is re-established as soon as possible.
-    fn look_at_links(&mut self, id: StoreId, life: u64) -> Result<(), Violation> {
-        if self.life(id) != life {
+    fn check_links(&mut self, id: StoreId, incarnation: u64) -> Result<(), Violation> {
+        if self.incarnation(id) != incarnation {
             return Ok(());
         }
-        self.after(LINKS_EVERY_MS, Event::Links(id, life));
-        self.seek_leaders(id, life)?;
+        self.after(LINKS_EVERY_MS, Event::Links(id, incarnation));
+        self.seek_leaders(id, incarnation)?;
         let others: Vec<_> = self.stores.keys().copied().filter(|other| *other != id).collect();
         for other in others {
             let stands = self.store(other).up
                 && self.network.connected(id, other)
                 && self.network.connected(other, id);
-            let now = stands.then(|| self.life(other));
+            let now = stands.then(|| self.incarnation(other));
             let linked = &mut self.store_mut(id).linked;
             let before = match now {
-                Some(life) => linked.insert(other, life),
+                Some(incarnation) => linked.insert(other, incarnation),
                 None => linked.remove(&other),
             };
             if before == now {
@@ -341,7 +341,7 @@ impl Cluster {
             }
             let groups: Vec<GroupId> = self.store(id).replicas.keys().copied().collect();
             for group in groups {
-                self.act(id, group, Some(life), |host, local| {
+                self.act(id, group, Some(incarnation), |host, local| {
                     let Some(core) = &mut host.group else { return };
                     if before.is_some() && core.leader() == Some(replica(other)) {
                         core.wake(local);
@@ -424,12 +424,13 @@ impl Cluster {
         let profile = self.profile.clone();
         let store = self.store_mut(id);
         store.start(&profile, seed, now);
-        let (groups, life): (Vec<GroupId>, _) = (store.replicas.keys().copied().collect(), store.life);
+        let (groups, incarnation): (Vec<GroupId>, _) =
+            (store.replicas.keys().copied().collect(), store.incarnation);
         if store.doubt {
             self.trace.count("starts in doubt");
         }
         if self.profile.links {
-            self.after(LINKS_EVERY_MS, Event::Links(id, life));
+            self.after(LINKS_EVERY_MS, Event::Links(id, incarnation));
         }
         for group in groups {
             self.group_mut(group).invariants.restarted(replica(id));

@@ -12,20 +12,20 @@ use super::store::Replica;
 
 impl Cluster {
     /// Runs `act` on a replica with the store's local time, then processes the resulting work. Does nothing if the
-    /// store is down, or if `life` is set and the store has restarted since that incarnation.
+    /// store is down, or if `incarnation` is set and the store has restarted since that incarnation.
     pub(super) fn act(
         &mut self,
         id: StoreId,
         group: GroupId,
-        life: Option<u64>,
+        incarnation: Option<u64>,
         act: impl FnOnce(&mut Replica, u64),
     ) -> Result<(), Violation> {
         let store = self.stores.get_mut(&id).expect("every store is there");
         let local = store.local(self.now);
-        if !store.up || life.is_some_and(|life| life != store.life) {
+        if !store.up || incarnation.is_some_and(|incarnation| incarnation != store.incarnation) {
             return Ok(());
         }
-        let this = store.life;
+        let this = store.incarnation;
         let Some(host) = store.replicas.get_mut(&group) else { return Ok(()) };
         act(host, local);
         let Some(core) = &host.group else { return Ok(()) };
@@ -144,22 +144,22 @@ impl Cluster {
         let (now, store) = (self.now, self.stores.get_mut(&id).expect("every store is there"));
         if store.disk.begin() {
             let delay = store.disk.hangs_until.saturating_sub(now) + self.rng.between(0, slowest);
-            let life = store.life;
-            self.after(delay, Event::Synced(id, life));
+            let incarnation = store.incarnation;
+            self.after(delay, Event::Synced(id, incarnation));
         }
     }
 
     /// Completes a group commit and notifies each replica in it.
-    pub(super) fn synced(&mut self, id: StoreId, life: u64) -> Result<(), Violation> {
+    pub(super) fn synced(&mut self, id: StoreId, incarnation: u64) -> Result<(), Violation> {
         let store = self.stores.get_mut(&id).expect("every store is there");
-        if store.life != life {
+        if store.incarnation != incarnation {
             return Ok(());
         }
         let Some((round, batches)) = store.disk.end() else { return Ok(()) };
         for (group, ticket) in batches {
             let written = self.stores[&id].replicas[&group].disk.synced(round);
             self.group_mut(group).invariants.written(replica(id), &written)?;
-            self.act(id, group, Some(life), |replica, now| {
+            self.act(id, group, Some(incarnation), |replica, now| {
                 if let Some(group) = &mut replica.group {
                     group.persisted(now, ticket);
                 }
@@ -205,17 +205,17 @@ impl Cluster {
 
     /// Sends a message from the core.
     fn post(&mut self, group: GroupId, message: Message) -> Result<(), Violation> {
-        let life = self.life(message.from.store);
+        let incarnation = self.incarnation(message.from.store);
         match &message.body {
             Body::AppendEntries(AppendEntries { entries: Entries::Interval { .. }, .. }) => {
                 // Appends wait in the link's queue as index ranges.
                 let wait = if !self.network.healed && self.rng.chance(200) { self.rng.below(50) } else { 0 };
                 if wait == 0 {
-                    return self.frame(life, group, message);
+                    return self.frame(incarnation, group, message);
                 }
-                self.after(wait, Event::Frame(life, group, message));
+                self.after(wait, Event::Frame(incarnation, group, message));
             }
-            Body::InstallSnapshot(wanted) => self.stream_snapshot(life, group, wanted.index, &message),
+            Body::InstallSnapshot(wanted) => self.stream_snapshot(incarnation, group, wanted.index, &message),
             _ => self.transmit(group, message),
         }
         Ok(())
@@ -223,9 +223,14 @@ impl Cluster {
 
     /// Reads an append's entries and transmits it. Drops it if the entries were compacted or overwritten in the
     /// meantime.
-    pub(super) fn frame(&mut self, life: u64, group: GroupId, mut message: Message) -> Result<(), Violation> {
+    pub(super) fn frame(
+        &mut self,
+        incarnation: u64,
+        group: GroupId,
+        mut message: Message,
+    ) -> Result<(), Violation> {
         let store = self.store(message.from.store);
-        if store.life != life {
+        if store.incarnation != incarnation {
             return Ok(());
         }
         if let Body::AppendEntries(append) = &mut message.body
@@ -254,8 +259,8 @@ impl Cluster {
             if let Some(core) = store.replicas.get_mut(&group).and_then(|host| host.group.as_mut()) {
                 core.unreachable(local, message.to);
             }
-            let life = store.life;
-            self.after(1, Event::Flush(from, group, life));
+            let incarnation = store.incarnation;
+            self.after(1, Event::Flush(from, group, incarnation));
         }
         for delay in arrivals {
             self.after(delay, Event::Arrive(group, message.clone()));
@@ -263,7 +268,7 @@ impl Cluster {
     }
 
     /// Streams a snapshot of the sender's current state machine.
-    fn stream_snapshot(&mut self, life: u64, group: GroupId, wanted: LogIndex, message: &Message) {
+    fn stream_snapshot(&mut self, incarnation: u64, group: GroupId, wanted: LogIndex, message: &Message) {
         let (from, to) = (message.from.store, message.to.store);
         let host = &self.stores[&from].replicas[&group];
         let meta = host.group.as_ref().and_then(|core| core.snapshot_meta(host.machine.applied));
@@ -273,9 +278,9 @@ impl Cluster {
         match meta {
             Some(meta) if meta.index >= wanted && arrives => {
                 let message = Message { body: Body::InstallSnapshot(meta), ..message.clone() };
-                self.after(delay, Event::Snapshot(life, group, message, Box::new(machine)));
+                self.after(delay, Event::Snapshot(incarnation, group, message, Box::new(machine)));
             }
-            _ => self.after(delay, Event::SnapshotSent(from, life, group, to, false)),
+            _ => self.after(delay, Event::SnapshotSent(from, incarnation, group, to, false)),
         }
     }
 

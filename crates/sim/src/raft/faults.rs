@@ -13,14 +13,14 @@ impl Cluster {
         if self.network.healed {
             return Ok(());
         }
-        let every = if self.profile.usurpers { 150 } else { self.profile.fault_every_ms };
+        let every = if self.profile.leader_churn { 150 } else { self.profile.fault_every_ms };
         let next = self.rng.between(1, every);
         self.after(next, Event::Fault);
         let ids: Vec<_> = self.stores.keys().copied().collect();
         let Some(id) = self.rng.pick(&ids) else { return Ok(()) };
         let group = self.any_group();
-        if self.profile.usurpers && self.rng.chance(800) {
-            return self.usurp(group);
+        if self.profile.leader_churn && self.rng.chance(800) {
+            return self.churn_leaders(group);
         }
         match self.rng.below(12) {
             0 | 1 if self.profile.crashes => self.power_cut(id, 4_000)?,
@@ -110,7 +110,7 @@ impl Cluster {
 
     /// Forces leader churn: writes at the leader and may crash it, isolates random stores, and makes a random replica
     /// campaign.
-    fn usurp(&mut self, group: GroupId) -> Result<(), Violation> {
+    fn churn_leaders(&mut self, group: GroupId) -> Result<(), Violation> {
         if let Some(leader) = self.leader(group) {
             self.write(leader.store, group, 1)?;
             if self.rng.chance(500) {

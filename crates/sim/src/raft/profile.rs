@@ -74,7 +74,7 @@ pub struct Profile {
     pub doubts: bool,
     /// Whether leaders are deposed in quick succession, each with entries that few other replicas have (thesis figure
     /// 3.7).
-    pub usurpers: bool,
+    pub leader_churn: bool,
 }
 
 /// One in this many seeds has hundreds of groups.
@@ -85,8 +85,8 @@ impl Profile {
     pub fn draw(seed: u64, rng: &mut Rng) -> Self {
         let crowd = seed % CROWD_EVERY == CROWD_EVERY - 1;
         let several = !crowd && seed % 5 == 2;
-        let calm = rng.chance(150);
-        let rate = |rng: &mut Rng, max| if calm || rng.chance(300) { 0 } else { rng.below(max) };
+        let events_this_ms = rng.chance(150);
+        let rate = |rng: &mut Rng, max| if events_this_ms || rng.chance(300) { 0 } else { rng.below(max) };
         let append_bytes_max = rng.pick(&[1, 200, 1_000, 256 << 10]).unwrap_or(1_000);
         // One entry per round trip gives low throughput, so faster clients would only build a backlog.
         let request_ms_min = if append_bytes_max < 1_000 { 100 } else { 5 };
@@ -144,7 +144,7 @@ impl Profile {
             server_changes: [4, 7].contains(&(seed % 11)),
             credits: [5, 4].contains(&(seed % 11)),
             doubts: [1, 7, 9, 11].contains(&(seed % 13)),
-            usurpers: seed.is_multiple_of(5),
+            leader_churn: seed.is_multiple_of(5),
         };
         // Full-length leases need equal clock rates: rates of 750 and 1,300 ‰ would need a margin of nearly half the
         // election timeout.

@@ -105,7 +105,7 @@ impl fmt::Display for Failure {
 /// An invariant was violated.
 pub fn run(seed: u64, keep_trace: bool) -> Result<Report, Box<Failure>> {
     let mut cluster = Cluster::new(seed, keep_trace);
-    match weather(&mut cluster).and_then(|()| healing(&mut cluster)) {
+    match inject_faults(&mut cluster).and_then(|()| healing(&mut cluster)) {
         Ok(()) => {
             let cores = cluster.stores.values().flat_map(|store| store.replicas.values());
             let terms = cores.filter_map(|host| host.group.as_ref()).map(|core| core.term().0);
@@ -130,7 +130,7 @@ pub fn run(seed: u64, keep_trace: bool) -> Result<Report, Box<Failure>> {
     }
 }
 
-fn weather(cluster: &mut Cluster) -> Result<(), Violation> {
+fn inject_faults(cluster: &mut Cluster) -> Result<(), Violation> {
     while cluster.step(cluster.profile.duration_ms)? {}
     Ok(())
 }

@@ -101,7 +101,7 @@ pub struct Store {
     /// Whether the store is running.
     pub up: bool,
     /// The incarnation number, incremented at each start and crash. Events for an earlier incarnation are dropped.
-    pub life: u64,
+    pub incarnation: u64,
     /// The store is paused until this time.
     pub paused_until: u64,
     /// The clock rate, in local milliseconds per simulated second.
@@ -127,7 +127,7 @@ impl Store {
         Self {
             id,
             up: false,
-            life: 0,
+            incarnation: 0,
             paused_until: 0,
             clock_permille,
             clock_origin,
@@ -167,7 +167,7 @@ impl Store {
 
     /// Starts all replicas from their durable state.
     pub fn start(&mut self, profile: &Profile, seed: u64, now: u64) {
-        self.life += 1;
+        self.incarnation += 1;
         self.up = true;
         self.paused_until = 0;
         self.linked.clear();
@@ -188,7 +188,7 @@ impl Store {
             });
             let config = Config {
                 id,
-                seed: seed ^ (self.life << 32) ^ (group.0 << 8) ^ self.id.0,
+                seed: seed ^ (self.incarnation << 32) ^ (group.0 << 8) ^ self.id.0,
                 append_bytes_max: profile.append_bytes_max,
                 inflight_messages_max: profile.inflight_messages_max,
                 pre_vote: profile.pre_vote,
@@ -216,7 +216,7 @@ impl Store {
     /// is set, a torn record makes the replicas restart in doubt.
     pub fn crash(&mut self, rng: &mut Rng, doubts: bool) -> BTreeMap<GroupId, Vec<Written>> {
         self.up = false;
-        self.life += 1;
+        self.incarnation += 1;
         let (round, torn) = self.disk.crash(rng);
         self.torn = torn;
         self.doubt |= torn && doubts;

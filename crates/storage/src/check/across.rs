@@ -224,13 +224,13 @@ impl Across<'_> {
         for meta in a.snapshots.iter().filter(of_b).filter(|meta| known(&meta.configuration)) {
             let there = b.configurations.iter().rev().find(|(from, _)| *from <= meta.index);
             // Skip a violation already reported for one store's own log or for another pair of stores.
-            let is_told = self.found.iter().any(|v| {
+            let is_reported = self.found.iter().any(|v| {
                 v.rule == Rule::ConfigurationChain
                     && v.index == Some(meta.index)
                     && [a.store, b.store].contains(&v.store)
             });
             let differs = |there: &Configuration| known(there) && *there != meta.configuration;
-            if there.is_some_and(|(_, configuration)| differs(configuration)) && !is_told {
+            if there.is_some_and(|(_, configuration)| differs(configuration)) && !is_reported {
                 let what = "the snapshot carries another configuration than the other store's log has in force there";
                 let place = (Some(meta.index), Some(meta.term));
                 self.violated(Rule::ConfigurationChain, (a.store, Some(b.store)), place, what.to_owned());

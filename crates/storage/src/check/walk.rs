@@ -72,7 +72,7 @@ pub(super) fn walk(store: usize, group: GroupId, history: &[Recorded], found: &m
     let mut walk = Walk {
         group,
         found,
-        life: Some(Life::default()),
+        life: Some(ReplicaState::default()),
         facts: Facts {
             store,
             led: Vec::new(),
@@ -98,7 +98,7 @@ pub(super) fn walk(store: usize, group: GroupId, history: &[Recorded], found: &m
 
 /// The state of one replica from creation to destruction. A replica that predates the records starts as unknown.
 #[derive(Debug, Default)]
-struct Life {
+struct ReplicaState {
     replica: Option<ReplicaId>,
     /// The highest term so far, or `None` until the records contain one.
     term: Option<Term>,
@@ -107,7 +107,7 @@ struct Life {
     log: Log,
 }
 
-impl Life {
+impl ReplicaState {
     /// The term to attribute a commit to. An unknown term counts as the maximum, so that it constrains no leader.
     fn known_in(&self) -> Term {
         self.term.unwrap_or(Term(u64::MAX))
@@ -206,7 +206,7 @@ struct Walk<'a> {
     group: GroupId,
     found: &'a mut Vec<Violation>,
     /// `None` after the replica was destroyed.
-    life: Option<Life>,
+    life: Option<ReplicaState>,
     facts: Facts,
 }
 
@@ -220,7 +220,7 @@ impl Walk<'_> {
         match event {
             Event::Created(replica) => {
                 if self.life.as_ref().is_none_or(|life| life.replica.is_some_and(|own| own != *replica)) {
-                    self.life = Some(Life::default());
+                    self.life = Some(ReplicaState::default());
                 }
                 if let Some(life) = self.life.as_mut().filter(|life| life.replica.is_none()) {
                     life.replica = Some(*replica);
@@ -259,7 +259,7 @@ impl Walk<'_> {
         self.life = Some(life);
     }
 
-    fn hard_state(&mut self, life: &mut Life, state: HardState) {
+    fn hard_state(&mut self, life: &mut ReplicaState, state: HardState) {
         if let Some(term) = life.term
             && state.term < term
         {
@@ -278,7 +278,7 @@ impl Walk<'_> {
         life.term = life.term.max(Some(state.term));
     }
 
-    fn snapshot(&mut self, life: &mut Life, meta: &SnapshotMeta) {
+    fn snapshot(&mut self, life: &mut ReplicaState, meta: &SnapshotMeta) {
         if meta.index < life.commit {
             let what = format!(
                 "the log is replaced by a snapshot of entry {}, and entries to {} are committed",
@@ -291,7 +291,7 @@ impl Walk<'_> {
     }
 
     /// Records that the log starts after the snapshot `meta`, which implies that its index is committed.
-    fn begins_after(&mut self, life: &mut Life, meta: &SnapshotMeta) {
+    fn begins_after(&mut self, life: &mut ReplicaState, meta: &SnapshotMeta) {
         if meta.index > LogIndex::ZERO {
             let run = Run { first: meta.index, last: meta.index, term: meta.term };
             self.know_committed(run, life.known_in());
@@ -300,7 +300,7 @@ impl Walk<'_> {
         self.facts.snapshots.push(meta.clone());
     }
 
-    fn truncate(&mut self, life: &mut Life, from: LogIndex) {
+    fn truncate(&mut self, life: &mut ReplicaState, from: LogIndex) {
         if from <= life.commit && life.log.last().is_some_and(|last| from <= last) {
             let what =
                 format!("the log is cut at entry {from}, and entries to {} are committed", life.commit);
@@ -309,7 +309,7 @@ impl Walk<'_> {
         life.log.truncate(from);
     }
 
-    fn append(&mut self, life: &mut Life, first: LogIndex, entries: &[EntryMark]) {
+    fn append(&mut self, life: &mut ReplicaState, first: LogIndex, entries: &[EntryMark]) {
         // The last arm covers a gap, which recovery rejects, and the first known entries of this log.
         match life.log.last() {
             Some(last) if first == last.next() => {}
@@ -334,7 +334,7 @@ impl Walk<'_> {
         }
     }
 
-    fn push(&mut self, life: &mut Life, index: LogIndex, mark: &EntryMark) {
+    fn push(&mut self, life: &mut ReplicaState, index: LogIndex, mark: &EntryMark) {
         if let Some(before) = life.log.last_term()
             && mark.term < before
         {
@@ -353,7 +353,7 @@ impl Walk<'_> {
         self.facts.appended.push(Seen { index, term: mark.term, crc: mark.crc });
     }
 
-    fn commit(&mut self, life: &mut Life, commit: LogIndex) {
+    fn commit(&mut self, life: &mut ReplicaState, commit: LogIndex) {
         if commit < life.commit {
             let what = format!("the commit index moves back from {} to {commit}", life.commit);
             self.violated(Rule::CommitNeverMovesBack, Some(commit), life.log.term(commit), what);
@@ -371,7 +371,7 @@ impl Walk<'_> {
     }
 
     /// Advances the commit index to `commit` and records the newly committed entries whose terms are known.
-    fn advance(&mut self, life: &mut Life, commit: LogIndex) {
+    fn advance(&mut self, life: &mut ReplicaState, commit: LogIndex) {
         if let Some(last) = life.log.last() {
             let from = life.commit.next().max(life.log.first);
             let to = commit.min(last);
@@ -398,7 +398,7 @@ impl Walk<'_> {
         }
     }
 
-    fn compact(&mut self, life: &mut Life, meta: &SnapshotMeta) {
+    fn compact(&mut self, life: &mut ReplicaState, meta: &SnapshotMeta) {
         if life.log.base.is_some_and(|(base, _)| meta.index <= base) {
             return;
         }
@@ -426,7 +426,7 @@ impl Walk<'_> {
     fn as_of(&mut self, base: &Base) {
         let mut life = self.life.take().unwrap_or_default();
         if life.replica.is_some_and(|replica| replica != base.replica) {
-            life = Life::default();
+            life = ReplicaState::default();
         }
         life.replica = Some(base.replica);
         self.hard_state(&mut life, base.hard_state);

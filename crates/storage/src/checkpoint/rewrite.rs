@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::{CHUNK_BYTES, Failure, Pace, io};
+use super::{CHUNK_BYTES, Failure, RateLimiter, io};
 use crate::cold::contents::Contents;
 use crate::cold::{self, Changes, Cold, tier};
 use crate::state::Shared;
@@ -20,7 +20,7 @@ use crate::stats::Counters;
 /// sled, so a limit that low would cause endless rewrites.
 const AMPLIFICATION_MAX: u64 = 8;
 /// Timeout for readers to release the old generation. After it, the removal is left to the next open.
-const READERS_WAIT: Duration = Duration::from_secs(10);
+const READERS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Rewrites the cold tier if its space amplification has passed the bound.
 pub(super) fn if_bloated(shared: &Shared) -> Result<(), Failure> {
@@ -83,7 +83,7 @@ fn rewrite(shared: &Shared, generation: u64) -> Result<(), Failure> {
 /// Copies all keys to `new` and verifies the contents digest, so that corruption is not carried over.
 fn copy(shared: &Shared, new: &dyn Cold) -> Result<Contents, Failure> {
     let old = shared.cold.current();
-    let mut pace = Pace::new();
+    let mut limiter = RateLimiter::new();
     let mut contents = Contents::default();
     let mut after = Vec::new();
     loop {
@@ -96,7 +96,7 @@ fn copy(shared: &Shared, new: &dyn Cold) -> Result<Contents, Failure> {
                 changes.put(key, value);
             }
         }
-        pace.keep(shared, changes.bytes)?;
+        limiter.keep(shared, changes.bytes)?;
         Counters::add(&shared.counters.checkpoint_bytes, changes.bytes as u64);
         contents = tier::apply_to(new, contents, changes).map_err(io("writing the new cold tier"))?;
     }
@@ -117,7 +117,7 @@ fn copy(shared: &Shared, new: &dyn Cold) -> Result<Contents, Failure> {
 fn is_last(old: &Arc<dyn Cold>) -> bool {
     let began = Instant::now();
     while Arc::strong_count(old) > 1 {
-        if began.elapsed() > READERS_WAIT {
+        if began.elapsed() > READERS_TIMEOUT {
             return false;
         }
         thread::sleep(Duration::from_millis(1));

@@ -12,10 +12,10 @@ use crate::journal::segment::Segment;
 use crate::state::Shared;
 
 /// Retry interval for a checkpoint that is blocked by a full disk.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for re-checking a segment whose live data is shrinking. The segment is checkpointed unless its
 /// live bytes fell by at least an eighth during the interval.
-const SHRINK: Duration = Duration::from_secs(10);
+const SHRINK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The oldest segment, which the next checkpoint frees, and the range of batches in it.
 pub(super) struct Oldest {
@@ -25,12 +25,12 @@ pub(super) struct Oldest {
 
 /// State of the checkpoint scheduler.
 #[derive(Default)]
-pub(super) struct Choice {
+pub(super) struct Scheduler {
     /// The last sample taken by `shrinks`: segment id, live bytes, and time.
     last: Option<(u32, usize, Instant)>,
 }
 
-impl Choice {
+impl Scheduler {
     /// Blocks until a checkpoint is due and returns the oldest segment, or `None` if the store is closing or
     /// has failed.
     pub(super) fn wait(&mut self, shared: &Shared) -> Option<Oldest> {
@@ -71,7 +71,7 @@ impl Choice {
                     state = if is_kept {
                         shared.checkpoint_work.wait(state)
                     } else {
-                        shared.checkpoint_work.wait_for(state, SHRINK).0
+                        shared.checkpoint_work.wait_for(state, SHRINK_CHECK_INTERVAL).0
                     };
                     continue;
                 }
@@ -88,7 +88,7 @@ impl Choice {
             tracing::warn!(free, "no room for a checkpoint; will try again");
             shared.space.at_best_low();
             state = shared.lock();
-            state = shared.checkpoint_work.wait_for(state, RETRY).0;
+            state = shared.checkpoint_work.wait_for(state, RETRY_INTERVAL).0;
         }
     }
 
@@ -99,7 +99,7 @@ impl Choice {
             return false;
         }
         match self.last {
-            Some((id, _, at)) if id == segment && at.elapsed() < SHRINK => true,
+            Some((id, _, at)) if id == segment && at.elapsed() < SHRINK_CHECK_INTERVAL => true,
             Some((id, before, _)) if id == segment && needed > before - before / 8 => false,
             _ => {
                 self.last = Some((segment, needed, Instant::now()));

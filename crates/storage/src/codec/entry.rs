@@ -33,9 +33,9 @@ impl Kind {
 
 /// Length and kind of an encoded entry, in 32 bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Shape(u32);
+pub(crate) struct LenAndKind(u32);
 
-impl Shape {
+impl LenAndKind {
     /// Placeholder for an entry that has not been located.
     pub(crate) const MISSING: Self = Self((ENTRY_HEAD as u32) << 2);
 
@@ -70,27 +70,27 @@ impl Shape {
 pub(crate) struct Slot {
     pub(crate) term: Term,
     pub(crate) offset: u32,
-    pub(crate) shape: Shape,
+    pub(crate) shape: LenAndKind,
 }
 
 /// Computes an entry's checksum. It also covers the group and the log index, so that a read from a stale
 /// location can never return a different entry.
 fn entry_crc(group: GroupId, index: LogIndex, after_crc: &[u8]) -> u32 {
-    let mut place = [0; PLACE];
-    put_place(&mut place, group, index);
+    let mut place = [0; CRC_PREFIX_BYTES];
+    put_crc_prefix(&mut place, group, index);
     crc32c::crc32c_append(crc32c::crc32c(&place), after_crc)
 }
 
 /// Size of the group id and log index that prefix the checksum's input.
-const PLACE: usize = 16;
+const CRC_PREFIX_BYTES: usize = 16;
 
-fn put_place(out: &mut [u8; PLACE], group: GroupId, index: LogIndex) {
+fn put_crc_prefix(out: &mut [u8; CRC_PREFIX_BYTES], group: GroupId, index: LogIndex) {
     out[..8].copy_from_slice(&group.0.to_le_bytes());
     out[8..].copy_from_slice(&index.0.to_le_bytes());
 }
 
 /// Appends an entry to `out`.
-pub(crate) fn encode_entry(out: &mut Vec<u8>, group: GroupId, entry: &Entry) -> Shape {
+pub(crate) fn encode_entry(out: &mut Vec<u8>, group: GroupId, entry: &Entry) -> LenAndKind {
     let mut small = Vec::new();
     let (kind, data): (_, &[u8]) = match &entry.payload {
         Payload::Noop => (Kind::Noop, &[]),
@@ -105,18 +105,18 @@ pub(crate) fn encode_entry(out: &mut Vec<u8>, group: GroupId, entry: &Entry) -> 
         }
     };
     // Hot path. Build the header on the stack, after the group and index, which are checksummed but not stored.
-    let mut head = [0; PLACE + ENTRY_HEAD - 4];
-    let (place, fields) = head.split_first_chunk_mut::<PLACE>().expect("it is longer");
-    put_place(place, group, entry.index);
+    let mut head = [0; CRC_PREFIX_BYTES + ENTRY_HEAD - 4];
+    let (place, fields) = head.split_first_chunk_mut::<CRC_PREFIX_BYTES>().expect("it is longer");
+    put_crc_prefix(place, group, entry.index);
     fields[..4].copy_from_slice(&(data.len() as u32).to_le_bytes());
     fields[4..12].copy_from_slice(&entry.term.0.to_le_bytes());
     fields[12..28].copy_from_slice(&entry.id.0.to_le_bytes());
     fields[28] = kind as u8;
     let crc = crc32c::crc32c_append(crc32c::crc32c(&head), data);
     out.extend_from_slice(&crc.to_le_bytes());
-    out.extend_from_slice(&head[PLACE..]);
+    out.extend_from_slice(&head[CRC_PREFIX_BYTES..]);
     out.extend_from_slice(data);
-    Shape::new(ENTRY_HEAD + data.len(), kind)
+    LenAndKind::new(ENTRY_HEAD + data.len(), kind)
 }
 
 /// Verifies an encoded entry against its checksum, `group` and `index`, and returns the checksum.
@@ -168,5 +168,5 @@ pub(crate) fn entry_slot(bytes: &[u8]) -> Result<Slot, DecodeError> {
     }
     let term = Term(u64::from_le_bytes(bytes[8..16].try_into().expect("eight bytes")));
     let kind = Kind::from_bits(bytes[32]).ok_or(DecodeError("the entry is of an unknown kind"))?;
-    Ok(Slot { term, offset: 0, shape: Shape::new(bytes.len(), kind) })
+    Ok(Slot { term, offset: 0, shape: LenAndKind::new(bytes.len(), kind) })
 }

@@ -149,15 +149,15 @@ impl<'a> Decoder<'a> {
 }
 
 /// Returns `bytes` prefixed with its CRC32C. Small files and sled values are stored in this form.
-pub(crate) fn sealed(bytes: &[u8]) -> Vec<u8> {
+pub(crate) fn with_checksum(bytes: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(bytes.len() + 4);
     put_u32(&mut out, crc32c::crc32c(bytes));
     out.extend_from_slice(bytes);
     out
 }
 
-/// Verifies and strips the checksum that [`sealed`] added.
-pub(crate) fn unsealed(bytes: &[u8]) -> Result<&[u8], DecodeError> {
+/// Verifies and strips the checksum that [`with_checksum`] added.
+pub(crate) fn strip_checksum(bytes: &[u8]) -> Result<&[u8], DecodeError> {
     let (crc, rest) = bytes.split_at_checked(4).ok_or(DecodeError("too short for a checksum"))?;
     if crc != crc32c::crc32c(rest).to_le_bytes() {
         return Err(DecodeError("the checksum does not match"));

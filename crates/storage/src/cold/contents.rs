@@ -57,11 +57,11 @@ impl Contents {
         codec::put_u64(&mut out, self.hash);
         codec::put_u64(&mut out, self.keys);
         codec::put_u64(&mut out, self.bytes);
-        codec::sealed(&out)
+        codec::with_checksum(&out)
     }
 
     pub(crate) fn decode(value: &[u8]) -> Result<Self, DecodeError> {
-        let mut d = Decoder::new(codec::unsealed(value)?);
+        let mut d = Decoder::new(codec::strip_checksum(value)?);
         Ok(Self { hash: d.u64()?, keys: d.u64()?, bytes: d.u64()? })
     }
 }

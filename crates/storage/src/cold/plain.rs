@@ -55,8 +55,8 @@ impl PlainCold {
 /// each change.
 fn replay(bytes: &[u8], map: &mut BTreeMap<Vec<u8>, Vec<u8>>) -> Option<usize> {
     let mut d = Decoder::new(bytes);
-    let sealed = d.bytes().ok().filter(|b| !b.is_empty())?;
-    let mut inside = Decoder::new(codec::unsealed(sealed).ok()?);
+    let with_checksum = d.bytes().ok().filter(|b| !b.is_empty())?;
+    let mut inside = Decoder::new(codec::strip_checksum(with_checksum).ok()?);
     while !inside.is_empty() {
         let put = inside.flag().ok()?;
         let key = inside.bytes().ok()?.to_vec();
@@ -66,7 +66,7 @@ fn replay(bytes: &[u8], map: &mut BTreeMap<Vec<u8>, Vec<u8>>) -> Option<usize> {
             map.remove(&key);
         }
     }
-    Some(4 + sealed.len())
+    Some(4 + with_checksum.len())
 }
 
 impl Cold for PlainCold {
@@ -80,7 +80,7 @@ impl Cold for PlainCold {
             }
         }
         let mut bytes = Vec::new();
-        codec::put_bytes(&mut bytes, &codec::sealed(&inside));
+        codec::put_bytes(&mut bytes, &codec::with_checksum(&inside));
         let mut state = self.lock();
         if state.left_over > 0 {
             self.file.write_at(state.end, &vec![0; state.left_over])?;

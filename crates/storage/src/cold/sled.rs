@@ -46,7 +46,7 @@ const UNSYNCED_BYTES_MAX: usize = 512 << 10;
 /// The directory in which sled stores data that is too large for a segment.
 const BLOBS: &str = "blobs";
 /// Timeout for the background threads of a dropped sled instance to release the file lock.
-const LOCK_WAIT: Duration = Duration::from_secs(10);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(crate) struct SledCold {
@@ -126,7 +126,7 @@ impl SledCold {
         let db = loop {
             match guarded(|| config.open()) {
                 Ok(db) => break db,
-                Err(e) if is_lock_race(&e) && began.elapsed() < LOCK_WAIT => {
+                Err(e) if is_lock_race(&e) && began.elapsed() < LOCK_TIMEOUT => {
                     thread::sleep(Duration::from_millis(10));
                 }
                 Err(e) => return Err(e),

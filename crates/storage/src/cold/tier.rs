@@ -17,12 +17,12 @@ const SLED_DIR: &str = "cold";
 /// The location of the cold tier's generations. `MARKER` names the current one; any other is either being
 /// written or left over.
 #[derive(Clone, Debug)]
-pub(crate) struct Place {
+pub(crate) struct ColdLocation {
     disk: Arc<dyn Disk>,
     cache_bytes: u64,
 }
 
-impl Place {
+impl ColdLocation {
     pub(crate) fn new(disk: Arc<dyn Disk>, cache_bytes: u64) -> Self {
         Self { disk, cache_bytes }
     }
@@ -137,13 +137,13 @@ fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
 /// The current cold tier. Any thread may read it; only recovery and then the checkpoint thread write to it.
 #[derive(Debug)]
 pub(crate) struct ColdTier {
-    pub(crate) place: Place,
+    pub(crate) place: ColdLocation,
     current: RwLock<(u64, Arc<dyn Cold>)>,
     contents: Mutex<Contents>,
 }
 
 impl ColdTier {
-    pub(crate) fn new(place: Place, generation: u64, cold: Arc<dyn Cold>, contents: Contents) -> Self {
+    pub(crate) fn new(place: ColdLocation, generation: u64, cold: Arc<dyn Cold>, contents: Contents) -> Self {
         Self { place, current: RwLock::new((generation, cold)), contents: Mutex::new(contents) }
     }
 

@@ -75,15 +75,15 @@ struct Faults {
 }
 
 /// Undo records for writes: each is an offset and the bytes that were overwritten there.
-type Covered = Vec<(usize, Vec<u8>)>;
+type UndoLog = Vec<(usize, Vec<u8>)>;
 
 /// The writes to a file that are only in the simulated page cache.
 #[derive(Debug, Default)]
 struct InMemory {
     /// To be written by the next sync.
-    dirty: Covered,
+    dirty: UndoLog,
     /// Writes whose sync failed. They are marked clean but never reached the disk.
-    lost: Covered,
+    lost: UndoLog,
 }
 
 #[derive(Debug, Default)]

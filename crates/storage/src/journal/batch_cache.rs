@@ -12,14 +12,14 @@ const BATCH_OVERHEAD_BYTES: u64 = 96;
 
 /// The most recent batches, indexed by sequence number.
 #[derive(Debug)]
-pub(crate) struct Recent {
+pub(crate) struct BatchCache {
     /// Sequence number of the oldest cached batch.
     first: u64,
     batches: VecDeque<Bytes>,
     bytes: u64,
 }
 
-impl Recent {
+impl BatchCache {
     /// Creates an empty cache whose first batch will have the number `next`.
     pub(crate) fn new(next: u64) -> Self {
         Self { first: next, batches: VecDeque::new(), bytes: 0 }
@@ -61,7 +61,7 @@ mod tests {
 
     #[test]
     fn the_oldest_go_and_what_is_not_durable_stays() {
-        let mut recent = Recent::new(10);
+        let mut recent = BatchCache::new(10);
         for n in 10..20u8 {
             recent.push(vec![n; 100].into());
         }

@@ -15,7 +15,7 @@ use bytes::Bytes;
 
 use crate::config::Options;
 use crate::error::StoreFailed;
-use crate::journal::batch_cache::Recent;
+use crate::journal::batch_cache::BatchCache;
 use crate::journal::blocks::{BLOCK, Blocks};
 use crate::journal::record::{self, HEAD_BYTES, Head};
 use crate::journal::segment::{RECORDS_AT, Segment};
@@ -28,20 +28,20 @@ const BUFFER_BYTES_MAX: usize = 16 << 20;
 
 /// Maximum backpressure delay per round when the journal is just over its size limit. Clients should see only
 /// slightly higher latency.
-const HELD_BACK_MAX: Duration = Duration::from_millis(20);
+const THROTTLE_DELAY_MAX: Duration = Duration::from_millis(20);
 
-/// Maximum number of times that `HELD_BACK_MAX` doubles, once per further excess segment. Without doubling,
+/// Maximum number of times that `THROTTLE_DELAY_MAX` doubles, once per further excess segment. Without doubling,
 /// small rounds would outrun checkpoints on a very slow disk. The longest delay stays well below an election
 /// timeout.
-const HELD_BACK_DOUBLINGS: u32 = 4;
+const THROTTLE_DOUBLINGS_MAX: u32 = 4;
 
 /// Minimum time that a durable batch stays cached, space permitting. Up-to-date readers have read it by then.
 /// It is evicted after twice this time.
-const KEPT: Duration = Duration::from_secs(5);
+const CACHE_RETENTION: Duration = Duration::from_secs(5);
 
 /// The writer thread. Runs until the store is closed and the callbacks of all submitted batches have been called.
 pub(crate) fn run(shared: &Shared, committer: &Mutex<Committer>) {
-    let (mut round, mut aging) = (Vec::new(), Aging { looked_at: Instant::now(), upto: 0 });
+    let (mut round, mut aging) = (Vec::new(), Aging { checked_at: Instant::now(), upto: 0 });
     while take_round(shared, &mut round, &mut aging) {
         let outcome = commit(committer, &round);
         for pending in round.drain(..) {
@@ -56,20 +56,20 @@ pub(crate) fn run(shared: &Shared, committer: &Mutex<Committer>) {
 
 /// Age-based eviction for the cache of recent batches.
 struct Aging {
-    looked_at: Instant,
-    /// The last batch that was durable at `looked_at`.
+    checked_at: Instant,
+    /// The last batch that was durable at `checked_at`.
     upto: u64,
 }
 
 impl Aging {
-    /// Once per `KEPT`, evicts the batches that were already durable at the previous check. Returns them, so
+    /// Once per `CACHE_RETENTION`, evicts the batches that were already durable at the previous check. Returns them, so
     /// that the caller can free them outside the store's lock.
-    fn look(&mut self, recent: &mut Recent, durable: u64, now: Instant) -> Vec<Bytes> {
-        if now < self.looked_at + KEPT {
+    fn evict_expired(&mut self, recent: &mut BatchCache, durable: u64, now: Instant) -> Vec<Bytes> {
+        if now < self.checked_at + CACHE_RETENTION {
             return Vec::new();
         }
         let old = recent.evict(self.upto, 0);
-        *self = Self { looked_at: now, upto: durable };
+        *self = Self { checked_at: now, upto: durable };
         old
     }
 }
@@ -82,13 +82,13 @@ fn take_round(shared: &Shared, round: &mut Vec<Pending>, aging: &mut Aging) -> b
             return false;
         }
         let durable = state.durable;
-        let old = aging.look(&mut state.recent, durable, Instant::now());
+        let old = aging.evict_expired(&mut state.recent, durable, Instant::now());
         state = if !old.is_empty() {
             drop(state);
             drop(old);
             shared.lock()
         } else if state.recent.bytes() > 0 {
-            shared.work.wait_for(state, KEPT).0
+            shared.work.wait_for(state, CACHE_RETENTION).0
         } else {
             shared.work.wait(state)
         };
@@ -123,13 +123,13 @@ pub(crate) fn commit(committer: &Mutex<Committer>, round: &[Pending]) -> Result<
 /// Backpressure: returns the delay for a round when checkpoints have fallen behind. Without it, sustained
 /// load above the checkpoint rate would grow the journal without bound. At two segments over the limit,
 /// writes are throttled to the checkpoint rate, and each further segment divides that rate by four.
-fn held_back(options: &Options, segments_too_many: usize, round: &[Pending]) -> Option<Duration> {
-    let late = segments_too_many.checked_sub(2)?;
+fn throttle_delay(options: &Options, excess_segments: usize, round: &[Pending]) -> Option<Duration> {
+    let late = excess_segments.checked_sub(2)?;
     let bytes: usize = round.iter().map(|pending| pending.bytes.len()).sum();
     let late = late.min(8) as u32;
-    let pace = options.checkpoint_bytes_per_second as f64 / 4f64.powi(late as i32);
-    let longest = HELD_BACK_MAX * 2u32.pow(late.saturating_sub(1).min(HELD_BACK_DOUBLINGS));
-    Some(Duration::from_secs_f64(bytes as f64 / pace).min(longest))
+    let limiter = options.checkpoint_bytes_per_second as f64 / 4f64.powi(late as i32);
+    let longest = THROTTLE_DELAY_MAX * 2u32.pow(late.saturating_sub(1).min(THROTTLE_DOUBLINGS_MAX));
+    Some(Duration::from_secs_f64(bytes as f64 / limiter).min(longest))
 }
 
 /// The journal's write position and buffer, used only by the thread that is committing.
@@ -157,10 +157,10 @@ impl Committer {
         let shared = Arc::clone(&self.shared);
         let (failed, too_many) = {
             let state = shared.lock();
-            (state.failed.clone(), state.segments_too_many(&shared.options))
+            (state.failed.clone(), state.excess_segments(&shared.options))
         };
         // Sleep before starting the round's timer, so that throttling is not mistaken for a slow disk.
-        if let Some(rest) = held_back(&shared.options, too_many, round) {
+        if let Some(rest) = throttle_delay(&shared.options, too_many, round) {
             thread::sleep(rest);
         }
         shared.counters.round_began.store(shared.micros() + 1, Relaxed);
@@ -295,26 +295,36 @@ mod tests {
 
     #[test]
     fn batches_are_given_up_when_they_are_old_and_durable() {
-        let (began, mut recent) = (Instant::now(), Recent::new(1));
-        let mut aging = Aging { looked_at: began, upto: 0 };
+        let (began, mut recent) = (Instant::now(), BatchCache::new(1));
+        let mut aging = Aging { checked_at: began, upto: 0 };
         (0..5).for_each(|_| recent.push(Bytes::from_static(b"batch")));
-        assert!(aging.look(&mut recent, 3, began + KEPT / 2).is_empty(), "it looks now and then");
-        assert!(aging.look(&mut recent, 3, began + KEPT).is_empty(), "they may have come a moment ago");
-        assert_eq!(aging.look(&mut recent, 5, began + 2 * KEPT).len(), 3, "the others were not durable then");
-        assert_eq!(aging.look(&mut recent, 5, began + 3 * KEPT).len(), 2);
+        assert!(
+            aging.evict_expired(&mut recent, 3, began + CACHE_RETENTION / 2).is_empty(),
+            "it looks now and then"
+        );
+        assert!(
+            aging.evict_expired(&mut recent, 3, began + CACHE_RETENTION).is_empty(),
+            "they may have come a moment ago"
+        );
+        assert_eq!(
+            aging.evict_expired(&mut recent, 5, began + 2 * CACHE_RETENTION).len(),
+            3,
+            "the others were not durable then"
+        );
+        assert_eq!(aging.evict_expired(&mut recent, 5, began + 3 * CACHE_RETENTION).len(), 2);
         assert_eq!(recent.bytes(), 0);
     }
 
     /// Simulates instantaneous rounds of 64 KiB and checkpoints that take `seconds_per_segment`. Returns the
     /// peak number of segments by which the journal exceeds its limit.
-    fn most_too_many(seconds_per_segment: f64) -> usize {
+    fn peak_excess(seconds_per_segment: f64) -> usize {
         let options =
             Options { segment_bytes: 256 << 10, checkpoint_bytes_per_second: 8 << 20, ..Options::default() };
         let round =
             [Pending { number: 1, bytes: vec![0; 64 << 10].into(), entries: 1, done: Box::new(|_| ()) }];
         let (mut seconds, mut moved_at, mut segments, mut most) = (0.0, 0.0, 0, 0);
         for written in 1..10_000 {
-            seconds += held_back(&options, segments, &round).map_or(0.0, |rest| rest.as_secs_f64());
+            seconds += throttle_delay(&options, segments, &round).map_or(0.0, |rest| rest.as_secs_f64());
             if segments == 0 {
                 moved_at = seconds;
             }
@@ -332,8 +342,8 @@ mod tests {
     /// each. The journal must stay bounded even then.
     #[test]
     fn the_journal_keeps_to_its_bound_however_slow_checkpoints_are() {
-        assert!(most_too_many(0.03) <= 4);
-        assert!(most_too_many(0.2) <= 7);
-        assert!(most_too_many(1.0) <= 8);
+        assert!(peak_excess(0.03) <= 4);
+        assert!(peak_excess(0.2) <= 7);
+        assert!(peak_excess(1.0) <= 8);
     }
 }

@@ -83,7 +83,7 @@ pub(crate) fn stride(body_len: usize) -> usize {
 }
 
 /// Parses and verifies the record at `offset` of a segment's bytes.
-pub(crate) fn look(segment_bytes: &[u8], offset: usize, segment: u64) -> Found {
+pub(crate) fn parse_at(segment_bytes: &[u8], offset: usize, segment: u64) -> Found {
     let Some(rest) = segment_bytes.get(offset..).filter(|rest| rest.len() >= HEAD_BYTES) else {
         return Found::End;
     };
@@ -110,7 +110,7 @@ pub(crate) fn find_after(segment_bytes: &[u8], offset: usize, segment: u64) -> O
     let mut at = (offset + 8).next_multiple_of(8);
     while at + HEAD_BYTES <= segment_bytes.len() {
         if u32_at(segment_bytes, at) == MAGIC
-            && let Found::Record(head) = look(segment_bytes, at, segment)
+            && let Found::Record(head) = parse_at(segment_bytes, at, segment)
         {
             return Some((at, head));
         }
@@ -142,8 +142,8 @@ mod tests {
         let mut bytes = head.encode().to_vec();
         bytes.extend(body);
         bytes.extend([0; 64]);
-        assert_eq!(look(&bytes, 0, 3), Found::Record(head));
-        assert!(matches!(look(&bytes, 0, 4), Found::Bad(_)));
-        assert_eq!(look(&bytes, head.stride(), 3), Found::End);
+        assert_eq!(parse_at(&bytes, 0, 3), Found::Record(head));
+        assert!(matches!(parse_at(&bytes, 0, 4), Found::Bad(_)));
+        assert_eq!(parse_at(&bytes, head.stride(), 3), Found::End);
     }
 }

@@ -22,7 +22,7 @@ const FILL_BYTES: usize = 1 << 20;
 
 /// Number of reads after which read-ahead starts. This many single-entry reads take about as long as reading
 /// an entire segment of the default size.
-const FEW_READS: u32 = 128;
+const READ_AHEAD_AFTER_READS: u32 = 128;
 /// Size of a read-ahead window.
 const WINDOW_BYTES: u64 = 256 << 10;
 
@@ -52,7 +52,7 @@ impl Segment {
     /// # Errors
     /// Returns any read error of the file.
     pub(crate) fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        if self.reads.fetch_add(1, Ordering::Relaxed) >= FEW_READS {
+        if self.reads.fetch_add(1, Ordering::Relaxed) >= READ_AHEAD_AFTER_READS {
             let window = offset / WINDOW_BYTES;
             let bit = 1 << (window % 64);
             if self.fetched.fetch_or(bit, Ordering::Relaxed) & bit == 0 {
@@ -100,7 +100,7 @@ fn encode_header(journal: u64, id: u32, bytes: u64) -> Vec<u8> {
     codec::put_u64(&mut inside, journal);
     codec::put_u64(&mut inside, u64::from(id));
     codec::put_u64(&mut inside, bytes);
-    codec::sealed(&inside)
+    codec::with_checksum(&inside)
 }
 
 pub(crate) fn read_header(file: &dyn DiskFile) -> io::Result<Header> {
@@ -113,7 +113,7 @@ pub(crate) fn read_header(file: &dyn DiskFile) -> io::Result<Header> {
 }
 
 fn parse_header(bytes: &[u8]) -> Result<Header, codec::DecodeError> {
-    let mut d = Decoder::new(codec::unsealed(bytes)?);
+    let mut d = Decoder::new(codec::strip_checksum(bytes)?);
     if d.take(8)? != MAGIC {
         return Ok(Header::Bad);
     }

@@ -15,10 +15,10 @@ use crate::state::{Shared, SpareError, State};
 const SPARES: usize = 1;
 /// Interval for polling free space and for retrying a failed spare. Another process that fills the disk needs
 /// several seconds to use up the reserve.
-const LOOK: Duration = Duration::from_secs(1);
+const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause after each chunk of zero fill. It limits the fill to about 32 MiB/s, several times a busy store's
 /// write rate.
-const FILL_REST: Duration = Duration::from_millis(30);
+const FILL_PAUSE: Duration = Duration::from_millis(30);
 /// Maximum number of retired segment files kept for reuse. Others are deleted.
 const RETIRED_MAX: usize = 2;
 
@@ -44,7 +44,7 @@ pub(crate) fn run(shared: &Shared, mut next_file: u64) {
         if let Err(e) = drop_surplus(shared) {
             tracing::warn!(error = %e, "cannot remove an old journal file");
         }
-        look_at_space(shared);
+        poll_free_space(shared);
     }
 }
 
@@ -78,7 +78,7 @@ fn wait_for_work(shared: &Shared, newest: &mut u32) -> Option<Job> {
             });
         }
         let timed_out;
-        (state, timed_out) = shared.spare_work.wait_for(state, LOOK);
+        (state, timed_out) = shared.spare_work.wait_for(state, SPACE_POLL_INTERVAL);
         if timed_out {
             if !retry_later {
                 return Some(Job { make: false, reached: None, bytes: 0, urgent: false });
@@ -143,7 +143,7 @@ fn make_new(shared: &Shared, job: &Job, id: u32, next_file: &mut u64) -> io::Res
         let state = shared.lock();
         if !job.urgent && state.spare_wanted.is_none() && !state.stopping {
             // Wait on the signal, so that a shutdown or a blocked writer can end the pause early.
-            drop(shared.spare_work.wait_for(state, FILL_REST));
+            drop(shared.spare_work.wait_for(state, FILL_PAUSE));
         }
     };
     segment::make(&*shared.disk, &name, shared.journal, id, job.bytes, &rest)
@@ -168,7 +168,7 @@ fn drop_surplus(shared: &Shared) -> io::Result<()> {
 }
 
 /// Polls the free disk space and updates the status. Called about once a second.
-fn look_at_space(shared: &Shared) {
+fn poll_free_space(shared: &Shared) {
     let free = match shared.disk.free_bytes() {
         Ok(free) => free,
         Err(error) => {
@@ -181,7 +181,7 @@ fn look_at_space(shared: &Shared) {
         (!state.spares.is_empty(), state.spare_error.is_some())
     };
     let was = shared.space.get();
-    let now = space::judge(
+    let now = space::next_status(
         was,
         free,
         shared.options.space_reserve_bytes,

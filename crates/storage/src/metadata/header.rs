@@ -40,11 +40,11 @@ impl Header {
         for text in [&self.name, &self.peer_address, &self.client_address] {
             codec::put_bytes(&mut out, text.as_bytes());
         }
-        codec::sealed(&out)
+        codec::with_checksum(&out)
     }
 
     fn decode(bytes: &[u8]) -> Result<Result<Self, u32>, codec::DecodeError> {
-        let mut d = Decoder::new(codec::unsealed(bytes)?);
+        let mut d = Decoder::new(codec::strip_checksum(bytes)?);
         if d.take(8)? != MAGIC {
             return Err(codec::DecodeError("it is no header of this software"));
         }

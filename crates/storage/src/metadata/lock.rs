@@ -9,7 +9,7 @@ use crate::error::OpenError;
 
 const FILE: &str = "LOCK";
 /// Timeout for acquiring the lock. A process that was just killed may still be closing its files.
-const WAIT: Duration = Duration::from_millis(500);
+const ACQUIRE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The directory lock, held while the store is open. The OS releases it when the process exits for any reason.
 #[derive(Debug)]
@@ -42,7 +42,7 @@ impl Lock {
         loop {
             match file.try_lock() {
                 Ok(()) => return Ok(Self { _file: file }),
-                Err(TryLockError::WouldBlock) if began.elapsed() < WAIT => {
+                Err(TryLockError::WouldBlock) if began.elapsed() < ACQUIRE_TIMEOUT => {
                     thread::sleep(Duration::from_millis(10));
                 }
                 Err(TryLockError::WouldBlock) => {

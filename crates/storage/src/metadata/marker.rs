@@ -35,7 +35,7 @@ pub(crate) struct Marker {
     /// The cold tier's current generation.
     pub(crate) cold_generation: u64,
     /// Whether the cold tier has a contents digest, which format 1 lacks. Derived from the version, not stored.
-    pub(crate) cold_is_summed: bool,
+    pub(crate) cold_has_digest: bool,
     /// The format version that was read. Writes always use the newest version.
     pub(crate) format: u32,
 }
@@ -61,12 +61,12 @@ impl Marker {
         out.push(u8::from(self.clean));
         out.push(u8::from(self.doubt));
         codec::put_u64(&mut out, self.cold_generation);
-        codec::sealed(&out)
+        codec::with_checksum(&out)
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, Unreadable> {
         let bad = |e: codec::DecodeError| Unreadable::Bad(e.to_string());
-        let mut d = Decoder::new(codec::unsealed(bytes).map_err(bad)?);
+        let mut d = Decoder::new(codec::strip_checksum(bytes).map_err(bad)?);
         if d.take(8).map_err(bad)? != MAGIC {
             return Err(Unreadable::Bad("it is no marker of this software".to_owned()));
         }
@@ -90,7 +90,7 @@ impl Marker {
                 clean: d.flag()?,
                 doubt: d.flag()?,
                 cold_generation: if format >= 2 { number(d.u64()?)? } else { 0 },
-                cold_is_summed: format >= 2,
+                cold_has_digest: format >= 2,
                 format,
             })
         };

@@ -14,20 +14,20 @@ use crate::codec::{self, Change, Decoder, Slot};
 use crate::cold::contents::Contents;
 use crate::cold::{self, Cold, Key, Meta, Tombstone};
 use crate::error::OpenError;
-use crate::index::{CLEAN, ColdGarbage, GroupIndex, Place};
+use crate::index::{CLEAN, ColdGarbage, EntryLocation, GroupIndex};
 use crate::metadata::marker::Marker;
 use crate::recovery::scan::{Replayed, ReplayedItem};
-use crate::state::{Note, Tomb};
+use crate::state::{Note, TombstoneState};
 
 /// A group's state from the cold tier, used until replay passes `meta.as_of`.
 #[derive(Debug)]
 struct Base {
     meta: Meta,
-    entries: Vec<(Place, Option<Term>)>,
+    entries: Vec<(EntryLocation, Option<Term>)>,
 }
 
 impl Base {
-    fn set(&mut self, index: LogIndex, place: Place, term: Term) {
+    fn set(&mut self, index: LogIndex, place: EntryLocation, term: Term) {
         if let Some(at) = index.0.checked_sub(self.meta.snapshot.index.0 + 1)
             && let Some(own) = self.entries.get_mut(at as usize)
         {
@@ -58,7 +58,7 @@ enum Group {
 #[derive(Debug)]
 struct DeadGroup {
     as_of: u64,
-    tomb: Tomb,
+    tomb: TombstoneState,
 }
 
 /// The state of a replay in progress.
@@ -80,7 +80,7 @@ pub(crate) struct Replay {
 #[derive(Debug)]
 pub(crate) struct Outcome {
     pub(crate) groups: GroupMap<Box<GroupIndex>>,
-    pub(crate) tombs: GroupMap<Tomb>,
+    pub(crate) tombs: GroupMap<TombstoneState>,
     pub(crate) notes: BTreeMap<String, Note>,
     pub(crate) garbage: Vec<ColdGarbage>,
     pub(crate) entries: u64,
@@ -88,7 +88,7 @@ pub(crate) struct Outcome {
 }
 
 /// A cold entry that is being reassembled from its chunks.
-struct Pieces {
+struct PartialEntry {
     group: GroupId,
     index: LogIndex,
     len: usize,
@@ -109,7 +109,7 @@ impl Replay {
         let mut tombstones: HashMap<GroupId, Tombstone> = HashMap::new();
         let mut slots: Vec<(GroupId, LogIndex, Slot)> = Vec::new();
         let (mut checkpoint, mut journal) = (0, None);
-        let mut pieces: Option<Pieces> = None;
+        let mut pieces: Option<PartialEntry> = None;
         let (mut contents, mut expected) = (Contents::default(), None);
         cold.scan(&mut |key, value| {
             let parsed = cold::parse_key(key)?;
@@ -125,7 +125,7 @@ impl Replay {
                     tombstones.insert(group, Tombstone::decode(value)?);
                 }
                 Key::Note(key) => {
-                    let value = Bytes::copy_from_slice(codec::unsealed(value)?);
+                    let value = Bytes::copy_from_slice(codec::strip_checksum(value)?);
                     self.notes.insert(key, Note { value, dirty: CLEAN });
                 }
                 Key::Checkpoint => {
@@ -139,7 +139,7 @@ impl Replay {
                 Key::Entry(group, index, 0) => {
                     self.gathered(pieces.take(), &mut slots);
                     let len = Decoder::new(value).u32()? as usize;
-                    pieces = Some(Pieces { group, index, len, bytes: value[4..].to_vec() });
+                    pieces = Some(PartialEntry { group, index, len, bytes: value[4..].to_vec() });
                 }
                 Key::Entry(group, index, _) => {
                     // Ignore surplus chunks left by a longer entry that was previously stored at this index.
@@ -162,7 +162,7 @@ impl Replay {
             Some(_) if checkpoint >= marker.checkpoint => {}
             _ => return Err(OpenError::ColdBehindMarker { found: checkpoint, expected: marker.checkpoint }),
         }
-        if expected != Some(contents) && (marker.cold_is_summed || expected.is_some()) {
+        if expected != Some(contents) && (marker.cold_has_digest || expected.is_some()) {
             if let Some(((id, index), why)) = self.unreadable.iter().min() {
                 let what = format!("entry {index} in the cold tier is damaged: {why}");
                 return Err(OpenError::Group { group: id.0, what });
@@ -180,8 +180,8 @@ impl Replay {
         Ok(contents)
     }
 
-    fn gathered(&mut self, pieces: Option<Pieces>, slots: &mut Vec<(GroupId, LogIndex, Slot)>) {
-        let Some(Pieces { group, index, bytes, len }) = pieces else { return };
+    fn gathered(&mut self, pieces: Option<PartialEntry>, slots: &mut Vec<(GroupId, LogIndex, Slot)>) {
+        let Some(PartialEntry { group, index, bytes, len }) = pieces else { return };
         self.cold_entries.push((group, index));
         let bytes = Bytes::from(bytes);
         if bytes.len() != len {
@@ -220,16 +220,18 @@ impl Replay {
                 );
                 return Err(OpenError::Group { group: id.0, what });
             }
-            self.groups
-                .insert(id, Group::Base(Base { meta, entries: vec![(Place::MISSING, None); len as usize] }));
+            self.groups.insert(
+                id,
+                Group::Base(Base { meta, entries: vec![(EntryLocation::MISSING, None); len as usize] }),
+            );
         }
         for (id, tombstone) in tombstones {
-            let tomb = Tomb { replica: tombstone.replica, dirty: CLEAN };
+            let tomb = TombstoneState { replica: tombstone.replica, dirty: CLEAN };
             self.dead.insert(id, DeadGroup { as_of: tombstone.as_of, tomb });
         }
         for (id, index, slot) in slots {
             if let Some(Group::Base(base)) = self.groups.get_mut(&id) {
-                base.set(index, Place::cold(slot.shape), slot.term);
+                base.set(index, EntryLocation::cold(slot.shape), slot.term);
             }
         }
         Ok(())
@@ -263,7 +265,7 @@ impl Replay {
             && batch <= base.meta.as_of
         {
             for (n, slot) in change.slots.iter().enumerate() {
-                let place = Place::in_batch(batch, slot.offset - batch_at, slot.shape);
+                let place = EntryLocation::in_batch(batch, slot.offset - batch_at, slot.shape);
                 base.set(change.first + n as u64, place, slot.term);
             }
             return Ok(());
@@ -294,7 +296,7 @@ impl Replay {
         if change.destroy {
             group.clear(id, &mut self.garbage);
             let older = self.dead.get(&id).map_or(CLEAN, |dead| dead.tomb.dirty);
-            let tomb = Tomb { replica: group.replica, dirty: group.dirty.min(older) };
+            let tomb = TombstoneState { replica: group.replica, dirty: group.dirty.min(older) };
             self.groups.remove(&id);
             self.dead.insert(id, DeadGroup { as_of: 0, tomb });
         }
@@ -331,7 +333,7 @@ impl Replay {
         }
         let mut garbage = self.garbage;
         for (group, index) in self.cold_entries {
-            let used = groups.get(&group).and_then(|g| g.place(index)).is_some_and(Place::is_cold);
+            let used = groups.get(&group).and_then(|g| g.place(index)).is_some_and(EntryLocation::is_cold);
             if !used {
                 garbage.push(ColdGarbage { group, range: index.0..index.0 + 1 });
             }

@@ -15,22 +15,26 @@ use crate::recovery::TornTail;
 use crate::state::LiveSegment;
 
 /// Window size for scanning a file with an unreadable header. Must be a multiple of eight.
-const NAMELESS_WINDOW_BYTES: usize = 1 << 20;
+const HEADERLESS_WINDOW_BYTES: usize = 1 << 20;
 
 /// The segment files of a store.
 #[derive(Debug)]
 pub(crate) struct Files {
     by_id: BTreeMap<u32, Arc<Segment>>,
     /// Files with an unreadable header: either partially prepared spares or corrupt segments.
-    nameless: Vec<Arc<Segment>>,
+    headerless: Vec<Arc<Segment>>,
     unfinished: Vec<String>,
     highest_number: u64,
 }
 
 impl Files {
     pub(crate) fn read(disk: &dyn Disk, marker: &Marker) -> Result<Self, OpenError> {
-        let mut files =
-            Self { by_id: BTreeMap::new(), nameless: Vec::new(), unfinished: Vec::new(), highest_number: 0 };
+        let mut files = Self {
+            by_id: BTreeMap::new(),
+            headerless: Vec::new(),
+            unfinished: Vec::new(),
+            highest_number: 0,
+        };
         for name in disk.list().map_err(OpenError::io("list", disk.place()))? {
             // Temporary metadata files have fixed names and get overwritten. Only temporary segments need cleanup.
             if name.strip_suffix(".tmp").is_some_and(|of| segment::file_number(of).is_some()) {
@@ -84,7 +88,7 @@ impl Files {
                     });
                 }
             }
-            Header::Bad => self.nameless.push(Arc::new(Segment::new(0, name, file, len))),
+            Header::Bad => self.headerless.push(Arc::new(Segment::new(0, name, file, len))),
         }
         Ok(())
     }
@@ -150,7 +154,7 @@ pub(crate) fn run(
     marker: &Marker,
     mut apply: impl FnMut(Replayed<'_>) -> Result<(), OpenError>,
 ) -> Result<Scanned, OpenError> {
-    check_nameless(files, marker)?;
+    check_headerless(files, marker)?;
     let mut segment = files.by_id.get(&marker.start_segment).ok_or_else(|| OpenError::MissingFile {
         file: format!("journal segment {}", marker.start_segment),
         rule: "MARKER says that the journal begins there",
@@ -207,7 +211,7 @@ pub(crate) fn run(
             evidence: format!("the store was closed in order after batch {}", marker.reached),
         });
     }
-    let Others { spares, retired } = others(files, marker, segment, next_batch)?;
+    let UnusedSegments { spares, retired } = others(files, marker, segment, next_batch)?;
     Ok(Scanned {
         live,
         active: Arc::clone(segment),
@@ -252,7 +256,7 @@ fn first_record(segment: &Segment) -> Result<Found, OpenError> {
     };
     let mut bytes = vec![0; len];
     segment.file.read_at(RECORDS_AT, &mut bytes).map_err(OpenError::io("read", &segment.name))?;
-    Ok(record::look(&bytes, 0, u64::from(segment.id)))
+    Ok(record::parse_at(&bytes, 0, u64::from(segment.id)))
 }
 
 fn scan_segment(
@@ -264,7 +268,7 @@ fn scan_segment(
     let segment = Arc::clone(&live.segment);
     let mut offset = RECORDS_AT as usize;
     loop {
-        match record::look(bytes, offset, u64::from(segment.id)) {
+        match record::parse_at(bytes, offset, u64::from(segment.id)) {
             Found::End => return Ok(End { offset, bad: None }),
             Found::Bad(what) => return Ok(End { offset, bad: Some(what) }),
             Found::Record(head) => {
@@ -325,10 +329,10 @@ fn replay_record(
 }
 
 /// Files with an unreadable header are harmless only if they hold no record that is needed.
-fn check_nameless(files: &Files, marker: &Marker) -> Result<(), OpenError> {
+fn check_headerless(files: &Files, marker: &Marker) -> Result<(), OpenError> {
     // Such a file can have any size, so read it in windows. They overlap, because a header may span a boundary.
-    let mut window = vec![0; NAMELESS_WINDOW_BYTES];
-    for segment in &files.nameless {
+    let mut window = vec![0; HEADERLESS_WINDOW_BYTES];
+    for segment in &files.headerless {
         let mut at = 0;
         while at < segment.bytes {
             let len = (segment.bytes - at).min(window.len() as u64) as usize;
@@ -359,16 +363,21 @@ fn heads(bytes: &[u8]) -> impl Iterator<Item = (usize, Head)> {
 }
 
 /// Segments without live data.
-struct Others {
+struct UnusedSegments {
     spares: Vec<Arc<Segment>>,
     retired: Vec<Arc<Segment>>,
 }
 
 /// Classifies the segments without live data. Spares must be empty and have consecutive ids after the active
 /// segment.
-fn others(files: &Files, marker: &Marker, active: &Segment, next_batch: u64) -> Result<Others, OpenError> {
+fn others(
+    files: &Files,
+    marker: &Marker,
+    active: &Segment,
+    next_batch: u64,
+) -> Result<UnusedSegments, OpenError> {
     let mut spares: Vec<Arc<Segment>> = Vec::new();
-    let mut retired = files.nameless.clone();
+    let mut retired = files.headerless.clone();
     retired.extend(files.by_id.range(..marker.start_segment).map(|(_, s)| Arc::clone(s)));
     for (id, segment) in files.by_id.range(active.id + 1..) {
         match first_record(segment)? {
@@ -399,5 +408,5 @@ fn others(files: &Files, marker: &Marker, active: &Segment, next_batch: u64) -> 
         }
         spares.push(Arc::clone(segment));
     }
-    Ok(Others { spares, retired })
+    Ok(UnusedSegments { spares, retired })
 }

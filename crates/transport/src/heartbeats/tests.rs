@@ -13,7 +13,7 @@ use crate::outbound::frame_builder::{FrameLimits, FrameStream};
 use crate::send_queue::{Item, QueueLimits, SendQueue};
 use crate::wire;
 
-const ENDS: Ends = Ends { from: StoreId(1), to: StoreId(2) };
+const ENDS: Endpoints = Endpoints { from: StoreId(1), to: StoreId(2) };
 
 struct NoLog;
 

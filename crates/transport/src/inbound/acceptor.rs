@@ -27,13 +27,13 @@ pub(crate) struct ReceiveCounters {
     /// The number of groups that the peer leads, as last reported.
     pub(crate) leads: AtomicU64,
     /// Arrival time of the last frame, in milliseconds since the transport started.
-    heard_ms: AtomicU64,
+    last_frame_ms: AtomicU64,
 }
 
 impl ReceiveCounters {
     /// Records the arrival of a frame.
     pub(crate) fn heard(&self, now_ms: u64) {
-        self.heard_ms.store(now_ms, Ordering::Relaxed);
+        self.last_frame_ms.store(now_ms, Ordering::Relaxed);
     }
 }
 
@@ -67,9 +67,9 @@ pub(crate) struct Acceptor {
     pub(crate) lanes: Mutex<BTreeMap<(StoreId, Lane), InboundLane>>,
     pub(crate) shares: Mutex<BTreeMap<StoreId, Arc<PeerShare>>>,
     pub(crate) streams: AtomicU64,
-    pub(crate) strangers: AtomicU64,
+    pub(crate) pending_handshakes: AtomicU64,
     /// For each store, the last incarnation that claimed its id while another process with that id was alive.
-    pub(crate) seconds: Mutex<BTreeMap<StoreId, u64>>,
+    pub(crate) duplicates: Mutex<BTreeMap<StoreId, u64>>,
     pub(crate) refusals: LogLimit,
     pub(crate) bad_frames: LogLimit,
 }
@@ -88,18 +88,18 @@ impl Acceptor {
         incarnation: u64,
     ) -> Option<u64> {
         // A live store sends a probe after an election timer plus one second of silence.
-        let patience_ms = election_timer_ms + 2000;
+        let timeout_ms = election_timer_ms + 2000;
         [Lane::Control, Lane::Log].iter().find_map(|lane| {
             let other = lanes.get(&(store, *lane)).filter(|l| l.stream.is_some() && l.identified)?;
-            let silent_ms = now_ms.saturating_sub(other.counters.heard_ms.load(Ordering::Relaxed));
-            (other.incarnation != incarnation && silent_ms <= patience_ms).then_some(other.incarnation)
+            let silent_ms = now_ms.saturating_sub(other.counters.last_frame_ms.load(Ordering::Relaxed));
+            (other.incarnation != incarnation && silent_ms <= timeout_ms).then_some(other.incarnation)
         })
     }
 
     /// Marks `incarnation` as a duplicate: another process of `store` was alive after its hello.
-    pub(crate) fn prove_second(&self, store: StoreId, incarnation: u64) {
+    pub(crate) fn mark_duplicate(&self, store: StoreId, incarnation: u64) {
         tracing::warn!(%store, "two processes run under one store id: the later one is refused from now on");
-        self.seconds.lock().unwrap_or_else(PoisonError::into_inner).insert(store, incarnation);
+        self.duplicates.lock().unwrap_or_else(PoisonError::into_inner).insert(store, incarnation);
     }
 
     /// Closes all streams of `store` and removes its entries.

@@ -8,7 +8,7 @@ use pontoon_flow::Credits;
 use tokio::sync::watch;
 
 /// Initial credit of a stream, so a new leader can send without waiting for a round trip.
-const FLOOR_BYTES: u64 = 256 << 10;
+const INITIAL_CREDIT_BYTES: u64 = 256 << 10;
 
 /// The credits of all log streams into this store.
 #[derive(Debug)]
@@ -26,7 +26,8 @@ struct Inner {
 impl CreditBook {
     /// Reserves a quarter of the budget for traffic without credits: control messages, and peers that lack the feature.
     pub(crate) fn new(receive_bytes_max: u64, message_bytes_max: u64) -> Arc<Self> {
-        let credits = Credits::new(receive_bytes_max - receive_bytes_max / 4, FLOOR_BYTES, message_bytes_max);
+        let credits =
+            Credits::new(receive_bytes_max - receive_bytes_max / 4, INITIAL_CREDIT_BYTES, message_bytes_max);
         Arc::new(Self { inner: Mutex::new(Inner { credits, streams: HashMap::new() }) })
     }
 
@@ -47,7 +48,7 @@ impl CreditBook {
 }
 
 impl Inner {
-    fn tell(&self, stream: u64, offset: u64) {
+    fn send_grant(&self, stream: u64, offset: u64) {
         if let Some(sender) = self.streams.get(&stream) {
             sender.send_replace(offset);
         }
@@ -56,7 +57,7 @@ impl Inner {
     /// Grants credit to the streams that are waiting for it.
     fn serve(&mut self) {
         while let Some((stream, offset)) = self.credits.next_grant() {
-            self.tell(stream, offset);
+            self.send_grant(stream, offset);
         }
     }
 }
@@ -104,7 +105,7 @@ impl Drop for Charge {
     fn drop(&mut self) {
         let mut inner = self.book.lock();
         if let Some(offset) = inner.credits.processed(self.stream, self.bytes) {
-            inner.tell(self.stream, offset);
+            inner.send_grant(self.stream, offset);
         }
         inner.serve();
     }

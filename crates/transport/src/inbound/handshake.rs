@@ -20,10 +20,10 @@ use crate::status::Lane;
 use crate::wire::cut;
 
 /// Maximum streams that have not sent a hello, over all connections.
-const STRANGERS_MAX: u64 = 256;
+const PENDING_HANDSHAKES_MAX: u64 = 256;
 
 /// An inbound stream whose handshake is complete. Dropping it marks its lane as disconnected.
-pub(crate) struct Greeted {
+pub(crate) struct AcceptedStream {
     shared: Arc<Shared>,
     pub(crate) store: StoreId,
     pub(crate) lane: Lane,
@@ -42,7 +42,7 @@ pub(crate) struct Greeted {
     pub(crate) ended: Option<String>,
 }
 
-impl Drop for Greeted {
+impl Drop for AcceptedStream {
     fn drop(&mut self) {
         let mut lanes = self.shared.acceptor.lock();
         if let Some(lane) = lanes.get_mut(&(self.store, self.lane))
@@ -61,18 +61,19 @@ impl Drop for Greeted {
 }
 
 /// A guard that counts a stream until it has sent its hello.
-pub(crate) struct Stranger(Arc<Shared>);
+pub(crate) struct PendingHandshake(Arc<Shared>);
 
-impl Drop for Stranger {
+impl Drop for PendingHandshake {
     fn drop(&mut self) {
-        self.0.acceptor.strangers.fetch_sub(1, Ordering::AcqRel);
+        self.0.acceptor.pending_handshakes.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
 /// Reserves a slot for a stream that has not sent its hello. Returns `None` if all slots are taken.
-pub(crate) fn stranger(shared: &Arc<Shared>) -> Option<Stranger> {
-    let guard = Stranger(Arc::clone(shared));
-    (shared.acceptor.strangers.fetch_add(1, Ordering::AcqRel) < STRANGERS_MAX).then_some(guard)
+pub(crate) fn reserve_handshake_slot(shared: &Arc<Shared>) -> Option<PendingHandshake> {
+    let guard = PendingHandshake(Arc::clone(shared));
+    (shared.acceptor.pending_handshakes.fetch_add(1, Ordering::AcqRel) < PENDING_HANDSHAKES_MAX)
+        .then_some(guard)
 }
 
 /// Checks that no other process of `store` is connected. Processes without a data-directory identity are exempt, and
@@ -80,11 +81,16 @@ pub(crate) fn stranger(shared: &Arc<Shared>) -> Option<Stranger> {
 ///
 /// # Errors
 /// Another process of the store is connected and was recently active, or this process is a proven duplicate.
-pub(crate) fn alone(shared: &Arc<Shared>, store: StoreId, claim: Option<Claim>) -> Result<(), Refusal> {
+pub(crate) fn check_no_duplicate(
+    shared: &Arc<Shared>,
+    store: StoreId,
+    claim: Option<Claim>,
+) -> Result<(), Refusal> {
     let Some(claim) = claim else { return Ok(()) };
     let acceptor = &shared.acceptor;
-    let proven = *acceptor.seconds.lock().unwrap_or_else(PoisonError::into_inner).get(&store).unwrap_or(&0)
-        == claim.incarnation;
+    let proven =
+        *acceptor.duplicates.lock().unwrap_or_else(PoisonError::into_inner).get(&store).unwrap_or(&0)
+            == claim.incarnation;
     if proven {
         return Err((
             pb::Refusal::Fenced,
@@ -110,7 +116,7 @@ fn clocks(shared: &Shared) -> (u64, u64) {
 }
 
 /// Registers the stream of an accepted process. Closes the lane's older stream, and all streams of an older process.
-fn greet(shared: &Arc<Shared>, hello: pb::Hello, lane: Lane) -> Result<Greeted, Refusal> {
+fn register_stream(shared: &Arc<Shared>, hello: pb::Hello, lane: Lane) -> Result<AcceptedStream, Refusal> {
     let acceptor = &shared.acceptor;
     let store = StoreId(hello.store);
     let stream = acceptor.streams.fetch_add(1, Ordering::Relaxed);
@@ -175,7 +181,7 @@ fn greet(shared: &Arc<Shared>, hello: pb::Hello, lane: Lane) -> Result<Greeted, 
     peer.control.heard(hello.incarnation);
     shared.inbound.advertised(store, &advertise);
     peer.log.heard(hello.incarnation);
-    Ok(Greeted {
+    Ok(AcceptedStream {
         shared: Arc::clone(shared),
         store,
         lane,
@@ -203,25 +209,25 @@ fn duplicate(store: StoreId) -> Refusal {
 }
 
 /// Validates a hello and registers the stream. No message from the process is delivered before this succeeds.
-pub(crate) async fn welcome(
+pub(crate) async fn accept_hello(
     shared: &Arc<Shared>,
     hello: pb::Hello,
     lanes: &[Lane],
-) -> Result<Greeted, Refusal> {
+) -> Result<AcceptedStream, Refusal> {
     let lane = check_hello(shared, &hello, lanes)?;
     let store = StoreId(hello.store);
     let claim = Claim::from_wire(hello.lineage, hello.incarnation);
-    if let Err(refusal) = alone(shared, store, claim) {
+    if let Err(refusal) = check_no_duplicate(shared, store, claim) {
         // Reject a stale process permanently, so that it does not retry forever.
         return Err(match shared.meet(store, claim).await {
             Err(PeerRejected { final_: true, reason }) => (pb::Refusal::Fenced, reason),
             _ => refusal,
         });
     }
-    shared.meet(store, claim).await.map_err(|unwelcome| {
-        (if unwelcome.final_ { pb::Refusal::Fenced } else { pb::Refusal::Busy }, unwelcome.reason)
+    shared.meet(store, claim).await.map_err(|rejection| {
+        (if rejection.final_ { pb::Refusal::Fenced } else { pb::Refusal::Busy }, rejection.reason)
     })?;
-    greet(shared, hello, lane)
+    register_stream(shared, hello, lane)
 }
 
 pub(crate) fn check_hello(shared: &Shared, hello: &pb::Hello, lanes: &[Lane]) -> Result<Lane, Refusal> {

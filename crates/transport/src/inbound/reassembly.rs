@@ -17,15 +17,15 @@ use pontoon_raft_core::types::{GroupId, StoreId};
 use crate::error::WireError;
 use crate::inbound::credit_book::Account;
 use crate::inbound::receive_budget::{PeerShare, ReceiveBudget, ReceivePermit, charge_bytes};
-use crate::send_queue::LARGE_MAX;
-use crate::wire::fragments::{Whole, whole};
-use crate::wire::{self, Ends};
+use crate::send_queue::FRAGMENTED_MESSAGES_MAX;
+use crate::wire::fragments::{Reassembled, whole};
+use crate::wire::{self, Endpoints};
 
 /// Maximum amount by which a message's encoding may exceed its credit charge, for headers that are not charged.
 const SLACK_BYTES: u64 = 64 << 10;
 
 /// The largest message that [`pass_gate`] accepts.
-const GATE_BYTES_MAX: u64 = 16 << 20;
+const FUZZ_MESSAGE_BYTES_MAX: u64 = 16 << 20;
 
 /// A partially received message.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ struct Partial {
     of: pb::PieceOf,
     total: usize,
     /// Bytes received so far, including discarded ones.
-    come: usize,
+    received: usize,
     data: Vec<u8>,
     charge: u64,
     /// Whether the message is being discarded because the budget was full. That happens only to messages sent without
@@ -45,7 +45,7 @@ struct Partial {
 
 /// The accounts to which one stream's bytes are charged.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Purse<'a> {
+pub(crate) struct ChargeAccounts<'a> {
     pub(crate) budget: &'a Arc<ReceiveBudget>,
     pub(crate) share: &'a Arc<PeerShare>,
     pub(crate) account: Option<&'a Account>,
@@ -57,7 +57,7 @@ pub(crate) enum Added {
     /// The message is still incomplete.
     Part,
     /// The message is complete.
-    Whole(Box<Whole>, ReceivePermit),
+    Reassembled(Box<Reassembled>, ReceivePermit),
     /// The message is complete, but was discarded because the budget was full.
     Dropped,
 }
@@ -96,37 +96,37 @@ impl Assembler {
     pub(crate) fn add(
         &mut self,
         piece: &pb::Piece,
-        ends: Ends,
-        purse: Purse<'_>,
+        ends: Endpoints,
+        accounts: ChargeAccounts<'_>,
     ) -> Result<Added, WireError> {
         if piece.data.is_empty() {
             return Err(bad("holds nothing"));
         }
         let at = match self.partial.iter().position(|partial| partial.number == piece.message) {
             Some(at) => at,
-            None => self.begin(piece, purse)?,
+            None => self.begin(piece, accounts)?,
         };
         let partial = &mut self.partial[at];
-        if piece.offset != partial.come as u64 {
+        if piece.offset != partial.received as u64 {
             return Err(bad("does not follow the one before it"));
         }
-        if piece.data.len() > partial.total - partial.come {
+        if piece.data.len() > partial.total - partial.received {
             return Err(bad("goes beyond the end of its message"));
         }
-        partial.take(&piece.data, purse);
-        if partial.come < partial.total {
+        partial.take(&piece.data, accounts);
+        if partial.received < partial.total {
             return Ok(Added::Part);
         }
         self.partial.swap_remove(at).finish(ends)
     }
 
     /// Starts a new message and returns its index in `partial`.
-    fn begin(&mut self, piece: &pb::Piece, purse: Purse<'_>) -> Result<usize, WireError> {
+    fn begin(&mut self, piece: &pb::Piece, accounts: ChargeAccounts<'_>) -> Result<usize, WireError> {
         if piece.message <= self.last {
             return Err(bad("is of a message that is over"));
         }
-        if self.partial.len() >= LARGE_MAX {
-            return Err(WireError::TooMany { what: "unfinished messages", max: LARGE_MAX });
+        if self.partial.len() >= FRAGMENTED_MESSAGES_MAX {
+            return Err(WireError::TooMany { what: "unfinished messages", max: FRAGMENTED_MESSAGES_MAX });
         }
         let total = usize::try_from(piece.total).ok().filter(|total| *total <= self.message_bytes_max);
         let total = total.ok_or(WireError::OutOfRange {
@@ -136,9 +136,9 @@ impl Assembler {
             max: self.message_bytes_max as u64,
         })?;
         let of = piece.of();
-        let mut permit = purse.budget.take(purse.share, 0, None);
+        let mut permit = accounts.budget.take(accounts.share, 0, None);
         if of == pb::PieceOf::Append
-            && let Some(account) = purse.account
+            && let Some(account) = accounts.account
         {
             let charge = account
                 .received(piece.charge)
@@ -156,7 +156,7 @@ impl Assembler {
             number: piece.message,
             of,
             total,
-            come: 0,
+            received: 0,
             data,
             charge: piece.charge,
             dropped: false,
@@ -167,13 +167,13 @@ impl Assembler {
 }
 
 impl Partial {
-    fn take(&mut self, data: &[u8], purse: Purse<'_>) {
-        self.come += data.len();
+    fn take(&mut self, data: &[u8], accounts: ChargeAccounts<'_>) {
+        self.received += data.len();
         if self.dropped {
             return;
         }
         let has_credit = self.permit.has_credit();
-        if !has_credit && !purse.budget.has_room(purse.share, data.len() as u64, false) {
+        if !has_credit && !accounts.budget.has_room(accounts.share, data.len() as u64, false) {
             (self.dropped, self.data, self.permit) = (true, Vec::new(), ReceivePermit::default());
             return;
         }
@@ -186,12 +186,12 @@ impl Partial {
         self.data.extend_from_slice(data);
     }
 
-    fn finish(mut self, ends: Ends) -> Result<Added, WireError> {
+    fn finish(mut self, ends: Endpoints) -> Result<Added, WireError> {
         if self.dropped {
             return Ok(Added::Dropped);
         }
         let whole = whole(self.of, Bytes::from(self.data), ends)?;
-        if let Whole::Append(_, message) = &whole {
+        if let Reassembled::Append(_, message) = &whole {
             let charge = charge_bytes(message);
             if self.permit.has_credit() && charge != self.charge {
                 return Err(bad("began a message with another charge than it has"));
@@ -199,7 +199,7 @@ impl Partial {
             let rest = charge.saturating_sub(self.permit.bytes());
             self.permit.grow(rest);
         }
-        Ok(Added::Whole(Box::new(whole), self.permit))
+        Ok(Added::Reassembled(Box::new(whole), self.permit))
     }
 }
 
@@ -209,14 +209,14 @@ impl Partial {
 /// # Errors
 /// The frame is invalid.
 pub fn pass_gate(encoded: Bytes, from: StoreId, to: StoreId) -> Result<Vec<(GroupId, Message)>, WireError> {
-    let ends = Ends { from, to };
+    let ends = Endpoints { from, to };
     let mut frame = wire::open(&encoded, ends)?;
-    let (budget, share) = (Arc::new(ReceiveBudget::new(GATE_BYTES_MAX)), Arc::default());
-    let purse = Purse { budget: &budget, share: &share, account: None };
-    let mut assembler = Assembler::new(usize::try_from(GATE_BYTES_MAX).unwrap_or(usize::MAX));
+    let (budget, share) = (Arc::new(ReceiveBudget::new(FUZZ_MESSAGE_BYTES_MAX)), Arc::default());
+    let accounts = ChargeAccounts { budget: &budget, share: &share, account: None };
+    let mut assembler = Assembler::new(usize::try_from(FUZZ_MESSAGE_BYTES_MAX).unwrap_or(usize::MAX));
     for piece in &frame.pieces {
-        if let Added::Whole(whole, _) = assembler.add(piece, ends, purse)?
-            && let Whole::Append(group, message) = *whole
+        if let Added::Reassembled(whole, _) = assembler.add(piece, ends, accounts)?
+            && let Reassembled::Append(group, message) = *whole
         {
             frame.messages.push((group, message));
         }

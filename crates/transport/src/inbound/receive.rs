@@ -19,18 +19,18 @@ use tonic::Status;
 use crate::api::{FEATURE_CREDITS, ProposalOutcome, ProposalReply, RelayedProposal};
 use crate::error::WireError;
 use crate::grpc_framing::Frames;
-use crate::inbound::handshake::{Greeted, stranger, welcome};
-use crate::inbound::reassembly::{Added, Assembler, Purse};
+use crate::inbound::handshake::{AcceptedStream, accept_hello, reserve_handshake_slot};
+use crate::inbound::reassembly::{Added, Assembler, ChargeAccounts};
 use crate::inbound::receive_budget::{MESSAGE_CHARGE_BYTES, ReceivePermit, charge_bytes};
 use crate::outbound::dial::PROTOCOL_VERSION;
 use crate::send_queue::Item;
 use crate::shared::Shared;
 use crate::status::Lane;
-use crate::wire::fragments::Whole;
-use crate::wire::{self, Ends, Frame};
+use crate::wire::fragments::Reassembled;
+use crate::wire::{self, Endpoints, Frame};
 
 /// Timeout for the hello of a new stream.
-const HELLO_PATIENCE: Duration = Duration::from_secs(5);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum replies queued for a peer that is not reading them.
 const REPLIES_MAX: usize = 16;
@@ -53,8 +53,8 @@ pub(crate) fn start(shared: Arc<Shared>, frames: Frames) -> ReceiverStream<Resul
     let (replies, stream) = mpsc::channel(REPLIES_MAX);
     tokio::spawn(async move {
         let mut frames = frames;
-        if let Some((greeted, credit)) = hello(&shared, &mut frames, &replies).await {
-            serve(&shared, greeted, credit, frames, replies).await;
+        if let Some((accepted_stream, credit)) = hello(&shared, &mut frames, &replies).await {
+            serve(&shared, accepted_stream, credit, frames, replies).await;
         }
     });
     ReceiverStream::new(stream)
@@ -64,19 +64,19 @@ async fn hello(
     shared: &Arc<Shared>,
     frames: &mut Frames,
     replies: &Replies,
-) -> Option<(Greeted, Option<watch::Receiver<u64>>)> {
-    let place = stranger(shared);
+) -> Option<(AcceptedStream, Option<watch::Receiver<u64>>)> {
+    let place = reserve_handshake_slot(shared);
     let first = tokio::select! {
         biased;
         () = shared.stop.cancelled() => return None,
-        first = timeout(HELLO_PATIENCE, frames.next()) => first,
+        first = timeout(HELLO_TIMEOUT, frames.next()) => first,
     };
     let (who, mut checked) = match first {
         Ok(Ok(Some(encoded))) => match wire::hello(&encoded) {
             Some(hello) => {
                 let who = (hello.store, wire::cut(hello.name.clone()));
                 let checked = if place.is_some() {
-                    welcome(shared, hello, &[Lane::Control, Lane::Log]).await
+                    accept_hello(shared, hello, &[Lane::Control, Lane::Log]).await
                 } else {
                     Err((pb::Refusal::Busy, "too many streams without a hello".to_owned()))
                 };
@@ -106,12 +106,12 @@ async fn hello(
         lineage: shared.lineage(),
     };
     let mut credit = None;
-    if let Ok(greeted) = &mut checked
-        && greeted.lane == Lane::Log
-        && greeted.features & FEATURE_CREDITS != 0
+    if let Ok(accepted_stream) = &mut checked
+        && accepted_stream.lane == Lane::Log
+        && accepted_stream.features & FEATURE_CREDITS != 0
     {
         let (account, heard) = shared.credits.open();
-        greeted.account = Some(account);
+        accepted_stream.account = Some(account);
         credit = Some(heard);
     }
     let reply = pb::LaneReply {
@@ -122,7 +122,7 @@ async fn hello(
     // The channel is new and empty.
     let _ = replies.try_send(Ok(reply));
     match checked {
-        Ok(greeted) => Some((greeted, credit)),
+        Ok(accepted_stream) => Some((accepted_stream, credit)),
         Err((refusal, reason)) => {
             if let Some(left_out) = shared.acceptor.refusals.allow() {
                 tracing::warn!(store = %StoreId(who.0), name = who.1, refusal = refusal.as_str_name(), reason,
@@ -135,12 +135,12 @@ async fn hello(
 
 async fn serve(
     shared: &Arc<Shared>,
-    mut greeted: Greeted,
+    mut accepted_stream: AcceptedStream,
     mut credit: Option<watch::Receiver<u64>>,
     mut frames: Frames,
     replies: Replies,
 ) {
-    let ends = Ends { from: greeted.store, to: shared.config.store };
+    let ends = Endpoints { from: accepted_stream.store, to: shared.config.store };
     let mut reader = Reader {
         frames: 1,
         unacknowledged: 0,
@@ -149,44 +149,44 @@ async fn serve(
         bad: 0,
         assembler: Assembler::new(shared.config.limits.message_bytes_max),
     };
-    let stop = greeted.stop.clone();
+    let stop = accepted_stream.stop.clone();
     let mut stopped = pin!(stop.cancelled());
     let ended = loop {
         // A live dialer probes after an election timer plus one second of silence. Allow more than four times that.
-        let patience = Duration::from_millis(*shared.election_timer.borrow()) * 4 + Duration::from_secs(9);
+        let idle_limit = Duration::from_millis(*shared.election_timer.borrow()) * 4 + Duration::from_secs(9);
         let next = tokio::select! {
             biased;
             () = &mut stopped => break "closed here: replaced by a newer stream, or no longer a peer".to_owned(),
-            next = timeout(patience, frames.next()) => next,
+            next = timeout(idle_limit, frames.next()) => next,
             more = changed(&mut credit) => {
                 reader.credit = Some(more);
                 continue;
             }
             // No frame is ready, so send the pending reply.
-            Ok(_) = replies.reserve(), if reader.owes() => {
+            Ok(_) = replies.reserve(), if reader.is_reply_due() => {
                 reader.reply(&replies);
                 continue;
             }
         };
         match next {
             Ok(Ok(Some(encoded))) => {
-                let frame = match reader.check(shared, &greeted, ends, &encoded) {
+                let frame = match reader.check(shared, &accepted_stream, ends, &encoded) {
                     Ok(frame) => frame,
                     Err(why) => break why,
                 };
                 if let Some(taken) = frame {
-                    if !greeted.admitted && taken.matters() {
+                    if !accepted_stream.admitted && taken.needs_admission() {
                         let admitted = tokio::select! {
                             biased;
                             () = &mut stopped => break "closed here while it was being admitted".to_owned(),
-                            admitted = shared.admit(greeted.store, greeted.claim) => admitted,
+                            admitted = shared.admit(accepted_stream.store, accepted_stream.claim) => admitted,
                         };
-                        if let Err(unwelcome) = admitted {
-                            break format!("closed here: {unwelcome}");
+                        if let Err(rejection) = admitted {
+                            break format!("closed here: {rejection}");
                         }
-                        greeted.admitted = true;
+                        accepted_stream.admitted = true;
                     }
-                    deliver(shared, &greeted, taken);
+                    deliver(shared, &accepted_stream, taken);
                 }
                 if let Some(credit) = credit.as_mut().filter(|credit| credit.has_changed().unwrap_or(false)) {
                     reader.credit = Some(*credit.borrow_and_update());
@@ -197,11 +197,11 @@ async fn serve(
             }
             Ok(Ok(None)) => break "the peer ended the stream".to_owned(),
             Ok(Err(status)) => break wire::cut(status.message().to_owned()),
-            Err(_) => break format!("silent for {patience:?}"),
+            Err(_) => break format!("silent for {idle_limit:?}"),
         }
     };
-    tracing::debug!(store = %greeted.store, lane = %greeted.lane, why = ended, "inbound stream over");
-    greeted.ended = Some(ended);
+    tracing::debug!(store = %accepted_stream.store, lane = %accepted_stream.lane, why = ended, "inbound stream over");
+    accepted_stream.ended = Some(ended);
 }
 
 /// Waits for the next credit grant, and returns its offset.
@@ -232,17 +232,17 @@ struct Reader {
 
 /// A validated frame, and the fragmented messages that it completed.
 #[derive(Default)]
-struct Taken {
+struct ValidatedFrame {
     frame: Frame,
     wholes: Vec<(GroupId, Message, ReceivePermit)>,
     /// Number of fragmented messages dropped because the budget was full.
     dropped: u64,
 }
 
-impl Taken {
+impl ValidatedFrame {
     /// Returns whether delivery requires the host to admit the process first. A snapshot request counts, because its
     /// group may be idle and send no Raft message.
-    fn matters(&self) -> bool {
+    fn needs_admission(&self) -> bool {
         !self.frame.messages.is_empty() || !self.wholes.is_empty() || !self.frame.states_wanted.is_empty()
     }
 }
@@ -255,23 +255,23 @@ impl Reader {
     fn check(
         &mut self,
         shared: &Arc<Shared>,
-        greeted: &Greeted,
-        ends: Ends,
+        accepted_stream: &AcceptedStream,
+        ends: Endpoints,
         encoded: &Bytes,
-    ) -> Result<Option<Taken>, String> {
+    ) -> Result<Option<ValidatedFrame>, String> {
         let bytes = encoded.len();
         self.frames += 1;
         self.unacknowledged += bytes;
-        let counters = &greeted.counters;
+        let counters = &accepted_stream.counters;
         counters.heard(shared.now_ms());
         counters.frames.fetch_add(1, Ordering::Relaxed);
         counters.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         // A stream with credits or fragments cannot skip an invalid frame, because its charge and its fragments are
         // unknown.
-        let mut goes_on = greeted.account.is_none() && self.assembler.is_empty();
+        let mut goes_on = accepted_stream.account.is_none() && self.assembler.is_empty();
         let frame = wire::open(encoded, ends).and_then(|frame| {
             goes_on &= frame.pieces.is_empty();
-            self.assemble(shared, greeted, ends, frame)
+            self.assemble(shared, accepted_stream, ends, frame)
         });
         let taken = match frame {
             Ok(taken) => taken,
@@ -279,7 +279,7 @@ impl Reader {
                 counters.refused_frames.fetch_add(1, Ordering::Relaxed);
                 self.bad += 1;
                 if let Some(left_out) = shared.acceptor.bad_frames.allow() {
-                    tracing::warn!(store = %greeted.store, lane = %greeted.lane, %error, left_out, "refused a frame");
+                    tracing::warn!(store = %accepted_stream.store, lane = %accepted_stream.lane, %error, left_out, "refused a frame");
                 }
                 if !goes_on {
                     return Err(format!("closed here: a bad frame: {error}"));
@@ -304,24 +304,27 @@ impl Reader {
     fn assemble(
         &mut self,
         shared: &Arc<Shared>,
-        greeted: &Greeted,
-        ends: Ends,
+        accepted_stream: &AcceptedStream,
+        ends: Endpoints,
         mut frame: Frame,
-    ) -> Result<Taken, WireError> {
+    ) -> Result<ValidatedFrame, WireError> {
         let pieces = std::mem::take(&mut frame.pieces);
-        let mut taken = Taken { frame, ..Taken::default() };
-        if !pieces.is_empty() && greeted.lane != Lane::Log {
+        let mut taken = ValidatedFrame { frame, ..ValidatedFrame::default() };
+        if !pieces.is_empty() && accepted_stream.lane != Lane::Log {
             return Err(WireError::Piece { why: "is on a lane that has none" });
         }
-        let purse =
-            Purse { budget: &shared.budget, share: &greeted.share, account: greeted.account.as_ref() };
+        let accounts = ChargeAccounts {
+            budget: &shared.budget,
+            share: &accepted_stream.share,
+            account: accepted_stream.account.as_ref(),
+        };
         for piece in pieces {
-            match self.assembler.add(&piece, ends, purse)? {
+            match self.assembler.add(&piece, ends, accounts)? {
                 Added::Part => {}
-                Added::Whole(whole, permit) => match *whole {
-                    Whole::Append(group, message) => taken.wholes.push((group, message, permit)),
+                Added::Reassembled(whole, permit) => match *whole {
+                    Reassembled::Append(group, message) => taken.wholes.push((group, message, permit)),
                     // Drop its permit: it is charged again with the frame's other proposals.
-                    Whole::Proposal(proposal) => taken.frame.proposals.push(proposal),
+                    Reassembled::Proposal(proposal) => taken.frame.proposals.push(proposal),
                 },
                 Added::Dropped => taken.dropped += 1,
             }
@@ -330,7 +333,7 @@ impl Reader {
     }
 
     /// Returns whether a reply is due.
-    fn owes(&self) -> bool {
+    fn is_reply_due(&self) -> bool {
         self.pong.is_some() || self.credit.is_some() || self.unacknowledged >= ACKNOWLEDGE_BYTES
     }
 
@@ -350,8 +353,8 @@ impl Reader {
     }
 }
 
-fn deliver(shared: &Arc<Shared>, greeted: &Greeted, taken: Taken) {
-    let Taken { frame, wholes, dropped: _ } = taken;
+fn deliver(shared: &Arc<Shared>, accepted_stream: &AcceptedStream, taken: ValidatedFrame) {
+    let ValidatedFrame { frame, wholes, dropped: _ } = taken;
     let Frame {
         mut messages,
         proposals,
@@ -365,61 +368,61 @@ fn deliver(shared: &Arc<Shared>, greeted: &Greeted, taken: Taken) {
         ping: _,
         pieces: _,
     } = frame;
-    if let Some(account) = greeted.account.as_ref().filter(|_| wants > 0) {
+    if let Some(account) = accepted_stream.account.as_ref().filter(|_| wants > 0) {
         account.wants(wants);
     }
     // Ignore this until the host has admitted the process as that store.
-    if reached > 0 && greeted.admitted {
-        shared.inbound.reached(greeted.store, reached);
+    if reached > 0 && accepted_stream.admitted {
+        shared.inbound.reached(accepted_stream.store, reached);
     }
-    if greeted.lane == Lane::Control
-        && greeted.admitted
-        && greeted.counters.disk_waits_ms.swap(disk_waits_ms, Ordering::Relaxed) != disk_waits_ms
+    if accepted_stream.lane == Lane::Control
+        && accepted_stream.admitted
+        && accepted_stream.counters.disk_waits_ms.swap(disk_waits_ms, Ordering::Relaxed) != disk_waits_ms
     {
-        shared.inbound.disk_waits(greeted.store, Duration::from_millis(disk_waits_ms));
+        shared.inbound.disk_waits(accepted_stream.store, Duration::from_millis(disk_waits_ms));
     }
-    if greeted.lane == Lane::Control && greeted.admitted {
-        greeted.counters.leads.store(leads, Ordering::Relaxed);
+    if accepted_stream.lane == Lane::Control && accepted_stream.admitted {
+        accepted_stream.counters.leads.store(leads, Ordering::Relaxed);
     }
-    if !reports.is_empty() && greeted.admitted {
-        shared.inbound.reports(greeted.store, reports);
+    if !reports.is_empty() && accepted_stream.admitted {
+        shared.inbound.reports(accepted_stream.store, reports);
     }
-    if !states_wanted.is_empty() && greeted.admitted {
-        shared.inbound.states_wanted(greeted.store, states_wanted);
+    if !states_wanted.is_empty() && accepted_stream.admitted {
+        shared.inbound.states_wanted(accepted_stream.store, states_wanted);
     }
     if !replies.is_empty() {
-        shared.inbound.proposal_replies(greeted.store, replies);
+        shared.inbound.proposal_replies(accepted_stream.store, replies);
     }
     if !proposals.is_empty() {
-        take_proposals(shared, greeted, proposals);
+        take_proposals(shared, accepted_stream, proposals);
     }
     if !messages.is_empty() {
         let before = messages.len();
-        let permit = admit(shared, greeted, &mut messages);
+        let permit = admit(shared, accepted_stream, &mut messages);
         let dropped = before - messages.len();
         if dropped > 0 {
-            greeted.counters.dropped.fetch_add(dropped as u64, Ordering::Relaxed);
+            accepted_stream.counters.dropped.fetch_add(dropped as u64, Ordering::Relaxed);
         }
         if !messages.is_empty() {
-            shared.inbound.receive(greeted.store, messages, permit);
+            shared.inbound.receive(accepted_stream.store, messages, permit);
         }
     }
     // Reassembled messages were charged to the budget as they arrived.
     for (group, message, permit) in wholes {
-        shared.inbound.receive(greeted.store, vec![(group, message)], permit);
+        shared.inbound.receive(accepted_stream.store, vec![(group, message)], permit);
     }
 }
 
 /// Delivers proposals to the host, or rejects them as overloaded if the receive budget is full.
-fn take_proposals(shared: &Arc<Shared>, greeted: &Greeted, proposals: Vec<RelayedProposal>) {
+fn take_proposals(shared: &Arc<Shared>, accepted_stream: &AcceptedStream, proposals: Vec<RelayedProposal>) {
     let bytes: u64 = proposals.iter().map(|p| MESSAGE_CHARGE_BYTES + p.data.len() as u64).sum();
-    if shared.budget.has_room(&greeted.share, bytes, false) {
-        let permit = shared.budget.take(&greeted.share, bytes, None);
-        shared.inbound.proposals(greeted.store, proposals, permit);
+    if shared.budget.has_room(&accepted_stream.share, bytes, false) {
+        let permit = shared.budget.take(&accepted_stream.share, bytes, None);
+        shared.inbound.proposals(accepted_stream.store, proposals, permit);
         return;
     }
-    greeted.counters.dropped.fetch_add(proposals.len() as u64, Ordering::Relaxed);
-    if let Some(peer) = shared.peer(greeted.store) {
+    accepted_stream.counters.dropped.fetch_add(proposals.len() as u64, Ordering::Relaxed);
+    if let Some(peer) = shared.peer(accepted_stream.store) {
         let overloaded = |p: RelayedProposal| {
             Item::Reply(ProposalReply {
                 group: p.group,
@@ -436,24 +439,28 @@ fn take_proposals(shared: &Arc<Shared>, greeted: &Greeted, proposals: Vec<Relaye
 
 /// Reserves budget for the messages. If it is insufficient, appends with entries are dropped first, because their
 /// leader retransmits them.
-fn admit(shared: &Arc<Shared>, greeted: &Greeted, messages: &mut Vec<(GroupId, Message)>) -> ReceivePermit {
+fn admit(
+    shared: &Arc<Shared>,
+    accepted_stream: &AcceptedStream,
+    messages: &mut Vec<(GroupId, Message)>,
+) -> ReceivePermit {
     let budget = &shared.budget;
     let all: u64 = messages.iter().map(|(_, m)| charge_bytes(m)).sum();
     // Messages within the sender's credit are always accepted. A sender that exceeds it is treated as having no
     // credits.
-    if let Some(charge) = greeted.account.as_ref().and_then(|account| account.received(all)) {
-        return budget.take(&greeted.share, all, Some(charge));
+    if let Some(charge) = accepted_stream.account.as_ref().and_then(|account| account.received(all)) {
+        return budget.take(&accepted_stream.share, all, Some(charge));
     }
-    if budget.has_room(&greeted.share, all, false) {
-        return budget.take(&greeted.share, all, None);
+    if budget.has_room(&accepted_stream.share, all, false) {
+        return budget.take(&accepted_stream.share, all, None);
     }
     messages.retain(
         |(_, m)| !matches!(&m.body, Body::AppendEntries(a) if a.entries != Entries::Inline(Vec::new())),
     );
     let rest = MESSAGE_CHARGE_BYTES * messages.len() as u64;
-    if !budget.has_room(&greeted.share, rest, true) {
+    if !budget.has_room(&accepted_stream.share, rest, true) {
         messages.clear();
         return ReceivePermit::default();
     }
-    budget.take(&greeted.share, rest, None)
+    budget.take(&accepted_stream.share, rest, None)
 }

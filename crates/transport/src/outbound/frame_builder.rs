@@ -22,13 +22,15 @@ use tokio_stream::Stream;
 use crate::api::{EntrySource, FEATURE_FRAGMENTS, FEATURE_STATES, OnDisk, RelayedProposal};
 use crate::heartbeats::{self, BEAT_BYTES, Beat};
 use crate::inbound::receive_budget::{MESSAGE_CHARGE_BYTES, charge};
-use crate::send_queue::{Content, Helping, Item, KEEP_CAPACITY, Large, PIECE_BYTES, SendQueue, Sent};
+use crate::send_queue::{
+    Content, FRAGMENT_BYTES_MAX, FrameInput, Item, KEEP_CAPACITY, Large, SendQueue, Sent,
+};
 use crate::wire;
 use crate::wire::outgoing::Outgoing;
 use reads::{Interval, Reads};
 
 /// Disk waits longer than this are reported to peers. It is well above a normal sync or a brief hiccup.
-const DISK_WAITS_LONG: Duration = Duration::from_millis(100);
+const DISK_STALL_REPORT_MIN: Duration = Duration::from_millis(100);
 
 /// Approximate encoding overhead of one message.
 const MESSAGE_BYTES: usize = 48;
@@ -53,19 +55,19 @@ pub(crate) struct FrameStream {
     reads: Reads,
     limits: FrameLimits,
     sent: Sent,
-    shares: Shares,
+    shares: GroupQuanta,
 }
 
 /// The bytes that each group has sent in the current round.
 #[derive(Debug, Default)]
-struct Shares {
+struct GroupQuanta {
     round: u64,
     had: GroupMap<usize>,
     /// Groups that may send no more in this round, because they started a fragmented message.
     over: Vec<GroupId>,
 }
 
-impl Shares {
+impl GroupQuanta {
     /// Resets the quanta if `round` is a new round.
     fn in_round(&mut self, round: u64) {
         if self.round != round {
@@ -103,14 +105,14 @@ impl FrameStream {
             reads: Reads::new(entries),
             limits,
             sent: Sent::default(),
-            shares: Shares::default(),
+            shares: GroupQuanta::default(),
         }
     }
 
     /// Builds a frame from `content` and further queued items. Returns `None` if all items were stale or the first did
     /// not fit.
     fn build(&mut self, content: Content) -> Option<Outgoing> {
-        let Content { ping, wants, batch, pieces_bytes_max, room, features } = content;
+        let Content { ping, wants, batch, fragment_bytes_max, room, features } = content;
         // A frame reserved for fragments takes no items.
         let takes_items = !batch.items.is_empty();
         if takes_items {
@@ -125,7 +127,7 @@ impl FrameStream {
             bytes: 0,
             limits: FrameLimits { several: self.limits.several.min(room.bytes), ..self.limits },
             large: if features & FEATURE_FRAGMENTS != 0 { self.limits.several } else { usize::MAX },
-            any_one: room.any_one,
+            allows_oversized: room.allows_oversized,
             credit: room.credit,
             features,
             queue: &self.queue,
@@ -160,7 +162,7 @@ impl FrameStream {
         };
         // Add no fragments if an item is waiting for window space, because they would use it.
         if rest.is_none() || frame.sent.starved.is_some() {
-            frame.add_pieces(pieces_bytes_max);
+            frame.add_fragments(fragment_bytes_max);
         }
         let Builder { frame: mut built, messages, bytes, credit, .. } = frame;
         self.sent.messages += messages as u64;
@@ -171,7 +173,7 @@ impl FrameStream {
         // Read this after taking the items, so that it covers the durable state on which they depend.
         built.rest.reached = self.reads.source().durable();
         let waits = self.reads.source().disk_waits();
-        if waits >= DISK_WAITS_LONG {
+        if waits >= DISK_STALL_REPORT_MIN {
             built.rest.disk_waits_ms = u64::try_from(waits.as_millis()).unwrap_or(u64::MAX);
         }
         built.rest.leads = self.reads.source().leads();
@@ -187,7 +189,7 @@ impl FrameStream {
 
 impl FrameStream {
     /// Frees the buffers of large frames while the stream is idle.
-    fn rest(&mut self) {
+    fn shrink_buffers(&mut self) {
         self.sent.shrink(KEEP_CAPACITY);
         self.shares.had.shrink_to(KEEP_CAPACITY);
         self.shares.over.shrink_to(KEEP_CAPACITY);
@@ -203,17 +205,17 @@ impl Stream for FrameStream {
             // Pings and fragments must not wait for a disk read, or the peer would consider the link dead when the disk
             // stalls.
             let has_read = this.reads.poll(cx).is_ready();
-            let Poll::Ready(helping) = this.queue.poll_helping(this.epoch, cx, has_read) else {
-                this.rest();
+            let Poll::Ready(helping) = this.queue.poll_frame_input(this.epoch, cx, has_read) else {
+                this.shrink_buffers();
                 return Poll::Pending;
             };
             match helping {
                 None => return Poll::Ready(None),
-                Some(Helping::Hello(hello)) => {
+                Some(FrameInput::Hello(hello)) => {
                     let hello = pb::LaneFrame { hello: Some(*hello), ..Default::default() };
                     return Poll::Ready(Some(Outgoing::new(hello, 0)));
                 }
-                Some(Helping::Items(content)) => {
+                Some(FrameInput::Items(content)) => {
                     if let Some(frame) = this.build(content) {
                         return Poll::Ready(Some(frame));
                     }
@@ -243,7 +245,7 @@ struct Builder<'a> {
     /// Size above which a message is fragmented.
     large: usize,
     /// The first message may be larger than `limits.several`.
-    any_one: bool,
+    allows_oversized: bool,
     /// The remaining credit. Only appends with entries are checked against it, because a lane with credits carries no
     /// other charged messages.
     credit: u64,
@@ -253,13 +255,13 @@ struct Builder<'a> {
     epoch: u64,
     reads: &'a mut Reads,
     sent: &'a mut Sent,
-    shares: &'a mut Shares,
+    shares: &'a mut GroupQuanta,
 }
 
 impl Builder<'_> {
     /// Returns whether a message of `bytes` must wait for the next frame.
     fn has_no_room(&self, bytes: usize) -> bool {
-        let first = self.messages == 0 && self.any_one;
+        let first = self.messages == 0 && self.allows_oversized;
         !first && self.bytes.saturating_add(bytes) > self.limits.several
     }
 
@@ -305,7 +307,7 @@ impl Builder<'_> {
             self.frame.rest.beats.push(heartbeats::to_wire(self.frame.messages(), &beats));
         } else {
             // The store ids are placeholders; only replica numbers are encoded.
-            let ends = wire::Ends { from: StoreId(0), to: StoreId(0) };
+            let ends = wire::Endpoints { from: StoreId(0), to: StoreId(0) };
             for beat in &beats {
                 let (group, message) = beat.message(ends);
                 let report = heartbeats::report(group, &message, beat.admits());
@@ -430,9 +432,9 @@ impl Builder<'_> {
     }
 
     /// Adds up to `bytes_max` of fragments.
-    fn add_pieces(&mut self, bytes_max: usize) {
+    fn add_fragments(&mut self, bytes_max: usize) {
         let free = self.limits.several.saturating_sub(self.bytes);
-        let free = if self.any_one && self.bytes == 0 { free.max(PIECE_BYTES) } else { free };
+        let free = if self.allows_oversized && self.bytes == 0 { free.max(FRAGMENT_BYTES_MAX) } else { free };
         let bytes = bytes_max.min(free).min(self.limits.target.saturating_sub(self.bytes));
         if bytes > 0 {
             self.frame.rest.pieces = self.queue.pieces(self.epoch, bytes, self.sent);

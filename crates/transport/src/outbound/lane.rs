@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::log_limit::LogLimit;
-use crate::send_queue::{Held, QueueLimits, SendQueue};
+use crate::send_queue::{QueueLimits, QueueStatus, SendQueue};
 use crate::status::{Direction, Lane, LinkErrorKind, LinkStatus};
 
 /// Pending requests to the lane's task.
@@ -33,7 +33,7 @@ pub(crate) struct Challenge {
 
 /// The status that the lane's task last published.
 #[derive(Debug)]
-pub(crate) struct Told {
+pub(crate) struct PublishedStatus {
     pub(crate) address: String,
     pub(crate) name: String,
     pub(crate) connected: bool,
@@ -56,7 +56,7 @@ pub(crate) struct OutboundLane {
     pub(crate) queue: Arc<SendQueue>,
     pub(crate) notify: Arc<Notify>,
     pub(crate) requests: Mutex<Requests>,
-    pub(crate) told: Mutex<Told>,
+    pub(crate) published: Mutex<PublishedStatus>,
     /// Round-trip times of the probes.
     pub(crate) round_trips: Histogram,
     pub(crate) log_failed: LogLimit,
@@ -76,7 +76,7 @@ impl OutboundLane {
             queue: Arc::new(SendQueue::new(Arc::clone(limits), Arc::clone(&notify))),
             notify,
             requests: Mutex::default(),
-            told: Mutex::new(Told {
+            published: Mutex::new(PublishedStatus {
                 address,
                 name: String::new(),
                 connected: false,
@@ -114,7 +114,7 @@ impl OutboundLane {
     }
 
     pub(crate) fn status(&self) -> LinkStatus {
-        let Held {
+        let QueueStatus {
             messages: queued_messages,
             bytes: queued_bytes,
             in_flight_bytes,
@@ -123,24 +123,24 @@ impl OutboundLane {
             waits_for,
             counters,
         } = self.queue.status();
-        let told = lock(&self.told);
+        let published = lock(&self.published);
         LinkStatus {
             store: self.store,
-            name: told.name.clone(),
-            address: told.address.clone(),
+            name: published.name.clone(),
+            address: published.address.clone(),
             direction: Direction::Outbound,
             lane: self.lane,
-            connected: told.connected,
-            since: told.since.elapsed(),
-            connected_total: told.connected_before
-                + if told.connected { told.since.elapsed() } else { Duration::ZERO },
-            attempts: told.attempts,
-            successes: told.successes,
-            disconnections: told.disconnections,
-            backoff: told.backoff,
-            probe_interval: told.probe_interval,
-            last_error: told.last_error.as_ref().map(|(_, why)| why.clone()),
-            last_error_kind: told.last_error.as_ref().map(|(kind, _)| *kind),
+            connected: published.connected,
+            since: published.since.elapsed(),
+            connected_total: published.connected_before
+                + if published.connected { published.since.elapsed() } else { Duration::ZERO },
+            attempts: published.attempts,
+            successes: published.successes,
+            disconnections: published.disconnections,
+            backoff: published.backoff,
+            probe_interval: published.probe_interval,
+            last_error: published.last_error.as_ref().map(|(_, why)| why.clone()),
+            last_error_kind: published.last_error.as_ref().map(|(kind, _)| *kind),
             queued_messages,
             queued_bytes,
             in_flight_bytes,

@@ -18,29 +18,29 @@ use crate::api::{ProposalOutcome, ProposalReply};
 use crate::inbound::handshake;
 use crate::outbound::dial::{self, DialError, Session};
 use crate::outbound::frame_builder::{FrameLimits, FrameStream};
-use crate::outbound::lane::{Challenge, OutboundLane, Requests, Told, lock};
+use crate::outbound::lane::{Challenge, OutboundLane, PublishedStatus, Requests, lock};
 use crate::shared::{FRAME_SLACK_BYTES, Shared};
 use crate::status::{Lane, LinkErrorKind};
 
-/// Attempts without back-off after a working session ends or the peer shows signs of life. Spaced by [`ATTEMPT_PAUSE`],
+/// Attempts without back-off after a working session ends or the peer shows signs of life. Spaced by [`ATTEMPT_INTERVAL_MIN`],
 /// they cover a typical process restart.
-const FREE_TRIES: u64 = 10;
+const ATTEMPTS_WITHOUT_BACKOFF: u64 = 10;
 
 /// Minimum time between the starts of two attempts. A refusing port would otherwise use up all free tries within a
 /// millisecond.
-const ATTEMPT_PAUSE: Duration = Duration::from_millis(150);
+const ATTEMPT_INTERVAL_MIN: Duration = Duration::from_millis(150);
 
 /// Minimum duration of a session that counts as working. A shorter one earns no new free tries.
-const SESSION_WORKED: Duration = Duration::from_secs(1);
+const STABLE_SESSION_MIN: Duration = Duration::from_secs(1);
 
 /// A timer that fires this late indicates that the process was suspended. Pending replies must then be read before a
 /// probe counts as timed out.
-const OVERSLEPT: Duration = Duration::from_millis(200);
+const TIMER_DELAY_MAX: Duration = Duration::from_millis(200);
 
 type Attempt = Pin<Box<dyn Future<Output = Result<Session, DialError>> + Send>>;
 
 /// Delay before a lane restarts after a panic.
-const PANIC_REST: Duration = Duration::from_secs(1);
+const PANIC_RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs the lane until `stop`. A panic restarts the lane, because nothing else would ever dial that peer again.
 pub(crate) async fn run(shared: Arc<Shared>, lane: Arc<OutboundLane>, stop: CancellationToken) {
@@ -52,7 +52,7 @@ pub(crate) async fn run(shared: Arc<Shared>, lane: Arc<OutboundLane>, stop: Canc
         tracing::error!(store = %lane.store, lane = %lane.lane, "the task of a connection has panicked, and begins anew");
         tokio::select! {
             () = stop.cancelled() => {}
-            () = tokio::time::sleep(PANIC_REST) => {}
+            () = tokio::time::sleep(PANIC_RESTART_DELAY) => {}
         }
     }
 }
@@ -70,14 +70,14 @@ async fn run_once(shared: Arc<Shared>, lane: Arc<OutboundLane>, stop: &Cancellat
         pings: 0,
         probed: None,
         challenged: None,
-        refusal_matters: false,
+        reports_refusal: false,
         shared,
         lane,
     };
     driver.run(stop).await;
     let was_up = driver.session.take().is_some();
     driver.lane.queue.retire();
-    lock(&driver.lane.told).connected = false;
+    lock(&driver.lane.published).connected = false;
     driver.report();
     if was_up && driver.lane.lane == Lane::Control {
         driver.shared.inbound.link_down(driver.lane.store, false);
@@ -103,7 +103,7 @@ struct Driver {
     /// alive after the second one appeared.
     challenged: Option<(u64, u64)>,
     /// Whether the link has gone down and the host has not yet been told that the peer process is dead.
-    refusal_matters: bool,
+    reports_refusal: bool,
 }
 
 enum Event {
@@ -121,23 +121,26 @@ impl Driver {
     }
 
     async fn run(&mut self, stop: &CancellationToken) {
-        self.machine.set_free_tries(FREE_TRIES);
+        self.machine.set_free_tries(ATTEMPTS_WITHOUT_BACKOFF);
         self.machine.set_probe_for_election_timer(*self.timer.borrow_and_update());
         self.machine.enable(0);
-        self.tell(|_| {});
+        self.publish(|_| {});
         loop {
             let now = self.now();
             let mut pause = None;
             match self.machine.run(now) {
                 Some(Action::Connect) => {
-                    pause = self.attempt_started.map(|t| t + ATTEMPT_PAUSE).filter(|t| *t > Instant::now());
+                    pause = self
+                        .attempt_started
+                        .map(|t| t + ATTEMPT_INTERVAL_MIN)
+                        .filter(|t| *t > Instant::now());
                     if pause.is_none() {
                         self.start_attempt(now);
                         continue;
                     }
                 }
                 Some(Action::Disconnect) => {
-                    self.drop_it(now);
+                    self.drop_connection(now);
                     continue;
                 }
                 Some(Action::Probe) => {
@@ -165,10 +168,10 @@ impl Driver {
                 Event::ElectionTimer => {
                     let millis = *self.timer.borrow_and_update();
                     self.machine.set_probe_for_election_timer(millis);
-                    self.tell(|_| {});
+                    self.publish(|_| {});
                 }
                 Event::Time => {
-                    if wake.is_some_and(|at| at.elapsed() > OVERSLEPT) && self.session.is_some() {
+                    if wake.is_some_and(|at| at.elapsed() > TIMER_DELAY_MAX) && self.session.is_some() {
                         tokio::time::sleep(Duration::from_millis(20)).await;
                     } else {
                         // Replies were polled before the clock, and there were none.
@@ -225,14 +228,15 @@ impl Driver {
                 single: limits.message_bytes_max.saturating_sub(FRAME_SLACK_BYTES),
             },
         );
-        let address = lock(&self.lane.told).address.clone();
+        let address = lock(&self.lane.published).address.clone();
         let (shared, store) = (Arc::clone(&self.shared), self.lane.store);
         self.attempt = Some(Box::pin(async move {
             let session = dial::open_lane(address, &shared.config, store, frames).await?;
             let not_admitted = |reason| DialError::NotAdmitted { store, reason };
-            handshake::alone(&shared, store, session.claim).map_err(|(_, reason)| not_admitted(reason))?;
+            handshake::check_no_duplicate(&shared, store, session.claim)
+                .map_err(|(_, reason)| not_admitted(reason))?;
             let met = shared.meet(store, session.claim).await;
-            met.map_err(|unwelcome| not_admitted(unwelcome.reason))?;
+            met.map_err(|rejection| not_admitted(rejection.reason))?;
             Ok(session)
         }));
     }
@@ -250,10 +254,10 @@ impl Driver {
                 // Open the queue before `link_up`, so that the callback can send.
                 self.lane.queue.opened(session.features, session.credit);
                 self.session_started = Instant::now();
-                self.refusal_matters = false;
+                self.reports_refusal = false;
                 let name = session.name.clone();
                 self.session = Some(session);
-                self.tell(|told| told.name = name);
+                self.publish(|published| published.name = name);
                 tracing::debug!(store = %self.lane.store, lane = %self.lane.lane, "link up");
                 if self.lane.lane == Lane::Control {
                     self.shared.inbound.link_up(self.lane.store);
@@ -275,13 +279,13 @@ impl Driver {
     fn attempt_failed(&mut self, error: &DialError) {
         self.lane.queue.close();
         self.report();
-        if matches!(error, DialError::ConnectionRefused { .. }) && std::mem::take(&mut self.refusal_matters) {
+        if matches!(error, DialError::ConnectionRefused { .. }) && std::mem::take(&mut self.reports_refusal) {
             self.shared.inbound.link_down(self.lane.store, true);
         }
         if let Some(left_out) = self.lane.log_failed.allow() {
             tracing::warn!(store = %self.lane.store, lane = %self.lane.lane, %error, left_out, "cannot reach a store");
         }
-        self.tell(|told| told.last_error = Some((error.kind(), error.to_string())));
+        self.publish(|published| published.last_error = Some((error.kind(), error.to_string())));
     }
 
     fn replied(&mut self, reply: &pb::LaneReply) {
@@ -297,20 +301,20 @@ impl Driver {
             && reply.pong.is_some_and(|pong| pong >= ping)
         {
             self.challenged = None;
-            self.shared.acceptor.prove_second(self.lane.store, second);
+            self.shared.acceptor.mark_duplicate(self.lane.store, second);
         }
     }
 
     /// Drops the attempt or session at the reconnect machine's request: after a connect timeout, a probe timeout or a
     /// forced reconnection.
-    fn drop_it(&mut self, now: u64) {
+    fn drop_connection(&mut self, now: u64) {
         let state = self.machine.state();
         if self.attempt.take().is_some() {
-            let patience = self.attempt_started.map(|t| t.elapsed()).unwrap_or_default();
+            let idle_limit = self.attempt_started.map(|t| t.elapsed()).unwrap_or_default();
             self.machine.disconnected(now);
             self.attempt_failed(&match state {
                 State::Reconnect => DialError::Moved,
-                _ => DialError::TimedOut(patience),
+                _ => DialError::TimedOut(idle_limit),
             });
             return;
         }
@@ -328,22 +332,22 @@ impl Driver {
         self.probed = None;
         self.challenged = None;
         self.lane.queue.close();
-        if self.session_started.elapsed() >= SESSION_WORKED {
-            self.machine.set_free_tries(FREE_TRIES);
+        if self.session_started.elapsed() >= STABLE_SESSION_MIN {
+            self.machine.set_free_tries(ATTEMPTS_WITHOUT_BACKOFF);
         }
         self.machine.disconnected(self.now());
         if let Some(left_out) = self.lane.log_down.allow() {
             tracing::info!(store = %self.lane.store, lane = %self.lane.lane, why, left_out, "link down");
         }
-        self.tell(|told| {
-            told.disconnections += 1;
-            told.last_error = Some((kind, why));
+        self.publish(|published| {
+            published.disconnections += 1;
+            published.last_error = Some((kind, why));
         });
         // Report after publishing the status. A host that reacts by waiting for the link must not see the old session
         // as connected.
         self.report();
         if self.lane.lane == Lane::Control {
-            self.refusal_matters = true;
+            self.reports_refusal = true;
             self.shared.inbound.link_down(self.lane.store, false);
         }
     }
@@ -362,7 +366,7 @@ impl Driver {
         let now = self.now();
         let moved = address.is_some();
         if let Some(address) = address {
-            lock(&self.lane.told).address = address;
+            lock(&self.lane.published).address = address;
         }
         let restarted = match (&self.session, heard) {
             (Some(session), Some(incarnation)) => session.incarnation != incarnation,
@@ -370,13 +374,13 @@ impl Driver {
         };
         match self.machine.state() {
             State::Active | State::Idle if moved || restarted => {
-                self.machine.graceful_reconnect(now, FREE_TRIES);
+                self.machine.graceful_reconnect(now, ATTEMPTS_WITHOUT_BACKOFF);
             }
-            State::Connecting if moved => self.machine.graceful_reconnect(now, FREE_TRIES),
+            State::Connecting if moved => self.machine.graceful_reconnect(now, ATTEMPTS_WITHOUT_BACKOFF),
             State::Backoff if moved || heard.is_some() => {
                 // Disabling and enabling resets the back-off and starts an attempt immediately.
                 self.machine.disable(now);
-                self.machine.set_free_tries(FREE_TRIES);
+                self.machine.set_free_tries(ATTEMPTS_WITHOUT_BACKOFF);
                 self.machine.enable(now);
             }
             _ => {}
@@ -402,21 +406,21 @@ impl Driver {
     }
 
     /// Applies `change` and publishes the current status.
-    fn tell(&self, change: impl FnOnce(&mut Told)) {
+    fn publish(&self, change: impl FnOnce(&mut PublishedStatus)) {
         let stats = self.machine.stats(self.now());
-        let mut told = lock(&self.lane.told);
-        if told.connected != stats.is_connected() {
-            if told.connected {
-                let connected = told.since.elapsed();
-                told.connected_before += connected;
+        let mut published = lock(&self.lane.published);
+        if published.connected != stats.is_connected() {
+            if published.connected {
+                let connected = published.since.elapsed();
+                published.connected_before += connected;
             }
-            told.connected = stats.is_connected();
-            told.since = Instant::now();
+            published.connected = stats.is_connected();
+            published.since = Instant::now();
         }
-        told.attempts = stats.attempts;
-        told.successes = stats.successes;
-        told.backoff = Duration::from_millis(stats.backoff_ms);
-        told.probe_interval = Duration::from_millis(stats.probe_interval_ms);
-        change(&mut told);
+        published.attempts = stats.attempts;
+        published.successes = stats.successes;
+        published.backoff = Duration::from_millis(stats.backoff_ms);
+        published.probe_interval = Duration::from_millis(stats.probe_interval_ms);
+        change(&mut published);
     }
 }

@@ -13,7 +13,7 @@ const LIMIT_MIN: usize = 64 << 10;
 
 /// An acknowledgement is late if it exceeds twice the minimum round-trip time by this much. That indicates queueing on
 /// the path.
-const LATE: Duration = Duration::from_millis(50);
+const QUEUEING_DELAY_MAX: Duration = Duration::from_millis(50);
 
 /// A run of frames.
 #[derive(Clone, Copy, Debug)]
@@ -22,28 +22,34 @@ struct Run {
     last: u64,
     bytes: usize,
     /// The time at which its last frame was written.
-    given: Instant,
+    written_at: Instant,
 }
 
 /// The unacknowledged frames of one stream, and a delay-based limit on their size.
 ///
 /// On a slow link, a large window only fills buffers and delays later messages (bufferbloat). The limit therefore
 /// halves when acknowledgements are late, and grows while they are not. It converges on what the link carries in
-/// [`LATE`] plus a few round trips.
+/// [`QUEUEING_DELAY_MAX`] plus a few round trips.
 #[derive(Debug)]
 pub(super) struct InFlight {
     runs: VecDeque<Run>,
     bytes: usize,
     limit: usize,
     /// The minimum observed round-trip time.
-    least: Duration,
+    rtt_min: Duration,
     /// Time of the last decrease. Frames written before it cannot cause another one.
-    cut: Option<Instant>,
+    decreased_at: Option<Instant>,
 }
 
 impl Default for InFlight {
     fn default() -> Self {
-        Self { runs: VecDeque::new(), bytes: 0, limit: usize::MAX, least: Duration::MAX, cut: None }
+        Self {
+            runs: VecDeque::new(),
+            bytes: 0,
+            limit: usize::MAX,
+            rtt_min: Duration::MAX,
+            decreased_at: None,
+        }
     }
 }
 
@@ -55,9 +61,9 @@ impl InFlight {
             Some(run) if run.bytes + bytes <= RUN_BYTES => {
                 run.last = number;
                 run.bytes += bytes;
-                run.given = now;
+                run.written_at = now;
             }
-            _ => self.runs.push_back(Run { last: number, bytes, given: now }),
+            _ => self.runs.push_back(Run { last: number, bytes, written_at: now }),
         }
     }
 
@@ -69,27 +75,29 @@ impl InFlight {
             && run.last <= frames
         {
             self.bytes -= run.bytes;
-            newest = Some(run.given);
+            newest = Some(run.written_at);
             self.runs.pop_front();
         }
         if self.runs.is_empty() {
             self.runs = VecDeque::new();
         }
-        if let Some(given) = newest {
-            self.adapt(before, now.saturating_duration_since(given), given, now);
+        if let Some(written_at) = newest {
+            self.adapt(before, now.saturating_duration_since(written_at), written_at, now);
         }
     }
 
-    /// Adapts the limit to an acknowledgement that took `after` for frames written at `given`. `before` is the number
+    /// Adapts the limit to an acknowledgement that took `after` for frames written at `written_at`. `before` is the number
     /// of bytes that were in flight.
-    fn adapt(&mut self, before: usize, after: Duration, given: Instant, now: Instant) {
-        self.least = self.least.min(after);
-        if after <= self.least.saturating_mul(2) + LATE / 2 {
+    fn adapt(&mut self, before: usize, after: Duration, written_at: Instant, now: Instant) {
+        self.rtt_min = self.rtt_min.min(after);
+        if after <= self.rtt_min.saturating_mul(2) + QUEUEING_DELAY_MAX / 2 {
             // This doubles the limit every round trip.
             self.limit = self.limit.saturating_add(before - self.bytes);
-        } else if after > self.least.saturating_mul(2) + LATE && self.cut.is_none_or(|cut| given > cut) {
+        } else if after > self.rtt_min.saturating_mul(2) + QUEUEING_DELAY_MAX
+            && self.decreased_at.is_none_or(|decreased_at| written_at > decreased_at)
+        {
             self.limit = (before.min(self.limit) / 2).max(LIMIT_MIN);
-            self.cut = Some(now);
+            self.decreased_at = Some(now);
         }
     }
 
@@ -140,7 +148,7 @@ mod tests {
 
     /// Simulates a saturating sender on a link with the given bandwidth and round-trip time. Returns the final bytes in
     /// flight and the final frame latency.
-    fn play(
+    fn simulate(
         flight: &mut InFlight,
         bytes_per_second: f64,
         round_trip: Duration,
@@ -159,9 +167,9 @@ mod tests {
                 free_at = free_at.max(now) + Duration::from_secs_f64(FRAME as f64 / bytes_per_second);
                 on_the_way.push_back((number, now, free_at + round_trip));
             }
-            let (number, given, answered) = on_the_way.pop_front().expect("something is in flight");
+            let (number, written_at, answered) = on_the_way.pop_front().expect("something is in flight");
             now = answered;
-            last = (flight.bytes(), now - given);
+            last = (flight.bytes(), now - written_at);
             flight.acknowledged(number, now);
         }
         flight.acknowledged(u64::MAX, now);
@@ -174,13 +182,13 @@ mod tests {
     fn the_limit_follows_the_link() {
         let ms = Duration::from_millis;
         let mut flight = InFlight::default();
-        let (slow, waits) = play(&mut flight, 10e6, ms(1), 1000);
+        let (slow, waits) = simulate(&mut flight, 10e6, ms(1), 1000);
         assert!(slow < 1 << 20 && waits < ms(120), "{slow} bytes, {waits:?}");
-        let (fast, _) = play(&mut flight, 400e6, ms(1), 1000);
+        let (fast, _) = simulate(&mut flight, 400e6, ms(1), 1000);
         assert!(fast >= 4 << 20, "{fast} bytes");
-        let (long, _) = play(&mut InFlight::default(), 400e6, ms(80), 1000);
+        let (long, _) = simulate(&mut InFlight::default(), 400e6, ms(80), 1000);
         assert!(long >= 4 << 20, "{long} bytes");
-        let (least, _) = play(&mut InFlight::default(), 1e5, ms(1), 300);
-        assert!((LIMIT_MIN..LIMIT_MIN + (128 << 10)).contains(&least), "{least} bytes");
+        let (rtt_min, _) = simulate(&mut InFlight::default(), 1e5, ms(1), 300);
+        assert!((LIMIT_MIN..LIMIT_MIN + (128 << 10)).contains(&rtt_min), "{rtt_min} bytes");
     }
 }

@@ -79,41 +79,41 @@ pub(crate) struct Batch {
 
 /// The initial contents of the next frame.
 #[derive(Debug)]
-pub(crate) enum Helping {
+pub(crate) enum FrameInput {
     /// The first frame of a stream.
     Hello(Box<pb::Hello>),
     /// Any combination of a ping, items and fragments.
     Items(Content),
 }
 
-/// See [`Helping::Items`].
+/// See [`FrameInput::Items`].
 #[derive(Debug)]
 pub(crate) struct Content {
     pub(crate) ping: Option<u64>,
     pub(crate) wants: Option<u64>,
     pub(crate) batch: Batch,
     /// Maximum bytes of fragments in this frame.
-    pub(crate) pieces_bytes_max: usize,
+    pub(crate) fragment_bytes_max: usize,
     /// The space available to this frame.
-    pub(crate) room: Room,
+    pub(crate) room: SendCapacity,
     /// The peer's feature bits.
     pub(crate) features: u64,
 }
 
 /// The amount that may be written to the stream now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Room {
+pub(crate) struct SendCapacity {
     pub(crate) bytes: usize,
     /// Nothing is in flight, so one message of any size may be sent. An oversized message could otherwise never go.
-    pub(crate) any_one: bool,
+    pub(crate) allows_oversized: bool,
     /// The remaining credit, in units of [`charge`](crate::inbound::receive_budget::charge).
     pub(crate) credit: u64,
 }
 
-impl Room {
+impl SendCapacity {
     /// Returns whether anything may be sent.
     pub(crate) fn any(self) -> bool {
-        self.bytes > 0 || self.any_one
+        self.bytes > 0 || self.allows_oversized
     }
 }
 
@@ -166,7 +166,7 @@ pub(crate) struct Counters {
 
 /// The gauges and counters of a queue.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Held {
+pub(crate) struct QueueStatus {
     pub(crate) messages: usize,
     /// The total charge of the queued messages.
     pub(crate) bytes: usize,

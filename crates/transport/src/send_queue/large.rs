@@ -16,14 +16,14 @@ use crate::api::RelayedProposal;
 use crate::wire::fragments;
 
 /// Maximum number of fragmented messages in progress. This is part of the protocol (`peer.proto`, `Piece.message`).
-pub(crate) const LARGE_MAX: usize = 8;
+pub(crate) const FRAGMENTED_MESSAGES_MAX: usize = 8;
 
 /// Maximum fragment size. It also limits the fragment bytes per frame while other items wait. That is a quarter of
 /// their frame size, so both make progress.
-pub(crate) const PIECE_BYTES: usize = 64 << 10;
+pub(crate) const FRAGMENT_BYTES_MAX: usize = 64 << 10;
 
 /// Maximum number of commands among the messages in progress. The other slots are for appends.
-const COMMANDS_MAX: usize = LARGE_MAX / 2;
+const COMMANDS_MAX: usize = FRAGMENTED_MESSAGES_MAX / 2;
 
 /// Returns whether a forwarded command is large enough to be fragmented.
 pub(super) fn is_large(command: &RelayedProposal) -> bool {
@@ -44,7 +44,7 @@ pub(crate) struct Large {
 }
 
 #[derive(Debug)]
-struct UnderWay {
+struct InProgress {
     large: Large,
     /// Whether it is a forwarded command, which does not pause its group.
     is_command: bool,
@@ -61,13 +61,13 @@ pub(super) struct Next {
     /// Whether this is the message's last fragment.
     pub(super) ends: bool,
     /// The groups that can resume sending.
-    pub(super) go_on: Vec<GroupId>,
+    pub(super) resume: Vec<GroupId>,
 }
 
 /// One stream's fragmented messages, which are sent round-robin.
 #[derive(Debug, Default)]
-pub(super) struct Larges {
-    under_way: VecDeque<UnderWay>,
+pub(super) struct FragmentedSends {
+    under_way: VecDeque<InProgress>,
     started: u64,
     /// Groups with a large append that is waiting for a free slot.
     waiting: VecDeque<GroupId>,
@@ -77,7 +77,7 @@ pub(super) struct Larges {
     command_bytes: usize,
 }
 
-impl Larges {
+impl FragmentedSends {
     pub(super) fn is_empty(&self) -> bool {
         self.under_way.is_empty() && self.commands.is_empty()
     }
@@ -107,7 +107,7 @@ impl Larges {
 
     fn begin_commands(&mut self) {
         let (mut at, mut under_way) = (0, self.under_way.iter().filter(|one| one.is_command).count());
-        while under_way < COMMANDS_MAX && self.under_way.len() < LARGE_MAX {
+        while under_way < COMMANDS_MAX && self.under_way.len() < FRAGMENTED_MESSAGES_MAX {
             let Some(group) = self.commands.get(at).map(|command| command.group) else { break };
             if self.sends_command_of(group) {
                 at += 1;
@@ -145,7 +145,7 @@ impl Larges {
             sum += large.total - large.sent;
             largest = largest.max(large.total - large.sent);
         }
-        self.under_way.len() < LARGE_MAX && sum - largest <= bytes_max
+        self.under_way.len() < FRAGMENTED_MESSAGES_MAX && sum - largest <= bytes_max
     }
 
     /// Registers `group` to be resumed when a slot is free.
@@ -166,14 +166,14 @@ impl Larges {
     fn add(&mut self, large: Large, is_command: bool) {
         self.started += 1;
         let total = large.rest.iter().map(Bytes::len).sum();
-        self.under_way.push_back(UnderWay { large, is_command, number: self.started, total, sent: 0 });
+        self.under_way.push_back(InProgress { large, is_command, number: self.started, total, sent: 0 });
     }
 
     /// Returns the next fragment, of at most `bytes_max`.
-    pub(super) fn next_piece(&mut self, bytes_max: usize) -> Option<Next> {
+    pub(super) fn next_fragment(&mut self, bytes_max: usize) -> Option<Next> {
         self.begin_commands();
         let mut turn = self.under_way.pop_front()?;
-        let bytes_max = bytes_max.min(PIECE_BYTES);
+        let bytes_max = bytes_max.min(FRAGMENT_BYTES_MAX);
         let mut data = Bytes::new();
         if let Some(front) = turn.large.rest.front_mut() {
             data = front.split_to(front.len().min(bytes_max));
@@ -193,14 +193,14 @@ impl Larges {
         turn.sent += piece.data.len();
         let group = turn.large.group;
         let ends = turn.large.rest.is_empty();
-        let mut go_on = Vec::new();
+        let mut resume = Vec::new();
         if ends {
-            go_on.extend((!turn.is_command).then_some(group));
-            go_on.extend(self.waiting.pop_front());
+            resume.extend((!turn.is_command).then_some(group));
+            resume.extend(self.waiting.pop_front());
         } else {
             self.under_way.push_back(turn);
         }
-        Some(Next { piece, group, ends, go_on })
+        Some(Next { piece, group, ends, resume })
     }
 
     /// Removes and returns all unfinished messages, when the stream has ended.

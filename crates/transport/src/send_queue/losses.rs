@@ -30,7 +30,7 @@ impl Losses {
     }
 
     /// Records the groups that have appends in the newest frame.
-    pub(super) fn under_way(&mut self, groups: impl Iterator<Item = GroupId>) {
+    pub(super) fn record_in_flight(&mut self, groups: impl Iterator<Item = GroupId>) {
         self.newer.extend(groups);
     }
 
@@ -46,7 +46,7 @@ impl Losses {
     }
 
     /// Reports all groups with appends in flight, after the stream broke.
-    pub(super) fn lose_under_way(&mut self) {
+    pub(super) fn lose_in_flight(&mut self) {
         let older = std::mem::take(&mut self.older);
         let newer = std::mem::take(&mut self.newer);
         for group in older.into_iter().chain(newer) {

@@ -5,7 +5,7 @@ use pontoon_raft_core::message::{Body, Heartbeat, Message};
 use pontoon_raft_core::relay::RelayNumber;
 use pontoon_raft_core::types::{EntryId, LogIndex, ReplicaId, Term};
 
-use super::waiting::HELPING;
+use super::waiting::TAKE_ITEMS_MAX;
 use super::*;
 use crate::api::RelayedProposal;
 
@@ -34,13 +34,13 @@ fn proposal(id: u128, bytes: usize) -> Item {
 }
 
 fn take(queue: &SendQueue, epoch: u64) -> Option<usize> {
-    match queue.poll_helping(epoch, &Context::from_waker(Waker::noop()), true) {
-        Poll::Ready(Some(Helping::Items(Content { batch, .. }))) => {
+    match queue.poll_frame_input(epoch, &Context::from_waker(Waker::noop()), true) {
+        Poll::Ready(Some(FrameInput::Items(Content { batch, .. }))) => {
             // All items fit in the frame.
             queue.sent(epoch, [].into_iter(), &mut Sent::default(), false);
             Some(batch.items.len())
         }
-        Poll::Ready(Some(Helping::Hello(_))) => Some(0),
+        Poll::Ready(Some(FrameInput::Hello(_))) => Some(0),
         _ => None,
     }
 }
@@ -71,8 +71,8 @@ fn limits_hold_and_each_loss_is_told_once_per_epoch() {
     assert_eq!(queue.push([raft(1), raft(1), raft(1), raft(4)]), Err(NotQueued::Messages { max: 3 }));
     assert_eq!(groups(&queue), [4]);
     // A frame is offered all items, but only one fits.
-    let Poll::Ready(Some(Helping::Items(Content { batch: Batch { items, .. }, .. }))) =
-        queue.poll_helping(epoch, &Context::from_waker(Waker::noop()), true)
+    let Poll::Ready(Some(FrameInput::Items(Content { batch: Batch { items, .. }, .. }))) =
+        queue.poll_frame_input(epoch, &Context::from_waker(Waker::noop()), true)
     else {
         panic!("three items wait");
     };
@@ -109,7 +109,7 @@ fn a_broken_stream_reports_what_waited_and_what_was_under_way() {
     assert_eq!(events.not_sent, [(GroupId(0), EntryId(9), Term(1), 3)]);
     assert_eq!((queue.status().messages, queue.status().bytes), (0, 0));
     assert!(matches!(
-        queue.poll_helping(epoch, &Context::from_waker(Waker::noop()), true),
+        queue.poll_frame_input(epoch, &Context::from_waker(Waker::noop()), true),
         Poll::Ready(None)
     ));
     // While the lane is down, pushes are rejected and no group is reported twice.
@@ -147,8 +147,8 @@ fn what_does_not_fit_a_frame_is_first_in_the_next() {
     let queue = queue(100, 10_000);
     let epoch = open(&queue);
     queue.push([raft(1), raft(2), raft(3)]).unwrap();
-    let Poll::Ready(Some(Helping::Items(Content { batch: Batch { items, .. }, .. }))) =
-        queue.poll_helping(epoch, &Context::from_waker(Waker::noop()), true)
+    let Poll::Ready(Some(FrameInput::Items(Content { batch: Batch { items, .. }, .. }))) =
+        queue.poll_frame_input(epoch, &Context::from_waker(Waker::noop()), true)
     else {
         panic!("three items wait");
     };
@@ -170,9 +170,9 @@ fn what_does_not_fit_a_frame_is_first_in_the_next() {
 }
 
 /// Polls the queue, and returns the ping, the number of items and the available space.
-fn poll(queue: &SendQueue, epoch: u64) -> Option<(Option<u64>, usize, Room)> {
-    match queue.poll_helping(epoch, &Context::from_waker(Waker::noop()), true) {
-        Poll::Ready(Some(Helping::Items(Content { ping, batch, room, .. }))) => {
+fn poll(queue: &SendQueue, epoch: u64) -> Option<(Option<u64>, usize, SendCapacity)> {
+    match queue.poll_frame_input(epoch, &Context::from_waker(Waker::noop()), true) {
+        Poll::Ready(Some(FrameInput::Items(Content { ping, batch, room, .. }))) => {
             Some((ping, batch.items.len(), room))
         }
         _ => None,
@@ -198,7 +198,7 @@ fn what_waits_and_what_is_in_flight_stay_below_the_bound_together() {
     assert!(queue.status().bytes <= BOUND / 2, "{:?}", queue.status());
     let mut frame = 1;
     while let Some((ping, items, room)) = poll(&queue, epoch) {
-        assert_eq!((ping, items, room.any_one), (None, HELPING, frame == 1));
+        assert_eq!((ping, items, room.allows_oversized), (None, TAKE_ITEMS_MAX, frame == 1));
         assert_eq!(room.bytes, BOUND / 2 - queue.status().in_flight_bytes);
         frame += 1;
         made(&queue, epoch, 1 << 20);
@@ -210,7 +210,7 @@ fn what_waits_and_what_is_in_flight_stay_below_the_bound_together() {
     // With this much in flight the peer acknowledges by itself, so no ping is sent.
     queue.acknowledged(frame - 1);
     assert_eq!(queue.status().in_flight_bytes, 1 << 20);
-    assert_eq!(poll(&queue, epoch).unwrap().1, HELPING);
+    assert_eq!(poll(&queue, epoch).unwrap().1, TAKE_ITEMS_MAX);
     // A new stream begins with an empty window.
     queue.close();
     let held = queue.status();
@@ -225,12 +225,12 @@ fn a_message_above_the_window_goes_alone_and_the_peer_is_asked_for_what_is_in_it
     assert_eq!(poll(&queue, epoch).map(|p| p.1), Some(1));
     made(&queue, epoch, 48);
     queue.push([proposal(1, 190 << 10)]).unwrap();
-    let Poll::Ready(Some(Helping::Items(Content { batch: Batch { items, .. }, room, .. }))) =
-        queue.poll_helping(epoch, &Context::from_waker(Waker::noop()), true)
+    let Poll::Ready(Some(FrameInput::Items(Content { batch: Batch { items, .. }, room, .. }))) =
+        queue.poll_frame_input(epoch, &Context::from_waker(Waker::noop()), true)
     else {
         panic!("one item waits");
     };
-    assert_eq!(room, Room { bytes: (100 << 10) - 48, any_one: false, credit: u64::MAX });
+    assert_eq!(room, SendCapacity { bytes: (100 << 10) - 48, allows_oversized: false, credit: u64::MAX });
     // The item did not fit, so the frame was empty.
     queue.sent(epoch, items.into_iter(), &mut Sent::default(), false);
     // The peer would not acknowledge 48 bytes by itself, so one ping is sent.
@@ -239,7 +239,7 @@ fn a_message_above_the_window_goes_alone_and_the_peer_is_asked_for_what_is_in_it
     assert_eq!(poll(&queue, epoch), None);
     queue.acknowledged(2);
     let (ping, items, room) = poll(&queue, epoch).expect("room");
-    assert_eq!((ping, items, room.any_one), (None, 1, true));
+    assert_eq!((ping, items, room.allows_oversized), (None, 1, true));
     made(&queue, epoch, 190 << 10);
     queue.push([raft(1)]).unwrap();
     assert_eq!(poll(&queue, epoch).map(|p| (p.0, p.1)), Some((Some(5), 0)), "asked again");
@@ -254,8 +254,8 @@ fn without_credit_nothing_is_sent_and_the_peer_hears_why() {
     assert_eq!(take(&queue, epoch), Some(0));
     queue.opened(0, Some(1_000));
     queue.push([raft(1), raft(2)]).unwrap();
-    let next = || match queue.poll_helping(epoch, &Context::from_waker(Waker::noop()), true) {
-        Poll::Ready(Some(Helping::Items(Content { ping, wants, batch, room, .. }))) => {
+    let next = || match queue.poll_frame_input(epoch, &Context::from_waker(Waker::noop()), true) {
+        Poll::Ready(Some(FrameInput::Items(Content { ping, wants, batch, room, .. }))) => {
             Some((ping, wants, batch.items, room.credit))
         }
         _ => None,
@@ -309,7 +309,7 @@ fn small_commands_pass_by_large_ones() {
     let mut ends = Vec::new();
     let mut sent = Sent::default();
     loop {
-        let pieces = queue.pieces(epoch, PIECE_BYTES, &mut sent);
+        let pieces = queue.pieces(epoch, FRAGMENT_BYTES_MAX, &mut sent);
         let Some(piece) = pieces.last() else { break };
         // A group's large commands are sent sequentially, in order.
         assert!(piece.message >= ends.len() as u64);
@@ -318,11 +318,11 @@ fn small_commands_pass_by_large_ones() {
             pieces.iter().map(|p| p.data.len()).sum::<usize>();
     }
     assert_eq!((ends.len(), sent.messages), (3, 3));
-    assert!(ends[0] > LARGE - PIECE_BYTES && ends[2] < 2 * PIECE_BYTES, "{ends:?}");
+    assert!(ends[0] > LARGE - FRAGMENT_BYTES_MAX && ends[2] < 2 * FRAGMENT_BYTES_MAX, "{ends:?}");
     assert_eq!((queue.status().messages, queue.status().bytes), (0, 0));
     // A command that has not started when the stream breaks is reported as not sent.
     queue.push([proposal(5, LARGE), proposal(6, LARGE)]).unwrap();
-    let _ = queue.pieces(epoch, PIECE_BYTES, &mut sent);
+    let _ = queue.pieces(epoch, FRAGMENT_BYTES_MAX, &mut sent);
     queue.close();
     let lost: Vec<u128> = queue.events().not_sent.iter().map(|(_, id, ..)| id.0).collect();
     assert_eq!(lost, [5, 6]);

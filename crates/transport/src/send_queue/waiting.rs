@@ -16,7 +16,7 @@ use pontoon_raft_core::{GroupMap, GroupSet};
 use super::item::{Batch, Item};
 
 /// Maximum items per `take`. The frame builder calls it repeatedly to fill a frame.
-pub(crate) const HELPING: usize = 64;
+pub(crate) const TAKE_ITEMS_MAX: usize = 64;
 
 /// An empty queue frees its allocation above this capacity, so an idle peer costs almost no memory.
 pub(crate) const KEEP_CAPACITY: usize = 16;
@@ -32,11 +32,11 @@ pub(super) struct Waiting {
     in_round: usize,
     round: u64,
     /// Items deferred to later rounds, in order.
-    late: VecDeque<(GroupId, Item)>,
-    /// The number of each group's items in `late`. The group's newer items must wait behind them.
-    late_of: GroupMap<usize>,
+    deferred: VecDeque<(GroupId, Item)>,
+    /// The number of each group's items in `deferred`. The group's newer items must wait behind them.
+    deferred_counts: GroupMap<usize>,
     /// Groups that are paused for a fragmented message.
-    stopped: GroupSet,
+    paused: GroupSet,
     /// The total charge of all queued items.
     bytes: usize,
     /// The charge of the items lent to the frame builder, which returns those that do not fit.
@@ -45,7 +45,7 @@ pub(super) struct Waiting {
 
 impl Waiting {
     pub(super) fn len(&self) -> usize {
-        self.items.len() + self.commands.len() + self.late.len()
+        self.items.len() + self.commands.len() + self.deferred.len()
     }
 
     /// Returns the total charge of the queued items.
@@ -77,12 +77,12 @@ impl Waiting {
     pub(super) fn take(&mut self) -> Batch {
         let mut items = Vec::new();
         if !self.commands_last {
-            self.take_commands(&mut items, HELPING / 2);
+            self.take_commands(&mut items, TAKE_ITEMS_MAX / 2);
         }
         // Two passes suffice: the second starts a new round, in which every unpaused group may send.
         for _ in 0..2 {
             // If no item is deferred, a new round may start at any time.
-            if self.in_round == 0 || (self.in_round < HELPING && self.late.is_empty()) {
+            if self.in_round == 0 || (self.in_round < TAKE_ITEMS_MAX && self.deferred.is_empty()) {
                 self.begin_round();
             }
             self.take_round(&mut items);
@@ -90,7 +90,7 @@ impl Waiting {
                 break;
             }
         }
-        self.take_commands(&mut items, HELPING);
+        self.take_commands(&mut items, TAKE_ITEMS_MAX);
         let charges = items.iter().map(Item::charge_bytes).sum::<usize>();
         self.building += charges;
         self.bytes -= charges;
@@ -116,17 +116,17 @@ impl Waiting {
 
     /// Returns whether the group is paused or has deferred items, behind which its other items must wait.
     fn waits(&self, group: GroupId) -> bool {
-        self.late_of.contains_key(&group) || self.stopped.contains(&group)
+        self.deferred_counts.contains_key(&group) || self.paused.contains(&group)
     }
 
     fn take_round(&mut self, items: &mut Vec<Item>) {
-        let n = self.in_round.min(HELPING - items.len());
-        if self.late.is_empty() && self.stopped.is_empty() {
+        let n = self.in_round.min(TAKE_ITEMS_MAX - items.len());
+        if self.deferred.is_empty() && self.paused.is_empty() {
             items.extend(self.items.drain(..n));
             self.in_round -= n;
             return;
         }
-        while self.in_round > 0 && items.len() < HELPING {
+        while self.in_round > 0 && items.len() < TAKE_ITEMS_MAX {
             let Some(item) = self.items.pop_front() else { break };
             self.in_round -= 1;
             match item.group().filter(|g| self.waits(*g)) {
@@ -140,15 +140,15 @@ impl Waiting {
         self.round += 1;
         let mut stay = VecDeque::new();
         let mut first = Vec::new();
-        for (group, item) in std::mem::take(&mut self.late) {
-            if self.stopped.contains(&group) {
+        for (group, item) in std::mem::take(&mut self.deferred) {
+            if self.paused.contains(&group) {
                 stay.push_back((group, item));
             } else {
-                self.late_of.remove(&group);
+                self.deferred_counts.remove(&group);
                 first.push(item);
             }
         }
-        self.late = stay;
+        self.deferred = stay;
         // Deferred items go ahead of newer ones.
         for item in first.into_iter().rev() {
             self.push_front(item);
@@ -157,8 +157,8 @@ impl Waiting {
     }
 
     fn postpone(&mut self, group: GroupId, item: Item) {
-        *self.late_of.entry(group).or_default() += 1;
-        self.late.push_back((group, item));
+        *self.deferred_counts.entry(group).or_default() += 1;
+        self.deferred.push_back((group, item));
     }
 
     /// Defers items that were taken to the next round.
@@ -194,20 +194,20 @@ impl Waiting {
         back
     }
 
-    /// Pauses the group's current and future items until [`Self::go_on`].
+    /// Pauses the group's current and future items until [`Self::resume`].
     pub(super) fn stop(&mut self, group: GroupId) {
-        self.stopped.insert(group);
+        self.paused.insert(group);
     }
 
     /// Resumes `group` from the next round on.
-    pub(super) fn go_on(&mut self, group: GroupId) {
-        self.stopped.remove(&group);
+    pub(super) fn resume(&mut self, group: GroupId) {
+        self.paused.remove(&group);
     }
 
     /// Removes all items, in order within each group, and resets the queue.
     pub(super) fn drain(&mut self) -> impl Iterator<Item = Item> + use<> {
-        let Self { items, commands, late, .. } = std::mem::take(self);
-        late.into_iter().map(|(_, item)| item).chain(items).chain(commands)
+        let Self { items, commands, deferred, .. } = std::mem::take(self);
+        deferred.into_iter().map(|(_, item)| item).chain(items).chain(commands)
     }
 }
 

@@ -14,20 +14,20 @@ use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 
 use crate::error::Refused;
-use crate::inbound::handshake::{Greeted, check_hello, stranger, welcome};
+use crate::inbound::handshake::{AcceptedStream, accept_hello, check_hello, reserve_handshake_slot};
 use crate::inbound::receive_budget::MESSAGE_CHARGE_BYTES;
 use crate::shared::Shared;
 use crate::snapshot::resume::{Arrived, Incoming};
-use crate::snapshot::staging::{Parked, Piece, Staging, Writer, ended_early, failed};
+use crate::snapshot::staging::{Parked, Staging, Writer, WriterMessage, ended_early, failed};
 use crate::snapshot_io::SNAPSHOT_CHUNK_BYTES_MAX;
 use crate::status::Lane;
-use crate::wire::{self, Ends, cut};
+use crate::wire::{self, Endpoints, cut};
 
 /// How long a call waits for an earlier call of the same snapshot to hand over its partial data.
-const OVERTAKE_PATIENCE: Duration = Duration::from_secs(1);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a new snapshot waits for the previous one to be discarded.
-const TURN_PATIENCE: Duration = Duration::from_millis(100);
+const PERMIT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Handles one snapshot call. Errors are returned in the result message.
 pub(crate) async fn run(
@@ -51,45 +51,45 @@ pub(crate) async fn run(
     }
 }
 
-async fn next(frames: &mut Streaming<pb::SnapshotFrame>, patience: Duration) -> Result<Part, Refused> {
-    let frame = timeout(patience, frames.message())
+async fn next(frames: &mut Streaming<pb::SnapshotFrame>, idle_limit: Duration) -> Result<Part, Refused> {
+    let frame = timeout(idle_limit, frames.message())
         .await
-        .map_err(|_| failed(format!("the sender was silent for {patience:?}")))?
+        .map_err(|_| failed(format!("the sender was silent for {idle_limit:?}")))?
         .map_err(|status| failed(status.message()))?
         .ok_or_else(|| failed("the stream ended before its trailer"))?;
     frame.part.ok_or_else(|| failed("a frame of an unknown kind"))
 }
 
 async fn receive(shared: &Arc<Shared>, frames: &mut Streaming<pb::SnapshotFrame>) -> Result<(), Refused> {
-    let patience = shared.config.limits.snapshot_stall;
-    let place = stranger(shared);
+    let idle_limit = shared.config.limits.snapshot_stall;
+    let place = reserve_handshake_slot(shared);
     if place.is_none() {
         return Err(Refused::Busy);
     }
-    let Part::Header(header) = next(frames, patience).await? else {
+    let Part::Header(header) = next(frames, idle_limit).await? else {
         return Err(failed("the first frame is no header"));
     };
     drop(place);
     let hello = header.hello.ok_or_else(|| failed("a header without a hello"))?;
     check_hello(shared, &hello, &[Lane::Snapshot]).map_err(|(_, reason)| failed(reason))?;
     let from = StoreId(hello.store);
-    let ends = Ends { from, to: shared.config.store };
+    let ends = Endpoints { from, to: shared.config.store };
     let (image, begins) = (header.image, header.offset);
     let call = CancellationToken::new();
     // Cancel the token on return, so that a later call does not wait for this one.
     let _over = call.clone().drop_guard();
     // Do this before the handshake, which closes the peer's earlier call without keeping its partial data.
     let overtaken = image != 0 && overtake(shared, image, &call);
-    let mut greeted =
-        welcome(shared, hello, &[Lane::Snapshot]).await.map_err(|(_, reason)| failed(reason))?;
+    let mut accepted_stream =
+        accept_hello(shared, hello, &[Lane::Snapshot]).await.map_err(|(_, reason)| failed(reason))?;
     // A snapshot ends in a Raft message, so the process must be admitted.
-    shared.admit(from, greeted.claim).await.map_err(|unwelcome| failed(unwelcome.reason))?;
+    shared.admit(from, accepted_stream.claim).await.map_err(|rejection| failed(rejection.reason))?;
     let message = header.message.ok_or_else(|| failed("a header without a message"))?;
     let (group, message) = wire::install_snapshot(message, ends).map_err(|e| failed(e.to_string()))?;
     let mut parked = take_parked(shared, from, group, image);
-    let patience = Instant::now() + OVERTAKE_PATIENCE;
-    while overtaken && parked.is_none() && Instant::now() < patience {
-        tokio::time::sleep(OVERTAKE_PATIENCE / 100).await;
+    let idle_limit = Instant::now() + HANDOVER_TIMEOUT;
+    while overtaken && parked.is_none() && Instant::now() < idle_limit {
+        tokio::time::sleep(HANDOVER_TIMEOUT / 100).await;
         parked = take_parked(shared, from, group, image);
     }
     let staging = match parked {
@@ -97,8 +97,8 @@ async fn receive(shared: &Arc<Shared>, frames: &mut Streaming<pb::SnapshotFrame>
         _ if begins > 0 => return Err(failed("what came before of this image is not here any more")),
         _ => begin(shared, from, image, group, message).await?,
     };
-    let result = stage(shared, &greeted, frames, staging, &call).await;
-    greeted.ended = result.as_ref().err().map(ToString::to_string);
+    let result = stage(shared, &accepted_stream, frames, staging, &call).await;
+    accepted_stream.ended = result.as_ref().err().map(ToString::to_string);
     result
 }
 
@@ -129,11 +129,11 @@ fn park(shared: &Arc<Shared>, staging: Staging) {
         *shared.snapshot_parked.lock().unwrap_or_else(PoisonError::into_inner) = parked;
     };
     park(Some(Parked(staging)));
-    let (shared, patience) = (Arc::clone(shared), shared.config.limits.snapshot_stall);
+    let (shared, idle_limit) = (Arc::clone(shared), shared.config.limits.snapshot_stall);
     tokio::spawn(async move {
         tokio::select! {
             () = shared.stop.cancelled() => {}
-            () = tokio::time::sleep(patience) => {}
+            () = tokio::time::sleep(idle_limit) => {}
         }
         let mut parked = shared.snapshot_parked.lock().unwrap_or_else(PoisonError::into_inner);
         drop(
@@ -153,7 +153,7 @@ async fn begin(
 ) -> Result<Staging, Refused> {
     // The writer thread holds the permit until it ends, so a sink stalled on its disk blocks other snapshots. Wait
     // briefly, because a writer that was just cancelled needs a moment to exit.
-    let turn = timeout(TURN_PATIENCE, Arc::clone(&shared.snapshot_receive).acquire_owned());
+    let turn = timeout(PERMIT_TIMEOUT, Arc::clone(&shared.snapshot_receive).acquire_owned());
     let Ok(Ok(turn)) = turn.await else { return Err(Refused::Busy) };
     let (inbound, meta) = (Arc::clone(&shared.inbound), message.clone());
     let sink = move || inbound.snapshot_begin(from, group, meta);
@@ -163,12 +163,12 @@ async fn begin(
 
 async fn stage(
     shared: &Arc<Shared>,
-    greeted: &Greeted,
+    accepted_stream: &AcceptedStream,
     frames: &mut Streaming<pb::SnapshotFrame>,
     mut staging: Staging,
     call: &CancellationToken,
 ) -> Result<(), Refused> {
-    let patience = shared.config.limits.snapshot_stall;
+    let idle_limit = shared.config.limits.snapshot_stall;
     loop {
         let part = tokio::select! {
             biased;
@@ -176,8 +176,8 @@ async fn stage(
             result = &mut staging.writer.written => return Err(ended_early(result)),
             () = call.cancelled() => Err(failed("its sender has begun another call")),
             // This also fires when a newer connection replaces this one.
-            () = greeted.stop.cancelled() => Err(failed("closed here: no longer a peer")),
-            part = next(frames, patience) => part,
+            () = accepted_stream.stop.cancelled() => Err(failed("closed here: no longer a peer")),
+            part = next(frames, idle_limit) => part,
         };
         let part = match part {
             Ok(part) => part,
@@ -206,10 +206,10 @@ async fn stage(
                         chunk.offset
                     )));
                 }
-                greeted.counters.frames.fetch_add(1, Ordering::Relaxed);
-                greeted.counters.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+                accepted_stream.counters.frames.fetch_add(1, Ordering::Relaxed);
+                accepted_stream.counters.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
                 if arrived == Arrived::New {
-                    staging.writer.give(Piece::Chunk(chunk.data)).await?;
+                    staging.writer.give(WriterMessage::Chunk(chunk.data)).await?;
                 }
             }
             Part::Trailer(trailer) => {
@@ -230,10 +230,10 @@ async fn stage(
     let Staging { group, message, from, writer, .. } = staging;
     tokio::select! {
         biased;
-        () = greeted.stop.cancelled() => return Err(failed("closed here: no longer a peer")),
+        () = accepted_stream.stop.cancelled() => return Err(failed("closed here: no longer a peer")),
         result = writer.finish(shared.config.limits.snapshot_duration_max) => result?,
     }
-    let permit = shared.budget.take(&greeted.share, MESSAGE_CHARGE_BYTES, None);
+    let permit = shared.budget.take(&accepted_stream.share, MESSAGE_CHARGE_BYTES, None);
     shared.inbound.receive(from, vec![(group, message)], permit);
     Ok(())
 }

@@ -12,21 +12,21 @@ pub(crate) const SEGMENT_BYTES: u64 = 4 << 20;
 
 /// A chunk of a snapshot.
 #[derive(Clone, Debug)]
-pub(crate) struct Piece {
+pub(crate) struct Chunk {
     pub(crate) data: Bytes,
     pub(crate) crc32c: u32,
 }
 
 /// A position in a snapshot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct Position {
     /// The number of bytes before this position.
     pub(crate) offset: u64,
     /// The CRC32C of those bytes.
     pub(crate) crc32c: u32,
 }
 
-impl Place {
+impl Position {
     pub(crate) fn after(self, data: &[u8]) -> Self {
         Self { offset: self.offset + data.len() as u64, crc32c: crc32c::crc32c_append(self.crc32c, data) }
     }
@@ -36,24 +36,24 @@ impl Place {
 #[derive(Debug, Default)]
 pub(crate) struct Outgoing {
     /// The position up to which the receiver has acknowledged.
-    answered: Place,
+    answered: Position,
     /// The chunks read after that position, oldest first.
-    kept: Vec<Piece>,
+    kept: Vec<Chunk>,
     kept_bytes: u64,
     /// Index in `kept` of the next chunk to send. `sent` is its position.
     next: usize,
-    sent: Place,
+    sent: Position,
 }
 
 impl Outgoing {
     /// Starts a call, rewinding to the first unacknowledged chunk. Returns the start position.
-    pub(crate) fn begin(&mut self) -> Place {
+    pub(crate) fn begin(&mut self) -> Position {
         (self.next, self.sent) = (0, self.answered);
         self.answered
     }
 
     /// Returns the next buffered chunk and its offset.
-    pub(crate) fn next_kept(&mut self) -> Option<(u64, Piece)> {
+    pub(crate) fn next_kept(&mut self) -> Option<(u64, Chunk)> {
         let piece = self.kept.get(self.next)?.clone();
         self.next += 1;
         let offset = self.sent.offset;
@@ -67,13 +67,13 @@ impl Outgoing {
     }
 
     /// Buffers a chunk that was read from the snapshot.
-    pub(crate) fn read(&mut self, piece: Piece) {
+    pub(crate) fn read(&mut self, piece: Chunk) {
         self.kept_bytes += piece.data.len() as u64;
         self.kept.push(piece);
     }
 
     /// Returns the position that the current call has reached.
-    pub(crate) fn sent(&self) -> Place {
+    pub(crate) fn sent(&self) -> Position {
         self.sent
     }
 
@@ -100,11 +100,11 @@ pub(crate) enum Arrived {
 /// The receiver's state.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Incoming {
-    has: Place,
+    has: Position,
 }
 
 impl Incoming {
-    pub(crate) fn has(&self) -> Place {
+    pub(crate) fn has(&self) -> Position {
         self.has
     }
 
@@ -132,8 +132,8 @@ mod tests {
 
     use super::*;
 
-    fn piece(data: Vec<u8>) -> Piece {
-        Piece { crc32c: crc32c::crc32c(&data), data: data.into() }
+    fn piece(data: Vec<u8>) -> Chunk {
+        Chunk { crc32c: crc32c::crc32c(&data), data: data.into() }
     }
 
     proptest! {
@@ -147,7 +147,7 @@ mod tests {
             sizes in prop::collection::vec(0usize..1_500_000, 0..12),
             breaks in prop::collection::vec((0usize..8, any::<bool>()), 0..10),
         ) {
-            let image: Vec<Piece> =
+            let image: Vec<Chunk> =
                 sizes.iter().enumerate().map(|(n, size)| piece(vec![n as u8; *size])).collect();
             let mut source = image.iter().cloned();
             let (mut outgoing, mut incoming, mut staged) = (Outgoing::default(), Incoming::default(), Vec::new());
@@ -196,7 +196,7 @@ mod tests {
                 outgoing.answered();
             }
             let whole: Vec<u8> = image.iter().flat_map(|piece| piece.data.iter().copied()).collect();
-            prop_assert_eq!(incoming.has(), Place::default().after(&whole));
+            prop_assert_eq!(incoming.has(), Position::default().after(&whole));
             prop_assert!(staged == whole);
         }
     }

@@ -21,7 +21,7 @@ use tonic::transport::Channel;
 use crate::outbound::dial::{self, DialError};
 use crate::outbound::socket::KillOnDrop;
 use crate::shared::{Peer, Shared};
-use crate::snapshot::resume::{Outgoing, Piece, Place};
+use crate::snapshot::resume::{Chunk, Outgoing, Position};
 use crate::snapshot_io::{FRAME_BYTES_MAX, SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReader};
 use crate::status::Lane;
 use crate::wire;
@@ -30,14 +30,14 @@ use crate::wire;
 const CHUNKS_WAITING_MAX: usize = 2;
 
 /// Connect timeout.
-const DIAL_PATIENCE: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum consecutive retries without completing a segment. With back-off they take about three seconds, enough for a
 /// brief outage. After that, the leader reassesses what the follower needs.
 const TRIES_MAX: u32 = 5;
 
 /// Delay before the first retry. It grows linearly with each further retry.
-const RETRY: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 #[derive(Debug, thiserror::Error)]
 enum SendError {
@@ -155,7 +155,7 @@ async fn stream(
                 tries += 1;
                 tracing::debug!(%group, %error, tries, "the snapshot's stream broke; it goes on from what is there");
                 connection = None;
-                tokio::time::sleep(RETRY * tries).await;
+                tokio::time::sleep(RETRY_DELAY * tries).await;
             }
         }
     }
@@ -168,12 +168,12 @@ struct Sending {
 }
 
 /// The result of a read: the chunk (`None` at the end), and the reader for the next read.
-type ReadPiece = io::Result<(Option<Piece>, Box<dyn SnapshotReader>)>;
+type ReadChunk = io::Result<(Option<Chunk>, Box<dyn SnapshotReader>)>;
 
 /// The snapshot reader. Reads run on a blocking thread, and continue if the call that requested them fails.
 enum Source {
     Idle(Box<dyn SnapshotReader>),
-    Reading(JoinHandle<ReadPiece>),
+    Reading(JoinHandle<ReadChunk>),
     /// The reader has finished or failed.
     Over,
 }
@@ -193,11 +193,11 @@ async fn segment(
     if connection.is_none() {
         let address = peer.address.read().unwrap_or_else(PoisonError::into_inner).clone();
         let dialled = timeout(
-            DIAL_PATIENCE,
+            CONNECT_TIMEOUT,
             dial::connect(&address, shared.config.tls.as_ref(), FRAME_BYTES_MAX, stall),
         )
         .await;
-        *connection = Some(dialled.map_err(|_| DialError::TimedOut(DIAL_PATIENCE))??);
+        *connection = Some(dialled.map_err(|_| DialError::TimedOut(CONNECT_TIMEOUT))??);
     }
     let Some((client, _)) = connection else { return Err(SendError::Stopped) };
     let (frames, waiting) = mpsc::channel(CHUNKS_WAITING_MAX);
@@ -223,12 +223,12 @@ async fn segment(
         return Err(SendError::Refused(wire::cut(answer.refused)));
     }
     match fed {
-        Some(Fed::Image) => Ok(Progress::Done),
-        Some(Fed::Segment) => {
+        Some(FeedOutcome::Image) => Ok(Progress::Done),
+        Some(FeedOutcome::Segment) => {
             sending.outgoing.answered();
             Ok(Progress::More)
         }
-        Some(Fed::Interrupted) | None => {
+        Some(FeedOutcome::Interrupted) | None => {
             Err(SendError::Refused("it answered before everything was sent".to_owned()))
         }
     }
@@ -236,7 +236,7 @@ async fn segment(
 
 /// The amount that was written to a call.
 #[derive(Clone, Copy)]
-enum Fed {
+enum FeedOutcome {
     /// The rest of the snapshot.
     Image,
     /// A full segment.
@@ -250,7 +250,7 @@ async fn feed(
     header: Part,
     sending: &mut Sending,
     stall: Duration,
-) -> Result<Fed, SendError> {
+) -> Result<FeedOutcome, SendError> {
     // Returns false if the call has ended.
     let give = async |part| {
         let frame = pb::SnapshotFrame { part: Some(part) };
@@ -260,40 +260,40 @@ async fn feed(
         }
     };
     if !give(header).await? {
-        return Ok(Fed::Interrupted);
+        return Ok(FeedOutcome::Interrupted);
     }
     let ends = loop {
-        let Some((offset, Piece { data, crc32c })) = sending.outgoing.next_kept() else {
+        let Some((offset, Chunk { data, crc32c })) = sending.outgoing.next_kept() else {
             if sending.outgoing.is_full() {
-                break Fed::Segment;
+                break FeedOutcome::Segment;
             }
             match sending.source.next().await? {
                 Some(piece) if piece.data.len() > SNAPSHOT_CHUNK_BYTES_MAX => {
                     return Err(SendError::ChunkSize(piece.data.len()));
                 }
                 Some(piece) => sending.outgoing.read(piece),
-                None => break Fed::Image,
+                None => break FeedOutcome::Image,
             }
             continue;
         };
         if !give(Part::Chunk(pb::SnapshotChunk { offset, crc32c, data })).await? {
-            return Ok(Fed::Interrupted);
+            return Ok(FeedOutcome::Interrupted);
         }
     };
-    let Place { offset: bytes, crc32c } = sending.outgoing.sent();
+    let Position { offset: bytes, crc32c } = sending.outgoing.sent();
     let trailer = pb::SnapshotTrailer { bytes, crc32c };
-    let last = if matches!(ends, Fed::Image) { Part::Trailer(trailer) } else { Part::Pause(trailer) };
-    Ok(if give(last).await? { ends } else { Fed::Interrupted })
+    let last = if matches!(ends, FeedOutcome::Image) { Part::Trailer(trailer) } else { Part::Pause(trailer) };
+    Ok(if give(last).await? { ends } else { FeedOutcome::Interrupted })
 }
 
 impl Source {
     /// Returns the next chunk, or `None` at the end. It is cancel-safe: no chunk is lost if the future is dropped.
-    async fn next(&mut self) -> Result<Option<Piece>, SendError> {
+    async fn next(&mut self) -> Result<Option<Chunk>, SendError> {
         if let Self::Idle(_) = self
             && let Self::Idle(mut reader) = std::mem::replace(self, Self::Over)
         {
             *self = Self::Reading(tokio::task::spawn_blocking(move || {
-                let piece = reader.read()?.map(|data| Piece { crc32c: crc32c::crc32c(&data), data });
+                let piece = reader.read()?.map(|data| Chunk { crc32c: crc32c::crc32c(&data), data });
                 Ok((piece, reader))
             }));
         }

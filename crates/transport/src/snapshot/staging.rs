@@ -34,18 +34,18 @@ pub(crate) struct Staging {
 pub(crate) struct Parked(pub(crate) Staging);
 
 /// A message to the writer thread.
-pub(crate) enum Piece {
+pub(crate) enum WriterMessage {
     Chunk(Bytes),
     /// All chunks were received and verified.
     Finish,
 }
 
-fn write(mut sink: Box<dyn SnapshotSink>, mut waiting: mpsc::Receiver<Piece>) -> Result<(), Refused> {
+fn write(mut sink: Box<dyn SnapshotSink>, mut waiting: mpsc::Receiver<WriterMessage>) -> Result<(), Refused> {
     let io = |e: std::io::Error| failed(e.to_string());
     loop {
         match waiting.blocking_recv() {
-            Some(Piece::Chunk(chunk)) => sink.write(chunk).map_err(io)?,
-            Some(Piece::Finish) => return sink.finish().map_err(io),
+            Some(WriterMessage::Chunk(chunk)) => sink.write(chunk).map_err(io)?,
+            Some(WriterMessage::Finish) => return sink.finish().map_err(io),
             // The transfer was aborted. Dropping the sink discards the snapshot.
             None => return Err(failed("given up by the receiver")),
         }
@@ -61,7 +61,7 @@ pub(crate) fn ended_early(result: Result<Result<(), Refused>, oneshot::error::Re
 
 /// A handle to the thread that writes a snapshot.
 pub(crate) struct Writer {
-    pieces: mpsc::Sender<Piece>,
+    pieces: mpsc::Sender<WriterMessage>,
     pub(crate) written: oneshot::Receiver<Result<(), Refused>>,
     patience: Duration,
 }
@@ -83,7 +83,7 @@ impl Writer {
         Self { pieces, written, patience }
     }
 
-    pub(crate) async fn give(&mut self, piece: Piece) -> Result<(), Refused> {
+    pub(crate) async fn give(&mut self, piece: WriterMessage) -> Result<(), Refused> {
         match timeout(self.patience, self.pieces.send(piece)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(ended_early((&mut self.written).await)),
@@ -92,7 +92,7 @@ impl Writer {
     }
 
     pub(crate) async fn finish(mut self, limit: Duration) -> Result<(), Refused> {
-        self.give(Piece::Finish).await?;
+        self.give(WriterMessage::Finish).await?;
         match timeout(limit, self.written).await {
             Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(failed("the sink panicked")),

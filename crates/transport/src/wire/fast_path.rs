@@ -9,7 +9,7 @@ use pontoon_raft_core::message::{AppendEntries, Body, Entries, Message};
 use pontoon_raft_core::types::{DoubtId, Entry, GroupId, LogIndex, Payload, ReplicaId, Term};
 
 use super::scan::ENTRIES_MAX;
-use super::{Ends, Keep, NUMBER_MAX, id_from_wire, keys};
+use super::{CopyPolicy, Endpoints, NUMBER_MAX, id_from_wire, keys};
 
 /// The unread part of the input.
 struct Cursor<'a>(&'a [u8]);
@@ -78,8 +78,8 @@ impl<'a> Cursor<'a> {
 pub(super) fn append(
     encoded: &[u8],
     frame: &Bytes,
-    ends: Ends,
-    keep: Keep,
+    ends: Endpoints,
+    keep: CopyPolicy,
     entries: &mut usize,
 ) -> Option<(GroupId, Message)> {
     let (mut group, mut from, mut to, mut term, mut doubt) = (0, 0, 0, 0, 0);
@@ -116,7 +116,7 @@ fn append_entries(
     encoded: &[u8],
     frame: &Bytes,
     term: u64,
-    keep: Keep,
+    keep: CopyPolicy,
     before: &mut usize,
 ) -> Option<AppendEntries> {
     let (mut prev, mut prev_term, mut commit) = (0, 0, 0);
@@ -167,7 +167,7 @@ fn append_entries(
 }
 
 #[inline]
-fn entry(encoded: &[u8], frame: &Bytes, index: u64, keep: Keep) -> Option<Entry> {
+fn entry(encoded: &[u8], frame: &Bytes, index: u64, keep: CopyPolicy) -> Option<Entry> {
     let (mut term, mut id_high, mut id_low) = (0, 0, 0);
     let mut command = None;
     let mut fields = Cursor(encoded);

@@ -10,7 +10,9 @@ use prost::Message as _;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
 
 use super::scan::{APPEND_ENTRIES, MESSAGE_APPEND};
-use super::{Ends, Keep, entry_to_wire, message_from_wire, message_to_wire, proposal_from_wire, scan};
+use super::{
+    CopyPolicy, Endpoints, entry_to_wire, message_from_wire, message_to_wire, proposal_from_wire, scan,
+};
 use crate::api::RelayedProposal;
 use crate::error::WireError;
 
@@ -94,15 +96,15 @@ pub(crate) fn proposal(mut proposal: RelayedProposal) -> VecDeque<Bytes> {
 
 /// A reassembled message.
 #[derive(Debug)]
-pub(crate) enum Whole {
+pub(crate) enum Reassembled {
     Append(GroupId, Message),
     Proposal(RelayedProposal),
 }
 
 /// Decodes and validates a reassembled message.
-pub(crate) fn whole(of: pb::PieceOf, encoded: Bytes, ends: Ends) -> Result<Whole, WireError> {
+pub(crate) fn whole(of: pb::PieceOf, encoded: Bytes, ends: Endpoints) -> Result<Reassembled, WireError> {
     let malformed = |e: prost::DecodeError| WireError::Malformed { reason: e.to_string() };
-    let keep = Keep { frame_bytes: encoded.len() };
+    let keep = CopyPolicy { frame_bytes: encoded.len() };
     match of {
         pb::PieceOf::Append => {
             scan::whole_message(&encoded)?;
@@ -110,11 +112,11 @@ pub(crate) fn whole(of: pb::PieceOf, encoded: Bytes, ends: Ends) -> Result<Whole
             if !matches!(message.body, Some(pb::raft_message::Body::Append(_))) {
                 return Err(WireError::Missing { what: "the append of a message in pieces" });
             }
-            message_from_wire(message, ends, keep).map(|(group, message)| Whole::Append(group, message))
+            message_from_wire(message, ends, keep).map(|(group, message)| Reassembled::Append(group, message))
         }
         pb::PieceOf::Proposal => {
             let proposal = pb::RelayedProposal::decode(encoded).map_err(malformed)?;
-            proposal_from_wire(proposal, keep).map(Whole::Proposal)
+            proposal_from_wire(proposal, keep).map(Reassembled::Proposal)
         }
         pb::PieceOf::Unspecified => Err(WireError::Missing { what: "what a message in pieces is" }),
     }

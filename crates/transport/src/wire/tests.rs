@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::heartbeats::Beat;
 
-const ENDS: Ends = Ends { from: StoreId(0xa), to: StoreId(0xb) };
+const ENDS: Endpoints = Endpoints { from: StoreId(0xa), to: StoreId(0xb) };
 
 fn replica(store: impl Strategy<Value = u64>) -> impl Strategy<Value = ReplicaId> {
     (store, 0..5u64).prop_map(|(store, number)| ReplicaId { store: StoreId(store), number })
@@ -240,7 +240,7 @@ fn gate(encoded: Vec<u8>) -> Result<Frame, WireError> {
 }
 
 /// Decodes a message with the general decoder, and returns it with its entry count.
-fn slowly(encoded: &Bytes, keep: Keep) -> Result<((GroupId, Message), usize), WireError> {
+fn slowly(encoded: &Bytes, keep: CopyPolicy) -> Result<((GroupId, Message), usize), WireError> {
     let mut entries = 0;
     scan::message(encoded, &mut entries)?;
     let message = pb::RaftMessage::decode(encoded.clone()).map_err(|e| malformed(&e))?;
@@ -362,7 +362,7 @@ proptest! {
             change(&mut encoded, changes.clone());
             let (good, changed) = (messages_of(&good), messages_of(&encoded));
             for (encoded, good) in good.iter().map(|m| (m, true)).chain(changed.iter().map(|m| (m, false))) {
-                let keep = Keep { frame_bytes: encoded.len() };
+                let keep = CopyPolicy { frame_bytes: encoded.len() };
                 let (before, mut entries) = (7, 7);
                 let read = fast_path::append(encoded, encoded, ENDS, keep, &mut entries);
                 prop_assert!(read.is_some() || !(good && quick), "not the quick way: {encoded:?}");
@@ -417,7 +417,7 @@ fn counts_are_refused_before_they_are_decoded() {
 #[test]
 fn small_commands_do_not_pin_their_frame() {
     let frame = Bytes::from(vec![1u8; 100_000]);
-    let keep = Keep { frame_bytes: frame.len() };
+    let keep = CopyPolicy { frame_bytes: frame.len() };
     let small = frame.slice(10..1010);
     assert_ne!(keep.data(small.clone()).as_ptr(), small.as_ptr());
     let large = frame.slice(10..60_000);

@@ -14,7 +14,7 @@ use crate::inbound::credit_book::CreditBook;
 use crate::inbound::receive_budget::charge;
 use crate::wire::fragments;
 
-const ENDS: Ends = Ends { from: StoreId(0xa), to: StoreId(0xb) };
+const ENDS: Endpoints = Endpoints { from: StoreId(0xa), to: StoreId(0xb) };
 const MAX: usize = 4 << 20;
 
 struct Scene {
@@ -39,8 +39,9 @@ impl Scene {
     }
 
     fn add(&mut self, piece: &pb::Piece) -> Result<Added, WireError> {
-        let purse = Purse { budget: &self.budget, share: &self.share, account: self.account.as_ref() };
-        self.assembler.add(piece, ENDS, purse)
+        let accounts =
+            ChargeAccounts { budget: &self.budget, share: &self.share, account: self.account.as_ref() };
+        self.assembler.add(piece, ENDS, accounts)
     }
 }
 
@@ -115,8 +116,8 @@ fn what_is_cut_becomes_what_it_was() {
                 assert!(matches!(scene.add(piece), Ok(Added::Part)));
                 assert_eq!(scene.budget.used(), scene.assembler.bytes() as u64);
             }
-            let Ok(Added::Whole(whole, permit)) = scene.add(&last) else { panic!("not whole") };
-            let Whole::Append(group, come) = *whole else { panic!("no append") };
+            let Ok(Added::Reassembled(whole, permit)) = scene.add(&last) else { panic!("not whole") };
+            let Reassembled::Append(group, come) = *whole else { panic!("no append") };
             assert_eq!((group, &come), (GroupId(u64::MAX), &message));
             assert_eq!((permit.bytes(), scene.budget.used()), (charge, charge));
             assert!(scene.assembler.is_empty());
@@ -126,8 +127,8 @@ fn what_is_cut_becomes_what_it_was() {
     let mut scene = Scene::new(true);
     let mut come = None;
     for piece in cut(1, pb::PieceOf::Proposal, &rope, 0, 65_536) {
-        if let Added::Whole(whole, _) = scene.add(&piece).unwrap()
-            && let Whole::Proposal(proposal) = *whole
+        if let Added::Reassembled(whole, _) = scene.add(&piece).unwrap()
+            && let Reassembled::Proposal(proposal) = *whole
         {
             come = Some(proposal);
         }
@@ -163,8 +164,8 @@ fn messages_take_turns() {
     for turn in 0..ropes.iter().map(Vec::len).max().unwrap() {
         for rope in &ropes {
             let Some(piece) = rope.get(turn) else { continue };
-            if let Added::Whole(one, permit) = scene.add(piece).unwrap()
-                && let Whole::Append(group, _) = *one
+            if let Added::Reassembled(one, permit) = scene.add(piece).unwrap()
+                && let Reassembled::Append(group, _) = *one
             {
                 whole.push((group.0, permit));
             }
@@ -200,7 +201,7 @@ fn what_no_honest_peer_sends_is_refused() {
     refused("an older one", &[ok(2), ok(1)]);
     refused("of no kind", &[first(1, pb::PieceOf::Unspecified, 1, 0, &[0])]);
     refused("no message", &[first(1, Append, 3, 200, &[0xff; 3])]);
-    let many: Vec<_> = (1..=LARGE_MAX as u64 + 1).map(ok).collect();
+    let many: Vec<_> = (1..=FRAGMENTED_MESSAGES_MAX as u64 + 1).map(ok).collect();
     refused("too many", &many);
     // The declared kind does not match the content.
     let rope = fragments::proposal(proposal(10));
@@ -247,7 +248,7 @@ fn credit_counts_from_the_first_piece_and_must_be_there() {
 #[test]
 fn what_never_ends_costs_what_it_brought() {
     let mut scene = Scene::new(false);
-    for n in 1..=LARGE_MAX as u64 {
+    for n in 1..=FRAGMENTED_MESSAGES_MAX as u64 {
         let piece = first(n, pb::PieceOf::Append, MAX, 0, &[7; 1000]);
         assert!(matches!(scene.add(&piece), Ok(Added::Part)));
     }
@@ -255,7 +256,7 @@ fn what_never_ends_costs_what_it_brought() {
     let capacity: usize = scene.assembler.partial.iter().map(|partial| partial.data.capacity()).sum();
     assert!(capacity <= 8 * 2000, "{capacity}: a length was believed");
     let data = vec![7; 60_000];
-    for n in 1..=LARGE_MAX as u64 {
+    for n in 1..=FRAGMENTED_MESSAGES_MAX as u64 {
         for at in 0..60 {
             assert!(matches!(scene.add(&piece(n, 1000 + at * data.len(), &data)), Ok(Added::Part)));
         }
@@ -264,7 +265,8 @@ fn what_never_ends_costs_what_it_brought() {
     assert!(scene.budget.used() <= (8 << 20) / 3 * 2 + 60_000, "{}", scene.budget.used());
     let capacity: usize = scene.assembler.partial.iter().map(|partial| partial.data.capacity()).sum();
     assert!(capacity as u64 <= 2 * scene.budget.used(), "{capacity}");
-    let dropped = scene.assembler.partial.iter().find(|partial| partial.dropped).map(|p| (p.number, p.come));
+    let dropped =
+        scene.assembler.partial.iter().find(|partial| partial.dropped).map(|p| (p.number, p.received));
     let (number, come) = dropped.expect("not all found room");
     let rest = vec![0; MAX - come];
     assert!(matches!(scene.add(&piece(number, come, &rest)), Ok(Added::Dropped)));

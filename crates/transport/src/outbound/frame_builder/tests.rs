@@ -10,7 +10,7 @@ use prost::Message as _;
 use super::*;
 use crate::api::FEATURES;
 use crate::send_queue::QueueLimits;
-use crate::wire::fragments::{Whole, whole};
+use crate::wire::fragments::{Reassembled, whole};
 
 const KIB: usize = 1 << 10;
 const LIMITS: FrameLimits = FrameLimits { target: 256 * KIB, several: 1024 * KIB, single: 64 << 20 };
@@ -123,7 +123,7 @@ impl Peer {
             self.append(message);
         }
         for piece in &frame.pieces {
-            assert!(piece.data.len() <= PIECE_BYTES && !piece.data.is_empty());
+            assert!(piece.data.len() <= FRAGMENT_BYTES_MAX && !piece.data.is_empty());
             let partial = self.partial.entry(piece.message).or_default();
             assert_eq!(partial.len() as u64, piece.offset);
             partial.extend_from_slice(&piece.data);
@@ -134,8 +134,11 @@ impl Peer {
                 let encoded = self.partial.remove(&piece.message).unwrap();
                 let message = pb::RaftMessage::decode(&encoded[..]).unwrap();
                 self.append(&message);
-                let ends = wire::Ends { from: StoreId(1), to: StoreId(2) };
-                assert!(matches!(whole(pb::PieceOf::Append, encoded.into(), ends), Ok(Whole::Append(..))));
+                let ends = wire::Endpoints { from: StoreId(1), to: StoreId(2) };
+                assert!(matches!(
+                    whole(pb::PieceOf::Append, encoded.into(), ends),
+                    Ok(Reassembled::Append(..))
+                ));
             }
         }
     }

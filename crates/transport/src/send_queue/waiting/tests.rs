@@ -69,7 +69,7 @@ fn a_stopped_group_waits_and_keeps_its_order() {
     waiting.push(item(1, 3));
     assert_eq!(take(&mut waiting), []);
     assert_eq!(waiting.len(), 4);
-    waiting.go_on(GroupId(1));
+    waiting.resume(GroupId(1));
     waiting.push(item(1, 4));
     assert_eq!(take(&mut waiting), [(1, 0), (1, 1), (1, 2), (1, 3), (1, 4)]);
     assert_eq!((waiting.len(), waiting.held_bytes()), (0, 0));
@@ -162,7 +162,7 @@ proptest! {
                 }
                 Step::GoOn(group) => {
                     stopped.remove(&group);
-                    waiting.go_on(GroupId(group));
+                    waiting.resume(GroupId(group));
                 }
             }
             let held: u128 = pushed.iter().zip(&sent).map(|(pushed, sent)| pushed - sent).sum();
