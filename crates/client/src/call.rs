@@ -133,7 +133,7 @@ impl Caller {
                     let made = self.names.make(|| link.channel(), self.keyspace.as_ref());
                     match timeout_at(deadline, unless_dead(&link, made)).await {
                         Ok(made) => made,
-                        Err(_elapsed) => Err(lost("no answer before the deadline")),
+                        Err(_elapsed) => Err(lost("no response before the deadline")),
                     }
                 }
             };
@@ -167,7 +167,7 @@ impl Caller {
                     return Ok(answer.into_inner());
                 }
                 Ok(Err(status)) => status,
-                Err(_elapsed) => lost("no answer before the deadline"),
+                Err(_elapsed) => lost("no response before the deadline"),
             };
             tracing::debug!(%trace, attempts, code = ?status.code(), "a call has failed: {}", status.message());
             let status = trace.mark(status);
@@ -268,7 +268,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_may_ask_for_a_pause_within_reason() {
+    fn the_requested_retry_delay_is_capped() {
         let mut status = Status::resource_exhausted("etcdserver: too many requests");
         assert_eq!(retry_after(&status), None);
         for (told, pause) in [
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_judged() {
+    fn errors_are_classified() {
         for (status, verdict) in [
             (Status::failed_precondition("etcdserver: not leader"), Verdict::NotLeader),
             (Status::unavailable("etcdserver: no leader"), Verdict::NotExecuted),

@@ -35,7 +35,9 @@ pub enum ConfigError {
         max: usize,
     },
     /// A keyspace name is invalid.
-    #[error("{name:?} is no keyspace name: use 1 to 63 lower-case letters, digits and inner hyphens")]
+    #[error(
+        "{name:?} is not a valid keyspace name: use 1 to 63 lower-case letters, digits and inner hyphens"
+    )]
     Keyspace {
         /// The rejected name.
         name: String,
@@ -90,7 +92,7 @@ pub enum CallError {
     },
     /// The write was executed exactly once, but the response was lost, and it was too large for the keyspace
     /// to retain for a retry.
-    #[error("executed, but its answer is lost: {}{}", .0.message(), named(.0))]
+    #[error("executed, but its response was lost: {}{}", .0.message(), named(.0))]
     Executed(#[source] Box<Status>),
     /// The store rejected the call.
     #[error("refused: {}", .0.message())]

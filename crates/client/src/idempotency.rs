@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_differ() {
+    fn idempotency_keys_are_unique() {
         let names: std::collections::HashSet<_> =
             (0..1000).map(|_| name(7).to_str().unwrap().to_owned()).collect();
         assert_eq!(names.len(), 1000);

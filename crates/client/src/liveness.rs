@@ -142,7 +142,7 @@ impl MonitoredStream {
 
 impl Drop for MonitoredStream {
     fn drop(&mut self) {
-        self.liveness.close("the connection broke an HTTP/2 rule or was given up".to_owned());
+        self.liveness.close("the connection had an HTTP/2 protocol error or was aborted".to_owned());
     }
 }
 

@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn goes_round() {
+    fn chooses_round_robin() {
         assert_eq!(choices(&mut remotes(3), 5), [0, 1, 2, 0, 1]);
     }
 

@@ -169,7 +169,7 @@ enum AttemptError {
     Connect { remote: String, reason: String },
     #[error("{remote}: {}", .status.message())]
     Unwell { remote: String, status: Box<Status> },
-    #[error("{remote} does not lead")]
+    #[error("{remote} is not the leader")]
     NotLeader { remote: String },
 }
 
@@ -370,7 +370,7 @@ impl Connection for SessionConnection {
                 } else {
                     // No call has succeeded here. Back off, or the session would cycle through such stores
                     // forever.
-                    liveness.mark_sick("does not lead".to_owned());
+                    liveness.mark_sick("is not the leader".to_owned());
                 }
                 continue;
             }

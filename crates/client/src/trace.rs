@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_what_the_standard_wants_and_stays_with_the_failure() {
+    fn the_trace_id_follows_w3c_and_is_attached_to_the_error() {
         let trace = Trace::new();
         let header = trace.0.to_str().expect("text");
         let parts: Vec<_> = header.split('-').collect();

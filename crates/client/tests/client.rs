@@ -226,13 +226,13 @@ async fn all_remotes_down_for_a_minute() {
 }
 
 #[tokio::test]
-async fn without_a_leader_the_back_off_limits_the_flood() {
+async fn without_a_leader_the_back_off_limits_attempts() {
     let cluster = Cluster::start(3);
     cluster.lead(NOBODY);
     let keyspace = Client::new(leader_only(&cluster)).unwrap().default_keyspace().with_timeout(ms(2500));
     let error = keyspace.put("k", "v").await.unwrap_err();
     assert_eq!(error.outcome(), Outcome::NotExecuted);
-    assert!(error.to_string().contains("does not lead"), "{error}");
+    assert!(error.to_string().contains("is not the leader"), "{error}");
     let (made, allowed) = (cluster.accepted().iter().sum::<usize>() as u64, 3 + 1);
     assert_eq!(BackoffLimits::default().attempts_within(2500, 3), allowed);
     // On a busy machine, the last attempt may miss the deadline.
@@ -241,7 +241,7 @@ async fn without_a_leader_the_back_off_limits_the_flood() {
 
 /// If stores accept connections but reject every call with "not leader", the client must eventually back off.
 #[tokio::test]
-async fn stores_that_never_suit_are_not_flooded() {
+async fn unsuitable_stores_cause_no_reconnect_storm() {
     let cluster = Cluster::start(2);
     cluster.lead(NOBODY);
     cluster.shared.strict.store(true, SeqCst);
@@ -301,7 +301,7 @@ async fn a_store_that_is_cut_off_is_found_by_probes() {
     assert_eq!(keyspace.get("k").await.unwrap().unwrap().value, "v");
     eprintln!("cut off: found after {:?}, two probe intervals are 2 s", start.elapsed());
     let error = keyspace.session().last_error.unwrap();
-    assert!(error.contains("no answer to a probe within 10"), "{error}");
+    assert!(error.contains("no response to a probe within 10"), "{error}");
 }
 
 /// Probes keep an idle session alive, which requires a response on each of its connections.
@@ -332,7 +332,7 @@ async fn a_store_that_accepts_and_never_answers_is_left() {
 }
 
 #[tokio::test]
-async fn writes_of_unknown_outcome_are_sent_again_under_their_name() {
+async fn writes_of_unknown_outcome_are_retried_with_their_idempotency_key() {
     let cluster = Cluster::start(1);
     let keyspace = Client::new(config(&cluster)).unwrap().default_keyspace();
     cluster.shared.lose_answers.store(3, SeqCst);
@@ -346,7 +346,7 @@ async fn writes_of_unknown_outcome_are_sent_again_under_their_name() {
 }
 
 #[tokio::test]
-async fn the_first_unknown_outcome_ends_a_write_where_names_are_not_known_or_not_wanted() {
+async fn without_idempotency_keys_an_unknown_outcome_ends_a_write() {
     for nameless in [true, false] {
         let cluster = Cluster::start(1);
         cluster.shared.nameless.store(nameless, SeqCst);
@@ -362,7 +362,7 @@ async fn the_first_unknown_outcome_ends_a_write_where_names_are_not_known_or_not
 }
 
 #[tokio::test]
-async fn a_name_that_may_be_forgotten() {
+async fn an_expired_idempotency_key() {
     let cluster = Cluster::start(1);
     let keyspace = Client::new(config(&cluster)).unwrap().default_keyspace();
     keyspace.put("k", "1").await.unwrap();

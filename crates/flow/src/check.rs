@@ -73,7 +73,9 @@ pub fn check<'a>(
             }
         }
     }
-    demand(pools.unaccounted() == 0, "I1", || format!("{} bytes came back twice", pools.unaccounted()))?;
+    demand(pools.unaccounted() == 0, "I1", || {
+        format!("{} bytes of tokens were returned twice", pools.unaccounted())
+    })?;
     for (store, pool) in pools.stores() {
         let mut sum = held.remove(store).unwrap_or_default();
         for (key, bytes) in &pool.grants {

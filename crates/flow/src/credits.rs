@@ -209,7 +209,7 @@ mod tests {
     /// A sender gets credit for a message larger than its window, even if it opened without any credit and the other
     /// senders are greedy.
     #[test]
-    fn nobody_starves() {
+    fn no_sender_starves() {
         for (budget, message) in [(1 << 20, 600 << 10), (1 << 20, 3 << 20)] {
             let mut credits = Credits::new(budget, 64 << 10, message);
             let greedy: Vec<_> = (0..16).map(|_| credits.open()).collect();
@@ -293,7 +293,7 @@ mod tests {
 
     /// A receiver that processes data immediately never sees a full window, so the sender's requests must make it grow.
     #[test]
-    fn a_window_grows_to_what_is_on_the_way() {
+    fn a_window_grows_to_the_bandwidth_delay_product() {
         const MESSAGE: u64 = 16 << 10;
         let mut credits = Credits::new(64 << 20, 256 << 10, 16 << 20);
         let (busy, mut allowed) = credits.open();
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn a_window_grows_by_use_and_newcomers_find_their_floor() {
+    fn a_window_grows_with_use_and_new_streams_get_the_minimum() {
         let floor = 256 << 10;
         let mut credits = Credits::new(64 << 20, floor, 16 << 20);
         let (busy, mut allowed) = credits.open();

@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_durable_is_admitted_while_the_backlog_is_short() {
+    fn durable_entries_are_admitted_while_the_backlog_is_short() {
         let mut tracker = tracker();
         assert_eq!(tracker.news(), None);
         tracker.appended(LogIndex(1), 100);
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_lags_by_what_is_committed_and_not_applied() {
+    fn a_leader_lags_by_its_committed_unapplied_bytes() {
         let mut tracker = tracker();
         for index in 1..=20 {
             tracker.appended(LogIndex(index), 64 << 10);
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn another_leader_begins_at_nothing() {
+    fn a_new_term_resets_the_admitted_indexes() {
         let mut tracker = tracker();
         for index in 1..=9 {
             tracker.appended(LogIndex(index), 10);

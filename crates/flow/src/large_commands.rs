@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn on_a_slow_link_one_goes_after_the_other() {
+    fn a_slow_link_carries_one_large_command_at_a_time() {
         let (longest, done) = simulate([8, 8], 10_000_000, 20_000);
         assert!(longest <= 110, "{longest} ms");
         let all = done[0] + done[1];
@@ -270,14 +270,14 @@ mod tests {
     }
 
     #[test]
-    fn a_quick_link_is_kept_full() {
+    fn a_fast_link_is_kept_full() {
         let (longest, done) = simulate([16, 16], 1_000_000_000, 5_000);
         assert!(done[0] + done[1] >= 4_500, "{done:?} in {longest} ms each");
     }
 
     /// Every command takes about 150 ms, regardless of its size.
     #[test]
-    fn a_long_way_is_no_slow_one() {
+    fn high_latency_does_not_shrink_the_window() {
         let mut window = LargeCommandWindow::default();
         let mut last = 0;
         for turn in 0..40_u64 {

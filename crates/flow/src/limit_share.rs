@@ -24,7 +24,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_parts_are_the_whole() {
+    fn the_shares_add_up_to_one() {
         for asked in [[0, 0, 0], [1, 0, 0], [300, 20, 1], [5, 5, 5], [u64::MAX, 1, u64::MAX]] {
             let part = |i: usize| {
                 let others: Vec<_> = (0..3).filter(|other| *other != i).map(|other| asked[other]).collect();

@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_total_is_that_of_those_who_wait() {
+    fn the_total_covers_only_waiting_queues() {
         let key = |group| (GroupId(group), ReplicaId { store: StoreId(2), number: 1 });
         let mut queues = Queues::default();
         queues.join(key(1), 10);

@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn it_uses_the_room_that_there_is_and_regular_commands_hardly_notice() {
+    fn uses_spare_capacity_without_slowing_regular_commands() {
         for room in [8 << 20, 50 << 20, 200 << 20] {
             let mut limit = ElasticRateLimit::default();
             simulate(&mut limit, 0, 5, room, false, 0);
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_queue_is_fed_faster_than_it_grows_even_if_that_disturbs() {
+    fn a_send_queue_drains_faster_than_it_grows_even_if_commands_slow_down() {
         let mut limit = ElasticRateLimit::default();
         simulate(&mut limit, 0, 5, 0, false, 0);
         let growth = 10 << 20;
@@ -319,7 +319,7 @@ mod tests {
 
     /// On an overloaded store the rate floor must drop, or catch-up causes regular commands to be rejected.
     #[test]
-    fn a_backlog_makes_way_for_commands_that_take_very_long_but_not_for_ever() {
+    fn overload_slows_catch_up_by_a_bounded_factor() {
         let (busy, overloaded, worst) =
             (backlog_takes(45_000), backlog_takes(500_000), backlog_takes(60_000_000));
         assert!(overloaded > busy + busy / 4, "{overloaded} and {busy} s");
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_that_are_stuck_do_not_count_as_none() {
+    fn stuck_commands_do_not_count_as_idle() {
         let mut limit = ElasticRateLimit::default();
         simulate(&mut limit, 0, 20, 200 << 20, true, 0);
         limit.pass(21_000, 0, 0);
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_spent_follows_the_rate_and_debts_are_paid() {
+    fn spending_follows_the_rate_and_debt_is_repaid() {
         let mut limit = ElasticRateLimit::default();
         limit.pass(1_000, 0, 0);
         assert_eq!(limit.allowance(), BURST_BYTES_MIN);

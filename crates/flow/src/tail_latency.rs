@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_usual_is_not_slow() {
+    fn baseline_latency_is_not_slow() {
         let seldom = bound_after(1000);
         assert!((1500.0..5000.0).contains(&seldom), "{seldom}");
         let often = bound_after(50);
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_first_seconds_taught_is_soon_forgotten() {
+    fn startup_latency_decays_quickly() {
         let mut tail = TailLatency::default();
         tail.learn(100, 1_000_000, 0, 1.0);
         (0..20).for_each(|_| tail.learn(100, 100_000, 0, 1.0));
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_learnt_beside_large_work_counts_little() {
+    fn samples_under_heavy_load_have_little_weight() {
         let mut tail = TailLatency::default();
         tail.learn(100, 100_000, 0, 1.0);
         let before = tail.slow_micros().expect("it has learnt");

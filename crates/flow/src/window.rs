@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_slow_store_has_under_way_is_never_old() {
+    fn the_window_bounds_the_delay_at_a_slow_store() {
         for rate in [600 << 10, 2 << 20, 20 << 20] {
             let mut store = Store::new(rate, 1);
             store.simulate(5_000, 4 * rate);
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_way_costs_no_throughput() {
+    fn high_latency_costs_no_throughput() {
         for latency_ms in [1, 50, 150, 400] {
             let mut store = Store::new(30 << 20, latency_ms);
             // Idle, then light load, then saturation.
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stall_is_forgotten_at_once_and_a_slow_time_soon() {
+    fn the_window_recovers_after_a_stall_or_a_slow_period() {
         let mut store = Store::new(30 << 20, 2);
         store.simulate(5_000, 20 << 20);
         store.rate = 0;

@@ -55,7 +55,7 @@ fn elastic_work_waits_for_a_slow_store_and_not_for_one_whose_disk_hangs() {
 /// Catch-up traffic that is exempt from the rate limit must not be charged to it. One GiB would otherwise block elastic
 /// commands for 15 minutes. Seed 2 of the simulation covers this with 100,000 events.
 #[test]
-fn where_catching_up_has_no_pace_background_commands_do_not_pay_for_it() {
+fn unthrottled_catch_up_is_not_charged_to_elastic_commands() {
     let mut pools = Pools::new(Mode::ElasticOnly, Limits::default());
     let configuration = Configuration::of_voters([replica(1), replica(2)]);
     let mut group = Controller::new(GroupId(7), Term(1), replica(1), LogIndex(1_025), configuration);

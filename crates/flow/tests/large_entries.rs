@@ -14,7 +14,7 @@ const fn replica(store: u64) -> ReplicaId {
 /// Bytes sent beyond a grant must be charged, and the backlog must not be sized by the small entries written recently.
 /// Otherwise a rejoining store receives many times the rate limit.
 #[test]
-fn what_is_sent_beyond_a_grant_is_paid_for_later() {
+fn bytes_beyond_a_grant_are_charged_to_the_rate_limit() {
     let mut pools = Pools::new(Mode::All, Limits::default());
     let configuration = Configuration::of_voters((1..=3).map(replica));
     let new =

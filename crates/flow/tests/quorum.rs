@@ -97,13 +97,13 @@ fn work(groups: &mut [Group], pools: &mut Pools, now: u64, n: usize, backlog: &m
 
 /// Commits run at the quorum's rate, excess commands wait before they are proposed, and all groups get an equal share.
 #[test]
-fn a_quorum_that_is_slow_sets_the_pace_and_every_group_gets_its_share() {
+fn a_slow_quorum_sets_the_rate_and_every_group_gets_its_share() {
     slow_quorum(8 << 20, 20_000);
 }
 
 /// A quorum so slow that the pool limit amounts to many seconds of data.
 #[test]
-fn what_a_very_slow_quorum_has_under_way_is_not_old() {
+fn the_delay_at_a_very_slow_quorum_is_bounded() {
     slow_quorum(1 << 20, 60_000);
 }
 

@@ -87,10 +87,10 @@ pub enum Ended {
     #[error(transparent)]
     Io(#[from] io::Error),
     /// The client violated the protocol or a limit, and was sent GOAWAY.
-    #[error("the client broke a rule: {0}")]
+    #[error("the client violated the protocol or a limit: {0}")]
     Rule(&'static str),
     /// The client did not respond to a keep-alive ping.
-    #[error("the client does not answer a ping")]
+    #[error("the client did not respond to a keep-alive ping")]
     Silent,
 }
 

@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn strings_of_any_length_come_back() {
+    fn strings_of_any_length_round_trip() {
         for length in [0, 126, 127, 128, 254, 255, 256, 20_000] {
             let (mut block, value) = (Vec::new(), "v".repeat(length));
             Encoder::default().field(&mut block, b"n", value.as_bytes());

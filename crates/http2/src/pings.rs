@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_third_hasty_ping_is_too_many_unless_something_was_answered() {
+    fn the_third_early_ping_is_rejected_unless_a_response_was_sent() {
         let t = Instant::now();
         let second = |n: u64| t + Duration::from_secs(n);
         let mut judge = PingPolicy::default();

@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_time_has_a_step_and_every_step_begins_where_the_last_one_ends() {
+    fn buckets_are_contiguous_and_cover_every_duration() {
         for step in 0..BUCKETS {
             assert_eq!(bucket_of(lower_bound(step)), step);
             assert_eq!(bucket_of(lower_bound(step + 1) - 1), step);

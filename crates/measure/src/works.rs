@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_there_until_it_ends() {
+    fn an_operation_is_listed_until_it_ends() {
         let works = Works::default();
         let (save, backup) = (works.begin("save", 7, ""), works.begin("archive", 0, "s3://b"));
         save.at(5, 10, "bytes");
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_tell_of_themselves_within_reason() {
+    fn remote_reports_are_bounded() {
         let works = Works::default();
         let remote = State { kind: "export".into(), place: "ä".repeat(1000), ..State::default() };
         for id in 0..1000 {
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_not_heard_of_has_ended() {
+    fn an_operation_without_reports_expires() {
         let works = Works::default();
         works.tell(1, Some(State::default()));
         works.lock().remove_expired(Instant::now() + HEARD_WITHIN);

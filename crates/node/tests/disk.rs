@@ -71,7 +71,7 @@ async fn with_all_disks_full_writes_are_rejected_and_reads_continue() {
         let refused = until("the refusal", || async { cluster.try_propose(at, "no").await.err() }).await;
         let ProposeError::NoSpace { what } = &refused else { panic!("{refused:?}") };
         assert!(what.starts_with("no space on the file system of") && what.contains("reserve"), "{what}");
-        assert!(what.contains("free some room"), "{what}");
+        assert!(what.contains("free some space"), "{what}");
     }
     for at in 0..3 {
         cluster.stores[at].node.read_barrier(GROUP).await.expect("reads need no room");

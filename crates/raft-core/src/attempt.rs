@@ -60,7 +60,11 @@ impl Attempt {
     /// # Panics
     /// If an attempt is already in flight, because the command could then be applied twice.
     pub fn forwarded(&mut self, term: Term) {
-        assert!(self.0.is_none(), "a command is handed on while an attempt in term {:?} is open", self.0);
+        assert!(
+            self.0.is_none(),
+            "a command is forwarded while an attempt in term {:?} is in flight",
+            self.0
+        );
         self.0 = Some(term);
     }
 
@@ -117,7 +121,7 @@ mod tests {
 
     /// Checks each event on an attempt of term 3, for earlier, equal and later terms.
     #[test]
-    fn only_proof_opens_the_way_again() {
+    fn a_retry_needs_proof_that_the_attempt_failed() {
         let of = |term| {
             let mut attempt = Attempt::default();
             attempt.forwarded(Term(term));
@@ -137,7 +141,7 @@ mod tests {
 
     /// Checks every status as a response to the in-flight attempt and to other attempts.
     #[test]
-    fn every_answer_means_something() {
+    fn every_status_maps_to_an_action() {
         for status in CommandStatus::ALL {
             let mut attempt = Attempt::default();
             attempt.forwarded(Term(3));

@@ -115,7 +115,7 @@ mod tests {
     /// A rejected proposal appends nothing, so its status must say "not executed", unless the whole host is out of
     /// service.
     #[test]
-    fn refusals_are_certain() {
+    fn a_rejected_proposal_is_reported_as_not_executed() {
         let refusals = [
             (ProposeError::NotLeader { leader: None }, CommandStatus::NotLeader),
             (ProposeError::Transferring { to: ReplicaId::default() }, CommandStatus::NotLeader),

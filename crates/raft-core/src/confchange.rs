@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_nonsense() {
+    fn rejects_invalid_changes() {
         let old = Configuration::of_voters([id(1)]);
         let change = |c| apply(&old, &ConfigurationChange::Change(c));
         assert_eq!(change(vec![MemberChange::Remove(id(1))]), Err(InvalidChange::NoVoters));

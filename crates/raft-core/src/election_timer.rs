@@ -139,7 +139,7 @@ mod tests {
 
     /// The groups that a failed store led must not all elect the same successor.
     #[test]
-    fn who_stands_first_differs_from_group_to_group() {
+    fn the_first_candidate_differs_between_groups() {
         let first = |group| campaigns_at(2, group) < campaigns_at(3, group);
         let stands: Vec<_> = (0..6).map(first).collect();
         assert!(stands[0] != stands[1], "{stands:?}");

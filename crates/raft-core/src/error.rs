@@ -26,7 +26,7 @@ pub enum InitError {
     #[error("the log cannot be read")]
     Read(#[from] LogReadError),
     /// The log has a gap or a decreasing term.
-    #[error("entry {found} of term {term} stands where entry {expected} belongs; the log is damaged")]
+    #[error("entry {found} of term {term} was found in place of entry {expected}; the log is damaged")]
     Entries {
         /// The expected index.
         expected: LogIndex,
@@ -55,7 +55,7 @@ pub enum ProposeError {
         leader: Option<ReplicaId>,
     },
     /// The limit on uncommitted bytes is reached. Retry after some entries have committed.
-    #[error("{bytes} bytes wait for commit already; wait")]
+    #[error("{bytes} bytes are already uncommitted; retry later")]
     Overloaded {
         /// The uncommitted bytes at the leader.
         bytes: u64,
@@ -200,7 +200,7 @@ pub enum TransferError {
     #[error("{0} is not a voter of this group")]
     NotVoter(ReplicaId),
     /// The target has not responded for an election timeout. A transfer would block proposals until it timed out.
-    #[error("nothing was heard of {0} for an election timer")]
+    #[error("{0} has not responded for an election timeout")]
     Silent(ReplicaId),
     /// No other voter is reachable.
     #[error("no other voter can be reached")]
@@ -257,7 +257,7 @@ pub enum StepError {
         term: Term,
     },
     /// An incoming append holds an index range (`Entries::Interval`) instead of the entries.
-    #[error("the append names entries up to {last} and does not contain them")]
+    #[error("the append refers to entries up to {last} but does not contain them")]
     Unread {
         /// The last index of the range.
         last: LogIndex,
@@ -279,7 +279,7 @@ pub enum StepError {
         index: LogIndex,
     },
     /// The message acknowledges an entry or a heartbeat round that was never sent.
-    #[error("the message acknowledges what was never sent")]
+    #[error("the message acknowledges an entry or heartbeat that was never sent")]
     NeverSent,
     /// The storage failed; the replica must be restarted.
     #[error("this replica's storage failed; restart it")]

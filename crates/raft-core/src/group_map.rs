@@ -4,7 +4,7 @@
 
 #![expect(
     clippy::disallowed_types,
-    reason = "what is random about them is the hash that this takes the place of"
+    reason = "only their default hasher is random, and this module replaces it"
 )]
 
 use std::collections::{HashMap, HashSet};

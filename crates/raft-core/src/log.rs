@@ -56,7 +56,11 @@ impl TermRuns {
     }
 
     pub(crate) fn push(&mut self, term: Term) -> LogIndex {
-        assert!(term >= self.last_term(), "terms never fall along a log: {} then {term}", self.last_term());
+        assert!(
+            term >= self.last_term(),
+            "terms never decrease along a log: {} then {term}",
+            self.last_term()
+        );
         self.last = self.last.next();
         if self.runs.last().is_none_or(|(_, newest)| *newest != term) {
             self.runs.push((self.last, term));
@@ -68,7 +72,7 @@ impl TermRuns {
     pub(crate) fn truncate(&mut self, from: LogIndex) {
         assert!(
             from > self.base.0,
-            "entry {from} is compacted and cannot be cut: the log begins after {}",
+            "entry {from} is compacted and cannot be truncated: the log begins after {}",
             self.base.0
         );
         if from > self.last {
@@ -330,7 +334,7 @@ impl Log {
     pub(crate) fn truncate(&mut self, from: LogIndex) -> bool {
         assert!(
             from > self.commit,
-            "committed entries are never cut: {from} is not above commit {}",
+            "committed entries are never truncated: {from} is not above commit {}",
             self.commit
         );
         self.terms.truncate(from);
@@ -397,14 +401,18 @@ impl Log {
 
     /// Records that the entries up to `index` are durable.
     pub(crate) fn stable_to(&mut self, index: LogIndex) {
-        assert!(index <= self.handed, "entry {index} cannot be durable: only {} was handed out", self.handed);
+        assert!(
+            index <= self.handed,
+            "entry {index} cannot be durable: the host was only given entries up to {}",
+            self.handed
+        );
         self.stable = self.stable.max(index);
     }
 
     pub(crate) fn applied_to(&mut self, index: LogIndex) {
         assert!(
             index <= self.delivered,
-            "entry {index} cannot be applied: only {} was handed out",
+            "entry {index} cannot be applied: the host was only given entries up to {}",
             self.delivered
         );
         self.applied = self.applied.max(index);
@@ -505,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn looks_for_the_last_place_of_a_term() {
+    fn finds_the_last_index_of_a_term() {
         let runs = runs(&[1, 1, 3, 3, 5]);
         assert_eq!(runs.last_at_most(LogIndex(15), Term(4)), (LogIndex(14), Some(Term(3))));
         assert_eq!(runs.last_at_most(LogIndex(13), Term(4)), (LogIndex(13), Some(Term(3))));
@@ -515,7 +523,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_ends_at_the_base_goes() {
+    fn compaction_drops_a_run_that_ends_at_the_base() {
         let mut runs = runs(&[1, 1, 3, 3, 5]);
         runs.compact(LogIndex(14));
         assert_eq!(runs.base(), (LogIndex(14), Term(3)));

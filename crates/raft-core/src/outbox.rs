@@ -113,7 +113,7 @@ mod tests {
 
     /// A follower whose disk hangs in a new term must not hold one response per heartbeat until it runs out of memory.
     #[test]
-    fn what_is_held_does_not_grow_while_the_disk_hangs() {
+    fn held_messages_stay_bounded_while_the_disk_stalls() {
         let replica = |store| ReplicaId { store: StoreId(store), number: 1 };
         let mut outbox = Outbox::default();
         for round in 1..=1_000 {

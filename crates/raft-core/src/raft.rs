@@ -336,7 +336,7 @@ impl Raft {
 
     /// Ends the current role and becomes a follower in `term`, of `leader` if known.
     pub(crate) fn become_follower(&mut self, term: Term, leader: Option<ReplicaId>) {
-        assert!(term >= self.term(), "terms never fall: {} then {term}", self.term());
+        assert!(term >= self.term(), "terms never decrease: {} then {term}", self.term());
         self.end_role();
         if term > self.term() {
             self.set_hard_state(HardState { term, voted_for: None });

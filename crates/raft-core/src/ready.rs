@@ -12,7 +12,7 @@ use crate::types::{
 /// The work that a group needs from its host, to be done in field order. Fetch it with `Group::ready` after one or more
 /// calls that mutate the group.
 #[derive(Clone, Debug, Default)]
-#[must_use = "a Ready that is not carried out stops the group"]
+#[must_use = "the group stalls unless the host processes its Ready"]
 pub struct Ready {
     /// 1. State to write, in ticket order. Call `Group::persisted` when it is durable.
     pub persist: Option<Persist>,

@@ -288,7 +288,7 @@ mod tests {
     const T: u64 = 1000;
 
     #[test]
-    fn it_asks_each_timer_and_gives_up_after_two_of_silence() {
+    fn queries_once_per_timeout_and_fails_after_two_without_a_response() {
         let mut relay = Relay::default();
         let at = relay.sent(0, EntryId(1), Term(2), T);
         assert_eq!((at, relay.next_deadline()), (RelayNumber { number: 1, floor: 1 }, Some(T)));
@@ -309,7 +309,7 @@ mod tests {
     /// A replica that is removed and re-added on the same host forwards to a leader that has seen its predecessor's
     /// numbers.
     #[test]
-    fn the_next_replica_of_a_host_is_heard_where_the_one_before_was() {
+    fn a_recreated_replica_continues_the_sequence_numbers() {
         let (mut first, mut ledger) = (Relay::default(), Ledger::after(Term(1)));
         for n in 0..5 {
             let at = first.sent(0, EntryId(n), Term(2), T);
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_remembered_and_a_later_term_starts_anew() {
+    fn a_rejection_is_remembered_until_a_later_term() {
         let mut ledger = Ledger::after(Term(1));
         let at = |number, floor| RelayNumber { number, floor };
         assert_eq!(ledger.receive(Term(2), at(5, 4), true), Verdict::Take);
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_lies_about_what_is_open_is_not_listened_to_for_ever() {
+    fn a_faulty_host_cannot_grow_the_ledger_without_bound() {
         let mut ledger = Ledger::after(Term(1));
         let max = REJECTIONS_MAX as u64;
         for number in 1..=max + 10 {
@@ -363,7 +363,7 @@ mod tests {
 
     /// A restart loses the ledger, but the accepted command is still in the log.
     #[test]
-    fn a_host_that_starts_anew_denies_nothing_of_before() {
+    fn a_restarted_ledger_does_not_deny_earlier_attempts() {
         let at = RelayNumber { number: 1, floor: 1 };
         let mut ledger = Ledger::after(Term(1));
         assert_eq!(ledger.receive(Term(2), at, true), Verdict::Take);
@@ -384,7 +384,7 @@ mod tests {
 
     /// Under message loss, duplication, reordering and leader restarts: no attempt is accepted twice, none is accepted
     /// after a `NotTaken` response, and no accepted attempt gets `NotTaken`.
-    fn nothing_is_taken_twice(steps: &[Step]) -> Result<(), TestCaseError> {
+    fn check_at_most_once(steps: &[Step]) -> Result<(), TestCaseError> {
         let (mut relay, mut ledger, mut leads) = (Relay::default(), Ledger::after(Term(0)), true);
         let mut network = Vec::new();
         let (mut taken, mut denied) = (BTreeSet::new(), BTreeSet::new());
@@ -435,16 +435,16 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nothing_is_taken_twice_whatever_happens(
+        fn no_attempt_is_accepted_twice_under_any_faults(
             steps in prop::collection::vec((0u8..5, any::<u64>()), 1..200),
         ) {
-            nothing_is_taken_twice(&steps)?;
+            check_at_most_once(&steps)?;
         }
     }
 
     /// Regression cases from the property test.
     #[test]
-    fn what_the_property_found() {
+    fn property_test_regressions() {
         // A number below the known floor must not get "in progress" if it was never accepted.
         let below_the_floor: [Step; 9] = [
             (0, 0),
@@ -461,7 +461,7 @@ mod tests {
         // because the command is in the log.
         let restarted: [Step; 5] = [(0, 0), (2, 0), (4, 0), (1, 0), (3, u64::MAX)];
         for steps in [&below_the_floor[..], &restarted] {
-            nothing_is_taken_twice(steps).unwrap_or_else(|found| panic!("{found}"));
+            check_at_most_once(steps).unwrap_or_else(|found| panic!("{found}"));
         }
     }
 }

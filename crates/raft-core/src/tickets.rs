@@ -70,7 +70,7 @@ impl Tickets {
 
     /// Marks `ticket` and all earlier tickets as durable. Returns the last index that they make durable.
     pub(crate) fn persisted(&mut self, ticket: Ticket) -> Option<LogIndex> {
-        assert!(ticket <= self.issued, "ticket {ticket} was never handed out; the newest is {}", self.issued);
+        assert!(ticket <= self.issued, "ticket {ticket} was never issued; the newest is {}", self.issued);
         let mut proved = None;
         while self.in_flight.front().is_some_and(|(t, _)| *t <= ticket) {
             if let Some((_, proves)) = self.in_flight.pop_front() {

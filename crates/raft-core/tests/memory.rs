@@ -78,7 +78,7 @@ fn commit(leader: &mut Group<Elsewhere>, follower: &mut Group<Elsewhere>, entrie
 }
 
 #[test]
-fn it_does_not_grow_with_the_log() {
+fn memory_does_not_grow_with_the_log() {
     let (mut leader, mut follower) = (start(1), start(2));
     leader.campaign(0);
     while !leader.is_leader() {

@@ -393,7 +393,7 @@ impl<C: Connector> Driver<C> {
                 self.report(now, Some(reason), Reconnect::disconnected);
             }
             Some(Outcome::Event(Event::Unsuitable { remotes })) => {
-                self.report(now, Some("the remote no longer suits".to_owned()), |machine, now| {
+                self.report(now, Some("the remote is no longer suitable".to_owned()), |machine, now| {
                     machine.graceful_reconnect(now, remotes);
                 });
             }
@@ -436,7 +436,7 @@ impl<C: Connector> Driver<C> {
                     let stats = inner.machine.stats(now);
                     let reason = match stats.state {
                         State::Connecting => Some(format!("no connection within {} ms", stats.state_ms)),
-                        State::Idle => Some(format!("no answer to a probe within {} ms", stats.state_ms)),
+                        State::Idle => Some(format!("no response to a probe within {} ms", stats.state_ms)),
                         // The code that requested the disconnect has already recorded the reason.
                         _ => None,
                     };

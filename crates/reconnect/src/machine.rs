@@ -293,7 +293,7 @@ impl Reconnect {
     ///
     /// Only `Probe` changes the state. `Connect` and `Disconnect` are returned again until the caller reports
     /// the result.
-    #[must_use = "the machine relies on being obeyed"]
+    #[must_use = "the caller must perform the returned action"]
     pub fn run(&mut self, now: u64) -> Option<Action> {
         let now = self.observe(now);
         if self.next_deadline(now)? > now {

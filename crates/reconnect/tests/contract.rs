@@ -136,7 +136,7 @@ fn times_outgrow_32_bits() {
 
 /// Edge cases where implementations tend to differ, and which the specification's examples do not cover.
 #[test]
-fn corners() {
+fn corner_cases() {
     // A reset adds one free try for the current connection, even if the sum exceeds the script's number limit.
     let lines = run_well("connected\nreset-backoff 2147483647\n");
     assert_eq!(lines[1]["free_tries"], 2_147_483_648u64);

@@ -148,7 +148,7 @@ async fn a_silent_peer_is_probed_then_dropped() {
     let set = start(&[Peer::Silent, Peer::Answers], None, |handle| handle.set_probe_for_election_timer(1000));
     pass(4001).await;
     assert_eq!(set.log.take(), [(0, "attempt"), (2000, "probe"), (4000, "closed")]);
-    assert_eq!(set.handle.last_error().as_deref(), Some("no answer to a probe within 2000 ms"));
+    assert_eq!(set.handle.last_error().as_deref(), Some("no response to a probe within 2000 ms"));
     // The next peer responds to probes and stays connected. Each response restarts the timer.
     pass(7000).await;
     assert_eq!(set.log.take(), [(5000, "attempt"), (7000, "probe"), (9040, "probe")]);
@@ -199,7 +199,7 @@ async fn a_closed_connection_is_made_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn disabling_closes_and_enabling_begins_anew() {
+async fn disabling_closes_and_enabling_reconnects() {
     let set = start(&[Peer::Answers], None, |_| {});
     let mut states = set.handle.states();
     pass(10).await;

@@ -171,7 +171,7 @@ proptest! {
     /// Liveness: a caller that performs each action gets the next one at the deadline, and a deadline is
     /// already due at most once per action.
     #[test]
-    fn deadlines_lead_on(
+    fn every_deadline_makes_progress(
         start in 0..1_000_000u64,
         inputs in prop::collection::vec(input(), 0..60),
         outcomes in prop::collection::vec((0..5u8, 0..7000u64), 30..60),

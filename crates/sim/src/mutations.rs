@@ -78,7 +78,7 @@ impl fmt::Display for MutationError {
             Self::Misfit { name, file, before, found } => write!(
                 f,
                 "mutation {name} must be adapted to the sources: its text occurs {found} times in {file}, not \
-                 once; edit crates/sim/mutations/{name}.txt so that it makes the same mistake again:\n{before}"
+                 once; edit crates/sim/mutations/{name}.txt so that it introduces the same bug again:\n{before}"
             ),
         }
     }
@@ -143,7 +143,7 @@ fn parse(name: &str, text: &str) -> Result<Mutation, MutationError> {
         mutation.edits.push(Edit { file, before, after });
     }
     if mutation.story.is_empty() || mutation.breaks.is_empty() || mutation.model.is_empty() {
-        return Err(malformed("a story, `breaks:` and `model:` are needed"));
+        return Err(malformed("a description, `breaks:` and `model:` are needed"));
     }
     if mutation.edits.is_empty()
         || mutation.edits.iter().any(|e| e.before.trim().is_empty() || e.before == e.after)

@@ -114,13 +114,13 @@ fn lost_update_is_rejected() {
 }
 
 #[test]
-fn value_that_nobody_wrote_is_rejected() {
+fn unwritten_value_is_rejected() {
     rejects(&[put(1, 0, 1, 1), get(2, 2, 3, Some(9))]);
     rejects(&[get(2, 2, 3, Some(9)), put(1, 4, 5, 9)]);
 }
 
 #[test]
-fn transactions_tell_the_truth() {
+fn transaction_results_are_checked() {
     rejects(&[put(1, 0, 1, 1), not_swapped(2, 2, 3, 1, 2, Some(1))]);
     rejects(&[put(1, 0, 1, 1), not_swapped(2, 2, 3, 5, 2, None)]);
     rejects(&[swapped(2, 2, 3, 1, 2)]);
@@ -129,7 +129,7 @@ fn transactions_tell_the_truth() {
 }
 
 #[test]
-fn deletes_tell_the_truth() {
+fn delete_results_are_checked() {
     rejects(&[put(1, 0, 1, 1), delete(2, 2, 3, None)]);
     rejects(&[put(1, 0, 1, 1), delete(2, 2, 3, Some(1)), get(1, 4, 5, Some(1))]);
     rejects(&[put(1, 0, 1, 1), delete(2, 2, 9, Some(1)), delete(3, 3, 8, Some(1))]);

@@ -58,7 +58,7 @@ const KINDS: [&str; 16] = [
 
 /// Hundreds of groups on a few stores.
 #[test]
-fn a_crowd() {
+fn hundreds_of_groups() {
     let report = run(CROWD, false).unwrap_or_else(|failure| panic!("{failure}"));
     assert!(report.groups >= 100, "seed {CROWD} has {} groups only", report.groups);
     assert!(report.acknowledged > 100, "{} commands in all", report.acknowledged);
@@ -69,7 +69,7 @@ const CROWD: u64 = 19;
 
 /// Two runs of one seed are identical, event by event.
 #[test]
-fn one_seed_is_one_story() {
+fn a_seed_is_deterministic() {
     for seed in [3, 1_000_003, 77] {
         let [once, again] = [(); 2].map(|()| run(seed, true).unwrap_or_else(|failure| panic!("{failure}")));
         assert!(!once.trace.is_empty());
@@ -131,7 +131,7 @@ const STORIES: [(&[u64], &str); 9] = [
 ];
 
 #[test]
-fn seeds_with_a_story() {
+fn regression_seeds() {
     for (seeds, story) in STORIES {
         for seed in seeds {
             if let Err(failure) = run(*seed, false) {

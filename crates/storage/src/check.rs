@@ -163,7 +163,7 @@ mod tests {
     /// committed in an unknown term cannot be required of any leader, because that leader's term may be
     /// earlier.
     #[test]
-    fn what_was_committed_in_an_unknown_term_binds_nobody() {
+    fn a_commit_in_an_unknown_term_constrains_no_leader() {
         let later = || {
             vec![
                 Event::Created(replica(2)),
@@ -183,7 +183,7 @@ mod tests {
 
     /// Destroying a replica discards its votes and its log. Its successor has a different replica number.
     #[test]
-    fn a_new_replica_begins_anew() {
+    fn a_recreated_replica_starts_with_empty_state() {
         let vote = |n| Event::HardState(HardState { term: Term(4), voted_for: Some(replica(n)) });
         let second = ReplicaId { number: 2, ..replica(1) };
         let history = vec![

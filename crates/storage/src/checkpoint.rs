@@ -160,8 +160,9 @@ impl<'a> Checkpoint<'a> {
                     let place = group.place(from).expect("within the log");
                     bytes += place.shape.encoded_len();
                     let (batch, offset) = place.batch_and_offset(next_batch);
-                    let (_, at) =
-                        state.segments[&self.oldest.id].location(batch).expect("its batches are in it");
+                    let (_, at) = state.segments[&self.oldest.id]
+                        .location(batch)
+                        .expect("the oldest segment contains its own batches");
                     places.push((from, place, at + offset as u64));
                     from = from.next();
                 }

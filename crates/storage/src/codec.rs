@@ -68,7 +68,7 @@ impl<'a> Change<'a> {
 #[derive(Debug)]
 #[expect(
     clippy::large_enum_variant,
-    reason = "lives for one turn of a loop, and the large one is the usual one"
+    reason = "a value lives for one loop iteration, and the large variant is the common one"
 )]
 pub(crate) enum Item {
     /// Marks the start of a batch.
@@ -150,7 +150,7 @@ impl Decoder<'_> {
     fn slots(&mut self) -> Result<Vec<Slot>, DecodeError> {
         let count = self.u32()? as usize;
         if count == 0 || count > self.left() / ENTRY_HEAD {
-            return Err(DecodeError("the number of entries does not fit the bytes that are left"));
+            return Err(DecodeError("the entry count exceeds the remaining bytes"));
         }
         let mut slots = Vec::with_capacity(count);
         for _ in 0..count {
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn every_field_comes_back() {
+    fn every_field_round_trips() {
         let write = every_field();
         let (mut bytes, mut slots) = (Vec::new(), Vec::new());
         encode_group(&mut bytes, &mut slots, &write);

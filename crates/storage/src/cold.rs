@@ -265,7 +265,7 @@ pub(crate) fn get_entry(cold: &dyn Cold, group: GroupId, index: LogIndex) -> io:
     let Some(first) = cold.get(&entry_key(group, index, 0))? else {
         return Ok(None);
     };
-    let bad = || io::Error::new(io::ErrorKind::InvalidData, "a cold entry is not whole");
+    let bad = || io::Error::new(io::ErrorKind::InvalidData, "an entry in the cold tier is incomplete");
     let mut d = Decoder::new(&first);
     let len = d.u32().map_err(|_| bad())? as usize;
     let mut bytes = first[4..].to_vec();

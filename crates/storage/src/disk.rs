@@ -144,7 +144,10 @@ pub(crate) fn read_small(disk: &dyn Disk, name: &str, bytes_max: u64) -> io::Res
     };
     let len = file.len()?;
     if len > bytes_max {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "the file is longer than any of its kind"));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "the file exceeds the maximum size for its type",
+        ));
     }
     let mut bytes = vec![0; len as usize];
     file.read_at(0, &mut bytes)?;
@@ -383,7 +386,7 @@ mod tests {
     /// Aligned writes use direct I/O and unaligned writes use the page cache. Readers see the latest write of
     /// either kind.
     #[test]
-    fn blocks_and_odd_bytes_meet_in_one_file() {
+    fn direct_and_buffered_writes_are_coherent() {
         let dir = tempfile::tempdir().unwrap();
         let disk = RealDisk::new(dir.path()).unwrap();
         let file = disk.create("a").unwrap();
@@ -426,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_made_with_those_above_it_and_a_file_in_the_way_is_told() {
+    fn make_directory_creates_parents_and_reports_a_conflicting_file() {
         let top = tempfile::tempdir().unwrap();
         let dir = top.path().join("a/b/c");
         make_directory(&dir).unwrap();
@@ -441,7 +444,7 @@ mod tests {
     /// The direct I/O handle is opened by path. After a rename, it must not refer to another file with the
     /// old name.
     #[test]
-    fn blocks_go_to_the_own_file_whoever_has_its_name() {
+    fn direct_writes_follow_a_renamed_file() {
         let dir = tempfile::tempdir().unwrap();
         let disk = RealDisk::new(dir.path()).unwrap();
         let file = disk.create("a").unwrap();
@@ -456,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_without_room_for_another_file_is_full() {
+    fn a_disk_without_free_inodes_is_full() {
         let dir = tempfile::tempdir().unwrap();
         let mut stat = rustix::fs::statvfs(dir.path()).unwrap();
         (stat.f_bavail, stat.f_frsize, stat.f_files) = (1 << 20, 4096, 1 << 16);

@@ -28,7 +28,9 @@ pub enum OpenError {
         dir: String,
     },
     /// A file system operation failed.
-    #[error("cannot {action} {path}: {source}; check that the directory exists, is writable and has room")]
+    #[error(
+        "cannot {action} {path}: {source}; check that the directory exists, is writable and has free space"
+    )]
     Io {
         /// The operation that failed.
         action: &'static str,
@@ -71,7 +73,7 @@ pub enum OpenError {
     },
     /// Durable data is corrupt.
     #[error(
-        "{file}, offset {offset}: {what}; this is damage and no torn write, because {evidence}; {REJOIN}"
+        "{file}, offset {offset}: {what}; this is corruption, not a torn write, because {evidence}; {REJOIN}"
     )]
     Damaged {
         /// The file.
@@ -119,7 +121,7 @@ pub enum OpenError {
     },
     /// The cold tier's contents do not match its stored digest.
     #[error(
-        "the cold tier {path} has {found_keys} keys with {found_bytes} bytes, and its own sum says {expected_keys} keys with {expected_bytes} bytes: something in it was lost or changed; {REJOIN}"
+        "the cold tier {path} has {found_keys} keys with {found_bytes} bytes, but its stored digest says {expected_keys} keys with {expected_bytes} bytes: data was lost or corrupted; {REJOIN}"
     )]
     ColdIncomplete {
         /// Path of the cold tier.
@@ -163,7 +165,7 @@ impl OpenError {
 /// The store has failed and accepts no more writes in this process. After a failed write or sync the state of
 /// the disk is unknown, so only a restart, which reads the disk again, can recover.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the store takes no more writes: {reason}; restart the process when the cause is removed")]
+#[error("the store accepts no more writes: {reason}; restart the process when the cause is removed")]
 pub struct StoreFailed {
     /// The first failure.
     pub reason: Arc<str>,
@@ -217,7 +219,7 @@ pub enum InitializeError {
 pub enum NoteError {
     /// The key or the value exceeds its size limit.
     #[error(
-        "a note's key may have {key_max} bytes and its value {value_max}, this one has {key} and {value}: keep larger things in files"
+        "a note's key may have {key_max} bytes and its value {value_max}, this one has {key} and {value}: store larger values in files"
     )]
     TooLong {
         /// Length of the key.

@@ -261,10 +261,12 @@ impl GroupIndex {
         {
             let begin = change.snapshot.as_deref().map_or(self.base_index, |meta| meta.index);
             if from <= begin {
-                return Err(format!("cannot cut the log at {from}: it begins after {begin}"));
+                return Err(format!("cannot truncate the log at {from}: it begins after {begin}"));
             }
             if from <= committed {
-                return Err(format!("cannot cut the log at {from}: entries to {committed} are committed"));
+                return Err(format!(
+                    "cannot truncate the log at {from}: entries to {committed} are committed"
+                ));
             }
             last = from.prev();
             last_term = self.term(last).unwrap_or(last_term);
@@ -455,7 +457,7 @@ mod tests {
 
     /// A `EntryLocation` stores only the low 32 bits of its batch number, which wrap around.
     #[test]
-    fn batches_are_told_apart_where_the_low_half_of_their_numbers_begins_again() {
+    fn batch_numbers_survive_32_bit_wraparound() {
         let start = (1 << 32) - 2;
         let hot = (0..5).map(|n| EntryLocation::in_batch(start + n, 10 * n as u32, LenAndKind::MISSING));
         let places =

@@ -523,8 +523,8 @@ impl Encoded {
             }
         }
         if let Some(rule) = &broken {
-            let reason = format!("batch {number} breaks a rule of the log: {rule}");
-            tracing::error!(reason, "the log store has failed and takes no more writes");
+            let reason = format!("batch {number} violates a log invariant: {rule}");
+            tracing::error!(reason, "the log store has failed and accepts no more writes");
             state.failed.get_or_insert_with(|| StoreFailed::new(reason));
         }
         number
@@ -572,7 +572,7 @@ impl Inner {
                 marker.clean = true;
             });
             if let Err(e) = clean {
-                tracing::warn!(error = %e, "cannot note the orderly end of the log store");
+                tracing::warn!(error = %e, "cannot record the clean shutdown of the log store");
             }
         }
     }

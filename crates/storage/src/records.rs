@@ -238,7 +238,7 @@ fn remove(copies: tempfile::TempDir) {
         }
         thread::sleep(Duration::from_millis(10));
     }
-    tracing::warn!(path = %path.display(), "a temporary directory stays behind");
+    tracing::warn!(path = %path.display(), "cannot remove a temporary directory");
 }
 
 /// Returns the error for a missing `MARKER`: either the directory never held a store, or the store is damaged.
@@ -343,7 +343,8 @@ impl HistoryBuilder<'_> {
                     file: found.file.to_owned(),
                     offset: u64::from(found.body_at) + at as u64,
                     what: format!("group {group}, entry {index}: {e}"),
-                    evidence: "the record's checksum is good: it was written like this".to_owned(),
+                    evidence: "the record's checksum is valid, so it was written with this content"
+                        .to_owned(),
                 });
                 EntryMark { term: slot.term, crc: 0, configuration: None }
             });

@@ -134,13 +134,13 @@ pub(crate) fn read_marker(disk: &dyn Disk) -> Result<Option<Marker>, OpenError> 
         Unreadable::Io(source) => OpenError::Io { action: "read", path: file, source },
         Unreadable::Newer(found) => OpenError::NewerFormat { file, found, known: marker::FORMAT },
         Unreadable::Bad(what) => {
-            let evidence = "it is only ever replaced as a whole".to_owned();
+            let evidence = "the file is always replaced atomically".to_owned();
             OpenError::Damaged { file, offset: 0, what, evidence }
         }
     })
 }
 
-#[expect(clippy::too_many_arguments, reason = "the end of one long function, cut for reading")]
+#[expect(clippy::too_many_arguments, reason = "the second half of `open`, split off for readability")]
 fn finish(
     disk: Arc<dyn Disk>,
     tier: ColdTier,
@@ -190,9 +190,10 @@ fn finish(
             file = torn.file,
             offset = torn.offset,
             reason = torn.reason,
-            "cut off a torn last record"
+            "truncated a torn last record"
         );
-        erase(&scanned.active, scanned.offset).map_err(OpenError::io("cut the torn record off", &name))?;
+        erase(&scanned.active, scanned.offset)
+            .map_err(OpenError::io("truncate the torn record of", &name))?;
     }
     for name in files.unfinished() {
         disk.remove(name).map_err(OpenError::io("remove", name))?;

@@ -20,7 +20,7 @@ pub enum Space {
 /// The error for writes that are rejected because disk space is low.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "no space on the file system of {dir}: less than the reserve of {reserve_mib} MiB and room for a journal segment is free, so writes are refused; free some room there or give it a larger disk, and they are taken again"
+    "no space on the file system of {dir}: less than the reserve of {reserve_mib} MiB plus one journal segment is free, so writes are refused; free some space there or enlarge the disk, and writes resume"
 )]
 pub struct NoSpace {
     /// The directory of the log store, or of the state machine that lacks space.
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_way_back_asks_for_more_than_the_way_there() {
+    fn the_space_status_has_hysteresis() {
         let at = |was, free| next_status(was, free, 100, 20, true, false);
         assert_eq!(at(Space::Enough, 100), Space::Enough);
         assert_eq!(at(Space::Enough, 99), Space::Low);

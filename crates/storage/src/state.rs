@@ -242,7 +242,7 @@ impl Shared {
         let mut state = self.lock();
         let failed = state.failed.get_or_insert_with(|| StoreFailed::new(reason)).clone();
         drop(state);
-        tracing::error!(reason, "the log store has failed and takes no more writes");
+        tracing::error!(reason, "the log store has failed and accepts no more writes");
         self.wake_all();
         failed
     }

@@ -343,7 +343,7 @@ fn two_entries_that_are_committed_at_one_index() {
 }
 
 #[test]
-fn a_leader_that_lacks_what_was_committed() {
+fn a_leader_that_lacks_committed_entries() {
     // Store 3 claims to lead term 3 before it has an entry that was committed in term 2.
     let corrupt = |disks: &[MemoryDisk; 3]| {
         rewrite(&disks[2], TERM_2, |body| body.extend(leads_bytes(3)));
@@ -363,7 +363,7 @@ fn configurations_that_do_not_follow() {
             replace(body, &from, &to);
         });
     };
-    finds(corrupt, Rule::ConfigurationChain, (2, None), Some(2), "another configuration");
+    finds(corrupt, Rule::ConfigurationChain, (2, None), Some(2), "configuration differs");
 }
 
 /// Two voters change at once. All stores have the entry, so each gets a violation.
@@ -397,7 +397,7 @@ fn a_configuration_that_jumps() {
 
 /// The start of the journal has been checkpointed, so most of the history comes from the cold tier.
 #[test]
-fn what_is_in_the_cold_tier_is_judged_too() {
+fn the_cold_tier_is_checked_too() {
     let write_all = |vote_of_4: u64, change: u64| {
         let disk = MemoryDisk::new();
         let (store, _) = open_memory(&disk, small()).unwrap();
@@ -512,7 +512,7 @@ fn contents(dir: &std::path::Path) -> Vec<(String, Vec<u8>)> {
 
 /// Reading a corrupt store gives the same error as opening it.
 #[test]
-fn damage_is_told_as_opening_tells_it() {
+fn corruption_gives_the_same_error_as_opening() {
     let [good, ..] = good_cluster();
     for (name, at) in [(SEGMENT, RECORDS_AT + 40), ("MARKER", 20), ("HEADER", 20), ("COLD", 30)] {
         let disk = good.copy();

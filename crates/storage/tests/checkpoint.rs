@@ -193,7 +193,7 @@ fn a_backlog_is_kept_in_the_journal_and_idle_groups_are_moved() {
 /// just before it is compacted: for a 1 GiB backlog, that uses as much of the disk as all other work
 /// together.
 #[test]
-fn what_a_follower_is_about_to_get_is_not_moved() {
+fn a_shrinking_backlog_is_not_checkpointed() {
     const GROUPS: u64 = 16;
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = LogStore::open(dir.path(), keeping(60)).unwrap();
@@ -224,7 +224,7 @@ fn what_a_follower_is_about_to_get_is_not_moved() {
 /// Nothing is compacted, and the write rate exceeds the checkpoint rate limit. Backpressure must keep the
 /// journal bounded for as long as the load lasts.
 #[test]
-fn who_writes_more_than_checkpoints_move_is_held_back_and_the_journal_stays_bounded() {
+fn writes_above_the_checkpoint_rate_are_throttled_and_the_journal_stays_bounded() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = Options::default();
     options.segment_bytes = 256 << 10;

@@ -31,8 +31,8 @@ const MOMENTS: [&str; 9] = [
     "checkpoint synced",
     "checkpoint marked",
     "segment begins",
-    "segment is being made",
-    "segment is being used again",
+    "creating a segment",
+    "recycling a segment",
     "rewrite synced",
     "rewrite marked",
 ];
@@ -157,7 +157,7 @@ fn end(child: &mut Child, within: Duration) {
 }
 
 #[test]
-fn killed_at_random_moments_and_on_purpose() {
+fn survives_kills_at_random_and_chosen_points() {
     let rounds = std::env::var("PONTOON_CRASH_ROUNDS").map_or(24, |n| n.parse().unwrap());
     let dir = tempfile::tempdir().unwrap();
     let mut random = Random(std::process::id().into());

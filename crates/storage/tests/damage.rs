@@ -45,7 +45,7 @@ fn killed_after(batches: u64, options: &Options, seed: u64) -> (MemoryDisk, Memo
 }
 
 #[test]
-fn a_last_record_torn_at_any_byte_is_cut_and_told() {
+fn a_last_record_torn_at_any_byte_is_truncated_and_reported() {
     let (before, after, models) = killed(20, &one_segment());
     let (old, new) = (before.read(SEGMENT).unwrap(), after.read(SEGMENT).unwrap());
     let start = (0..new.len()).find(|i| old[*i] != new[*i]).unwrap() & !7;
@@ -81,7 +81,7 @@ fn a_last_record_torn_at_any_byte_is_cut_and_told() {
 }
 
 #[test]
-fn a_torn_record_after_an_orderly_end_is_damage() {
+fn a_torn_record_after_a_clean_shutdown_is_corruption() {
     let disk = MemoryDisk::new();
     let (store, _) = open_memory(&disk, one_segment()).unwrap();
     put(&store, vec![create(1)]).unwrap();
@@ -111,7 +111,7 @@ fn refused_or_right(disk: &MemoryDisk, options: &Options, models: &[Model], what
 }
 
 #[test]
-fn a_flipped_bit_in_the_journal_is_never_believed() {
+fn a_flipped_bit_in_the_journal_never_yields_wrong_data() {
     let (_, disk, models) = killed(20, &one_segment());
     let end = disk.read(SEGMENT).unwrap().iter().rposition(|b| *b != 0).unwrap();
     let mut random = Random(3);
@@ -125,7 +125,7 @@ fn a_flipped_bit_in_the_journal_is_never_believed() {
 }
 
 #[test]
-fn a_flipped_bit_in_any_file_is_never_believed() {
+fn a_flipped_bit_in_any_file_never_yields_wrong_data() {
     let (_, disk, models) = killed(250, &small());
     let mut random = Random(4);
     let names = pontoon_storage::disk::Disk::list(&disk).unwrap();
@@ -214,7 +214,7 @@ fn outcome<T>(opened: &Result<T, OpenError>) -> &'static str {
 }
 
 #[test]
-fn a_flipped_bit_in_any_kind_of_file_is_never_believed() {
+fn a_flipped_bit_in_any_kind_of_file_never_yields_wrong_data() {
     let (_, disk, models) = killed(120, &small());
     let (store, _) = open_memory(&disk, small()).unwrap();
     let header = pontoon_storage::Header { cluster: 1, ..Default::default() };
@@ -259,7 +259,7 @@ fn a_flipped_bit_in_any_kind_of_file_is_never_believed() {
 /// On corruption, sled may panic, mistake the database for a new one, or, if the corruption is near the end
 /// of the file, silently lose its last writes.
 #[test]
-fn a_flipped_bit_in_sleds_files_is_never_believed() {
+fn a_flipped_bit_in_sleds_files_never_yields_wrong_data() {
     let dir = memory_dir();
     let (store, _) = LogStore::open(dir.path(), small_sled()).unwrap();
     let mut random = Random(5);

@@ -43,7 +43,7 @@ fn a_failing_sync_is_final() {
 /// After a failed sync, the OS keeps the data cached and marks it clean. A restarted store must not trust
 /// that data: it would report the entries to its peers and then lose them in a power failure.
 #[test]
-fn what_a_failed_sync_left_in_memory_alone_is_not_believed_after_a_restart() {
+fn recovery_ignores_cached_data_of_a_failed_sync() {
     let disk = MemoryDisk::recording();
     let (store, _) = open_memory(&disk, small()).unwrap();
     until("a spare", || store.stats().spare_segments > 0);
@@ -91,7 +91,7 @@ fn every_failing_operation_ends_in_a_store_that_recovers() {
 }
 
 #[test]
-fn a_full_disk_is_told_before_the_log_is_in_danger_and_recovers() {
+fn low_space_is_reported_before_writes_fail_and_clears_again() {
     let (disk, store) = store_with_spare(small());
     disk.set_capacity(Some(40 << 10));
     let mut index = 3;
@@ -195,7 +195,7 @@ fn short_writes_are_continued() {
 }
 
 #[test]
-fn a_sync_that_hangs_ten_seconds_is_told_and_outlived() {
+fn a_ten_second_sync_stall_is_reported_and_survived() {
     let (disk, store) = store_with_spare(small());
     disk.hang(true);
     let (sender, receiver) = mpsc::channel();

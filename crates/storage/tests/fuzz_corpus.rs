@@ -95,7 +95,7 @@ fn snapshots(out: &mut Vec<u8>) {
 }
 
 #[test]
-fn no_input_panics_or_takes_memory_that_it_claims() {
+fn no_input_panics_or_allocates_a_declared_size() {
     let inputs = inputs();
     assert!(inputs.len() >= 13, "{} inputs", inputs.len());
     hostile::exercise(&inputs[0].1);

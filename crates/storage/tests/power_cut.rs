@@ -93,7 +93,7 @@ fn run(seed: u64, batches: u64, unsynced: Option<&str>, cuts: usize) -> Vec<Stri
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_and_nothing_is_half_there() {
+fn acknowledged_batches_survive_and_all_batches_are_atomic() {
     for seed in 0..8 {
         let failures = run(seed, 250, None, 250);
         assert!(failures.is_empty(), "seed {seed}: {failures:#?}");
@@ -215,7 +215,7 @@ fn a_segment_is_kept_until_the_batch_that_dropped_its_last_entry_is_durable() {
 }
 
 #[test]
-fn many_power_cuts_in_one_life_after_another() {
+fn survives_repeated_power_failures() {
     let lives = std::env::var("PONTOON_POWER_LIVES").map_or(12, |n| n.parse().unwrap());
     for seed in 0..6 {
         assert!(many_lives(seed, lives) > 100);

@@ -123,7 +123,7 @@ fn the_good_directory_opens() {
 }
 
 #[test]
-fn a_bad_checksum_is_damage_and_no_torn_write_when_more_follows() {
+fn a_bad_checksum_before_later_records_is_corruption() {
     // A valid record follows in the same segment.
     let mut dir = Dir::good();
     dir.records[0][40] ^= 1;
@@ -139,7 +139,7 @@ fn a_bad_checksum_is_damage_and_no_torn_write_when_more_follows() {
     let mut dir = Dir::good();
     dir.marker = Some(Marker { clean: true, reached: 2, checkpoint: 4, ..Marker::new(JOURNAL) });
     dir.records[1][40] ^= 1;
-    assert_named!(refused(&dir, &["journal-00000002.seg", "closed in order"]), OpenError::Damaged { .. });
+    assert_named!(refused(&dir, &["journal-00000002.seg", "shut down cleanly"]), OpenError::Damaged { .. });
     // A metadata file is corrupt.
     for file in ["HEADER", "MARKER"] {
         let dir = Dir::good();
@@ -275,7 +275,7 @@ fn files_of_another_store_are_named() {
     // Two files have the same segment id.
     let mut dir = Dir::good();
     dir.files.push(("journal-00000009.seg", format::segment(1, JOURNAL, 2, &dir.records[1])));
-    assert_named!(refused(&dir, &["segment 2", "an id is given once"]), OpenError::Damaged { .. });
+    assert_named!(refused(&dir, &["segment 2", "segment ids are unique"]), OpenError::Damaged { .. });
     // The header belongs to another store. `initialize` rejects it; see also the contract tests.
     let (store, _) = open_memory(&Dir::good().disk(), options()).unwrap();
     let other = pontoon_storage::Header { cluster: 1, store: StoreId(3), ..Default::default() };
@@ -309,15 +309,15 @@ fn a_cold_tier_that_lost_something_in_its_middle_is_named() {
     let all = Dir::good().cold;
     // The group is gone with all its entries.
     let dir = with_sum_of(&all, all[..2].to_vec());
-    let error = refused(&dir, &["COLD", "2 keys", "5 keys", "lost or changed"]);
+    let error = refused(&dir, &["COLD", "2 keys", "5 keys", "lost or corrupted"]);
     assert_named!(error, OpenError::ColdIncomplete { found_keys: 2, expected_keys: 5, .. });
     // The metadata rolled back to an older hard state, which would let the replica vote twice.
     let mut old = all.clone();
     old[2].1 = format::cold_meta(0, (3, Some((9, 1))), (4, 2), (6, 3));
-    assert_named!(refused(&with_sum_of(&all, old), &["lost or changed"]), OpenError::ColdIncomplete { .. });
+    assert_named!(refused(&with_sum_of(&all, old), &["lost or corrupted"]), OpenError::ColdIncomplete { .. });
     // The digest itself is missing.
     let dir = Dir { cold_file: Some(format::cold_file(&all)), ..Dir::good() };
-    assert_named!(refused(&dir, &["lost or changed"]), OpenError::ColdIncomplete { expected_keys: 0, .. });
+    assert_named!(refused(&dir, &["lost or corrupted"]), OpenError::ColdIncomplete { expected_keys: 0, .. });
     // Format 1 has no digest, so the same directory opens.
     let mut dir = dir;
     dir.marker.as_mut().unwrap().format = 1;
@@ -328,11 +328,11 @@ fn a_cold_tier_that_lost_something_in_its_middle_is_named() {
 }
 
 #[test]
-fn a_number_that_claims_too_much_is_refused_before_memory_is_taken() {
+fn an_implausible_length_is_rejected_before_allocating() {
     // A log of 2^60 entries in the cold tier.
     let mut dir = Dir::good();
     dir.cold[2].1 = format::cold_meta(0, (3, None), (4, 2), (1 << 60, 3));
-    let error = refused(&dir, &["group 2", "there is room for at most"]);
+    let error = refused(&dir, &["group 2", "can hold at most"]);
     assert_named!(error, OpenError::Group { group: 2, .. });
     // An entry count, an entry length and a note length that each exceed the size of the record.
     let count =

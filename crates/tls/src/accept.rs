@@ -131,7 +131,7 @@ pub fn accept_local(
 ) -> impl Stream<Item = io::Result<ClientStream>> + Send + Unpin + 'static {
     let (ready, accepted) = mpsc::channel(16);
     tokio::spawn(async move {
-        let failures = RejectionLog::new("cannot accept a connection by a Unix socket");
+        let failures = RejectionLog::new("cannot accept a connection on a Unix socket");
         loop {
             let accepted = tokio::select! {
                 () = ready.closed() => return,
@@ -168,7 +168,7 @@ async fn accept_all(
     let (mut listener, mut last) = (Some(listener), Vec::new().into_iter());
     let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
     let refusals = Arc::new(RejectionLog::new("a TLS handshake failed"));
-    let full = RejectionLog::new("a connection is closed at once: all places for connections are taken");
+    let full = RejectionLog::new("rejected a connection: the connection limit is reached");
     let failures = RejectionLog::new("cannot accept a connection");
     loop {
         let accepted = if let Some(open) = &listener {
@@ -194,7 +194,7 @@ async fn accept_all(
             }
         };
         let Some(mut slot) = places.admit(Some(remote.ip())).await else {
-            full.log(Some(remote), &format!("there are {}", places.max()));
+            full.log(Some(remote), &format!("the limit is {}", places.max()));
             continue;
         };
         // Otherwise small responses wait for delayed ACKs. If the socket is already dead, later I/O reports that.
@@ -331,7 +331,7 @@ impl RejectionLog {
         let (now, what) = (tokio::time::Instant::now(), self.what);
         if state.0.is_none_or(|begun| now - begun > LOG_PERIOD) {
             if state.1 > LOGGED_MAX {
-                tracing::warn!(more = state.1 - LOGGED_MAX, "{what}; so often since then");
+                tracing::warn!(more = state.1 - LOGGED_MAX, "{what}; further occurrences were not logged");
             }
             *state = (Some(now), 0);
         }

@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chain_ends_with_the_first_of_its_certificates() {
+    fn a_chain_expires_with_its_earliest_certificate() {
         let certificate = |year| {
             let mut params = CertificateParams::new([]).expect("no names");
             params.not_before = rcgen::date_time_ymd(year - 10, 1, 1);

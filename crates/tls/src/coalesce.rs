@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_was_written_goes_out_together_and_nothing_before() {
+    async fn writes_are_sent_together_on_flush() {
         let (near, mut far) = tokio::io::duplex(1 << 20);
         let (mut io, mut outlet) = coalesce_writes(near);
         for part in ["a", "bc", "def"] {
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn much_is_bounded_whole_and_in_order_and_the_end_sends_the_rest() {
+    async fn the_buffer_is_bounded_keeps_order_and_is_flushed_on_shutdown() {
         let (near, mut far) = tokio::io::duplex(1_000);
         let (mut io, outlet) = coalesce_writes(near);
         let all: Vec<u8> = (0..300_000_u32).map(|n| (n % 251) as u8).collect();

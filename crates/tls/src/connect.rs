@@ -120,7 +120,7 @@ impl ResolvesClientCert for AlwaysPresent {
 fn client_config(authority: &Path, certificate: Option<&Certificate>) -> Result<Arc<ClientConfig>, TlsError> {
     let builder = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
-        .expect("the provider serves the default versions")
+        .expect("the crypto provider supports the default TLS versions")
         .with_root_certificates(authorities(authority)?);
     let mut config = match certificate {
         None => builder.with_no_client_auth(),

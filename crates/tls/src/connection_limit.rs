@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_come_back() {
+    fn slots_are_released() {
         let places = Places::new(2);
         let (first, second) = (places.take(), places.take());
         assert!(first.is_some() && second.is_some() && places.take().is_none());

@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_key_has_one_thing_until_the_last_clone_is_gone() {
+    fn each_key_keeps_one_value_until_the_last_clone_is_dropped() {
         let thing = Arc::new(());
         let connection = ConnectionState::default();
         let request = connection.clone();

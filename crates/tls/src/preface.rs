@@ -71,7 +71,10 @@ impl PrefaceTimeout {
     /// The deadline has passed.
     pub(crate) fn wait(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.until.as_mut().poll(cx).map(|()| {
-            Err(io::Error::new(io::ErrorKind::TimedOut, "the client has not said what it wants in time"))
+            Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "timed out waiting for the HTTP/2 preface or the first request header",
+            ))
         })
     }
 }
@@ -81,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn greetings_end_where_the_protocols_say() {
+    fn detects_the_end_of_a_preface_or_header() {
         let heard = |text: &str| Progress::Preface(0).consume(text.as_bytes()) == Progress::All;
         assert!(heard("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"));
         assert!(!heard("PRI * HTTP/2.0\r\n\r\nSM\r\n\r"));

@@ -140,7 +140,7 @@ fn server_config(
     let valid = validity(&own.cert).unwrap_or(i64::MIN..i64::MAX);
     let builder = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
-        .expect("the provider serves the default versions");
+        .expect("the crypto provider supports the default TLS versions");
     let (mut authority_keys, mut authority_valid, mut verifier) = (Vec::new(), None, None);
     let builder = match client_authority {
         None => builder.with_no_client_auth(),
@@ -217,10 +217,10 @@ pub async fn watch(mut reloaders: Vec<Reloader>, interval: Duration) {
         for reloader in &mut reloaders {
             match reloader.check() {
                 Ok(false) => {}
-                Ok(true) => tracing::info!(files = ?reloader.files, "took over new certificates"),
+                Ok(true) => tracing::info!(files = ?reloader.files, "reloaded the TLS certificates"),
                 Err(error) => tracing::error!(
                     %error,
-                    "new certificates cannot be used; those that were read before stay in use; mend the file"
+                    "cannot reload the TLS certificates; the previous ones stay in use until the file is fixed"
                 ),
             }
         }

@@ -49,7 +49,7 @@ async fn echo(
 }
 
 #[tokio::test]
-async fn a_certificate_of_the_authority_is_let_in_and_known() {
+async fn a_certificate_from_the_ca_is_accepted_and_identified() {
     let directory = tempfile::tempdir().expect("a directory");
     let authority = Authority::new("ours");
     let ca = authority.write(directory.path());
@@ -80,7 +80,7 @@ async fn a_certificate_of_the_authority_is_let_in_and_known() {
 }
 
 #[tokio::test]
-async fn strangers_are_refused_on_both_sides() {
+async fn untrusted_certificates_are_rejected_on_both_sides() {
     let (here, there) =
         (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
     let (ours, theirs) = (Authority::new("ours"), Authority::new("theirs"));
@@ -105,7 +105,7 @@ async fn strangers_are_refused_on_both_sides() {
 }
 
 #[tokio::test]
-async fn new_files_are_taken_over_and_bad_ones_change_nothing() {
+async fn new_files_are_reloaded_and_invalid_ones_change_nothing() {
     let directory = tempfile::tempdir().expect("a directory");
     let first = Authority::new("first");
     let ca = first.write(directory.path());

@@ -21,7 +21,7 @@ async fn next(
 }
 
 #[tokio::test]
-async fn who_finds_no_place_is_told_at_once_and_served_when_there_is_one() {
+async fn a_connection_over_the_limit_is_closed_until_a_slot_is_free() {
     let (listener, address) = listener().await;
     let places = Places::new(2);
     let mut connections = accept_within(listener, None, places.clone());
@@ -44,7 +44,7 @@ async fn who_finds_no_place_is_told_at_once_and_served_when_there_is_one() {
 
 /// The paused clock jumps to the next deadline whenever all tasks are idle.
 #[tokio::test(start_paused = true)]
-async fn who_says_nothing_is_not_waited_for() {
+async fn a_client_without_a_preface_times_out() {
     let (listener, address) = listener().await;
     let mut connections = accept(listener, None);
     for said in ["", "PRI * HTTP/2.0\r\n", "GET /metrics HTTP/1.1\r\nhost: a\r\n"] {
@@ -65,7 +65,7 @@ async fn who_says_nothing_is_not_waited_for() {
 }
 
 #[tokio::test]
-async fn machines_that_vanish_are_found_out_in_minutes() {
+async fn tcp_keep_alive_detects_dead_clients_within_minutes() {
     let (listener, address) = listener().await;
     let mut connections = accept(listener, None);
     let _client = TcpStream::connect(address).await.expect("connects");

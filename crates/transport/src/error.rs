@@ -22,13 +22,15 @@ pub enum NotQueued {
     #[error("the link is down; try again when it is up")]
     Down,
     /// The queue has reached its message limit.
-    #[error("the send queue holds {max} messages, its limit; wait for the peer to take some")]
+    #[error("the send queue is at its limit of {max} messages; retry when the peer has caught up")]
     Messages {
         /// The limit.
         max: usize,
     },
     /// The queue has reached its byte limit.
-    #[error("the send queue has no room for {bytes} more bytes under its limit of {max}; wait for the peer")]
+    #[error(
+        "{bytes} more bytes would exceed the send queue's limit of {max}; retry when the peer has caught up"
+    )]
     Bytes {
         /// The bytes that the message would be charged.
         bytes: usize,
@@ -111,7 +113,7 @@ pub enum WireError {
         max: u64,
     },
     /// The columns of a coalesced heartbeat message have inconsistent lengths.
-    #[error("there are not as many {what} as there must be")]
+    #[error("the number of {what} is inconsistent")]
     Columns {
         /// The column.
         what: &'static str,
@@ -129,7 +131,7 @@ pub enum WireError {
         max: u64,
     },
     /// A fragment of a large message is inconsistent with the earlier fragments.
-    #[error("a piece of a message {why}")]
+    #[error("a message fragment {why}")]
     Piece {
         /// The violated rule.
         why: &'static str,

@@ -190,7 +190,7 @@ pub(crate) fn from_wire(
             }
             ANSWER => BeatKind::Answer,
             ACCEPTED | ADMITTED => BeatKind::Accepted { admits: kind == ADMITTED },
-            _ => return Err(WireError::Missing { what: "a beat's kind" }),
+            _ => return Err(WireError::Missing { what: "the kind of a coalesced heartbeat" }),
         };
         let beat = Beat {
             group: GroupId(*group),

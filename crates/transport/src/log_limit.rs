@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_goes_on_for_a_day_is_told_ever_more_rarely_and_at_once_when_it_was_over() {
+    fn the_log_interval_backs_off_and_resets_after_a_quiet_period() {
         for every in [1, 13] {
             let (mut state, begin) = (State::default(), Instant::now());
             let at = |second| begin + Duration::from_secs(second);

@@ -139,10 +139,10 @@ impl Shared {
         }
         self.stop.cancel();
         if removed {
-            tracing::info!(%by, reason, "this store is no member any more: its links are shut down");
+            tracing::info!(%by, reason, "this store was removed from the cluster; its peer connections are shut down");
             self.inbound.removed_by(by, reason);
         } else {
-            tracing::error!(%by, reason, "this store is refused for good: its links are shut down");
+            tracing::error!(%by, reason, "a peer rejected this store permanently; its peer connections are shut down");
             self.inbound.fenced(by, reason);
         }
     }

@@ -156,7 +156,7 @@ impl Transport {
             if message.to.store != to || message.from.store != self.shared.config.store {
                 if let Some(left_out) = self.shared.misdirected.allow() {
                     tracing::error!(group = %parcel.group, %to, from = %message.from, addressed = %message.to, left_out,
-                        "a message that is not from this store to that one was thrown away");
+                        "dropped a message with a wrong sender or destination store");
                 }
                 continue;
             }

@@ -348,7 +348,7 @@ fn with_beats(
         messages.push(message);
     }
     for beats in runs {
-        in_range("a place among messages", beats.after.into(), 0, last)?;
+        in_range("the position of coalesced heartbeats", beats.after.into(), 0, last)?;
         heartbeats::from_wire(beats, ends, &mut messages, reports)?;
     }
     Ok(messages)
@@ -506,7 +506,7 @@ fn configuration_from_wire(c: &pb::Configuration) -> Result<Configuration, WireE
             .map(|[store, number]| ReplicaId { store: StoreId(*store), number: *number })
             .collect();
         if !rest.is_empty() {
-            return Err(WireError::Configuration { why: "names a replica by half" });
+            return Err(WireError::Configuration { why: "has an incomplete replica id" });
         }
         if set.len() < pairs.len() {
             return Err(WireError::Configuration { why: "names a replica twice" });

@@ -46,7 +46,7 @@ fn send(store: &Store, to: StoreId, from_index: u64, appends: u64) {
 }
 
 #[test]
-fn what_all_senders_bring_together_stays_within_the_budget() {
+fn all_senders_together_stay_within_the_receive_budget() {
     let slow = slow_store(16 << 20);
     let senders: Vec<Store> = (1..=SENDERS).map(|id| sender(id, &slow, 16 << 20)).collect();
     for sender in &senders {

@@ -93,7 +93,7 @@ fn falls_silent(weather: Weather) {
 }
 
 #[test]
-fn a_dialer_that_falls_silent_in_the_midst_of_a_message_is_given_up() {
+fn a_dialer_that_stalls_mid_message_is_disconnected() {
     std::thread::scope(|scope| {
         for weather in [Weather::BlackHole, Weather::OtherWay, Weather::NeverReads, Weather::Trickle] {
             scope.spawn(move || falls_silent(weather));
@@ -103,7 +103,7 @@ fn a_dialer_that_falls_silent_in_the_midst_of_a_message_is_given_up() {
 
 /// The acceptor keeps reading, merges its pending replies into one, and delivers the latest once the dialer reads.
 #[test]
-fn a_dialer_that_never_reads_is_read_and_told_little() {
+fn replies_to_a_dialer_that_never_reads_are_bounded() {
     const PINGS: u64 = 30_000;
     let b = store();
     runtime().block_on(async {
@@ -129,7 +129,7 @@ fn a_dialer_that_never_reads_is_read_and_told_little() {
 
 /// Streams without a hello are limited in number and time out, after which a known peer can connect.
 #[test]
-fn streams_that_say_nothing_are_bounded_and_end() {
+fn streams_without_a_handshake_are_limited_and_time_out() {
     let b = store();
     runtime().block_on(async {
         let until = std::time::Instant::now() + PATIENCE;

@@ -142,12 +142,12 @@ fn accepts_and_never_reads() {
 }
 
 #[test]
-fn cut_on_the_way_back() {
+fn a_partition_of_the_reply_direction_is_detected() {
     weather("cut on the way back", Weather::OneWay);
 }
 
 #[test]
-fn cut_on_the_way_there() {
+fn a_partition_of_the_send_direction_is_detected() {
     weather("cut on the way there", Weather::OtherWay);
 }
 
@@ -157,7 +157,7 @@ fn trickles_a_byte_a_second() {
 }
 
 #[test]
-fn takes_everything_and_passes_nothing_on() {
+fn a_black_hole_is_detected() {
     weather("takes everything, passes nothing on", Weather::BlackHole);
 }
 

@@ -152,7 +152,7 @@ impl Random {
 }
 
 #[test]
-fn no_input_panics_or_takes_memory_that_it_claims() {
+fn no_input_panics_or_allocates_a_declared_size() {
     let inputs = inputs();
     // The corpus must contain the seeds as this version encodes them.
     for (name, bytes) in seeds() {

@@ -67,7 +67,7 @@ fn burst(from: &Store, to: &Store, rounds: u64) {
 }
 
 #[test]
-fn an_idle_link_holds_nothing_of_what_it_carried() {
+fn an_idle_link_frees_its_buffers() {
     let (a, b) = pair();
     for store in [&a, &b] {
         store.host.count_only.store(true, Ordering::Relaxed);

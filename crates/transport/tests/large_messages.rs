@@ -26,7 +26,7 @@ fn is_large(message: &Message) -> bool {
 
 /// A large entry arrives before the later messages of its own group.
 #[test]
-fn a_large_entry_keeps_its_place_in_its_own_group() {
+fn a_large_entry_stays_in_order_within_its_group() {
     let (a, b) = pair();
     a.host.set_entries(GroupId(1), 2, LARGE);
     a.host.set_entries(GroupId(2), 200, 1000);
@@ -91,7 +91,7 @@ fn large_messages_of_many_groups_all_arrive() {
 /// If a stream breaks during large messages, their groups are notified, a proposal is reported as not sent, and the
 /// receiver frees the partial data.
 #[test]
-fn a_stream_that_breaks_in_the_midst_is_reported() {
+fn a_stream_that_breaks_mid_message_is_reported() {
     let b = Store::start(0xb);
     let proxy = Proxy::to(b.address);
     let a = Store::start(0xa);
@@ -181,7 +181,7 @@ fn runtime() -> tokio::runtime::Runtime {
 }
 
 #[test]
-fn a_store_that_takes_no_pieces_gets_messages_whole() {
+fn a_store_without_fragment_support_gets_unfragmented_messages() {
     let runtime = runtime();
     for features in [0, FEATURE_FRAGMENTS] {
         let frames = Arc::new(Mutex::new(Vec::new()));
@@ -214,7 +214,7 @@ fn a_store_that_takes_no_pieces_gets_messages_whole() {
 
 /// Invalid fragments close the stream and free its other partial messages.
 #[test]
-fn a_hostile_stream_of_pieces_ends() {
+fn invalid_fragments_close_the_stream() {
     let mut config = config(0xb);
     config.limits.receive_bytes_max = 4 << 20;
     let b = Store::with(config, "127.0.0.1:0".parse().unwrap());

@@ -69,7 +69,7 @@ fn identified_pair() -> (Store, Store) {
 }
 
 #[test]
-fn both_sides_hear_which_directory_the_other_one_has_and_how_far_it_is() {
+fn the_handshake_exchanges_directory_ids_and_log_positions() {
     let (a, b) = identified_pair();
     for (here, there) in [(&a, &b), (&b, &a)] {
         here.host.with(|log| {
@@ -96,7 +96,7 @@ fn both_sides_hear_which_directory_the_other_one_has_and_how_far_it_is() {
 }
 
 #[test]
-fn a_process_that_may_be_connected_and_not_act_is_cut_off_at_its_first_message() {
+fn a_process_that_fails_admit_is_disconnected_at_its_first_message() {
     let (a, b) = identified_pair();
     let refusal = PeerRejected { final_: false, reason: "not now".to_owned() };
     b.host.not_admitted.lock().unwrap().insert(a.id, refusal);
@@ -149,7 +149,7 @@ fn a_snapshot_of_a_refused_process_is_not_taken() {
 }
 
 #[test]
-fn a_store_that_is_refused_for_good_falls_silent_everywhere() {
+fn a_permanently_rejected_store_closes_all_its_links() {
     let (a, b) = identified_pair();
     let c = Store::identified(0xc);
     a.knows(&c);
@@ -190,7 +190,7 @@ fn a_store_that_is_refused_for_good_falls_silent_everywhere() {
 }
 
 #[test]
-fn only_the_store_that_is_meant_can_refuse_for_good() {
+fn only_the_addressed_store_can_reject_permanently() {
     let b = Store::identified(0xb);
     refuse(&b, StoreId(0xa), true);
     b.transport.set_peer(StoreId(0xa), "127.0.0.1:1");
@@ -204,7 +204,7 @@ fn only_the_store_that_is_meant_can_refuse_for_good() {
 }
 
 #[test]
-fn the_dialer_does_not_talk_to_whom_it_does_not_take() {
+fn the_dialer_sends_nothing_to_a_peer_that_it_rejects() {
     let (a, b) = (Store::identified(0xa), Store::identified(0xb));
     refuse(&a, b.id, true);
     b.transport.set_peer(a.id, "127.0.0.1:1");
@@ -214,12 +214,12 @@ fn the_dialer_does_not_talk_to_whom_it_does_not_take() {
     let link = link();
     assert!(!link.connected && link.successes == 0);
     let why = link.last_error.unwrap();
-    assert!(why.contains("not taken for store") && why.contains("not the one"), "{why}");
+    assert!(why.contains("not accepted as store") && why.contains("not the one"), "{why}");
     assert!(a.host.with(|log| log.up.is_empty() && log.fenced.is_empty()));
 }
 
 #[test]
-fn a_second_process_is_turned_away_and_for_good_once_the_first_one_has_answered() {
+fn a_duplicate_process_is_rejected_permanently_once_the_first_proves_alive() {
     let (a, b) = identified_pair();
     let first = || b.link(a.id, Lane::Control, Direction::Inbound).unwrap();
     let hellos = first().attempts;
@@ -248,7 +248,7 @@ fn a_second_process_is_turned_away_and_for_good_once_the_first_one_has_answered(
 }
 
 #[test]
-fn a_second_process_that_does_not_fit_is_told_at_once() {
+fn a_duplicate_with_a_wrong_directory_is_rejected_immediately() {
     let (a, b) = identified_pair();
     for (final_, refusal) in [(false, pb::Refusal::Duplicate), (true, pb::Refusal::Fenced)] {
         refuse(&b, a.id, final_);
@@ -262,7 +262,7 @@ fn a_second_process_that_does_not_fit_is_told_at_once() {
 }
 
 #[test]
-fn a_restarted_process_is_taken_at_once_when_the_old_one_is_gone() {
+fn a_restarted_process_is_accepted_once_the_old_one_is_gone() {
     let (a, b) = identified_pair();
     // Disable probes, so that only closed sockets reveal the death.
     b.transport.set_election_timer(600_000);
@@ -283,7 +283,7 @@ fn a_restarted_process_is_taken_at_once_when_the_old_one_is_gone() {
 }
 
 #[test]
-fn a_process_that_vanished_without_a_word_is_replaced_after_its_silence() {
+fn an_unresponsive_process_is_replaced_after_a_timeout() {
     let b = Store::identified(0xb);
     b.transport.set_peer(StoreId(0xa), "127.0.0.1:1");
     runtime().block_on(async {
@@ -334,7 +334,7 @@ fn an_attempt_that_comes_late_does_not_replace_a_newer_stream() {
 }
 
 #[test]
-fn processes_that_say_nothing_of_their_directory_replace_each_other_as_before() {
+fn processes_without_a_directory_id_replace_each_other() {
     let b = Store::start(0xb);
     b.transport.set_peer(StoreId(0xa), "127.0.0.1:1");
     let silent = |incarnation| pb::Hello { lineage: None, ..hello(incarnation, pb::LaneKind::Control) };

@@ -43,7 +43,7 @@ fn messages_arrive_in_order_on_their_lanes() {
 
 /// A store with a stalled disk still responds, so it must tell its peers not to rely on it.
 #[test]
-fn a_store_tells_its_peers_how_long_its_disk_hangs() {
+fn disk_stalls_are_reported_to_peers() {
     let (a, b) = pair();
     let says = |millis| {
         a.host.disk_waits_ms.store(millis, Ordering::Relaxed);
@@ -58,7 +58,7 @@ fn a_store_tells_its_peers_how_long_its_disk_hangs() {
 }
 
 #[test]
-fn a_store_tells_its_peers_how_many_groups_it_leads() {
+fn the_leader_count_is_reported_to_peers() {
     let (a, b) = pair();
     for groups in [7, 0] {
         a.host.leads.store(groups, Ordering::Relaxed);
@@ -71,7 +71,7 @@ fn a_store_tells_its_peers_how_many_groups_it_leads() {
 
 /// A snapshot request must be delivered without a preceding Raft message, because an idle group sends none.
 #[test]
-fn who_asks_for_a_state_is_heard_though_it_says_nothing_else() {
+fn a_snapshot_request_is_delivered_without_other_traffic() {
     let (a, b) = pair();
     let replica = |store| ReplicaId { store, number: 1 };
     let (group, at_least) = (GroupId(1), LogIndex(0));
@@ -122,7 +122,7 @@ fn a_long_interval_is_sent_in_parts_and_a_stale_one_is_cancelled() {
 }
 
 #[test]
-fn proposals_go_there_and_answers_come_back() {
+fn forwarded_proposals_get_replies() {
     let (a, b) = pair();
     a.transport.send_proposal(b.id, proposal(3, 77, 500)).unwrap();
     b.host.wait("the proposal", |log| log.proposals.len() == 1);
@@ -213,7 +213,7 @@ fn a_store_that_comes_back_late_is_dialed_when_it_says_hello() {
 }
 
 #[test]
-fn what_waits_for_a_broken_stream_is_reported_once_and_proposals_are_not_sent() {
+fn messages_queued_on_a_broken_stream_are_reported_once() {
     let b = Store::start(0xb);
     let proxy = Proxy::to(b.address);
     let a = Store::start(0xa);
@@ -281,7 +281,7 @@ fn an_idle_link_stays_up_and_follows_the_election_timer() {
 }
 
 #[test]
-fn control_is_punctual_while_the_log_lane_is_full() {
+fn a_full_log_lane_does_not_delay_the_control_lane() {
     let (a, b) = pair();
     a.host.set_entries(GroupId(1), 200, 1000);
     b.host.count_only.store(false, Ordering::Relaxed);

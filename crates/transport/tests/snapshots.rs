@@ -19,7 +19,7 @@ fn image(pieces: usize, bytes: usize) -> Box<Image> {
 }
 
 #[test]
-fn an_image_arrives_whole_and_its_message_after_it() {
+fn a_snapshot_is_staged_before_its_message_is_delivered() {
     let (a, b) = pair();
     let message = install_snapshot(a.id, b.id);
     a.transport.send_snapshot(b.id, GroupId(6), message.clone(), image(100, SNAPSHOT_CHUNK_BYTES_MAX));
@@ -38,7 +38,7 @@ fn an_image_arrives_whole_and_its_message_after_it() {
 }
 
 #[test]
-fn one_at_a_time_and_others_are_told() {
+fn concurrent_snapshots_are_rejected_as_busy() {
     let (a, b) = pair();
     let message = install_snapshot(a.id, b.id);
     let slow = Image { left: 10, piece: Bytes::from_static(b"piece"), pause: Duration::from_millis(100) };
@@ -66,7 +66,7 @@ fn one_at_a_time_and_others_are_told() {
 }
 
 #[test]
-fn what_goes_wrong_is_told_and_leaves_nothing_behind() {
+fn failed_transfers_are_reported_and_cleaned_up() {
     let (a, b) = pair();
     let message = install_snapshot(a.id, b.id);
     // The receiver's host rejects the snapshot.
@@ -92,7 +92,7 @@ fn what_goes_wrong_is_told_and_leaves_nothing_behind() {
 }
 
 #[test]
-fn a_corrupt_piece_is_refused() {
+fn a_corrupt_chunk_is_rejected() {
     let b = Store::start(0xb);
     let proxy = Proxy::to(b.address);
     let a = Store::start(0xa);
@@ -112,7 +112,7 @@ fn a_corrupt_piece_is_refused() {
 }
 
 #[test]
-fn every_piece_is_checked() {
+fn every_chunk_is_verified() {
     let b = Store::start(0xb);
     b.transport.set_peer(StoreId(0xa), "127.0.0.1:1");
     let hello = pb::Hello {
@@ -169,7 +169,7 @@ fn every_piece_is_checked() {
 }
 
 #[test]
-fn a_stalled_stream_is_given_up_by_both_sides() {
+fn both_sides_abort_a_stalled_stream() {
     let mut config = common::config(0xb);
     config.limits.snapshot_stall = Duration::from_secs(1);
     let b = Store::with(config, "127.0.0.1:0".parse().unwrap());
@@ -247,7 +247,7 @@ fn a_broken_link_resumes_instead_of_starting_over() {
 }
 
 #[test]
-fn a_part_that_nobody_asks_for_is_thrown_away() {
+fn an_abandoned_partial_snapshot_is_discarded() {
     let mut config = common::config(0xb);
     config.limits.snapshot_stall = Duration::from_secs(1);
     let b = Store::with(config, "127.0.0.1:0".parse().unwrap());
@@ -276,7 +276,7 @@ fn a_part_that_nobody_asks_for_is_thrown_away() {
 
 /// The sender has lost its connection, but the receiver has not noticed. The sender's next call takes over.
 #[test]
-fn a_call_that_is_only_half_dead_is_overtaken() {
+fn a_retry_replaces_a_half_open_call() {
     let b = Store::start(0xb);
     b.transport.set_peer(StoreId(0xa), "127.0.0.1:1");
     let hello = pb::Hello {

@@ -55,7 +55,7 @@ fn quiet() -> Vec<(u64, u32, f64)> {
 }
 
 #[test]
-fn one_that_floods_steps_back_until_the_others_are_well_and_comes_back() {
+fn a_heavy_tenant_is_throttled_until_latency_recovers_and_then_released() {
     let mut store = Store::new();
     store.simulate(50, &quiet());
     let flood = [&[(1, 1, 64.0)][..], &quiet()[..]].concat();
@@ -68,7 +68,7 @@ fn one_that_floods_steps_back_until_the_others_are_well_and_comes_back() {
 
 /// The heavy tenant uses one store, and the slowed tenants use another.
 #[test]
-fn one_that_floods_steps_back_for_those_at_another_store() {
+fn a_heavy_tenant_is_throttled_for_tenants_on_another_store() {
     let (mut there, mut here) = (Shares::default(), Shares::default());
     let wait = |micros: u64, slow| [part(2, 10, 10 * micros, slow), part(3, 10, 10 * micros, slow)];
     for _ in 0..50 {
@@ -93,7 +93,7 @@ fn one_that_floods_steps_back_for_those_at_another_store() {
 }
 
 #[test]
-fn another_store_may_say_anything() {
+fn any_peer_report_is_tolerated() {
     let most = Waits { tenants: u64::MAX, requests: u64::MAX, micros: u64::MAX, slow: u64::MAX };
     let mut shares = Shares::default();
     for elsewhere in [most, Waits::default(), Waits { requests: 0, ..most }, most] {
@@ -103,7 +103,7 @@ fn another_store_may_say_anything() {
 }
 
 #[test]
-fn nobody_steps_back_for_long_where_it_is_of_no_use() {
+fn ineffective_throttling_is_suspended() {
     let mut store = Store::new();
     store.simulate(50, &quiet());
     store.troubled = 5.0;
@@ -142,7 +142,7 @@ fn one_slow_request_in_ten_is_enough() {
 
 /// The latency during a heavy tenant's pauses and bursts must not become the baseline.
 #[test]
-fn who_floods_with_pauses_steps_back_too() {
+fn a_bursty_tenant_is_throttled_too() {
     let mut shares = Shares::default();
     let quick = part(3, 2, 20_000, 0);
     for _ in 0..200 {
@@ -164,7 +164,7 @@ fn who_floods_with_pauses_steps_back_too() {
 
 /// On a slow machine, five large lists per second saturate the CPU, although their concurrency is low.
 #[test]
-fn few_long_lists_a_second_step_back_and_a_single_one_does_not() {
+fn repeated_large_lists_are_throttled_but_a_single_one_is_not() {
     let list = Part { weight: 4, sent_micros: 50_000, ..part(1, 1, 15_000, 1) };
     let slowed = |id| Part { weight: 4, ..part(id, 2, 16_000, 2) };
     let is_held = |every: u32| {
@@ -176,7 +176,7 @@ fn few_long_lists_a_second_step_back_and_a_single_one_does_not() {
 
 /// Light tenants must not count as undisturbed between the requests of a throttled tenant.
 #[test]
-fn nothing_becomes_usual_in_the_pauses_of_one_that_steps_back() {
+fn pauses_of_a_throttled_tenant_do_not_change_the_baseline() {
     let mut shares = after_quiet(50);
     let parts = [part(2, 10, 30_000, 2), part(3, 10, 30_000, 2), part(1, 1000, 64 * STRETCH, 0)];
     for _ in 0..3 {
@@ -191,7 +191,7 @@ fn nothing_becomes_usual_in_the_pauses_of_one_that_steps_back() {
 
 /// Throttling the quiet tenant would delay its next request by half a second.
 #[test]
-fn a_quiet_one_whose_request_takes_long_is_not_held() {
+fn a_light_tenant_with_a_slow_request_is_not_throttled() {
     let mut shares = after_quiet(50);
     let floods = part(1, 1000, 64 * STRETCH, 0);
     let mut held = 0;
@@ -207,7 +207,7 @@ fn a_quiet_one_whose_request_takes_long_is_not_held() {
 /// A throttled tenant that is rarely served must not count as gone, or it would be released and throttled again
 /// periodically.
 #[test]
-fn who_is_served_once_in_a_while_is_still_there() {
+fn a_rarely_served_tenant_stays_throttled() {
     let mut shares = after_quiet(50);
     let suffering = [part(1, 1000, 64 * STRETCH, 0), part(2, 10, 90_000, 5), part(3, 10, 90_000, 5)];
     while !shares.holds() {
@@ -224,7 +224,7 @@ fn who_is_served_once_in_a_while_is_still_there() {
 
 /// The minimum limit helps, but some slowness remains, so the heavy tenant is not its only cause.
 #[test]
-fn nobody_has_the_least_pace_for_ever() {
+fn the_minimum_limit_is_not_permanent() {
     let mut shares = after_quiet(200);
     let floods = part(1, 1000, 64 * STRETCH, 0);
     let mut paces = Vec::new();
@@ -243,7 +243,7 @@ fn nobody_has_the_least_pace_for_ever() {
 /// An external cause slows all requests for a while, so throttling appears useless. Later only the heavy tenant slows
 /// them.
 #[test]
-fn who_has_given_up_holding_finds_out_that_it_was_of_use() {
+fn suspended_throttling_resumes_when_latency_rises() {
     let mut store = Store::new();
     store.simulate(50, &quiet());
     let flood = [&[(1, 1, 64.0)][..], &quiet()[..]].concat();
@@ -259,7 +259,7 @@ fn who_has_given_up_holding_finds_out_that_it_was_of_use() {
 }
 
 #[test]
-fn who_is_alone_or_like_all_others_is_never_held() {
+fn lone_or_equal_tenants_are_never_throttled() {
     let mut store = Store::new();
     store.simulate(100, &[(1, 1, 64.0)]);
     assert!(!store.shares.holds());
@@ -279,7 +279,7 @@ fn weight_is_a_larger_share() {
 
 /// If the limit grew during the pause, the next burst would take seconds to throttle.
 #[test]
-fn a_pace_does_not_grow_while_the_flood_pauses() {
+fn the_limit_does_not_grow_while_the_heavy_tenant_pauses() {
     let mut store = Store::new();
     store.simulate(50, &quiet());
     store.simulate(20, &[&[(1, 1, 64.0)][..], &quiet()[..]].concat());

@@ -53,7 +53,7 @@ fn run(name: &str, part: u64, profile: impl Fn(&mut Rng) -> Profile) {
 /// Covers crashes, message loss, duplication and reordering, leader and membership changes, joint configurations,
 /// snapshots, truncation, group deletion, and changes of limits and modes.
 #[test]
-fn everything_that_is_held_is_accounted_for() {
+fn every_token_is_accounted_for() {
     run("conservation", 100, conservation);
 }
 

@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn only_up_to_seven_ones_may_follow_the_text() {
+    fn padding_is_at_most_seven_one_bits() {
         // `0` is 00000.
         assert_eq!(text(&[0b0000_0111]), Some(b"0".to_vec()));
         assert_eq!(text(&[]), Some(Vec::new()));

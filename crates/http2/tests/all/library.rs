@@ -53,7 +53,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, rng_seed: prop::test_runner::RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
     #[test]
-    fn all_comes_back_whatever_the_windows_and_however_the_bytes_are_cut(
+    fn bodies_round_trip_with_any_windows_and_chunking(
         requests in prop::collection::vec((headers(), prop_oneof![0..100_usize, 0..70_000_usize], any::<bool>()), 1..12),
         window in prop_oneof![100..20_000_u32, Just(1 << 20)],
         table in prop_oneof![Just(0_u32), Just(100), Just(4096)],
@@ -75,7 +75,7 @@ proptest! {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bodies_larger_than_all_windows_pass_beside_each_other() {
+async fn bodies_larger_than_all_windows_pass_concurrently() {
     let (client, _server) = connect(&Builder::new(), 64 << 10).await;
     let echo = |n| {
         let client = &client;
@@ -87,7 +87,7 @@ async fn bodies_larger_than_all_windows_pass_beside_each_other() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn calls_that_differ_in_their_timeouts_share_a_head() {
+async fn calls_that_differ_in_their_timeouts_share_cached_headers() {
     let (client, server) = connect(&Builder::new(), 4096).await;
     for n in 0..300 {
         let timeout = HeaderValue::try_from(format!("{n}m")).unwrap();
@@ -103,7 +103,7 @@ async fn calls_that_differ_in_their_timeouts_share_a_head() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_that_waits_panics_is_too_long_or_is_not_read_is_in_nobodys_way() {
+async fn a_stalled_panicking_oversized_or_unread_request_blocks_no_other() {
     let (client, _server) = connect(Builder::new().initial_window_size(1000), 4096).await;
     let _others = (get(&client, "/wait").await, get(&client, "/long").await);
     for path in ["/panic", "/panic?apart"] {
@@ -129,7 +129,7 @@ async fn unread_streams_do_not_block_their_connection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_work_on_a_request_ends_with_it() {
+async fn a_cancelled_request_aborts_its_handler() {
     let (client, server) = connect(&Builder::new(), 4096).await;
     let mut waiting =
         join_all(["/wait", "/wait?apart", "/long", "/long?apart"].map(|path| get(&client, path))).await;
@@ -141,7 +141,7 @@ async fn the_work_on_a_request_ends_with_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_that_stops_answers_what_is_under_way() {
+async fn shutdown_completes_requests_in_flight() {
     let (client, server) = connect(&Builder::new(), 4096).await;
     let long = get(&client, "/long").await;
     settle().await;

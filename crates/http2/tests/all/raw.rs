@@ -65,7 +65,7 @@ impl Client {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_broken_rule_ends_the_connection_with_its_code() {
+async fn a_protocol_error_ends_the_connection_with_its_code() {
     let waits = |then: Vec<u8>| [request(1, "/wait"), then].concat();
     let unfinished = |then: Vec<u8>| [frame(HEADERS, 0, 1, &[0x83]), then].concat();
     // A field of 4,000 bytes, and a byte for each of its repetitions.
@@ -102,7 +102,7 @@ async fn a_broken_rule_ends_the_connection_with_its_code() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_mistake_in_a_request_ends_that_one_alone() {
+async fn a_malformed_request_resets_only_its_stream() {
     let waits = |then: Vec<u8>| [request(1, "/wait"), then].concat();
     let cases = [
         (frame(HEADERS, 4, 1, &[0x83]), 1),
@@ -121,7 +121,7 @@ async fn a_mistake_in_a_request_ends_that_one_alone() {
 
 /// A server must not treat the late DATA frames as errors: a library that does so closes the connection after 1,024 of them.
 #[tokio::test(start_paused = true)]
-async fn a_client_that_is_answered_before_its_messages_have_come_keeps_its_connection() {
+async fn an_early_response_keeps_the_connection_open() {
     let mut client = Client::new(1 << 20).await;
     let requests: Vec<_> = streams(3000).flat_map(|id| request(id, "/early")).collect();
     assert_eq!(client.codes(&requests, RST_STREAM).await, [0; 3000]);
@@ -177,7 +177,7 @@ async fn a_client_that_does_not_read_is_not_read_until_it_does() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn answers_keep_to_windows_that_shrink_and_grow() {
+async fn responses_respect_changing_windows() {
     let mut client = Client::new(1 << 20).await;
     let first_window = |bytes: u32| frame(SETTINGS, 0, 0, &[&[0, 4], &bytes.to_be_bytes()[..]].concat());
     let more = |stream, bytes: u32| frame(WINDOW_UPDATE, 0, stream, &bytes.to_be_bytes());

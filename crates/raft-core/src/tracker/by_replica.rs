@@ -89,7 +89,7 @@ mod tests {
     use crate::types::StoreId;
 
     #[test]
-    fn it_is_in_order_and_has_each_replica_once() {
+    fn keys_are_sorted_and_unique() {
         let replica = |store| ReplicaId { store: StoreId(store), number: 1 };
         let mut table = ByReplica::default();
         for (store, value) in [(3, 'c'), (1, 'a'), (2, 'x'), (2, 'b')] {

@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_doubles_with_each_question_and_knows_how_long_answers_take() {
+    fn doubles_with_each_retry_and_tracks_the_round_trip_time() {
         let mut retransmit = RetransmitTimeout::default();
         let mut all = Vec::new();
         for _ in 0..8 {

@@ -149,19 +149,19 @@ fn costs(arguments: &Arguments, groups: &[Vec<usize>]) -> Vec<Cost> {
             60.0,
         ),
         cost(
-            "a store is gone for good: its replicas are on others",
+            "a store is lost permanently: its replicas are rebuilt elsewhere",
             "min",
             replicas as f64 / arguments.moved_a_second.max(1) as f64 / 60.0,
             60.0,
         ),
         cost(
-            "making them all",
+            "creating all keyspaces",
             "min",
             groups.len() as f64 / arguments.made_a_second.max(1) as f64 / 60.0,
             60.0,
         ),
         cost(
-            "the registry stands still for a checkpoint",
+            "a checkpoint blocks the registry",
             "s",
             seconds(groups.len() as u64 * arguments.checkpoint_ns / 1000),
             1.0,
@@ -176,8 +176,8 @@ fn main() {
     let mut costs = costs(&arguments, &groups);
     let part = |cost: &Cost| cost.figure / cost.limit;
     costs.sort_by(|a, b| part(b).total_cmp(&part(a)));
-    println!("{} keyspaces on {} stores, what breaks first on top:\n", arguments.keyspaces, arguments.stores);
-    println!("| | | limit | met with so many keyspaces |\n|---|---|---|---|");
+    println!("{} keyspaces on {} stores, the tightest limit first:\n", arguments.keyspaces, arguments.stores);
+    println!("| | | limit | keyspaces at the limit |\n|---|---|---|---|");
     for cost in &costs {
         let Cost { what, unit, figure, limit } = cost;
         // Extrapolate linearly in the number of keyspaces.

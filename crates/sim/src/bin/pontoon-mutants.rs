@@ -35,7 +35,7 @@ fn main() -> ExitCode {
     match run(&arguments) {
         Ok(0) => ExitCode::SUCCESS,
         Ok(survivors) => {
-            println!("{survivors} mutations were not found: the models have a hole");
+            println!("{survivors} mutations were not found: the models have a gap");
             ExitCode::FAILURE
         }
         Err(error) => {

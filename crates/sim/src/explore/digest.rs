@@ -57,7 +57,7 @@ impl Digester {
     /// The digest of `state`.
     pub(super) fn digest(&mut self, state: &impl Debug, scale: Scale) -> u64 {
         self.text.clear();
-        write!(self.text, "{state:?}").expect("a string takes everything");
+        write!(self.text, "{state:?}").expect("writing to a String cannot fail");
         canonicalize(&self.text, scale, &mut self.canonical);
         let mut hasher = DefaultHasher::new();
         hasher.write(&self.canonical);
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn clocks_count_by_what_they_decide() {
+    fn timestamps_are_normalized_to_their_effect() {
         let scale = |now| Scale { now, timer_ms: 1000, durable: 4, timeless: false };
         let text = |heard: u64, deadline: u64| {
             format!("Follower {{ heard_at: Some({heard}), election_deadline: {deadline}, term: Term(3) }}")
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn chance_and_the_count_of_writes_do_not_matter() {
+    fn random_state_and_ticket_numbers_are_ignored() {
         let scale = |durable| Scale { now: 9, timer_ms: 1000, durable, timeless: false };
         let text = |ticket: u64, rng: u64| {
             format!("Raft {{ rng: Pcg {{ state: {rng}, increment: 7 }}, needs: Ticket({ticket}), last: 12 }}")
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_heard_when_may_not_matter() {
+    fn last_contact_times_can_be_ignored() {
         let scale = |timeless| Scale { now: 9, timer_ms: 1000, durable: 0, timeless };
         let (never, once) =
             ("Progress { heard_at: None, asks: false }", "Progress { heard_at: Some(3), asks: false }");

@@ -8,13 +8,13 @@ const NOTHING: Bounds = Model::BASE.bounds;
 pub const MODELS: &[Model] = &[
     Model {
         name: "two-elections",
-        about: "two replicas stand; disks answer at once; one power cut",
+        about: "two replicas campaign; syncs are immediate; one power failure",
         bounds: Bounds { timeouts: 2, crashes: 1, ..NOTHING },
         ..Model::BASE
     },
     Model {
         name: "stale-votes",
-        about: "a replica stands twice while another one stands too; answers to its first try are late",
+        about: "one replica campaigns twice and another once; responses to the first campaign arrive late",
         bounds: Bounds { timeouts: 3, ..NOTHING },
         campaigners: &[1, 1, 3],
         forget_stale: false,
@@ -22,7 +22,7 @@ pub const MODELS: &[Model] = &[
     },
     Model {
         name: "pre-vote",
-        about: "pre-votes and check-quorum: an election, a second one while the leader sleeps",
+        about: "pre-votes and check-quorum: an election, and a second one while the leader is paused",
         bounds: Bounds { timeouts: 2, pauses: 1, ..NOTHING },
         pre_vote: true,
         check_quorum: true,
@@ -30,14 +30,14 @@ pub const MODELS: &[Model] = &[
     },
     Model {
         name: "divergent-heartbeat",
-        about: "a follower with an old leader's entry hears heartbeats of the new one",
+        about: "a follower with an old leader's entry receives heartbeats from the new leader",
         bounds: Bounds { timeouts: 2, heartbeats: 1, ..NOTHING },
         campaigners: &[3, 1],
         ..Model::BASE
     },
     Model {
         name: "divergent-probe",
-        about: "a follower whose log goes on differently after a common begin is probed by the new leader",
+        about: "the new leader probes a follower whose log diverges after a common prefix",
         bounds: Bounds { timeouts: 2, heartbeats: 1, proposals: 1, ..NOTHING },
         campaigners: &[3, 1],
         log_max: 2,
@@ -52,7 +52,7 @@ pub const MODELS: &[Model] = &[
     },
     Model {
         name: "joint",
-        about: "three voters become one through a joint configuration, while another one stands",
+        about: "three voters become one through a joint configuration, while another replica campaigns",
         bounds: Bounds { timeouts: 2, changes: 1, ..NOTHING },
         campaigners: &[1, 2],
         changes: &[&[-2, -3]],
@@ -60,7 +60,7 @@ pub const MODELS: &[Model] = &[
     },
     Model {
         name: "joint-votes",
-        about: "the leader of a joint change loses power and stands again, against one of the old members",
+        about: "the leader of a joint change loses power and campaigns again, against one of the old members",
         bounds: Bounds { timeouts: 3, changes: 1, crashes: 1, ..NOTHING },
         campaigners: &[1, 1, 2],
         changes: &[&[-2, -3]],
@@ -78,7 +78,7 @@ pub const MODELS: &[Model] = &[
     },
     Model {
         name: "snapshot",
-        about: "a leader compacts while a follower lags; the snapshot comes twice",
+        about: "a leader compacts while a follower lags; the snapshot is delivered twice",
         bounds: Bounds { timeouts: 1, proposals: 2, compactions: 1, duplicates: 1, ..NOTHING },
         only_snapshots_twice: true,
         log_max: 3,
@@ -87,7 +87,7 @@ pub const MODELS: &[Model] = &[
     },
     Model {
         name: "transfer",
-        about: "leadership is handed over while another one stands",
+        about: "leadership is transferred while another replica campaigns",
         bounds: Bounds { timeouts: 2, transfers: 1, ..NOTHING },
         campaigners: &[1, 2],
         term_max: 3,
@@ -95,14 +95,14 @@ pub const MODELS: &[Model] = &[
     },
     Model {
         name: "lost-record",
-        about: "a store loses its last synced batch and starts in doubt, and another replica stands",
+        about: "a store loses its last synced batch and restarts in recovery mode while another replica campaigns",
         bounds: Bounds { timeouts: 2, losses: 1, ..NOTHING },
         campaigners: &[1, 3],
         ..Model::BASE
     },
     Model {
         name: "forgotten-vote",
-        about: "a voter loses the record of its vote, and acknowledges entries of the leader before",
+        about: "a voter loses the record of its vote, and acknowledges entries of the previous leader",
         bounds: Bounds { timeouts: 2, losses: 1, proposals: 1, ..NOTHING },
         campaigners: &[1, 3],
         log_max: 2,
@@ -110,7 +110,7 @@ pub const MODELS: &[Model] = &[
     },
     Model {
         name: "doubt-settles",
-        about: "the same, and a leader settles the doubt while another one stands",
+        about: "a voter loses the record of its vote, and a leader completes its recovery while another replica campaigns",
         bounds: Bounds { timeouts: 2, losses: 1, heartbeats: 2, proposals: 1, ..NOTHING },
         campaigners: &[1, 3],
         log_max: 3,
@@ -118,7 +118,7 @@ pub const MODELS: &[Model] = &[
     },
     Model {
         name: "doubt-of-two",
-        about: "a leader settles the doubt of the only one it can reach, whose forgotten vote is still under way to another",
+        about: "a leader completes the recovery of its only reachable follower, whose lost vote for another candidate is still in flight",
         bounds: Bounds { timeouts: 3, losses: 1, heartbeats: 2, ..NOTHING },
         campaigners: &[1, 3, 3],
         dead_links: &[(1, 3), (3, 1)],
@@ -126,8 +126,7 @@ pub const MODELS: &[Model] = &[
     },
     Model {
         name: "figure-8",
-        about: "two leaders in turn who hear of each other through a third only, entries one by one: what old terms left must \
-                not be counted (thesis 3.7)",
+        about: "two alternating leaders, connected only through a third replica, send entries one by one: entries of old terms must not commit by counting (thesis 3.7)",
         bounds: Bounds { timeouts: 5, crashes: 1, ..NOTHING },
         // Replica 3 loses term 1, whose vote is already taken, and campaigns again.
         campaigners: &[1, 3, 3, 1, 3],
@@ -138,7 +137,7 @@ pub const MODELS: &[Model] = &[
     },
     Model {
         name: "stale-leader",
-        about: "three leaders, the power fails once, and appends of the first are still under way",
+        about: "three leaders, the power fails once, and appends of the first leader are still in flight",
         bounds: Bounds { timeouts: 3, crashes: 1, ..NOTHING },
         campaigners: &[1, 2, 3],
         term_max: 3,
@@ -146,7 +145,7 @@ pub const MODELS: &[Model] = &[
     },
     Model {
         name: "late-leader",
-        about: "a leader is elected by late votes, after the next one has committed what the first one wrote",
+        about: "a leader is elected by late votes, after a later leader has committed the first leader's entries",
         bounds: Bounds { timeouts: 3, ..NOTHING },
         campaigners: &[1, 2, 1],
         term_max: 3,
@@ -154,14 +153,14 @@ pub const MODELS: &[Model] = &[
     },
     Model {
         name: "duplicates",
-        about: "two leaders, a command, messages come twice",
+        about: "two leaders, a command, duplicated messages",
         bounds: Bounds { timeouts: 2, proposals: 1, duplicates: 1, ..NOTHING },
         campaigners: &[1, 2],
         ..Model::BASE
     },
     Model {
         name: "slow-disks",
-        about: "two leaders, slow disks: several writes in flight, some void",
+        about: "two leaders, slow disks: several writes in flight, some of them obsolete",
         bounds: Bounds { timeouts: 2, ..NOTHING },
         campaigners: &[1, 3],
         sync: Sync::Later,
@@ -169,7 +168,7 @@ pub const MODELS: &[Model] = &[
     },
     Model {
         name: "power-cut",
-        about: "two leaders, slow disks, and what was not synced is lost once",
+        about: "two leaders, slow disks, and one loss of unsynced writes",
         bounds: Bounds { timeouts: 2, crashes: 1, ..NOTHING },
         campaigners: &[1, 3],
         sync: Sync::Later,
@@ -177,7 +176,7 @@ pub const MODELS: &[Model] = &[
     },
     Model {
         name: "void-writes",
-        about: "writes under way are overtaken by the next leader's; power is lost once, a message comes twice",
+        about: "the next leader overwrites writes in flight; one power failure, one duplicated message",
         bounds: Bounds { timeouts: 2, crashes: 1, duplicates: 1, ..NOTHING },
         campaigners: &[1, 3],
         sync: Sync::Later,
@@ -185,7 +184,7 @@ pub const MODELS: &[Model] = &[
     },
     Model {
         name: "election",
-        about: "three replicas stand in two terms, with slow disks and a power cut",
+        about: "three replicas campaign in two terms, with slow disks and a power failure",
         bounds: Bounds { timeouts: 3, crashes: 1, ..NOTHING },
         sync: Sync::Later,
         ..Model::BASE

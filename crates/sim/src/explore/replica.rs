@@ -92,7 +92,10 @@ pub(super) fn flush(
             return Ok(());
         }
         if round > 100 {
-            return violated("no livelock", format!("{id} always wants more: {:?}", replica.group.status()));
+            return violated(
+                "no livelock",
+                format!("{id} produces Readys without end: {:?}", replica.group.status()),
+            );
         }
         let ready = replica.group.ready();
         invariants.stepped(id, &replica.group)?;
@@ -102,7 +105,7 @@ pub(super) fn flush(
         if let Some(persist) = ready.persist {
             let restored = persist.snapshot.as_ref().map(|snapshot| {
                 replica.machine =
-                    replica.arrived.remove(&snapshot.index).expect("only what arrived is installed");
+                    replica.arrived.remove(&snapshot.index).expect("only a received snapshot is installed");
                 replica.machine.clone()
             });
             // Each batch gets its own disk round.
@@ -121,7 +124,7 @@ pub(super) fn flush(
         }
         if let Some(range) = ready.committed {
             let view = replica.group.log_view();
-            let entries = view.entries(range.clone(), u64::MAX).expect("what is committed can be read");
+            let entries = view.entries(range.clone(), u64::MAX).expect("committed entries are readable");
             for entry in &entries {
                 view.look(|volume| invariants.applies(id, entry, volume.durable()))?;
                 replica.machine.apply(entry);

@@ -229,7 +229,7 @@ impl World {
     }
 
     fn place(&self, id: ReplicaId) -> usize {
-        self.replicas.iter().position(|replica| replica.group.id() == id).expect("only members speak")
+        self.replicas.iter().position(|replica| replica.group.id() == id).expect("only members send messages")
     }
 
     fn perform(&mut self, model: &Model, action: Action, digester: &mut Digester) -> Result<bool, Violation> {
@@ -456,11 +456,13 @@ impl World {
             Action::Sync(place) => format!("{}'s disk writes its oldest batch", name(place)),
             Action::Timeout(place) => format!("{} times out", name(place)),
             Action::Heartbeat(place) => format!("{} sends heartbeats", name(place)),
-            Action::Pause(place) => format!("{} sleeps for two election timers", name(place)),
+            Action::Pause(place) => format!("{} pauses for two election timeouts", name(place)),
             Action::Propose(place) => format!("{} is asked to write", name(place)),
             Action::Read(place) => format!("{} is asked to read", name(place)),
             Action::Change(place) => format!("{} is asked to change the members", name(place)),
-            Action::Transfer(place, to) => format!("{} is asked to hand over to {}", name(place), name(to)),
+            Action::Transfer(place, to) => {
+                format!("{} is asked to transfer leadership to {}", name(place), name(to))
+            }
             Action::Compact(place) => format!("{} compacts its log", name(place)),
             Action::Crash(place) => format!("{} loses power and starts again", name(place)),
             Action::Lose(place) => {

@@ -68,7 +68,7 @@ impl<K: fmt::Debug> fmt::Display for Report<K> {
             for violation in violations.iter().filter(|violation| !violation.window.entries.is_empty()) {
                 write!(
                     f,
-                    "\n\nkey {:?}, {} operations; these cannot be brought into an order:\n{}",
+                    "\n\nkey {:?}, {} operations; these have no valid linearization:\n{}",
                     violation.key, violation.operations, violation.window
                 )?;
             }

@@ -61,7 +61,9 @@ impl fmt::Display for RevisionViolation {
             Self::Missed { write: Some(write), read } => {
                 write!(f, "a read does not show a write at or before its revision: {write}; {read}")
             }
-            Self::Missed { write: None, read } => write!(f, "a read shows what nobody wrote: {read}"),
+            Self::Missed { write: None, read } => {
+                write!(f, "a read returned a value that was never written: {read}")
+            }
             Self::TwoValues { key, revision, values: [one, two] } => {
                 write!(f, "key {key} has two values at revision {revision}: {one} and {two}")
             }

@@ -124,7 +124,7 @@ impl Cluster {
             for (place, store) in places.iter().enumerate() {
                 // A spare replica starts with an empty configuration.
                 let snapshot = if place < voters { known.clone() } else { SnapshotMeta::default() };
-                stores.get_mut(store).expect("it is one of them").add(group, snapshot, profile.doubts);
+                stores.get_mut(store).expect("the store is in the list").add(group, snapshot, profile.doubts);
             }
             groups.insert(group, GroupState { stores: places, ..GroupState::default() });
         }
@@ -162,11 +162,11 @@ impl Cluster {
     }
 
     pub(super) fn store_mut(&mut self, id: StoreId) -> &mut Store {
-        self.stores.get_mut(&id).expect("every store is there")
+        self.stores.get_mut(&id).expect("the store exists")
     }
 
     pub(super) fn group_mut(&mut self, group: GroupId) -> &mut GroupState {
-        self.groups.get_mut(&group).expect("every group is there")
+        self.groups.get_mut(&group).expect("the group exists")
     }
 
     pub(super) fn incarnation(&self, store: StoreId) -> u64 {
@@ -360,7 +360,7 @@ impl Cluster {
         if !self.store(id).up {
             return Ok(());
         }
-        let store = self.stores.get_mut(&id).expect("every store is there");
+        let store = self.stores.get_mut(&id).expect("the store exists");
         let survived = store.crash(&mut self.rng, self.profile.doubts);
         let torn = store.torn;
         self.trace.note(&(id, torn));

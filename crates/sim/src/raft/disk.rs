@@ -81,7 +81,7 @@ impl Content {
                     self.machine = restored.clone().expect("a snapshot comes with its state");
                 }
                 if let Some(from) = persist.truncate_from {
-                    assert!(from > self.snapshot.index, "the compacted log is cut at {from}");
+                    assert!(from > self.snapshot.index, "the compacted log is truncated at {from}");
                     self.entries.truncate((from.0 - self.snapshot.index.0 - 1).try_into().expect("small"));
                 }
                 for entry in &persist.entries {
@@ -265,7 +265,8 @@ impl Volume {
     fn extent(&self, range: Range<LogIndex>, bytes_max: u64) -> LogIndex {
         let (mut bytes, mut index) = (0, range.start);
         while index < range.end {
-            let entry = self.cached.entry(index).expect("the core asks only for what it handed out");
+            let entry =
+                self.cached.entry(index).expect("the core reads only entries that it passed to the host");
             bytes += entry.size_bytes();
             if bytes > bytes_max && index > range.start {
                 break;

@@ -20,7 +20,7 @@ impl Cluster {
         incarnation: Option<u64>,
         act: impl FnOnce(&mut Replica, u64),
     ) -> Result<(), Violation> {
-        let store = self.stores.get_mut(&id).expect("every store is there");
+        let store = self.stores.get_mut(&id).expect("the store exists");
         let local = store.local(self.now);
         if !store.up || incarnation.is_some_and(|incarnation| incarnation != store.incarnation) {
             return Ok(());
@@ -29,7 +29,7 @@ impl Cluster {
         let Some(host) = store.replicas.get_mut(&group) else { return Ok(()) };
         act(host, local);
         let Some(core) = &host.group else { return Ok(()) };
-        let state = self.groups.get_mut(&group).expect("every group is there");
+        let state = self.groups.get_mut(&group).expect("the group exists");
         state.invariants.stepped(replica(id), core)?;
         // Sometimes delay the flush, so that the core batches several inputs.
         if self.rng.chance(150) {
@@ -50,7 +50,10 @@ impl Cluster {
                 break;
             }
             if round > EVENTS_AT_ONCE_MAX {
-                return violated("no livelock", format!("{id} always wants more: {:?}", core.status()));
+                return violated(
+                    "no livelock",
+                    format!("{id} produces Readys without end: {:?}", core.status()),
+                );
             }
             let ready = core.ready();
             self.carry_out(id, group, ready)?;
@@ -61,9 +64,9 @@ impl Cluster {
     }
 
     fn carry_out(&mut self, id: StoreId, group: GroupId, ready: Ready) -> Result<(), Violation> {
-        let store = self.stores.get_mut(&id).expect("every store is there");
+        let store = self.stores.get_mut(&id).expect("the store exists");
         let host = store.replicas.get_mut(&group).expect("it was asked");
-        let state = self.groups.get_mut(&group).expect("every group is there");
+        let state = self.groups.get_mut(&group).expect("the group exists");
         let Some(core) = &mut host.group else { return Ok(()) };
         let (who, invariants) = (replica(id), &mut state.invariants);
         // `note_settled` scans all replicas of the store, so call it only when needed.
@@ -81,7 +84,8 @@ impl Cluster {
             }
             let restored = persist.snapshot.as_ref().map(|snapshot| {
                 self.trace.count("snapshots installed");
-                host.machine = host.arrived.remove(&snapshot.index).expect("only what arrived is installed");
+                host.machine =
+                    host.arrived.remove(&snapshot.index).expect("only a received snapshot is installed");
                 host.machine.clone()
             });
             store.disk.gather(group, persist.ticket);
@@ -108,7 +112,7 @@ impl Cluster {
             }
         }
         if let Some(range) = ready.committed {
-            let entries = host.disk.entries(range.clone(), u64::MAX).expect("what is committed can be read");
+            let entries = host.disk.entries(range.clone(), u64::MAX).expect("committed entries are readable");
             for entry in &entries {
                 host.disk.durable(|disk| invariants.applies(who, entry, disk))?;
                 if let Some((command, outcome)) = host.machine.apply(entry) {
@@ -141,7 +145,7 @@ impl Cluster {
     /// Starts the disk's next group commit if the disk is idle.
     pub(super) fn write_round(&mut self, id: StoreId) {
         let slowest = if self.network.healed { 5 } else { self.profile.sync_ms_max };
-        let (now, store) = (self.now, self.stores.get_mut(&id).expect("every store is there"));
+        let (now, store) = (self.now, self.stores.get_mut(&id).expect("the store exists"));
         if store.disk.begin() {
             let delay = store.disk.hangs_until.saturating_sub(now) + self.rng.between(0, slowest);
             let incarnation = store.incarnation;
@@ -151,7 +155,7 @@ impl Cluster {
 
     /// Completes a group commit and notifies each replica in it.
     pub(super) fn synced(&mut self, id: StoreId, incarnation: u64) -> Result<(), Violation> {
-        let store = self.stores.get_mut(&id).expect("every store is there");
+        let store = self.stores.get_mut(&id).expect("the store exists");
         if store.incarnation != incarnation {
             return Ok(());
         }
@@ -171,7 +175,7 @@ impl Cluster {
 
     fn schedule_tick(&mut self, id: StoreId, group: GroupId) {
         let now = self.now;
-        let store = self.stores.get_mut(&id).expect("every store is there");
+        let store = self.stores.get_mut(&id).expect("the store exists");
         let local = store.local(now);
         let Some(host) = store.replicas.get_mut(&group) else { return };
         let Some(deadline) = host.group.as_ref().and_then(Group::next_deadline) else { return };
@@ -189,7 +193,7 @@ impl Cluster {
         if !self.profile.compaction || !self.rng.chance(100) {
             return;
         }
-        let store = self.stores.get_mut(&id).expect("every store is there");
+        let store = self.stores.get_mut(&id).expect("the store exists");
         let Some(host) = store.replicas.get_mut(&group) else { return };
         let Some(core) = &mut host.group else { return };
         let applied = host.machine.applied;
@@ -254,7 +258,7 @@ impl Cluster {
         let (from, to) = (message.from.store, message.to.store);
         let arrivals = self.network.arrivals(&mut self.rng, &self.profile, from, to);
         if arrivals.is_empty() && self.rng.chance(300) {
-            let store = self.stores.get_mut(&from).expect("every store is there");
+            let store = self.stores.get_mut(&from).expect("the store exists");
             let local = store.local(self.now);
             if let Some(core) = store.replicas.get_mut(&group).and_then(|host| host.group.as_mut()) {
                 core.unreachable(local, message.to);

@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_survive_their_bytes() {
+    fn commands_round_trip() {
         let swap = Command::Swap { key: 1, expected: 7, value: 8 };
         for command in [Command::Put { key: 3, value: u64::MAX }, swap] {
             assert_eq!(Command::decode(&command.encode(5)), Some(command));

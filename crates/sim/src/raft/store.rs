@@ -200,7 +200,7 @@ impl Store {
                 ..Config::default()
             };
             let started = Group::new(config, initial, replica.disk.clone(), local);
-            let mut core = started.expect("the disk kept its promises");
+            let mut core = started.expect("the durable state is consistent");
             if profile.brief_leases {
                 core.enable_short_leases(local, true);
                 core.use_short_leases(true);

@@ -231,7 +231,7 @@ impl Across<'_> {
             });
             let differs = |there: &Configuration| known(there) && *there != meta.configuration;
             if there.is_some_and(|(_, configuration)| differs(configuration)) && !is_reported {
-                let what = "the snapshot carries another configuration than the other store's log has in force there";
+                let what = "the snapshot's configuration differs from the one in the other store's log at that index";
                 let place = (Some(meta.index), Some(meta.term));
                 self.violated(Rule::ConfigurationChain, (a.store, Some(b.store)), place, what.to_owned());
             }

@@ -303,7 +303,7 @@ impl Walk<'_> {
     fn truncate(&mut self, life: &mut ReplicaState, from: LogIndex) {
         if from <= life.commit && life.log.last().is_some_and(|last| from <= last) {
             let what =
-                format!("the log is cut at entry {from}, and entries to {} are committed", life.commit);
+                format!("the log is truncated at entry {from}, and entries to {} are committed", life.commit);
             self.violated(Rule::CommittedIsInLog, Some(from), life.log.term(from), what);
         }
         life.log.truncate(from);
@@ -412,7 +412,7 @@ impl Walk<'_> {
             && let Some(own) = life.log.configuration(meta.index)
             && **own != meta.configuration
         {
-            let what = "the snapshot carries another configuration than the one in force there".to_owned();
+            let what = "the snapshot's configuration differs from the one in effect at that index".to_owned();
             self.violated(Rule::ConfigurationChain, Some(meta.index), Some(meta.term), what);
         }
         // Only committed entries are compacted, even if the commit index was not recorded.
@@ -480,7 +480,7 @@ fn follows(old: &Configuration, new: &Configuration) -> Result<(), &'static str>
     if old.is_joint() {
         return match confchange::apply(old, &ConfigurationChange::Leave) {
             Ok(left) if left == *new => Ok(()),
-            _ => Err("a joint configuration is followed by another one than the one it leads to"),
+            _ => Err("a joint configuration is not followed by its target configuration"),
         };
     }
     if new.is_joint() {

@@ -33,7 +33,12 @@ pub(super) fn if_bloated(shared: &Shared) -> Result<(), Failure> {
     // Both generations occupy disk space during the copy.
     let free = shared.disk.free_bytes().unwrap_or(0);
     if free < 2 * live_bytes + shared.options.space_reserve_bytes {
-        tracing::warn!(free, disk_bytes, live_bytes, "no room to rewrite the cold tier; will try again");
+        tracing::warn!(
+            free,
+            disk_bytes,
+            live_bytes,
+            "not enough disk space to rewrite the cold tier; will retry"
+        );
         return Ok(());
     }
     let generation = shared.cold.generation() + 1;
@@ -102,7 +107,7 @@ fn copy(shared: &Shared, new: &dyn Cold) -> Result<Contents, Failure> {
     }
     if contents != shared.cold.contents() {
         let what = format!(
-            "the cold tier has {} keys with {} bytes, and must have {} with {}: something in it was lost or changed",
+            "the cold tier has {} keys with {} bytes, and must have {} with {}: data was lost or corrupted",
             contents.keys,
             contents.bytes,
             shared.cold.contents().keys,

@@ -47,7 +47,7 @@ impl Scheduler {
                 continue;
             }
             let mut live = state.segments.values();
-            let (first, next) = live.next().zip(live.next()).expect("there are several");
+            let (first, next) = live.next().zip(live.next()).expect("the journal has several segments");
             let batches = first.first_batch..next.first_batch;
             let oldest = Oldest { segment: Arc::clone(&first.segment), batches };
             drop(live);
@@ -85,7 +85,7 @@ impl Scheduler {
             if free >= options.space_reserve_bytes / 4 {
                 return Some(oldest);
             }
-            tracing::warn!(free, "no room for a checkpoint; will try again");
+            tracing::warn!(free, "not enough disk space for a checkpoint; will retry");
             shared.space.at_best_low();
             state = shared.lock();
             state = shared.checkpoint_work.wait_for(state, RETRY_INTERVAL).0;

@@ -144,7 +144,7 @@ pub(crate) fn parse_entry(mut bytes: Bytes, index: LogIndex) -> Result<Entry, De
     let id = EntryId(u128::from_le_bytes(d.array()?));
     let kind = Kind::from_bits(d.u8()?).ok_or(DecodeError("the entry is of an unknown kind"))?;
     if data_len != d.left() {
-        return Err(DecodeError("the entry's length does not match its place"));
+        return Err(DecodeError("the entry's length does not match its stored size"));
     }
     let payload = match kind {
         Kind::Noop => Payload::Noop,

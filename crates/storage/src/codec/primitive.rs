@@ -76,7 +76,7 @@ impl<'a> Decoder<'a> {
     pub(crate) fn take(&mut self, n: usize) -> Result<&'a [u8], DecodeError> {
         let rest = &self.all[self.pos..];
         if n > rest.len() {
-            return Err(DecodeError("the bytes end too early"));
+            return Err(DecodeError("unexpected end of input"));
         }
         self.pos += n;
         Ok(&rest[..n])
@@ -108,7 +108,7 @@ impl<'a> Decoder<'a> {
         match self.u8()? {
             0 => Ok(false),
             1 => Ok(true),
-            _ => Err(DecodeError("a yes-or-no byte is neither 0 nor 1")),
+            _ => Err(DecodeError("a boolean is neither 0 nor 1")),
         }
     }
     /// Decodes a log index and rejects values above `INDEX_MAX`.

@@ -250,7 +250,7 @@ mod tests {
     /// A kill while sled writes its snapshot must not prevent the store from starting again.
     /// `a_first_start_that_is_killed_again_and_again_ends_well` hits this case only once in dozens of runs.
     #[test]
-    fn an_unfinished_snapshot_of_sled_is_no_damage() {
+    fn an_unfinished_sled_snapshot_is_not_corruption() {
         let dir = tempfile::tempdir().unwrap();
         let disk = RealDisk::new(dir.path()).unwrap();
         let path = dir.path().join("cold");
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a_panic_is_an_error_with_its_words() {
+    fn a_panic_becomes_an_error_with_its_message() {
         let told = guarded::<()>(|| panic!("a page is gone")).unwrap_err().to_string();
         assert_eq!(told, "sled panicked: a page is gone");
     }

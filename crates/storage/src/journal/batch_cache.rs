@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_go_and_what_is_not_durable_stays() {
+    fn eviction_is_fifo_and_keeps_unsynced_batches() {
         let mut recent = BatchCache::new(10);
         for n in 10..20u8 {
             recent.push(vec![n; 100].into());

@@ -36,7 +36,10 @@ impl Blocks {
 
     /// Appends `bytes` to the current write.
     pub(crate) fn push(&mut self, bytes: &[u8]) {
-        debug_assert!(bytes.len() <= self.bytes.capacity() - self.bytes.len(), "`begin` was told less");
+        debug_assert!(
+            bytes.len() <= self.bytes.capacity() - self.bytes.len(),
+            "more bytes pushed than `begin` reserved"
+        );
         self.bytes.extend_from_slice(bytes);
     }
 

@@ -266,7 +266,7 @@ impl Committer {
                     drop(state);
                     let what = error.what;
                     return Err(
-                        shared.fail(&format!("no journal segment is left and none can be made: {what}"))
+                        shared.fail(&format!("no journal segment is left and none can be created: {what}"))
                     );
                 }
                 _ => state.spare_wanted = Some(bytes),
@@ -274,7 +274,7 @@ impl Committer {
             shared.spare_work.notify();
             state = shared.progress.wait(state);
         }
-        let spare = state.spares.pop_front().expect("looked at above");
+        let spare = state.spares.pop_front().expect("checked above");
         tracing::debug!(segment = spare.id, first_batch, "segment begins");
         state.spare_wanted = None;
         state.segments.insert(spare.id, LiveSegment::new(Arc::clone(&spare), first_batch));
@@ -294,7 +294,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn batches_are_given_up_when_they_are_old_and_durable() {
+    fn old_durable_batches_are_evicted() {
         let (began, mut recent) = (Instant::now(), BatchCache::new(1));
         let mut aging = Aging { checked_at: began, upto: 0 };
         (0..5).for_each(|_| recent.push(Bytes::from_static(b"batch")));

@@ -91,10 +91,10 @@ pub(crate) fn parse_at(segment_bytes: &[u8], offset: usize, segment: u64) -> Fou
         return Found::End;
     }
     let Some(head) = Head::decode(rest) else {
-        return Found::Bad("the record's head is unreadable");
+        return Found::Bad("the record's header is unreadable");
     };
     if head.segment != segment {
-        return Found::Bad("the record's head is of an earlier use of the file");
+        return Found::Bad("the record's header is left over from before the file was recycled");
     }
     let Some(body) = rest.get(HEAD_BYTES..HEAD_BYTES + head.body_len as usize) else {
         return Found::Bad("the record is longer than its segment");
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn head_round_trip_and_every_flip_is_seen() {
+    fn the_header_round_trips_and_every_bit_flip_is_detected() {
         let head = Head { body_len: 7, first_batch: 42, segment: 3, body_crc: 9 };
         let bytes = head.encode();
         assert_eq!(Head::decode(&bytes), Some(head));
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_of_an_earlier_use_is_not_taken() {
+    fn a_stale_record_in_a_recycled_file_is_rejected() {
         let body = [5; 16];
         let head = Head { body_len: 16, first_batch: 1, segment: 3, body_crc: crc32c::crc32c(&body) };
         let mut bytes = head.encode().to_vec();

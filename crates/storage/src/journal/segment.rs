@@ -137,7 +137,7 @@ pub(crate) fn make(
     bytes: u64,
     rest: &dyn Fn(),
 ) -> io::Result<Segment> {
-    tracing::debug!(name, id, bytes, "segment is being made");
+    tracing::debug!(name, id, bytes, "creating a segment");
     let tmp = format!("{name}.tmp");
     let filled = (|| {
         let file = disk.create(&tmp)?;
@@ -177,7 +177,7 @@ pub(crate) fn reuse(old: &Segment, journal: u64, id: u32) -> io::Result<Segment>
     // previous use would look like a torn write.
     old.file.write_at(RECORDS_AT, &[0; HEAD_BYTES])?;
     old.file.sync()?;
-    tracing::debug!(name = old.name, id, "segment is being used again");
+    tracing::debug!(name = old.name, id, "recycling a segment");
     old.file.write_at(0, &encode_header(journal, id, old.bytes))?;
     old.file.sync()?;
     Ok(Segment::new(id, old.name.clone(), Arc::clone(&old.file), old.bytes))

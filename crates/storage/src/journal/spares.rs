@@ -120,7 +120,7 @@ fn make_one(shared: &Shared, job: &Job, next_file: &mut u64) {
             state.spare_error = None;
         }
         Err(e) => {
-            tracing::warn!(error = %e, "cannot make a spare journal segment; will try again");
+            tracing::warn!(error = %e, "cannot preallocate a journal segment; will retry");
             state.spare_error = Some(SpareError { what: e.to_string(), urgent: job.urgent });
         }
     }
@@ -172,7 +172,7 @@ fn poll_free_space(shared: &Shared) {
     let free = match shared.disk.free_bytes() {
         Ok(free) => free,
         Err(error) => {
-            tracing::warn!(%error, dir = shared.disk.place(), "cannot tell how much room there is");
+            tracing::warn!(%error, dir = shared.disk.place(), "cannot read the free disk space");
             return;
         }
     };
@@ -195,7 +195,7 @@ fn poll_free_space(shared: &Shared) {
     shared.space.set(now);
     let dir = shared.disk.place();
     if now == Space::Enough {
-        tracing::info!(dir, free, "there is room again: writes are taken");
+        tracing::info!(dir, free, "disk space is available again: writes are accepted");
     } else {
         tracing::warn!(dir, free, ?now, "the disk is filling up: writes are refused");
     }

@@ -46,7 +46,7 @@ impl Header {
     fn decode(bytes: &[u8]) -> Result<Result<Self, u32>, codec::DecodeError> {
         let mut d = Decoder::new(codec::strip_checksum(bytes)?);
         if d.take(8)? != MAGIC {
-            return Err(codec::DecodeError("it is no header of this software"));
+            return Err(codec::DecodeError("it is not a Pontoon HEADER file"));
         }
         let format = d.u32()?;
         if format > FORMAT {
@@ -71,7 +71,7 @@ impl Header {
                 file: FILE.to_owned(),
                 offset: 0,
                 what: e.to_string(),
-                evidence: "it is only ever replaced as a whole".to_owned(),
+                evidence: "the file is always replaced atomically".to_owned(),
             }),
         }
     }

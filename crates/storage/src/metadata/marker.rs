@@ -68,7 +68,7 @@ impl Marker {
         let bad = |e: codec::DecodeError| Unreadable::Bad(e.to_string());
         let mut d = Decoder::new(codec::strip_checksum(bytes).map_err(bad)?);
         if d.take(8).map_err(bad)? != MAGIC {
-            return Err(Unreadable::Bad("it is no marker of this software".to_owned()));
+            return Err(Unreadable::Bad("it is not a Pontoon MARKER file".to_owned()));
         }
         let format = d.u32().map_err(bad)?;
         if format > FORMAT {

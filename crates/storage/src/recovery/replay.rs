@@ -185,7 +185,7 @@ impl Replay {
         self.cold_entries.push((group, index));
         let bytes = Bytes::from(bytes);
         if bytes.len() != len {
-            self.unreadable.insert((group, index), "a piece of it is missing");
+            self.unreadable.insert((group, index), "one of its chunks is missing");
             return;
         }
         match codec::decode_entry(bytes.clone(), group, index).and_then(|_| codec::entry_slot(&bytes)) {
@@ -216,7 +216,7 @@ impl Replay {
             // Check the length before allocating: a valid checksum does not make it plausible.
             if len > entries_max {
                 let what = format!(
-                    "the cold tier's metadata say that the log has {len} entries, and there is room for at most {entries_max} in the store"
+                    "the cold tier's metadata say that the log has {len} entries, but the store's files can hold at most {entries_max}"
                 );
                 return Err(OpenError::Group { group: id.0, what });
             }
@@ -253,7 +253,7 @@ impl Replay {
                 let group = change.group.0;
                 self.apply_change(&change, batch, batch_at).map_err(|rule| OpenError::Group {
                     group,
-                    what: format!("batch {batch} in {file} does not follow from what is before it: {rule}"),
+                    what: format!("batch {batch} in {file} is inconsistent with the earlier batches: {rule}"),
                 })
             }
         }

@@ -66,7 +66,7 @@ impl Files {
             }
             Header::Good { bytes, .. } if bytes != len => {
                 let what = format!("the file has {len} bytes, its header says {bytes}");
-                let evidence = "segments are made whole before they get their name".to_owned();
+                let evidence = "a segment is fully allocated before it gets its name".to_owned();
                 return Err(OpenError::Damaged { file: name, offset: 0, what, evidence });
             }
             Header::Good { id, .. } => {
@@ -75,7 +75,8 @@ impl Files {
                         file: name,
                         offset: 0,
                         what: format!("it says that it is segment {id}, which no segment can be"),
-                        evidence: "the header's checksum is good: it was written like this".to_owned(),
+                        evidence: "the header's checksum is valid, so it was written with this content"
+                            .to_owned(),
                     });
                 };
                 let segment = Arc::new(Segment::new(id, name, file, len));
@@ -84,7 +85,7 @@ impl Files {
                         file: segment.name.clone(),
                         offset: 0,
                         what: format!("it says that it is segment {id}, as {} does", other.name),
-                        evidence: "an id is given once".to_owned(),
+                        evidence: "segment ids are unique".to_owned(),
                     });
                 }
             }
@@ -135,7 +136,10 @@ pub(crate) struct Replayed<'a> {
 }
 
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "lives for one call, and the large one is the usual one")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a value lives for one call, and the large variant is the common one"
+)]
 pub(crate) enum ReplayedItem {
     Group(Change<'static>),
     Note(String, bytes::Bytes),
@@ -172,7 +176,10 @@ pub(crate) fn run(
                 file: segment.name.clone(),
                 offset: end.offset as u64,
                 what: end.bad.unwrap_or("the record is gone").to_owned(),
-                evidence: format!("a whole later record (batch {}) begins at offset {at}", head.first_batch),
+                evidence: format!(
+                    "an intact later record (batch {}) begins at offset {at}",
+                    head.first_batch
+                ),
             });
         }
         let Some(next) = files.by_id.get(&(segment.id + 1)) else { break end };
@@ -208,7 +215,7 @@ pub(crate) fn run(
             file: torn.file.clone(),
             offset: torn.offset,
             what: torn.reason.clone(),
-            evidence: format!("the store was closed in order after batch {}", marker.reached),
+            evidence: format!("the store was shut down cleanly after batch {}", marker.reached),
         });
     }
     let UnusedSegments { spares, retired } = others(files, marker, segment, next_batch)?;
@@ -229,7 +236,7 @@ fn gap(segment: &Segment, end: &End, expected: u64, head: &Head, next: &Segment)
             file: segment.name.clone(),
             offset: end.offset as u64,
             what: what.to_owned(),
-            evidence: format!("a later record (batch {}) stands in {}", head.first_batch, next.name),
+            evidence: format!("a later record (batch {}) is in {}", head.first_batch, next.name),
         },
         None => OpenError::SequenceGap {
             file: next.name.clone(),
@@ -302,7 +309,7 @@ fn replay_record(
         file: segment.name.clone(),
         offset: u64::from(body_at) - HEAD_BYTES as u64,
         what: what.to_owned(),
-        evidence: "the record's checksum is good: it was written like this".to_owned(),
+        evidence: "the record's checksum is valid, so it was written with this content".to_owned(),
     };
     let mut d = Decoder::new(body);
     let mut batch_at = 0;
@@ -320,7 +327,7 @@ fn replay_record(
             Item::Leads { group, term } => ReplayedItem::Leads(group, term),
         };
         if *next_batch == first {
-            return Err(damaged("a change stands before the first batch"));
+            return Err(damaged("a change precedes the first batch"));
         }
         let batch = *next_batch - 1;
         apply(Replayed { batch, batch_at, body_at, file: &segment.name, body, item })?;
@@ -403,7 +410,7 @@ fn others(
         if *id != expected {
             return Err(OpenError::MissingFile {
                 file: format!("journal segment {expected}"),
-                rule: "a later one was made ready, and their ids have no gaps",
+                rule: "a later segment exists, and segment ids have no gaps",
             });
         }
         spares.push(Arc::clone(segment));

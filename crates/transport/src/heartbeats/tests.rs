@@ -84,7 +84,7 @@ fn items(messages: &[(GroupId, Message)]) -> Vec<Item> {
 
 /// The same messages arrive in the same order, whether or not the peer supports coalescing.
 #[test]
-fn heartbeats_keep_their_place_among_other_messages() {
+fn coalescing_preserves_the_message_order() {
     let vote = |group| message(group, Body::PreVoteReply { granted: true });
     let messages =
         vec![vote(1), heartbeat(1), heartbeat(2), answer(3), vote(3), answer(1), vote(8), heartbeat(4)];
@@ -98,7 +98,7 @@ fn heartbeats_keep_their_place_among_other_messages() {
 
 /// The peer receives the same admission reports, whatever features it has.
 #[test]
-fn acknowledgements_say_what_is_admitted() {
+fn acknowledgements_carry_admission_reports() {
     let messages = [accepted(1), heartbeat(2), accepted(3), accepted(4)];
     let all = FEATURE_COALESCED_HEARTBEATS | FEATURE_ACKNOWLEDGEMENTS;
     for (features, listed) in [(0, 4), (FEATURE_COALESCED_HEARTBEATS, 4), (all, 0)] {
@@ -142,14 +142,14 @@ fn a_thousand_heartbeats_are_one_message_of_a_few_bytes_each() {
 }
 
 #[test]
-fn a_replica_in_doubt_says_more_than_a_beat() {
+fn messages_of_a_recovering_replica_are_not_coalesced() {
     let (group, mut message) = heartbeat(1);
     message.doubt = Some(pontoon_raft_core::types::DoubtId(9));
     assert_eq!(beat(&(group, message)), None);
 }
 
 #[test]
-fn columns_that_do_not_fit_are_refused() {
+fn inconsistent_columns_are_rejected() {
     let beats: Vec<Beat> = [heartbeat(1), answer(2)].iter().filter_map(beat).collect();
     let good = to_wire(0, &beats);
     let check = |change: fn(&mut pb::Beats)| {

@@ -98,7 +98,7 @@ impl Acceptor {
 
     /// Marks `incarnation` as a duplicate: another process of `store` was alive after its hello.
     pub(crate) fn mark_duplicate(&self, store: StoreId, incarnation: u64) {
-        tracing::warn!(%store, "two processes run under one store id: the later one is refused from now on");
+        tracing::warn!(%store, "two processes use the same store id; rejecting the later one permanently");
         self.duplicates.lock().unwrap_or_else(PoisonError::into_inner).insert(store, incarnation);
     }
 

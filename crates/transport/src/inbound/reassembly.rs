@@ -108,10 +108,10 @@ impl Assembler {
         };
         let partial = &mut self.partial[at];
         if piece.offset != partial.received as u64 {
-            return Err(bad("does not follow the one before it"));
+            return Err(bad("is out of sequence"));
         }
         if piece.data.len() > partial.total - partial.received {
-            return Err(bad("goes beyond the end of its message"));
+            return Err(bad("exceeds the declared length"));
         }
         partial.take(&piece.data, accounts);
         if partial.received < partial.total {
@@ -123,14 +123,14 @@ impl Assembler {
     /// Starts a new message and returns its index in `partial`.
     fn begin(&mut self, piece: &pb::Piece, accounts: ChargeAccounts<'_>) -> Result<usize, WireError> {
         if piece.message <= self.last {
-            return Err(bad("is of a message that is over"));
+            return Err(bad("belongs to a finished message"));
         }
         if self.partial.len() >= FRAGMENTED_MESSAGES_MAX {
             return Err(WireError::TooMany { what: "unfinished messages", max: FRAGMENTED_MESSAGES_MAX });
         }
         let total = usize::try_from(piece.total).ok().filter(|total| *total <= self.message_bytes_max);
         let total = total.ok_or(WireError::OutOfRange {
-            what: "the length of a message in pieces",
+            what: "the length of a fragmented message",
             found: piece.total,
             min: 1,
             max: self.message_bytes_max as u64,
@@ -142,10 +142,10 @@ impl Assembler {
         {
             let charge = account
                 .received(piece.charge)
-                .ok_or_else(|| bad("begins a message without credit for it"))?;
+                .ok_or_else(|| bad("starts a message without flow-control credit"))?;
             permit.charge(charge);
             if piece.total > piece.charge.saturating_add(SLACK_BYTES) {
-                return Err(bad("begins a message that is longer than its charge"));
+                return Err(bad("starts a message that is longer than its declared charge"));
             }
         }
         self.last = piece.message;
@@ -194,7 +194,7 @@ impl Partial {
         if let Reassembled::Append(_, message) = &whole {
             let charge = charge_bytes(message);
             if self.permit.has_credit() && charge != self.charge {
-                return Err(bad("began a message with another charge than it has"));
+                return Err(bad("started a message with a wrong declared charge"));
             }
             let rest = charge.saturating_sub(self.permit.bytes());
             self.permit.grow(rest);

@@ -200,7 +200,7 @@ async fn serve(
             Err(_) => break format!("silent for {idle_limit:?}"),
         }
     };
-    tracing::debug!(store = %accepted_stream.store, lane = %accepted_stream.lane, why = ended, "inbound stream over");
+    tracing::debug!(store = %accepted_stream.store, lane = %accepted_stream.lane, why = ended, "inbound stream ended");
     accepted_stream.ended = Some(ended);
 }
 

@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_leaves_room_and_everything_returns() {
+    fn one_peer_cannot_exhaust_the_budget_and_permits_release_it() {
         let budget = Arc::new(ReceiveBudget::new(9_000));
         let (flood, other) = (Arc::new(PeerShare::default()), Arc::new(PeerShare::default()));
         let mut held = Vec::new();

@@ -56,22 +56,22 @@ pub(crate) enum DialError {
     Channel(#[from] tonic::transport::Error),
     #[error("the stream failed: {}", .0.message())]
     Stream(#[from] Status),
-    #[error("the peer closed the stream before it answered the hello")]
+    #[error("the peer closed the stream during the handshake")]
     NoAnswer,
     #[error("the peer refused the hello ({refusal}): {reason}")]
     Refused { refusal: String, reason: String },
     /// The peer has permanently rejected this store's data directory.
-    #[error("the peer refused this store for good: {reason}")]
+    #[error("the peer rejected this store permanently: {reason}")]
     Fenced { reason: String },
     /// The peer's cluster has removed this store.
-    #[error("the peer says that this store is no member any more: {reason}")]
+    #[error("the peer reports that this store was removed from the cluster: {reason}")]
     Removed { reason: String },
     /// The local host did not accept the responding process as the expected store.
-    #[error("not taken for store {store}: {reason}")]
+    #[error("the peer was not accepted as store {store}: {reason}")]
     NotAdmitted { store: StoreId, reason: String },
     #[error("reached store {found}, not {expected}")]
     OtherStore { expected: StoreId, found: StoreId },
-    #[error("no answer within {0:?}")]
+    #[error("no response within {0:?}")]
     TimedOut(Duration),
     #[error("the peer has moved to another address")]
     Moved,

@@ -49,7 +49,7 @@ pub(crate) async fn run(shared: Arc<Shared>, lane: Arc<OutboundLane>, stop: Canc
         if AssertUnwindSafe(once).catch_unwind().await.is_ok() {
             return;
         }
-        tracing::error!(store = %lane.store, lane = %lane.lane, "the task of a connection has panicked, and begins anew");
+        tracing::error!(store = %lane.store, lane = %lane.lane, "a peer connection's task panicked; restarting it");
         tokio::select! {
             () = stop.cancelled() => {}
             () = tokio::time::sleep(PANIC_RESTART_DELAY) => {}
@@ -319,9 +319,10 @@ impl Driver {
             return;
         }
         let (kind, why) = match state {
-            State::Idle => {
-                (LinkErrorKind::Silent, "no answer to a probe: the peer is gone, stalled, or does not read")
-            }
+            State::Idle => (
+                LinkErrorKind::Silent,
+                "keep-alive probe timed out: the peer is down, stalled or not reading",
+            ),
             _ => (LinkErrorKind::Replaced, "dropped to reconnect: the peer has restarted or moved"),
         };
         self.session_over(kind, why.to_owned());

@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_million_small_frames_take_little() {
+    fn a_million_small_frames_use_little_memory() {
         let now = Instant::now();
         let mut flight = InFlight::default();
         for number in 1..=1_000_000 {

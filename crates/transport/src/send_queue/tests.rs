@@ -58,7 +58,7 @@ fn groups(queue: &SendQueue) -> Vec<u64> {
 }
 
 #[test]
-fn limits_hold_and_each_loss_is_told_once_per_epoch() {
+fn limits_hold_and_each_loss_is_reported_once_per_epoch() {
     let queue = queue(3, 10_000);
     let epoch = open(&queue);
     assert_eq!(queue.push([raft(1), raft(2), raft(3)]), Ok(()));
@@ -88,7 +88,7 @@ fn limits_hold_and_each_loss_is_told_once_per_epoch() {
 }
 
 #[test]
-fn a_broken_stream_reports_what_waited_and_what_was_under_way() {
+fn a_broken_stream_reports_queued_and_in_flight_messages() {
     let queue = queue(100, 10_000);
     let epoch = open(&queue);
     let sent = |group: u64| {
@@ -143,7 +143,7 @@ fn acknowledged_frames_are_forgotten_within_two_steps() {
 }
 
 #[test]
-fn what_does_not_fit_a_frame_is_first_in_the_next() {
+fn leftover_items_start_the_next_frame() {
     let queue = queue(100, 10_000);
     let epoch = open(&queue);
     queue.push([raft(1), raft(2), raft(3)]).unwrap();
@@ -185,7 +185,7 @@ fn made(queue: &SendQueue, epoch: u64, bytes: u64) {
 }
 
 #[test]
-fn what_waits_and_what_is_in_flight_stay_below_the_bound_together() {
+fn queued_plus_in_flight_bytes_stay_within_the_limit() {
     const BOUND: usize = 4 << 20;
     let queue = queue(10_000, BOUND);
     let epoch = open(&queue);
@@ -218,7 +218,7 @@ fn what_waits_and_what_is_in_flight_stay_below_the_bound_together() {
 }
 
 #[test]
-fn a_message_above_the_window_goes_alone_and_the_peer_is_asked_for_what_is_in_its_way() {
+fn an_oversized_message_requests_an_acknowledgement_and_is_sent_alone() {
     let queue = queue(10_000, 200 << 10);
     let epoch = open(&queue);
     queue.push([raft(1)]).unwrap();
@@ -248,7 +248,7 @@ fn a_message_above_the_window_goes_alone_and_the_peer_is_asked_for_what_is_in_it
 
 /// Items without credit wait for a grant. Credit is requested once, and pings and acknowledgements do not unblock them.
 #[test]
-fn without_credit_nothing_is_sent_and_the_peer_hears_why() {
+fn without_credit_the_queue_blocks_and_requests_more() {
     let queue = queue(100, 10_000);
     let epoch = queue.begin(pb::Hello::default());
     assert_eq!(take(&queue, epoch), Some(0));
@@ -292,7 +292,7 @@ fn without_credit_nothing_is_sent_and_the_peer_hears_why() {
 
 /// Small items pass a large command, even within its group. Only a status query stays behind it.
 #[test]
-fn small_commands_pass_by_large_ones() {
+fn small_commands_overtake_large_ones() {
     const LARGE: usize = 1 << 20;
     let queue = queue(100, 8 << 20);
     let epoch = queue.begin(pb::Hello::default());

@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_follow_is_told() {
+    fn out_of_sequence_chunks_are_detected() {
         let mut incoming = Incoming::default();
         assert_eq!(incoming.piece(0, b"abcd"), Arrived::New);
         assert_eq!(incoming.piece(0, b"abcd"), Arrived::Known);

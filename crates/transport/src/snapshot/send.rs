@@ -41,19 +41,19 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 #[derive(Debug, thiserror::Error)]
 enum SendError {
-    #[error("the message is no InstallSnapshot from this store to that one")]
+    #[error("the message is not an InstallSnapshot from this store to the destination")]
     Message,
-    #[error("the store is no peer")]
+    #[error("the destination is not a known peer")]
     UnknownStore,
-    #[error("another snapshot is on its way")]
+    #[error("another snapshot to this store is in flight")]
     Busy,
     #[error(transparent)]
     Dial(#[from] DialError),
-    #[error("the image cannot be read: {0}")]
+    #[error("the snapshot cannot be read: {0}")]
     Read(#[source] io::Error),
-    #[error("a piece has {0} bytes, more than {SNAPSHOT_CHUNK_BYTES_MAX}")]
+    #[error("a chunk has {0} bytes, more than {SNAPSHOT_CHUNK_BYTES_MAX}")]
     ChunkSize(usize),
-    #[error("the receiver took nothing for {0:?}")]
+    #[error("the receiver accepted no data for {0:?}")]
     Stalled(Duration),
     #[error("not done within {0:?}")]
     TooLong(Duration),
@@ -153,7 +153,7 @@ async fn stream(
                     return Err(error);
                 }
                 tries += 1;
-                tracing::debug!(%group, %error, tries, "the snapshot's stream broke; it goes on from what is there");
+                tracing::debug!(%group, %error, tries, "the snapshot stream failed; resuming from the last acknowledged segment");
                 connection = None;
                 tokio::time::sleep(RETRY_DELAY * tries).await;
             }
@@ -229,7 +229,7 @@ async fn segment(
             Ok(Progress::More)
         }
         Some(FeedOutcome::Interrupted) | None => {
-            Err(SendError::Refused("it answered before everything was sent".to_owned()))
+            Err(SendError::Refused("the receiver responded before the segment was complete".to_owned()))
         }
     }
 }

@@ -110,7 +110,7 @@ pub(crate) fn whole(of: pb::PieceOf, encoded: Bytes, ends: Endpoints) -> Result<
             scan::whole_message(&encoded)?;
             let message = pb::RaftMessage::decode(encoded).map_err(malformed)?;
             if !matches!(message.body, Some(pb::raft_message::Body::Append(_))) {
-                return Err(WireError::Missing { what: "the append of a message in pieces" });
+                return Err(WireError::Missing { what: "the append of a fragmented message" });
             }
             message_from_wire(message, ends, keep).map(|(group, message)| Reassembled::Append(group, message))
         }
@@ -118,6 +118,6 @@ pub(crate) fn whole(of: pb::PieceOf, encoded: Bytes, ends: Endpoints) -> Result<
             let proposal = pb::RelayedProposal::decode(encoded).map_err(malformed)?;
             proposal_from_wire(proposal, keep).map(Reassembled::Proposal)
         }
-        pb::PieceOf::Unspecified => Err(WireError::Missing { what: "what a message in pieces is" }),
+        pb::PieceOf::Unspecified => Err(WireError::Missing { what: "the kind of a fragmented message" }),
     }
 }

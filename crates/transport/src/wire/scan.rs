@@ -68,13 +68,13 @@ impl<'a> Fields<'a> {
                 return Ok(value);
             }
         }
-        Err(malformed("a varint does not end"))
+        Err(malformed("a varint is unterminated"))
     }
 
     fn skip(&mut self, n: u64) -> Result<&'a [u8], WireError> {
         let n = usize::try_from(n).ok().filter(|n| *n <= self.rest.len());
         let (head, rest) =
-            self.rest.split_at(n.ok_or_else(|| malformed("a field is longer than what holds it"))?);
+            self.rest.split_at(n.ok_or_else(|| malformed("a field is longer than its enclosing message"))?);
         self.rest = rest;
         Ok(head)
     }

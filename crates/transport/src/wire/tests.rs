@@ -299,7 +299,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(400) })]
 
     #[test]
-    fn what_is_said_arrives(parts in parts()) {
+    fn valid_frames_round_trip(parts in parts()) {
         let frame = gate(encode(parts.clone())).unwrap();
         assert_sound(&frame);
         let (messages, proposals, replies, reports, ping) = parts;
@@ -321,7 +321,7 @@ proptest! {
 
     /// The hand-written encoder agrees with the generated one.
     #[test]
-    fn frames_go_out_as_the_generated_types_would_write_them(
+    fn the_encoder_agrees_with_the_generated_code(
         messages in vec(message(), 0..12),
         parts in parts(),
     ) {
@@ -345,7 +345,7 @@ proptest! {
     /// The fast path accepts only what the general decoder accepts, with the same result. It does accept an append of
     /// commands.
     #[test]
-    fn the_quick_way_is_the_same_way(messages in vec(message(), 0..12), changes in changes()) {
+    fn the_fast_path_agrees_with_the_general_decoder(messages in vec(message(), 0..12), changes in changes()) {
         let commands_only = |message: &Message| match &message.body {
             Body::AppendEntries(AppendEntries { entries: Entries::Inline(entries), .. }) => {
                 entries.iter().all(|entry| matches!(entry.payload, Payload::Command(_)))
@@ -375,7 +375,7 @@ proptest! {
     }
 
     #[test]
-    fn noise_never_panics(encoded in vec(any::<u8>(), 0..300)) {
+    fn random_bytes_never_panic(encoded in vec(any::<u8>(), 0..300)) {
         if let Ok(frame) = gate(encoded) {
             assert_sound(&frame);
         }

@@ -31,7 +31,7 @@ impl LinearizableReads {
             return violated("one answer per read", format!("{id} answers {} again", outcome.context));
         };
         if asked != id {
-            return violated("one answer per read", format!("{id} answers what {asked} was asked"));
+            return violated("one answer per read", format!("{id} responds to a read that {asked} received"));
         }
         if let Some(index) = outcome.index {
             self.served += 1;

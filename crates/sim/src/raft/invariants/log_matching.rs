@@ -22,8 +22,10 @@ impl LogMatching {
             let this = (hasher.finish(), prev_term);
             let known = *self.0.entry((entry.index, entry.term)).or_insert(this);
             if known != this {
-                let detail =
-                    format!("{id} has another entry {} of term {} than others", entry.index, entry.term);
+                let detail = format!(
+                    "entry {} of term {} on {id} differs from that of other replicas",
+                    entry.index, entry.term
+                );
                 return violated("log matching", detail);
             }
             prev_term = entry.term;

@@ -102,7 +102,7 @@ fn cut(message: u64, of: pb::PieceOf, rope: &VecDeque<Bytes>, charge: u64, size:
 }
 
 #[test]
-fn what_is_cut_becomes_what_it_was() {
+fn fragments_reassemble_to_the_original() {
     for sizes in [&[100][..], &[4095, 4096, 4097, 0, 1], &[1 << 20], &[0], &[70_000, 3, 70_000]] {
         let (message, entries) = append(sizes);
         let rope = fragments::append(GroupId(u64::MAX), message.clone(), &entries);
@@ -139,7 +139,7 @@ fn what_is_cut_becomes_what_it_was() {
 
 /// Fragmenting does not copy a message's data, and yields the same encoding as an unfragmented message.
 #[test]
-fn a_rope_holds_slices_of_what_is_sent() {
+fn fragmenting_does_not_copy_the_data() {
     let (message, entries) = append(&[1 << 20, 100]);
     let rope = fragments::append(GroupId(1), message.clone(), &entries);
     let Payload::Command(data) = &entries[0].payload else { panic!() };
@@ -151,7 +151,7 @@ fn a_rope_holds_slices_of_what_is_sent() {
 }
 
 #[test]
-fn messages_take_turns() {
+fn fragments_of_several_messages_interleave() {
     let mut scene = Scene::new(true);
     let ropes: Vec<_> = (1..=3u64)
         .map(|n| {
@@ -177,7 +177,7 @@ fn messages_take_turns() {
 }
 
 #[test]
-fn what_no_honest_peer_sends_is_refused() {
+fn invalid_fragments_are_rejected() {
     use pb::PieceOf::Append;
     let refused = |what: &str, pieces: &[pb::Piece]| {
         for credits in [false, true] {
@@ -213,7 +213,7 @@ fn what_no_honest_peer_sends_is_refused() {
 }
 
 #[test]
-fn credit_counts_from_the_first_piece_and_must_be_there() {
+fn the_first_fragment_needs_credit_for_the_whole_message() {
     let (message, entries) = append(&[1 << 20]);
     let rope = fragments::append(GroupId(1), message, &entries);
     let charge = charge(&entries);
@@ -239,14 +239,14 @@ fn credit_counts_from_the_first_piece_and_must_be_there() {
     }
     let mut scene = Scene::new(true);
     let small = first(1, pb::PieceOf::Append, 200_000, 1000, &[0; 10]);
-    assert!(scene.add(&small).is_err(), "longer than its charge");
+    assert!(scene.add(&small).is_err(), "longer than its declared charge");
     drop(scene.book);
 }
 
 /// Incomplete messages use only the memory of their received bytes, within the peer's share, and free it when the
 /// stream ends.
 #[test]
-fn what_never_ends_costs_what_it_brought() {
+fn incomplete_messages_cost_only_their_received_bytes() {
     let mut scene = Scene::new(false);
     for n in 1..=FRAGMENTED_MESSAGES_MAX as u64 {
         let piece = first(n, pb::PieceOf::Append, MAX, 0, &[7; 1000]);

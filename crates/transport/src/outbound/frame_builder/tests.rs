@@ -155,7 +155,7 @@ impl Peer {
 }
 
 #[test]
-fn what_is_small_overtakes_a_giant_of_another_group() {
+fn small_appends_overtake_a_large_message_of_another_group() {
     let mut scene = Scene::new(FEATURES, &[(1, 32 << 20), (2, 1000)]);
     scene.push(1, 0, 1);
     scene.push(1, 1, 2);
@@ -188,7 +188,7 @@ fn what_is_small_overtakes_a_giant_of_another_group() {
 }
 
 #[test]
-fn a_giant_moves_on_beside_a_flood() {
+fn a_large_message_progresses_under_load() {
     let mut scene = Scene::new(FEATURES, &[(1, 4 << 20), (2, 1000)]);
     scene.push(1, 0, 1);
     let (mut peer, mut prev, mut frames) = (Peer::default(), 0, 0);
@@ -205,7 +205,7 @@ fn a_giant_moves_on_beside_a_flood() {
 }
 
 #[test]
-fn several_giants_take_turns_and_all_end() {
+fn large_messages_are_sent_round_robin_and_all_complete() {
     let mut scene =
         Scene::new(FEATURES, &[(1, 20 << 20), (2, 3 << 20), (3, 3 << 20), (4, 9 << 20), (5, 2 << 20)]);
     for group in 1..=5 {
@@ -233,7 +233,7 @@ fn several_giants_take_turns_and_all_end() {
 
 /// Wherever the stream breaks, each message is either sent or reported, but not both.
 #[test]
-fn a_stream_that_breaks_anywhere_reports_what_was_not_whole() {
+fn a_broken_stream_reports_every_incomplete_message() {
     for frames in 0..60 {
         let mut scene = Scene::new(FEATURES, &[(1, 2 << 20), (2, 3 << 20), (3, 1000)]);
         for group in 1..=3 {
@@ -256,7 +256,7 @@ fn a_stream_that_breaks_anywhere_reports_what_was_not_whole() {
 }
 
 #[test]
-fn a_peer_without_pieces_gets_none() {
+fn no_fragments_are_sent_to_a_peer_without_the_feature() {
     let mut scene = Scene::new(FEATURES & !FEATURE_FRAGMENTS, &[(1, 2 << 20), (2, 1000)]);
     scene.push(1, 0, 1);
     scene.push(2, 0, 1);
@@ -274,7 +274,7 @@ fn a_peer_without_pieces_gets_none() {
 
 /// One group has a hundred times the backlog of nine others, which all finish within a few of its quanta.
 #[test]
-fn groups_take_turns() {
+fn groups_are_served_round_robin() {
     let sizes: Vec<_> = (1..=10).map(|group| (group, 10_000)).collect();
     let mut scene = Scene::new(FEATURES, &sizes);
     // The busy group has one long range and many short ones.
@@ -362,7 +362,7 @@ fn with_disk(compacted: u64, appends: &[(u64, u64, u64)]) -> (Arc<Disk>, Scene) 
 }
 
 #[tokio::test]
-async fn entries_on_a_disk_are_read_elsewhere_and_arrive_in_order() {
+async fn disk_reads_run_on_another_thread_and_keep_the_order() {
     let (disk, mut scene) = with_disk(0, &LACKING);
     let mut peer = Peer::default();
     let mut frames = 0;
@@ -402,7 +402,7 @@ async fn an_append_that_was_stale_does_not_cancel_the_one_after_it() {
 }
 
 #[tokio::test]
-async fn a_disk_that_hangs_holds_up_no_thread_and_a_stream_that_ends_meanwhile_loses_nothing() {
+async fn a_stalled_disk_read_blocks_no_thread_and_loses_nothing_when_the_stream_ends() {
     let (disk, mut scene) = with_disk(0, &LACKING);
     let hangs = disk.gate.lock().unwrap();
     assert!(scene.next().is_none(), "nothing before the first message, and no wait either");

@@ -29,7 +29,7 @@ fn name(item: &Item) -> (u64, u128) {
 
 /// A group with a thousand times the backlog of another does not block it.
 #[test]
-fn who_has_had_its_share_waits_for_the_next_round() {
+fn a_group_that_used_its_quantum_waits_for_the_next_round() {
     let mut waiting = Waiting::default();
     for number in 0..1000 {
         waiting.push(item(1, number));
