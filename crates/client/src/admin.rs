@@ -17,7 +17,8 @@ use crate::session::SessionStatus;
 /// A handle to the admin API, returned by [`Client::admin`](crate::Client::admin). Cheap to clone.
 ///
 /// Queries return the view of the store that the session is currently connected to, which
-/// [`session`](Self::session) reports. To query a specific store, create a client with only that remote.
+/// [`session`](Self::session) reports. To query a specific store, create a client with only that store's
+/// address.
 ///
 /// # Deadlines and cancel safety
 /// The same as for [`Keyspace`](crate::Keyspace). Calls that wait for a result, such as a new keyspace or a
@@ -27,7 +28,7 @@ pub struct Admin {
     caller: Caller,
 }
 
-/// Expands to a closure that sends one attempt through the generated admin client.
+/// Expands to a closure that sends one attempt of a call through the generated gRPC admin client.
 macro_rules! admin {
     ($self:ident, $method:ident) => {{
         let limit = $self.caller.response_bytes_max;
@@ -49,7 +50,7 @@ impl Admin {
         self
     }
 
-    /// Returns the status of the underlying session.
+    /// Returns the status of the session, the client's set of connections to one store.
     #[must_use]
     pub fn session(&self) -> SessionStatus {
         self.caller.session.status()

@@ -34,7 +34,7 @@ pub(crate) enum Kind {
     Write,
 }
 
-/// The session and settings for calls made through one handle.
+/// The connections and settings for calls made through one `Keyspace` or `Admin` handle.
 #[derive(Clone, Debug)]
 pub(crate) struct Caller {
     pub(crate) session: Arc<Session>,
@@ -122,8 +122,8 @@ impl Caller {
         let mut renewed = false;
         let mut current = self.session.current();
         let (mut attempts, mut pause) = (0, RETRY_DELAY_MIN);
-        // `latest` is the last error of an attempt that had no effect. `unknown` is that of a write with an
-        // unknown outcome; it is kept separately, so that later errors do not overwrite it.
+        // `latest` is the last error of an attempt that had no effect. `unknown` is that of a write attempt
+        // with an unknown outcome; it is kept separately, so that later errors do not overwrite it.
         let (mut latest, mut unknown): (Option<Status>, Option<Status>) = (None, None);
         loop {
             let Some(link) = connected(&mut current, deadline).await else { break };
@@ -139,7 +139,8 @@ impl Caller {
             };
             let current_name = match current_name {
                 Ok(made) => name.insert(made).clone(),
-                // Only the request for the log position was sent, not the write itself.
+                // Creating the idempotency key failed: it needs a log position from the store. The write
+                // itself was not sent.
                 Err(status) => {
                     latest = Some(status);
                     if !back_off(&mut current, &mut pause, deadline).await {
@@ -174,7 +175,8 @@ impl Caller {
             let asked = retry_after(&status);
             match classify(&status) {
                 Verdict::Refused if unknown.is_none() => return Err(CallError::Refused(Box::new(status))),
-                // An earlier attempt may have caused the refusal, for example by creating the key.
+                // An earlier attempt with an unknown outcome may have caused this rejection, for example by
+                // creating the key. So the call's outcome stays unknown.
                 Verdict::Refused => break,
                 Verdict::NotLeader => {
                     link.mark_not_leader();
@@ -229,7 +231,7 @@ impl Caller {
     }
 }
 
-/// Awaits `answer`, but fails as soon as the link is declared dead.
+/// Awaits the response `answer`, but fails as soon as the connection to the store is declared dead.
 async fn unless_dead<T>(link: &Link, answer: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     tokio::select! {
         biased;
@@ -252,13 +254,13 @@ async fn back_off(
     Instant::now() < deadline
 }
 
-/// Waits for a link until the deadline.
+/// Waits until the session is connected to a store, or the deadline has passed.
 async fn connected(current: &mut watch::Receiver<Option<Arc<Link>>>, deadline: Instant) -> Option<Arc<Link>> {
     let link = timeout_at(deadline, current.wait_for(Option::is_some)).await.ok()?.ok()?;
     link.clone()
 }
 
-/// Returns a status for a client-side failure. `classify` classifies it as an unknown outcome.
+/// Returns a status for a client-side failure. `classify` treats it as an unknown outcome.
 fn lost(what: &str) -> Status {
     Status::deadline_exceeded(what)
 }

@@ -1,4 +1,4 @@
-//! The client, which creates sessions and shares them between handles.
+//! The client, which creates sessions (sets of connections to one store) and shares them between handles.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
@@ -28,12 +28,13 @@ pub struct Client {
 #[derive(Debug)]
 struct Inner {
     config: Config,
-    /// The validated remotes.
+    /// The validated store addresses.
     endpoints: Vec<Endpoint>,
     /// A session to any store, started on first use. It serves admin calls and, unless `leader_only` is set,
     /// all keyspaces.
     any: OnceLock<Arc<Session>>,
-    /// Sessions to keyspace leaders, by keyspace name. The empty name is the remotes' default keyspace.
+    /// Sessions to keyspace leaders, by keyspace name. The empty name stands for the keyspace that the
+    /// configured addresses select by default.
     leaders: Mutex<HashMap<String, Weak<Session>>>,
     /// Idempotency-key state, by keyspace name.
     names: Mutex<HashMap<String, Arc<IdempotencyKeys>>>,
@@ -70,8 +71,8 @@ impl Client {
         Ok(self.open(Some(name)))
     }
 
-    /// Returns a handle to the keyspace that the remotes' host names or listeners select. For IP addresses
-    /// and `localhost`, that is `default`.
+    /// Returns a handle to the keyspace that the configured addresses select by their host name or port. For
+    /// IP addresses and `localhost`, that is `default`.
     ///
     /// # Panics
     /// Panics outside a tokio runtime.

@@ -11,7 +11,7 @@ use crate::error::ConfigError;
 /// parallelism.
 const CHANNELS_MAX: usize = 64;
 
-/// Remotes, timeouts and retry settings of a [`Client`](crate::Client). Start from [`Config::new`].
+/// Store addresses, timeouts and retry settings of a [`Client`](crate::Client). Start from [`Config::new`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Config {
@@ -39,7 +39,8 @@ pub struct Config {
     pub backoff_max: Duration,
     /// Random delay added to each back-off, so that many clients do not reconnect at once. Default: none.
     pub jitter: Option<Jitter>,
-    /// Try the remotes in random order, so that clients do not all connect to the first one. Default: on.
+    /// Try the store addresses in random order, so that clients do not all connect to the first one. Default:
+    /// on.
     pub shuffle: bool,
     /// Retry a keyspace write even if the outcome of an earlier attempt is unknown. Default: on.
     ///

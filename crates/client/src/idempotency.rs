@@ -1,10 +1,10 @@
-//! Idempotency keys ("names"), which make it safe to retry a write.
+//! Idempotency keys, which make it safe to retry a write.
 //!
-//! A name (metadata `pontoon-eid`, 32 hex digits) is the same in all attempts of one write. Its first half is
-//! a *position* in the keyspace's log that a store reported before the first attempt; its second half is
-//! random. A keyspace keeps the names of its recent writes and executes each at most once. It uses the
-//! position to recognize a name that it may have evicted, and rejects that name. A server that reports no
-//! position (etcd) does not support names and is sent none.
+//! An idempotency key (metadata `pontoon-eid`, 32 hex digits) is the same in all attempts of one write. Its
+//! first half is a *position* in the keyspace's log that a store reported before the first attempt; its
+//! second half is random. A keyspace keeps the idempotency keys of its recent writes and executes each at
+//! most once. It uses the position to recognize a key that it may have evicted, and rejects that key. A
+//! server that reports no position (etcd) does not support idempotency keys and is sent none.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,7 +23,7 @@ pub(crate) struct IdempotencyKeys(Mutex<LogPosition>);
 
 #[derive(Clone, Copy, Debug, Default)]
 enum LogPosition {
-    /// No store has been asked for the position yet.
+    /// No store has been asked for the keyspace's log position yet.
     #[default]
     Nothing,
     /// The keyspace has applied its log at least up to this position.
@@ -51,7 +51,8 @@ impl IdempotencyKeys {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the idempotency key for a new write. First requests the keyspace's position if it is not known yet.
+    /// Returns the idempotency key for a new write. The key starts with a position in the keyspace's log, so
+    /// this first requests one if none is known yet.
     pub(crate) async fn make(
         &self,
         channel: impl FnOnce() -> Channel,
@@ -73,7 +74,8 @@ impl IdempotencyKeys {
         })
     }
 
-    /// Advances the position from a response's metadata, so that later idempotency keys stay valid for longer.
+    /// Advances the known log position from a response's metadata. Idempotency keys with a newer position
+    /// stay valid for longer.
     pub(crate) fn learn(&self, answer: &MetadataMap) {
         if let Some(position) = position(answer) {
             let mut known = self.lock();
@@ -84,8 +86,8 @@ impl IdempotencyKeys {
         }
     }
 
-    /// Resets the position after an idempotency key was rejected as expired, even if the reported position is
-    /// lower.
+    /// Replaces the known log position after an idempotency key was rejected as expired, even if the reported
+    /// position is lower.
     pub(crate) fn reset_position(&self, refusal: &MetadataMap) {
         *self.lock() = position(refusal).map_or(LogPosition::Nothing, LogPosition::Position);
     }

@@ -28,7 +28,7 @@ pub struct Keyspace {
     caller: Caller,
 }
 
-/// Expands to a closure that sends one attempt through the generated KV client.
+/// Expands to a closure that sends one attempt of a call through the generated gRPC KV client.
 macro_rules! kv {
     ($self:ident, $method:ident) => {{
         let limit = $self.caller.response_bytes_max;
@@ -50,7 +50,7 @@ impl Keyspace {
         self
     }
 
-    /// Returns the status of the underlying session.
+    /// Returns the status of the session, the client's set of connections to one store.
     #[must_use]
     pub fn session(&self) -> SessionStatus {
         self.caller.session.status()

@@ -10,7 +10,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, watch};
 
-/// The liveness state of one link, shared by its connections, its calls and the driver.
+/// The liveness state of a session's connections to one store, shared by the connections, the calls and the
+/// reconnect driver.
 ///
 /// Any task may set a flag. The single task that waits on `changed` consumes them.
 #[derive(Debug)]
@@ -107,7 +108,7 @@ impl Liveness {
         self.changed.notified().await;
     }
 
-    /// Declares the link dead, which fails all in-flight calls.
+    /// Declares the connections dead, which fails all in-flight calls.
     pub(crate) fn mark_dead(&self) {
         self.dead.send_replace(true);
     }

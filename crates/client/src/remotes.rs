@@ -16,7 +16,7 @@ pub(crate) struct Remotes {
     /// Whether the last choice followed a hint. Hints are never followed twice in a row, so that two stores
     /// that point at each other cannot starve a third.
     followed: bool,
-    /// Maps a member id to the index of the remote that responded with it.
+    /// Maps an etcd member id to the index of the address at which that member responded.
     members: HashMap<u64, usize>,
 }
 
@@ -55,19 +55,21 @@ impl Remotes {
         (remote, self.endpoints[remote].clone())
     }
 
-    /// Records that `member` responded at `remote`.
+    /// Records that the etcd member id `member` responded at the address with index `remote`.
     pub(crate) fn learn(&mut self, remote: usize, member: u64) {
-        // Keep one member per remote, so that a store that reports a new id each time cannot exhaust memory.
+        // Keep one member id per address, so that a store that reports a new id each time cannot exhaust
+        // memory.
         self.members.retain(|_, at| *at != remote);
         self.members.insert(member, remote);
     }
 
-    /// Records the leader hint from remote `from`. Ignored if the leader's address is not known yet.
+    /// Records that the store at index `from` named `leader` as the leader. Ignored if the leader's address
+    /// is not known yet.
     pub(crate) fn suggest(&mut self, from: usize, leader: u64) {
         self.hint = self.members.get(&leader).copied().filter(|&remote| remote != from);
     }
 
-    /// Resets the hint state after a suitable remote was found, so that the next hint can be followed.
+    /// Called when a suitable store was found. Clears the leader hint, so that the next hint can be followed.
     pub(crate) fn settle(&mut self) {
         self.hint = None;
         self.followed = false;

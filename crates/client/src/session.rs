@@ -91,7 +91,7 @@ impl Session {
         Self { current, handle, remotes: count, task }
     }
 
-    /// Subscribes to the current link, which is `None` while disconnected.
+    /// Subscribes to the connections to the current store. The value is `None` while disconnected.
     pub(crate) fn current(&self) -> watch::Receiver<Option<Arc<Link>>> {
         self.current.clone()
     }
@@ -120,7 +120,7 @@ pub(crate) struct Link {
     name: String,
     channels: Vec<Channel>,
     turn: AtomicUsize,
-    /// Whether any call on this link has succeeded.
+    /// Whether any call to this store has succeeded since the session connected to it.
     worked: AtomicBool,
     liveness: Arc<Liveness>,
 }
@@ -131,12 +131,12 @@ impl Link {
         self.channels[self.turn.fetch_add(1, Ordering::Relaxed) % self.channels.len()].clone()
     }
 
-    /// Waits until the link is declared dead, after which no response can arrive.
+    /// Waits until the connections are declared dead, after which no response can arrive.
     pub(crate) async fn dead(&self) {
         self.liveness.dead().await;
     }
 
-    /// Records that a call on this link succeeded.
+    /// Records that a call on these connections succeeded.
     pub(crate) fn mark_worked(&self) {
         self.worked.store(true, Ordering::Relaxed);
     }
@@ -331,7 +331,8 @@ fn lock(remotes: &Mutex<Remotes>) -> MutexGuard<'_, Remotes> {
     remotes.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The driver's handle to a link. It lives as long as the driver keeps the session connected to this store.
+/// The reconnect driver's handle to the connections to one store. It lives as long as the session stays
+/// connected to that store.
 struct SessionConnection {
     link: Arc<Link>,
     remote: usize,
@@ -363,13 +364,14 @@ impl Connection for SessionConnection {
             }
             if liveness.take_not_leader() {
                 if self.settings.leader_only {
-                    // Check first: the store may be the leader again by now, and otherwise it can name the leader.
+                    // A call got "not leader". Query the store before disconnecting: it may be the leader
+                    // again by now, and otherwise it can name the leader.
                     self.check_leader();
                 } else if self.link.worked.load(Ordering::Relaxed) {
                     liveness.mark_unsuitable();
                 } else {
-                    // No call has succeeded here. Back off, or the session would cycle through such stores
-                    // forever.
+                    // No call has succeeded on this store. Disconnect with back-off, or the session would
+                    // cycle through such stores forever.
                     liveness.mark_sick("is not the leader".to_owned());
                 }
                 continue;
@@ -385,8 +387,8 @@ impl Connection for SessionConnection {
     }
 
     fn probe(&mut self) {
-        // The results are ignored, because any received byte counts. Abort a previous probe that is still in
-        // flight.
+        // The probes' results are ignored, because any received byte proves liveness. Abort a previous probe
+        // that is still in flight.
         self.probes.abort_all();
         while self.probes.try_join_next().is_some() {}
         for channel in self.link.channels.clone() {
@@ -407,7 +409,8 @@ impl SessionConnection {
             (self.link.channels[0].clone(), Arc::clone(&self.settings), Arc::clone(&self.link.liveness));
         let (remote, remotes) = (self.remote, Arc::clone(&self.remotes));
         self.checks.spawn(async move {
-            // Probes detect an unresponsive store. This timeout only allows the next check to start.
+            // Keep-alive probes detect an unresponsive store. This timeout exists only so that a stuck leader
+            // check does not block the next one.
             let check_timeout = settings.check_interval.max(Duration::from_secs(1));
             match timeout(check_timeout, ask(&channel, &settings)).await {
                 Ok(Ok(standing)) if !standing.leads() => {

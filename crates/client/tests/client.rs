@@ -125,7 +125,8 @@ async fn the_leader_is_found_without_waiting_and_hints_are_followed() {
     );
     assert_eq!(cluster.accepted(), [1, 1, 2], "one look at each, and two channels where it suits");
 
-    // All member ids are known now, so the leader hint is followed: store 1 is tried before store 0.
+    // The client now knows every store's member id, so it follows the leader hint: store 1 is tried before
+    // store 0.
     cluster.lead(1);
     keyspace.put("k", "2").await.unwrap();
     until(&keyspace, |session| session.remote.as_deref() == Some(&cluster.remotes()[1])).await;
@@ -372,7 +373,7 @@ async fn an_expired_idempotency_key() {
     cluster.shared.floor.store(40, SeqCst);
     keyspace.put("k", "2").await.unwrap();
     assert_eq!(cluster.shared.writes.load(SeqCst), 51);
-    // It must not use a new idempotency key if an earlier attempt may have been executed.
+    // The client must not switch to a new idempotency key if an earlier attempt may have been executed.
     cluster.shared.lose_answers.store(1, SeqCst);
     let shared = std::sync::Arc::clone(&cluster.shared);
     let others = tokio::spawn(async move {

@@ -1,4 +1,5 @@
-//! Detects when regular commands exceed their baseline latency, so that elastic work can back off.
+//! Detects when regular (latency-sensitive) commands exceed their baseline latency, so that elastic
+//! (background) work can back off.
 
 /// Latency up to 1.25 times the baseline plus this many microseconds counts as noise.
 const SLACK_MICROS: u64 = 250;
@@ -18,8 +19,9 @@ impl LatencyBaseline {
         self.micros.unwrap_or(0)
     }
 
-    /// Ends a sampling interval in which `commands` regular commands completed with a total latency of `micros`.
-    /// `working` says whether elastic work ran meanwhile. Returns whether the commands were slower than the baseline.
+    /// Ends a sampling interval in which `commands` regular commands completed with a total latency of
+    /// `micros`. `working` says whether background work ran meanwhile. Returns whether the commands were
+    /// slower than the baseline.
     pub fn judge(&mut self, commands: u64, micros: u64, working: bool) -> bool {
         let mean = micros.checked_div(commands);
         let disturbed = match (mean, self.micros) {
@@ -30,7 +32,8 @@ impl LatencyBaseline {
         };
         if let Some(mean) = mean {
             let baseline = self.micros.unwrap_or(mean);
-            // While elastic work runs, let the baseline rise only slowly, so that it does not absorb the slowdown.
+            // While background work runs, let the baseline rise only slowly, so that it does not absorb the
+            // slowdown which that work causes.
             let weight = if mean > baseline && working { 256 } else { 8 };
             self.micros = Some(baseline.saturating_add(mean / weight).saturating_sub(baseline / weight));
         }

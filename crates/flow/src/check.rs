@@ -11,7 +11,7 @@ use crate::pools::{Held, Pools};
 use crate::stream::Force;
 use crate::window::{WINDOW_BYTES_MAX, WINDOW_BYTES_MIN};
 
-/// A violated invariant, which indicates a bug in this crate or in its host.
+/// A violated flow-control invariant, which indicates a bug in this crate or in its caller.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{invariant}: {what}")]
 pub struct Violation {
@@ -25,7 +25,7 @@ fn demand(holds: bool, invariant: &'static str, what: impl FnOnce() -> String) -
     if holds { Ok(()) } else { Err(Violation { invariant, what: what() }) }
 }
 
-/// Checks the invariants over all pools and *all* controllers that use them.
+/// Checks the token accounting invariants. The iterator must yield *all* controllers that use the pools.
 ///
 /// # Errors
 /// Returns the first violation found.

@@ -1,4 +1,5 @@
-//! The two work classes, regular and elastic, and per-class values.
+//! The two priority classes, regular (latency-sensitive) and elastic (background), and a container with one
+//! value for each.
 
 use std::fmt;
 use std::ops::{AddAssign, SubAssign};
@@ -42,9 +43,9 @@ impl fmt::Display for Class {
 /// One value per class.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct PerClass<T> {
-    /// The value for regular work.
+    /// The value for regular (latency-sensitive) work.
     pub regular: T,
-    /// The value for elastic work.
+    /// The value for elastic (background) work.
     pub elastic: T,
 }
 

@@ -24,16 +24,18 @@ pub enum FollowerState {
     },
     /// The follower is receiving a snapshot.
     Snapshot,
-    /// The follower's store does not report admissions, so no tokens are held for it.
+    /// The follower's store is too old to send flow-control reports, so no tokens are held for it.
     Uncontrolled,
 }
 
 /// The leader's flow-control state for one follower.
 #[derive(Clone, Debug)]
 pub(crate) enum Link {
-    /// No stream is open. The follower holds no tokens and does not count towards a quorum (I6).
+    /// Entries are not being pipelined to the follower. It holds no tokens and does not count towards a
+    /// quorum (invariant I6 in the crate documentation).
     Away,
-    /// The stream has just closed. The follower holds no tokens (I7), but still counts when deciding on forced sends.
+    /// The follower has just dropped from replicate to probe mode. It holds no tokens. Until the grace period
+    /// ends it still counts towards the quorum, so that entries are not forced onto another follower.
     Grace { until: u64 },
     /// The follower's store does not support flow control, and counts as always having tokens.
     Uncontrolled,
@@ -41,8 +43,9 @@ pub(crate) enum Link {
     Open(Stream),
 }
 
-/// The flow controller of one group in one term. The host reports events to it, calls [`Controller::settle`] at the end
-/// of each round, and calls [`Controller::close`] before dropping it.
+/// The flow controller of one group in one term. The caller reports events to it, calls
+/// [`Controller::settle`] after each round of proposing and sending, and calls [`Controller::close`] before
+/// dropping it.
 #[derive(Debug)]
 pub struct Controller {
     pub(crate) group: GroupId,
@@ -52,22 +55,25 @@ pub struct Controller {
     pub(crate) next: LogIndex,
     pub(crate) configuration: Configuration,
     pub(crate) links: BTreeMap<ReplicaId, Link>,
-    /// The entries appended in this round.
+    /// The entries appended since the last call of `settle`.
     fresh: Vec<EntryCost>,
-    /// Estimated size of an entry that was appended before its stream opened.
+    /// Estimated size of the entries that were in the log before replication to a follower began, whose real
+    /// sizes are unknown.
     mean_bytes: u64,
-    /// Whether commands of each class wait for tokens.
+    /// For each priority class, whether commands are waiting for flow-control tokens.
     pub(crate) waits: PerClass<bool>,
-    /// Time of the last send or admission.
+    /// Time at which entries were last sent, or a follower last reported entries as admitted.
     moved_at: u64,
-    /// Whether any sent entries are not yet admitted.
+    /// Whether any sent entries still hold tokens, because their follower has not yet reported them as
+    /// admitted.
     has_sent: bool,
     /// Whether nothing has happened since the last `settle`.
     settled: bool,
 }
 
 impl Controller {
-    /// Creates the controller of leader `me` in `term`, whose log ends before `next`. No stream is open yet.
+    /// Creates the controller of leader `me` in `term`, whose log ends before `next`. No follower is in
+    /// replicate mode yet.
     #[must_use]
     pub fn new(
         group: GroupId,
@@ -105,10 +111,11 @@ impl Controller {
         &self.configuration
     }
 
-    /// Sets the mean size of entries that were in the log before their stream opened, whose sizes the controller does
-    /// not know. Call it before [`sent`](Self::sent) with the mean of the entries being sent, or the rate limit is
-    /// charged wrongly. Call it before [`settle`](Self::settle) with the mean of the entries that [will
-    /// wait](Self::unsized_backlog).
+    /// Sets the size that is assumed for old entries: those that were in the log before replication to a
+    /// follower began, whose sizes the controller does not know. Call it before [`sent`](Self::sent) with the
+    /// mean size of the entries being sent, or the rate limit is charged wrongly. Call it before
+    /// [`settle`](Self::settle) with the mean size of the entries in
+    /// [`unsized_backlog`](Self::unsized_backlog).
     pub const fn set_mean_entry_bytes(&mut self, bytes: u64) {
         self.mean_bytes = bytes;
     }
@@ -139,8 +146,8 @@ impl Controller {
         match (state, link) {
             (FollowerState::Replicate { next: sends }, Link::Open(stream)) if stream.from == sends => {}
             (FollowerState::Replicate { next: sends }, _) => {
-                // The stream is new, or Raft has moved its next index, so the record of entries in flight is no longer
-                // valid.
+                // Replication has just begun, or Raft has moved its next index, so the record of entries in
+                // flight is no longer valid. Start a new one.
                 self.disconnect(pools, replica, Link::Open(Stream::new(sends.min(next), next)));
             }
             (FollowerState::Probe, Link::Open(stream)) => {
@@ -158,7 +165,8 @@ impl Controller {
         }
     }
 
-    /// Reports entries appended to the leader's log, in order. Deducts their evaluation tokens for every open stream.
+    /// Reports entries appended to the leader's log, in order. For each follower in replicate mode, deducts
+    /// their size from its store's evaluation tokens, which limit proposals.
     pub fn appended(&mut self, pools: &mut Pools, entries: &[EntryCost]) {
         self.settled = false;
         let (mut cost, mut charge) = (Bytes::ZERO, 0);
@@ -182,7 +190,8 @@ impl Controller {
         }
     }
 
-    /// Reports that Raft sends `range` to `to`. The entries hold send tokens until they are admitted.
+    /// Reports that Raft sends the entries `range` to `to`. They hold send tokens until the follower reports
+    /// them as admitted.
     pub fn sent(&mut self, pools: &mut Pools, now: u64, to: ReplicaId, range: Range<LogIndex>) {
         self.settled = false;
         let range = range.start..range.end.min(self.next);
@@ -191,34 +200,35 @@ impl Controller {
             return;
         }
         if stream.from != range.start {
-            // Raft has rewound or skipped ahead, so restart the stream.
+            // Raft has rewound or skipped ahead, so restart the token accounting for this follower.
             let stream = Stream::new(range.start, self.next);
             self.disconnect(pools, to, Link::Open(stream));
         }
         let Some(Link::Open(stream)) = self.links.get_mut(&to) else { return };
         let last = range.end.prev();
         let cost = stream.take(range, self.next, &self.fresh, self.mean_bytes);
-        // Granted tokens are already deducted.
+        // Tokens that were granted to the send queue in advance are already deducted from the pool.
         let from_grant = stream.granted.min(cost.waited);
         stream.granted -= from_grant;
-        // A single entry may be larger than the grant.
+        // A single entry may be larger than the tokens that were granted.
         let beyond = cost.waited - from_grant;
         let mut taken = cost.fresh;
         taken.elastic += beyond;
         let forced = if stream.force.is_some() { taken.total() } else { 0 };
         stream.note_sent(last, &cost, forced);
-        // Empty entries hold no tokens, so they need no admission report.
+        // Entries without a payload hold no tokens, so no flow-control report is expected for them.
         self.has_sent |= stream.has_sent();
         pools.take_send(to.store, taken, forced);
-        // Charge only sends that are subject to the rate limit. Otherwise elastic commands would stall until that debt
-        // was repaid.
+        // Count only sends that the rate limit applies to. Otherwise background commands would stall until
+        // the limit had absorbed the other sends.
         if forced == 0 && pools.mode() == Mode::All {
             pools.spend(beyond);
         }
         self.moved_at = now;
     }
 
-    /// Handles a follower's admission report. A report from another term refers to another log and is ignored.
+    /// Handles a follower's report of the entries that it has admitted, and returns their tokens. A report
+    /// from another term refers to another log and is ignored.
     pub fn admitted(&mut self, pools: &mut Pools, now: u64, from: ReplicaId, admitted: Admitted) {
         if admitted.term != self.term {
             return;
@@ -238,8 +248,9 @@ impl Controller {
         }
     }
 
-    /// Ends the round for this group. Unsent entries join the send queues, send queues without a grant start to wait
-    /// for tokens, and the next waiting group is woken.
+    /// Finishes a round of proposing and sending for this group. Entries that could not be sent join their
+    /// followers' send queues, queues without tokens start to wait for them, and the next group that waits
+    /// for the same store is woken.
     pub fn settle(&mut self, pools: &mut Pools) {
         let paced = pools.mode() == Mode::All;
         for (replica, link) in &mut self.links {
@@ -268,7 +279,8 @@ impl Controller {
             } else if stream.granted == 0 && !pools.waits_to_send(key) {
                 let before = stream.initial.0.saturating_sub(stream.from.0);
                 let wants = stream.queued.saturating_add(before.saturating_mul(self.mean_bytes));
-                // Request 10 % extra: sizes are estimates, and a small remainder would have to wait again.
+                // Request 10 % more tokens than the estimated queue size, because a small remainder would
+                // otherwise have to wait again.
                 pools.wait_to_send(key, wants.saturating_add(wants / 10));
             }
         }
@@ -278,13 +290,13 @@ impl Controller {
         pools.dispatch_all();
     }
 
-    /// Returns whether the host can skip this round (the fast path). That is the case if every follower has an
-    /// unchanged open stream without a send queue, no admission report is overdue, and no command waits. `followers`
-    /// must be sorted by id.
+    /// Returns whether the caller can skip the full round of flow-control calls for this group (the fast
+    /// path). That is the case if every follower is still in replicate mode with no backlog, no report is
+    /// overdue, and no command waits. `followers` must be sorted by id.
     ///
-    /// The host then only needs to call [`evaluate`](Self::evaluate). It must run the full round if that returns
-    /// [`Verdict::Wait`](crate::Verdict::Wait), if entries were appended, or if the configuration changed. Most rounds
-    /// only process acknowledgements and take the fast path.
+    /// The caller then only needs to call [`evaluate`](Self::evaluate). It must run the full round if that
+    /// returns [`Verdict::Wait`](crate::Verdict::Wait), if entries were appended, or if the configuration
+    /// changed. Most rounds only process acknowledgements and take the fast path.
     #[must_use]
     pub fn can_skip_round(
         &self,
@@ -321,8 +333,9 @@ impl Controller {
         self.next
     }
 
-    /// Returns the longest range of old entries that is about to wait for tokens, usually `None`. Old entries were
-    /// appended before their stream opened, so only the host knows their sizes.
+    /// Returns the longest range of entries of unknown size that is about to wait for send tokens, usually
+    /// `None`. These entries were in the log before replication to their follower began, so the caller must
+    /// supply their mean size.
     #[must_use]
     pub fn unsized_backlog(&self, pools: &Pools) -> Option<Range<LogIndex>> {
         let queues = self.links.iter().filter_map(|(replica, link)| match link {
@@ -344,20 +357,20 @@ impl Controller {
         self.waits.regular || self.waits.elastic
     }
 
-    /// Returns whether the leader should request admission reports, because it holds tokens and has had no report for a
-    /// while. The Raft group should not quiesce while this is true.
+    /// Returns whether the leader should ask its followers for flow-control reports, because it holds tokens
+    /// and has had no report for a while. The Raft group should not quiesce while this is true.
     #[must_use]
     pub fn asks(&self, now: u64) -> bool {
         self.next_deadline().is_some_and(|at| at <= now)
     }
 
-    /// Returns when the host must next process the group, or `None` if only an event requires it.
+    /// Returns the time at which the caller must next process the group, or `None` if there is no deadline.
     #[must_use]
     pub fn next_deadline(&self) -> Option<u64> {
         self.has_sent.then(|| self.moved_at.saturating_add(ASK_AFTER_MS))
     }
 
-    /// Records that the leader has requested admission reports.
+    /// Records that the leader has asked its followers for flow-control reports.
     pub const fn asked(&mut self, now: u64) {
         self.moved_at = now;
     }
@@ -379,7 +392,8 @@ impl Controller {
         self.settled = false;
     }
 
-    /// Returns the end of the send queues, which exclude this round's entries.
+    /// Returns the index at which the followers' backlogs end. Entries appended since the last `settle` are
+    /// not part of them yet.
     pub(crate) fn queue_end(&self) -> LogIndex {
         self.fresh.first().map_or(self.next, |entry| entry.index)
     }

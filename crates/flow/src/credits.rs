@@ -12,10 +12,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-/// The windows of all streams into one store.
+/// The flow-control windows of all streams into one store.
 ///
-/// A stream starts with the minimum window, the *floor*. A window that is being used doubles with each grant, up to the
-/// stream's fair share. A quarter of the budget is reserved for the floors of future streams.
+/// A stream starts with the minimum window, the *floor*. A window that is being used doubles with each grant,
+/// up to the stream's fair share. A quarter of the budget is reserved for the floors of future streams.
 #[derive(Clone, Debug)]
 pub struct Credits {
     budget_bytes: u64,
@@ -34,7 +34,7 @@ struct Window {
     received: u64,
     processed: u64,
     granted: u64,
-    /// The window size at the last grant.
+    /// The size of the flow-control window when credit was last granted.
     size: u64,
     /// Whether the sender has used most of the window, or ran out before the next grant arrived.
     is_limiting: bool,
@@ -70,12 +70,13 @@ impl Credits {
         (stream, granted)
     }
 
-    /// Records a request for credit: the sender's next message ends at `offset`, beyond its grant. See
-    /// [`Credits::next_grant`].
+    /// Records a request for credit: the sender's next message ends at the byte `offset`, beyond what it was
+    /// granted. [`Credits::next_grant`] serves the request.
     pub fn wants(&mut self, stream: u64, offset: u64) {
         let Some(window) = self.windows.get_mut(&stream) else { return };
-        // A request proves that the window was too small. A receiver that processes data immediately never sees a full
-        // window, although the sender waits for every grant.
+        // A request for credit proves that the window was too small. Without this signal, a receiver that
+        // processes data immediately would never see a full window, although the sender waits for every
+        // grant.
         window.is_limiting = true;
         // An honest sender needs at most one message beyond what it has sent.
         let most = window.received.saturating_add(self.message_bytes.max(self.floor_bytes));
@@ -85,8 +86,9 @@ impl Credits {
         }
     }
 
-    /// Serves the next starving stream, if the budget allows, and returns its id and new offset. Call this until it
-    /// returns `None` after each [`Credits::wants`], [`Credits::processed`] and [`Credits::close`].
+    /// Grants credit to the stream that has been waiting longest, if the budget allows, and returns its id
+    /// and new offset. Call this until it returns `None` after each [`Credits::wants`],
+    /// [`Credits::processed`] and [`Credits::close`].
     pub fn next_grant(&mut self) -> Option<(u64, u64)> {
         while let Some(stream) = self.starving.front().copied() {
             let (left, overdrawn) = (self.left(), self.committed_bytes() > self.budget_bytes);
@@ -119,8 +121,8 @@ impl Credits {
         true
     }
 
-    /// Records that counted bytes have been processed. Returns a new offset for the sender, if the increase is worth a
-    /// message.
+    /// Records that received bytes have been processed. Returns a new offset up to which the sender may send,
+    /// if the increase is large enough to be worth a message.
     pub fn processed(&mut self, stream: u64, bytes: u64) -> Option<u64> {
         let Some(window) = self.windows.get_mut(&stream) else {
             self.draining = self.draining.saturating_sub(bytes);
@@ -137,13 +139,15 @@ impl Credits {
         let (streams, floor, budget) = (self.windows.len() as u64, self.floor_bytes, self.budget_bytes);
         let window = self.windows.get_mut(&stream)?;
         let fair = (budget - budget / 4) / streams.max(1);
-        // While a stream starves, limit the others to the smaller of the fair share and the floor.
+        // While any stream is waiting for credit, limit the other streams to their fair share or the minimum
+        // window, whichever is smaller.
         let widest = if self.starving.is_empty() {
             fair.min(budget / WINDOW_DIVISOR).max(floor)
         } else {
             fair.min(floor)
         };
-        // Double a window that was too small, but use at most half of the free budget beyond the reserve.
+        // Double a window that was too small. Growth may use at most half of the free budget, excluding the
+        // part reserved for future streams.
         let wanted = if window.is_limiting { window.size.saturating_mul(2) } else { window.size };
         let room = left.saturating_sub(reserve) / 2;
         let most = (window.open() + room).max(floor.min(window.open() + left));
@@ -299,7 +303,7 @@ mod tests {
         let (busy, mut allowed) = credits.open();
         let mut sent = 0;
         for _ in 0..20 {
-            // Grants arrive at the end of the round trip.
+            // The sender receives new credit only at the end of the round trip.
             let mut increase = allowed;
             while allowed - sent >= MESSAGE {
                 assert!(credits.received(busy, MESSAGE));

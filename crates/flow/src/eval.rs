@@ -1,5 +1,5 @@
-//! Decides whether a command may be proposed. Regular commands need tokens for a quorum, and elastic ones for every
-//! live replica.
+//! Decides whether a command may be proposed. Regular commands need flow-control tokens for a quorum of
+//! replicas, and elastic (background) commands for every live replica.
 
 use pontoon_raft_core::types::{ReplicaId, StoreId};
 
@@ -12,10 +12,10 @@ use crate::pools::Pools;
 /// The decision whether a group may propose commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Commands may be proposed while this round's total is below `bytes`. The command that crosses the limit is
-    /// included.
+    /// Commands may be proposed until their total size reaches `bytes`. The command that crosses the limit is
+    /// still included.
     Go {
-        /// The allowance; never 0.
+        /// The number of bytes that may be proposed; never 0.
         bytes: u64,
     },
     /// Commands must wait. [`Pools::take_wakes`] returns the group when it should be evaluated again.
@@ -23,15 +23,15 @@ pub enum Verdict {
 }
 
 impl Controller {
-    /// Decides whether commands of `class` may be proposed. The host must append or discard the permitted commands
-    /// before it settles the group.
+    /// Decides whether commands of `class` may be proposed. The caller must append or discard the permitted
+    /// commands before it calls `settle`.
     ///
-    /// A regular command needs a quorum of each voter set, counting the leader and the followers that have evaluation
-    /// tokens and no send queue. An elastic command also needs tokens for every open stream whose store is not stalled,
-    /// and is subject to the elastic rate limit.
+    /// A regular command needs a quorum of each voter set, counting the leader and the followers whose stores
+    /// have tokens and that have no backlog. An elastic (background) command also needs tokens for every
+    /// follower in replicate mode whose disk is not stalled, and is subject to the elastic rate limit.
     ///
-    /// Commands never wait for a follower without an open stream. If too few streams are open for any quorum, only
-    /// Raft's limit on uncommitted bytes applies.
+    /// Commands never wait for a follower that is not in replicate mode. If too few followers are in that
+    /// mode to form a quorum, only Raft's limit on uncommitted bytes applies.
     pub fn evaluate(&mut self, pools: &mut Pools, class: Class) -> Verdict {
         let verdict = match (pools.mode(), class) {
             (Mode::Off, _) | (Mode::ElasticOnly, Class::Regular) => Verdict::Go { bytes: u64::MAX },
@@ -95,7 +95,8 @@ impl Controller {
         }
         let mut without: Vec<_> = stores().filter(|store| tokens(*store) == 0).collect();
         if without.is_empty() {
-            // Tokens are available, so the command waits for the rate limit. Any store's wait queue will wake it.
+            // All stores have tokens, so the command waits only for the rate limit. Join the wait queue of
+            // any one store, which wakes the group when the limit allows.
             without.extend(stores().next());
             pools.mark_limited();
         }

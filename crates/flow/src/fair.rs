@@ -29,27 +29,33 @@ use window::{Baseline, Window};
 mod tests;
 mod window;
 
-/// Outstanding cost of one tenant and kind below which a request is light.
+/// A request is *light*, and bypasses the queue, while its tenant has less than this cost of the same kind
+/// outstanding.
 pub const LIGHT_COST: u32 = 4;
-/// The same bound for health checks. It is finite, so that a tenant cannot bypass the queue by flooding its health key.
+/// Like `LIGHT_COST`, for health checks. It is finite, so that a tenant cannot bypass the queue by sending
+/// all its reads to the health-check key.
 const LIGHT_PROBES: u32 = 32;
-/// Largest cost of one request, so that the window always holds enough requests to be divided by weight.
+/// Maximum cost of one request. It is small, so that the concurrency window always holds enough requests to
+/// be divided among tenants by weight.
 pub const COST_MAX: u32 = 8;
-/// Period of the window update and of the expiry of held capacity.
+/// Interval at which the concurrency window is resized, and at which long-running requests stop counting
+/// against it.
 pub const INTERVAL_US: u64 = 100_000;
-/// The window is enforced for this long after requests of two different tenants arrived.
+/// The concurrency window is enforced only under contention: for this long after requests of two different
+/// tenants have arrived.
 const CONTENDED_US: u64 = 2_000_000;
-/// Baselines and idle tenants are forgotten at every multiple of this time, so that the window follows a store that has changed.
+/// Baseline latencies and idle tenants are discarded at every multiple of this time, so that the concurrency
+/// window adapts when the store's performance changes.
 const EPOCH_US: u64 = 15_000_000;
-/// A tenant counts as scan-heavy for this long after its last scan that was not light.
+/// A tenant counts as scan-heavy for this long after it last ran several range scans at once.
 const SCAN_HEAVY_US: u64 = 1_000_000;
 /// Bound on the bytes of all queued requests. A tenant may queue as much as is still free, so one tenant gets half.
 pub const QUEUED_BYTES_MAX: u64 = 128 << 20;
 /// Bytes charged for each queued request in addition to its message.
 const QUEUED_OVERHEAD_BYTES: u64 = 1 << 10;
 
-/// The kind of a request. Each kind has its own baseline latency and its own light allowance, so a tenant's occasional
-/// read does not queue behind its own writes.
+/// The kind of a request. Each kind has its own baseline latency and its own allowance of requests that
+/// bypass the queue, so a tenant's occasional read does not wait behind its own writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Kind {
@@ -118,15 +124,16 @@ pub struct Ticket {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Load {
-    /// The size of the window, in cost units.
+    /// The concurrency limit (window), in units of request cost.
     pub window: u64,
-    /// The cost that holds window capacity.
+    /// The total cost of the requests in flight that count against the window.
     pub held: u64,
     /// The number of queued requests.
     pub queued: u64,
 }
 
-/// Window capacity in use, by the interval in which its requests started.
+/// The cost of the requests in flight that count against the concurrency window, by the interval in which
+/// they started.
 #[derive(Clone, Copy, Debug, Default)]
 struct Held {
     interval: u64,
@@ -135,7 +142,8 @@ struct Held {
 }
 
 impl Held {
-    /// Drops what started before the previous interval.
+    /// Stops counting requests that started before the previous interval, so that stalled requests cannot
+    /// fill the window.
     fn expire(&mut self, interval: u64) {
         if interval != self.interval {
             let previous = if interval == self.interval + 1 { self.current } else { 0 };
@@ -164,7 +172,8 @@ struct Waiting<W> {
     waiter: W,
 }
 
-/// A backlogged tenant's place in the dispatch order: its rank, then the age of its first request.
+/// The sort key of a tenant with queued requests. Tenants are served by rank (cost in flight divided by
+/// weight), then by the age of their first request.
 type Order = (u64, u64, GroupId);
 
 #[derive(Debug)]
@@ -174,7 +183,7 @@ struct Tenant<W> {
     outstanding: [u32; KINDS],
     baselines: [Baseline; KINDS],
     held: Held,
-    /// By ticket number.
+    /// The tenant's queued requests, by ticket number (arrival order).
     queue: BTreeMap<u64, Waiting<W>>,
     queued_bytes: u64,
     order: Option<Order>,
@@ -197,13 +206,15 @@ impl<W> Default for Tenant<W> {
 }
 
 impl<W> Tenant<W> {
-    /// Updates the tenant's entry in `backlog` after its queue or its held capacity changed.
+    /// Updates the tenant's position in `backlog`, the dispatch order, after its queue or its cost in flight
+    /// has changed.
     fn reorder(&mut self, id: GroupId, backlog: &mut BTreeSet<Order>) {
         if let Some(order) = self.order.take() {
             backlog.remove(&order);
         }
         if let Some((number, first)) = self.queue.first_key_value() {
-            // Counting half of the next request rounds shares to the nearest request (the Sainte-Laguë method).
+            // The rank is the cost in flight per unit of weight. Adding half of the next request's cost
+            // rounds each tenant's share to the nearest whole request (the Sainte-Laguë method).
             let rank = match self.held.total() {
                 0 => 0,
                 held => ((2 * held + u64::from(first.cost)) << 32) / u64::from(self.weight),
@@ -346,8 +357,8 @@ impl<W> Scheduler<W> {
         Load { window: self.window_size(), held: self.held.total(), queued: self.queued }
     }
 
-    /// Returns the effective window, which is large enough to give each backlogged tenant as much as a light one on
-    /// average.
+    /// Returns the effective concurrency window. It is raised if necessary, so that tenants with queued
+    /// requests get on average as much as a tenant may run without queueing.
     fn window_size(&self) -> u64 {
         self.window.size().max(u64::from(LIGHT_COST) * self.backlog.len() as u64)
     }

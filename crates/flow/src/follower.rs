@@ -1,4 +1,5 @@
-//! The follower's side of flow control: tracks how far the leader's entries are admitted.
+//! The follower's side of flow control. It tracks how far the leader's entries are *admitted*: durable, and
+//! within the limit on the apply backlog.
 
 use std::collections::VecDeque;
 
@@ -6,23 +7,26 @@ use pontoon_raft_core::types::{LogIndex, Term};
 
 use crate::class::{Class, PerClass};
 
-/// A follower's admission report for one term. Reports are cumulative: within a term the highest one counts, so loss,
-/// duplication and reordering are harmless.
+/// A follower's flow-control report for one term: the log indexes up to which entries are durable and within
+/// its apply backlog limit (*admitted*). Reports are cumulative, so loss, duplication and reordering are
+/// harmless.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Admitted {
     /// The term of the leader that sent the entries. The report says nothing about any other leader's log.
     pub term: Term,
-    /// The last admitted index of each class.
+    /// For each priority class, the last index that is durable and within that class's apply backlog limit.
     pub upto: PerClass<LogIndex>,
 }
 
-/// Limits on a group's apply backlog, in bytes. Entries beyond them are not admitted.
+/// Limits on a group's apply backlog, in bytes. The follower does not report entries beyond them as admitted,
+/// so the leader's flow-control tokens stay held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BacklogLimits {
     /// The limit for regular entries; default 16 MiB. If it is too small, a state machine that writes in bursts slows
     /// its leader. If it is too large, a new leader has much to apply before it can serve.
     pub regular_bytes: u64,
-    /// The limit for elastic entries. The default of 4 MiB is lower, so background work stops first.
+    /// The limit for elastic (background) entries. The default of 4 MiB is lower, so background work stops
+    /// first.
     pub elastic_bytes: u64,
 }
 
@@ -32,7 +36,8 @@ impl Default for BacklogLimits {
     }
 }
 
-/// Distance between marks in the log's running byte total. It bounds both the number of marks and the estimation error.
+/// The tracker records the log's running byte total about every this many bytes. The interval bounds both the
+/// number of records and the error of the backlog estimate.
 const MARK_BYTES: u64 = 64 << 10;
 
 /// Tracks admission for one replica's log. An entry is admitted when it is durable, matches the leader's log, and the
@@ -46,11 +51,12 @@ pub struct LogTracker {
     /// The last index durably acknowledged to the leader of `term`.
     accepted: LogIndex,
     applied: LogIndex,
-    /// Pairs of an index and the running total up to it, about every [`MARK_BYTES`] after `applied`.
+    /// Samples of (log index, total bytes appended up to it), taken about every [`MARK_BYTES`] after
+    /// `applied`.
     marks: VecDeque<(LogIndex, u64)>,
     /// Total bytes ever appended.
     total: u64,
-    /// The total at `applied`, or a little less.
+    /// The total bytes appended up to `applied`, or slightly less.
     applied_total: u64,
     told: Option<Admitted>,
 }
@@ -136,7 +142,8 @@ impl LogTracker {
         }
     }
 
-    /// Returns the admitted indexes, or `None` before the first acknowledgement.
+    /// Returns the indexes up to which entries are admitted (durable and within the backlog limit), or `None`
+    /// before the first acknowledgement.
     #[must_use]
     pub fn admitted(&self) -> Option<Admitted> {
         if self.term == Term::ZERO {
@@ -166,7 +173,7 @@ impl LogTracker {
         self.backlog_bytes() > bound && committed().is_some_and(|(_, at)| at - self.applied_total > bound)
     }
 
-    /// Returns the admission report for the leader, if it has changed since the last call.
+    /// Returns the flow-control report for the leader, if it has changed since the last call.
     pub fn news(&mut self) -> Option<Admitted> {
         let admitted = self.admitted()?;
         (self.told != Some(admitted)).then(|| {

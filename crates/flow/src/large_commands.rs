@@ -17,11 +17,13 @@ pub const LARGE_BYTES: u64 = 64 << 10;
 /// Target for the delay that large commands add to small ones, in milliseconds. With a shorter target, slow links idle
 /// between large commands. With a longer one, small commands are noticeably delayed.
 const TARGET_MS: u64 = 100;
-/// Minimum window, in bytes. One command may always be in flight, whatever its size.
+/// Lower bound of the limit on large commands in flight, in bytes. One command may always be in flight,
+/// whatever its size.
 const WINDOW_BYTES_MIN: u64 = 128 << 10;
-/// Number of small commands in one measurement of the base latency.
+/// Number of small commands sampled for one measurement of the base latency, which is the commit time with no
+/// large command in flight.
 const LATENCY_SAMPLES: u32 = 32;
-/// Maximum window, equal to a group's limit on uncommitted bytes.
+/// Upper bound of the limit on large commands in flight. It equals a group's limit on uncommitted bytes.
 const WINDOW_BYTES_MAX: u64 = 64 << 20;
 
 /// The source of a command. The two sources alternate, so neither starves the other.
@@ -37,7 +39,7 @@ pub enum Origin {
 struct InFlight {
     index: LogIndex,
     bytes: u64,
-    /// The bytes of this command plus those in flight before it.
+    /// The size of this command plus the large commands that were in flight when it was appended.
     together: u64,
     since: u64,
 }
@@ -83,13 +85,15 @@ impl BaseLatency {
 #[derive(Clone, Debug)]
 pub struct LargeCommandWindow {
     in_flight: VecDeque<InFlight>,
-    /// Bytes that were permitted but are not yet appended. The host checks both origins before it appends anything.
+    /// Bytes of commands that were allowed to proceed but are not yet appended. The caller scans both local
+    /// and forwarded commands before it appends any.
     begun: u64,
     /// Limit on the bytes of large commands in flight.
     limit: u64,
     way: BaseLatency,
     last: Origin,
-    /// Whether large commands had to wait in the last scan, by origin.
+    /// For local and for forwarded commands: whether a large command had to wait in the last scan of that
+    /// queue.
     waits: [bool; 2],
 }
 
@@ -125,7 +129,7 @@ impl LargeCommandWindow {
         self.way.probe = None;
     }
 
-    /// Releases the permitted commands that were not appended after all.
+    /// Releases the space reserved for commands that were allowed to proceed but were not appended after all.
     pub fn not_begun(&mut self) {
         self.begun = 0;
     }
@@ -151,14 +155,16 @@ impl LargeCommandWindow {
             self.limit = match took {
                 ..=TARGET_MS if 2 * took <= TARGET_MS => self.limit.saturating_mul(2),
                 ..=TARGET_MS => self.limit,
-                // Shrink to the bytes that would have committed within the target.
+                // The command took too long. Shrink the window to the bytes that would have committed within
+                // the target delay.
                 _ => one.together * TARGET_MS / took,
             }
             .clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX);
         }
     }
 
-    /// Starts a scan of the waiting commands from one origin.
+    /// Starts a scan of the waiting commands from one origin (local or forwarded), to decide which of them
+    /// may be proposed.
     pub fn look(&mut self, from: Origin) -> QueueScan {
         let begins = self.held();
         let may_begin = !(self.last == from && self.waits[other(from) as usize]);
@@ -174,13 +180,15 @@ const fn other(from: Origin) -> Origin {
     }
 }
 
-/// One scan of an origin's waiting commands, in arrival order.
+/// One pass over a queue of waiting commands, in arrival order, which decides for each whether it may be
+/// proposed.
 #[derive(Clone, Copy, Debug)]
 pub struct QueueScan {
     from: Origin,
     /// Bytes in flight, including the commands permitted in this scan.
     begins: u64,
-    /// Whether large commands may still pass. It is false once one has had to wait, or if the other origin is next.
+    /// Whether large commands may still be proposed in this scan. It is false once one has had to wait, or if
+    /// it is the other queue's turn (local and forwarded commands alternate).
     may_begin: bool,
 }
 
@@ -241,7 +249,7 @@ mod tests {
                 }
             }
             window.committed(now, LogIndex(last - on_the_way.len() as u64));
-            // Append only after both origins were scanned, as the host does.
+            // Append only after scanning both the local and the forwarded commands, as the real caller does.
             let mut begun = Vec::new();
             for from in [Origin::Elsewhere, Origin::Here] {
                 let mut look = window.look(from);

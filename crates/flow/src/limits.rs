@@ -1,29 +1,37 @@
 //! Settings and constants.
 
-/// Minimum configurable pool limit, in bytes. With less, every large entry would exhaust the pool.
+/// Minimum configurable size of a token pool, in bytes. With less, every large entry would exhaust the pool.
 pub const POOL_BYTES_MIN: u64 = 1 << 20;
-/// Maximum configurable pool limit, in bytes. It bounds what one store can have in flight to another.
+/// Maximum configurable size of a token pool, in bytes. It bounds what one store can have in flight to
+/// another.
 pub const POOL_BYTES_MAX: u64 = 64 << 20;
-/// Maximum configurable limit on forced sends, in bytes.
+/// Maximum configurable value of `Limits::forced_bytes`, the bytes that may be sent without tokens because a
+/// quorum needs them.
 pub const FORCED_BYTES_MAX: u64 = 2 * POOL_BYTES_MAX;
 
-/// Minimum grant to a send queue. Smaller grants would send entries one by one.
+/// Minimum number of tokens (bytes) granted at once to a follower's backlog. Smaller grants would send
+/// entries one by one.
 pub(crate) const GRANT_BYTES_MIN: u64 = 4 << 10;
-/// A send queue may be granted this much even if it overdraws the elastic rate limit. Later grants repay the debt.
+/// A follower's backlog may be granted this many bytes even if that overdraws the rate limit for background
+/// work. Later grants repay the debt.
 pub(crate) const GRANT_OVERDRAFT_BYTES: u64 = 32 << 10;
-/// Maximum grant to a send queue while no other queue waits.
+/// Maximum bytes granted at once to a follower's backlog while no other group waits for the same store.
 pub(crate) const GRANT_BYTES_MAX: u64 = 4 << 20;
-/// Maximum grant while other queues wait. It is about one append message, so many groups are served round-robin.
+/// Maximum bytes granted at once to a follower's backlog while other groups wait for the same store. It is
+/// about one append message, so that many groups are served round-robin.
 pub(crate) const GRANT_BYTES_SHARED: u64 = 256 << 10;
-/// Maximum bytes that a group may propose in one round while other groups wait for the same stores.
+/// Maximum bytes that a group may propose at once while other groups wait for the tokens of the same stores.
 pub(crate) const CONTENDED_ROUND_BYTES_MAX: u64 = 1 << 20;
-/// Maximum payload of a Raft probe, if the store has tokens. Probes hold no tokens (I7), so this must be small.
+/// Maximum payload of an append to a follower in Raft's probe mode, if its store has tokens. Such appends
+/// hold no tokens, so this must be small.
 pub(crate) const PROBE_BYTES: u64 = 4 << 10;
 
-/// Time for which a follower that drops from replicate to probe mode without a send queue still counts towards the
-/// quorum, in milliseconds. Without it, one lost or rejected append would force entries onto an overloaded store.
+/// Grace period in milliseconds, for which a follower without a backlog still counts towards the quorum after
+/// it drops from replicate to probe mode. Without it, one lost or rejected append would make the leader force
+/// entries onto another, overloaded store.
 pub const PROBE_GRACE_MS: u64 = 400;
-/// Time after which a leader that holds tokens and has received no admission report requests one, in milliseconds.
+/// Time in milliseconds after which a leader that holds tokens and has received no flow-control report asks
+/// its followers for one.
 pub const ASK_AFTER_MS: u64 = 1_000;
 
 /// Selects the work that is subject to flow control.
@@ -31,10 +39,11 @@ pub const ASK_AFTER_MS: u64 = 1_000;
 pub enum Mode {
     /// No flow control; tokens are not counted.
     Off,
-    /// Only elastic work waits for tokens. Regular work is counted but never delayed, and no entries are held back in
-    /// send queues.
+    /// Only elastic (background) work waits for tokens. Regular work is counted but never delayed, and
+    /// entries are always sent immediately.
     ElasticOnly,
-    /// All work waits for tokens. Send queues form and are drained at elastic priority. This is the default.
+    /// All work waits for tokens. Entries for a slow follower wait in the log, and are sent later at elastic
+    /// (background) priority. This is the default.
     #[default]
     All,
 }
@@ -60,15 +69,16 @@ impl Mode {
     }
 }
 
-/// The limits of the pools; each destination store has an evaluation pool and a send pool of this size.
+/// The sizes of the token pools, in bytes. Each destination store has two pools of this size: one limits
+/// proposals (evaluation), and one limits sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Token limit for regular work. The default of 16 MiB allows 160 MB/s to each store at a round-trip time of 100
     /// ms. Throughput is at most this limit divided by the round-trip time. With a larger limit, a slow store receives
     /// more data before backpressure starts.
     pub regular_bytes: u64,
-    /// Elastic work has no tokens once regular and elastic work together hold this many bytes. Default 8 MiB; never
-    /// above `regular_bytes`.
+    /// Token limit for elastic (background) work. It gets no tokens once regular and elastic work together
+    /// hold this many bytes. Default 8 MiB; never above `regular_bytes`.
     pub elastic_bytes: u64,
     /// Cap on the bytes in flight to one store beyond its tokens, sent because a group's quorum needs that store. It
     /// applies over all groups; default 32 MiB. If it is too small, groups whose only quorum includes a slow store run

@@ -1,4 +1,5 @@
-//! Decides how much each follower may be sent, and forces sends where a quorum would otherwise have send queues.
+//! Decides how many bytes may be sent to each follower. If flow control would leave a group without an
+//! up-to-date quorum, it forces sends despite the lack of tokens.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -12,15 +13,15 @@ use crate::pools::Pools;
 use crate::stream::Force;
 
 impl Controller {
-    /// Calls `tell` with the bytes that each follower may be sent in this round; `None` means unlimited. `elastic` says
-    /// whether the entries to be sent include elastic ones.
+    /// Calls `tell` with the bytes that may now be sent to each follower; `None` means unlimited. `elastic`
+    /// says whether the entries to be sent include elastic (background) ones.
     ///
-    /// A follower without a send queue gets either everything or nothing. It gets everything while any token is left,
-    /// even if that overdraws the pool, because a queue that repeatedly forms and drains costs more than one round of
-    /// debt. A follower with a send queue gets its grant.
+    /// A follower without a backlog gets either everything or nothing. It gets everything while its store has
+    /// any token left, even if that overdraws the pool, because a backlog that repeatedly forms and drains
+    /// costs more than a brief overdraft. A follower with a backlog gets the tokens that were granted to it.
     ///
-    /// If the followers without a queue would not form a quorum, entries are forced to the least loaded followers, up
-    /// to the cap of their store. Followers without a queue are chosen first.
+    /// If the followers without a backlog would not form a quorum, entries are sent to the least loaded
+    /// followers without tokens, up to a cap per store. Followers without a backlog are chosen first.
     pub fn plan(&mut self, pools: &mut Pools, elastic: bool, mut tell: impl FnMut(ReplicaId, Option<u64>)) {
         let paced = pools.mode() == Mode::All;
         if paced {
@@ -50,8 +51,8 @@ impl Controller {
         }
     }
 
-    /// Prevents or flushes send queues until each voter set has a quorum without one. Stops flushes that are no longer
-    /// needed.
+    /// Forces sends without tokens until each voter set has a quorum of replicas without a backlog. Stops
+    /// forced sends that are no longer needed.
     fn keep_a_quorum(&mut self, pools: &Pools, elastic: bool) {
         let end = self.queue_end();
         let counts = |replica: ReplicaId, link: &Link| match link {
@@ -64,7 +65,8 @@ impl Controller {
         };
         let is_flushed =
             |link: &Link| matches!(link, Link::Open(stream) if stream.force == Some(Force::Flush));
-        // Fast path: every follower counts towards the quorum, and none is being flushed.
+        // Fast path: every follower counts towards the quorum, and no follower's backlog is being sent
+        // without tokens.
         if self.links.iter().all(|(replica, link)| counts(*replica, link) && !is_flushed(link)) {
             return;
         }
@@ -90,7 +92,8 @@ impl Controller {
         if self.configuration.is_joint() {
             return;
         }
-        // If more followers are flushed than the quorum needs, stop flushing the most loaded ones.
+        // If backlogs are being force-sent to more followers than the quorum needs, stop for the most loaded
+        // ones.
         let voters = &self.configuration.voters;
         let mut excess = contributes.intersection(voters).count().saturating_sub(quorum(voters.len()));
         let mut flushed: Vec<_> = self
@@ -113,14 +116,15 @@ impl Controller {
     }
 }
 
-/// Returns whether entries may be sent immediately, which needs a token of each class involved.
+/// Returns whether entries may be sent immediately. The follower's store needs at least one token for each
+/// priority class among them.
 fn has_tokens(pools: &Pools, replica: ReplicaId, elastic: bool) -> bool {
     pools.send_available(replica.store, Class::Regular) > 0
         && (!elastic || pools.send_available(replica.store, Class::Elastic) > 0)
 }
 
-/// Returns a sort key for the load of a replica's store: send tokens in tenths of the elastic limit, then evaluation
-/// tokens, then the replica id.
+/// Returns a key that sorts replicas by the spare capacity of their stores. It compares available send tokens
+/// (rounded to tenths of the elastic limit), then evaluation tokens, then the replica id.
 fn load(pools: &Pools, replica: ReplicaId) -> (i64, i64, ReplicaId) {
     let Limits { elastic_bytes, .. } = pools.limits();
     let tenth = i64::try_from(elastic_bytes / 10).unwrap_or(i64::MAX).max(1);

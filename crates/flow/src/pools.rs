@@ -1,4 +1,5 @@
-//! The token pools of each destination store, shared by all groups, and their wait queues.
+//! The flow-control token pools of each destination store, shared by all groups, and their wait queues. A
+//! token is one byte.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,8 +22,8 @@ pub(crate) struct Pool {
 }
 
 impl Pool {
-    /// Returns the tokens available to `class`, negative if overdrawn. Regular work counts against both limits, and
-    /// elastic work only against the elastic one.
+    /// Returns the tokens available to `class`, negative if overdrawn. Regular work counts against both the
+    /// regular and the elastic limit, and elastic (background) work only against the elastic one.
     fn available(&self, limits: &Limits, class: Class) -> i64 {
         let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
         match class {
@@ -31,7 +32,8 @@ impl Pool {
         }
     }
 
-    /// Returns tokens to the pool. The result is the number of bytes that were not held, which must be 0.
+    /// Returns tokens to the pool. The result is the number of returned bytes that had never been taken,
+    /// which is 0 unless there is a bug.
     fn give(&mut self, bytes: Bytes) -> u64 {
         let mut excess = 0;
         for class in Class::ALL {
@@ -43,12 +45,13 @@ impl Pool {
     }
 }
 
-/// Evaluation and send tokens that are being returned.
+/// Tokens that are being returned to a store's two pools: the one that limits proposals (`eval`) and the one
+/// that limits sends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Held {
     pub(crate) eval: Bytes,
     pub(crate) send: Bytes,
-    /// The part of `send` that was forced.
+    /// The part of `send` that was sent despite a lack of tokens, because a quorum needed it.
     pub(crate) forced: u64,
 }
 
@@ -58,30 +61,33 @@ pub(crate) struct StorePools {
     pub(crate) eval: Pool,
     /// Tokens for sending entries.
     pub(crate) send: Pool,
-    /// An additional limit on `eval` while the store is slow.
+    /// An adaptive limit on proposals in flight, which applies in addition to `eval` while the store is slow.
     pub(crate) window: Window,
-    /// Bytes that were forced for a quorum and are not yet admitted.
+    /// Bytes that were sent without tokens because a quorum needed them, and that the store has not yet
+    /// reported as admitted.
     pub(crate) forced: u64,
-    /// Send queues that wait for tokens.
+    /// The followers on this store whose backlog of unsent entries waits for tokens.
     pub(crate) queues: Queues,
-    /// Elastic send tokens granted to a stream that has not fetched them yet.
+    /// Send tokens that were granted to a follower's backlog, and that its group has not collected yet.
     pub(crate) grants: BTreeMap<StreamKey, u64>,
-    /// Groups whose commands wait for evaluation tokens.
+    /// Groups whose commands wait for this store's tokens before they can be proposed.
     pub(crate) waiting: PerClass<Fifo<GroupId>>,
-    /// The group that was woken and has not yet settled. Other groups wait behind it.
+    /// The waiting group that was woken and has not yet finished proposing. The other groups wait behind it.
     pub(crate) turn: PerClass<Option<GroupId>>,
-    /// See [`Pools::set_stalled`].
+    /// Whether the store's disk is stalled, so that background work does not wait for it; see
+    /// [`Pools::set_stalled`].
     pub(crate) stalled: bool,
     pub(crate) counters: Counters,
 }
 
 impl StorePools {
-    /// Returns whether no group or send queue waits for this store's tokens.
+    /// Returns whether nothing waits for this store's tokens, neither commands nor follower backlogs.
     fn has_no_waiters(&self) -> bool {
         self.queues.is_empty() && Class::ALL.into_iter().all(|class| self.waiting.get(class).is_empty())
     }
 
-    /// Returns the available evaluation tokens, limited by the window. Elastic work gets half of the window.
+    /// Returns the tokens available for proposing commands, capped by the adaptive window. Elastic
+    /// (background) work gets half of the window.
     fn eval_available(&self, limits: &Limits, class: Class) -> i64 {
         let window = self.window.bytes();
         let limits = Limits {
@@ -98,13 +104,15 @@ impl StorePools {
 pub struct Counters {
     /// Send tokens deducted.
     pub deducted: Bytes,
-    /// Send tokens returned because the follower admitted the entries.
+    /// Send tokens returned because the follower reported the entries as admitted (durable and within its
+    /// apply backlog limit).
     pub admitted: Bytes,
-    /// Send tokens returned because a stream closed.
+    /// Send tokens returned because replication to a follower stopped before it had reported the entries as
+    /// admitted.
     pub disconnected: Bytes,
     /// Bytes sent without tokens because a quorum needed them.
     pub forced: u64,
-    /// Number of times that a group had to wait for evaluation tokens.
+    /// Number of times that a group had to wait for tokens before proposing.
     pub waits: PerClass<u64>,
 }
 
@@ -113,20 +121,22 @@ pub struct Counters {
 pub struct StoreView {
     /// The destination.
     pub store: StoreId,
-    /// Available evaluation tokens; negative if overdrawn.
+    /// Tokens available for proposing commands; negative if overdrawn.
     pub eval_available: PerClass<i64>,
     /// Available send tokens; negative if overdrawn.
     pub send_available: PerClass<i64>,
-    /// The window, which also limits evaluation tokens. It is about what the store admits in half a second, and exceeds
-    /// the configured limits while the store is fast.
+    /// An adaptive limit on the proposals in flight to this store. It is about what the store ingests in half
+    /// a second, and exceeds the configured limits while the store is fast.
     pub window_bytes: u64,
-    /// Bytes that were forced and are not yet admitted.
+    /// Bytes that were sent without tokens because a quorum needed them, and that the store has not yet
+    /// reported as admitted.
     pub forced_bytes: u64,
     /// Groups whose commands wait for tokens of this store.
     pub waiting_groups: PerClass<usize>,
-    /// Groups with a send queue to this store that wait for tokens.
+    /// Groups whose backlog of unsent entries for this store waits for tokens.
     pub waiting_queues: usize,
-    /// Elastic work does not wait for this store ([`Pools::set_stalled`]).
+    /// Whether the store's disk is stalled, so that background work does not wait for it
+    /// ([`Pools::set_stalled`]).
     pub stalled: bool,
     /// Cumulative counters.
     pub counters: Counters,
@@ -141,9 +151,9 @@ pub struct Pools {
     stores: BTreeMap<StoreId, StorePools>,
     wakes: BTreeSet<GroupId>,
     unaccounted: u64,
-    /// The rate limit of elastic work, over all destinations.
+    /// The rate limit of elastic (background) work, over all destinations.
     rate_limit: ElasticRateLimit,
-    /// The destination that was served first in the last dispatch.
+    /// The store that was served first when tokens were last handed out. The order rotates, for fairness.
     first: Option<StoreId>,
 }
 
@@ -173,24 +183,26 @@ impl Pools {
         self.dispatch_all();
     }
 
-    /// Changes the mode. The host must then process every group that it leads: to close its controller with
-    /// [`Mode::Off`], and otherwise because its commands may no longer need to wait.
+    /// Changes the mode. The caller must then process every group that it leads. With [`Mode::Off`] it must
+    /// close their controllers; with the other modes, their waiting commands may now be able to proceed.
     pub fn set_mode(&mut self, mode: Mode) {
         self.mode = mode;
         self.dispatch_all();
     }
 
-    /// Marks `store` as stalled: it responds, but its disk makes nothing durable. Elastic work runs at the rate of the
-    /// slowest *live* replica, so it does not wait for a stalled store. The tokens held for that store stay held.
+    /// Marks `store` as stalled: it responds, but its disk makes nothing durable. Elastic (background) work
+    /// runs at the rate of the slowest *live* replica, so it does not wait for a stalled store. The tokens
+    /// held for that store stay held.
     pub fn set_stalled(&mut self, store: StoreId, stalled: bool) {
         if std::mem::replace(&mut self.of(store).stalled, stalled) != stalled {
             self.dispatch(store);
         }
     }
 
-    /// Advances the elastic rate limit and the windows to `now`. `commands` is the number of regular commands completed
-    /// since the last call, and `micros` their total latency from proposal to response; the rate limit adapts to them.
-    /// Call this in every iteration of the host's loop, and at the time that [`next_pass`](Self::next_pass) returns.
+    /// Advances the rate limit for background work and the stores' adaptive windows to `now`. `commands` is
+    /// the number of regular commands completed since the last call, and `micros` their total latency from
+    /// proposal to response; the rate limit adapts to them. Call this in every iteration of the event loop,
+    /// and at the time that [`next_pass`](Self::next_pass) returns.
     pub fn pass(&mut self, now: u64, commands: u64, micros: u64) {
         self.rate_limit.pass(now, commands, micros);
         let mut grown = false;
@@ -206,7 +218,8 @@ impl Pools {
         }
     }
 
-    /// Returns the deadline for the next [`pass`](Self::pass), or `None` if no elastic work waits for the rate limit.
+    /// Returns the deadline for the next call of [`pass`](Self::pass), or `None` if no background work waits
+    /// for the rate limit.
     #[must_use]
     pub fn next_pass(&self) -> Option<u64> {
         let limits = &self.limits;
@@ -219,21 +232,21 @@ impl Pools {
         self.stores.values().any(waits).then(|| self.rate_limit.next_pass())
     }
 
-    /// Returns the current rate limit of elastic work, in bytes per second.
+    /// Returns the current rate limit of elastic (background) work, in bytes per second.
     #[must_use]
     pub const fn elastic_bytes_per_second(&self) -> u64 {
         self.rate_limit.rate()
     }
 
-    /// Takes the groups whose tokens have become available. The host must soon call
-    /// [`Controller::settle`](crate::Controller::settle) or [`Pools::forget`] for each, because other groups wait
-    /// behind them.
+    /// Takes the groups whose tokens have become available. The caller must soon call
+    /// [`Controller::settle`](crate::Controller::settle) or [`Pools::forget`] for each, because other groups
+    /// wait behind them.
     pub fn take_wakes(&mut self) -> BTreeSet<GroupId> {
         std::mem::take(&mut self.wakes)
     }
 
-    /// Removes `group` from the evaluation wait queues. Call it for a woken group that has no controller, and for a
-    /// deleted one.
+    /// Removes `group` from the queues of groups that wait to propose. Call it for a woken group that has no
+    /// controller, and for a deleted one.
     pub fn forget(&mut self, group: GroupId) {
         for pools in self.stores.values_mut() {
             for class in Class::ALL {
@@ -290,7 +303,7 @@ impl Pools {
         })
     }
 
-    // Operations for controllers.
+    // The methods below are called by the groups' controllers.
 
     pub(crate) fn stores(&self) -> &BTreeMap<StoreId, StorePools> {
         &self.stores
@@ -311,27 +324,30 @@ impl Pools {
         }
     }
 
-    /// Returns whether commands of `class` ignore `store`, as elastic commands do while it is stalled.
+    /// Returns whether commands of `class` need no tokens of `store`. That is the case for background
+    /// commands while its disk is stalled.
     pub(crate) fn is_left_out(&self, store: StoreId, class: Class) -> bool {
         class == Class::Elastic && self.stores.get(&store).is_some_and(|pools| pools.stalled)
     }
 
-    /// Returns the bytes that the elastic rate limit allows now, regardless of tokens.
+    /// Returns the bytes that the rate limit for background work allows now, regardless of the stores'
+    /// tokens.
     pub(crate) fn allowance(&self) -> u64 {
         self.rate_limit.allowance()
     }
 
-    /// Charges the rate limit for elastic work outside a grant: proposed commands, or bytes sent beyond a grant.
+    /// Counts background work against the rate limit: proposed commands, or bytes that were sent beyond the
+    /// tokens granted for them.
     pub(crate) fn spend(&mut self, bytes: u64) {
         self.rate_limit.spend(bytes);
     }
 
-    /// Records that elastic commands are waiting only for the rate limit.
+    /// Records that background commands have tokens and are waiting only for the rate limit.
     pub(crate) fn mark_limited(&mut self) {
         self.rate_limit.mark_limited();
     }
 
-    /// Returns the bytes that may still be forced onto `store`.
+    /// Returns the bytes that may still be sent to `store` without tokens when a quorum needs them.
     pub(crate) fn force_room(&self, store: StoreId) -> u64 {
         self.limits.forced_bytes.saturating_sub(self.stores.get(&store).map_or(0, |pools| pools.forced))
     }
@@ -348,15 +364,15 @@ impl Pools {
         pools.counters.forced += forced;
     }
 
-    /// Reclassifies the evaluation tokens of regular entries that joined a send queue, which is sent at elastic
-    /// priority.
+    /// Moves `regular` bytes of held proposal tokens to the elastic class. Their entries have joined a
+    /// follower's backlog, which is sent at background priority.
     pub(crate) fn eval_becomes_elastic(&mut self, store: StoreId, regular: u64) {
         self.rate_limit.queued(regular);
         self.take_eval(store, Bytes::of(Class::Elastic, regular));
         self.give(store, Held { eval: Bytes::of(Class::Regular, regular), ..Held::default() });
     }
 
-    /// Returns the tokens of admitted entries.
+    /// Returns to the pools the tokens of entries that the follower has reported as admitted.
     pub(crate) fn admitted(&mut self, store: StoreId, held: Held) {
         let pools = self.of(store);
         pools.counters.admitted += held.send;
@@ -365,7 +381,7 @@ impl Pools {
         self.dispatch(store);
     }
 
-    /// Returns the tokens of a closed stream.
+    /// Returns to the pools the tokens held for a follower whose replication has stopped.
     pub(crate) fn disconnected(&mut self, store: StoreId, held: Held) {
         self.of(store).counters.disconnected += held.send;
         self.give(store, held);
@@ -381,7 +397,7 @@ impl Pools {
         self.unaccounted += excess;
     }
 
-    /// Registers a send queue of about `wants` bytes as waiting for tokens.
+    /// Registers a follower's backlog of about `wants` bytes as waiting for send tokens.
     pub(crate) fn wait_to_send(&mut self, key: StreamKey, wants: u64) {
         let pools = self.of(key.1.store);
         pools.queues.join(key, wants);
@@ -393,12 +409,13 @@ impl Pools {
             .is_some_and(|pools| pools.queues.contains(key) || pools.grants.contains_key(&key))
     }
 
-    /// Transfers the stream's pending grant to it, and returns the amount.
+    /// Takes the send tokens that were granted to this follower's backlog, and returns their number.
     pub(crate) fn fetch_grant(&mut self, key: StreamKey) -> u64 {
         self.of(key.1.store).grants.remove(&key).unwrap_or(0)
     }
 
-    /// Removes the stream from the wait queue, and returns any unfetched grant to the pool.
+    /// Removes a follower's backlog from the wait queue, and returns to the pool any tokens that were granted
+    /// to it but not collected.
     pub(crate) fn leave_queue(&mut self, key: StreamKey) {
         let pools = self.of(key.1.store);
         pools.queues.leave(key);
@@ -407,7 +424,7 @@ impl Pools {
         }
     }
 
-    /// Returns the unused part of a grant to the pool and the rate limit.
+    /// Returns send tokens that were granted but not used, to both the pool and the rate limit.
     pub(crate) fn give_grant(&mut self, store: StoreId, bytes: u64) {
         let send = Bytes::of(Class::Elastic, bytes);
         self.of(store).counters.deducted -= send;
@@ -415,7 +432,7 @@ impl Pools {
         self.give(store, Held { send, ..Held::default() });
     }
 
-    /// Returns whether other groups are ahead of `group` for this store's evaluation tokens.
+    /// Returns whether other groups are ahead of `group` in the queue for this store's proposal tokens.
     pub(crate) fn is_behind(&self, store: StoreId, class: Class, group: GroupId) -> bool {
         self.stores.get(&store).is_some_and(|pools| {
             let waiting = pools.waiting.get(class);
@@ -436,7 +453,7 @@ impl Pools {
         self.stores.values().any(|pools| *pools.turn.get(class) == Some(group))
     }
 
-    /// Registers `group` as waiting for the evaluation tokens of `store`.
+    /// Registers `group` as waiting for tokens of `store` before it can propose.
     pub(crate) fn wait_to_begin(&mut self, store: StoreId, class: Class, group: GroupId) {
         let pools = self.of(store);
         if !pools.waiting.get(class).contains(group) {
@@ -452,7 +469,7 @@ impl Pools {
         }
     }
 
-    /// Records that `group` has settled, so the next waiting group can be woken.
+    /// Records that the woken `group` has finished proposing, so that the next waiting group can be woken.
     pub(crate) fn end_turns(&mut self, group: GroupId) {
         for pools in self.stores.values_mut() {
             for class in Class::ALL {
@@ -465,7 +482,7 @@ impl Pools {
         if self.stores.values().all(StorePools::has_no_waiters) {
             return;
         }
-        // Rotate the first destination, because all of them share the rate limit.
+        // Rotate which store is served first, because all of them share one rate limit.
         let after = self.first.and_then(|first| self.stores.range(first..).nth(1));
         self.first = after.or_else(|| self.stores.iter().next()).map(|(store, _)| *store);
         let from = self.first.unwrap_or_default();
@@ -490,7 +507,8 @@ impl Pools {
             }
             let Some((key, wants)) = pools.queues.pop() else { break };
             let most = if pools.queues.is_empty() { GRANT_BYTES_MAX } else { GRANT_BYTES_SHARED };
-            // Overdraw the rate limit if necessary: even a tiny message costs both stores a loop iteration.
+            // Grant a useful amount even if that overdraws the rate limit, because even a tiny message costs
+            // both stores an event-loop iteration.
             let paced = allowance.max(GRANT_OVERDRAFT_BYTES);
             let bytes = available.min(most).min(wants).min(paced).max(GRANT_BYTES_MIN);
             let send = Bytes::of(Class::Elastic, bytes);

@@ -1,4 +1,5 @@
-//! The send queues that wait for one store's tokens, and their estimated sizes.
+//! The send queues that wait for one store's tokens, and their estimated sizes. A *send queue* is one
+//! follower's backlog of unsent log entries.
 
 use std::collections::BTreeMap;
 
@@ -9,17 +10,18 @@ use crate::fifo::Fifo;
 /// One follower of one group.
 pub(crate) type StreamKey = (GroupId, ReplicaId);
 
-/// A FIFO of waiting send queues. Each appears at most once.
+/// The followers whose backlog (send queue) waits for tokens, in FIFO order. Each appears at most once.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Queues {
     line: Fifo<StreamKey>,
-    /// The size of each send queue when it last joined, in bytes.
+    /// The size of each follower's backlog when it was last registered, in bytes.
     wants: BTreeMap<StreamKey, u64>,
     total: u64,
 }
 
 impl Queues {
-    /// Appends a send queue of about `wants` bytes. A queue that already waits keeps its position.
+    /// Registers a follower's backlog of about `wants` bytes. A follower that is already waiting keeps its
+    /// position.
     pub(crate) fn join(&mut self, key: StreamKey, wants: u64) {
         self.line.join(key);
         self.total = self.total.saturating_add(wants);
@@ -27,7 +29,7 @@ impl Queues {
         self.total = self.total.saturating_sub(before);
     }
 
-    /// Removes the longest-waiting queue and returns it with its size.
+    /// Removes the follower that has waited longest, and returns it with the size of its backlog.
     pub(crate) fn pop(&mut self) -> Option<(StreamKey, u64)> {
         let key = self.line.pop()?;
         Some((key, self.forget(key)))
@@ -44,7 +46,7 @@ impl Queues {
         wanted
     }
 
-    /// Returns the total size of the waiting queues, in bytes.
+    /// Returns the total size of the waiting backlogs, in bytes.
     pub(crate) const fn bytes(&self) -> u64 {
         self.total
     }

@@ -1,47 +1,53 @@
-//! The adaptive rate limit of elastic work: the highest rate that does not slow regular commands.
+//! The adaptive rate limit of elastic (background) work: the highest rate that does not slow regular
+//! commands.
 //!
 //! Tokens reflect only the destination's capacity. Catch-up and background jobs also use CPU and disk on the leader's
 //! store, which delays regular commands. All elastic work therefore shares a token bucket whose rate follows the
 //! latency of regular commands, from proposal to response. The rate starts low, rises while that latency stays at its
 //! baseline, and falls as soon as it increases.
 //!
-//! While send queues exist, the rate has a floor that exceeds their growth rate and increases with their size. A
-//! lagging follower therefore catches up within minutes even on a busy store. The floor is lowered only when regular
-//! commands are so slow that they are about to be rejected. Elastic commands have no such guarantee, and may wait for a
-//! long time.
+//! While followers have a backlog of unsent entries (a send queue), the rate has a floor that exceeds their
+//! growth rate and increases with their size. A lagging follower therefore catches up within minutes even on
+//! a busy store. The floor is lowered only when regular commands are so slow that they are about to be
+//! rejected. Elastic commands have no such guarantee, and may wait for a long time.
 
 use crate::baseline::LatencyBaseline;
 
 /// Minimum sampling interval, in milliseconds.
 const SAMPLE_MS_MIN: u64 = 100;
-/// An interval also needs this many regular commands to be meaningful, unless it reaches `SAMPLE_MS_MAX`.
+/// A sampling interval also needs this many latency samples from regular commands, unless it reaches
+/// `SAMPLE_MS_MAX`.
 const SAMPLE_COMMANDS_MIN: u64 = 32;
 /// Maximum sampling interval, in milliseconds.
 const SAMPLE_MS_MAX: u64 = 1_000;
-/// Base of the rate floor while send queues exist, in bytes per second. The floor adds 1.25 times their growth rate.
+/// Minimum rate while followers have a backlog, in bytes per second. 1.25 times the backlog's growth rate is
+/// added to it.
 const RATE_MIN: u64 = 512 << 10;
-/// The floor also adds the backlog divided by this time, which drains 63 % of it in that time. A follower that lacks a
-/// GiB reduces fault tolerance, and must not do so for hours.
+/// The minimum rate also includes the followers' backlog divided by this time, which drains 63 % of the
+/// backlog in that time. A follower that lacks a GiB reduces fault tolerance, and must not do so for hours.
 const BACKLOG_SECONDS: u64 = 300;
-/// Latency of regular commands, in microseconds, above which the store counts as overloaded and close to rejecting
-/// them. Beyond it, `BACKLOG_SECONDS` is stretched in proportion to the latency.
+/// Latency of regular commands, in microseconds, above which the store counts as overloaded and close to
+/// rejecting them. Beyond it, catch-up is slowed: `BACKLOG_SECONDS` grows in proportion to the latency.
 const OVERLOAD_LATENCY_MICROS: u64 = 50_000;
-/// Maximum factor by which `BACKLOG_SECONDS` is stretched. A follower that never catches up is worse than slow
-/// commands.
+/// Maximum factor by which overload lengthens `BACKLOG_SECONDS`. A follower that never catches up is worse
+/// than slow commands.
 const OVERLOAD_FACTOR_MAX: u64 = 10;
 /// A store with at most this many regular commands per second is lightly loaded. It has spare capacity, and its few
 /// latency samples are too noisy to control the rate.
 const LIGHT_COMMANDS_PER_SECOND: u64 = 1_000;
-/// Base of the rate floor on a lightly loaded store, in bytes per second. It applies while the mean latency stays below
-/// twice the baseline.
+/// Minimum catch-up rate on a lightly loaded store, in bytes per second. It applies while the mean latency of
+/// regular commands stays below twice its baseline.
 const LIGHT_RATE_MIN: u64 = 48 << 20;
-/// Rate floor without send queues, in bytes per second, so elastic commands always make some progress.
+/// Minimum rate while no follower has a backlog, in bytes per second, so that background commands always make
+/// some progress.
 const COMMANDS_RATE_MIN: u64 = 256 << 10;
-/// Fixed charge per elastic command, in addition to its size. Even a tiny command costs every store a loop iteration.
+/// Bytes counted against the rate limit for each background command, in addition to its size. Even a tiny
+/// command costs every store an event-loop iteration.
 pub(crate) const COMMAND_CHARGE_BYTES: u64 = 2 << 10;
 /// Maximum rate, in bytes per second; more than a disk can write.
 const RATE_MAX: u64 = 1 << 30;
-/// Capacity of the token bucket, in milliseconds of the rate. Many small bursts disturb less than a few large ones.
+/// Capacity of the token bucket, as the milliseconds that it takes to fill. It is small because many small
+/// bursts affect latency less than a few large ones.
 const BURST_MS: u64 = 20;
 /// Minimum capacity of the token bucket, in bytes; enough for a typical entry.
 const BURST_BYTES_MIN: u64 = 32 << 10;
@@ -60,19 +66,20 @@ pub(crate) struct ElasticRateLimit {
     allowance: i64,
     refilled_at: u64,
     sampled_at: u64,
-    /// Regular commands completed since `sampled_at`. `micros` is their total latency.
+    /// Number of regular commands completed in this sampling interval. `micros` is their total latency.
     commands: u64,
     micros: u64,
-    /// Bytes spent since `sampled_at`. `queued` counts the bytes that joined send queues.
+    /// Bytes of background work done in this sampling interval. `queued` counts the bytes that were added to
+    /// followers' backlogs.
     spent: u64,
     queued: u64,
-    /// Whether work had to wait for the rate limit since `sampled_at`.
+    /// Whether work had to wait for the rate limit in this sampling interval.
     short: bool,
-    /// Peak size of the send queues since `sampled_at`, in bytes; `None` if there were none.
+    /// Peak size of the followers' backlogs in this sampling interval, in bytes; `None` if there were none.
     backlog: Option<u64>,
     /// The baseline latency of regular commands.
     baseline: LatencyBaseline,
-    /// Moving average of their latency, in microseconds.
+    /// Moving average of the latency of regular commands, in microseconds.
     recent: u64,
 }
 
@@ -113,24 +120,25 @@ impl ElasticRateLimit {
         u64::try_from(self.allowance).unwrap_or(0)
     }
 
-    /// Charges `bytes` of proposed or granted elastic work.
+    /// Takes `bytes` from the token bucket, for background commands that were proposed or catch-up entries
+    /// that may be sent.
     pub(crate) fn spend(&mut self, bytes: u64) {
         self.spent = self.spent.saturating_add(bytes);
         self.allowance = self.allowance.saturating_sub_unsigned(bytes);
     }
 
-    /// Refunds bytes that were charged but not used.
+    /// Returns bytes to the token bucket that were taken but not used.
     pub(crate) fn refund(&mut self, bytes: u64) {
         self.spent = self.spent.saturating_sub(bytes);
         self.allowance = self.allowance.saturating_add_unsigned(bytes).min(self.burst());
     }
 
-    /// Records that `bytes` of entries joined send queues.
+    /// Records that `bytes` of entries were added to followers' backlogs.
     pub(crate) fn queued(&mut self, bytes: u64) {
         self.queued = self.queued.saturating_add(bytes);
     }
 
-    /// Records that send queues exist and hold about `bytes`.
+    /// Records that followers have backlogs, which hold about `bytes` in total.
     pub(crate) fn has_queues(&mut self, bytes: u64) {
         self.backlog = self.backlog.max(Some(bytes));
     }
@@ -182,13 +190,14 @@ impl ElasticRateLimit {
             if self.commands > 0 {
                 self.threshold = less;
             }
-            // Without completed commands, either they are stuck or the load has stopped. Neither is a reason to change
-            // `threshold`.
+            // No command completed, so commands are either stuck or the load has stopped. Neither is a reason
+            // to change `threshold`.
             less
         } else if self.short {
             self.grown(judged_ms / SAMPLE_MS_MIN)
         } else if self.spent == 0 && self.rate > RATE_MIN {
-            // Decay while idle: the last good rate may not be good when elastic work resumes.
+            // Decay while no background work runs, because the last safe rate may be too high when it
+            // resumes.
             self.threshold = RATE_MAX;
             self.rate - (self.rate - RATE_MIN) / 8
         } else {
@@ -317,7 +326,8 @@ mod tests {
         assert!((250..500).contains(&took), "{took} s");
     }
 
-    /// On an overloaded store the rate floor must drop, or catch-up causes regular commands to be rejected.
+    /// On an overloaded store the minimum catch-up rate must drop, or catch-up would cause regular commands
+    /// to be rejected.
     #[test]
     fn overload_slows_catch_up_by_a_bounded_factor() {
         let (busy, overloaded, worst) =

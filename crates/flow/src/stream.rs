@@ -1,4 +1,5 @@
-//! A group's state for one follower: the entries in flight, and the send queue as an index range.
+//! The leader's token accounting for one follower of one group (a *stream*): the entries in flight, and the
+//! backlog of unsent entries (the *send queue*) as an index range.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -26,16 +27,16 @@ pub(crate) struct Sent {
     pub(crate) last: LogIndex,
     pub(crate) send: u64,
     pub(crate) eval: u64,
-    /// The part of `send` that was forced.
+    /// The part of `send` that was sent despite a lack of tokens, because a quorum needed it.
     pub(crate) forced: u64,
 }
 
-/// The reason for sending on a stream without tokens.
+/// The reason for sending entries to a follower although its store has no tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Force {
-    /// Prevents a send queue from forming in this round, because the quorum needs this follower.
+    /// Send the new entries, so that no backlog forms, because the quorum needs this follower.
     Deny,
-    /// Flushes the existing send queue until it is empty.
+    /// Send the follower's existing backlog until it is empty.
     Flush,
 }
 
@@ -48,17 +49,20 @@ pub(crate) enum Force {
 /// ```
 #[derive(Clone, Debug)]
 pub(crate) struct Stream {
-    /// The first entry that was not sent: the queue is `[from, next)`.
+    /// The first entry that was not sent. The backlog of unsent entries is `[from, next)`.
     pub(crate) from: LogIndex,
-    /// Entries before this index predate the stream and hold no evaluation tokens.
+    /// Entries before this index were in the log before replication to this follower began, and hold no
+    /// evaluation (proposal) tokens.
     pub(crate) initial: LogIndex,
-    /// Elastic evaluation tokens held for the queue.
+    /// Evaluation (proposal) tokens held for the backlog. They count as elastic, because a backlog is sent at
+    /// background priority.
     pub(crate) queued: u64,
-    /// Evaluation tokens held for this round's unsent entries, by their original class.
+    /// Evaluation (proposal) tokens held for newly appended entries that are not yet sent, by their original
+    /// priority class.
     pub(crate) fresh: Bytes,
-    /// Appends that were sent but not admitted, in increasing index order.
+    /// Appends that were sent but that the follower has not yet reported as admitted, in index order.
     pub(crate) sent: PerClass<VecDeque<Sent>>,
-    /// Elastic send tokens granted to the send queue and not yet used.
+    /// Send tokens that were granted to the backlog and are not yet used.
     pub(crate) granted: u64,
     pub(crate) force: Option<Force>,
 }
@@ -66,16 +70,17 @@ pub(crate) struct Stream {
 /// The token cost of sending a range of the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Cost {
-    /// Bytes from the send queue, which are sent at elastic priority.
+    /// Bytes from the follower's backlog, which are sent at elastic (background) priority.
     pub(crate) waited: u64,
-    /// Bytes of this round's entries, by class.
+    /// Bytes of newly appended entries, by priority class.
     pub(crate) fresh: Bytes,
-    /// The evaluation tokens of these entries, by the class in which they are held.
+    /// The evaluation (proposal) tokens that these entries hold, by priority class.
     pub(crate) eval: Bytes,
 }
 
 impl Stream {
-    /// Creates a stream that starts at `from`. Entries from `initial` on will hold evaluation tokens.
+    /// Creates the state for a follower whose next entry is `from`. Only entries from `initial` on will hold
+    /// evaluation (proposal) tokens.
     pub(crate) fn new(from: LogIndex, initial: LogIndex) -> Self {
         Self {
             from,
@@ -88,8 +93,8 @@ impl Stream {
         }
     }
 
-    /// Removes `range`, which starts at `from`, from the send queue and returns its cost. `fresh` holds this round's
-    /// entries, which are the last in the log.
+    /// Removes `range`, which starts at `self.from`, from the unsent entries and returns its token cost.
+    /// `fresh` holds the newly appended entries, which are the last in the log.
     pub(crate) fn take(
         &mut self,
         range: Range<LogIndex>,
@@ -104,7 +109,8 @@ impl Stream {
             let without = self.initial.clamp(range.start, old_end).0 - range.start.0;
             let with = old_end.0 - range.start.0 - without;
             let queue = fresh_start.0.saturating_sub(range.start.max(self.initial).0);
-            // Individual sizes are not stored. Charge the mean per entry, and the remainder for the last one.
+            // The backlog does not store each entry's size. Use the mean per entry, and give the last entry
+            // whatever remains.
             let eval = if with == queue { self.queued } else { share(self.queued, with, queue) };
             self.queued -= eval;
             cost.waited = eval.saturating_add(without.saturating_mul(mean_bytes));
@@ -148,7 +154,7 @@ impl Stream {
         held
     }
 
-    /// Returns all tokens that the stream holds, except its grant.
+    /// Returns all tokens held for this follower, except those in `granted`.
     pub(crate) fn held(&self) -> Held {
         let mut held = Held { eval: self.fresh, ..Held::default() };
         held.eval.elastic += self.queued;
@@ -183,7 +189,8 @@ mod tests {
 
     #[test]
     fn a_queue_is_taken_in_parts_and_nothing_is_lost() {
-        // Entries 5 to 9 predate the stream, 10 to 12 are queued with 100 bytes, and 13 and 14 are new.
+        // Entries 5 to 9 were in the log before replication began, 10 to 12 are the backlog with 100 bytes,
+        // and 13 and 14 are newly appended.
         let mut stream = Stream::new(LogIndex(5), LogIndex(10));
         stream.queued = 100;
         stream.fresh = Bytes { regular: 7, elastic: 9 };

@@ -3,25 +3,25 @@
 //! A mean hides the effect of overload: it barely moves if one request in fifty waits behind a large response. This
 //! module instead tracks a bound near the p99 latency. Requests above the bound count as slow.
 
-/// Minimum fraction of requests above the bound. It is typically 1 %, because the bound falls ever faster while no
-/// request exceeds it.
+/// Minimum fraction of requests that exceed the tail-latency estimate. The actual fraction is typically 1 %,
+/// because the estimate falls ever faster while no request exceeds it.
 const SLOW_FRACTION_MIN: f64 = 0.005;
-/// Acceleration of the bound's fall, for each slow request that was expected but did not occur.
+/// How much faster the tail-latency estimate falls for each slow request that was expected but did not occur.
 const FALL_ACCELERATION: f64 = 4.0;
-/// Change of the bound per slow request, as a natural logarithm.
+/// Each slow request raises the logarithm of the tail-latency estimate by this much.
 const STEP: f64 = 0.15;
-/// Maximum change of the bound per update, as a natural logarithm.
+/// Maximum change per update of the logarithm of the tail-latency estimate.
 const STEP_MAX: f64 = 0.4;
-/// Approximate number of requests in the moving average.
+/// Approximate number of requests in the moving average of the latency.
 const MEAN_SAMPLES: f64 = 100.0;
-/// The bound is at least this multiple of the mean, plus `SLACK_MICROS`. With uniform latencies, the slightest noise
-/// would otherwise exceed it.
+/// The tail-latency estimate is at least this multiple of the mean latency, plus `SLACK_MICROS`. With uniform
+/// latencies, the slightest noise would otherwise exceed it.
 const BOUND_FACTOR_MIN: f64 = 1.5;
 const SLACK_MICROS: f64 = 100.0;
-/// The initial bound, as a multiple of the mean.
+/// The initial tail-latency estimate, as a multiple of the mean latency.
 const BOUND_FACTOR_INITIAL: f64 = 4.0;
-/// The maximum bound, as a multiple of the mean. A store's first requests can be a hundred times slower than later
-/// ones.
+/// The maximum tail-latency estimate, as a multiple of the mean latency. A store's first requests can be a
+/// hundred times slower than later ones.
 const BOUND_FACTOR_MAX: f64 = 16.0;
 
 /// The current estimate. Times are in microseconds.
@@ -29,8 +29,8 @@ const BOUND_FACTOR_MAX: f64 = 16.0;
 struct Estimate {
     mean: f64,
     bound: f64,
-    /// Requests since the last slow one. The bound falls faster as this grows, because the estimate from a store's
-    /// first seconds is far too high.
+    /// Requests since the last slow one. The estimate falls faster as this grows, because the value from a
+    /// store's first seconds is far too high.
     within: f64,
 }
 
@@ -58,13 +58,13 @@ impl TailLatency {
         };
         let before = *mean;
         *mean += (lately - *mean) * (count / MEAN_SAMPLES).min(1.0) * weight;
-        // Scale the bound with the mean. Otherwise it would stay too high for many seconds after a busy period, and no
-        // tenant would be throttled.
+        // Scale the tail estimate with the mean latency. Otherwise it would stay too high for many seconds
+        // after a busy period, and no tenant would be throttled.
         *bound *= ((*mean + SLACK_MICROS) / (before + SLACK_MICROS)).powf(weight);
         *within = if slow > 0 { 0.0 } else { *within + count * weight };
         let falls = SLOW_FRACTION_MIN * count * (1.0 + FALL_ACCELERATION * SLOW_FRACTION_MIN * *within);
         *bound *= (STEP * (slow as f64 - falls) * weight).clamp(-STEP_MAX, STEP_MAX).exp();
-        // Keep the bound above its effective minimum, or it would take long to rise again.
+        // Clamp the estimate. If it fell far below its minimum, it would take long to rise again.
         *bound = bound.min(BOUND_FACTOR_MAX * *mean).max(BOUND_FACTOR_MIN * *mean + SLACK_MICROS);
     }
 }
@@ -73,7 +73,7 @@ impl TailLatency {
 mod tests {
     use super::*;
 
-    /// Returns the bound after requests of 1 ms, of which one in `every` takes 5 ms.
+    /// Returns the tail-latency estimate after requests of 1 ms, of which one in `every` takes 5 ms.
     fn bound_after(every: u64) -> f64 {
         let mut tail = TailLatency::default();
         for n in 0..20_000 {

@@ -22,70 +22,81 @@ use pontoon_raft_core::types::GroupId;
 
 use crate::tail_latency::TailLatency;
 
-/// A tenant is heavy if its load exceeds this multiple of the other tenants' mean load.
+/// A tenant is heavy if its load (mean requests in flight) exceeds this multiple of the other tenants' mean
+/// load.
 const HEAVY_LOAD_FACTOR: f64 = 4.0;
-/// Minimum load of a heavy tenant, per unit of weight.
+/// Minimum load (mean requests in flight) of a heavy tenant, per unit of weight.
 const HEAVY_LOAD_MIN: f64 = 0.1;
-/// Factor on the time spent sending large responses, when classifying a tenant. That time is all work, whereas a
-/// request mostly waits.
+/// Weight of the time spent sending large responses when deciding whether a tenant is heavy. That time is all
+/// CPU work, whereas a request's latency is mostly waiting.
 const SEND_TIME_FACTOR: u64 = 3;
-/// A tenant is dropped when the moving average of its load falls below this.
+/// A tenant is no longer tracked when the moving average of its load falls below this.
 const TRACKED_LOAD_MIN: f64 = 0.001;
 /// Minimum concurrency limit, per unit of weight.
 const LIMIT_MIN: f64 = 0.005;
 /// Maximum concurrency limit; a higher one would have no effect.
 const LIMIT_MAX: f64 = 64.0;
-/// The initial limit, as a fraction of the heaviest tenant's load.
+/// The concurrency limit when throttling starts, as a fraction of the heaviest tenant's load.
 const INITIAL_LIMIT_FRACTION: f64 = 0.05;
-/// Maximum initial limit. A limit that starts too low costs heavy tenants a few seconds, but one that starts too high
-/// is corrected only by slow requests of light tenants.
+/// Maximum concurrency limit when throttling starts. A limit that starts too low costs heavy tenants a few
+/// seconds, but one that starts too high is corrected only after more requests of light tenants have been
+/// slow.
 const INITIAL_LIMIT_MAX: f64 = 0.25;
-/// Decrease of the limit per slow request of a light tenant, as a natural logarithm. `STEP_MORE` is added in proportion
-/// to the fraction of slow requests.
+/// Each slow request of a light tenant lowers the logarithm of the concurrency limit by this much.
+/// `STEP_MORE` is added in proportion to the fraction of slow requests.
 const STEP: f64 = 0.2;
 const STEP_MORE: f64 = 0.5;
-/// Factor on the decrease in the first `STEEP_INTERVALS` intervals of throttling. Every slow request during the descent shows
-/// in a light tenant's p99.
+/// The concurrency limit falls this many times faster in the first `STEEP_INTERVALS` intervals of throttling,
+/// because every slow request during that descent shows in a light tenant's p99.
 const STEEP_FACTOR: f64 = 4.0;
 const STEEP_INTERVALS: u32 = 20;
 /// A request faster than this is never slow, in microseconds.
 const SLOW_MICROS_MIN: f64 = 2000.0;
-/// Fraction of slow requests at which the limit stays constant.
+/// Fraction of slow requests among light tenants at which the concurrency limit stays constant.
 const SLOW_FRACTION_TARGET: f64 = 0.012;
-/// Maximum number of requests counted per interval. `DECREASE_MAX` and `INCREASE_MAX` bound the limit's change per interval. On a store
-/// that serves thousands of requests, one hiccup makes a hundred of them slow.
+/// Maximum number of requests counted per sampling interval, because on a store that serves thousands of
+/// requests, one hiccup makes a hundred of them slow. `DECREASE_MAX` and `INCREASE_MAX` bound the limit's
+/// change per interval.
 const COUNTED_MAX: f64 = 8.0;
 const DECREASE_MAX: f64 = 0.5;
 const INCREASE_MAX: f64 = 1.05;
-/// Throttling starts after this many slow requests in excess of the fraction `TOLERATED_SLOW_FRACTION`.
+/// Throttling starts once light tenants have had this many more slow requests than `TOLERATED_SLOW_FRACTION`
+/// allows.
 const EXCESS_SLOW_REQUESTS_MIN: f64 = 2.0;
 const TOLERATED_SLOW_FRACTION: f64 = 0.05;
-/// Maximum number of intervals until a peer reports that it has a heavy tenant.
+/// Maximum delay, in sampling intervals, until a peer store's report of a heavy tenant arrives.
 const PEER_REPORT_DELAY_INTERVALS: u32 = 10;
-/// A peer's report of a heavy tenant expires after this many intervals.
+/// A peer store's report of a heavy tenant expires after this many sampling intervals.
 const PEER_REPORT_TTL_INTERVALS: u32 = 20;
-/// Number of requests in the per-request moving averages. `SMOOTHING` is the smoothing factor of the per-interval ones.
+/// Number of requests that the per-request moving averages cover. `SMOOTHING` is the factor of the
+/// per-interval averages.
 const AVERAGE_REQUESTS: f64 = 16.0;
 const SMOOTHING: f64 = 0.2;
 /// Smoothing factor of the slow moving average of the heaviest tenant's load.
 const SLOW_SMOOTHING: f64 = 0.02;
-/// Factor on the learning rate of the baseline while a heavy tenant is active.
+/// While a heavy tenant is active, updates of the baseline latency are scaled by this factor, so that the
+/// slowdown does not become the baseline.
 const LOADED_LEARNING_RATE: f64 = 1.0 / 32.0;
-/// A heavy tenant counts as gone after this many intervals without a request.
+/// A heavy tenant counts as gone after this many sampling intervals without a request.
 const HEAVY_IDLE_INTERVALS_MAX: u32 = 5;
-/// Replaces `HEAVY_IDLE_INTERVALS_MAX` while a tenant is throttled, because that tenant may pause for over a second.
+/// Replaces `HEAVY_IDLE_INTERVALS_MAX` while a tenant is throttled, because throttling can pause it for over
+/// a second.
 const THROTTLED_IDLE_INTERVALS_MAX: u32 = 15;
-/// After this many intervals without requests from light tenants, the limit starts to rise.
+/// After this many sampling intervals without requests from light tenants, the concurrency limit starts to
+/// rise.
 const LIGHT_IDLE_INTERVALS_MAX: u32 = 10;
-/// After this many intervals at the minimum limit, the light tenants' latency becomes the baseline.
+/// After this many sampling intervals at the minimum concurrency limit, the light tenants' current latency
+/// becomes their new baseline.
 const REBASELINE_INTERVALS: u32 = 300;
-/// A tenant's limit is removed after this many intervals below half of it.
+/// A tenant's concurrency limit is removed after it has used less than half of it for this many sampling
+/// intervals.
 const UNDERUSED_INTERVALS_MAX: u32 = 100;
-/// Throttling is suspended after this many intervals in which the minimum limit did not reduce the fraction of slow
-/// requests below `INEFFECTIVE_RATIO` times its peak.
+/// Throttling is suspended after this many sampling intervals in which even the minimum limit did not reduce
+/// the fraction of slow requests below `INEFFECTIVE_RATIO` times its peak.
 const INEFFECTIVE_INTERVALS_MAX: u32 = 20;
 const INEFFECTIVE_RATIO: f64 = 0.9;
-/// Length of the suspension, in intervals. It ends early if the light tenants' latency rises by the factor `RESUME_LATENCY_FACTOR`.
+/// Ineffective throttling is suspended for this many sampling intervals. It resumes early if the light
+/// tenants' latency rises by `RESUME_LATENCY_FACTOR`.
 const SUSPENSION_INTERVALS: u32 = 300;
 const RESUME_LATENCY_FACTOR: f64 = 1.5;
 
@@ -107,7 +118,7 @@ pub struct Part {
     pub sent_micros: u64,
 }
 
-/// Latency statistics of a store's light tenants.
+/// Latency statistics of a store's light tenants, which are those with few requests in flight.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[deprecated(note = "this throttle starves busy tenants; use `fair::Scheduler`")]
 pub struct Waits {
@@ -135,15 +146,17 @@ pub struct Shares {
     held: BTreeMap<GroupId, Throttled>,
     /// Moving average of the heaviest tenant's load, per unit of weight.
     most: f64,
-    /// Like `most`, but averaged over seconds, because a throttled tenant is served only intermittently.
+    /// Like `most`, the heaviest tenant's load, but averaged over seconds, because a throttled tenant is
+    /// served only intermittently.
     uses: f64,
     /// Recent fraction of slow requests among light tenants. `slow_most` is its peak since throttling began.
     slow: f64,
     slow_most: f64,
-    /// Accumulated excess of slow requests while no tenant is throttled.
+    /// The number of slow requests beyond the tolerated fraction, accumulated while no tenant is throttled.
+    /// Throttling starts when it is high enough.
     evidence: f64,
-    /// Consecutive intervals without requests from light tenants (`light_idle`), with the limit underused (`underused`), and in
-    /// which the minimum limit did not help (`ineffective`).
+    /// Consecutive sampling intervals without requests from light tenants. The next fields count the
+    /// intervals with the limit underused, and those in which the minimum limit did not help.
     light_idle: u32,
     underused: u32,
     ineffective: u32,
@@ -151,7 +164,8 @@ pub struct Shares {
     age: u32,
     /// Consecutive intervals at or near the minimum limit.
     least: u32,
-    /// Remaining intervals without a heavy tenant until the light tenants count as undisturbed.
+    /// Number of further intervals without a heavy tenant before the light tenants' latency counts as
+    /// unaffected by one.
     disturbed: u32,
     /// Remaining intervals for which throttling is suspended.
     suspended_for: u32,
@@ -165,7 +179,8 @@ pub struct Shares {
     is_anybody_large: bool,
     /// Remaining intervals for which a peer's report of a heavy tenant is valid.
     large_elsewhere: u32,
-    /// Two earlier baselines. A peer's report of a heavy tenant arrives late, so the baseline is then rolled back.
+    /// Two earlier values of the baseline latency. A peer's report of a heavy tenant arrives late, so the
+    /// baseline is then rolled back to before that tenant's load.
     tails: [TailLatency; 2],
     passes: u32,
 }
@@ -266,8 +281,8 @@ impl Shares {
         };
         self.waits = Waits { tenants: here.tenants, ..self.waits.and(here) };
         let seen = here.and(elsewhere);
-        // A tenant that has just started a burst is not yet heavy by its moving average. A single slow request does not
-        // count.
+        // Also detect a tenant that has just started a burst, whose moving average is still low. A single
+        // slow request does not count as a burst.
         let sum_now = parts.iter().map(size).sum::<f64>() + self.elsewhere;
         let begins =
             |part: &Part| (part.requests > 1 || part.sent_micros > 0) && stands_out(size(part), sum_now);
@@ -330,7 +345,8 @@ impl Shares {
         told
     }
 
-    /// Updates the moving averages. Only this store's own requests update its baseline.
+    /// Updates the moving averages. Only requests on this store update the baseline latency, not those that
+    /// peers report.
     fn learn(&mut self, here: Waits, seen: Waits, beside_large: bool) {
         let Waits { requests, micros, slow, .. } = seen;
         if requests == 0 {
@@ -338,8 +354,8 @@ impl Shares {
             return;
         }
         self.light_idle = 0;
-        // Latency that persists at the minimum limit has another cause. Accept it as the baseline, or throttling would
-        // never end.
+        // Latency that persists even at the minimum concurrency limit has another cause. Accept it as the
+        // baseline, or throttling would never end.
         let is_usual = self.pace.is_none() || self.least >= REBASELINE_INTERVALS || !beside_large;
         if here.requests > 0 && is_usual {
             let disturbed = self.suspended_for == 0
@@ -354,7 +370,7 @@ impl Shares {
         self.slow += (slow as f64 / count - self.slow) * (count / AVERAGE_REQUESTS).min(1.0);
     }
 
-    /// Returns the initial limit if throttling should start now.
+    /// Returns the initial concurrency limit if throttling should start now.
     fn begin(&mut self, seen: Waits, are_there: bool) -> Option<f64> {
         let evidence = self.evidence + seen.slow_beyond(TOLERATED_SLOW_FRACTION);
         self.evidence = if self.disturbed > 0 { evidence.max(0.0) } else { 0.0 };
@@ -366,7 +382,7 @@ impl Shares {
         Some((self.most * INITIAL_LIMIT_FRACTION).clamp(LIMIT_MIN, INITIAL_LIMIT_MAX))
     }
 
-    /// Returns the next limit, or `None` to stop throttling.
+    /// Returns the next concurrency limit, or `None` to stop throttling.
     fn next_limit(&mut self, before: f64, seen: Waits) -> Option<f64> {
         self.age = self.age.saturating_add(1);
         let change = if seen.requests > 0 {
@@ -381,7 +397,8 @@ impl Shares {
         } else {
             1.0
         };
-        // An unused limit must not grow, or a burst that resumes after a pause would be unlimited.
+        // A limit that is not being used must not grow, or a burst that resumes after a pause would be
+        // unlimited.
         let grows = before < 4.0 * self.most;
         let pace = if change < 1.0 || grows { (before * change).clamp(LIMIT_MIN, LIMIT_MAX) } else { before };
         self.least = if pace > 2.0 * LIMIT_MIN { 0 } else { self.least + 1 };

@@ -1,4 +1,5 @@
-//! An adaptive window that limits the proposals in flight to one store, based on that store's admission rate.
+//! An adaptive window that limits the proposals in flight to one store, based on that store's admission rate:
+//! how fast it makes entries durable and applies them.
 //!
 //! The configured pool limit suits a fast, distant store. For a store that admits 1 MiB/s it amounts to many seconds of
 //! data, so commands would complete long after their callers timed out. The evaluation pool therefore has a *window*
@@ -8,14 +9,16 @@
 
 use crate::limits::POOL_BYTES_MAX;
 
-/// Target time from proposal to admission, in milliseconds. If it is shorter than the round-trip or sync time,
-/// throughput drops. If it is too long, commands to a slow quorum complete too late to be useful.
+/// Target time from a proposal until the follower reports it as admitted, in milliseconds. If it is shorter
+/// than the round-trip or sync time, throughput drops. If it is too long, commands to a slow quorum complete
+/// too late to be useful.
 pub(crate) const TARGET_MS: u64 = 500;
 /// Minimum window, in bytes. It holds a few large entries, which is enough to measure the store's rate.
 pub(crate) const WINDOW_BYTES_MIN: u64 = 512 << 10;
-/// Maximum window; no pool limit exceeds it.
+/// Maximum window. It equals the largest configurable token pool, so at this size the window has no effect.
 pub(crate) const WINDOW_BYTES_MAX: u64 = POOL_BYTES_MAX;
-/// Sampling interval, in milliseconds. It is longer than the time between two admission reports under load.
+/// Sampling interval, in milliseconds. It is longer than the time between two flow-control reports from a
+/// follower under load.
 const INTERVAL_MS: u64 = 250;
 /// Number of intervals kept. The window uses their highest rate, so a short stall does not shrink it.
 const INTERVALS_KEPT: usize = 4;
@@ -24,7 +27,8 @@ const INTERVALS_KEPT: usize = 4;
 #[derive(Clone, Debug)]
 pub(crate) struct Window {
     bytes: u64,
-    /// Ring buffer of recent intervals: the bytes that each one's rate would admit in [`TARGET_MS`].
+    /// Ring buffer with one value per recent sampling interval: the bytes that the store would ingest in
+    /// [`TARGET_MS`] at that interval's rate.
     fits: [u64; INTERVALS_KEPT],
     /// Index of the oldest element of `fits`.
     at: usize,
@@ -45,12 +49,13 @@ impl Window {
         self.bytes
     }
 
-    /// Records admitted bytes.
+    /// Records bytes that the store has reported as admitted.
     pub(crate) const fn admitted(&mut self, bytes: u64) {
         self.admitted = self.admitted.saturating_add(bytes);
     }
 
-    /// Updates the window at `now`, with `in_flight` bytes sent but not admitted. Returns whether the window grew.
+    /// Updates the window at `now`. `in_flight` is the number of bytes that were sent but not yet reported as
+    /// admitted. Returns whether the window grew.
     pub(crate) fn pass(&mut self, now: u64, in_flight: u64) -> bool {
         let passed = now.saturating_sub(self.since);
         if passed < INTERVAL_MS {
@@ -63,7 +68,8 @@ impl Window {
         self.at = (self.at + 1) % INTERVALS_KEPT;
         let before = self.bytes;
         let best = self.fits.into_iter().max().unwrap_or(0);
-        // Grow while the delay is below half the target, which leaves headroom for bursts. Above that, follow the rate.
+        // Grow the window while the queueing delay is below half the target, which leaves headroom for
+        // bursts. Above that, size it by the measured rate.
         let quick = in_flight.saturating_mul(2) <= fits;
         let bytes = match in_flight {
             _ if quick => before.saturating_mul(2).max(best),
@@ -89,7 +95,7 @@ mod tests {
         /// Send time and remaining bytes of each message in flight.
         in_flight: std::collections::VecDeque<(u64, u64)>,
         admitted: u64,
-        /// Longest time from send to admission in the last `simulate`, in milliseconds.
+        /// Longest time that a message was in flight during the last `simulate` call, in milliseconds.
         longest_ms: u64,
     }
 

@@ -1,4 +1,4 @@
-//! Tests of the conditions under which elastic work waits.
+//! Tests of the conditions under which elastic (background) work waits.
 
 use pontoon_flow::{Class, Controller, EntryCost, FollowerState, Limits, Mode, Pools, Verdict, check};
 use pontoon_raft_core::types::{Configuration, GroupId, LogIndex, ReplicaId, StoreId, Term};
@@ -7,7 +7,8 @@ const fn replica(store: u64) -> ReplicaId {
     ReplicaId { store: StoreId(store), number: 1 }
 }
 
-/// A store that responds but makes nothing durable does not count as live.
+/// Background work waits for the slowest live replica. A store that responds but makes nothing durable does
+/// not count as live.
 #[test]
 fn elastic_work_waits_for_a_slow_store_and_not_for_one_whose_disk_hangs() {
     let limits = Limits { elastic_bytes: 1 << 20, ..Limits::default() };
@@ -52,8 +53,8 @@ fn elastic_work_waits_for_a_slow_store_and_not_for_one_whose_disk_hangs() {
     assert!(pools.is_full() && pools.unaccounted() == 0);
 }
 
-/// Catch-up traffic that is exempt from the rate limit must not be charged to it. One GiB would otherwise block elastic
-/// commands for 15 minutes. Seed 2 of the simulation covers this with 100,000 events.
+/// Catch-up traffic that is exempt from the rate limit must not be charged to it. One GiB would otherwise
+/// block background commands for 15 minutes. Seed 2 of the simulation covers this with 100,000 events.
 #[test]
 fn unthrottled_catch_up_is_not_charged_to_elastic_commands() {
     let mut pools = Pools::new(Mode::ElasticOnly, Limits::default());

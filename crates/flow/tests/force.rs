@@ -1,5 +1,5 @@
-//! Many groups lose their second voter while the third has a send queue. The leader forces entries for the quorum,
-//! within one cap for all groups.
+//! Many groups lose their second voter while the third has a backlog. The leader sends that backlog without
+//! tokens, because the quorum needs it, but within one cap for all groups.
 
 use pontoon_flow::{Admitted, Controller, EntryCost, FollowerState, Limits, Mode, PerClass, Pools, check};
 use pontoon_raft_core::types::{Configuration, GroupId, LogIndex, ReplicaId, StoreId, Term};
@@ -61,7 +61,7 @@ fn flushing_by_force_has_one_cap_for_all_groups() {
         }
         check(&pools, groups.iter().map(|group| &group.controller)).expect("the invariants hold");
         pools.take_wakes();
-        // Store 3 admits a few entries of a few groups.
+        // Store 3 reports a few entries of a few groups as admitted, which returns their tokens.
         for group in groups.iter_mut().filter(|group| group.admitted < group.sent).take(20) {
             group.admitted = (group.admitted + 2).min(group.sent);
             let upto = PerClass { regular: LogIndex(group.admitted), elastic: LogIndex(group.admitted) };

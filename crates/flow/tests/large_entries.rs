@@ -1,4 +1,5 @@
-//! Catch-up respects the elastic rate limit even if single entries are larger than a grant.
+//! A follower's catch-up respects the rate limit for background work, even if single entries are larger than
+//! the tokens granted at once.
 
 use pontoon_flow::{Admitted, Controller, EntryCost, FollowerState, Limits, Mode, PerClass, Pools};
 use pontoon_raft_core::types::{Configuration, GroupId, LogIndex, ReplicaId, StoreId, Term};
@@ -11,8 +12,9 @@ const fn replica(store: u64) -> ReplicaId {
     ReplicaId { store: StoreId(store), number: 1 }
 }
 
-/// Bytes sent beyond a grant must be charged, and the backlog must not be sized by the small entries written recently.
-/// Otherwise a rejoining store receives many times the rate limit.
+/// Bytes sent beyond the granted tokens must count against the rate limit, and the backlog's size must not be
+/// estimated from the small entries written recently. Otherwise a rejoining store receives many times the
+/// rate limit.
 #[test]
 fn bytes_beyond_a_grant_are_charged_to_the_rate_limit() {
     let mut pools = Pools::new(Mode::All, Limits::default());

@@ -1,5 +1,5 @@
-//! Tests on a virtual clock: many groups whose two followers are both too slow, and the removal of a replica with a
-//! send queue.
+//! Tests on a virtual clock: many groups whose two followers are both too slow, and the removal of a replica
+//! that has a backlog.
 
 use std::collections::VecDeque;
 
@@ -76,7 +76,8 @@ impl Group {
     }
 }
 
-/// Lets a store process one step's worth of its backlog and report its admissions.
+/// Lets a store process one time step's worth of its received appends, and report them to their leaders as
+/// admitted.
 fn work(groups: &mut [Group], pools: &mut Pools, now: u64, n: usize, backlog: &mut Backlog, left: &mut u64) {
     while let Some((at, upto)) = backlog[n].front().copied() {
         let group = &mut groups[at];
@@ -101,13 +102,13 @@ fn a_slow_quorum_sets_the_rate_and_every_group_gets_its_share() {
     slow_quorum(8 << 20, 20_000);
 }
 
-/// A quorum so slow that the pool limit amounts to many seconds of data.
+/// The quorum is so slow that a full token pool would amount to many seconds of data.
 #[test]
 fn the_delay_at_a_very_slow_quorum_is_bounded() {
     slow_quorum(1 << 20, 60_000);
 }
 
-/// Runs the test with two follower stores that each admit `rate` bytes per second.
+/// Runs the test with two follower stores that each process `rate` bytes per second.
 fn slow_quorum(rate: u64, length_ms: u64) {
     let limits = Limits::default();
     let mut pools = Pools::new(Mode::All, limits);
@@ -154,7 +155,8 @@ fn slow_quorum(rate: u64, length_ms: u64) {
     let (sum, squares) = done.iter().fold((0.0, 0.0), |(s, q), n| (s + *n as f64, q + (*n as f64).powi(2)));
     let fairness = sum * sum / (done.len() as f64 * squares);
     assert!(fairness > 0.9, "Jain's index is {fairness}: {done:?}");
-    // Per follower: the token limit, one group's round of debt, the forced cap and one more round.
+    // The bound on bytes in flight per follower is the sum of the token limit, one round of overdraft by one
+    // group, the cap on forced sends, and one more round.
     let round = 100 * ENTRY_BYTES;
     let most = 2 * (limits.regular_bytes + limits.forced_bytes + 2 * round);
     assert!(under_way <= most, "{under_way} bytes are under way");
@@ -162,14 +164,14 @@ fn slow_quorum(rate: u64, length_ms: u64) {
     assert!(late <= rate + round, "{late} bytes are under way to a store that takes {rate} a second");
 }
 
-/// Removing a replica from the configuration returns its tokens, even if it has a send queue.
+/// Removing a replica from the configuration returns its tokens, even if it has a backlog.
 #[test]
 fn a_replica_that_is_removed_holds_nothing() {
     let limits = Limits { regular_bytes: 1 << 20, elastic_bytes: 1 << 20, forced_bytes: 1 << 20 };
     let mut pools = Pools::new(Mode::All, limits);
     let mut group = Group::new(1, &mut pools);
     let mut backlog = Backlog::default();
-    // The second follower admits nothing: its tokens are used up, and a queue forms.
+    // The second follower reports no progress, so its tokens are used up and a backlog forms.
     for round in 0..20 {
         group.waiting = 32;
         group.look(&mut pools, round, 0, &mut backlog);

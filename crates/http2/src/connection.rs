@@ -32,7 +32,8 @@ const IO_CALLS_PER_POLL: usize = 4;
 /// An empty buffer with a larger capacity is freed.
 const KEPT_BYTES_MAX: usize = 4 << 10;
 
-/// The header cache: the most distinct header lists, and the size limit of each.
+/// Maximum number of distinct request header lists in a connection's header cache. The next constant limits
+/// the size of each.
 const HEADS_MAX: usize = 8;
 const HEAD_BYTES_MAX: usize = 2 << 10;
 
@@ -60,9 +61,9 @@ pub trait Handler {
 /// The parts of a request that are not shared through the header cache.
 #[derive(Debug)]
 pub struct Request {
-    /// Its `grpc-timeout`.
+    /// The value of the request's `grpc-timeout` header.
     pub timeout: Option<HeaderValue>,
-    /// Its body.
+    /// The request body.
     pub body: Incoming,
 }
 
@@ -144,7 +145,7 @@ where
             poll_fn(|cx| connection.poll_write(cx)).await?;
             connection.io.shutdown().await
         };
-        // The client may be gone.
+        // Ignore errors, because the client may already be gone.
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, final_flush).await;
     }
     ended
@@ -168,7 +169,7 @@ struct Connection<Io, H: Handler> {
     shared: Shared,
     /// The header cache, newest first.
     heads: VecDeque<CachedHead<H::Head>>,
-    /// An empty buffer that is swapped with the session's.
+    /// An empty buffer for new requests. It is swapped with the session's, so that neither side allocates.
     arrivals: Arrivals,
     running: FuturesUnordered<Abortable<CatchUnwind<AssertUnwindSafe<BoxFuture<'static, ()>>>>>,
     writing: Vec<u8>,
@@ -205,7 +206,8 @@ impl<Io: AsyncRead + AsyncWrite + Unpin, H: Handler> Connection<Io, H> {
             return Poll::Ready(Ok(()));
         }
         while let Poll::Ready(Some(_)) = self.running.poll_next_unpin(cx) {}
-        // The calls may have used up the task's cooperative budget. Their responses should not wait for the next poll.
+        // The request handlers may have used up the task's tokio cooperative budget. Write their responses
+        // anyway, instead of waiting for the next poll.
         let written = tokio::task::unconstrained(poll_fn(|cx| self.poll_write(cx))).poll_unpin(cx)?;
         let (is_over, is_output_full) = self.shared.with(|session| {
             if written.is_ready() {
@@ -280,7 +282,7 @@ impl<Io: AsyncRead + AsyncWrite + Unpin, H: Handler> Connection<Io, H> {
         Some(head)
     }
 
-    /// Ready when all is written.
+    /// Writes the pending output. Ready when all of it is written.
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         for _ in 0..IO_CALLS_PER_POLL {
             if self.written == self.writing.len() {

@@ -3,7 +3,7 @@
 use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{HeaderName, HeaderValue, Method, Request, Uri, Version};
 
-/// The only field of a gRPC call that differs from one call to the next.
+/// The name of the only header of a gRPC call that differs from one call to the next.
 pub(crate) const TIMEOUT: &[u8] = b"grpc-timeout";
 
 /// Returns whether a field is one of HTTP/1.1's connection-specific fields, which HTTP/2 forbids.
@@ -11,7 +11,8 @@ pub(crate) fn is_connection_specific(name: &[u8]) -> bool {
     matches!(name, b"connection" | b"keep-alive" | b"proxy-connection" | b"transfer-encoding" | b"upgrade")
 }
 
-/// Appends a field of less than 64 KiB in a form in which equal lists of fields are equal bytes.
+/// Appends a header field of less than 64 KiB to `fields`. The encoding is canonical, so equal header lists
+/// have equal bytes and can be looked up in a cache.
 pub(crate) fn put_field(fields: &mut Vec<u8>, name: &[u8], value: &[u8]) {
     for text in [name, value] {
         fields.extend_from_slice(&(text.len() as u16).to_le_bytes());
@@ -89,7 +90,7 @@ pub(crate) fn parse(mut fields: &[u8]) -> Option<Request<()>> {
 mod tests {
     use super::*;
 
-    /// Fields as `name=value`, with a space between them.
+    /// Parses a request from space-separated `name=value` header fields.
     fn parsed(said: &str) -> Option<Request<()>> {
         let mut fields = Vec::new();
         for (name, value) in said.split(' ').filter_map(|field| field.split_once('=')) {

@@ -9,7 +9,7 @@ use self::tables::STATIC;
 
 /// The default size of each side's dynamic table.
 const TABLE_BYTES: usize = 4096;
-/// The overhead that a field counts in addition to its name and value.
+/// The overhead that HPACK adds to a field's name and value when computing its size.
 pub(crate) const FIELD_BYTES: usize = 32;
 /// The limit on the decoded size of one block. A single encoded byte can expand to an entry as large as the table.
 const DECODED_BYTES_MAX: usize = 128 << 10;

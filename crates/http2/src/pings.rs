@@ -9,9 +9,10 @@
 
 use std::time::{Duration, Instant};
 
-/// As in etcd (`--grpc-keepalive-min-time`).
+/// The minimum interval between a client's pings, as in etcd (`--grpc-keepalive-min-time`).
 const INTERVAL_MIN: Duration = Duration::from_secs(5);
-/// As in gRPC. It tolerates jitter: a delayed ping may arrive shortly before the next one.
+/// The number of too-early pings that are tolerated, as in gRPC. It allows for jitter: a delayed ping may
+/// arrive shortly before the next one.
 const STRIKES_MAX: u32 = 2;
 
 #[derive(Debug, Default)]

@@ -19,9 +19,11 @@ use crate::hpack::{Decoder, Encoder};
 use crate::pings::PingPolicy;
 use crate::rules::Rules;
 
-/// The receive window of a stream. A value of 1.5 MiB fits without a round trip.
+/// The receive window of a stream. A request with etcd's largest value, 1.5 MiB, fits without waiting for a
+/// WINDOW_UPDATE.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
-/// Replenished on receipt: it limits the bytes in flight, not the bytes that are buffered.
+/// The receive window of the connection. It is replenished on receipt, so it limits the bytes in flight, not
+/// the bytes that are buffered.
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 /// The limit on a request's header list, as HTTP/2 counts it.
 const FIELDS_BYTES_MAX: usize = 16 << 10;
@@ -33,7 +35,7 @@ const SHUTDOWN_PING: [u8; 8] = *b"farewell";
 #[derive(Debug)]
 struct Window {
     left: usize,
-    /// Bytes that were consumed and not yet announced.
+    /// Bytes that were consumed but not yet returned to the client in a WINDOW_UPDATE.
     freed: usize,
 }
 
@@ -64,9 +66,9 @@ struct Stream {
     unread: Vec<u8>,
     window: Window,
     has_come_whole: bool,
-    /// The body bytes that `content-length` still announces.
+    /// The body bytes that are still expected according to `content-length`.
     expected_bytes: Option<u64>,
-    /// The handler still holds the body.
+    /// Whether the handler still holds the request body. If not, further data is discarded.
     is_read: bool,
     reader: Option<Waker>,
     /// Response bytes that are not framed yet.
@@ -74,7 +76,7 @@ struct Stream {
     /// The send window relative to [`Session::initial_window`], so that a change of that setting need not update each
     /// stream.
     credit: i64,
-    /// It is in [`Session::ready`].
+    /// Whether the stream is queued in [`Session::ready`].
     is_queued: bool,
     writer: Option<Waker>,
     /// Aborts the handler's future.
@@ -91,7 +93,7 @@ pub(crate) struct Arrivals {
 #[derive(Debug)]
 pub(crate) struct Arrival {
     pub(crate) stream: u32,
-    /// In [`Arrivals::fields`]; all but the timeout.
+    /// The position of the request's header fields in [`Arrivals::fields`]. They exclude `grpc-timeout`.
     pub(crate) fields: Range<usize>,
     pub(crate) timeout: Option<HeaderValue>,
 }
@@ -142,7 +144,7 @@ pub(crate) struct Session {
     /// Frames to be sent.
     out: Vec<u8>,
     encoder: Encoder,
-    /// The send window of the connection, and the initial one of a stream.
+    /// The send window of the connection. The next field is the initial send window of a stream.
     credit: i64,
     initial_window: i64,
     /// Streams with pending data, served round-robin.
@@ -241,7 +243,8 @@ impl Session {
         let mut stream = self.streams.remove(&id)?;
         self.release_unread(stream.unread.len());
         [stream.reader.take(), stream.writer.take()].into_iter().flatten().for_each(Waker::wake);
-        // A client that grants no window and resets the waiting streams would grow the queue without bound.
+        // Remove closed streams from the queue. Otherwise a client that grants no window and resets the
+        // waiting streams would grow it without bound.
         if self.ready.len() > 2 * self.streams.len() + 64 {
             self.ready.retain(|id| self.streams.contains_key(id));
         }

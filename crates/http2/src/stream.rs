@@ -129,7 +129,7 @@ impl Answer {
     pub async fn send<B: Body<Data = Bytes>>(self, response: Response<B>) {
         let (shared, id) = (&self.shared, self.id);
         let mut body = pin!({
-            // A stream may last for days, and need not keep its headers.
+            // Drop the response headers once they are sent, because a streaming response may last for days.
             let (head, body) = response.into_parts();
             shared.with(|session| session.send_head(id, head.status, &head.headers, body.is_end_stream()));
             body

@@ -7,11 +7,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// A remote operation counts as ended after this long without a report.
+/// An operation in another process counts as ended after this long without a progress report.
 pub const HEARD_WITHIN: Duration = Duration::from_secs(15);
-/// Maximum number of remote operations. It is bounded because any client of the store can report them.
+/// Maximum number of tracked operations in other processes. It is bounded because any client of the store can
+/// report them.
 const REMOTE_OPERATIONS_MAX: usize = 100;
-/// Maximum length of each text field of a remote operation, in characters.
+/// Maximum length of each text field in a progress report from another process, in characters.
 const TEXT_MAX: usize = 200;
 
 /// The progress of one operation.
@@ -47,7 +48,7 @@ struct Entry {
 struct All {
     next: u64,
     own: BTreeMap<u64, Entry>,
-    /// Remote operations, by the random id that their command chose.
+    /// Operations in other processes, by the random id that the CLI command chose.
     remote: BTreeMap<u64, Entry>,
 }
 
@@ -71,7 +72,7 @@ impl Works {
         Work { works: self.clone(), id }
     }
 
-    /// Records the progress of the remote operation `id`. `None` ends it.
+    /// Records the progress of the operation `id`, which runs in another process. `None` ends it.
     pub fn tell(&self, id: u64, state: Option<State>) {
         let now = Instant::now();
         let mut all = self.lock();

@@ -1,5 +1,6 @@
-//! At-most-once retries of a command, for the host on which the client waits. Decides when the host may forward the
-//! command to a leader, and when it may retry with the next leader under the same id.
+//! At-most-once retries of a command, for the host (the application that embeds Raft) on which the client
+//! waits. Decides when the host may forward the command to a leader, and when it may retry with the next
+//! leader under the same id.
 //!
 //! Three rules hold across any leader change, and also if the local replica is the leader:
 //! - A host forwards a command to the leader *of a specific term*, and the leader accepts it only during that term.
@@ -7,19 +8,20 @@
 //!   never will be (Leader Completeness, thesis 3.6.3).
 //! - A snapshot does not resolve an attempt, because the host cannot see which commands it contains.
 //!
-//! A command completes when an entry with its id is applied, whichever attempt appended it. The host must check for
-//! that before it calls [`Attempt::settled`]. Where ovsdb fails a command with "lost leadership" or "timeout", this
-//! module retries it. [`Attempt::heard`] interprets the status that another host returns.
+//! A command completes when an entry with its id is applied, whichever attempt appended it. The host must
+//! check for that before it calls [`Attempt::settled`]. Where Open vSwitch's ovsdb fails a command with "lost
+//! leadership" or "timeout", this module retries it. [`Attempt::heard`] interprets the status that another
+//! host returns.
 
 use crate::command_status::CommandStatus;
 use crate::types::Term;
 
-/// The host's next action after it receives a response about an attempt.
+/// What to do with a forwarded command after a response to one of its forwarding attempts has arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Heard {
-    /// Ignore the response: it belongs to another attempt.
+    /// Ignore the response: it belongs to an earlier forwarding attempt.
     Late,
-    /// Keep waiting: the leader has the command. The local log will provide the outcome and the reply.
+    /// Keep waiting: the leader has the command. Its result becomes known when the entry is applied locally.
     Wait,
     /// The attempt had no effect. The command may be forwarded again under the same id.
     HandOn,
@@ -27,17 +29,18 @@ pub enum Heard {
     End(CommandStatus),
 }
 
-/// The forwarding state of one command: the term of its in-flight attempt, if any.
+/// The forwarding state of one command: the term of the leader to which it is currently being forwarded, if
+/// any.
 ///
 /// ```
 /// use pontoon_raft_core::{Attempt, Term};
 ///
 /// let mut attempt = Attempt::default();
 /// attempt.forwarded(Term(3)); // To the leader of term 3, which may be this replica.
-/// assert!(!attempt.settled(Term(3))); // Its entry may still come.
-/// assert!(attempt.settled(Term(4))); // It did not come before an entry of term 4, so it never will.
-/// attempt.forwarded(Term(4)); // Again, under the same id.
-/// assert!(!attempt.refused(Term(3))); // A late answer to the first attempt says nothing about the second.
+/// assert!(!attempt.settled(Term(3))); // The command may still be applied.
+/// assert!(attempt.settled(Term(4))); // An entry of term 4 was applied first, so it never will be.
+/// attempt.forwarded(Term(4)); // Retry under the same id.
+/// assert!(!attempt.refused(Term(3))); // A late rejection of the first attempt does not affect the second.
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Attempt(Option<Term>);
@@ -80,7 +83,8 @@ impl Attempt {
             return Heard::Late;
         }
         match status {
-            // Only the local log decides success: the response may refer to an entry that is lost later.
+            // Only applying the entry locally proves success: the response may refer to an entry that a later
+            // leader overwrites.
             CommandStatus::InProgress | CommandStatus::Success => Heard::Wait,
             CommandStatus::NotLeader | CommandStatus::LostLeadership => {
                 self.0 = None;
@@ -107,8 +111,9 @@ impl Attempt {
         self.0.take_if(|attempt| *attempt < term).is_some()
     }
 
-    /// Whether an installed snapshot whose last entry has `term` may contain the command. If so, the outcome stays
-    /// unknown, because the host never sees the entries that the snapshot replaced.
+    /// Whether a snapshot that was just installed, whose last entry has `term`, may contain the command. If
+    /// so, the command's outcome stays unknown, because the entries that the snapshot covers are never
+    /// applied individually.
     #[must_use]
     pub fn skipped(self, term: Term) -> bool {
         self.0.is_some_and(|attempt| attempt <= term)
@@ -132,7 +137,7 @@ mod tests {
             assert_eq!((refused.refused(Term(term)), refused.is_in_flight()), (term == 3, term != 3));
             let mut settled = of(3);
             assert_eq!((settled.settled(Term(term)), settled.is_in_flight()), (term > 3, term <= 3));
-            // A snapshot that ends before the attempt's term cannot contain it.
+            // A snapshot that ends before the attempt's term cannot contain the command.
             assert_eq!(of(3).skipped(Term(term)), term >= 3);
         }
         let mut fresh = Attempt::default();
@@ -152,7 +157,8 @@ mod tests {
             // A command is retried only if it definitely was not executed.
             assert_eq!(heard == Heard::HandOn, !attempt.is_in_flight(), "{status}");
             assert!(heard != Heard::HandOn || status.executed() == Some(false), "{status}");
-            // `InProgress` and `Success` wait for the local log; a final status is passed through unchanged.
+            // For `InProgress` and `Success`, the caller keeps waiting for the entry to be applied. A final
+            // status is passed through unchanged.
             let waits = matches!(status, CommandStatus::InProgress | CommandStatus::Success);
             assert_eq!(heard == Heard::Wait, waits, "{status}");
             assert!(!matches!(heard, Heard::End(advance_clock) if advance_clock != status), "{status}");

@@ -16,7 +16,8 @@ pub(crate) struct Election {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct VoteResponse {
     pub(crate) granted: bool,
-    /// Set if the voter may have lost its log tail (`doubt.rs`). Its vote then counts only in a unanimous election.
+    /// Set if the voter may have lost its log tail in a crash (`doubt.rs`). Its vote then counts only if all
+    /// voters grant theirs.
     pub(crate) doubt: Option<DoubtId>,
 }
 
@@ -37,7 +38,7 @@ impl Election {
 pub(crate) enum Cause {
     /// The election timeout expired.
     Timeout,
-    /// The host called `Group::campaign`.
+    /// The application called `Group::campaign`.
     Host,
     /// The leader sent TimeoutNow.
     Leader,
@@ -53,14 +54,15 @@ impl Raft {
         }
     }
 
-    /// Starts a pre-vote or an election, if this replica may campaign. `cause` decides whether it overrides a live
-    /// leader.
+    /// Starts a pre-vote or an election, if this replica may campaign. `cause` decides whether voters are
+    /// asked to vote even though they have a live leader.
     pub(crate) fn start_election(&mut self, cause: Cause) {
         if !self.may_campaign() || matches!(self.role, RoleState::Leader(_)) {
             return;
         }
         if self.doubt.is_some() && cause != Cause::Timeout {
-            // A replica in doubt would disrupt a live leader and almost always lose.
+            // A replica that may have lost its log tail can win only unanimously, so it would disrupt a live
+            // leader and almost always lose.
             return;
         }
         if cause != Cause::Leader
@@ -70,7 +72,8 @@ impl Raft {
             self.election_deadline = until;
             return;
         }
-        // With leases, only the leader can make voters ignore a live leader.
+        // With leader leases, only an election that the leader requested may make voters ignore their live
+        // leader.
         let overrides = match cause {
             Cause::Timeout => false,
             Cause::Host => self.config.lease_margin_ms.is_none(),
@@ -109,7 +112,8 @@ impl Raft {
 
     pub(crate) fn other_voters(&self) -> Vec<ReplicaId> {
         if self.met_doubt || self.doubt.is_some() {
-            // The election may need to be unanimous (`doubt.rs`).
+            // If a voter may have lost its log tail, the election may need the votes of all voters of every
+            // uncommitted configuration (`doubt.rs`), so ask them all.
             return self.log.voters_until_commit().into_iter().filter(|id| *id != self.id()).collect();
         }
         let configuration = self.log.configuration();

@@ -32,19 +32,19 @@ pub enum CommandStatus {
     Success,
     /// No leader accepted the command, so it is in no log. Retry with the leader, or wait for one.
     NotLeader,
-    /// The prerequisite is not the last command in the log. The command was not appended.
+    /// The proposal was conditional on the id of the last command in the log (its prerequisite), and that id
+    /// did not match. The command was not appended.
     BadPrerequisite,
     /// The leader that appended the command was deposed, and another entry is committed at its index.
     LostLeadership,
-    /// The host is stopping, or permanently rejects commands. The command may still be executed if a leader had already
-    /// accepted it.
+    /// The store is shutting down, or permanently rejects commands. The command may still be executed if a
+    /// leader had already accepted it.
     Shutdown,
-    /// The host's storage failed. The command may still be executed.
+    /// The store's storage failed. The command may still be executed.
     IoError,
     /// No response arrived in time. The command may still be executed.
     TimedOut,
-    /// Backpressure: the leader has too much uncommitted data. The command was not appended. (ovsdb has no such limit
-    /// or status.)
+    /// Backpressure: the leader has too much uncommitted data. The command was not appended.
     Overloaded,
 }
 
@@ -112,8 +112,8 @@ mod tests {
         assert!(CommandStatus::ALL.iter().all(|status| status.is_final() || status.executed().is_none()));
     }
 
-    /// A rejected proposal appends nothing, so its status must say "not executed", unless the whole host is out of
-    /// service.
+    /// A rejected proposal appends nothing, so its status must say "not executed". The exception is a failed
+    /// replica, whose status leaves the outcome unknown.
     #[test]
     fn a_rejected_proposal_is_reported_as_not_executed() {
         let refusals = [

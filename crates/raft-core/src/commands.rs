@@ -1,4 +1,5 @@
-//! Tracks commands by id: prerequisites, and the outcome of overwritten commands.
+//! Tracks commands by id: the last command in the log, for conditional proposals, and the outcome of commands
+//! that were truncated from the log.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +32,8 @@ impl Proposal {
 /// The page size for log scans.
 pub(crate) const PAGE_BYTES: u64 = 1 << 20;
 
-/// Caches the id of the last command in the log, which a prerequisite must equal.
+/// Caches the id of the last command in the log. A conditional proposal is accepted only if its
+/// `prerequisite` equals this id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LastCommand {
     /// The cached id.
@@ -143,8 +145,8 @@ fn for_each_command(log: &Log, view: &dyn LogView, from: LogIndex, mut visit: im
             entries.iter().filter(|e| matches!(e.payload, Payload::Command(_)) && e.id != EntryId::NONE);
         commands.for_each(&mut visit);
     };
-    // Entries up to `handed` are in the host's log. After a read error they go unreported, and their callers keep
-    // waiting.
+    // Entries up to `handed` were passed to the application and must be read back from its log. After a read
+    // error they are skipped, and their callers keep waiting.
     let (mut at, end) = (from.max(log.first()), log.handed().next());
     while at < end && !log.has_replacement() {
         let Ok(entries) = view.entries(at..end, PAGE_BYTES) else { break };

@@ -35,9 +35,9 @@ pub struct Config {
     pub uncommitted_bytes_max: u64,
     /// Enables pre-vote (thesis 9.6). Without it, a replica that rejoins after a partition deposes a healthy leader.
     pub pre_vote: bool,
-    /// Enables check-quorum: the leader steps down if it has no contact with a quorum for T, and voters with a live
-    /// leader reject candidates (thesis 6.2, 4.2.3). Without it, a partitioned leader never steps down, although it
-    /// still cannot serve linearizable reads.
+    /// Enables check-quorum: the leader steps down if it has no contact with a quorum for an election
+    /// timeout, and voters with a live leader reject candidates (thesis 6.2, 4.2.3). Without it, a
+    /// partitioned leader never steps down, although it still cannot serve linearizable reads.
     pub check_quorum: bool,
     /// Enables leader leases (thesis 6.4.1): the leader serves reads without a round trip while a quorum's latest
     /// heartbeat responses rule out another leader. With `None`, every read waits for a heartbeat round.
@@ -49,23 +49,25 @@ pub struct Config {
     /// *Enable it on all voters of the group or on none.* It requires `check_quorum` and the same election timeout on
     /// all voters; see `lease.rs`.
     pub lease_margin_ms: Option<u64>,
-    /// Quiesces the group (stops heartbeats and election timers) after this many idle milliseconds; `None` disables
-    /// quiescence. If set, the host must call `Group::leader_lost` when the leader's store dies. If too small, frequent
-    /// wake-ups add traffic. If too large, idle groups keep sending heartbeats.
+    /// Quiesces the group (stops heartbeats and election timers) after this many idle milliseconds; `None`
+    /// disables quiescence. If set, the application must call `Group::leader_lost` when the leader's store
+    /// dies. If too small, frequent wake-ups add traffic. If too large, idle groups keep sending heartbeats.
     pub quiesce_after_ms: Option<u64>,
-    /// The number of heartbeats per election timeout, at least 2. If too small, a lost heartbeat or a brief stall
-    /// causes an election. If too large, heartbeats dominate the load of a host with many active groups.
+    /// The number of heartbeats per election timeout, at least 2. If too small, a lost heartbeat or a brief
+    /// stall causes an election. If too large, heartbeats dominate the load of a store with many active
+    /// groups.
     pub heartbeats_per_timer: u64,
-    /// Sends heartbeats when `now` crosses a multiple of the heartbeat interval, so that the host can coalesce the
-    /// heartbeats of all groups with the same interval into one message. The first heartbeat after an election or a
-    /// wake-up may come early, but none comes late. If off, each group keeps its own phase.
+    /// Sends heartbeats when `now` crosses a multiple of the heartbeat interval, so that the application can
+    /// coalesce the heartbeats of all groups with the same interval into one message. The first heartbeat
+    /// after an election or a wake-up may come early, but none comes late. If off, each group keeps its own
+    /// phase.
     pub align_heartbeats: bool,
-    /// Enables leader transfer around a partial partition: if a voter cannot communicate with the leader, leadership
-    /// moves to a voter that reaches both (`stand_in.rs`). If off, the cut-off voter's host cannot serve clients until
-    /// the partition heals.
+    /// Enables leader transfer around a partial partition: if a voter cannot communicate with the leader,
+    /// leadership moves to a voter that reaches both (`stand_in.rs`). If off, the cut-off voter's store
+    /// cannot serve clients until the partition heals.
     pub stand_in: bool,
-    /// The election priority, from 0 to [`PRIORITY_MAX`]. The replica waits an extra (100 - priority) % of T before it
-    /// campaigns. The default is 100.
+    /// The election priority, from 0 to [`PRIORITY_MAX`]. The replica waits an extra (100 - priority) % of
+    /// the election timeout before it campaigns. The default is 100.
     pub priority: u32,
 }
 
@@ -91,7 +93,7 @@ impl Default for Config {
     }
 }
 
-/// A replica's state as recovered from the host's storage.
+/// A replica's state as recovered from storage.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct InitialState {
     /// The last durable term and vote.
@@ -105,9 +107,10 @@ pub struct InitialState {
     pub snapshot: SnapshotMeta,
     /// The log's last entry; `snapshot.index` if there is none.
     pub last_index: LogIndex,
-    /// Whether the log may have lost its last record after acknowledging it. If so, the replica is *in doubt*: it can
-    /// win only a unanimous election, and does not count towards quorums until a leader has confirmed its recovery
-    /// (`doubt.rs`; [`Group::in_doubt`](crate::Group::in_doubt)).
+    /// Whether the log may have lost its last record after acknowledging it. If so, the replica starts in a
+    /// recovery mode called *in doubt*: it can win only a unanimous election, and does not count towards
+    /// quorums until a leader has confirmed its recovery (`doubt.rs`;
+    /// [`Group::in_doubt`](crate::Group::in_doubt)).
     ///
     /// A needless `true` costs availability. A wrong `false` can lose acknowledged entries.
     pub doubt: bool,

@@ -53,11 +53,12 @@ use crate::raft::{Raft, RoleState};
 use crate::tracker::FollowerDoubt;
 use crate::types::{Configuration, DoubtId, EntryId, HardState, Payload, ReplicaId, Ticket};
 
-/// The recovery state of this replica while it is in doubt.
+/// The recovery state of this replica while it may have lost its log tail.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OwnDoubt {
     pub(crate) id: DoubtId,
-    /// Set once the leader has settled the doubt. The doubt ends when this ticket is durable.
+    /// Set once the leader has confirmed the recovery. Recovery ends when the write with this ticket
+    /// (sequence number) is durable.
     settled_with: Option<Ticket>,
 }
 
@@ -67,7 +68,8 @@ impl OwnDoubt {
     }
 }
 
-/// Tallies an election. Votes from replicas in doubt count only if all voters in `all_voters` grant their vote.
+/// Tallies an election. Votes from replicas that may have lost their log tail count only if every replica in
+/// `all_voters` grants its vote.
 pub(crate) fn election_result(
     election: &Election,
     configuration: &Configuration,
@@ -79,8 +81,8 @@ pub(crate) fn election_result(
         let answer = election.votes.get(&id)?;
         (!answer.granted || answer.doubt.is_none()).then_some(answer.granted)
     });
-    // A candidate in doubt must not win on the others' votes alone: its log would be up to date, but it may have lost a
-    // vote that it granted.
+    // A candidate that may have lost its log tail must not win on the others' votes alone. Its log would be
+    // up to date, but it may have forgotten a vote that it granted.
     let in_doubt = election.votes.get(&own).is_some_and(|answer| answer.doubt.is_some());
     match firm {
         VoteResult::Won if !in_doubt => VoteResult::Won,
@@ -101,7 +103,8 @@ fn is_unanimous(election: &Election, all_voters: &BTreeSet<ReplicaId>) -> bool {
 }
 
 impl Raft {
-    /// On winning an election, records which voters were in doubt. A unanimous result settles this replica's own doubt.
+    /// On winning an election, records which voters may have lost their log tail. If this replica may have
+    /// too, a unanimous result completes its recovery.
     pub(crate) fn elected_with_doubts(&mut self, election: &Election, all_voters: &BTreeSet<ReplicaId>) {
         let unanimous = is_unanimous(election, all_voters);
         if unanimous && self.doubt.take().is_some() {
@@ -112,15 +115,17 @@ impl Raft {
         let first = leader.first_index;
         for (id, VoteResponse { doubt, .. }) in &election.votes {
             if let (Some(doubt), Some(progress)) = (doubt, leader.followers.get_mut(id)) {
-                // The term's first entry was appended after these votes, so it serves as entry E.
+                // A voter recovers once it has an entry that was appended after it reported the possible
+                // loss. The term's first entry is such an entry.
                 progress.doubt =
                     Some(FollowerDoubt { id: *doubt, settles_at: Some(first), unanimous, since });
             }
         }
     }
 
-    /// On a leader, records the doubt id of a message from the current term. Returns `false` if the message may predate
-    /// the start or the end of the sender's doubt, in which case its acknowledgements must be ignored.
+    /// On a leader, records the `doubt` id in a follower's message, which is set while that follower may have
+    /// lost its log tail. Returns `false` if the message may predate the start or the end of the follower's
+    /// recovery, in which case its acknowledgements must be ignored.
     pub(crate) fn record_doubt(&mut self, from: ReplicaId, doubt: Option<DoubtId>) -> bool {
         let (next, now) = (self.log.last().next(), self.now);
         let RoleState::Leader(leader) = &mut self.role else { return true };
@@ -130,9 +135,10 @@ impl Raft {
             return true;
         }
         match doubt {
-            // Sent before the doubt began, or received before the leader learned that it ended.
+            // The message was sent before the follower restarted with a possibly lost log tail, or arrived
+            // before the leader learned that its recovery had ended.
             None => false,
-            // Sent before the doubt ended.
+            // A stale message, sent before the follower's recovery ended.
             Some(doubt) if progress.settled_doubt == Some(doubt) => false,
             Some(doubt) => {
                 let doubt = FollowerDoubt { id: doubt, settles_at: None, unanimous: false, since: now };
@@ -143,14 +149,15 @@ impl Raft {
         }
     }
 
-    /// Advances the recovery of followers in doubt: appends entry E if needed and sends `DoubtCheck`. Runs with each
+    /// Advances the recovery of followers that may have lost their log tail. Appends the entry that such a
+    /// follower must receive to recover, if there is none yet, and sends it a `DoubtCheck`. Runs with each
     /// heartbeat.
     pub(crate) fn advance_doubts(&mut self) {
         let RoleState::Leader(leader) = &self.role else { return };
         if leader.followers.values().all(|progress| progress.doubt.is_none()) {
             return;
         }
-        // Append at most one entry per heartbeat, however many doubts the followers report.
+        // Append at most one entry per heartbeat, however many recoveries the followers report.
         let new =
             |progress: &crate::tracker::Progress| progress.doubt.is_some_and(|d| d.settles_at.is_none());
         if leader.followers.values().any(new) {
@@ -173,14 +180,16 @@ impl Raft {
         }
     }
 
-    /// Handles the leader's report on this replica's recovery.
+    /// Handles the leader's report on this replica's recovery from a possibly lost log tail.
     pub(crate) fn handle_doubt_check(&mut self, from: ReplicaId, doubt: DoubtId, settled: bool) {
         match &self.doubt {
-            // Already settled: the leader missed the response, or another leader settled the doubt.
+            // Recovery is already complete: the leader missed the response, or an earlier leader completed
+            // it.
             None => self.send(from, Body::DoubtSettled { doubt }),
             Some(own) if own.id == doubt && settled && own.settled_with.is_none() => {
                 if self.hard_state.voted_for.is_none() {
-                    // The lost record may have held a vote in this term. Record a vote to prevent a second one.
+                    // The lost log record may have held a vote in this term. Record a vote for the leader, so
+                    // that this replica cannot vote a second time.
                     self.set_hard_state(HardState { voted_for: Some(from), ..self.hard_state });
                 }
                 let ticket = self.hard_state_ticket();
@@ -191,7 +200,8 @@ impl Raft {
         }
     }
 
-    /// Ends this replica's doubt if the leader has settled it and the hard state is durable.
+    /// Ends this replica's recovery from a possibly lost log tail, once the leader has confirmed it and the
+    /// hard state is durable.
     pub(crate) fn end_own_doubt(&mut self) {
         let Some(OwnDoubt { id, settled_with: Some(ticket) }) = self.doubt else { return };
         if ticket > self.tickets.durable() {
@@ -204,7 +214,8 @@ impl Raft {
         }
     }
 
-    /// Handles a follower's completed recovery. Its acknowledgements since its restart now count.
+    /// Handles a follower's report that it has recovered from a possibly lost log tail. Its acknowledgements
+    /// since its restart now count towards quorums.
     pub(crate) fn handle_doubt_settled(&mut self, from: ReplicaId, doubt: DoubtId) -> Result<(), StepError> {
         let now = self.now;
         let RoleState::Leader(leader) = &mut self.role else { return Ok(()) };
@@ -222,5 +233,5 @@ impl Raft {
     }
 }
 
-/// The vote responses of an election, each with the voter's doubt id, if any.
+/// The vote responses of an election, by voter. Each says whether the voter may have lost its log tail.
 pub(crate) type VoteResponses = BTreeMap<ReplicaId, VoteResponse>;

@@ -1,5 +1,5 @@
-//! The election timeout T and the randomized deadlines derived from it (thesis 3.4). As in ovsdb, T is the same for the
-//! whole group, is changed through the log and is stored in snapshots.
+//! The election timeout T and the randomized deadlines derived from it (thesis 3.4). As in Open vSwitch's
+//! ovsdb, T is the same for the whole group, is changed through the log and is stored in snapshots.
 //!
 //! A replica applies a change once it knows that the change is committed. A change may at most double T, so that
 //! followers that still use the old value do not time out between the leader's heartbeats. Only one change may be
@@ -32,13 +32,15 @@ impl Raft {
         Ok(self.append_own(id, Payload::ElectionTimer { millis }))
     }
 
-    /// Resets the election deadline to a random point in this voter's slot of `[T, 1.5 T)`. Low priority and doubt add
-    /// further delay.
+    /// Resets the election deadline to between 1 and 1.5 election timeouts from now. Each voter picks a
+    /// random point in its own part of that range. A low priority or a possibly lost log tail adds further
+    /// delay.
     pub(crate) fn reset_election_deadline(&mut self) {
         let timer = self.election_timer_ms;
         let turn = self.staggered_delay(timer / 2);
         let reluctance = timer * u64::from(PRIORITY_MAX - self.config.priority.min(PRIORITY_MAX)) / 100;
-        // A replica in doubt (`doubt.rs`) can win only unanimously, so let the others campaign first.
+        // A replica that may have lost its log tail can win only unanimously (`doubt.rs`), so let the others
+        // campaign first.
         let recovery_delay = if self.doubt.is_some() { timer } else { 0 };
         self.election_deadline = self.now.saturating_add(timer + turn + reluctance + recovery_delay);
     }
@@ -62,9 +64,9 @@ impl Raft {
         self.election_deadline = self.election_deadline.min(deadline);
     }
 
-    /// Returns a random delay below `width`. Each voter except the leader has its own slot, so that two rarely campaign
-    /// at once. The slots rotate with the term and with the host's per-group offset, so that no store leads every
-    /// group.
+    /// Returns a random delay below `width`. The range is divided into one slot per voter except the leader,
+    /// so that two voters rarely campaign at once. The order of the slots rotates with the term and with a
+    /// per-group offset, so that no store wins every group's election.
     fn staggered_delay(&mut self, width: u64) -> u64 {
         let leader = self.leader();
         let (mut place, mut n) = (0, 0);

@@ -66,7 +66,8 @@ pub enum ProposeError {
         /// The transfer's target.
         to: ReplicaId,
     },
-    /// The prerequisite is not the last command in the log.
+    /// The proposal was conditional on the id of the last command in the log (`Proposal::prerequisite`), and
+    /// that id did not match.
     #[error("the last command is {current}, not the prerequisite")]
     BadPrerequisite {
         /// The last command in the log.
@@ -256,7 +257,8 @@ pub enum StepError {
         /// The entry's term.
         term: Term,
     },
-    /// An incoming append holds an index range (`Entries::Interval`) instead of the entries.
+    /// An incoming append holds only an index range (`Entries::Interval`). The sender's transport should have
+    /// replaced it with the entries.
     #[error("the append refers to entries up to {last} but does not contain them")]
     Unread {
         /// The last index of the range.

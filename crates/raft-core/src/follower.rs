@@ -13,9 +13,9 @@ use crate::types::{Entry, LogIndex, ReplicaId, SnapshotMeta};
 pub(crate) struct Follower {
     /// The leader of this term, once known.
     pub(crate) leader: Option<ReplicaId>,
-    /// The time of the leader's last message, or of the last role change or wake-up if that is later.
+    /// The time of the leader's last message. A role change or a wake-up from quiescence also resets it.
     heard_at: u64,
-    /// The highest heartbeat round received. A quiesce request from an older round is ignored.
+    /// The highest heartbeat sequence number received. A request to quiesce in an older heartbeat is ignored.
     round: u64,
     /// The highest index acknowledged to this leader.
     acknowledged: LogIndex,
@@ -33,7 +33,7 @@ impl Follower {
         self.heard_at
     }
 
-    /// Gives the leader a full election timeout to make contact after a wake-up.
+    /// Gives the leader a full election timeout to make contact after this replica wakes from quiescence.
     pub(crate) fn woken(&mut self, now: u64) {
         self.heard_at = now;
     }
@@ -55,8 +55,8 @@ impl Raft {
         }
     }
 
-    /// Whether this replica rejects candidates, other than those of a leader transfer, because of a live leader or a
-    /// lease.
+    /// Whether this replica rejects vote requests because it has a live leader or must respect a leader's
+    /// lease. Requests that are part of a leader transfer are exempt.
     pub(crate) fn protects_leader(&self) -> bool {
         self.has_live_leader() || self.votes_suppressed_until().is_some()
     }
@@ -123,7 +123,8 @@ impl Raft {
             self.send(from, Body::AppendReply(reply));
             return Ok(());
         };
-        // Cap the commit index at the proven match, because the leader's may be ahead of these entries.
+        // Advance the commit index only as far as this append proves that the logs match. The leader's commit
+        // index may be beyond these entries.
         let rose = self.log.commit_to(leader_commit.min(matched));
         if rose {
             self.after_commit();
@@ -201,8 +202,8 @@ impl Raft {
     }
 
     pub(crate) fn handle_heartbeat(&mut self, from: ReplicaId, heartbeat: Heartbeat) {
-        // A replica in doubt (`doubt.rs`) may have lost entries below the leader's match index, so it takes the commit
-        // index only from appends.
+        // A replica that may have lost its log tail (`doubt.rs`) may lack entries that the leader believes it
+        // has. It therefore takes the commit index only from appends, which verify that the logs match.
         if self.doubt.is_none() && self.log.commit_to(heartbeat.leader_commit) {
             self.after_commit();
         }
@@ -215,7 +216,7 @@ impl Raft {
         let fresh = heartbeat.round > follower.round;
         follower.round = follower.round.max(heartbeat.round);
         if heartbeat.quiesce && fresh && nothing_to_do && follower.asked.is_empty() {
-            // Do not respond, because a response would wake the leader.
+            // The group is quiescing. Do not respond, because a response would wake the leader.
             self.quiesced = true;
             self.log.shrink();
             return;
@@ -259,7 +260,8 @@ impl Raft {
         self.send(from, accepted(index));
     }
 
-    /// Suspends the election timer of a leaderless replica until a message arrives or the host wakes it.
+    /// Suspends the election timer of a leaderless replica until a message arrives or the application wakes
+    /// it.
     pub(crate) fn suspend_elections(&mut self) {
         if self.failed || self.doubt.is_some() || self.leader().is_some() {
             return;
@@ -274,7 +276,8 @@ impl Raft {
         self.quiesced && self.leader().is_none()
     }
 
-    /// Handles the host's report that the leader's store has died: forgets the leader and schedules an early election.
+    /// Handles the application's report that the leader's store has died: forgets the leader and schedules an
+    /// early election.
     pub(crate) fn leader_lost(&mut self) {
         if matches!(self.role, RoleState::Leader(_)) {
             return;

@@ -23,8 +23,8 @@ use crate::types::{Configuration, EntryId, LogIndex, ReplicaId, Role, StoreId, T
 ///
 /// Every `now` argument is in milliseconds from an arbitrary origin. A value below an earlier one is ignored.
 ///
-/// Cloning yields a second replica in the same state, which a model checker needs. `L` determines whether the two share
-/// their log.
+/// Cloning yields a second replica in the same state, which a model checker needs. The two share their log if
+/// clones of the log view `L` do.
 #[derive(Clone, Debug)]
 pub struct Group<L> {
     raft: Raft,
@@ -141,9 +141,10 @@ impl<L: LogView> Group<L> {
         self.raft.tick(now, &|_| true);
     }
 
-    /// Like `tick`, for a host that knows which stores it is connected to. Followers on stores for which `reaches` is
-    /// false do not prevent the leader from quiescing. The host must call [`Group::link_established`] when such a store
-    /// reconnects, so that its follower catches up.
+    /// Like `tick`, for an application that knows which stores it is connected to. Followers on stores for
+    /// which `reaches` is false do not prevent an idle leader from quiescing (stopping its heartbeats). The
+    /// application must call [`Group::link_established`] when such a store reconnects, so that its follower
+    /// catches up.
     pub fn tick_reaching(&mut self, now: u64, reaches: &dyn Fn(StoreId) -> bool) {
         self.raft.tick(now, reaches);
     }
@@ -153,7 +154,7 @@ impl<L: LogView> Group<L> {
         self.raft.next_deadline()
     }
 
-    /// Reports that the batch with this ticket, and all earlier batches, are durable.
+    /// Reports that the write with this ticket (`Persist::ticket`), and all earlier writes, are durable.
     ///
     /// # Panics
     /// If the ticket was never issued.
@@ -175,9 +176,10 @@ impl<L: LogView> Group<L> {
         self.raft.log.applied_to(index);
     }
 
-    /// Reports that the state machine's data is lost or untrustworthy while the log is intact. The replica keeps voting
-    /// and acknowledging, but delivers no committed entries until [`Group::state_restored`] or until a snapshot
-    /// replaces the log. The host must fetch a new state, and must ensure that another replica leads in the meantime.
+    /// Reports that the state machine's data is lost or untrustworthy while the log is intact. The replica
+    /// keeps voting and acknowledging, but delivers no committed entries until [`Group::state_restored`] or
+    /// until a snapshot replaces the log. The application must fetch a new state, and must ensure that
+    /// another replica leads in the meantime.
     pub fn state_lost(&mut self) {
         self.raft.log.lose_state();
     }
@@ -187,9 +189,10 @@ impl<L: LogView> Group<L> {
         self.raft.log.is_stateless()
     }
 
-    /// Reports that the host is about to restore the state machine from another replica's state as of `index`. Delivery
-    /// of committed entries resumes after `index`. Returns `false` and does nothing if the state is not lost, if the
-    /// log is compacted beyond `index`, or if `index` is not yet known to be committed and locally durable.
+    /// Reports that the application is about to restore the state machine from another replica's state as of
+    /// `index`. Delivery of committed entries resumes after `index`. Returns `false` and does nothing if the
+    /// state is not lost, if the log is compacted beyond `index`, or if `index` is not yet known to be
+    /// committed and locally durable.
     pub fn state_restored(&mut self, index: LogIndex) -> bool {
         self.raft.log.regain_state(index)
     }
@@ -210,8 +213,9 @@ impl<L: LogView> Group<L> {
         self.raft.transfer_leadership(to)
     }
 
-    /// Steps down without waiting for a successor, and tells the most up-to-date follower to campaign immediately. Use
-    /// it when the host cannot serve the group, for example because its disk hangs. Does nothing on a non-leader.
+    /// Steps down without waiting for a successor, and tells the most up-to-date follower to campaign
+    /// immediately. Use it when this store cannot serve the group, for example because its disk hangs. Does
+    /// nothing on a non-leader.
     pub fn resign(&mut self, now: u64) {
         self.raft.advance_clock(now);
         if self.is_leader() {
@@ -228,7 +232,7 @@ impl<L: LogView> Group<L> {
         }
     }
 
-    /// Reports that the host compacted the entries before `first_index`.
+    /// Reports that the application has compacted the log entries before `first_index`.
     ///
     /// # Panics
     /// If any of those entries was not both committed and durable.
@@ -243,8 +247,8 @@ impl<L: LogView> Group<L> {
         self.raft.unreachable(peer);
     }
 
-    /// Reports that the link to `peer` has reconnected. Anything in flight on the old link, including a snapshot, is
-    /// presumed lost.
+    /// Reports that the connection to `peer` has been re-established. Anything in flight on the old
+    /// connection, including a snapshot, is presumed lost.
     pub fn link_established(&mut self, now: u64, peer: ReplicaId) {
         self.raft.advance_clock(now);
         self.raft.link_established(peer);
@@ -271,9 +275,9 @@ impl<L: LogView> Group<L> {
         }
     }
 
-    /// Sets the offset of this group's election order. Voters campaign in a staggered order that rotates with the term.
-    /// A host of many groups should use a different `first` per group, and the same value on all hosts of a group. The
-    /// leaderships of a failed host are then spread over the remaining hosts.
+    /// Sets this group's offset in the staggered order in which voters campaign; the order also rotates with
+    /// the term. Use a different `first` for each group, and the same value on all replicas of a group. When
+    /// a store fails, the groups that it led then elect leaders on different stores.
     pub fn set_election_offset(&mut self, first: u64) {
         self.raft.election_offset = first;
     }
@@ -283,10 +287,11 @@ impl<L: LogView> Group<L> {
         self.raft.config.quiesce_after_ms = millis;
     }
 
-    /// Enables short leader leases, replacing [`Config::lease_margin_ms`]. Call it before any other method. After each
-    /// message from a leader, this replica neither votes nor campaigns for
-    /// [`VOTE_SUPPRESSION_MS`](crate::VOTE_SUPPRESSION_MS) (its *promise*). If `is_bound` is set, such a period also starts
-    /// now, because the replica may have made a promise just before it was opened. Requires [`Config::check_quorum`].
+    /// Enables short leader leases, replacing [`Config::lease_margin_ms`]. Call it before any other method.
+    /// After each message from a leader, this replica neither votes nor campaigns for
+    /// [`VOTE_SUPPRESSION_MS`](crate::VOTE_SUPPRESSION_MS). If `is_bound` is set, such a period also starts
+    /// now, because the replica may have acknowledged a leader just before it was restarted or reopened.
+    /// Requires [`Config::check_quorum`].
     pub fn enable_short_leases(&mut self, now: u64, is_bound: bool) {
         self.raft.advance_clock(now);
         self.raft.enable_short_leases(is_bound);
@@ -305,8 +310,8 @@ impl<L: LogView> Group<L> {
         self.raft.overwritten = None;
     }
 
-    /// Reports that a request from this host to the leader's host is overdue. With [`Config::stand_in`], leadership
-    /// then moves to a replica that both can reach.
+    /// Reports that a request from this store to the leader's store has not been answered in time. With
+    /// [`Config::stand_in`], leadership then moves to a replica that both stores can reach.
     pub fn leader_does_not_answer(&mut self, now: u64) {
         self.raft.advance_clock(now);
         if !self.raft.failed {
@@ -314,7 +319,7 @@ impl<L: LogView> Group<L> {
         }
     }
 
-    /// Reports that the leader's host has responded, which cancels [`Group::leader_does_not_answer`].
+    /// Reports that the leader's store has responded, which cancels [`Group::leader_does_not_answer`].
     pub fn leader_answers(&mut self) {
         self.raft.leader_answers();
     }
@@ -326,9 +331,10 @@ impl<L: LogView> Group<L> {
         self.raft.stands_in_for()
     }
 
-    /// Suspends the election timer of a replica without a leader, such as one that has just started or whose elections
-    /// keep failing. A host of many groups uses this to rate-limit elections ([`Group::seek_leader`]). Does nothing if
-    /// a leader is known or the replica is in doubt (`in_doubt`).
+    /// Suspends the election timer of a replica without a leader, such as one that has just started or whose
+    /// elections keep failing. A store with many groups uses this to rate-limit elections, resuming a few
+    /// replicas at a time with [`Group::seek_leader`]. Does nothing if a leader is known or the replica may
+    /// have lost its log tail (`in_doubt`).
     pub fn suspend_elections(&mut self) {
         self.raft.suspend_elections();
     }
@@ -348,7 +354,7 @@ impl<L: LogView> Group<L> {
         self.raft.are_elections_suspended()
     }
 
-    /// Wakes the replica if it is quiesced.
+    /// Restarts the timers of a replica that is quiesced (idle, with its timers stopped).
     pub fn wake(&mut self, now: u64) {
         self.raft.advance_clock(now);
         self.raft.wake();
@@ -361,7 +367,8 @@ impl<L: LogView> Group<L> {
         self.raft.snapshot_sent(to, ok);
     }
 
-    /// Takes the pending work for the host. Cheap if there is none.
+    /// Takes the pending work for the application: state to persist, messages to send and entries to apply.
+    /// Cheap if there is none.
     pub fn ready(&mut self) -> Ready {
         let mut ready = Ready::default();
         self.ready_into(&mut ready);
@@ -374,9 +381,9 @@ impl<L: LogView> Group<L> {
         self.raft.ready_into(&self.view, ready);
     }
 
-    /// Fast path for idle groups on a host of many groups. If the only pending work is heartbeats and heartbeat
-    /// responses, or there is none, passes those messages to `send` and returns `true`; the host can then skip
-    /// [`Group::ready`]. Otherwise does nothing and returns `false`.
+    /// Fast path for idle groups. If the only pending work is heartbeats and heartbeat responses, or there is
+    /// none, passes those messages to `send` and returns `true`; the caller can then skip [`Group::ready`].
+    /// Otherwise does nothing and returns `false`.
     pub fn take_heartbeats(&mut self, send: impl FnMut(Message)) -> bool {
         self.raft.take_heartbeats(send)
     }
@@ -463,15 +470,15 @@ impl<L: LogView> Group<L> {
         self.raft.quiesced
     }
 
-    /// Releases spare buffer capacity. Intended for hosts of many groups, most of which are usually quiesced
+    /// Releases spare buffer capacity. Intended for stores with many groups, most of which are usually idle
     /// ([`Group::is_quiesced`]).
     pub fn shrink_to_fit(&mut self) {
         self.raft.shrink_to_fit();
     }
 
-    /// Whether the replica is in doubt: its log may lack entries that it acknowledged (`InitialState::doubt`). Becomes
-    /// `false` once recovery is complete and durable. A host that started the replica in doubt checks this after each
-    /// `Ready`.
+    /// Whether the replica's log may lack entries that it acknowledged before a crash
+    /// (`InitialState::doubt`). Becomes `false` once recovery is complete and durable. An application that
+    /// started the replica with that flag checks this after each `Ready`.
     pub fn in_doubt(&self) -> bool {
         self.raft.doubt.is_some()
     }
@@ -481,7 +488,7 @@ impl<L: LogView> Group<L> {
         self.raft.hard_state.voted_for
     }
 
-    /// The log view that the host passed to `new`.
+    /// The log view that was passed to `new`.
     pub fn log_view(&self) -> &L {
         &self.view
     }

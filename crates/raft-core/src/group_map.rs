@@ -1,6 +1,6 @@
-//! Maps and sets keyed by group id, for hosts of many groups. They use a fast hash, because each message needs several
-//! lookups. HashDoS resistance is unnecessary: the cluster assigns group ids sequentially, and clients cannot choose
-//! them.
+//! Maps and sets keyed by group id, for stores with many groups. They use a fast hash, because each message
+//! needs several lookups. HashDoS resistance is unnecessary: the cluster assigns group ids sequentially, and
+//! clients cannot choose them.
 
 #![expect(
     clippy::disallowed_types,

@@ -23,8 +23,8 @@ use crate::types::{Configuration, Entry, EntryId, LogIndex, Payload, ReplicaId, 
 pub(crate) struct Leader {
     /// The progress of every other member, including learners.
     pub(crate) followers: ByReplica<Progress>,
-    /// The time of the election or of the last wake-up. Every follower gets a full election timeout from then to
-    /// respond.
+    /// The time of the election, or of the last wake-up from quiescence. Every follower gets a full election
+    /// timeout from then to respond.
     pub(crate) since: u64,
     /// The sequence number of the latest heartbeat round.
     pub(crate) round: u64,
@@ -40,8 +40,8 @@ pub(crate) struct Leader {
     uncommitted: VecDeque<(LogIndex, u64)>,
     /// The sum of the bytes in `uncommitted`.
     pub(crate) uncommitted_bytes: u64,
-    /// The time of the last activity, for the idle timeout. `None` if no request has arrived since the election or the
-    /// last wake-up.
+    /// The time of the last activity, from which the idle timeout for quiescing runs. `None` if no request
+    /// has arrived since the election or the last wake-up.
     busy_at: Option<u64>,
     /// The time at which the group last quiesced.
     pub(crate) silent_at: u64,
@@ -49,19 +49,21 @@ pub(crate) struct Leader {
     pub(crate) dirty: bool,
     /// Set if this leader took over because of a partial partition (`stand_in.rs`).
     pub(crate) stands_in: Option<Takeover>,
-    /// Whether a configuration in which this replica is not a voter is committed. The leader sends the new commit index
-    /// and then steps down (thesis 4.2.2).
+    /// Whether a committed configuration has removed this replica from the voters. The leader then sends the
+    /// new commit index and steps down (thesis 4.2.2).
     pub(crate) resigns: bool,
 }
 
 impl Leader {
-    /// Records protocol activity: restarts the idle timeout if it is running, and schedules a send.
+    /// Records protocol activity, such as a follower's response. Restarts the idle timeout for quiescing if
+    /// it is running, and marks that there may be messages to send.
     pub(crate) fn touched(&mut self, now: u64) {
         self.busy_at = self.busy_at.map(|_| now);
         self.dirty = true;
     }
 
-    /// Records a request: starts or restarts the idle timeout, because more requests may follow, and schedules a send.
+    /// Records a client request. Starts or restarts the idle timeout for quiescing, because more requests may
+    /// follow, and marks that there may be messages to send.
     pub(crate) fn asked(&mut self, now: u64) {
         self.busy_at = Some(now);
         self.dirty = true;
@@ -73,7 +75,7 @@ impl Leader {
         self.touched(now);
     }
 
-    /// The time of the follower's last response, or `since` if that is later.
+    /// The time of the follower's last response, but no earlier than this leader's election or last wake-up.
     pub(crate) fn heard(&self, follower: &Progress) -> u64 {
         follower.heard_at.unwrap_or(0).max(self.since)
     }
@@ -234,8 +236,8 @@ impl Raft {
         Ok(self.append_own(id, Payload::Configuration(new)))
     }
 
-    /// Rejects a configuration whose quorum is already unreachable. A rejection wakes a quiesced leader, so that it
-    /// detects voters that have returned.
+    /// Rejects a configuration whose quorum is already unreachable. A rejection also wakes a quiesced leader,
+    /// so that its heartbeats detect voters that have returned before the caller retries.
     pub(crate) fn check_reachable(&mut self, new: &Configuration) -> Result<(), ConfigurationError> {
         let RoleState::Leader(leader) = &self.role else { return Ok(()) };
         let moment = self.last_awake();
@@ -330,10 +332,11 @@ impl Raft {
         }
         leader.heartbeat_due = next;
         if self.config.check_quorum && !self.has_quorum_contact() {
-            // Step down: another leader may exist, and this one cannot commit (thesis 6.2). Then campaign immediately,
-            // as ovsdb does. With pre-vote that is not disruptive, and if no other replica was elected, the group has a
-            // leader again as soon as a quorum is reachable. TimeoutNow spares followers that still receive this
-            // replica's messages the wait for their election timeout.
+            // No quorum has responded, so step down: another leader may exist, and this one cannot commit
+            // (thesis 6.2). Then campaign immediately, as Open vSwitch's ovsdb does. With pre-vote that is
+            // not disruptive, and if no other replica was elected, the group has a leader again as soon as a
+            // quorum is reachable. Also send TimeoutNow, so that a follower that can still receive need not
+            // wait for its election timeout.
             let successor = self.successor_after_lost_quorum();
             self.become_follower(self.term(), None);
             if let Some(successor) = successor {
@@ -363,8 +366,9 @@ impl Raft {
             if voter == self.id() {
                 self.now
             } else {
-                // A follower in doubt (`doubt.rs`) does not count towards commit, so it keeps the leader in office for
-                // only one election timeout, which leaves time for its recovery.
+                // A follower that may have lost its log tail (`doubt.rs`) cannot help commit entries. It
+                // therefore counts for check-quorum only during its first election timeout, which leaves time
+                // for its recovery.
                 let followers = &leader.followers;
                 followers
                     .get(&voter)
@@ -411,8 +415,8 @@ impl Raft {
         let Some(after) = self.config.quiesce_after_ms else { return false };
         let (last, own) = (self.log.last(), self.id());
         let RoleState::Leader(leader) = &self.role else { return false };
-        // Without a request since the election or wake-up, skip the idle timeout: quiesce as soon as the reachable
-        // followers have responded.
+        // If no request has arrived since the election or the last wake-up, do not wait for the idle timeout.
+        // Quiesce as soon as the reachable followers have responded.
         let rests = match leader.busy_at {
             Some(at) => self.now >= at.saturating_add(after),
             None => {
@@ -435,7 +439,8 @@ impl Raft {
         if reached.len() < leader.followers.len()
             && joint::vote(self.log.configuration(), agrees) != VoteResult::Won
         {
-            // Without a reachable quorum another leader may be elected, so stay awake to detect that.
+            // Without a reachable quorum another leader may be elected, so do not quiesce: check-quorum must
+            // keep running.
             return false;
         }
         self.send_quiesce(&reached);
@@ -451,8 +456,8 @@ impl Raft {
         true
     }
 
-    /// Sends a quiesce heartbeat to up-to-date followers. A follower that cannot quiesce responds, which wakes the
-    /// leader.
+    /// Sends the up-to-date followers in `to` a heartbeat that tells them to quiesce. A follower that cannot
+    /// quiesce responds, which wakes the leader.
     pub(crate) fn send_quiesce(&mut self, to: &[ReplicaId]) {
         let leader_commit = self.log.commit();
         let RoleState::Leader(leader) = &mut self.role else { return };

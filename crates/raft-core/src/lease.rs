@@ -28,7 +28,8 @@ use crate::quorum::joint;
 use crate::raft::{Raft, RoleState};
 use crate::types::{LogIndex, ReplicaId};
 
-/// The duration of vote suppression with short leases, in milliseconds. The lease itself lasts half as long.
+/// With short leader leases, the time for which a follower neither votes nor campaigns after a message from
+/// its leader, in milliseconds. The lease itself lasts half as long.
 pub const VOTE_SUPPRESSION_MS: u64 = ELECTION_TIMER_MS_MIN;
 
 /// The maximum number of heartbeat rounds whose send time is kept. With more rounds per election timeout, the lease may
@@ -40,47 +41,50 @@ const ROUNDS_MAX: usize = 64;
 pub(crate) struct Lease {
     /// The sequence number and creation time of recent heartbeat rounds.
     rounds: VecDeque<(u64, u64)>,
-    /// The log index of the election timeout under which the followers' acknowledgements were collected.
+    /// The log index of the entry that set the election timeout in effect when the followers'
+    /// acknowledgements were collected.
     timer_index: LogIndex,
-    /// Set once this leader has sent TimeoutNow for a transfer. That election bypasses vote suppression, so the lease
-    /// is invalid.
+    /// Set once this leader has sent TimeoutNow for a leader transfer. Voters grant votes in that election
+    /// despite the lease, so the lease is no longer valid.
     pub(crate) given_up: bool,
 }
 
 impl Lease {
-    /// Frees the round history when the group quiesces, because no more responses are expected.
+    /// Frees the recorded heartbeat times when the group quiesces, because no more responses are expected.
     pub(crate) fn shrink(&mut self) {
         self.rounds = VecDeque::new();
     }
 }
 
 impl Raft {
-    /// See `Group::enable_short_leases`.
+    /// Enables short leader leases on this replica; see `Group::enable_short_leases`.
     pub(crate) fn enable_short_leases(&mut self, is_bound: bool) {
         self.has_short_leases = true;
         self.bound_since = is_bound.then_some(self.now);
         self.use_short_leases(false);
     }
 
-    /// See `Group::use_short_leases`.
+    /// Sets whether this replica, as leader, serves reads under short leases; see `Group::use_short_leases`.
     pub(crate) fn use_short_leases(&mut self, relies: bool) {
         if self.has_short_leases {
             self.config.lease_margin_ms = Some(if relies { VOTE_SUPPRESSION_MS / 2 } else { u64::MAX });
         }
     }
 
-    /// The duration of vote suppression after a message from the leader.
+    /// The time for which this replica neither votes nor campaigns after a message from the leader, so that
+    /// the leader's lease holds.
     fn vote_suppression_ms(&self) -> u64 {
         if self.has_short_leases { VOTE_SUPPRESSION_MS } else { self.election_timer_ms }
     }
 
-    /// The lease margin, if leases are enabled. Leases require check-quorum, without which voters do not protect a live
-    /// leader.
+    /// The margin for clock error, if leader leases are enabled. Leases require check-quorum, without which
+    /// voters do not reject candidates while they have a live leader.
     fn leases(&self) -> Option<u64> {
         self.config.lease_margin_ms.filter(|_| self.config.check_quorum)
     }
 
-    /// The end of this voter's vote suppression, or `None` if it is not active.
+    /// The time until which this replica must neither vote nor campaign, because a leader's lease may rely on
+    /// it. `None` if no such period is running.
     pub(crate) fn votes_suppressed_until(&self) -> Option<u64> {
         self.leases()?;
         let until = self.bound_since?.saturating_add(self.vote_suppression_ms());
@@ -114,7 +118,8 @@ impl Raft {
         }
     }
 
-    /// Extends the follower's support for the lease from the creation time of the round that it acknowledged.
+    /// Records a follower's response to heartbeat `round`. The follower now supports the lease from the time
+    /// at which that heartbeat was created.
     pub(crate) fn lease_answer(&mut self, from: ReplicaId, round: u64) {
         let RoleState::Leader(leader) = &mut self.role else { return };
         let Some(progress) = leader.followers.get_mut(&from) else { return };

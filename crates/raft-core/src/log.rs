@@ -1,5 +1,5 @@
-//! The core's log metadata: terms, configurations and indexes. The host stores the entries; the core holds only those
-//! that it has not yet passed to the host in a `Persist`.
+//! The core's log metadata: terms, configurations and indexes. The application (the *host*) stores the
+//! entries; the core holds only those that it has not yet passed to the host in a `Persist`.
 //!
 //! Most Raft libraries keep an unstable log and an entry cache per group. Here a store has one cache with one byte
 //! budget for all its groups, and the core's appends carry index ranges.
@@ -19,7 +19,7 @@ pub(crate) struct TermRuns {
     base: (LogIndex, Term),
     /// The first index and the term of each run, both ascending.
     runs: Vec<(LogIndex, Term)>,
-    /// The last index; the base index if the log is empty.
+    /// The last index; that of `base` if the log is empty.
     last: LogIndex,
 }
 
@@ -40,7 +40,8 @@ impl TermRuns {
         self.runs.last().map_or(self.base.1, |(_, term)| *term)
     }
 
-    /// The term of the entry at `index`; `None` if `index` is below the base or beyond the last entry.
+    /// The term of the entry at `index`. Also works for the last compacted entry; `None` for any other index
+    /// outside the log.
     pub(crate) fn term(&self, index: LogIndex) -> Option<Term> {
         if index < self.base.0 || index > self.last {
             return None;
@@ -102,8 +103,9 @@ impl TermRuns {
         self.base = (base, term);
     }
 
-    /// Finds the last index at or below `index` whose term is at most `term`, which is where two logs may still match.
-    /// Returns that index and its term. An index below the base is returned unchanged, without a term.
+    /// Finds the last index at or below `index` whose term is at most `term`, which is where two logs may
+    /// still match. Returns that index and its term. An index before the last compacted entry is returned
+    /// unchanged, without a term.
     pub(crate) fn last_at_most(&self, index: LogIndex, term: Term) -> (LogIndex, Option<Term>) {
         let index = index.min(self.last);
         let Some(own) = self.term(index) else { return (index, None) };
@@ -117,23 +119,23 @@ impl TermRuns {
     }
 }
 
-/// The log's metadata, and the entries not yet passed to the host.
+/// The log's metadata, and the entries not yet passed to the application for writing.
 #[derive(Clone, Debug)]
 pub(crate) struct Log {
     pub(crate) terms: TermRuns,
-    /// Every configuration since the base, with the index of its entry. Never empty: the first is the configuration as
-    /// of the base.
+    /// Every configuration since the last compaction, with the index of its entry. Never empty: the first is
+    /// the configuration at the compaction point.
     configurations: Vec<(LogIndex, Configuration)>,
-    /// Every election timeout since the base, with the index of its entry. The first is the value as of the base, or 0
-    /// if none was set.
+    /// Every change of the election timeout since the last compaction, with the index of its entry. The first
+    /// is the value at the compaction point, or 0 if none was set.
     timers: Vec<(LogIndex, u64)>,
-    /// Entries not yet included in a `Persist`: `(handed, last]`.
+    /// Entries not yet passed to the application for writing (in a `Persist`): those after `handed`.
     unstable: Vec<Entry>,
-    /// A recycled buffer that replaces `unstable` at the next `Persist`.
+    /// A recycled buffer that replaces `unstable` when its entries are next passed to the application.
     spare: Vec<Entry>,
     /// The total size of `unstable`.
     unstable_bytes: u64,
-    /// The last index included in a `Persist`.
+    /// The last index passed to the application for writing (in a `Persist`).
     handed: LogIndex,
     /// The last durable index. Decreases only when the log is truncated or replaced.
     stable: LogIndex,
@@ -141,17 +143,17 @@ pub(crate) struct Log {
     commit: LogIndex,
     /// The last index that the state machine has applied.
     applied: LogIndex,
-    /// The last index delivered to the host in `Ready::committed`.
+    /// The last index delivered to the application in `Ready::committed`.
     delivered: LogIndex,
-    /// A pending truncation of the host's log, for the next `Persist`.
+    /// A truncation that the application has yet to apply to its log. It goes into the next `Persist`.
     truncate_from: Option<LogIndex>,
-    /// A pending snapshot that replaces the host's log, for the next `Persist`.
+    /// A snapshot with which the application has yet to replace its log. It goes into the next `Persist`.
     snapshot: Option<Box<SnapshotMeta>>,
     /// Whether the state machine has lost its data. No committed entries are delivered until it is restored.
     stateless: bool,
 }
 
-/// The log changes for the next `Persist`.
+/// The log changes that the application must write next, in a `Persist`.
 #[derive(Debug)]
 pub(crate) struct LogWork {
     pub(crate) snapshot: Option<SnapshotMeta>,
@@ -269,7 +271,8 @@ impl Log {
         self.timers.iter().rev().find(|(index, _)| *index <= self.commit).map_or(0, |(_, millis)| *millis)
     }
 
-    /// The log index of the last committed election timeout; the base index if that entry is compacted.
+    /// The log index of the last committed change of the election timeout. If that entry is compacted, the
+    /// index of the last compacted entry.
     pub(crate) fn election_timer_index(&self) -> LogIndex {
         self.timers
             .iter()
@@ -283,7 +286,7 @@ impl Log {
         self.timers.last().filter(|(index, _)| *index > self.commit).map(|(_, millis)| *millis)
     }
 
-    /// The metadata of a snapshot at the base, the entry before the log's first one.
+    /// The metadata of a snapshot at the last compacted entry, which precedes the log's first one.
     pub(crate) fn base_snapshot(&self) -> SnapshotMeta {
         let (index, term) = self.terms.base();
         SnapshotMeta {
@@ -345,7 +348,8 @@ impl Log {
         }
         if from <= self.handed {
             self.handed = from.prev();
-            // Not reached while a snapshot is pending: the host has no entries after that snapshot yet.
+            // The application already has some of these entries and must truncate them. This is never the
+            // case while a snapshot is pending, because it has no entries after that snapshot yet.
             self.truncate_from = Some(self.truncate_from.map_or(from, |earlier| earlier.min(from)));
         }
         self.stable = self.stable.min(from.prev());
@@ -364,17 +368,17 @@ impl Log {
             self.commit
         );
         *self = Self::new(&snapshot);
-        // Nothing counts as durable until the snapshot's ticket is.
+        // No entry counts as durable until the application has made the snapshot durable.
         self.stable = LogIndex::ZERO;
         self.snapshot = Some(Box::new(snapshot));
     }
 
-    /// Whether the next `Persist` replaces the host's log.
+    /// Whether the next `Persist` replaces the application's log with a snapshot.
     pub(crate) fn has_replacement(&self) -> bool {
         self.snapshot.is_some()
     }
 
-    /// Records that the host compacted the entries before `first`.
+    /// Records that the application has compacted the entries before `first`.
     pub(crate) fn compact(&mut self, first: LogIndex) {
         let base = first.prev();
         if base <= self.terms.base().0 {
@@ -426,8 +430,8 @@ impl Log {
         self.stateless = true;
     }
 
-    /// Resumes delivery after `index` for a restored state machine. Returns `false` unless the state was lost and the
-    /// log can continue from `index`.
+    /// Resumes delivering committed entries after `index`, because the state machine was restored from a
+    /// snapshot. Returns `false` unless its state had been lost and the log can continue from `index`.
     pub(crate) fn regain_state(&mut self, index: LogIndex) -> bool {
         let follows = (self.terms.base().0..=self.commit.min(self.stable)).contains(&index);
         if !self.stateless || !follows {
@@ -471,7 +475,7 @@ impl Log {
         }
     }
 
-    /// Takes the changes for the next `Persist`.
+    /// Takes the log changes that the application must write next.
     pub(crate) fn take_work(&mut self) -> LogWork {
         self.handed = self.last();
         self.unstable_bytes = 0;

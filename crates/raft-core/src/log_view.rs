@@ -1,10 +1,10 @@
-//! The core's read access to the entries that it has asked the host to persist.
+//! The core's read access to the log entries, which the application stores.
 
 use std::ops::Range;
 
 use crate::types::{Entry, LogIndex};
 
-/// Read access to one group's log, implemented by the host.
+/// Read access to one group's log, implemented by the host (the application that embeds the core).
 ///
 /// Entries must be readable as soon as the host accepts their `Persist`, before they are durable, because the leader
 /// replicates them in parallel with its own disk write (thesis 10.2.1). The core never requests entries that it has not
@@ -17,8 +17,8 @@ pub trait LogView {
     /// An entry of the range is compacted, missing or damaged.
     fn entries(&self, range: Range<LogIndex>, bytes_max: u64) -> Result<Vec<Entry>, LogReadError>;
 
-    /// The exclusive end of the longest prefix of `range` that fits in `bytes_max`; at least one entry if the range is
-    /// not empty. Should use the sizes in the host's index instead of reading entries.
+    /// The exclusive end of the longest prefix of `range` that fits in `bytes_max`; at least one entry if the
+    /// range is not empty. Should use the sizes in the storage's in-memory index instead of reading entries.
     fn extent(&self, range: Range<LogIndex>, bytes_max: u64) -> LogIndex;
 }
 

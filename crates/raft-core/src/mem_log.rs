@@ -1,4 +1,4 @@
-//! An in-memory log for tests, examples and hosts that need no durability.
+//! An in-memory log for tests, examples and applications that need no durability.
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -8,7 +8,8 @@ use crate::log_view::{LogReadError, LogView};
 use crate::ready::Persist;
 use crate::types::{Entry, LogIndex, Term};
 
-/// An in-memory log. Clones share the entries, so the host can write through one while the core reads through another.
+/// An in-memory log. Clones share the entries, so the application can write through one while the core reads
+/// through another.
 #[derive(Clone, Debug, Default)]
 pub struct MemLog(Rc<RefCell<Inner>>);
 
@@ -79,7 +80,7 @@ impl MemLog {
         inner.entries.truncate(offset);
     }
 
-    /// The last index; the base index if the log is empty.
+    /// The last index; that of the last compacted entry if the log is empty.
     pub fn last(&self) -> LogIndex {
         self.0.borrow().last()
     }

@@ -4,7 +4,7 @@ use std::fmt;
 
 use crate::types::{DoubtId, Entry, LogIndex, ReplicaId, SnapshotMeta, Term};
 
-/// A message between two replicas of the same group. The host adds the group id.
+/// A message between two replicas of the same group. The transport adds the group id.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Message {
     /// The sender.
@@ -13,8 +13,9 @@ pub struct Message {
     pub to: ReplicaId,
     /// The sender's term. A pre-vote request and a granted pre-vote response carry the candidate's next term instead.
     pub term: Term,
-    /// Set if the sender is in doubt: it may have lost its log tail, including earlier acknowledgements and votes.
-    /// `doubt.rs` defines how such a message counts.
+    /// Set while the sender is recovering from a possibly lost log tail, which may have held acknowledged
+    /// entries and votes. The value identifies that recovery. `doubt.rs` defines how such a message counts
+    /// towards quorums.
     pub doubt: Option<DoubtId>,
     /// The content.
     pub body: Body,
@@ -48,8 +49,9 @@ pub enum Body {
         /// The heartbeat's `round`, for ReadIndex (thesis 6.4) and check-quorum.
         round: u64,
     },
-    /// InstallSnapshot (thesis 5.3). As an output of the core, it asks the host to stream its newest snapshot, at or
-    /// above this index, to `to`. As an input, it reports that the host has received and verified a complete snapshot.
+    /// InstallSnapshot (thesis 5.3). As an output of the core, it asks the application to stream its newest
+    /// snapshot, at or above this index, to the receiver. As an input, it reports that the application has
+    /// received and verified a complete snapshot.
     InstallSnapshot(SnapshotMeta),
     /// Tells the receiver to start an election immediately (thesis 3.10). Sent by a follower to its leader, it requests
     /// a leader transfer to that follower (`stand_in.rs`).
@@ -69,7 +71,7 @@ pub enum Body {
     /// Sent with each heartbeat to a follower that may have lost its log tail, to report whether it has recovered
     /// (`doubt.rs`).
     DoubtCheck {
-        /// The follower's doubt id, as known to the leader.
+        /// The id of the follower's recovery, as last reported to the leader.
         doubt: DoubtId,
         /// Whether recovery is complete: the follower has every entry that it may have lost, and any lost vote is
         /// harmless.
@@ -77,7 +79,7 @@ pub enum Body {
     },
     /// The response to [`Body::DoubtCheck`] from a follower that has completed its recovery.
     DoubtSettled {
-        /// The doubt id from the check.
+        /// The id of the recovery, copied from the `DoubtCheck`.
         doubt: DoubtId,
     },
 }
@@ -111,10 +113,10 @@ pub struct AppendEntries {
 /// wire.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Entries {
-    /// Output of the core: the entries `(prev_log_index, last]` of the sender's log. The host reads them when it
-    /// encodes the message, and must drop the message if the entry at `last` is missing or has another term. By the Log
-    /// Matching property, an equal term at `last` proves the whole range unchanged. If `last == prev_log_index`, there
-    /// are no entries and nothing to check.
+    /// Output of the core: the entries `(prev_log_index, last]` of the sender's log. The application reads
+    /// them when it encodes the message, and must drop the message if the entry at `last` is missing or has
+    /// another term. By the Log Matching property, an equal term at `last` proves the whole range unchanged.
+    /// If `last == prev_log_index`, there are no entries and nothing to check.
     Interval {
         /// The last entry's index.
         last: LogIndex,
@@ -216,7 +218,7 @@ impl fmt::Display for Body {
                 write!(f, "ReadIndexReply {context}: {index}")
             }
             Self::ReadIndexReply { context, index: None } => write!(f, "ReadIndexReply {context}: ask again"),
-            // The doubt id is random, so the trace omits it.
+            // The id of the recovery is random, so omit it to keep traces reproducible.
             Self::DoubtCheck { settled, .. } => {
                 write!(f, "DoubtCheck {}", if *settled { "settled" } else { "open" })
             }

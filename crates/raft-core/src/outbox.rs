@@ -3,18 +3,20 @@
 use crate::message::{AppendReply, Body, Message};
 use crate::types::{Term, Ticket};
 
-/// The queue of outgoing messages. A message waits first for the disk, then for the host to collect it.
+/// The queue of outgoing messages. A message waits first until the state that it depends on is durable, then
+/// until the application collects it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Outbox {
     /// Messages that are ready to send.
     messages: Vec<Message>,
-    /// Messages that wait for a ticket, each with the sender's term at the time. For a pre-vote, that term differs from
-    /// the message's.
+    /// Messages that wait for a disk write, each with that write's ticket (sequence number) and the sender's
+    /// term when it was queued. For a pre-vote, that term differs from the message's.
     held: Vec<(Ticket, Term, Message)>,
 }
 
 impl Outbox {
-    /// Queues `message`, to be released once the ticket `needs` is durable.
+    /// Queues `message`. It is held back until the disk write with the ticket (sequence number) `needs` is
+    /// durable; `durable` is the latest durable ticket.
     pub(crate) fn push(&mut self, message: Message, needs: Ticket, durable: Ticket, own_term: Term) {
         if needs <= durable {
             if !merge(self.messages.last_mut(), &message) {
@@ -31,7 +33,7 @@ impl Outbox {
         }
     }
 
-    /// Releases the messages whose ticket is at most `durable`.
+    /// Releases the held messages that depend only on disk writes up to the ticket `durable`.
     pub(crate) fn release(&mut self, durable: Ticket) {
         let free = self.held.extract_if(.., |(needs, ..)| *needs <= durable);
         self.messages.extend(free.map(|(.., message)| message));

@@ -39,8 +39,9 @@ impl Raft {
             if !protects && !self.is_up_to_date(&request) {
                 self.campaign_soon();
             }
-            // A sender that missed a term adopts it from this response, unless it cannot receive from this replica
-            // either. Only a sender with a current term counts towards a leader transfer (`stand_in.rs`).
+            // If the sender's term is behind, it adopts the current term from this response, unless it cannot
+            // receive from this replica either. So only a pre-vote with a current term counts as a report
+            // that the sender is cut off from the leader (`stand_in.rs`).
             if term > self.term() {
                 self.handle_partition_report(from);
             }

@@ -58,15 +58,17 @@ pub(crate) struct Raft {
     pub(crate) outbox: Outbox,
     pub(crate) role: RoleState,
     pub(crate) rng: Pcg,
-    /// The latest `now` that the host passed in.
+    /// The latest `now` that the application passed in.
     pub(crate) now: u64,
-    /// The current election timeout T.
+    /// The current election timeout, in milliseconds.
     pub(crate) election_timer_ms: u64,
     /// The time at which the replica campaigns, unless a leader contacts it first.
     pub(crate) election_deadline: u64,
-    /// See [`Group::set_election_offset`](crate::Group::set_election_offset).
+    /// This group's offset in the staggered order in which voters campaign; see
+    /// [`Group::set_election_offset`](crate::Group::set_election_offset).
     pub(crate) election_offset: u64,
-    /// Whether the timers are stopped, because the group is idle or the host called `suspend_elections`.
+    /// Whether the timers are stopped, because the group is idle or the application called
+    /// `suspend_elections`.
     pub(crate) quiesced: bool,
     pub(crate) reads: Vec<ReadOutcome>,
     pub(crate) dropped: Vec<Dropped>,
@@ -75,10 +77,11 @@ pub(crate) struct Raft {
     pub(crate) last_command: LastCommand,
     /// Truncated commands whose outcome is still unknown. `None` after `Group::ignore_overwritten`.
     pub(crate) overwritten: Option<Overwritten>,
-    /// With leases, the start of the current vote suppression: the last contact with a leader of any term, or else the
-    /// replica's start.
+    /// With leader leases, the start of the period in which this replica must not vote or campaign: its last
+    /// contact with a leader of any term, or else its own start.
     pub(crate) bound_since: Option<u64>,
-    /// Whether vote suppression lasts `VOTE_SUPPRESSION_MS` instead of the election timeout.
+    /// Whether short leases are enabled. The replica then withholds its vote for `VOTE_SUPPRESSION_MS` after
+    /// a leader's message, instead of for the election timeout.
     pub(crate) has_short_leases: bool,
     /// The remaining flow-control credit per peer, in bytes of entries. A peer without an entry is unlimited.
     pub(crate) credits: ByReplica<u64>,
@@ -88,10 +91,11 @@ pub(crate) struct Raft {
     pub(crate) failed: bool,
     /// Set while the log may lack entries that this replica acknowledged (`doubt.rs`).
     pub(crate) doubt: Option<OwnDoubt>,
-    /// Whether a vote response came from a voter in doubt (`doubt.rs`). Later elections then ask every voter that a
-    /// unanimous result needs.
+    /// Whether a vote response came from a voter that may have lost its log tail (`doubt.rs`). Such a vote
+    /// counts only in a unanimous election, so later elections ask every voter.
     pub(crate) met_doubt: bool,
-    /// Set when this follower has asked the leader to transfer leadership to it (`stand_in.rs`).
+    /// Set when this follower has asked the leader to transfer leadership to it, to work around a partial
+    /// partition (`stand_in.rs`).
     pub(crate) takeover_request: Option<Takeover>,
 }
 
@@ -234,7 +238,8 @@ impl Raft {
                 self.heard_leader(from)?;
                 self.handle_install_snapshot(view, from, snapshot);
             }
-            // The reply may predate the sender's restart in doubt, so the acknowledged entries may be lost.
+            // The reply may predate a restart in which the sender lost its log tail, so the entries that it
+            // acknowledges may be gone.
             Body::AppendReply(_) if !counts => {}
             Body::AppendReply(reply) => self.handle_append_reply(from, reply)?,
             Body::HeartbeatReply { round } => self.handle_heartbeat_reply(from, round)?,
@@ -269,7 +274,7 @@ impl Raft {
         }
     }
 
-    /// Fires the timers that are due. `reaches` returns whether the host is connected to a store.
+    /// Fires the timers that are due. `reaches` returns whether this store is connected to the given store.
     pub(crate) fn tick(&mut self, now: u64, reaches: &dyn Fn(StoreId) -> bool) {
         self.advance_clock(now);
         if self.failed || self.quiesced {
@@ -402,12 +407,12 @@ impl Raft {
         }
     }
 
-    /// The ticket at which the current term and vote are durable.
+    /// The ticket (sequence number) of the disk write that makes the current term and vote durable.
     pub(crate) fn hard_state_ticket(&self) -> Ticket {
         if self.hard_state_dirty { self.tickets.next() } else { self.tickets.hard_state() }
     }
 
-    /// The ticket at which all entries up to `index` are durable.
+    /// The ticket (sequence number) of the disk write that makes all entries up to `index` durable.
     fn entries_ticket(&self, index: LogIndex) -> Ticket {
         if index > self.log.handed() || self.log.has_replacement() {
             self.tickets.next()

@@ -19,8 +19,9 @@ use crate::types::{LogIndex, ReplicaId};
 /// requests are dropped, and the followers retry them.
 const REMOTE_READS_MAX: usize = 4096;
 
-/// The limit on a follower's in-flight bytes for the ReadIndex fast path. Above it, the commit index in appends queues
-/// behind too much data, so the leader uses a heartbeat round, which delivers it separately.
+/// A leader answers a follower's ReadIndex request without a heartbeat round only while at most this many
+/// bytes are in flight to that follower. Beyond that, the commit index in an append would queue behind too
+/// much data, so a heartbeat has to deliver it.
 const FAST_PATH_INFLIGHT_BYTES_MAX: u64 = 128 << 10;
 
 /// A pending read at the leader.
@@ -45,9 +46,10 @@ struct Round {
 /// The leader's pending reads.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LeaderReads {
-    /// Reads that wait for the next round, which starts after the term's first commit and after the current round.
+    /// Reads that wait for the next heartbeat round. It starts once the leader has committed an entry in its
+    /// term and the current round has completed.
     waiting: Vec<Waiting>,
-    /// Unconfirmed rounds, oldest first.
+    /// Heartbeat rounds with reads that a quorum has not yet acknowledged, oldest first.
     rounds: VecDeque<Round>,
 }
 
@@ -56,14 +58,14 @@ impl LeaderReads {
         self.waiting.is_empty() && self.rounds.is_empty()
     }
 
-    /// Whether to start a round now. New reads are batched while a round is in flight, unless that round is older than
-    /// `timeout_ms`.
+    /// Whether to start a heartbeat round for the waiting reads now. While a round is in flight, new reads
+    /// are batched for the next one, unless that round is older than `timeout_ms`.
     fn should_start(&self, now: u64, timeout_ms: u64) -> bool {
         !self.waiting.is_empty()
             && self.rounds.back().is_none_or(|round| now >= round.started_at.saturating_add(timeout_ms))
     }
 
-    /// Assigns all waiting reads to `round`.
+    /// Assigns all waiting reads to the heartbeat round `round`, with `index` as their read index.
     pub(crate) fn join(&mut self, round: u64, index: LogIndex, now: u64) {
         if !self.waiting.is_empty() {
             self.rounds.push_back(Round {
@@ -121,7 +123,7 @@ pub(crate) struct FollowerReads {
     /// The id of the next batch. It starts at a random value, so that a response from before a restart matches no
     /// batch.
     next_id: u64,
-    /// The contexts of the next batch.
+    /// The callers' contexts of the reads that go into the next batch.
     gathering: Vec<u64>,
     /// The batch whose request is outstanding.
     asked: Option<Box<PendingBatch>>,
@@ -158,7 +160,8 @@ impl FollowerReads {
     }
 }
 
-/// Whether appends deliver the commit index to this follower promptly, so that it needs no heartbeat.
+/// Whether this follower has so little data in flight that an append delivers the commit index promptly, and
+/// no heartbeat is needed for that.
 fn is_prompt(progress: &Progress) -> bool {
     progress.state == SendState::Replicate && progress.inflights.bytes() <= FAST_PATH_INFLIGHT_BYTES_MAX
 }
@@ -211,8 +214,9 @@ impl Raft {
         Ok(())
     }
 
-    /// Serves waiting reads under the lease, or starts a round for them. Both wait for the term's first commit, because
-    /// until then the leader's commit index may be stale (thesis 6.4, step 1).
+    /// Serves waiting reads under the leader lease, or starts a heartbeat round to confirm them. Either waits
+    /// until the leader has committed an entry in its term, because until then its commit index may be stale
+    /// (thesis 6.4, step 1).
     pub(crate) fn start_read_round(&mut self) {
         let retransmit = self.heartbeat_ms();
         let RoleState::Leader(leader) = &self.role else { return };
@@ -257,7 +261,8 @@ impl Raft {
             if voter == id {
                 own
             } else {
-                // A follower in doubt (`doubt.rs`) may have lost the record of a vote for another leader.
+                // A follower that may have lost its log tail (`doubt.rs`) cannot confirm the leadership: it
+                // may have forgotten a vote for another leader.
                 followers.get(&voter).filter(|p| p.doubt.is_none()).map_or(0, |p| p.acked_round)
             }
         });

@@ -1,4 +1,4 @@
-//! The core's output: the work that the host must perform.
+//! The core's output: the I/O that the application must perform.
 
 use std::ops::Range;
 
@@ -9,24 +9,26 @@ use crate::types::{
     Configuration, Entry, EntryId, HardState, LogIndex, ReplicaId, Role, SnapshotMeta, Term, Ticket,
 };
 
-/// The work that a group needs from its host, to be done in field order. Fetch it with `Group::ready` after one or more
-/// calls that mutate the group.
+/// The work that a group needs the application to do, in field order. Fetch it with `Group::ready` after one
+/// or more calls that mutate the group.
 #[derive(Clone, Debug, Default)]
 #[must_use = "the group stalls unless the host processes its Ready"]
 pub struct Ready {
-    /// 1. State to write, in ticket order. Call `Group::persisted` when it is durable.
+    /// Step 1: state to write to disk, after all earlier writes. Call `Group::persisted` when it is durable.
     pub persist: Option<Persist>,
-    /// 2. Messages to send, in parallel with the write. The core holds back those that depend on unsynced state.
+    /// Step 2: messages to send, in parallel with the write. The core holds back those that depend on
+    /// unsynced state.
     pub messages: Vec<Message>,
-    /// 3. Entries to apply, in order; they are already durable locally. Call `Group::applied` afterwards.
+    /// Step 3: entries to apply, in order; they are already durable locally. Call `Group::applied`
+    /// afterwards.
     pub committed: Option<Range<LogIndex>>,
-    /// 4. Reads that have a read index or must be retried.
+    /// Step 4: reads that have a read index or must be retried.
     pub reads: Vec<ReadOutcome>,
-    /// 5. Commands whose entries in this replica's log were overwritten and can never commit.
+    /// Step 5: commands whose entries in this replica's log were overwritten and can never commit.
     pub dropped: Vec<Dropped>,
-    /// 6. Membership changes that have finished; see `Group::add_server`.
+    /// Step 6: membership changes that have finished; see `Group::add_server`.
     pub server_changes: Vec<ServerChangeDone>,
-    /// 7. Set if the role, the term, the leader or the configuration changed.
+    /// Step 7: set if the role, the term, the leader or the configuration changed.
     pub state_change: Option<StateChange>,
 }
 
@@ -37,8 +39,8 @@ pub struct Persist {
     pub ticket: Ticket,
     /// The new term and vote, if they changed.
     pub hard_state: Option<HardState>,
-    /// Replaces the whole log, which now begins after this snapshot. The host must restore the snapshot *before* it
-    /// writes this batch. Takes effect before `entries`.
+    /// Replaces the whole log, which now begins after this snapshot. The application must restore the
+    /// snapshot *before* it writes this batch. Takes effect before `entries`.
     pub snapshot: Option<SnapshotMeta>,
     /// Truncates the log: deletes the entries at and after this index. Takes effect before `entries`.
     pub truncate_from: Option<LogIndex>,
@@ -69,7 +71,7 @@ pub struct Dropped {
     pub status: CommandStatus,
 }
 
-/// The state that a host needs for request routing and status reports.
+/// The state that an application needs for request routing and status reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StateChange {
     /// The current role.

@@ -1,11 +1,12 @@
-//! Loss detection and deduplication for commands that one host forwards (relays) to the leader's host over an
-//! unreliable connection. It complements [`Attempt`](crate::Attempt), which handles leader changes.
+//! Loss detection and deduplication for commands that one host (store) forwards (relays) to the leader's host
+//! over an unreliable connection. It complements [`Attempt`](crate::Attempt), which handles leader changes.
 //!
-//! The forwarding host gives each attempt a sequence number ([`Relay`]). If it gets no response for one election
-//! timeout, it queries the attempt by that number. The leader's host keeps one [`Ledger`] per forwarding host, which
-//! records the numbers seen in the current term. It responds either "in progress", which extends the command's timeout,
-//! or "not taken". The second response fences the number: a late copy is ignored, so the forwarding host may safely
-//! retry. As in ovsdb, a command times out after two election timeouts without a response from an unchanged leader.
+//! The forwarding host gives each attempt a sequence number ([`Relay`]). If it gets no response for one
+//! election timeout, it queries the attempt by that number. The leader's host keeps one [`Ledger`] per
+//! forwarding host, which records the numbers seen in the current term. It responds either "in progress",
+//! which extends the command's timeout, or "not taken". The second response fences the number: a late copy is
+//! ignored, so the forwarding host may safely retry. As in Open vSwitch's ovsdb, a command times out after
+//! two election timeouts without a response from an unchanged leader.
 //!
 //! Each message also carries the lowest sequence number that is still pending (the *floor*), so the ledger stores only
 //! the gaps and rejections above it.
@@ -34,12 +35,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::command_status::CommandStatus;
 use crate::types::{EntryId, Term};
 
-/// The maximum number of missing sequence numbers that a ledger tracks. A correct host never has this many attempts
-/// pending, because its limit on waiting commands is lower.
+/// The maximum number of missing sequence numbers that a [`Ledger`] tracks for one forwarding store. A
+/// correct store never has this many forwarded commands pending, because its limit on waiting commands is
+/// lower.
 pub const GAPS_MAX: u64 = 1 << 17;
 
-/// The maximum number of rejections that a ledger tracks. It covers those of a correct host since its oldest pending
-/// attempt, at a few hundred thousand per second.
+/// The maximum number of rejected attempts that a `Ledger` remembers. It must cover all rejections since the
+/// forwarding store's oldest pending attempt, at a few hundred thousand per second.
 const REJECTIONS_MAX: usize = 1 << 20;
 
 /// The sequence number of one forwarding attempt, with the sender's lowest pending number.
@@ -51,7 +53,7 @@ pub struct RelayNumber {
     pub floor: u64,
 }
 
-/// A pending attempt.
+/// A forwarded command whose outcome is not yet known.
 #[derive(Clone, Copy, Debug)]
 struct Open {
     id: EntryId,
@@ -62,7 +64,7 @@ struct Open {
     asked_at: u64,
 }
 
-/// The forwarding host's pending attempts for one group.
+/// The commands of one group that this store has forwarded to the leader and whose outcome is not yet known.
 #[derive(Clone, Debug, Default)]
 pub struct Relay {
     last: u64,
@@ -70,10 +72,10 @@ pub struct Relay {
     look_at: Option<u64>,
 }
 
-/// The queries and timeouts that are due at a forwarding host.
+/// The status queries and timeouts that are due for a store's forwarded commands.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Due {
-    /// Attempts to query, each at the leader of the given term.
+    /// Forwarded commands whose status should be queried, each at the leader of the given term.
     pub ask: Vec<(EntryId, Term, RelayNumber)>,
     /// Attempts without a response for two election timeouts. If the leader has not changed, their callers get
     /// [`CommandStatus::TimedOut`].
@@ -81,8 +83,9 @@ pub struct Due {
 }
 
 impl Relay {
-    /// Continues the numbering of this host's previous replica of the group. Ledgers are kept per host, not per
-    /// replica, so they would treat a reused number as a finished attempt.
+    /// Creates a relay that continues the sequence numbers of this store's previous replica of the group. The
+    /// leader deduplicates per store, not per replica, so it would treat a reused number as an attempt that
+    /// has already finished.
     #[must_use]
     pub fn after(last: u64) -> Self {
         Self { last, ..Self::default() }
@@ -165,21 +168,22 @@ impl Relay {
     }
 }
 
-/// The ledger's decision on a forwarded command or a query.
+/// The leader's deduplication decision on a forwarded command, or on a status query for one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// Propose the command.
     Take,
     /// Respond that the command was accepted in this term and is in the log.
     InProgress,
-    /// Respond that the command was not accepted and never will be. The forwarding host may retry.
+    /// Respond that the command was not accepted and never will be. The forwarding store may retry.
     NotTaken,
-    /// Do not respond: the attempt has finished, or only an entry of a later term can determine its outcome.
+    /// Do not respond. Either the attempt has finished, or the forwarding store will learn its outcome when
+    /// it applies an entry of a later term.
     Silent,
 }
 
 impl Verdict {
-    /// The status to send to the forwarding host, or `None` if there is no response yet.
+    /// The status to send to the forwarding store, or `None` if there is no response yet.
     #[must_use]
     pub fn status(self) -> Option<CommandStatus> {
         match self {
@@ -190,12 +194,15 @@ impl Verdict {
     }
 }
 
-/// The deduplication state for the commands that one peer host forwards to this host, for one group and one term.
+/// The deduplication state for the commands that one peer store forwards to this store, for one group and one
+/// term.
 #[derive(Clone, Debug)]
 pub struct Ledger {
-    /// The term that the ledger covers. While `blank`, the last term about which it knows nothing.
+    /// The term whose forwarded commands this ledger tracks. While `blank` is set, it is the last term before
+    /// the restart, about which the ledger knows nothing.
     term: Term,
-    /// Whether the ledger is still unused, so that any commands of `term` arrived before the restart.
+    /// Whether no command has arrived since the restart. Any commands of `term` then arrived before it, and
+    /// are not recorded here.
     blank: bool,
     /// All attempts below this number have finished.
     floor: u64,
@@ -203,15 +210,16 @@ pub struct Ledger {
     last: u64,
     /// Numbers up to `last` that were not seen.
     gaps: BTreeSet<u64>,
-    /// Numbers that were rejected or fenced.
+    /// Sequence numbers of attempts that were rejected, or reported as not received. Late copies of them must
+    /// not be accepted.
     void: BTreeSet<u64>,
 }
 
 impl Ledger {
-    /// Creates an empty ledger for a replica that starts with the stored term `restored`. The replica may have led the
-    /// terms up to `restored` before the restart, so the ledger does not respond for them unless the replica leads that
-    /// term now. If the stored term may be stale (a start in doubt, with a possibly lost log tail), pass the maximum
-    /// term.
+    /// Creates an empty ledger for a replica whose stored term at start-up is `restored`. The replica may
+    /// have accepted commands in terms up to `restored` before the restart, so the ledger gives no response
+    /// for those terms unless the replica leads that term now. If the stored term may be stale because the
+    /// log tail may have been lost, pass the maximum term.
     #[must_use]
     pub fn after(restored: Term) -> Self {
         Self { term: restored, blank: true, floor: 0, last: 0, gaps: BTreeSet::new(), void: BTreeSet::new() }
@@ -223,12 +231,12 @@ impl Ledger {
         self.look(term, at, leads, leads)
     }
 
-    /// Handles a query about an attempt.
+    /// Handles a status query for a command that was forwarded to the leader of `term`.
     pub fn asked(&mut self, term: Term, at: RelayNumber, leads: bool) -> Verdict {
         self.look(term, at, leads, false)
     }
 
-    /// Records that the leader rejected a command after `Verdict::Take`.
+    /// Records that the leader rejected a command that had passed deduplication (`Verdict::Take`).
     pub fn refused(&mut self, term: Term, number: u64) {
         if term == self.term {
             self.void.insert(number);
@@ -242,8 +250,8 @@ impl Ledger {
             return Verdict::Silent;
         }
         if self.blank || term > self.term {
-            // Start the new term with an empty ledger. The sender's floor then excludes the numbers that have already
-            // finished.
+            // Start the new term with an empty ledger. The message's `floor`, the sender's lowest pending
+            // number, then excludes the attempts that have already finished.
             *self = Self { blank: false, ..Self::after(term) };
         }
         if floor > self.floor {
@@ -253,12 +261,12 @@ impl Ledger {
             self.last = self.last.max(floor - 1);
         }
         if number < self.floor {
-            // Reordered: a later message has already reported this attempt as finished.
+            // The message was reordered: a later message has already reported this attempt as finished.
             return Verdict::Silent;
         }
         if number > self.last {
             if self.gaps.len() as u64 + (number - self.last) > GAPS_MAX || self.void.len() >= REJECTIONS_MAX {
-                // Only a faulty host exceeds these limits, and it gets no response.
+                // Only a faulty peer exceeds these limits, and it gets no response.
                 return Verdict::Silent;
             }
             self.gaps.extend(self.last + 1..=number);
@@ -306,8 +314,8 @@ mod tests {
         assert_eq!(relay.sent(4 * T, EntryId(2), Term(2), T), RelayNumber { number: 2, floor: 2 });
     }
 
-    /// A replica that is removed and re-added on the same host forwards to a leader that has seen its predecessor's
-    /// numbers.
+    /// A replica is removed and re-created on the same store. The leader has seen its predecessor's sequence
+    /// numbers, and must still accept its commands.
     #[test]
     fn a_recreated_replica_continues_the_sequence_numbers() {
         let (mut first, mut ledger) = (Relay::default(), Ledger::after(Term(1)));
@@ -361,7 +369,8 @@ mod tests {
         );
     }
 
-    /// A restart loses the ledger, but the accepted command is still in the log.
+    /// A restart loses the deduplication state, but a command that was accepted before it is still in the log
+    /// and must not be reported as "not taken".
     #[test]
     fn a_restarted_ledger_does_not_deny_earlier_attempts() {
         let at = RelayNumber { number: 1, floor: 1 };
@@ -377,9 +386,9 @@ mod tests {
         assert_eq!(ledger.asked(Term(4), at, false), Verdict::Silent, "taken, and it leads no more");
     }
 
-    /// A step of the property test: 0 forwards a command, 1 advances time by T, 2 delivers a copy of a message, 3
-    /// delivers and removes a message, 4 restarts the leader's host. The `u64` selects the message, as a fraction of
-    /// the queue length.
+    /// A step of the property test. The `u8` is the action: 0 forwards a command, 1 advances time by an
+    /// election timeout, 2 delivers a copy of a message, 3 delivers and removes a message, 4 restarts the
+    /// leader's store. The `u64` selects the message, as a fraction of the queue length.
     type Step = (u8, u64);
 
     /// Under message loss, duplication, reordering and leader restarts: no attempt is accepted twice, none is accepted
@@ -397,7 +406,8 @@ mod tests {
                 }
                 1 => {
                     now += T;
-                    // The host drops rejected attempts (a retry is a new attempt) and some of the accepted ones.
+                    // The forwarding store stops waiting for rejected attempts (a retry is a new attempt) and
+                    // for some of the accepted ones.
                     let open = |id: EntryId, number| {
                         !denied.contains(&number) && (!id.0.is_multiple_of(3) || !taken.contains(&number))
                     };
@@ -445,7 +455,8 @@ mod tests {
     /// Regression cases from the property test.
     #[test]
     fn property_test_regressions() {
-        // A number below the known floor must not get "in progress" if it was never accepted.
+        // An attempt below the sender's lowest pending number must not be reported as "in progress" if it was
+        // never accepted.
         let below_the_floor: [Step; 9] = [
             (0, 0),
             (0, 0),
@@ -457,8 +468,8 @@ mod tests {
             (2, 13_835_058_055_282_163_712),
             (2, 4_611_686_018_427_387_904),
         ];
-        // The leader's host restarts in the term in which it accepted a command. A query must not get `NotTaken`,
-        // because the command is in the log.
+        // The leader's store restarts in the term in which it accepted a command. A query must not get
+        // `NotTaken`, because the command is in the log.
         let restarted: [Step; 5] = [(0, 0), (2, 0), (4, 0), (1, 0), (3, u64::MAX)];
         for steps in [&below_the_floor[..], &restarted] {
             check_at_most_once(steps).unwrap_or_else(|found| panic!("{found}"));

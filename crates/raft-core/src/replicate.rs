@@ -143,7 +143,7 @@ impl Raft {
         Ok(())
     }
 
-    /// Handles the host's report that messages to `peer` were lost.
+    /// Handles the transport's report that messages to `peer` were lost.
     pub(crate) fn unreachable(&mut self, peer: ReplicaId) {
         let now = self.now;
         let RoleState::Leader(leader) = &mut self.role else { return self.wake() };
@@ -152,12 +152,14 @@ impl Raft {
         {
             let next = progress.match_index.next();
             progress.become_paced_probe(next, now, true);
-            // Wake only in this case: a follower in another state was already known to be behind.
+            // Wake a quiesced leader only if the follower was in the `Replicate` state. In any other state it
+            // was already known to be behind.
             self.wake();
         }
     }
 
-    /// Handles a reconnect to `peer`. Anything sent on the old link, including a snapshot, will no longer arrive.
+    /// Handles a reconnection to `peer`. Anything sent on the old connection, including a snapshot, will no
+    /// longer arrive.
     pub(crate) fn link_established(&mut self, peer: ReplicaId) {
         let (now, last) = (self.now, self.log.last());
         let RoleState::Leader(leader) = &mut self.role else { return };
@@ -177,8 +179,8 @@ impl Raft {
         if !self.quiesced {
             leader.touched(now);
         } else if has_all {
-            // The follower may have restarted or timed out on this leader. Mark it as live and tell it to quiesce, so
-            // that it learns the leader without waking the group.
+            // The group is quiesced, and the follower may have restarted or timed out meanwhile. Mark it as
+            // live and send it a quiesce heartbeat, so that it learns who leads without waking the group.
             progress.heard_at = progress.heard_at.max(Some(leader.silent_at));
             self.send_quiesce(&[peer]);
         } else {
@@ -208,7 +210,7 @@ impl Raft {
         needs.min().map_or(own, |needs| needs.min(own))
     }
 
-    /// Handles the end of the host's snapshot transfer to `to`.
+    /// Handles the end of a snapshot transfer to `to`.
     pub(crate) fn snapshot_sent(&mut self, to: ReplicaId, ok: bool) {
         let now = self.now;
         let RoleState::Leader(leader) = &mut self.role else { return };
@@ -262,7 +264,8 @@ fn refused(progress: &mut Progress, log: &Log, refusal: &Rejection) -> bool {
         SendState::Replicate if prev <= progress.match_index => return false,
         // Stale: another index is being probed.
         SendState::Probe { .. } if prev.next() != progress.next_index => return false,
-        // Stale, or part of a burst. If it is neither, the probe after the next heartbeat is rejected again.
+        // The leader has just rewound `next_index`, so this rejection is probably stale or one of a burst. If
+        // it is not, the probe after the next heartbeat is rejected again.
         SendState::Replicate if progress.rewound_at.is_some_and(|at| now < at.saturating_add(interval)) => {
             return false;
         }
@@ -378,7 +381,8 @@ fn empty_append(progress: &mut Progress, log: &Log) -> AppendEntries {
 fn extent(log: &Log, view: &dyn LogView, start: LogIndex, bytes_max: u64) -> (LogIndex, u64) {
     let fresh = log.handed().next();
     if start < fresh {
-        // Only the host knows these entries' sizes. Charge the upper bound, which is precise enough for catch-up.
+        // These entries are in the application's log, so their exact sizes are unknown here. Count them as
+        // the upper bound, which is precise enough for catch-up.
         let end = view.extent(start..fresh, bytes_max);
         return (end.clamp(start.next(), fresh), bytes_max);
     }

@@ -181,7 +181,8 @@ impl Raft {
         let (now, timer, last) = (self.now, self.election_timer_ms, self.log.last());
         let RoleState::Leader(leader) = &mut self.role else { return None };
         let matched = leader.followers.get(&replica).map(|p| p.match_index);
-        // A joining replica starts empty, so require an acknowledgement that covers the round.
+        // A new replica starts with an empty log, so wait until it has acknowledged the last entry of this
+        // catch-up round.
         if matched.is_none_or(|index| index < change.round_end || index == LogIndex::ZERO) {
             return None;
         }
@@ -231,7 +232,7 @@ impl From<ConfigurationError> for ServerChangeError {
             ConfigurationError::WouldLoseQuorum { reachable, voters } => {
                 Self::WouldLoseQuorum { reachable, voters }
             }
-            // A phased change waits out these conditions instead of failing.
+            // These errors are temporary. The change stays queued and is retried, instead of failing.
             ConfigurationError::Pending { .. }
             | ConfigurationError::NotReady
             | ConfigurationError::Invalid(_) => Self::Committing,

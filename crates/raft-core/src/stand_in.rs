@@ -26,25 +26,29 @@ use crate::message::Body;
 use crate::raft::{Raft, RoleState};
 use crate::types::ReplicaId;
 
-/// The number of election timeouts for which a stand-in leader refuses further stand-in requests.
+/// A leader that took over because of a partial partition refuses further takeover requests for this many
+/// election timeouts, so that leadership does not rotate forever.
 const STAND_IN_COOLDOWN_TIMEOUTS: u64 = 30;
 
-/// The number of election timeouts for which leadership should not return to the previous leader. This replica cannot
-/// tell whether the broken link has recovered.
+/// After a takeover because of a partial partition, leadership should not return to the previous leader for
+/// this many election timeouts. This replica cannot tell whether the broken connection has recovered.
 const STAND_IN_HOLD_TIMEOUTS: u64 = 600;
 
 /// A follower's state for detecting a partial partition.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PartitionReports {
-    /// Until this time, the leader counts as unresponsive, because the host called `Group::leader_does_not_answer`.
+    /// Until this time, the leader counts as unresponsive, because the application called
+    /// `Group::leader_does_not_answer`.
     unanswered_until: u64,
-    /// The time at which this follower last sent pre-votes to report the partition.
+    /// The time at which this follower last told the other voters, by pre-vote requests, that it cannot reach
+    /// the leader.
     asked_at: Option<u64>,
-    /// The voter that is reporting a partition to this follower, and the time of its first report.
+    /// A voter that is telling this follower that it cannot reach the leader, and the time of its first
+    /// report.
     asked_by: Option<(ReplicaId, u64)>,
 }
 
-/// A takeover from a partially partitioned leader.
+/// A leader transfer that a follower requested because the previous leader could not reach all voters.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Takeover {
     /// The previous leader, which could not reach all voters.
@@ -84,7 +88,8 @@ impl Raft {
         }
     }
 
-    /// See `Group::leader_does_not_answer`.
+    /// Records that the leader's store has not answered a request in time; see
+    /// `Group::leader_does_not_answer`.
     pub(crate) fn leader_does_not_answer(&mut self) {
         let until = self.now.saturating_add(self.election_timer_ms);
         if let RoleState::Follower(follower) = &mut self.role {
@@ -93,15 +98,16 @@ impl Raft {
         self.report_partition();
     }
 
-    /// See `Group::leader_answers`.
+    /// Records that the leader's store has responded again; see `Group::leader_answers`.
     pub(crate) fn leader_answers(&mut self) {
         if let RoleState::Follower(follower) = &mut self.role {
             follower.help.unanswered_until = 0;
         }
     }
 
-    /// Handles a rejected pre-vote as a report that `from` cannot reach the leader. If the reports persist while this
-    /// follower can, it requests a leader transfer.
+    /// Handles a pre-vote request that this follower rejected, as a report that `from` cannot reach the
+    /// leader. If the reports persist while this follower can reach the leader, it asks the leader to
+    /// transfer leadership to it.
     pub(crate) fn handle_partition_report(&mut self, from: ReplicaId) {
         let (now, timer, heartbeat) = (self.now, self.election_timer_ms, self.heartbeat_ms());
         let votes = self.is_voter() && self.log.configuration().is_voter(from) && self.doubt.is_none();
@@ -130,7 +136,7 @@ impl Raft {
         let (now, timer) = (self.now, self.election_timer_ms);
         let RoleState::Leader(leader) = &mut self.role else { return };
         if self.config.stand_in {
-            // Stay awake long enough to detect unresponsive voters.
+            // Do not quiesce yet, so that heartbeats can detect unresponsive voters.
             leader.asked(now);
         }
         let keeps =
@@ -148,8 +154,8 @@ impl Raft {
         }
     }
 
-    /// The successor of a leader that fails check-quorum: the most up-to-date voter as of the last response from any
-    /// voter.
+    /// Chooses a successor for a leader that fails check-quorum: the most up-to-date voter among those that
+    /// were live when the leader last received a response.
     pub(crate) fn successor_after_lost_quorum(&self) -> Option<ReplicaId> {
         let RoleState::Leader(leader) = &self.role else { return None };
         if !self.config.stand_in {
@@ -160,13 +166,15 @@ impl Raft {
         self.best_successor_at(heard.filter_map(|(_, progress)| progress.heard_at).max()?)
     }
 
-    /// On becoming leader, takes this replica's stand-in request, if it made one within the last two election timeouts.
+    /// Called on becoming leader. Takes this replica's request to take over around a partial partition, if it
+    /// made one within the last two election timeouts.
     pub(crate) fn take_takeover_request(&mut self) -> Option<Takeover> {
         let retransmit = 2 * self.election_timer_ms;
         self.takeover_request.take().filter(|asked| self.now <= asked.since.saturating_add(retransmit))
     }
 
-    /// See `Group::stands_in_for`.
+    /// The previous leader, if this replica recently took over from it because of a partial partition; see
+    /// `Group::stands_in_for`.
     pub(crate) fn stands_in_for(&self) -> Option<ReplicaId> {
         let RoleState::Leader(leader) = &self.role else { return None };
         let stands_in = leader.stands_in?;

@@ -63,8 +63,8 @@ pub enum ServerPhase {
         /// The round number, starting at 1.
         round: u32,
     },
-    /// A round took less than an election timeout. The promotion waits until no other configuration change is pending
-    /// and a quorum of the new configuration is reachable.
+    /// The server has caught up: a catch-up round took less than an election timeout. Its promotion waits
+    /// until no other configuration change is pending and a quorum of the new configuration is reachable.
     CaughtUp,
     /// The configuration that adds or removes the server is in the log but not yet committed.
     Committing,

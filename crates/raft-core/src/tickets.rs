@@ -1,20 +1,21 @@
-//! Tracks the `Persist` batches in flight to the disk, and the log index that each makes durable.
+//! Tracks the writes (`Persist` batches) in flight to the disk, and the log index that each makes durable. A
+//! *ticket* is the sequence number of a write.
 
 use std::collections::VecDeque;
 
 use crate::types::{LogIndex, Ticket};
 
-/// The issued and durable tickets of one replica.
+/// The sequence numbers (tickets) of one replica's disk writes: those issued, and those known to be durable.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Tickets {
-    /// The latest ticket issued.
+    /// The sequence number of the latest write that was passed to the application.
     issued: Ticket,
-    /// The latest durable ticket. All earlier tickets are durable too.
+    /// The sequence number of the latest durable write. All earlier writes are durable too.
     durable: Ticket,
-    /// The latest ticket whose batch included a hard state.
+    /// The sequence number of the latest write that included the term and vote.
     hard_state: Ticket,
-    /// Tickets that are not yet durable, oldest first, each with the last index that it makes durable. A truncation
-    /// lowers these indexes, because the entries above it are obsolete.
+    /// The writes that are not yet durable, oldest first, each with the last log index that it makes durable.
+    /// A truncation lowers these indexes, because the entries above it are obsolete.
     in_flight: VecDeque<(Ticket, Option<LogIndex>)>,
 }
 
@@ -23,7 +24,7 @@ impl Tickets {
         self.in_flight.shrink_to_fit();
     }
 
-    /// The ticket that the next batch will carry.
+    /// The sequence number that the next write will have.
     pub(crate) fn next(&self) -> Ticket {
         Ticket(self.issued.0 + 1)
     }
@@ -32,12 +33,12 @@ impl Tickets {
         self.durable
     }
 
-    /// The latest ticket whose batch included a hard state.
+    /// The sequence number of the latest write that included the term and vote.
     pub(crate) fn hard_state(&self) -> Ticket {
         self.hard_state
     }
 
-    /// The oldest ticket that makes the entries up to `index` durable.
+    /// The sequence number of the oldest write that makes the entries up to `index` durable.
     pub(crate) fn proving(&self, index: LogIndex) -> Ticket {
         self.in_flight
             .iter()
@@ -54,21 +55,22 @@ impl Tickets {
         self.issued
     }
 
-    /// Records a truncation: no ticket in flight makes the entries at or after `from` durable any more.
+    /// Records a log truncation: the writes in flight no longer make the entries at or after `from` durable.
     pub(crate) fn truncated(&mut self, from: LogIndex) {
         for (_, proves) in &mut self.in_flight {
             *proves = proves.map(|last| last.min(from.prev()));
         }
     }
 
-    /// Records that a snapshot replaced the log: no ticket in flight makes any entry durable any more.
+    /// Records that a snapshot replaced the log: the writes in flight no longer make any entry durable.
     pub(crate) fn replaced(&mut self) {
         for (_, proves) in &mut self.in_flight {
             *proves = None;
         }
     }
 
-    /// Marks `ticket` and all earlier tickets as durable. Returns the last index that they make durable.
+    /// Marks the write `ticket` and all earlier writes as durable. Returns the last log index that they make
+    /// durable.
     pub(crate) fn persisted(&mut self, ticket: Ticket) -> Option<LogIndex> {
         assert!(ticket <= self.issued, "ticket {ticket} was never issued; the newest is {}", self.issued);
         let mut proved = None;

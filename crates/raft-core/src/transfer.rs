@@ -30,7 +30,8 @@ impl Raft {
             }
             Some(to) if to == self.id() => return Ok(()),
             Some(to) if self.is_silent(leader, to) => {
-                // The target may have returned since the group quiesced. Wake up to find out.
+                // The target may have come back since the group quiesced. Resume heartbeats, so that a retry
+                // of the transfer can succeed.
                 self.wake();
                 return Err(TransferError::Silent(to));
             }
@@ -70,8 +71,8 @@ impl Raft {
         heard.saturating_add(self.election_timer_ms) <= self.last_awake()
     }
 
-    /// The best successor: the voter with the highest match index among those that responded within the election
-    /// timeout and are not in doubt.
+    /// The best successor: the voter with the highest match index among those that responded within the
+    /// election timeout and are not recovering from a possibly lost log tail.
     pub(crate) fn best_successor(&self) -> Option<ReplicaId> {
         self.best_successor_at(self.last_awake())
     }

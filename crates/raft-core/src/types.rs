@@ -21,12 +21,12 @@ macro_rules! id {
 }
 
 id!(
-    /// One Raft consensus group. Group 0 is the meta group.
+    /// The id of a Raft group. Group 0 is the meta group, which replicates the cluster's metadata.
     GroupId,
     "{}"
 );
 id!(
-    /// One store: a process with one data directory. Random and never zero.
+    /// The id of a store, which is a process with one data directory. Random and never zero.
     StoreId,
     "{:016x}"
 );
@@ -47,7 +47,8 @@ id!(
     "{:x}"
 );
 id!(
-    /// The sequence number of a batch of state that the host must make durable; see `Group::persisted`.
+    /// The sequence number of a batch of state that the application must make durable; see
+    /// `Group::persisted`.
     Ticket,
     "{}"
 );
@@ -103,7 +104,8 @@ impl fmt::Display for ReplicaId {
     }
 }
 
-/// A 128-bit command id, chosen by the proposer. Used for prerequisites, idempotence and matching results to callers.
+/// A 128-bit command id, chosen by the proposer. Used for conditional proposals, deduplication and matching
+/// results to callers.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EntryId(pub u128);
 

@@ -144,7 +144,7 @@ proptest! {
             if i % 3 == 0 {
                 let _ = group.propose(now, [Proposal::new(EntryId(1), "y")]);
             }
-            // Interleave the host's other calls.
+            // Interleave other calls that an application would make.
             let peer = replica(i as u64 % 6);
             match i % 11 {
                 1 => drop(group.add_server(now, peer)),

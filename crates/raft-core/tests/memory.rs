@@ -1,5 +1,5 @@
-//! The core's memory does not grow with the log: it drops entries once it has passed them to the host, and run-length
-//! encodes their terms.
+//! The core's memory does not grow with the log: it drops entries once it has passed them to the application,
+//! and run-length encodes their terms.
 
 use std::alloc::System;
 

@@ -68,7 +68,7 @@ impl BackoffLimits {
     /// Use it as the upper bound when measuring a client that cannot reach any remote.
     #[must_use]
     pub fn attempts_within(self, window_ms: u64, free_tries: u64) -> u64 {
-        // The first attempt is always immediate, so 0 and 1 free tries are equivalent.
+        // The first attempt is always immediate, so `free_tries` values of 0 and 1 are equivalent.
         let mut attempts = free_tries.max(1);
         let (mut elapsed_ms, mut backoff_ms) = (0u64, 0u64);
         loop {
@@ -110,7 +110,8 @@ mod tests {
     fn doubles_and_jumps_to_the_maximum() {
         assert_eq!(sequence(BackoffLimits::default(), 5), [1000, 2000, 4000, 8000, 8000]);
         assert_eq!(sequence(BackoffLimits::new(1000, 5000), 5), [1000, 2000, 4000, 5000, 5000]);
-        // Half is rounded down: 1000 is not below 1000.
+        // Half of the maximum 2001 rounds down to 1000, which the first back-off already reaches, so the next
+        // one is the maximum.
         assert_eq!(sequence(BackoffLimits::new(1000, 2001), 3), [1000, 2001, 2001]);
     }
 
@@ -128,7 +129,7 @@ mod tests {
 
     #[test]
     fn a_minute_of_failures() {
-        // At 0, 1, 3, 7, 15, 23, 31, 39, 47 and 55 s.
+        // The attempts start at 0, 1, 3, 7, 15, 23, 31, 39, 47 and 55 s.
         assert_eq!(BackoffLimits::default().attempts_within(60_000, 0), 10);
         assert_eq!(BackoffLimits::default().attempts_within(60_000, 3), 12);
         assert_eq!(BackoffLimits::default().attempts_within(0, 0), 1);

@@ -358,7 +358,8 @@ impl<C: Connector> Driver<C> {
         let happened = {
             let mut next = pin!(phase.next());
             let next = poll_fn(|context| {
-                // Read the clock before polling: a response that arrives while this task is delayed is not late.
+                // Read the clock before polling the connection, so that a response that arrives while this
+                // task is descheduled does not count as late.
                 received_at = Some(shared.now());
                 next.as_mut().poll(context)
             });
@@ -422,7 +423,8 @@ impl<C: Connector> Driver<C> {
             match inner.machine.run(now) {
                 None => {
                     let deadline = inner.machine.next_deadline(now);
-                    // `run` may have only advanced the machine's clock.
+                    // Publish the state even without an action, because `run` may have advanced the machine's
+                    // clock.
                     shared.publish(&inner);
                     return deadline;
                 }
@@ -455,7 +457,8 @@ impl<C: Connector> Driver<C> {
         }
     }
 
-    /// Reports `fact` to the machine and records `reason`. If that starts a back-off, also computes its jitter.
+    /// Reports an event to the state machine by calling `fact`, and records `reason` as the last error. If
+    /// that starts a back-off, also computes its jitter.
     fn report(&mut self, now: u64, reason: Option<String>, fact: impl FnOnce(&mut Reconnect, u64)) {
         let mut inner = self.shared.lock();
         let waited = inner.machine.state() == State::Backoff;

@@ -7,9 +7,9 @@ use crate::stats::Stats;
 /// The default probe interval. An unresponsive peer is probed after 5 s and disconnected after 10 s.
 pub const DEFAULT_PROBE_INTERVAL_MS: u64 = 5000;
 
-/// Added to the election timer to get the probe interval of a link between Raft replicas. An election can
-/// start up to this long after the timer, so a probe never times out before the election that would make it
-/// unnecessary.
+/// Added to the Raft election timeout to get the probe interval of a connection between replicas. A
+/// randomized election can start up to this long after the timeout, so a probe never fails before the
+/// election that would make it unnecessary.
 pub const ELECTION_RANGE_MS: u64 = 1000;
 
 /// The probe interval of a replica that is joining a group. It does not know the election timer yet, and its
@@ -45,8 +45,8 @@ pub struct Reconnect {
     /// 0 disables probes.
     probe_interval_ms: u64,
     passive: bool,
-    /// Remaining tries; `None` is unlimited. `enable`, each disconnect, and leaving passive mode while
-    /// listening each consume one.
+    /// Remaining connection tries; `None` is unlimited. One is consumed by `enable`, by each disconnect, and
+    /// by leaving passive mode while listening.
     max_tries: Option<u64>,
     /// While this is above 1, each disconnect decrements it and skips the back-off.
     free_tries: u64,
@@ -128,8 +128,8 @@ impl Reconnect {
         self.force_reconnect(now);
     }
 
-    /// Allows `remotes` consecutive attempts without back-off. While connected, it grants one more free try,
-    /// which the loss of the current connection consumes.
+    /// Allows `remotes` consecutive attempts without back-off. If currently connected, it allows one more,
+    /// because losing the current connection uses one up.
     pub fn reset_backoff(&mut self, remotes: u64) {
         self.free_tries = remotes.saturating_add(u64::from(self.state.is_connected()));
     }

@@ -137,7 +137,8 @@ fn times_outgrow_32_bits() {
 /// Edge cases where implementations tend to differ, and which the specification's examples do not cover.
 #[test]
 fn corner_cases() {
-    // A reset adds one free try for the current connection, even if the sum exceeds the script's number limit.
+    // `reset-backoff` allows one extra attempt without back-off while connected, even if the sum exceeds the
+    // script's number limit.
     let lines = run_well("connected\nreset-backoff 2147483647\n");
     assert_eq!(lines[1]["free_tries"], 2_147_483_648u64);
     // A running back-off is capped at the new maximum, but not raised to the new minimum.
@@ -149,7 +150,8 @@ fn corner_cases() {
     let lines = run_well("activity\nenable\nconnect-failed\nadvance 500\nconnected\ndisconnected\n");
     assert_eq!(lines[0]["state"], "VOID");
     assert_eq!(lines[5]["backoff_ms"], 2000);
-    // On the last try, the disconnect is recorded, and the back-off and the free tries are unchanged.
+    // When the last allowed try ends, the disconnect is recorded, but the back-off and `free_tries` stay
+    // unchanged.
     let lines =
         run_well("set-max-tries 1\nenable\nset-backoff-free-tries 5\nconnected\ndisconnected\nenable\n");
     assert_eq!(lines[4]["state"], "VOID");

@@ -205,8 +205,8 @@ proptest! {
                         machine.activity(now);
                     }
                 }
-                // Only a timer that awaits a receive attempt causes an idle wake-up, and an attempt was just
-                // reported.
+                // A wake-up without an action happens only if a probe timer awaits a receive attempt. One was
+                // just reported, so this must not happen.
                 None => prop_assert!(now == u64::MAX, "woken at {} for nothing: {:?}", now, machine),
             }
             let in_the_past = machine.next_deadline(now).is_some_and(|deadline| deadline <= now);
@@ -242,7 +242,7 @@ proptest! {
             now += silent_ms;
             old.disconnected(now);
         }
-        // Both fail until the back-off is at the maximum. `young` has never connected.
+        // Let both machines fail until their back-off is at the maximum. `young` has never connected.
         let mut young = Reconnect::new(now);
         young.set_probe_interval(0);
         young.enable(now);

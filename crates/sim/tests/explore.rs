@@ -35,7 +35,7 @@ fn order_makes_no_difference() {
     model.term_max = 1;
     let [breadth, depth] = [Order::Breadth, Order::Depth]
         .map(|order| explore(&model, order, Limits::NONE).unwrap_or_else(|found| panic!("{found}")));
-    // The number of subsumed states depends on the search order, but the findings do not.
+    // The number of states visited depends on the search order, but the results do not.
     assert_eq!((breadth.complete, depth.complete), (true, true));
     assert_eq!(
         (breadth.committed_max, breadth.leaders_max),

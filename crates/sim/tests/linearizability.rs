@@ -142,7 +142,7 @@ fn unknown_write_may_take_effect_late_or_never() {
     accepts(&[put(1, 0, 1, 1), lost.clone(), get(2, 4, 5, Some(1)), get(2, 100, 101, Some(1))]);
     accepts(&[put(1, 0, 1, 1), lost.clone(), get(2, 4, 5, Some(1)), get(2, 100, 101, Some(2))]);
     accepts(&[put(1, 0, 1, 1), lost.clone(), put(2, 4, 5, 3), get(2, 6, 7, Some(2))]);
-    // It cannot take effect twice, or before it was invoked.
+    // A write with an unknown outcome cannot take effect twice, or before it was invoked.
     rejects(&[put(1, 0, 1, 1), lost.clone(), get(2, 4, 5, Some(2)), put(2, 6, 7, 3), get(2, 8, 9, Some(2))]);
     rejects(&[put(1, 0, 1, 1), get(2, 2, 3, Some(2)), unknown(1, 4, Action::Put(2))]);
 }
@@ -155,7 +155,7 @@ fn unknown_delete_and_unknown_transaction() {
     let swap = unknown(1, 2, Action::Cas(Compare::Value(1), 2));
     accepts(&[put(1, 0, 1, 1), swap.clone(), get(2, 3, 4, Some(2))]);
     rejects(&[put(1, 0, 1, 5), swap.clone(), get(2, 3, 4, Some(2))]);
-    // A chain of unknown operations, of which only the last is observed.
+    // A chain of operations with unknown outcomes, of which only the last is observed.
     let second = unknown(3, 2, Action::Cas(Compare::Value(2), 3));
     accepts(&[put(1, 0, 1, 1), swap.clone(), second.clone(), get(2, 3, 4, Some(3))]);
     rejects(&[put(1, 0, 1, 1), second, get(2, 3, 4, Some(3))]);

@@ -18,7 +18,8 @@ pub struct Batch {
 pub struct GroupWrite {
     /// The group to change.
     pub group: GroupId,
-    /// Creates the group on this store as this replica. No-op if the group already exists as the same replica.
+    /// Creates the group on this store, with this replica id. No-op if the group already exists with the same
+    /// replica id.
     pub create: Option<ReplicaId>,
     /// The new term and vote. The term must not decrease.
     pub hard_state: Option<HardState>,
@@ -30,9 +31,9 @@ pub struct GroupWrite {
     pub entries: Vec<Entry>,
     /// The commit index to record. The stored value never decreases and is capped at the last index of the log.
     pub commit: Option<LogIndex>,
-    /// Records that the replica is the leader of this term, for the offline checker
-    /// (`pontoon check-cluster`). It does not change the group's state and is retained only as long as its
-    /// journal record.
+    /// Records that the replica is the leader of this term. Only the offline checker (`pontoon
+    /// check-cluster`) reads it. It does not change the group's state, and is lost when its journal segment
+    /// is recycled.
     pub leads: Option<Term>,
     /// Compacts the log: removes the entries up to and including this snapshot's index and keeps later ones.
     /// No-op if the log is already compacted that far.

@@ -2,8 +2,8 @@
 //! [`records`](crate::records).
 //!
 //! For each group, `walk` first replays each store's history. That finds the violations visible within one
-//! store and collects facts: the terms that the replica led, its committed entries, and every entry it
-//! appended. Then `across` compares these facts between stores.
+//! store and collects facts about the replica: the terms that the replica led, its committed entries, and
+//! every entry it appended. Then `across` compares these facts between stores.
 //!
 //! A history goes back only as far as the journal does; of earlier events, only the resulting state is known.
 //! The checker can therefore miss an old violation, but it reports no false positives.
@@ -159,9 +159,9 @@ mod tests {
         Event::HardState(HardState { term: Term(term), voted_for: None })
     }
 
-    /// A journal that starts partway through a replica's history may not record the replica's term. Entries
-    /// committed in an unknown term cannot be required of any leader, because that leader's term may be
-    /// earlier.
+    /// If old journal segments have been recycled, the remaining records may not show the replica's term at
+    /// the time of a commit. No leader can then be required to have the committed entries, because it may
+    /// have led an earlier term.
     #[test]
     fn a_commit_in_an_unknown_term_constrains_no_leader() {
         let later = || {
@@ -181,7 +181,8 @@ mod tests {
         assert!(found.contains(&(Rule::LeaderCompleteness, 1, Some(LogIndex(11)))), "{found:?}");
     }
 
-    /// Destroying a replica discards its votes and its log. Its successor has a different replica number.
+    /// Destroying a replica discards its votes and its log. A replica that is created afterwards has a
+    /// different replica number and starts afresh.
     #[test]
     fn a_recreated_replica_starts_with_empty_state() {
         let vote = |n| Event::HardState(HardState { term: Term(4), voted_for: Some(replica(n)) });
@@ -192,7 +193,7 @@ mod tests {
             append(1, &[4, 4]),
             Event::Commit(LogIndex(2)),
             Event::Destroyed,
-            // A late write, which is ignored.
+            // A write that arrives after the replica was destroyed is ignored.
             Event::Commit(LogIndex(1)),
             Event::Created(second),
             term(3),
@@ -229,7 +230,8 @@ mod tests {
         breaks(vec![voters(&[4, 5, 6])], 1);
         breaks(vec![Configuration::default()], 1);
         breaks(vec![Configuration { learners: [replica(2)].into(), ..voters(&[1, 2, 3]) }], 1);
-        // A joint configuration must be followed by its own target, and must keep the previous voters as outgoing.
+        // A joint configuration must be followed by its own target configuration, and its outgoing voters
+        // must be the previous voters.
         breaks(vec![joint.clone(), voters(&[2, 4, 5])], 2);
         breaks(vec![Configuration { outgoing_voters: voters(&[1, 2]).voters, ..joint }, left], 1);
     }

@@ -1,8 +1,9 @@
-//! The checkpoint thread. A checkpoint copies the live data of the oldest journal segment to the cold tier
-//! and then frees the segment. After recovery, only this thread writes to the cold tier.
+//! The checkpoint thread. A checkpoint copies the live data of the oldest journal (write-ahead log) segment
+//! to the cold tier, a sled database, and then frees the segment. After recovery, only this thread writes to
+//! the cold tier.
 //!
 //! The order of the steps makes a crash at any point safe: copy the state as of a durable batch, sync the
-//! cold tier, advance the journal's start in `MARKER`, and only then release the segment.
+//! cold tier, advance the journal's start in the `MARKER` file, and only then release the segment.
 
 use std::mem;
 use std::ops::Range;
@@ -73,18 +74,19 @@ fn io(action: &'static str) -> impl Fn(std::io::Error) -> Failure {
 struct Checkpoint<'a> {
     shared: &'a Shared,
     oldest: Arc<Segment>,
-    /// Sequence numbers of the batches in `oldest`.
+    /// Sequence numbers of the write batches in the segment `oldest`.
     batches: Range<u64>,
     changes: Changes,
-    /// `changes` reflects batches up to this one, and may be applied only once this batch is durable.
+    /// The last write batch that `changes` reflects. `changes` may be written to sled only once this batch is
+    /// durable in the journal.
     as_of: u64,
-    /// The entries that this checkpoint copies to the cold tier, contiguous by group.
+    /// The entries that this checkpoint copies from the journal to sled, ordered by group.
     moved: Vec<(GroupId, LogIndex, EntryLocation)>,
     wrote: bool,
     limiter: RateLimiter,
 }
 
-/// Rate limiter for writes to the cold tier.
+/// Rate limiter for a checkpoint's writes to sled.
 struct RateLimiter {
     /// Time of the last write.
     since: Instant,
@@ -113,18 +115,18 @@ impl<'a> Checkpoint<'a> {
             self.copy_group(group)?;
         }
         self.flush()?;
-        // Tombstones go after the groups: a group destroyed in the meantime has passed its dirty mark to its
-        // tombstone.
+        // Copy tombstones after groups. If a group is destroyed during the checkpoint, its tombstone takes
+        // over its dirty mark and is still copied.
         self.copy_tombstones()?;
         self.copy_notes();
         self.flush()?;
         self.finish()
     }
 
-    /// Returns the groups that this checkpoint must write: those with data in the oldest segment that the
-    /// cold tier lacks, and those whose cold metadata still covers entries that have since been dropped.
-    /// Recovery requires every entry that the metadata covers, and some of the dropped ones may have been in
-    /// this segment.
+    /// Returns the groups that this checkpoint must write to sled. These are the groups with data in the
+    /// oldest segment that sled lacks, and the groups whose metadata in sled still lists entries that have
+    /// since been compacted. Recovery requires every entry that the metadata lists, and some of the compacted
+    /// ones may exist only in this segment.
     fn groups(&self) -> Vec<GroupId> {
         let state = self.shared.lock();
         let mut ids: Vec<_> = state
@@ -231,13 +233,14 @@ impl<'a> Checkpoint<'a> {
         }
     }
 
-    /// Deletes obsolete entries from the cold tier and applies the buffered changes.
+    /// Deletes obsolete entries from sled and writes the buffered changes to it.
     fn flush(&mut self) -> Result<(), Failure> {
         let mut first = Changes::default();
         let garbage = {
             let mut guard = self.shared.lock();
             let state = &mut *guard;
-            // The garbage was dropped by batches up to this one, and may be deleted only once they are durable.
+            // Batches up to this one made those entries obsolete, so the entries may be deleted only once
+            // these batches are durable.
             self.as_of = state.next_batch - 1;
             let garbage = mem::take(&mut state.garbage);
             for part in garbage.chunk_by(|a, b| a.group == b.group) {
@@ -273,7 +276,8 @@ impl<'a> Checkpoint<'a> {
         self.apply(changes)
     }
 
-    /// Deletes a range of cold entries. Works in chunks, because the range can be an arbitrarily long backlog.
+    /// Deletes a range of a group's entries from sled. Works in chunks, because the range can be an
+    /// arbitrarily long backlog.
     fn remove(&mut self, group: GroupId, range: Range<u64>) -> Result<(), Failure> {
         let mut from = cold::entry_key(group, LogIndex(range.start), 0);
         let to = cold::entry_key(group, LogIndex(range.end), 0);
@@ -320,8 +324,8 @@ impl<'a> Checkpoint<'a> {
             shared.cold.sync().map_err(io("syncing the cold tier"))?;
             tracing::debug!(segment, checkpoint, "checkpoint synced");
         }
-        // Data that a later batch dropped was not copied, so the segment may be freed only once that batch is
-        // durable. This holds even if the checkpoint wrote nothing as a result.
+        // Entries that a later batch truncated or compacted were not copied, so the segment may be freed only
+        // once that batch is durable. This holds even if the checkpoint had nothing else to write.
         self.as_of = shared.lock().next_batch - 1;
         self.wait_durable()?;
         let (start_segment, start_batch, durable) = {
@@ -336,8 +340,8 @@ impl<'a> Checkpoint<'a> {
                 m.start_segment = start_segment;
                 m.start_batch = start_batch;
                 m.checkpoint = checkpoint;
-                // Use `durable`: `start_batch` may still be in flight if the writer has just switched to that
-                // segment.
+                // Record `durable` instead of `start_batch`, which may not be synced yet if the writer has
+                // just switched to that segment.
                 m.reached = m.reached.max(durable);
             })
             .map_err(io("writing MARKER"))?;
@@ -364,14 +368,15 @@ impl<'a> Checkpoint<'a> {
         drop(guard);
         Counters::add(&shared.counters.checkpoints, 1);
         Counters::add(&shared.counters.checkpoint_entries, entries);
-        // Drop this reference before notifying: the spares thread recycles only segments that are not referenced.
+        // Drop this reference before notifying the thread that prepares spare segments, because it recycles
+        // only unreferenced segments.
         drop(self.oldest);
         shared.spare_work.notify();
         Ok(())
     }
 }
 
-/// Adds the group's metadata as of batch `as_of` to `changes`, and marks the group clean.
+/// Adds the group's metadata as of batch `as_of` to `changes`, and clears the group's dirty mark.
 fn put_meta(changes: &mut Changes, id: GroupId, group: &mut GroupIndex, as_of: u64) {
     changes.put(cold::meta_key(id), Meta::of(group, as_of).encode());
     group.dirty = CLEAN;
@@ -383,8 +388,8 @@ impl RateLimiter {
         Self { since: Instant::now(), rest: Duration::ZERO }
     }
 
-    /// Sleeps as needed to enforce the checkpoint rate limit, then charges `bytes`. The limit rises the
-    /// further the journal is over its size limit, which is re-evaluated during the sleep.
+    /// Sleeps as needed to enforce the checkpoint rate limit, then counts `bytes` against it. The rate rises
+    /// the further the journal is over its size limit, and is recomputed during the sleep.
     fn keep(&mut self, shared: &Shared, bytes: usize) -> Result<(), Stopped> {
         let options = &shared.options;
         loop {

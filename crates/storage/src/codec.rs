@@ -47,7 +47,8 @@ pub(crate) struct Change<'a> {
 }
 
 impl<'a> Change<'a> {
-    /// Borrows the changes of `write`. `slots` locates its encoded entries.
+    /// Borrows the changes of `write`. `slots` holds the position of each of its entries in the encoded
+    /// batch.
     pub(crate) fn of(write: &'a GroupWrite, slots: &'a [Slot]) -> Self {
         Self {
             group: write.group,
@@ -64,7 +65,7 @@ impl<'a> Change<'a> {
     }
 }
 
-/// One item of a record's body.
+/// One item in the body of a journal record.
 #[derive(Debug)]
 #[expect(
     clippy::large_enum_variant,
@@ -139,7 +140,7 @@ pub(crate) fn encode_group(out: &mut Vec<u8>, slots: &mut Vec<Slot>, write: &Gro
     }
 }
 
-/// Appends a note to a record's body.
+/// Appends a note (a small key-value record of the application) to the body of a journal record.
 pub(crate) fn encode_note(out: &mut Vec<u8>, key: &str, value: &[u8]) {
     out.push(TAG_NOTE);
     put_bytes(out, key.as_bytes());

@@ -1,5 +1,6 @@
-//! The cold tier: a small, durable, ordered map for data that outlives its journal segment. There are two
-//! implementations: sled, and a plain log of batches on a [`Disk`] for simulating power failures.
+//! The cold tier: a small, durable, ordered map for data that is still needed when its journal (write-ahead
+//! log) segment is recycled. There are two implementations: sled, and a plain log of batches on a [`Disk`]
+//! for simulating power failures.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -28,10 +29,10 @@ const TAG_CHECKPOINT: u8 = b'c';
 const TAG_JOURNAL: u8 = b'j';
 const TAG_CONTENTS: u8 = b's';
 
-/// An atomic write batch for the cold tier.
+/// An atomic write batch for the cold tier, the key-value store behind the journal.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
-    /// `None`: the key is removed.
+    /// The new value of each key; `None` removes the key.
     map: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
     /// Bytes of keys and values.
     pub(crate) bytes: usize,
@@ -163,10 +164,10 @@ pub(crate) fn parse_key(key: &[u8]) -> Result<Key, DecodeError> {
 
 // ---- values ----
 
-/// A group's metadata as of one batch.
+/// A group's metadata (replica, hard state and log bounds) as of one write batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Meta {
-    /// The last batch that this metadata reflects.
+    /// The number of the last write batch that this metadata reflects.
     pub(crate) as_of: u64,
     pub(crate) replica: ReplicaId,
     pub(crate) hard_state: HardState,

@@ -28,17 +28,18 @@ pub struct Options {
     /// are never evicted. Durable ones expire after a few seconds, unless the writer is too busy to expire
     /// them.
     pub cache_bytes: u64,
-    /// Maximum bytes per group commit (round); further batches wait for the next round. Default: 8 MiB.
+    /// Maximum bytes per group commit; further batches wait for the next one. Default: 8 MiB.
     ///
-    /// A single larger batch is still written in one round. A high value increases the worst-case write
-    /// latency.
+    /// A single larger batch is still written in one group commit. A high value increases the worst-case
+    /// write latency.
     pub round_bytes_max: u64,
     /// Size of sled's page cache, measured in on-disk bytes. Default: 4 MiB.
     ///
-    /// It holds only cold entries and metadata. Small values take several times their on-disk size in memory.
+    /// sled holds only metadata and the entries that were moved out of the journal. Small values take several
+    /// times their on-disk size in memory.
     pub cold_cache_bytes: u64,
-    /// The cold tier is rewritten when sled's file exceeds eight times its live data plus this many bytes.
-    /// Default: 64 MiB.
+    /// The sled database is rewritten to reclaim space when its file exceeds eight times its live data plus
+    /// this many bytes. Default: 64 MiB.
     ///
     /// A low value causes frequent rewrites; a high value wastes up to that much disk space.
     pub cold_slack_bytes: u64,
@@ -75,7 +76,8 @@ impl Default for Options {
 impl Options {
     /// Minimum segment size: a header page and space for a few records.
     pub(crate) const SEGMENT_BYTES_MIN: u64 = 16 << 10;
-    /// Maximum segment size. Offsets are 32 bits wide, and a large round may need an oversized segment.
+    /// Maximum segment size. Offsets are 32 bits wide, and a very large group commit may need an oversized
+    /// segment.
     pub(crate) const SEGMENT_BYTES_MAX: u64 = 1 << 30;
 
     /// Returns these options with every field clamped to its valid range.

@@ -54,8 +54,8 @@ pub trait Disk: Send + Sync + fmt::Debug {
     fn free_bytes(&self) -> io::Result<u64>;
     /// Returns the directory's path, or a label for it, for use in messages.
     fn place(&self) -> String;
-    /// Returns the real directory that backs this disk, if any. If there is one, the cold tier is a sled
-    /// database inside it; otherwise the cold tier is a plain file on this disk.
+    /// Returns the real directory that backs this disk, if any. If there is one, data that is moved out of
+    /// the journal goes to a sled database inside it; otherwise it goes to a plain file on this disk.
     fn directory(&self) -> Option<&Path> {
         None
     }
@@ -196,8 +196,9 @@ pub fn make_directory(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// A file system with fewer free inodes than this counts as full. Segments, markers and storage-engine tables
-/// are created constantly, and failing to create a file is as bad as failing to write one.
+/// A file system with fewer free inodes than this counts as full. The store constantly creates journal
+/// segments, metadata files and database files, and failing to create a file is as bad as failing to write
+/// one.
 const FREE_INODES_MIN: u64 = 64;
 
 /// Returns the free space of a file system in bytes, or 0 if it is nearly out of inodes.

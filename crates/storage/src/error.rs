@@ -58,7 +58,7 @@ pub enum OpenError {
     Foreign {
         /// The file.
         file: String,
-        /// The journal id in the file.
+        /// The journal id in the file. Each data directory has its own random journal id.
         found: u64,
         /// The journal id of this directory.
         expected: u64,
@@ -85,7 +85,7 @@ pub enum OpenError {
         /// The reason why this cannot be a torn write.
         evidence: String,
     },
-    /// The batch sequence numbers have a gap.
+    /// The sequence numbers of the journal's write batches have a gap.
     #[error(
         "{file}, offset {offset}: expected batch {expected}, found batch {found}: batches are missing; {REJOIN}"
     )]
@@ -99,7 +99,8 @@ pub enum OpenError {
         /// The batch number found there.
         found: u64,
     },
-    /// The journal ends before a batch that `MARKER` records as durable.
+    /// The journal ends before a batch that the `MARKER` file records as durable, so acknowledged writes are
+    /// lost.
     #[error(
         "the journal ends at batch {found}, but batch {reached} was durable when MARKER was written: acknowledged writes are lost; {REJOIN}"
     )]
@@ -109,22 +110,22 @@ pub enum OpenError {
         /// The last batch known to have been durable.
         reached: u64,
     },
-    /// The cold tier is at an older checkpoint than `MARKER` records.
+    /// The sled database (the cold tier) lacks a checkpoint that the `MARKER` file records as complete.
     #[error(
         "the cold tier is at checkpoint {found}, but MARKER says that checkpoint {expected} is in it: it lost acknowledged writes; {REJOIN}"
     )]
     ColdBehindMarker {
-        /// The checkpoint number in the cold tier.
+        /// The number of the last checkpoint in the sled database.
         found: u64,
-        /// The checkpoint number in `MARKER`.
+        /// The checkpoint number in the `MARKER` file.
         expected: u64,
     },
-    /// The cold tier's contents do not match its stored digest.
+    /// The contents of the sled database (the cold tier) do not match its stored digest.
     #[error(
         "the cold tier {path} has {found_keys} keys with {found_bytes} bytes, but its stored digest says {expected_keys} keys with {expected_bytes} bytes: data was lost or corrupted; {REJOIN}"
     )]
     ColdIncomplete {
-        /// Path of the cold tier.
+        /// Path of the sled database.
         path: String,
         /// Number of keys found.
         found_keys: u64,
@@ -135,12 +136,12 @@ pub enum OpenError {
         /// Bytes of keys and values according to the digest.
         expected_bytes: u64,
     },
-    /// The cold tier cannot be opened or read.
+    /// The sled database (the cold tier) cannot be opened or read.
     #[error(
         "the cold tier {path} cannot be used: {reason}; if its files are intact, moving snap.* aside lets it rebuild itself, else {REJOIN}"
     )]
     Cold {
-        /// Path of the cold tier.
+        /// Path of the sled database.
         path: String,
         /// sled's error or panic message.
         reason: String,
@@ -177,7 +178,7 @@ impl StoreFailed {
     }
 }
 
-/// The header could not be written.
+/// The `HEADER` file, which identifies the store, could not be written.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum InitializeError {

@@ -9,11 +9,13 @@ use pontoon_raft_core::types::{GroupId, HardState, LogIndex, ReplicaId, Snapshot
 use crate::batch::GroupState;
 use crate::codec::{self, Change, Decoder, LenAndKind};
 
-/// Value of a `dirty` field when the cold tier has all journal changes to that group, tombstone or note.
+/// Value of a `dirty` field that means "not dirty": checkpoints have copied all changes of the group,
+/// tombstone or note from the journal to sled.
 pub(crate) const CLEAN: u64 = u64::MAX;
 
-/// The location of an entry, in 12 bytes. It is relative to the entry's batch, so it is known at submission.
-/// The batch's position in the journal is resolved on read; see `State::location`.
+/// The location of an entry, in 12 bytes. It is relative to the entry's write batch, so it is known before
+/// the batch is written. The batch's position in the journal is looked up on each read; see
+/// `State::location`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct EntryLocation {
     /// Low 32 bits of the batch's sequence number. That is unambiguous, because far fewer batches are live.
@@ -23,7 +25,7 @@ pub(crate) struct EntryLocation {
     pub(crate) shape: LenAndKind,
 }
 
-/// Sentinel offset: the entry is in the cold tier.
+/// Sentinel offset: a checkpoint has moved the entry from the journal to sled (the cold tier).
 const COLD: u32 = u32::MAX;
 /// Sentinel offset: recovery has not found the entry yet.
 const NOWHERE: u32 = u32::MAX - 1;
@@ -49,7 +51,8 @@ impl EntryLocation {
         self.offset == NOWHERE
     }
 
-    /// Returns the distance from `batch` to this entry's batch, which must not be older than `batch`.
+    /// Returns the number of write batches between `batch` and the one that holds this entry. The entry's
+    /// batch must not be older than `batch`.
     fn batches_after(self, batch: u64) -> u64 {
         u64::from(self.batch.wrapping_sub(batch as u32))
     }
@@ -62,7 +65,7 @@ impl EntryLocation {
     }
 }
 
-/// A range of obsolete entries to delete from the cold tier.
+/// A range of truncated or compacted entries that still have to be deleted from sled.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ColdGarbage {
     pub(crate) group: GroupId,
@@ -84,9 +87,11 @@ pub(crate) struct GroupIndex {
     places: VecDeque<EntryLocation>,
     /// The first index of each term. Terms with no entry after `base_index` are dropped.
     terms: Vec<(LogIndex, Term)>,
-    /// The first batch that changed this group and is not reflected in the cold tier, or `CLEAN`.
+    /// The first write batch that changed this group and has not been checkpointed to sled, or `CLEAN` if
+    /// there is none.
     pub(crate) dirty: u64,
-    /// The log's start has moved since the last checkpoint, so the cold metadata still covers dropped entries.
+    /// Whether the log was compacted since the last checkpoint, so that the metadata in sled still lists the
+    /// removed entries.
     pub(crate) begins_later: bool,
 }
 
@@ -131,7 +136,8 @@ impl GroupIndex {
         group
     }
 
-    /// Returns a copy without spare capacity. Many groups have identical snapshot metadata, which `bases` interns.
+    /// Returns a copy without spare capacity. Many groups have identical snapshot metadata, so the copy
+    /// shares it through the set `bases`.
     pub(crate) fn packed(&self, bases: &mut HashSet<Arc<[u8]>>) -> Self {
         let base = bases.get(&self.base).cloned().unwrap_or_else(|| {
             bases.insert(Arc::clone(&self.base));
@@ -303,8 +309,8 @@ impl GroupIndex {
         Ok(())
     }
 
-    /// Applies a change from `batch` that passed [`check`](Self::check). `batch_at` is the offset of the
-    /// batch in the buffer that the slot offsets refer to.
+    /// Applies a change that passed [`check`](Self::check). `batch` is the number of its write batch, and
+    /// `batch_at` is the batch's offset in the buffer that the change's entry offsets refer to.
     pub(crate) fn apply(
         &mut self,
         change: &Change<'_>,
@@ -392,7 +398,7 @@ impl GroupIndex {
         }
     }
 
-    /// Returns the number of entries in the cold tier. They always form a prefix of the log.
+    /// Returns the number of entries that have been moved to sled. They always form a prefix of the log.
     fn cold_len(&self) -> u64 {
         self.places.partition_point(|p| p.is_cold()) as u64
     }
@@ -415,7 +421,8 @@ impl GroupIndex {
         self.first_index() + start..self.first_index() + end
     }
 
-    /// Marks the entry at `index` as cold, provided it is still at `place`. Returns whether it was.
+    /// Records that a checkpoint moved the entry at `index` to sled. Does nothing and returns `false` if the
+    /// entry is no longer at `place`, because it was truncated or compacted meanwhile.
     pub(crate) fn moved_to_cold(&mut self, index: LogIndex, place: EntryLocation) -> bool {
         let at = index.0.checked_sub(self.base_index.0 + 1);
         match at.and_then(|at| self.places.get_mut(at as usize)) {
@@ -427,7 +434,7 @@ impl GroupIndex {
         }
     }
 
-    /// Releases spare capacity if all entries are cold, which means that the group is idle.
+    /// Releases spare capacity if all entries have been moved to sled, which means that the group is idle.
     pub(crate) fn shrink(&mut self) {
         if self.cold_len() == self.places.len() as u64 {
             self.places.shrink_to_fit();
@@ -455,7 +462,7 @@ mod tests {
 
     use super::*;
 
-    /// A `EntryLocation` stores only the low 32 bits of its batch number, which wrap around.
+    /// An `EntryLocation` stores only the low 32 bits of its batch number, which wrap around.
     #[test]
     fn batch_numbers_survive_32_bit_wraparound() {
         let start = (1 << 32) - 2;

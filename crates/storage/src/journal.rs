@@ -1,4 +1,5 @@
-//! The hot tier: records in preallocated, recycled segment files. The layout is in `docs/src/journal-format.md`.
+//! The journal: a write-ahead log shared by all groups, stored as records in preallocated, recycled segment
+//! files. The layout is in `docs/src/journal-format.md`.
 
 pub(crate) mod batch_cache;
 pub(crate) mod blocks;

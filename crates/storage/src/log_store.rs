@@ -33,9 +33,10 @@ use crate::space::{NoSpace, Space, SpaceReport};
 use crate::state::{Done, Note, Pending, Shared, State};
 use crate::stats::Stats;
 
-/// Maximum size of a note's key.
+/// Maximum size of the key of a note, a small metadata record (`LogStore::put_note`).
 const NOTE_KEY_BYTES_MAX: usize = 256;
-/// Maximum size of a note's value, so that it fits in one cold tier value.
+/// Maximum size of the value of a note, a small metadata record (`LogStore::put_note`). It must fit in a
+/// single sled value.
 const NOTE_VALUE_BYTES_MAX: usize = cold::VALUE_BYTES_MAX;
 /// Maximum encoded size of a batch, which also bounds the body of a record.
 const BATCH_BYTES_MAX: usize = 512 << 20;
@@ -180,7 +181,8 @@ impl LogStore {
     /// Queues a batch for the writer thread, or fails it immediately if that thread has exited.
     fn enqueue(&self, mut state: MutexGuard<'_, State>, pending: Pending) {
         if state.writer_gone {
-            // No earlier callbacks are outstanding, so calling this one here preserves their order.
+            // The writer thread has exited, so no earlier callbacks are outstanding. Calling this one here
+            // preserves their order.
             drop(state);
             (pending.done)(Err(closed_error()));
         } else {
@@ -353,8 +355,8 @@ impl LogStore {
         Ok(receiver.recv().unwrap_or_else(|_| Err(closed_error()))?)
     }
 
-    /// Returns the last durable batch. The number keeps increasing across restarts; right after opening, it
-    /// is the last batch recovered from disk.
+    /// Returns the sequence number of the last durable write batch. The number keeps increasing across
+    /// restarts; right after opening, it is that of the last batch recovered from disk.
     pub fn durable_batch(&self) -> BatchSeq {
         BatchSeq(self.inner.shared.lock().durable)
     }
@@ -368,7 +370,7 @@ impl LogStore {
     /// local replica has caught up with a leader that was elected without its vote.
     ///
     /// # Errors
-    /// Fails if `MARKER` cannot be written, which also fails the store.
+    /// Fails if the `MARKER` file cannot be written, which also fails the store.
     pub fn settle_doubt(&self) -> Result<(), StoreFailed> {
         let shared = &self.inner.shared;
         shared
@@ -425,12 +427,14 @@ impl LogStore {
         self.inner.shared.space.get().max(self.inner.shared.state_space.space())
     }
 
-    /// Returns the handle through which a state machine adds its own free space to [`space`](Self::space).
+    /// Returns a handle through which a state machine reports the free space on its own disk, so that
+    /// [`space`](Self::space) includes it.
     pub fn space_report(&self) -> SpaceReport {
         self.inner.shared.state_space.clone()
     }
 
-    /// Returns an error to reject writes with, if [`space`](Self::space) reports a shortage.
+    /// Returns the error with which to reject writes if disk space is low ([`space`](Self::space)), or
+    /// `None`.
     pub fn no_space(&self) -> Option<NoSpace> {
         let shared = &self.inner.shared;
         let reserve_mib = shared.options.space_reserve_bytes >> 20;

@@ -1,4 +1,4 @@
-//! Reads entries from the cache, the journal or the cold tier, without waiting for the writer.
+//! Reads entries from the cache, the journal or sled, without waiting for the writer thread.
 
 use std::ops::Range;
 use std::sync::Arc;

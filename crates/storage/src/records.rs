@@ -1,7 +1,7 @@
 //! Read-only access to a stopped store, for inspection and checking. The data directory is never modified.
 //!
 //! A store holds more than its current state: the journal has the recent writes in order, and the cold tier
-//! summarizes the earlier ones. This module combines both into a history per group, which
+//! (the sled database) summarizes the earlier ones. This module combines both into a history per group, which
 //! [`check`](crate::check) verifies.
 
 use std::collections::BTreeMap;
@@ -43,14 +43,15 @@ pub struct StoreRecords {
     pub groups: BTreeMap<GroupId, GroupRecords>,
     /// Number of live journal segments.
     pub segments: usize,
-    /// The number of the last batch.
+    /// The sequence number of the last write batch.
     pub last_batch: u64,
     /// Set if the last record is incomplete. Opening the store would truncate it.
     pub torn_tail: Option<TornTail>,
-    /// Whether an earlier recovery flagged a possibly lost log tail; see `RecoveryReport::doubt`.
+    /// Whether an earlier recovery found a torn last record, so that acknowledged entries may be missing; see
+    /// `RecoveryReport::doubt`.
     pub doubt: bool,
-    /// The error that opening the store would return if its files are intact but a group's log violates an
-    /// invariant.
+    /// Set if the files are intact but a group's log violates an invariant. It is the error that opening the
+    /// store would return.
     pub refused: Option<OpenError>,
 }
 
@@ -64,14 +65,15 @@ pub struct GroupRecords {
     pub state: Option<GroupState>,
     /// The most recently destroyed local replica, unless the group has been re-created.
     pub tombstone: Option<ReplicaId>,
-    /// The log entries, if the caller listed this group in `whole`.
+    /// The complete log entries. Empty unless the caller listed this group in the `whole` argument of
+    /// `StoreRecords::read`.
     pub entries: Vec<Entry>,
 }
 
 /// One event of a history.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Recorded {
-    /// The batch that recorded the event.
+    /// The number of the write batch that recorded the event.
     pub batch: u64,
     /// The event.
     pub event: Event,
@@ -82,7 +84,7 @@ pub struct Recorded {
 pub enum Event {
     /// The group was created as this replica.
     Created(ReplicaId),
-    /// The state stored in the cold tier, which summarizes all earlier events.
+    /// The group's state as a checkpoint stored it in sled. It summarizes all earlier events.
     AsOf(Box<Base>),
     /// Term and vote.
     HardState(HardState),
@@ -107,7 +109,7 @@ pub enum Event {
     Destroyed,
 }
 
-/// A group's state as of one batch.
+/// A group's state as of one write batch, as a checkpoint stored it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Base {
     /// The replica.
@@ -118,7 +120,8 @@ pub struct Base {
     pub commit: LogIndex,
     /// Metadata of the snapshot that the log starts after.
     pub snapshot: SnapshotMeta,
-    /// Digests of the entries from `snapshot.index + 1` on. `None` for an entry found in neither tier.
+    /// Digests of the entries from `snapshot.index + 1` on. `None` for an entry that is neither in the
+    /// journal nor in sled.
     pub entries: Vec<Option<EntryMark>>,
 }
 
@@ -182,7 +185,8 @@ impl StoreRecords {
         let mut refused = None;
         let scanned = scan::run(&files, &marker, |found| {
             let damaged = gathered.add(&found).err();
-            // Keep reading after an error that would fail recovery, so that `check` can name the violation.
+            // Keep reading after an error that would fail recovery, so that the offline checker can name the
+            // violated property.
             if refused.is_none() {
                 refused = replay.apply(found).err().or(damaged);
             }
@@ -241,7 +245,8 @@ fn remove(copies: tempfile::TempDir) {
     tracing::warn!(path = %path.display(), "cannot remove a temporary directory");
 }
 
-/// Returns the error for a missing `MARKER`: either the directory never held a store, or the store is damaged.
+/// Returns the error for a missing `MARKER` file: either the directory never held a store, or the store is
+/// damaged.
 fn no_marker(disk: &dyn Disk, has_header: bool) -> OpenError {
     let missing = |rule| OpenError::MissingFile { file: marker::FILE.to_owned(), rule };
     if has_header {
@@ -268,8 +273,8 @@ struct HistoryBuilder<'a> {
 }
 
 impl HistoryBuilder<'_> {
-    /// Loads the cold tier, which has already been verified. Skips unreadable entries: they are either
-    /// garbage or reported as missing later.
+    /// Loads the sled database, which has already been verified. Skips unreadable entries: they are either
+    /// obsolete or reported as missing later.
     fn read_cold(&mut self, cold: &dyn Cold) -> io::Result<()> {
         let mut found = Vec::new();
         cold.scan(&mut |key, value| {
@@ -291,7 +296,8 @@ impl HistoryBuilder<'_> {
         Ok(())
     }
 
-    /// Returns the entry's digest. Also stores the entry if its group is in `whole`.
+    /// Returns the entry's digest. Also keeps the entry itself if the caller asked for the complete log of
+    /// its group.
     fn mark(
         &mut self,
         bytes: &[u8],
@@ -367,7 +373,8 @@ impl HistoryBuilder<'_> {
         damaged
     }
 
-    /// Inserts each group's cold tier state into its history, after the last event that the state reflects.
+    /// Inserts each group's checkpointed state from sled into its history, after the last event that the
+    /// state reflects.
     fn finish(mut self) -> BTreeMap<GroupId, GroupRecords> {
         let mut groups: BTreeMap<GroupId, GroupRecords> = BTreeMap::new();
         for (id, tombstone) in &self.tombstones {
@@ -399,8 +406,8 @@ fn insert(history: &mut Vec<Recorded>, as_of: u64, event: Event) {
     history.insert(at, Recorded { batch: as_of, event });
 }
 
-/// Builds the state that the cold metadata describes. Its entries come from the cold tier or, if they were
-/// appended after the journal's start, from the journal.
+/// Builds the group state that the metadata in sled describes. Its entries come from sled or, if no
+/// checkpoint has moved them yet, from the journal.
 fn base(meta: &Meta, cold: Vec<(LogIndex, EntryMark)>, history: &[Recorded]) -> Base {
     // `Replay::load_cold` has checked this length against the size of the store, so it is safe to allocate.
     let len = meta.last_index.0.saturating_sub(meta.snapshot.index.0) as usize;

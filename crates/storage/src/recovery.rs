@@ -43,7 +43,7 @@ pub struct RecoveryReport {
     pub groups: usize,
     /// Number of entries in all logs.
     pub entries: u64,
-    /// The number of the last batch.
+    /// The sequence number of the last write batch.
     pub last_batch: u64,
     /// Number of journal segments read.
     pub segments: usize,
@@ -67,7 +67,7 @@ pub struct TornTail {
     pub file: String,
     /// Byte offset of the record in the file.
     pub offset: u64,
-    /// The first batch it would have held.
+    /// The number of the first write batch that the record would have held.
     pub batch: u64,
     /// The check that the record failed.
     pub reason: String,
@@ -110,9 +110,9 @@ pub(crate) fn open(disk: Arc<dyn Disk>, options: Options) -> Result<Recovered, O
     finish(disk, tier, options, marker, header, replay, files, scanned, created, opened)
 }
 
-/// Evicts the journal and the cold tier from the page cache. The previous process may have exited because a
-/// sync failed. The unwritten data is then still cached, and no later sync writes it, so it would be treated
-/// as durable, acknowledged, and lost in a power failure.
+/// Evicts the journal and the sled database from the page cache. The previous process may have exited because
+/// a sync failed. The unwritten data is then still cached, and no later sync writes it, so it would be
+/// treated as durable, acknowledged, and lost in a power failure.
 ///
 /// This is cheap if the journal is written with direct I/O. The metadata files need no eviction, because they
 /// are replaced atomically and only after a successful sync.
@@ -127,7 +127,7 @@ fn read_from_disk(disk: &dyn Disk, place: &ColdLocation, cold_generation: u64) -
     read.map_err(OpenError::io("read from the disk", place.name(cold_generation)))
 }
 
-/// Reads `MARKER`, if it exists.
+/// Reads the `MARKER` file, which records the journal's start, if it exists.
 pub(crate) fn read_marker(disk: &dyn Disk) -> Result<Option<Marker>, OpenError> {
     let file = marker::FILE.to_owned();
     Marker::read(disk).map_err(|unreadable| match unreadable {
@@ -161,7 +161,8 @@ fn finish(
     // If the previous process was killed, the replayed records may be only in the page cache.
     scanned.active.file.sync().map_err(OpenError::io("sync", &name))?;
     if !marker.cold_has_digest {
-        // Write the contents digest before a marker in the new format claims that it exists.
+        // Upgrade from format 1: write the digest of sled's contents before the new `MARKER` file claims that
+        // it exists.
         let path = || tier.place.name(marker.cold_generation);
         let reason = |e: std::io::Error| OpenError::Cold { path: path(), reason: e.to_string() };
         tier.apply(Changes::default()).map_err(reason)?;
@@ -169,8 +170,8 @@ fn finish(
         marker.cold_has_digest = true;
     }
     if replayed.checkpoint > marker.checkpoint {
-        // An interrupted checkpoint wrote this number. Do not reuse it: the number would then no longer prove
-        // that the next checkpoint's changes are present.
+        // An interrupted checkpoint has already written this checkpoint number to sled. Do not reuse it,
+        // because finding the number there would then no longer prove that the next checkpoint is complete.
         let reason = |e: std::io::Error| OpenError::Cold {
             path: tier.place.name(marker.cold_generation),
             reason: e.to_string(),
@@ -178,7 +179,8 @@ fn finish(
         tier.sync().map_err(reason)?;
         marker.checkpoint = replayed.checkpoint;
     }
-    // Persist the `doubt` flag before erasing the torn record that is the evidence for it.
+    // Persist the `doubt` flag (the log tail may be lost) before erasing the torn record, which is the only
+    // other evidence of the loss.
     marker.clean = false;
     marker.doubt |= scanned.torn.is_some();
     marker.reached = marker.reached.max(last_batch);
@@ -231,7 +233,8 @@ fn finish(
         pending_bytes: 0,
         next_batch: scanned.next_batch,
         durable: last_batch,
-        // Count all excess segments as retained, so that they do not throttle writes while checkpoints free them.
+        // Count all segments over the journal's limit as deliberately retained, so that they do not trigger
+        // write throttling while checkpoints free them.
         kept_segments: segments.len().saturating_sub(options.live_segments_max),
         segments,
         spares: scanned.spares.into(),
@@ -261,7 +264,7 @@ fn erase(segment: &Segment, from: u64) -> std::io::Result<()> {
     segment.file.sync()
 }
 
-/// Opens the cold tier. A missing tier is an error if `must_be_there`, and is created otherwise.
+/// Opens the sled database. A missing database is an error if `must_be_there`, and is created otherwise.
 fn open_cold(place: &ColdLocation, generation: u64, must_be_there: bool) -> Result<Arc<dyn Cold>, OpenError> {
     let name = place.name(generation);
     if must_be_there && !place.has(generation).map_err(OpenError::io("look for", &name))? {
@@ -273,7 +276,8 @@ fn open_cold(place: &ColdLocation, generation: u64, must_be_there: bool) -> Resu
     place.open(generation).map_err(|e| OpenError::Cold { path: name, reason: e.to_string() })
 }
 
-/// Creates a new store. `MARKER` is written last, so no write can have been acknowledged before it exists.
+/// Creates a new store. The `MARKER` file is written last, so no write can have been acknowledged before it
+/// exists.
 fn create(
     disk: &dyn Disk,
     place: &ColdLocation,
@@ -311,7 +315,7 @@ fn create(
     let journal = random();
     let mut changes = Changes::default();
     changes.put(cold::journal_key(), cold::encode_number(journal));
-    // An interrupted earlier attempt may have left its own journal id.
+    // An interrupted earlier attempt to create the store may have left its own journal id in sled.
     let mut contents = Contents::default();
     if let Some(old) = cold.get(&cold::journal_key()).map_err(reason)? {
         contents.add(&cold::journal_key(), &old);

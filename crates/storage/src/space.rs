@@ -1,4 +1,4 @@
-//! Free disk space status. The spares thread updates it, and reading it is one atomic load.
+//! The free disk space status. A background thread updates it, and reading it is one atomic load.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
@@ -7,11 +7,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 /// Free space on the store's file system, relative to [`Options::space_reserve_bytes`](crate::Options).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum Space {
-    /// The reserve is free, and a spare segment is available.
+    /// The configured reserve of disk space is free, and a preallocated journal segment is available.
     #[default]
     Enough,
-    /// Less than the reserve is free, or no spare segment could be created. The caller should reject
-    /// proposals and transfer leadership to other stores.
+    /// Less than the configured reserve is free, or no journal segment could be preallocated. The caller
+    /// should reject proposals and transfer leadership to other stores.
     Low,
     /// Less than half of the reserve is free. The caller should stop all writes that can be deferred.
     AlmostNone,
@@ -78,8 +78,8 @@ impl SpaceReport {
     }
 }
 
-/// Computes the new status from the previous one, `was`. `ready` means that a spare segment exists, and
-/// `refused` that creating one failed.
+/// Computes the new disk space status from the previous one, `was`. `ready` means that a preallocated segment
+/// exists, and `refused` that creating one failed.
 pub(crate) fn next_status(
     was: Space,
     free: u64,

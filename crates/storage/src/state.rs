@@ -51,7 +51,7 @@ pub(crate) struct Note {
     pub(crate) dirty: u64,
 }
 
-/// A segment that is part of the journal, and the offsets of its batches.
+/// A segment that is part of the journal, and the offsets of the write batches in it.
 #[derive(Debug)]
 pub(crate) struct LiveSegment {
     pub(crate) segment: Arc<Segment>,
@@ -98,7 +98,8 @@ pub(crate) struct State {
     pub(crate) notes: BTreeMap<String, Note>,
     pub(crate) header: Option<Header>,
     pub(crate) queue: VecDeque<Pending>,
-    /// A thread is committing a round. The next round starts only after it finishes, which keeps rounds in order.
+    /// Whether a group commit is in progress. The next one starts only after it finishes, which keeps the
+    /// writes in order.
     pub(crate) committing: bool,
     /// Bytes of submitted batches that are not durable.
     pub(crate) pending_bytes: u64,
@@ -107,14 +108,14 @@ pub(crate) struct State {
     /// All batches up to and including this one are durable.
     pub(crate) durable: u64,
     pub(crate) segments: BTreeMap<u32, LiveSegment>,
-    /// Number of segments beyond `Options::live_segments_max` that are retained because much of their data is
-    /// live.
+    /// Number of segments beyond `Options::live_segments_max` that stay in the journal because much of their
+    /// data is still needed, typically by a lagging follower.
     pub(crate) kept_segments: usize,
     /// Empty segments ready for writing, in id order. Their ids follow that of the newest live segment.
     pub(crate) spares: VecDeque<Arc<Segment>>,
     /// The writer needs a segment of at least this size.
     pub(crate) spare_wanted: Option<u64>,
-    /// The error of the last attempt to create a spare, if it failed.
+    /// The error of the last attempt to preallocate a segment, if it failed.
     pub(crate) spare_error: Option<SpareError>,
     /// Segments without live data. Their files can be recycled once no reader references them.
     pub(crate) retired: Vec<Arc<Segment>>,
@@ -182,7 +183,7 @@ pub(crate) struct Shared {
     pub(crate) journal: u64,
     pub(crate) counters: Counters,
     pub(crate) space: AtomicSpace,
-    /// The free space of the state machine.
+    /// The free-space status of the disk that holds the state machine.
     pub(crate) state_space: SpaceReport,
     pub(crate) opened: Instant,
     pub(crate) recovery_seconds: f64,
@@ -191,11 +192,11 @@ pub(crate) struct Shared {
     state: Mutex<State>,
     /// Wakes the writer thread: a batch is queued, or the store is closing.
     pub(crate) work: Signal,
-    /// Wakes the spares thread: a spare segment may be needed.
+    /// Wakes the thread that preallocates segments, because a new one may be needed.
     pub(crate) spare_work: Signal,
     /// Wakes the checkpoint thread: a segment may be due for a checkpoint.
     pub(crate) checkpoint_work: Signal,
-    /// `durable`, `spares` or `failed` changed.
+    /// Notified when `durable`, `spares` or `failed` changes.
     pub(crate) progress: Signal,
 }
 
@@ -258,7 +259,7 @@ impl Shared {
         self.opened.elapsed().as_micros() as u64
     }
 
-    /// Returns how long the current round has been in flight, or 0 if there is none.
+    /// Returns how long the current group commit has been in flight, in microseconds, or 0 if there is none.
     pub(crate) fn round_micros(&self) -> u64 {
         match self.counters.round_began.load(Relaxed) {
             0 => 0,
@@ -272,8 +273,8 @@ impl State {
     /// earlier changes of the batch remain applied; the caller then fails the entire store.
     pub(crate) fn apply(&mut self, batch: u64, change: &Change<'_>) -> Result<(), String> {
         let id = change.group;
-        // Mark the tombstone dirty even if the group was re-created: the cold tier must keep the record of
-        // the destruction until it has the group's newer state.
+        // Mark the tombstone dirty even if the group was re-created. sled must record that the old replica
+        // was destroyed until a checkpoint has stored the new replica's state.
         let destroyed = self.tombs.get_mut(&id).map(|tomb| {
             tomb.dirty = tomb.dirty.min(batch);
             tomb.replica
@@ -326,9 +327,9 @@ impl State {
         self.segments.values().rev().find(|live| live.first_batch <= batch)?.location(batch)
     }
 
-    /// See [`LogStore::expiring`](crate::LogStore::expiring). The newest `live_segments_max - 2` segments (at
-    /// least one) are excluded. That gives the caller the time it takes to fill one segment before a
-    /// checkpoint starts.
+    /// Implements [`LogStore::expiring`](crate::LogStore::expiring), ignoring the newest `live_segments_max -
+    /// 2` segments (at least one). The caller thus learns of the entries one segment's worth of writes before
+    /// a checkpoint copies them.
     pub(crate) fn expiring(&self, live_segments_max: usize, bytes_min: u64) -> Vec<(GroupId, LogIndex)> {
         let kept = live_segments_max.saturating_sub(2).max(1);
         let oldest = self.segments.values().next().map(|live| live.first_batch);
@@ -347,14 +348,15 @@ impl State {
         expiring
     }
 
-    /// Returns the number of segments by which the journal exceeds its limit, not counting retained ones.
+    /// Returns the number of segments by which the journal exceeds its limit, not counting those retained for
+    /// lagging followers.
     pub(crate) fn excess_segments(&self, options: &Options) -> usize {
         self.segments.len().saturating_sub(options.live_segments_max + self.kept_segments)
     }
 
-    /// Returns the live bytes in the oldest segment, which holds `batches`. Stops counting once it reaches
-    /// `enough`. Only groups with newer entries count: an idle group has all its remaining entries in this
-    /// segment, and they can stay in sled once they are moved.
+    /// Returns the bytes of entries that active groups still need from the oldest segment, which holds
+    /// `batches`. Stops counting at `enough`. Idle groups, which have no newer entries, do not count: their
+    /// entries will not be compacted soon, so they should move to sled.
     pub(crate) fn needed_bytes(&self, batches: &Range<u64>, enough: usize) -> usize {
         let mut bytes = 0;
         for group in self.groups.values() {
@@ -371,7 +373,7 @@ impl State {
         self.segments.values().map(|live| live.batches.capacity() * size_of::<u32>()).sum()
     }
 
-    /// The id that the next spare gets.
+    /// Returns the id of the next segment to preallocate.
     pub(crate) fn next_segment(&self) -> u32 {
         let newest = self.segments.last_key_value().map_or(0, |(id, _)| *id);
         self.spares.back().map_or(newest, |spare| spare.id) + 1

@@ -8,7 +8,7 @@ use pontoon_measure::Histogram;
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Stats {
-    /// Journal syncs, one per round. Syncs that prepare new segments are not counted.
+    /// Journal syncs, one per group commit. Syncs that prepare new segments are not counted.
     pub syncs: u64,
     /// Group commits (rounds). Each is one record and one sync.
     pub rounds: u64,
@@ -47,13 +47,13 @@ pub struct Stats {
     pub last_sync_micros: u64,
     /// Duration of the longest sync, in microseconds.
     pub sync_micros_max: u64,
-    /// Time that the current round has been in flight, in microseconds, or 0 if there is none. A growing
-    /// value indicates a stalled disk.
+    /// Time that the current group commit has been in flight, in microseconds, or 0 if there is none. A
+    /// growing value indicates a stalled disk.
     pub sync_pending_micros: u64,
     /// Duration of recovery when the store was opened, in seconds.
     pub recovery_seconds: f64,
-    /// Free space is below the reserve, or no spare segment could be created. The store keeps writing to its
-    /// existing segments.
+    /// Whether free space is below the configured reserve, or no journal segment could be preallocated. The
+    /// store keeps writing to its existing segments.
     pub space_low: bool,
     /// The first fatal error, if any. A failed store accepts no more writes.
     pub failed: Option<String>,
@@ -77,8 +77,8 @@ pub(crate) struct Counters {
     pub(crate) last_sync_micros: AtomicU64,
     pub(crate) sync_micros_max: AtomicU64,
     pub(crate) sync_times: Histogram,
-    /// Start time of the current round in microseconds since the store was opened, plus one. 0 if no round is
-    /// in flight.
+    /// Start time of the current group commit in microseconds since the store was opened, plus one. 0 if none
+    /// is in flight.
     pub(crate) round_began: AtomicU64,
 }
 

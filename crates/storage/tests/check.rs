@@ -23,7 +23,7 @@ const FLAGS_AT: usize = 10;
 const HAS_HARD_STATE: u8 = 2;
 const HAS_TRUNCATE: u8 = 8;
 
-// Batch numbers in `history`, named after their contents.
+// The numbers of particular write batches in `history`, named after their contents.
 const TERM_2: u64 = 6;
 const COMMIT_8: u64 = 9;
 const ENTRIES_9: u64 = 11;
@@ -395,7 +395,8 @@ fn a_configuration_that_jumps() {
     }
 }
 
-/// The start of the journal has been checkpointed, so most of the history comes from the cold tier.
+/// The start of the journal has been checkpointed, so most of the history comes from the cold tier (the
+/// checkpointed state).
 #[test]
 fn the_cold_tier_is_checked_too() {
     let write_all = |vote_of_4: u64, change: u64| {
@@ -530,7 +531,8 @@ fn corruption_gives_the_same_error_as_opening() {
     let read = StoreRecords::read_on(Arc::new(disk.clone()), &[]).unwrap_err();
     assert!(matches!(&read, OpenError::MissingFile { file, .. } if file == "MARKER"), "{read}");
 
-    // Intact files with an inconsistent log. No Raft property covers a gap, so recovery's error is reported.
+    // The files are intact, but the log has a gap. No Raft safety property covers that, so the checker
+    // reports the error that recovery would give.
     let disk = good.copy();
     rewrite(&disk, 4, |body| change_first(body, 4, 5));
     let records = self::read(&disk);

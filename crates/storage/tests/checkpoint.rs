@@ -1,4 +1,4 @@
-//! Tests of checkpoints: moving data from the journal to the cold tier, and reclaiming space.
+//! Tests of checkpoints: moving data from the journal to the cold tier (sled), and reclaiming space.
 
 use crate::common;
 
@@ -96,9 +96,9 @@ fn entries_per_round() -> u64 {
     std::env::var("PONTOON_SPACE_ENTRIES").map_or(20_000, |n| n.parse().unwrap())
 }
 
-/// After a long log in the cold tier is compacted, the store must reopen however far the checkpoints have
-/// got. If the entries were deleted while the cold metadata still covered them, recovery would reject the
-/// log's length as impossible.
+/// After a long log in sled is compacted, the store must reopen however far the checkpoints have got. If the
+/// entries were deleted while the group's metadata in sled still listed them, recovery would reject the log's
+/// length as impossible.
 #[test]
 fn a_long_log_that_was_compacted_opens_again_at_any_time() {
     let dir = tempfile::tempdir().unwrap();
@@ -168,7 +168,7 @@ fn a_backlog_is_kept_in_the_journal_and_idle_groups_are_moved() {
         }
         last
     };
-    // Ten segments more.
+    // Write about ten more segments.
     write(&store, 80);
     settles(&store, 12);
     let stats = store.stats();
@@ -235,7 +235,7 @@ fn writes_above_the_checkpoint_rate_are_throttled_and_the_journal_stays_bounded(
     let (store, _) = LogStore::open(dir.path(), options).unwrap();
     put(&store, vec![create(1)]).unwrap();
     let (mut most, mut beyond) = (0, 0);
-    // 24 MiB, or 96 segments.
+    // Write 24 MiB, which is 96 segments.
     for n in 0..384 {
         put(&store, vec![append(1, n * 64 + 1, 64, 1, 1024)]).unwrap();
         let live = store.stats().live_segments;
@@ -284,8 +284,8 @@ fn ten_times_append_and_compact_stays_bounded_on_disk() {
         compact_to(&store, 1, first - 1 - 10);
         sizes.push(disk_bytes(dir.path()) >> 20);
     }
-    // Later checkpoints delete the garbage and rewrite sled. The file then fits the space amplification limit
-    // plus the slack.
+    // Later checkpoints delete the compacted entries and rewrite sled. Its file is then within the space
+    // amplification limit plus `cold_slack_bytes`.
     let given_back = |stats: &pontoon_storage::Stats| {
         stats.cold_rewrites > 0
             && stats.cold_live_bytes <= 4 << 20
@@ -315,7 +315,7 @@ fn ten_times_append_and_compact_stays_bounded_on_disk() {
     let (store, report) = LogStore::open(dir.path(), Options::default()).unwrap();
     assert_eq!((report.groups, report.entries), (2, 13));
     assert_eq!(all_entries(&store, 1).len(), 10);
-    // Exactly one generation of sled remains, and it is not the first.
+    // Exactly one sled database remains, and it is a rewritten one, not the original.
     let generations =
         std::fs::read_dir(dir.path()).unwrap().map(|f| f.unwrap().file_name().into_string().unwrap());
     let generations: Vec<_> = generations.filter(|name| name.starts_with("cold")).collect();
@@ -419,7 +419,7 @@ fn a_backlog_that_is_never_compacted_moves_to_the_cold_tier_and_is_read_from_the
     let expected: Vec<_> = (1..=300).map(|i| entry(1, i, 1, 700)).collect();
     assert_eq!(all_entries(&store, 1), expected);
     until_stats(&store, |stats| stats.checkpoint_entries > 100);
-    // Truncate deep into the cold entries, then append different ones.
+    // Truncate the log deep into the entries that were moved to sled, then append different ones.
     let cut = GroupWrite { truncate_from: Some(LogIndex(50)), ..append(1, 50, 5, 2, 700) };
     put(&store, vec![cut]).unwrap();
     for n in 55..300 {

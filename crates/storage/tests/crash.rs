@@ -50,7 +50,8 @@ fn options(round: u64) -> Options {
     options
 }
 
-/// A tracing subscriber that kills its own process once the store has logged `moment` `left` times.
+/// A tracing subscriber that kills its own process once the store has logged the message `moment` a given
+/// number of times (`left`).
 struct KillAt {
     moment: String,
     left: AtomicU64,
@@ -165,7 +166,7 @@ fn survives_kills_at_random_and_chosen_points() {
     let mut last = 0;
     let (mut reached, mut torn) = (BTreeMap::new(), 0);
     for round in 0..rounds {
-        // Two out of three kills happen at one of the `MOMENTS`.
+        // Two out of three kills happen right after one of the log messages in `MOMENTS`.
         let moment = (round % 3 > 0).then(|| MOMENTS[(round - round / 3 - 1) as usize % MOMENTS.len()]);
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["crash::child", "--exact", "--nocapture"]).env(CHILD, dir.path());

@@ -14,8 +14,8 @@ fn one_segment() -> Options {
     options
 }
 
-/// Calls `killed_after` with successive seeds. For up to 100 batches, it picks a workload that fits in one
-/// segment.
+/// Calls `killed_after` with successive seeds until the result is usable: with up to 100 batches, the
+/// workload must fit in one segment.
 fn killed(batches: u64, options: &Options) -> (MemoryDisk, MemoryDisk, Vec<Model>) {
     (11..)
         .map(|seed| killed_after(batches, options, seed))
@@ -37,7 +37,8 @@ fn killed_after(batches: u64, options: &Options, seed: u64) -> (MemoryDisk, Memo
         models.push(model.clone());
         put(&store, batch).unwrap();
     }
-    // Wait for a spare: until it exists, no other file shows that the newest segment should exist.
+    // Wait until the next segment is preallocated. Before that, no other file proves that the newest segment
+    // should exist.
     while store.stats().spare_segments == 0 {
         std::thread::sleep(std::time::Duration::from_millis(1));
     }
@@ -150,7 +151,8 @@ fn a_missing_file_is_named() {
         pontoon_storage::disk::Disk::remove(&disk, &name).unwrap();
         match open_memory(&disk, small()) {
             Ok((store, report)) => {
-                // The removed file was a spare segment.
+                // The store opened, so the removed file was a preallocated segment without data. Nothing may
+                // be lost.
                 assert_eq!(report.last_batch as usize, models.len() - 1, "{name}");
                 models.last().unwrap().check(&store);
             }
@@ -234,7 +236,8 @@ fn a_flipped_bit_in_any_kind_of_file_never_yields_wrong_data() {
         for n in 0..flips(250) {
             let name = files[random.between(0, files.len() as u64 - 1) as usize];
             let used = disk.read(name).unwrap().iter().rposition(|b| *b != 0).unwrap_or(0) as u64;
-            // Sweep small files sequentially. In the others, flip a random bit in or just past the used part.
+            // Flip each bit of a small file in turn. In a larger file, flip a random bit in or just past the
+            // used part.
             let bit = if used < 200 { n % ((used + 1) * 8) } else { random.between(0, used * 8 + 4000) };
             let disk = disk.copy();
             disk.damage(name, |bytes| {
@@ -282,7 +285,7 @@ fn a_flipped_bit_in_sleds_files_never_yields_wrong_data() {
         let used = good.iter().rposition(|b| *b != 0).unwrap() as u64;
         let mut outcomes = std::collections::BTreeMap::new();
         for n in 0..flips(20) {
-            // Sweep a small file sequentially. In a large one, flip a random bit in the used part.
+            // Step through the bits of a small file. In a large file, flip a random bit in the used part.
             let bit = if used < 200 { n * 7 % ((used + 1) * 8) } else { random.between(0, used * 8 + 7) };
             let copy = memory_dir();
             copy_dir(dir.path(), copy.path());

@@ -22,7 +22,7 @@ fn golden() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden")
 }
 
-/// Writes every kind of data that a store holds, to both the journal and the cold tier.
+/// Writes every kind of data that a store holds, so that both the journal and sled contain some.
 fn fill(store: &LogStore) {
     let header = Header {
         cluster: 0x1234,
@@ -61,7 +61,7 @@ fn fill(store: &LogStore) {
     while store.stats().checkpoint_entries < 7 {
         std::thread::sleep(std::time::Duration::from_millis(2));
     }
-    // A log that spans both tiers: its first entries are cold, and these are in the journal.
+    // A log whose first entries have been moved to sled, while these are still in the journal.
     let commit = GroupWrite { commit: Some(LogIndex(4)), leads: Some(Term(3)), ..append(2, 4, 2, 3, 60) };
     put(store, vec![commit, create(6), append(6, 1, 1, 1, 0)]).unwrap();
     let cut = GroupWrite { truncate_from: Some(LogIndex(5)), ..append(2, 5, 1, 4, 30) };

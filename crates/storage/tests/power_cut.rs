@@ -62,8 +62,8 @@ fn judge(
     None
 }
 
-/// Returns the failures from `cuts` power failures. Trace markers are workload steps; `numbers` maps them to
-/// batches.
+/// Simulates `cuts` power failures in one recorded workload, and returns a description of each failed
+/// recovery.
 fn run(seed: u64, batches: u64, unsynced: Option<&str>, cuts: usize) -> Vec<String> {
     let disk = MemoryDisk::recording();
     if let Some(prefix) = unsynced {
@@ -116,8 +116,8 @@ fn batch(model: &mut Model, life: u64, n: u64) -> Vec<GroupWrite> {
     model.random_batch(&mut Random(life.wrapping_mul(1 << 32).wrapping_add(n)), GROUPS + 1)
 }
 
-/// Cuts the power repeatedly at arbitrary points. Each run ("life") starts from the disk that the previous
-/// one left.
+/// Cuts the power repeatedly at arbitrary points. Each of the `lives` runs starts from the disk that the
+/// previous run left.
 fn many_lives(seed: u64, lives: u64) -> u64 {
     let mut random = Random(seed);
     let mut disk = MemoryDisk::new();
@@ -168,9 +168,9 @@ fn many_lives(seed: u64, lives: u64) -> u64 {
     models.len() as u64
 }
 
-/// A checkpoint with nothing to copy must still wait for the batch that dropped the last live entry of its
-/// segment. If a crash loses that batch after the segment is freed, the entry is in neither tier. `crash.rs`
-/// hits this case only about once in 400 kills.
+/// A checkpoint with nothing to copy must still wait for the batch that compacted the last live entry of its
+/// segment. If a crash loses that batch after the segment is freed, the entry is neither in the journal nor
+/// in sled. `crash.rs` hits this case only about once in 400 kills.
 #[test]
 fn a_segment_is_kept_until_the_batch_that_dropped_its_last_entry_is_durable() {
     let disk = MemoryDisk::recording();
@@ -188,9 +188,9 @@ fn a_segment_is_kept_until_the_batch_that_dropped_its_last_entry_is_durable() {
         assert!(began.elapsed().as_secs() < 60, "{:?}", store.stats());
         std::thread::yield_now();
     }
-    // The only live data in the second segment is entry 2 of group 6, whose cold metadata is current. The
-    // batch that drops this entry starts the fourth segment, which triggers a checkpoint of the second, and
-    // its sync hangs.
+    // The only live data in the second segment is entry 2 of group 6, whose checkpointed metadata is up to
+    // date. The batch that removes this entry starts the fourth segment, which triggers a checkpoint of the
+    // second. Make that batch's sync hang.
     disk.hang_syncs_of(Some("journal"));
     let drops = GroupWrite { truncate_from: Some(LogIndex(2)), ..write(6) };
     store.submit(of(vec![drops, filler(4)]), Box::new(|_| ()));

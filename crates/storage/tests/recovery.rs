@@ -13,14 +13,16 @@ use pontoon_storage::{OpenError, Options};
 const JOURNAL: u64 = 0x77;
 const WAY_BACK: &str = "wipe this data directory and rejoin as a learner";
 
-/// A directory with three batches in two segments and a cold group.
+/// A data directory with three batches in two journal segments, and one group in the cold tier (the
+/// checkpointed state).
 struct Dir {
     header: Option<Vec<u8>>,
     marker: Option<Marker>,
     /// Records of segments 1 and 2.
     records: [Vec<u8>; 2],
     cold: Pairs,
-    /// Raw contents of the cold tier file. If `None`, the file is built from `cold` with a valid digest.
+    /// Raw contents of the file with the checkpointed state. If `None`, the file is built from `cold` with a
+    /// valid digest.
     cold_file: Option<Vec<u8>>,
     files: Vec<(&'static str, Vec<u8>)>,
     missing: Vec<&'static str>,
@@ -124,12 +126,12 @@ fn the_good_directory_opens() {
 
 #[test]
 fn a_bad_checksum_before_later_records_is_corruption() {
-    // A valid record follows in the same segment.
+    // A corrupt record is followed by a valid one in the same segment.
     let mut dir = Dir::good();
     dir.records[0][40] ^= 1;
     let error = refused(&dir, &["journal-00000001.seg", "offset 4096", "checksum", "batch 2"]);
     assert_named!(error, OpenError::Damaged { .. });
-    // A valid record follows in the next segment.
+    // A corrupt record is followed by a valid one in the next segment.
     let mut dir = Dir::good();
     let second = format::record(1, 1, &first()).len();
     dir.records[0][second + 40] ^= 1;
@@ -148,7 +150,7 @@ fn a_bad_checksum_before_later_records_is_corruption() {
         let dir = Dir { files: vec![(file, bytes)], ..dir };
         assert_named!(refused(&dir, &[file, "checksum"]), OpenError::Damaged { .. });
     }
-    // An entry or another value in the cold tier is corrupt.
+    // An entry or another value in the checkpointed state is corrupt.
     let mut dir = Dir::good();
     dir.cold[4].1[40] ^= 1;
     assert_named!(refused(&dir, &["group 2", "entry 6", "damaged"]), OpenError::Group { group: 2, .. });
@@ -206,12 +208,12 @@ fn a_log_that_is_shorter_than_the_marker_is_named() {
 
 #[test]
 fn a_hard_state_that_is_older_than_the_log_is_named() {
-    // In the journal.
+    // The stale hard state is in the journal.
     let mut dir = Dir::good();
     dir.records[1] = format::record(2, 3, &format::batch(&[more(4, &[2])]));
     let error = refused(&dir, &["group 1", "batch 3", "the log is of term 2, the hard state only of 1"]);
     assert_named!(error, OpenError::Group { group: 1, .. });
-    // In the cold tier.
+    // The stale hard state is in the checkpointed state.
     let mut dir = Dir::good();
     dir.cold[2].1 = format::cold_meta(0, (2, None), (4, 2), (6, 3));
     let error = refused(&dir, &["group 2", "the log is of term 3, the hard state only of 2"]);
@@ -243,7 +245,7 @@ fn a_missing_file_is_named() {
         let name = if file.starts_with("journal") { "journal segment 1" } else { file };
         assert_named!(refused(&dir, &[name, "is missing", words]), OpenError::MissingFile { .. });
     }
-    // Even without the header, journal records or a checkpointed cold tier show that a store existed.
+    // Even without `HEADER` and `MARKER`, journal records or a checkpoint show that a store existed here.
     let dir = Dir { header: None, missing: vec!["MARKER"], ..Dir::good() };
     assert_named!(refused(&dir, &["MARKER", "with records"]), OpenError::MissingFile { .. });
     let missing = vec!["MARKER", "journal-00000001.seg", "journal-00000002.seg"];
@@ -253,11 +255,11 @@ fn a_missing_file_is_named() {
     dir.missing.push("COLD");
     dir.files.push(("COLD-00000001", format::cold_tier(dir.cold.clone())));
     assert_named!(refused(&dir, &["MARKER", "rewritten"]), OpenError::MissingFile { .. });
-    // The last segment is missing, and held a batch that the marker records as durable.
+    // The last segment is missing, and held a batch that the `MARKER` file records as durable.
     let mut dir = Dir { missing: vec!["journal-00000002.seg"], ..Dir::good() };
     dir.marker.as_mut().unwrap().reached = 3;
     assert_named!(refused(&dir, &["ends at batch 2"]), OpenError::ShorterThanMarker { .. });
-    // The cold tier generation that the marker names is missing.
+    // The `MARKER` file names a sled database that does not exist.
     let mut dir = Dir::good();
     dir.marker.as_mut().unwrap().cold_generation = 3;
     assert_named!(refused(&dir, &["COLD-00000003", "is missing"]), OpenError::MissingFile { .. });
@@ -329,7 +331,7 @@ fn a_cold_tier_that_lost_something_in_its_middle_is_named() {
 
 #[test]
 fn an_implausible_length_is_rejected_before_allocating() {
-    // A log of 2^60 entries in the cold tier.
+    // The checkpointed metadata claims a log of 2^60 entries.
     let mut dir = Dir::good();
     dir.cold[2].1 = format::cold_meta(0, (3, None), (4, 2), (1 << 60, 3));
     let error = refused(&dir, &["group 2", "can hold at most"]);
@@ -380,7 +382,7 @@ fn a_number_at_the_end_of_its_range_is_refused() {
         dir.files = vec![("journal-00000009.seg", format::segment(1, JOURNAL, id, &[]))];
         assert_named!(refused(&dir, &["journal-00000009.seg", "segment"]), OpenError::Damaged { .. });
     }
-    // Indexes in the journal: of a snapshot, a compaction, a truncation, a commit and an entry.
+    // Out-of-range indexes in the journal: of a snapshot, a compaction, a truncation, a commit and an entry.
     let snapshot = |flag: u8| {
         let mut body = [&[0, 1][..], &1u64.to_le_bytes(), &[flag], &MAX.to_le_bytes()].concat();
         body.extend([0; 16 + 1 + 8]);
@@ -394,7 +396,7 @@ fn a_number_at_the_end_of_its_range_is_refused() {
         let error = refused(&dir, &["journal-00000002.seg", "an index is too large"]);
         assert_named!(error, OpenError::Damaged { .. });
     }
-    // Indexes in the cold tier.
+    // Out-of-range indexes in the checkpointed metadata.
     let meta = (format::cold_key(b'm', &[3]), format::cold_meta(0, (3, None), (MAX, 2), (MAX, 3)));
     let entry = (format::cold_key(b'e', &[2, MAX]), format::cold_entry(&format::entry(2, MAX, 2, b"cold")));
     for pair in [meta, entry] {
@@ -417,7 +419,7 @@ fn a_segment_whose_header_is_damaged_is_named_by_what_it_holds() {
     let mut dir = Dir::good();
     let mut bytes = dir.disk().read("journal-00000002.seg").unwrap();
     bytes[5] ^= 1;
-    // In the long file, the record spans the boundary between two scan windows.
+    // The long file is read in windows of 1 MiB. Place the record across the boundary between two of them.
     let mut far = vec![0; (1 << 20) - 16];
     far.extend(&dir.records[1]);
     let mut long = bytes[..10].to_vec();

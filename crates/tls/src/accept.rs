@@ -62,8 +62,8 @@ pub struct ConnectionInfo {
 }
 
 impl ConnectionInfo {
-    /// The verified client certificate, if it is bound to keyspaces and the listener checks it against theirs
-    /// ([`ServerTls::trust_keyspaces`]).
+    /// The verified client certificate, if it is restricted to certain keyspaces and the listener accepts
+    /// per-keyspace certificates ([`ServerTls::trust_keyspaces`]).
     #[must_use]
     pub fn bound_credential(&self) -> Option<&BoundCredential> {
         self.belongings.credential.as_deref()
@@ -101,7 +101,7 @@ pub fn accept(
     accept_within(listener, tls, Places::new(usize::MAX))
 }
 
-/// Like [`accept`], with the connection limit `places`.
+/// Like [`accept`], but with at most as many open connections as the limit `places` allows.
 pub fn accept_within(
     listener: TcpListener,
     tls: Option<ServerTls>,
@@ -276,14 +276,14 @@ fn tls_info(remote: SocketAddr, stream: &TlsStream<TcpStream>) -> ConnectionInfo
     }
 }
 
-/// Binds a connection to the keyspaces that accept its certificate. This verifies the chain a second time: rustls does not return the
-/// verifier's result, and skips the verifier for a resumed session.
+/// Restricts a connection to the keyspaces that accept its client certificate. This verifies the chain a
+/// second time: rustls does not return the verifier's result, and skips the verifier for a resumed session.
 fn bind(
     info: &mut ConnectionInfo,
     stream: &TlsStream<TcpStream>,
     verifier: &Verifier,
 ) -> Result<(), rustls::Error> {
-    // Without keyspace certificates, only the listener's CAs can have accepted the chain.
+    // If per-keyspace certificates are not enabled, only the listener's own CAs can have accepted the chain.
     if verifier.trust.get().is_none() {
         return Ok(());
     }
@@ -291,7 +291,8 @@ fn bind(
     let (leaf, intermediates) = chain.ok_or(rustls::Error::NoCertificatesPresented)?;
     let Some(credential) = verifier.identify(leaf, intermediates, UnixTime::now())? else { return Ok(()) };
     if let Some(accepted) = &credential.accepted_by {
-        // An empty set would mean all keyspaces.
+        // Reject a certificate that no keyspace accepts, because an empty set of keyspaces would grant access
+        // to all of them.
         if accepted.keyspaces.is_empty() {
             return Err(rustls::CertificateError::UnknownIssuer.into());
         }
@@ -363,7 +364,8 @@ impl ClientStream {
         Ok(())
     }
 
-    /// Returns the handle that protects this connection, if its listener [evicts](Places::evicting) connections.
+    /// Returns the handle with which the server can exempt this connection from eviction, if its listener
+    /// [evicts](Places::evicting) connections when it is full.
     #[must_use]
     pub fn tenure(&self) -> Option<Arc<Tenure>> {
         self.slot.tenure()

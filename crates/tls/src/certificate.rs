@@ -8,7 +8,7 @@ use rustls::pki_types::CertificateDer;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-/// The scheme of subject alternative names (URIs) that bind a certificate to a keyspace.
+/// The prefix of the subject alternative names (URIs) that restrict a certificate to a keyspace.
 pub(crate) const KEYSPACE_URI: &str = "pontoon://keyspace/";
 
 /// The identity in a verified certificate.
@@ -16,14 +16,16 @@ pub(crate) const KEYSPACE_URI: &str = "pontoon://keyspace/";
 pub struct PeerCertificate {
     /// The subject's common name: in etcd, the user's name. The last one, if there are several.
     pub common_name: Option<Arc<str>>,
-    /// The keyspaces that its owner may use, from alternative names `pontoon://keyspace/NAME` or from the keyspaces that accept it
-    /// ([`crate::KeyspaceTrust`]); empty: all.
+    /// The keyspaces that the certificate's owner may use; empty means all. They come from alternative names
+    /// of the form `pontoon://keyspace/NAME`, or are the keyspaces that accept the certificate
+    /// ([`crate::KeyspaceTrust`]).
     pub keyspaces: BTreeSet<String>,
 }
 
 impl PeerCertificate {
-    /// Reads a certificate that the handshake has verified. A certificate that cannot be parsed has no common name, and
-    /// fails closed: it may have been meant for certain keyspaces, so it is bound to a nonexistent one.
+    /// Reads a certificate that the handshake has verified. A certificate that cannot be parsed has no common
+    /// name, and fails closed: it may have been meant for certain keyspaces, so it is restricted to a
+    /// nonexistent keyspace.
     pub(crate) fn read(der: &CertificateDer<'_>) -> Self {
         let Ok((_, certificate)) = X509Certificate::from_der(der) else {
             return Self { common_name: None, keyspaces: BTreeSet::from([String::new()]) };
@@ -48,7 +50,7 @@ impl PeerCertificate {
         Self { common_name: common_name.map(Arc::from), keyspaces }
     }
 
-    /// Whether its owner may use the keyspace.
+    /// Whether the certificate's owner may use the keyspace.
     #[must_use]
     pub fn may_use(&self, keyspace: &str) -> bool {
         self.keyspaces.is_empty() || self.keyspaces.contains(keyspace)
@@ -72,7 +74,7 @@ mod tests {
 
     use super::*;
 
-    /// Go takes the last one, and so does etcd.
+    /// If a certificate has several common names, Go's x509 package uses the last one, and so does etcd.
     #[test]
     fn of_several_common_names_the_last_one_counts() {
         let mut params = CertificateParams::new([]).expect("no names");

@@ -31,7 +31,8 @@ where
     BoxService::new(connector.map_response(any))
 }
 
-/// Boxed: the body of an `async fn` is compiled where it is awaited.
+/// Returns a boxed future, so that this code is compiled once. The body of an `async fn` would be compiled in
+/// each crate that awaits it.
 #[inline(never)]
 fn open(
     endpoint: Endpoint,

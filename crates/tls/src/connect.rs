@@ -148,7 +148,8 @@ pub type Stream = Either<TcpStream, tokio_rustls::client::TlsStream<TcpStream>>;
 /// The connection or the TLS handshake fails.
 pub async fn dial(address: &str, tls: Option<&ClientTls>) -> io::Result<Stream> {
     let tcp = match loopback_port(address) {
-        // Not every resolver knows these names, and they are a convenient way to select a keyspace: `tenant-a.localhost`.
+        // Resolve subdomains of `localhost` here, because not every resolver does. They are a convenient way
+        // to select a keyspace, as in `tenant-a.localhost`.
         Some(port) => {
             let addresses: [SocketAddr; 2] =
                 [(Ipv4Addr::LOCALHOST, port).into(), (Ipv6Addr::LOCALHOST, port).into()];
@@ -196,7 +197,7 @@ mod tests {
         for here in ["a.localhost:7", "a.b.LOCALHOST:7", "a.localhost.:7"] {
             assert_eq!(loopback_port(here), Some(7), "{here}");
         }
-        // The resolver knows `localhost` itself.
+        // Plain `localhost` is left to the system's resolver.
         for other in
             ["localhost:7", "a.example:7", "alocalhost:7", "a.localhost.example:7", "[::1]:7", "a.localhost"]
         {

@@ -22,7 +22,7 @@ pub struct Places {
     open: AtomicUsize,
     refused: AtomicU64,
     last_refused: Mutex<Option<Instant>>,
-    /// `None`: connections are never evicted.
+    /// The connections that may be closed to make space for a new one; `None` if this limit never evicts.
     candidates: Option<Arc<Candidates>>,
     released: Notify,
 }
@@ -101,7 +101,7 @@ impl Places {
     }
 }
 
-/// A connection's slot, held for as long as it is open.
+/// A connection's slot in the connection limit, held for as long as the connection is open.
 #[derive(Debug)]
 pub(crate) struct ConnectionSlot(Arc<Places>, Option<Eviction>);
 

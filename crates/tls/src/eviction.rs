@@ -1,7 +1,8 @@
 //! Chooses the connection to close when a listener is full.
 //!
-//! A listener cannot know at `accept` whether a connection is a probe, an operator or one of many that a client leaves idle. So a
-//! full listener accepts the new connection and closes one that the server has not [protected](Tenure::protect).
+//! A listener cannot know at `accept` whether a connection is a health probe, an administrator or one of many
+//! that a client leaves idle. So a full listener accepts the new connection and closes one that the server
+//! has not [protected](Tenure::protect).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,7 +13,8 @@ use std::task::{Context, Poll, ready};
 
 use tokio::sync::oneshot;
 
-/// Orders the connections of one source: whether it has sent a request, and then the order of arrival.
+/// The eviction order among the connections from one client address: whether the connection has sent a
+/// request, then its arrival number.
 type Rank = (bool, u64);
 
 /// The connections that may be evicted.
@@ -22,7 +24,7 @@ pub(crate) struct Candidates(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     by_source: BTreeMap<u64, BTreeMap<Rank, oneshot::Sender<()>>>,
-    /// The number of candidates and the source, for each entry of `by_source`.
+    /// For each client address in `by_source`: its number of evictable connections, and the address.
     counts: BTreeSet<(usize, u64)>,
     arrivals: u64,
 }
@@ -69,8 +71,8 @@ impl Candidates {
         Eviction { tenure: Arc::new(tenure), signal: Some(evicted), is_evicted: false }
     }
 
-    /// Evicts a connection of the source that has the most candidates: its oldest one without a request, or else its oldest one.
-    /// Returns `false` if there is no candidate.
+    /// Evicts a connection of the client address that has the most evictable connections: its oldest one
+    /// without a request, or else its oldest one. Returns `false` if no connection can be evicted.
     pub(crate) fn evict(&self) -> bool {
         let mut state = self.lock();
         let Some(&(_, source)) = state.counts.last() else { return false };
@@ -114,7 +116,7 @@ impl Tenure {
     }
 }
 
-/// The connection's side of a [`Tenure`].
+/// The connection's end of a [`Tenure`]: it receives the signal that the connection has been evicted.
 #[derive(Debug)]
 pub(crate) struct Eviction {
     pub(crate) tenure: Arc<Tenure>,
@@ -136,7 +138,7 @@ impl Eviction {
 
 impl Drop for Eviction {
     fn drop(&mut self) {
-        // A closed connection is no candidate either.
+        // The connection is closing, so remove it from the eviction candidates.
         self.tenure.protect();
     }
 }

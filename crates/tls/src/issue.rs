@@ -57,7 +57,8 @@ fn ca_params(name: &str) -> Result<CertificateParams, IssueError> {
     Ok(params)
 }
 
-/// Issues a self-signed client certificate for a keyspace, which has to pin it ([`crate::KeyspaceTrust`]).
+/// Issues a self-signed client certificate for a keyspace. No CA vouches for it, so the keyspace must pin its
+/// public key ([`crate::KeyspaceTrust`]).
 ///
 /// # Errors
 /// The keyspace's name is not ASCII, or the system has no random numbers.

@@ -39,7 +39,7 @@ struct Loaded {
     valid: Range<i64>,
     /// The public keys of the CAs in `client_authority`.
     authority_keys: Vec<Vec<u8>>,
-    /// The validity of the CA among them that expires last.
+    /// The validity period of the CA in `client_authority` that expires last.
     authority_valid: Option<Range<i64>>,
 }
 
@@ -55,15 +55,16 @@ impl ServerTls {
         Ok(Self { server: Arc::new(server), is_for_peers: false })
     }
 
-    /// Configures a peer listener. It refuses certificates that are bound to keyspaces, whichever CA signed them. It also keeps a
-    /// connection open after its certificate has expired, so that a missed renewal does not cost the cluster its quorum at once.
+    /// Configures a peer listener. It refuses certificates that are restricted to keyspaces (tenants'
+    /// certificates), whichever CA signed them. It also keeps a connection open after its certificate has
+    /// expired, so that a missed renewal does not cost the cluster its quorum at once.
     #[must_use]
     pub fn for_peers(self) -> Self {
         Self { is_for_peers: true, ..self }
     }
 
-    /// Makes this listener and its clones also accept the client certificates of single keyspaces, if it asks for certificates. Only
-    /// the first call has an effect.
+    /// Makes this listener and its clones also accept client certificates that individual keyspaces trust, if
+    /// it asks for client certificates. Only the first call has an effect.
     pub fn trust_keyspaces(&self, trust: Arc<dyn KeyspaceTrust>) {
         let _ = self.server.trust.set(trust);
     }

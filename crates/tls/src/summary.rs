@@ -30,11 +30,13 @@ pub struct Summary {
     pub is_ca: bool,
     /// The issuer's name is the subject's.
     pub is_root: bool,
-    /// The keyspaces that its alternative names bind it to.
+    /// The keyspaces to which the certificate's alternative names restrict it.
     pub keyspaces: BTreeSet<String>,
-    /// Digests of the subject with and without its key identifier. They match the `issuer_digests` of certificates that it signs.
+    /// Digests of the subject name, with and without its key identifier. They equal the `issuer_digests` of
+    /// the certificates that this one has signed.
     pub subject_digests: Vec<Sha256>,
-    /// Digests of the issuer with and without its key identifier. Many tenants give their CAs the same name.
+    /// Digests of the issuer name, with and without its key identifier. The identifier is needed because many
+    /// tenants give their CAs the same name.
     pub issuer_digests: Vec<Sha256>,
 }
 

@@ -1,7 +1,9 @@
-//! Verifies client certificates against the listener's CAs, and then against the certificates and CAs of single keyspaces.
+//! Verifies client certificates against the listener's CAs, and then against the certificates and CAs that
+//! individual keyspaces trust.
 //!
-//! A keyspace accepts a client certificate in one of two ways: it pins the certificate's public key, common name and expiry, or it trusts
-//! the CA that signed it. Either way the certificate is bound to that keyspace, whatever names it contains.
+//! A keyspace accepts a client certificate in one of two ways: it pins the certificate's public key, common
+//! name and expiry, or it trusts the CA that signed it. Either way the certificate is restricted (*bound*) to
+//! that keyspace, whatever names it contains.
 
 use std::fmt::Debug;
 use std::sync::{Arc, OnceLock};
@@ -23,7 +25,7 @@ use crate::summary::{Sha256, Summary};
 const INTERMEDIATES_MAX: usize = 3;
 const CANDIDATES_MAX: usize = 8;
 
-/// A client certificate or a CA that keyspaces accept.
+/// A client certificate or a CA that one or more keyspaces trust.
 #[derive(Clone, Debug)]
 pub struct Accepted {
     /// The digest of its public key.
@@ -34,29 +36,31 @@ pub struct Accepted {
     pub ends_ms: u64,
     /// The certificate of a CA, in DER; `None` for a client certificate.
     pub ca: Option<Vec<u8>>,
-    /// The names of the keyspaces, the oldest first.
+    /// The names of the keyspaces that trust it, the oldest first.
     pub keyspaces: Vec<String>,
 }
 
 /// The certificates and CAs that keyspaces accept now.
 pub trait KeyspaceTrust: Debug + Send + Sync + 'static {
-    /// Up to `max` entries whose public key, or one of whose [`Summary::subject_digests`], is `digest`. None of them is revoked.
+    /// Returns up to `max` trusted certificates and CAs whose public key digest, or one of whose
+    /// [`Summary::subject_digests`], equals `digest`. Revoked ones are not returned.
     fn find(&self, digest: &Sha256, max: usize) -> Vec<Accepted>;
 
     /// Whether a public key is revoked.
     fn is_revoked(&self, key: &Sha256) -> bool;
 
-    /// Signals that an entry may have been revoked.
+    /// Returns a channel that is notified whenever a certificate or CA may have been revoked.
     fn changes(&self) -> watch::Receiver<()>;
 }
 
-/// The verified client certificate of a connection, if it is bound to keyspaces.
+/// The verified client certificate of a connection, if it is restricted to certain keyspaces.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct BoundCredential {
     /// The digest of the certificate's public key.
     pub key: Sha256,
-    /// The entry that accepted it at the handshake; `None` if the listener's CA signed it.
+    /// The keyspace's pinned certificate or CA that accepted this certificate in the handshake; `None` if the
+    /// listener's own CA signed it.
     pub accepted_by: Option<Accepted>,
 }
 
@@ -70,7 +74,8 @@ pub(crate) struct Verifier {
 }
 
 impl Verifier {
-    /// Verifies a chain. Returns `None` for a valid certificate that is not bound to keyspaces.
+    /// Verifies a client's certificate chain. Returns `None` for a valid certificate that is not restricted
+    /// to keyspaces.
     pub(crate) fn identify(
         &self,
         leaf: &CertificateDer<'_>,
@@ -124,7 +129,8 @@ impl BoundCredential {
     }
 }
 
-/// Finds the entry that accepts a chain which the listener's CAs have refused with `error`.
+/// Finds a keyspace's pinned certificate or CA that accepts a chain, after the listener's own CAs have
+/// rejected it with `error`.
 fn accepted_by(
     trust: &dyn KeyspaceTrust,
     (leaf, summary): (&CertificateDer<'_>, &Summary),
@@ -133,7 +139,8 @@ fn accepted_by(
     mut error: Error,
 ) -> Result<Accepted, Error> {
     let is_current = |entry: &Accepted| now.as_secs().saturating_mul(1000) <= entry.ends_ms;
-    // The holder of a key can sign any certificate for it, so the name and the expiry must be the pinned ones.
+    // The holder of a pinned key can self-sign any certificate for that key, so the common name and the
+    // expiry must match the pinned ones too.
     let pins = |entry: &Accepted| {
         entry.ca.is_none() && entry.common_name == summary.common_name && entry.ends_ms == summary.ends_ms
     };
@@ -164,14 +171,16 @@ fn verifier_of(ca: &[u8]) -> Option<Arc<dyn ClientCertVerifier>> {
 }
 
 impl Accepted {
-    /// The time since 1970 at which it stops being valid. `notAfter` names the last valid second.
+    /// The time since 1970 at which the certificate stops being valid. `notAfter` names the last valid
+    /// second.
     pub(crate) fn expiry(&self) -> Duration {
         Duration::from_millis(self.ends_ms.saturating_add(1000))
     }
 }
 
 impl ClientCertVerifier for Verifier {
-    /// Go and Java clients withhold a certificate whose issuer is not in a non-empty list, and a complete list would name all tenants.
+    /// Sends no list of accepted CAs. Go and Java clients withhold a certificate whose issuer is missing from
+    /// a non-empty list, and a complete list would reveal all tenants.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         if self.trust.get().is_some() { &[] } else { self.listener.root_hint_subjects() }
     }
@@ -217,7 +226,8 @@ mod tests {
 
     const DAY: Duration = Duration::from_secs(86_400);
 
-    /// Each certificate belongs to the keyspace that is named like its position.
+    /// A fake trust store. Each certificate belongs to a keyspace whose name is the certificate's index in
+    /// the list.
     #[derive(Debug)]
     struct Listed(Vec<(Summary, Vec<u8>)>);
 

@@ -41,7 +41,7 @@ const WINDOW: u64 = 8192;
 const A: StoreId = StoreId(0xa);
 const B: StoreId = StoreId(0xb);
 
-/// A host that counts received messages. Every entry of its log is a 300-byte command of term 1.
+/// A fake application that counts received messages. Every entry of its log is a 300-byte command of term 1.
 struct Host {
     received: AtomicU64,
     /// A thread to wake when `received` reaches the given count.
@@ -246,7 +246,7 @@ async fn raw(time: Duration) -> Outcome<f64> {
     Ok((total / bytes.len()) as f64 * BATCH as f64 / start.elapsed().as_secs_f64())
 }
 
-/// Measures thread-to-thread round trips on idle links.
+/// Measures the round-trip time of single messages between two stores whose connections are otherwise idle.
 fn round_trips(a: &Store, b: &Store) -> Vec<Duration> {
     let lone = |from: StoreId, to: StoreId| Message {
         from: ReplicaId { store: from, number: 1 },
@@ -306,7 +306,7 @@ fn heartbeats(a: &Store, b: &Store, bursts: u64, time: Duration) -> (f64, f64, f
 fn cpu_seconds() -> f64 {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace().skip(11).take(2);
-    // In ticks of 10 ms.
+    // `/proc/self/stat` reports CPU time in ticks of 10 ms.
     fields.filter_map(|f| f.parse::<f64>().ok()).sum::<f64>() / 100.0
 }
 
@@ -323,7 +323,7 @@ fn median(mut rates: Vec<f64>) -> f64 {
 }
 
 fn main() -> Outcome<()> {
-    // cargo passes `--bench`.
+    // Ignore arguments that are not numbers, such as the `--bench` that cargo passes.
     let numbers: Vec<u64> = std::env::args().filter_map(|a| a.parse().ok()).collect();
     let time = Duration::from_secs(numbers.first().copied().unwrap_or(2));
     let rounds = numbers.get(1).copied().unwrap_or(5).max(1);

@@ -1,4 +1,5 @@
-//! The interface between the transport and its host: the traits that the host implements, and the non-Raft messages.
+//! The interface between the transport and its host (the program that uses it): the traits that the host
+//! implements, and the non-Raft messages.
 
 use std::time::Duration;
 
@@ -24,17 +25,20 @@ pub struct RelayedProposal {
     pub term: Term,
     /// The command's id; never [`EntryId::NONE`].
     pub id: EntryId,
-    /// Identifies this attempt in the receiver's [`Ledger`](pontoon_raft_core::relay::Ledger).
+    /// The sequence number of this forwarding attempt, which the receiver uses for deduplication
+    /// ([`Ledger`](pontoon_raft_core::relay::Ledger)).
     pub at: RelayNumber,
-    /// If set, this is a status query for a command sent earlier, and `data` is empty.
+    /// If set, this message only asks for the status of a command that was forwarded earlier, and `data` is
+    /// empty.
     pub asks: bool,
-    /// The command's flow-control class.
+    /// The command's flow-control priority: regular (latency-sensitive) or elastic (background).
     pub class: Class,
     /// The command.
     pub data: Bytes,
 }
 
-/// A follower's admission report for flow control.
+/// A follower's flow-control report to its leader. It says which entries the follower has *admitted*: made
+/// durable, with a short enough apply backlog. The leader then releases their flow-control tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Report {
     /// The group.
@@ -43,7 +47,8 @@ pub struct Report {
     pub from: ReplicaId,
     /// The leader.
     pub to: ReplicaId,
-    /// The indexes up to which the follower has admitted entries.
+    /// The indexes up to which the follower has admitted entries (made them durable, within its apply backlog
+    /// limit).
     pub admitted: Admitted,
 }
 
@@ -68,8 +73,9 @@ pub struct OutboundMessage {
     pub group: GroupId,
     /// The message.
     pub message: Message,
-    /// For an append acknowledgement: all acknowledged entries are also admitted, in both classes. The leader then gets
-    /// a [`Report`] without a separate message. Ignored for other messages.
+    /// Set on an append acknowledgement if it also serves as a flow-control report for all acknowledged
+    /// entries, regular and elastic. The leader then gets a [`Report`] without a separate message. Ignored
+    /// for other messages.
     pub admits: bool,
 }
 
@@ -79,36 +85,46 @@ impl From<(GroupId, Message)> for OutboundMessage {
     }
 }
 
-/// Bit of [`Inbound::features`]: the store sends admission reports for flow control.
+/// Bit of [`Inbound::features`]: the store's followers send flow-control reports ([`Report`]) to their
+/// leaders.
 pub const FEATURE_REPORTS: u64 = 1;
 /// Bit of [`Inbound::features`]: the store accepts coalesced heartbeats.
 pub const FEATURE_COALESCED_HEARTBEATS: u64 = 1 << 1;
-/// Bit of [`Inbound::features`]: the store grants and respects credits on the log lane.
+/// Bit of [`Inbound::features`]: the store supports credit-based flow control on the connection that carries
+/// log entries.
 pub const FEATURE_CREDITS: u64 = 1 << 2;
-/// Bit of [`Inbound::features`]: the store accepts fragmented messages on the log lane.
+/// Bit of [`Inbound::features`]: the store accepts large messages in fragments on the connection that carries
+/// log entries.
 pub const FEATURE_FRAGMENTS: u64 = 1 << 3;
 /// Bit of [`Inbound::features`]: the store accepts append acknowledgements in the coalesced heartbeats of
 /// [`FEATURE_COALESCED_HEARTBEATS`].
 pub const FEATURE_ACKNOWLEDGEMENTS: u64 = 1 << 4;
 /// Bit of [`Inbound::features`]: the store sends snapshots in response to [`StateWanted`].
 pub const FEATURE_STATES: u64 = 1 << 5;
-/// Bit of [`Inbound::features`]: the store's registry supports deleted groups that can be restored.
+/// Bit of [`Inbound::features`]: the store's copy of the cluster metadata (the registry) supports
+/// soft-deleted groups, which can be restored.
 pub const FEATURE_RETIRED_GROUPS: u64 = 1 << 6;
-/// Bit of [`Inbound::features`]: the store's registry supports operators and closed (private) keyspaces.
+/// Bit of [`Inbound::features`]: the store's copy of the cluster metadata (the registry) supports admin API
+/// users and private keyspaces.
 pub const FEATURE_OPERATORS: u64 = 1 << 7;
-/// Bit of [`Inbound::features`]: the store's registry supports per-keyspace limits.
+/// Bit of [`Inbound::features`]: the store's copy of the cluster metadata (the registry) supports
+/// per-keyspace limits.
 pub const FEATURE_LIMITS: u64 = 1 << 8;
-/// Bit of [`Inbound::features`]: the store's keyspaces support live import from a running source.
+/// Bit of [`Inbound::features`]: the store's keyspaces support a live import, which copies the writes of a
+/// running etcd.
 pub const FEATURE_FOLLOWS: u64 = 1 << 9;
-/// Bit of [`Inbound::features`]: the store's registry supports replica moves, which name the replica to remove once its
-/// replacement has joined.
+/// Bit of [`Inbound::features`]: the store's copy of the cluster metadata (the registry) supports replica
+/// moves. A move names the replica to remove once its replacement has joined.
 pub const FEATURE_MOVES: u64 = 1 << 10;
-/// Bit of [`Inbound::features`]: the store's replicas briefly withhold votes after acknowledging a leader, as lease
-/// reads require. It is set only if the host [announces it](crate::Transport::announce).
+/// Bit of [`Inbound::features`]: the store's replicas refuse to vote for a short time after each message from
+/// their leader, which leader leases rely on. It is set only if the application [announces
+/// it](crate::Transport::announce).
 pub const FEATURE_VOTE_SUPPRESSION: u64 = 1 << 11;
-/// Bit of [`Inbound::features`]: the store's registry knows zones, drains and keyspace settings.
+/// Bit of [`Inbound::features`]: the store's copy of the cluster metadata (the registry) supports zones,
+/// draining of stores and keyspace settings.
 pub const FEATURE_PLACEMENT: u64 = 1 << 12;
-/// Bit of [`Inbound::features`]: the store's registry has certificates of keyspaces, and join tokens.
+/// Bit of [`Inbound::features`]: the store's copy of the cluster metadata (the registry) supports
+/// per-keyspace client certificates and join tokens.
 pub const FEATURE_CREDENTIALS: u64 = 1 << 13;
 /// Bit of [`Inbound::features`]: the store's keyspaces can record the authors of writes.
 pub const FEATURE_AUTHORS: u64 = 1 << 14;
@@ -140,7 +156,7 @@ pub struct ProposalReply {
     pub id: EntryId,
     /// The proposal's term. It identifies the attempt, because a command may be forwarded again in a later term.
     pub term: Term,
-    /// The number of the attempt in [`RelayedProposal::at`].
+    /// The sequence number of the forwarding attempt, copied from [`RelayedProposal::at`].
     pub number: u64,
     /// The result of the attempt.
     pub outcome: ProposalOutcome,
@@ -156,7 +172,7 @@ pub enum ProposalOutcome {
         /// The leader's term.
         term: Term,
     },
-    /// Response to a status query: the leader has received the command and is still processing it.
+    /// The leader has received the command and is still processing it. Sent in response to a status query.
     InProgress,
     /// The store does not lead the group, or never received the attempt. This attempt will never be appended, so a
     /// retry is safe.
@@ -192,11 +208,11 @@ impl ProposalOutcome {
     }
 }
 
-/// The host's callbacks for incoming messages and link events. The transport calls them from its own tasks, so they
-/// must not panic, and must not block unless a method says otherwise.
+/// The application's callbacks for incoming messages and connection events. The transport calls them from its
+/// own tasks, so they must not panic, and must not block unless a method says otherwise.
 pub trait Inbound: Send + Sync + 'static {
-    /// Delivers validated Raft messages from `from`, in order per lane. Drop `permit` after processing them; until then
-    /// they count against the store's receive budget.
+    /// Delivers validated Raft messages from `from`, in order per connection. Drop `permit` after processing
+    /// them; until then they count against the store's memory budget for received messages.
     fn receive(&self, from: StoreId, messages: Vec<(GroupId, Message)>, permit: ReceivePermit);
 
     /// Delivers proposals that `from` has forwarded because it believes that this store leads their groups. Reply to
@@ -204,20 +220,19 @@ pub trait Inbound: Send + Sync + 'static {
     /// another limit.
     fn proposals(&self, from: StoreId, proposals: Vec<RelayedProposal>, permit: ReceivePermit);
 
-    /// Delivers admission reports from followers on `from` to leaders on this store.
+    /// Delivers flow-control reports from followers on `from` to leaders on this store.
     fn reports(&self, from: StoreId, reports: Vec<Report>) {
         let _ = (from, reports);
     }
 
-    /// Delivers snapshot requests from replicas on `from` that have lost their state.
+    /// Delivers snapshot requests from replicas on `from` whose state machine has lost its data.
     fn states_wanted(&self, from: StoreId, wanted: Vec<StateWanted>) {
         let _ = (from, wanted);
     }
 
-    /// Reports the feature bits of `store` whenever the control lane to it opens, before [`Inbound::link_up`]. They
-    /// include [`FEATURE_REPORTS`], [`FEATURE_COALESCED_HEARTBEATS`], [`FEATURE_CREDITS`], [`FEATURE_FRAGMENTS`],
-    /// [`FEATURE_ACKNOWLEDGEMENTS`], [`FEATURE_STATES`], [`FEATURE_RETIRED_GROUPS`], [`FEATURE_LIMITS`] and
-    /// [`FEATURE_FOLLOWS`], and may include bits unknown to this version.
+    /// Reports the feature bits of `store` (the `FEATURE_*` constants, such as [`FEATURE_CREDITS`]) whenever
+    /// the control connection to it opens, before [`Inbound::link_up`]. They may include bits unknown to this
+    /// version.
     fn features(&self, store: StoreId, features: u64) {
         let _ = (store, features);
     }
@@ -226,15 +241,17 @@ pub trait Inbound: Send + Sync + 'static {
     /// [`ProposalOutcome::NotSent`].
     fn proposal_replies(&self, from: StoreId, replies: Vec<ProposalReply>);
 
-    /// Reports that messages of `groups` to `store` were or may have been lost. Each group is reported at most once per
-    /// lane and *loss epoch*. An epoch ends when a new stream opens, or when a queue that overflowed has drained.
+    /// Reports that messages of `groups` to `store` were or may have been lost. To limit the rate of reports,
+    /// a group is reported only once per connection until the peer reconnects or an overflowed send queue has
+    /// drained.
     fn unreachable(&self, store: StoreId, groups: Vec<GroupId>);
 
-    /// Reports that the control lane to `store` broke. It is called immediately with `refused` false. If the next dial
-    /// is refused, which shows that the process is dead and not just slow, it is called again with `refused` true.
+    /// Reports that the control connection (votes and heartbeats) to `store` broke. It is called immediately
+    /// with `refused` false. If the next dial is refused, which shows that the process is dead and not just
+    /// slow, it is called again with `refused` true.
     fn link_down(&self, store: StoreId, refused: bool);
 
-    /// Reports that the control lane to `store` is open.
+    /// Reports that the control connection (votes and heartbeats) to `store` is open.
     fn link_up(&self, store: StoreId);
 
     /// Starts receiving a snapshot from `from`. `meta` is its validated `InstallSnapshot` message, which
@@ -249,13 +266,14 @@ pub trait Inbound: Send + Sync + 'static {
         meta: Message,
     ) -> Result<Box<dyn SnapshotSink>, Refused>;
 
-    /// Reports the end of a snapshot transfer to `replica` of `group` on `to`. `ok` means that the receiver has staged
-    /// all of it.
+    /// Reports the end of a snapshot transfer to `replica` of `group` on `to`. `ok` means that the receiver
+    /// has written the complete snapshot to its disk.
     fn snapshot_sent(&self, to: StoreId, group: GroupId, replica: ReplicaId, ok: bool);
 
-    /// Decides whether a process of `from` may connect. `claim` is the data-directory identity from its hello or its
-    /// reply to ours, if it sent one. The process may still be rejected by other peers, so this call should record the
-    /// claim only if nothing is known about the store yet. This method may block. The default accepts every process.
+    /// Decides during the handshake whether a process may connect as the store `from`. `claim` identifies the
+    /// process's data directory, if it sent that. Other peers may still reject the process, so this call
+    /// should record the claim only if nothing is known about the store yet. This method may block. The
+    /// default accepts every process.
     ///
     /// # Errors
     /// The process must not act as that store, or cannot be accepted now.
@@ -264,9 +282,9 @@ pub trait Inbound: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Lets a process that passed `meet` start acting as `from`. It is called before the first Raft message of each
-    /// stream is delivered. Whatever the host must remember about the process has to be durable on return. This method
-    /// may block.
+    /// Lets a process that [`Inbound::meet`] accepted start acting as the store `from`. It is called before
+    /// the first Raft message of each stream is delivered. Anything that the application must remember about
+    /// the process has to be durable on return. This method may block.
     ///
     /// # Errors
     /// As for [`Inbound::meet`]. An error closes the stream.
@@ -275,8 +293,9 @@ pub trait Inbound: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Reports that the log of the last admitted process of `from` is durable up to `batch`. It is called before the
-    /// messages of the same frame are delivered.
+    /// Reports that the log of the peer `from` is durable up to the write batch number `batch`, which lets
+    /// the application detect a stale copy of that log later. It is called before the messages of the same
+    /// frame are delivered.
     fn reached(&self, from: StoreId, batch: u64) {
         let _ = (from, batch);
     }
@@ -345,8 +364,9 @@ pub trait EntrySource: Send + Sync + 'static {
         Ok(self.entries(group, prev, last, last_term, bytes_max))
     }
 
-    /// Returns the number of the last durable batch of this store's log, or 0 if unknown. It must increase across
-    /// restarts. Peers remember it in order to reject a stale copy of the log ([`Inbound::meet`]).
+    /// Returns the number of the last durable write batch of this store's log, or 0 if unknown. It must
+    /// increase across restarts. Peers remember it, so that they can reject a process that starts from a
+    /// stale copy of the log ([`Inbound::meet`]).
     fn durable(&self) -> u64 {
         0
     }

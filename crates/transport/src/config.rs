@@ -7,7 +7,7 @@ use pontoon_raft_core::types::StoreId;
 use crate::identity::Identity;
 use crate::tls::ClientTls;
 
-/// This store's identity, and the limits of its links.
+/// This store's identity, and the limits of its connections to peers.
 #[derive(Clone, Debug)]
 pub struct TransportConfig {
     /// The cluster id. Peers from another cluster are rejected.
@@ -16,15 +16,16 @@ pub struct TransportConfig {
     pub store: StoreId,
     /// This store's name, for the peers' logs.
     pub name: String,
-    /// This store's advertised peer address, sent in each hello.
+    /// This store's advertised peer address, sent in each handshake.
     pub advertise: String,
     /// The identity of this process's data directory, which peers verify. Default: none is sent.
     pub identity: Option<Identity>,
     /// The election timer in milliseconds, which determines the keep-alive interval. Default 1000;
     /// `Transport::set_election_timer` changes it at run time.
     pub election_timer_ms: u64,
-    /// Enables mutual TLS for outbound links: this store presents its certificate and trusts only the configured CA.
-    /// Default: plaintext. The peer listener must be configured to match (`pontoon_tls::accept`).
+    /// Enables mutual TLS for outbound connections: this store presents its certificate and trusts only the
+    /// configured CA. Default: plaintext. The peer listener must be configured to match
+    /// (`pontoon_tls::accept`).
     pub tls: Option<ClientTls>,
     /// Limits on queues, frames and snapshots.
     pub limits: Limits,
@@ -46,22 +47,24 @@ impl TransportConfig {
     }
 }
 
-/// The limits of a store's links. All stores of a cluster should have the same `message_bytes_max`.
+/// The limits of a store's connections to its peers. All stores of a cluster should have the same
+/// `message_bytes_max`.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Maximum queued messages per peer and lane. Default 10,000. If it is too small, bursts from many groups are
-    /// dropped and those groups fall back to probing. If it is too large, outdated messages are sent after a stall.
-    /// `set_backlog_threshold` changes it at run time.
+    /// Maximum queued messages per peer connection. Default 10,000. If it is too small, bursts from many
+    /// groups are dropped and those groups fall back to probing. If it is too large, outdated messages are
+    /// sent after a stall. `set_backlog_threshold` changes it at run time.
     pub queue_messages_max: usize,
-    /// Maximum bytes buffered per peer and lane. Default 8 MiB; `set_backlog_threshold` changes it at run time.
+    /// Maximum bytes buffered per peer connection. Default 8 MiB; `set_backlog_threshold` changes it at run
+    /// time.
     ///
     /// Half is for queued messages. These are mostly forwarded proposals, because log entries are not stored in the
     /// queue. The other half is for unacknowledged bytes in flight, and should be at least the link's bandwidth-delay
     /// product. A slow link is further limited to about 50 ms of its throughput, but at least 64 KiB. A single message
     /// above the limit is still sent.
     pub queue_bytes_max: usize,
-    /// Target frame size on the log lane. The default of 256 KiB makes the per-frame overhead negligible. The control
-    /// lane uses a quarter of it.
+    /// Target frame size on the connection that carries log entries. The default of 256 KiB makes the
+    /// per-frame overhead negligible. The control connection (votes and heartbeats) uses a quarter of it.
     pub batch_bytes: usize,
     /// Maximum size of a frame with several messages. Default 1 MiB.
     pub frame_bytes_max: usize,

@@ -18,7 +18,7 @@ pub enum NotQueued {
     /// `Transport::set_peer` was never called for the store, or the transport is shut down.
     #[error("no address is known for that store")]
     UnknownStore,
-    /// The lane is between two attempts to connect.
+    /// The connection is down, and the transport is waiting before it dials again.
     #[error("the link is down; try again when it is up")]
     Down,
     /// The queue has reached its message limit.
@@ -32,7 +32,7 @@ pub enum NotQueued {
         "{bytes} more bytes would exceed the send queue's limit of {max}; retry when the peer has caught up"
     )]
     Bytes {
-        /// The bytes that the message would be charged.
+        /// The size of the message, as the queue counts it.
         bytes: usize,
         /// The limit.
         max: usize,
@@ -67,7 +67,8 @@ pub enum Refused {
     },
 }
 
-/// The host has rejected a peer process's claim to be a store ([`Inbound::meet`](crate::Inbound::meet)).
+/// The application refuses to accept a peer process as the store that it claims to be
+/// ([`Inbound::meet`](crate::Inbound::meet)).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub struct PeerRejected {
@@ -112,10 +113,10 @@ pub enum WireError {
         /// The maximum allowed value.
         max: u64,
     },
-    /// The columns of a coalesced heartbeat message have inconsistent lengths.
+    /// The per-field lists of a coalesced heartbeat message have inconsistent lengths.
     #[error("the number of {what} is inconsistent")]
     Columns {
-        /// The column.
+        /// The name of the list.
         what: &'static str,
     },
     /// An entry's term is lower than its predecessor's, or higher than the sender's term.

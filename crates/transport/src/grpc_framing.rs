@@ -1,4 +1,5 @@
-//! gRPC message framing for a lane's HTTP/2 bodies: each frame has a five-byte prefix.
+//! gRPC message framing for the HTTP/2 bodies of peer streams: each frame (one gRPC message) has a five-byte
+//! prefix.
 //!
 //! This replaces tonic's framing, which keeps its buffers. Here each frame gets an allocation of exactly its size, so
 //! an idle stream holds no memory, however large its earlier frames were.
@@ -20,7 +21,7 @@ use crate::outbound::frame_builder::FrameStream;
 /// The gRPC prefix: a compression flag, always 0 here, and a four-byte length.
 const PREFIX_BYTES: usize = 5;
 
-/// The body of a dialer's request.
+/// The HTTP/2 request body of an outbound stream. It adds the gRPC prefix to each frame.
 pub(crate) struct FrameBody(pub(crate) FrameStream);
 
 impl http_body::Body for FrameBody {
@@ -114,7 +115,8 @@ impl Frames {
                 let (len, max) = (self.frame_len, self.frame_bytes_max);
                 return Err(Status::out_of_range(format!("a frame of {len} bytes, above {max}")));
             }
-            // Untouched pages use no physical memory, so a false length costs little.
+            // Untouched pages use no physical memory, so a peer that declares a length and never sends the
+            // data costs little.
             self.frame = Vec::with_capacity(self.frame_len);
         }
         let part = self.chunk.len().min(self.frame_len - self.frame.len());
@@ -132,8 +134,8 @@ impl Frames {
     }
 }
 
-/// The acceptor's codec, with small buffers because replies are tiny. Its frame decoder exists only because tonic
-/// requires both directions.
+/// The gRPC codec of the accepting side, with small buffers because its replies are tiny. Its decoder is
+/// unused, and exists only because tonic requires both directions.
 #[derive(Debug, Default)]
 pub(crate) struct AcceptCodec;
 
@@ -152,7 +154,7 @@ impl Codec for AcceptCodec {
     }
 }
 
-/// The dialer's side of [`AcceptCodec`].
+/// The gRPC codec of the dialling side, the counterpart of [`AcceptCodec`].
 #[derive(Debug, Default)]
 pub(crate) struct DialCodec;
 

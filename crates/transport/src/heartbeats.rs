@@ -15,9 +15,10 @@ use crate::api::{FEATURE_ACKNOWLEDGEMENTS, FEATURE_COALESCED_HEARTBEATS, Outboun
 use crate::checked::{Endpoints, number};
 use crate::error::WireError;
 
-/// Maximum beats in one message. More would fill an entire frame of the control lane.
+/// Maximum number of heartbeats and acknowledgements coalesced into one message. More would fill an entire
+/// frame of the control connection.
 pub(crate) const BEATS_MAX: usize = 1024;
-/// Approximate encoded size of one beat.
+/// Approximate encoded size of one coalesced heartbeat or acknowledgement.
 pub(crate) const BEAT_BYTES: usize = 14;
 
 // The values of `Beats.kinds` in `peer.proto`.
@@ -27,7 +28,8 @@ const ANSWER: u32 = 2;
 const ACCEPTED: u32 = 3;
 const ADMITTED: u32 = 4;
 
-/// One heartbeat, heartbeat reply or append acknowledgement. The store ids are implied by the link.
+/// One heartbeat, heartbeat reply or append acknowledgement, in the compact form used for coalescing. The
+/// store ids are implied by the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Beat {
     pub(crate) group: GroupId,
@@ -47,14 +49,16 @@ enum BeatKind {
     },
     Answer,
     Accepted {
-        /// See [`OutboundMessage::admits`].
+        /// Whether this acknowledgement also serves as a flow-control report; see
+        /// [`OutboundMessage::admits`].
         admits: bool,
     },
 }
 
 impl Beat {
-    /// Converts a message to a beat, if possible. A message with a `doubt` id cannot be one, because a beat has no such
-    /// field.
+    /// Converts a message to the compact form, if it is a heartbeat, a heartbeat reply or an acknowledgement.
+    /// Messages of a replica that is recovering from a possibly lost log tail are not converted, because the
+    /// compact form has no field for their `doubt` id.
     pub(crate) fn of(parcel: &OutboundMessage) -> Option<Self> {
         let OutboundMessage { group, message, admits } = parcel;
         let (round, what) = match &message.body {
@@ -78,12 +82,12 @@ impl Beat {
         })
     }
 
-    /// Returns whether the beat also serves as an admission report.
+    /// Returns whether this acknowledgement also serves as a flow-control report.
     pub(crate) fn admits(&self) -> bool {
         self.what == BeatKind::Accepted { admits: true }
     }
 
-    /// Converts the beat back to a message.
+    /// Converts the compact form back to a Raft message and its group.
     pub(crate) fn message(self, ends: Endpoints) -> (GroupId, Message) {
         let body = match self.what {
             BeatKind::Heartbeat { leader_commit, quiesce } => {
@@ -105,14 +109,14 @@ impl Beat {
     }
 }
 
-/// Returns whether a peer with `features` accepts these beats in coalesced form.
+/// Returns whether a peer with these feature bits accepts all of `beats` in coalesced form.
 pub(crate) fn packs(features: u64, beats: &[Beat]) -> bool {
     let acknowledges = |beat: &Beat| matches!(beat.what, BeatKind::Accepted { .. });
     features & FEATURE_COALESCED_HEARTBEATS != 0
         && (features & FEATURE_ACKNOWLEDGEMENTS != 0 || !beats.iter().any(acknowledges))
 }
 
-/// Returns the admission report implied by an acknowledgement with `admits` set.
+/// Returns the flow-control report that an append acknowledgement implies if `admits` is set.
 pub(crate) fn report(group: GroupId, message: &Message, admits: bool) -> Option<Report> {
     match message.body {
         Body::AppendReply(AppendReply::Accepted { match_index }) if admits => Some(Report {
@@ -128,7 +132,8 @@ pub(crate) fn report(group: GroupId, message: &Message, admits: bool) -> Option<
     }
 }
 
-/// Encodes beats as columns, positioned after the frame's first `after` messages.
+/// Encodes heartbeats and acknowledgements in columnar form, one list per field. `after` is the number of
+/// ordinary messages that precede them in the frame.
 pub(crate) fn to_wire(after: usize, beats: &[Beat]) -> pb::Beats {
     let kind = |beat: &Beat| match beat.what {
         BeatKind::Heartbeat { quiesce: false, .. } => HEARTBEAT,
@@ -161,7 +166,8 @@ pub(crate) fn to_wire(after: usize, beats: &[Beat]) -> pb::Beats {
     }
 }
 
-/// Validates the columns and appends their contents to `messages` and `reports`. `scan` must have checked their sizes.
+/// Validates coalesced heartbeats and expands them into `messages` and `reports`. The caller must already
+/// have checked the list lengths with `wire::scan`.
 pub(crate) fn from_wire(
     beats: &pb::Beats,
     ends: Endpoints,

@@ -1,8 +1,8 @@
 //! The identity of a process's data directory, exchanged in the handshake.
 //!
-//! A store id alone does not prove that a process can safely act as that store. An empty, stale or cloned directory has
-//! lost votes and acknowledgements. Each hello therefore carries an [`Identity`], which the host compares with its
-//! records ([`Inbound::meet`](crate::Inbound::meet)).
+//! A store id alone does not prove that a process can safely act as that store. An empty, stale or cloned
+//! directory has lost votes and acknowledgements. Each handshake therefore carries an [`Identity`], which the
+//! application compares with its records ([`Inbound::meet`](crate::Inbound::meet)).
 //!
 //! The transport guarantees that no Raft message of a process is delivered before
 //! [`Inbound::admit`](crate::Inbound::admit) has accepted it, that at most one process per store is connected, and that
@@ -18,21 +18,22 @@ pub struct Identity {
     /// The number of process starts on this directory, including this one. It must be durable before the transport
     /// starts.
     pub start: u64,
-    /// The last log batch that this process found on disk at start-up.
+    /// The number of the last write batch that this process found in its log at start-up.
     pub opened_at: u64,
-    /// Whether the log's last record was torn, so that a batch reported as durable may be missing. The store's replicas
-    /// flag this in their messages, and do not count towards quorums until they have caught up.
+    /// Whether the log's last record was torn at start-up, so that a write reported as durable may be
+    /// missing. The store's replicas flag this in their messages, and do not count towards quorums until they
+    /// have caught up.
     pub in_doubt: bool,
 }
 
-/// A peer process's statement about its data directory.
+/// What a peer process reports about its data directory in the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Claim {
     /// The directory and its start count.
     pub identity: Identity,
     /// A random id of the process.
     pub incarnation: u64,
-    /// The last durable batch of its log.
+    /// The number of the last durable write batch in the process's log.
     pub reached: u64,
 }
 

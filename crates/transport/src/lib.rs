@@ -1,4 +1,5 @@
-//! Store links: lanes, send queues, batching and receive budgets between two Pontoon stores.
+//! The peer transport of Pontoon: multiplexed gRPC connections between stores, with send queues, batching and
+//! flow control.
 //!
 //! A [`Transport`] carries the messages of all Raft groups between this store and its peers. It uses a few gRPC
 //! connections per peer, regardless of the number of groups. The connections to one peer form a *link*, and each of
@@ -32,8 +33,9 @@
 //!
 //! # Guarantees
 //! - [`Transport::send`] never blocks and does not guarantee delivery. Each message is exactly one of *sent*,
-//!   *cancelled* (a stale append) or *reported* as lost ([`Inbound::unreachable`], once per group, lane and loss
-//!   epoch). A forwarded proposal that never reached the wire gets the reply [`ProposalOutcome::NotSent`].
+//!   *cancelled* (a stale append) or *reported* as lost ([`Inbound::unreachable`], once per group and lane
+//!   until the lane reconnects or its queue drains). A forwarded proposal that never reached the wire gets
+//!   the reply [`ProposalOutcome::NotSent`].
 //! - A group's messages on one lane arrive in order, unless the stream breaks. Groups are served round-robin with a
 //!   byte quantum, and messages too large for a frame are fragmented. A group with heavy traffic or huge messages
 //!   therefore delays another group by at most one quantum.

@@ -1,9 +1,10 @@
-//! The send queue of one lane to one peer. All groups share it, it is bounded in messages and bytes, and it reports its
-//! losses.
+//! The send queue of one lane (connection) to one peer. All groups share it, it is bounded in messages and
+//! bytes, and it reports its losses.
 //!
-//! Every pushed message is exactly one of *sent* (written to the stream), *cancelled* (a stale append) or *reported*. A
-//! report names its group in [`Events::unreachable`], or a forwarded proposal in [`Events::not_sent`]. Unacknowledged
-//! messages may also be lost when the stream breaks, so groups with appends in flight are then reported too.
+//! Every pushed message is exactly one of *sent* (written to the stream), *cancelled* (an append whose
+//! entries were truncated or compacted) or *reported*. A report names its group in [`Events::unreachable`],
+//! or a forwarded proposal in [`Events::not_sent`]. Unacknowledged messages may also be lost when the stream
+//! breaks, so groups with appends in flight are then reported too.
 
 mod credit;
 mod in_flight;
@@ -33,11 +34,11 @@ use losses::Losses;
 pub(crate) use waiting::KEEP_CAPACITY;
 use waiting::Waiting;
 
-/// With fewer bytes in flight, the peer may not acknowledge by itself (it does so every 64 KiB). A blocked queue then
-/// sends a ping to request an acknowledgement.
+/// With fewer bytes than this in flight, the peer may not send an acknowledgement unprompted (it sends one
+/// every 64 KiB). A blocked queue then requests one with a ping.
 const ACK_REQUEST_BELOW_BYTES: usize = 256 << 10;
 
-/// Extra credit requested beyond the next message; about one frame.
+/// Flow-control credit that is requested in addition to what the next message needs; about one frame.
 const EXTRA_CREDIT_BYTES: u64 = 256 << 10;
 
 /// The limits of all queues of a transport. They can change at run time.
@@ -68,7 +69,8 @@ enum Phase {
 #[derive(Debug)]
 struct Inner {
     phase: Phase,
-    /// Incremented with each attempt. A stream with an older epoch gets no more messages.
+    /// Incremented with each connection attempt. A stream that was started with an older value gets no more
+    /// messages.
     epoch: u64,
     /// The peer's feature bits.
     features: u64,
@@ -78,14 +80,15 @@ struct Inner {
     pings: u64,
     waiting: Waiting,
     fragmented: FragmentedSends,
-    /// Whether the next frame is for fragments. While both are pending, fragments and ordinary items alternate frames.
+    /// Whether the next frame is reserved for fragments of large messages. While both are pending, fragments
+    /// and ordinary messages alternate frames.
     fragments_next: bool,
     /// The waker of the frame-building task, while it is idle.
     waker: Option<Waker>,
     losses: Losses,
     /// Whether a message was rejected since the queue was last empty.
     overflowed: bool,
-    /// Whether the frame being built was offered all queued items.
+    /// Whether all queued messages were passed to the builder of the current frame, leaving the queue empty.
     emptied: bool,
     /// Frames written to the current stream.
     sent_frames: u64,
@@ -98,12 +101,12 @@ struct Inner {
     counters: Counters,
 }
 
-/// The queue of one lane to one store.
+/// The send queue of one connection to one peer, shared by all groups.
 #[derive(Debug)]
 pub(crate) struct SendQueue {
     inner: Mutex<Inner>,
     limits: Arc<QueueLimits>,
-    /// Notified when there are [`Events`].
+    /// Notified when there are lost messages to report ([`Events`]).
     notify: Arc<Notify>,
 }
 
@@ -111,7 +114,7 @@ impl SendQueue {
     pub(crate) fn new(limits: Arc<QueueLimits>, notify: Arc<Notify>) -> Self {
         Self {
             inner: Mutex::new(Inner {
-                // The first attempt is about to begin.
+                // Accept messages from the start, because the first connection attempt is about to begin.
                 phase: Phase::Opening,
                 epoch: 0,
                 features: 0,
@@ -146,7 +149,8 @@ impl SendQueue {
         self.limits.bytes.load(Ordering::Relaxed)
     }
 
-    /// Releases the lock, then wakes the stream if it has work and the lane task if there are events.
+    /// Releases the lock. Then wakes the stream if there is something to send, and the connection's task if
+    /// there are losses to report.
     fn finish(&self, mut inner: MutexGuard<'_, Inner>) {
         let events = inner.losses.any();
         let said = inner.hello.is_some() || inner.ping.is_some() || inner.credit.wants();
@@ -162,9 +166,9 @@ impl SendQueue {
         }
     }
 
-    /// Queues items in order, without blocking. Items that do not fit, or that arrive while the lane is down, are
-    /// dropped and reported; the error is that of the last one. A rejected large command is not counted as dropped,
-    /// because its sender keeps it and retries.
+    /// Queues items in order, without blocking. Items that do not fit, or that arrive while the connection is
+    /// down, are dropped and reported as lost; the error is that of the last one. A rejected large command is
+    /// not counted as dropped, because its sender keeps it and retries.
     pub(crate) fn push(&self, items: impl IntoIterator<Item = Item>) -> Result<(), NotQueued> {
         let messages_max = self.limits.messages.load(Ordering::Relaxed);
         let bytes_max = self.bytes_max();
@@ -195,7 +199,8 @@ impl SendQueue {
         self.finish(inner);
     }
 
-    /// Starts a new stream and returns its epoch. Only `hello` is sent until [`Self::opened`] is called.
+    /// Starts a new stream and returns its epoch, the number that identifies it in later calls. Only the
+    /// handshake message `hello` is sent until [`Self::opened`] is called.
     pub(crate) fn begin(&self, hello: pb::Hello) -> u64 {
         let mut inner = self.lock();
         inner.epoch += 1;
@@ -207,7 +212,8 @@ impl SendQueue {
         inner.epoch
     }
 
-    /// Completes the handshake with the peer's `features` and initial `credit`, and releases the queued items.
+    /// Completes the handshake with the peer's feature bits and initial flow-control `credit`. The queued
+    /// messages can now be sent.
     pub(crate) fn opened(&self, features: u64, credit: Option<u64>) {
         let mut inner = self.lock();
         inner.features = features;
@@ -253,18 +259,18 @@ impl SendQueue {
         inner.in_flight.acknowledged(frames, Instant::now());
         inner.blocked = false;
         inner.asked = false;
-        // The window may have space now.
+        // The acknowledgement may have freed space in the in-flight window, so wake the stream.
         self.finish(inner);
     }
 
-    /// Records a credit grant up to `offset` of the stream.
+    /// Records a flow-control grant: the peer allows sending up to the byte `offset` of the stream.
     pub(crate) fn credited(&self, offset: u64) {
         let mut inner = self.lock();
         inner.credit.granted(offset);
         self.finish(inner);
     }
 
-    /// Takes the pending loss reports for the host.
+    /// Takes the pending reports of lost messages, for delivery to the application.
     pub(crate) fn events(&self) -> Events {
         self.lock().losses.events()
     }
@@ -292,10 +298,11 @@ impl SendQueue {
         }
     }
 
-    // The consumer's side.
+    // The methods below are called by the queue's consumer, the frame builder.
 
-    /// Polls for the initial contents of the next frame of stream `epoch`. If `items` is false, queued items are left
-    /// out. Returns `None` once that stream has ended.
+    /// Polls for the first contents of the next frame. `epoch` identifies the calling stream; the result is
+    /// `None` once that stream has ended. If `items` is false, only pings and fragments are returned, not
+    /// queued messages.
     pub(crate) fn poll_frame_input(
         &self,
         epoch: u64,
@@ -323,7 +330,8 @@ impl SendQueue {
         Poll::Pending
     }
 
-    /// Returns more items for the frame being built, if any. The items in `later` are deferred to the next round.
+    /// Returns more queued messages for the frame being built, if any. The messages in `later` are put back,
+    /// to wait for the next round-robin round.
     pub(crate) fn more(&self, epoch: u64, later: &mut Vec<Item>) -> Batch {
         let mut inner = self.lock();
         if inner.epoch != epoch || inner.credit.starves() {
@@ -378,8 +386,8 @@ impl SendQueue {
         pieces
     }
 
-    /// Completes a frame: records its contents from `sent`, and puts the `rest` that did not fit back at the front of
-    /// the queue.
+    /// Completes a frame: records its contents from `sent`, and returns the messages in `rest`, which did not
+    /// fit, to the front of the queue.
     pub(crate) fn sent(
         &self,
         epoch: u64,
@@ -406,17 +414,19 @@ impl SendQueue {
             }
             let later = sent.later.len();
             let back = inner.waiting.built(rest, sent.later.drain(..));
-            // The queue has drained after an overflow, so further losses are reported again.
+            // The queue has drained after an overflow, so groups that were already notified of a loss may be
+            // notified again.
             if std::mem::take(&mut inner.emptied) && back + later == 0 && inner.overflowed {
                 inner.overflowed = false;
                 inner.losses.new_epoch();
             }
-            // A fragmented message can use all credit for a while. Request extra for the messages behind the next one,
-            // so that each does not need its own request.
+            // A fragmented message can use up all flow-control credit for a while. Request extra credit for
+            // the messages queued behind the next one, so that each does not need its own request.
             let behind = !inner.fragmented.is_empty() && inner.waiting.len() > 1;
             let beyond = if behind { EXTRA_CREDIT_BYTES } else { 0 };
             inner.credit.sent(sent.charge, sent.starved, beyond);
-            // An item that lacks credit or waits for a disk read is not blocked on an acknowledgement.
+            // Wait for an acknowledgement only if the in-flight window is the obstacle, not missing credit or
+            // a disk read.
             inner.blocked |= back > 0 && !frame && sent.starved.is_none() && !sent.reads;
             inner.losses.record_in_flight(sent.appends.drain(..));
             for group in inner.fragmented.retry() {
@@ -449,7 +459,8 @@ impl Inner {
         }
     }
 
-    /// Returns whether new items can be fragmented. Items queued before the handshake are queued as ordinary ones.
+    /// Returns whether the peer is known to accept fragments. Before the handshake it is not, so large
+    /// messages are queued as ordinary ones.
     fn can_fragment(&self) -> bool {
         self.phase == Phase::Open && self.features & FEATURE_FRAGMENTS != 0
     }
@@ -515,7 +526,7 @@ impl Inner {
                 batch = self.help();
             }
             if pieces {
-                // Fragments fill the space that the items leave.
+                // Fragments of large messages fill whatever space the ordinary messages leave in the frame.
                 fragment_bytes_max = usize::MAX;
                 self.fragments_next = !batch.items.is_empty();
             }

@@ -38,7 +38,7 @@ pub(crate) struct Shared {
     pub(crate) incarnation: u64,
     /// The feature bits that this store advertises.
     pub(crate) features: AtomicU64,
-    /// The number of hellos that this process has sent.
+    /// The number of handshakes that this process has started. It numbers the connection attempts.
     pub(crate) hellos: AtomicU64,
     /// The origin of [`Self::now_ms`].
     pub(crate) started: Instant,
@@ -46,14 +46,15 @@ pub(crate) struct Shared {
     pub(crate) fenced: AtomicBool,
     pub(crate) queue_limits: Arc<QueueLimits>,
     pub(crate) budget: Arc<ReceiveBudget>,
-    /// The credits granted to peers.
+    /// The flow-control credit granted to peers.
     pub(crate) credits: Arc<CreditBook>,
     pub(crate) election_timer: watch::Sender<u64>,
     pub(crate) acceptor: Acceptor,
     pub(crate) snapshot_sends: Arc<Semaphore>,
-    /// One snapshot is received at a time.
+    /// A single permit, because the store receives one snapshot at a time.
     pub(crate) snapshot_receive: Arc<Semaphore>,
-    /// A partially received snapshot that waits for its next segment or a retry.
+    /// A partially received snapshot, kept until the sender continues with the next gRPC call or retries a
+    /// failed one.
     pub(crate) snapshot_parked: Mutex<Option<Parked>>,
     /// The id of the snapshot being received, and the token that cancels its call.
     pub(crate) snapshot_call: Mutex<Option<(u64, CancellationToken)>>,
@@ -68,7 +69,7 @@ pub(crate) struct Shared {
 pub(crate) struct Peer {
     pub(crate) control: Arc<OutboundLane>,
     pub(crate) log: Arc<OutboundLane>,
-    /// One snapshot is sent to it at a time.
+    /// A single permit, because the peer is sent one snapshot at a time.
     pub(crate) snapshot_send: Arc<Semaphore>,
     pub(crate) address: RwLock<String>,
     pub(crate) stop: CancellationToken,
@@ -96,12 +97,12 @@ impl Shared {
         }
     }
 
-    /// Returns this store's data-directory identity, for a hello.
+    /// Returns the identity of this store's data directory, for the handshake.
     pub(crate) fn lineage(&self) -> Option<pb::Lineage> {
         self.config.identity.map(|identity| identity::to_wire(identity, self.entries.durable()))
     }
 
-    /// See [`Inbound::meet`].
+    /// Asks the application whether a process may connect as `from`; see [`Inbound::meet`].
     pub(crate) async fn meet(
         self: &Arc<Self>,
         from: StoreId,
@@ -110,7 +111,7 @@ impl Shared {
         self.ask(move |inbound| inbound.meet(from, claim)).await
     }
 
-    /// See [`Inbound::admit`].
+    /// Asks the application to let a connected process act as `from`; see [`Inbound::admit`].
     pub(crate) async fn admit(
         self: &Arc<Self>,
         from: StoreId,
@@ -119,7 +120,7 @@ impl Shared {
         self.ask(move |inbound| inbound.admit(from, claim)).await
     }
 
-    /// Runs a host callback on a blocking thread, because it may wait for the disk.
+    /// Runs an application callback on a blocking thread, because it may wait for the disk.
     async fn ask(
         &self,
         question: impl FnOnce(&dyn Inbound) -> Result<(), PeerRejected> + Send + 'static,

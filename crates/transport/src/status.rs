@@ -1,4 +1,4 @@
-//! The status of a link.
+//! The status of the connections to a peer.
 
 use std::fmt;
 use std::time::Duration;
@@ -42,9 +42,9 @@ pub enum LinkErrorKind {
     Refused,
     /// Connecting failed for another reason, such as a missing route or a DNS error.
     Unreachable,
-    /// The attempt took longer than the back-off allows.
+    /// The connection attempt timed out. The timeout equals the current reconnect back-off.
     TimedOut,
-    /// The peer rejected the hello, or is a different store.
+    /// The peer rejected the handshake, or is not the expected store.
     Rejected,
     /// The stream ended or failed.
     Broken,
@@ -75,11 +75,11 @@ impl LinkErrorKind {
 pub enum WaitsFor {
     /// The stream is down or still connecting.
     Stream,
-    /// The peer's credit is used up, because it has not yet processed earlier messages.
+    /// The flow-control credit is used up, because the peer has not yet processed earlier messages.
     Credit,
     /// The in-flight window is full: the link is slow, or the peer is not reading.
     Acknowledgement,
-    /// The connection has not yet asked for the next frame.
+    /// The HTTP/2 connection has not yet polled for the next frame.
     Connection,
 }
 
@@ -96,18 +96,18 @@ impl WaitsFor {
     }
 }
 
-/// The status of one lane to or from one peer.
+/// The status of one connection to or from one peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LinkStatus {
     /// The peer.
     pub store: StoreId,
-    /// The peer's name from its hello; empty before the first handshake.
+    /// The name that the peer sent in its handshake; empty before the first handshake.
     pub name: String,
     /// The dialled address (outbound), or the peer's advertised address (inbound).
     pub address: String,
     /// The side that dialled.
     pub direction: Direction,
-    /// The kind of lane.
+    /// The kind of traffic that the connection carries.
     pub lane: Lane,
     /// Whether the stream is open and the handshake is complete.
     pub connected: bool,
@@ -115,7 +115,7 @@ pub struct LinkStatus {
     pub since: Duration,
     /// Total time connected, including the current stream.
     pub connected_total: Duration,
-    /// Completed connection attempts (outbound), or hellos received (inbound).
+    /// Completed connection attempts (outbound), or handshakes received (inbound).
     pub attempts: u64,
     /// Successful attempts.
     pub successes: u64,
@@ -140,13 +140,16 @@ pub struct LinkStatus {
     pub large_bytes: usize,
     /// The reason why the first queued message is blocked (outbound); `None` if the queue is empty.
     pub waits_for: Option<WaitsFor>,
-    /// The duration of the peer's disk stall, as last reported; zero if there is none (inbound control lane).
+    /// How long the peer's disk has been stalled, as the peer last reported; zero if it is not. Only for the
+    /// inbound control connection.
     pub disk_waits: Duration,
-    /// The number of groups that the peer leads, as last reported (inbound control lane).
+    /// The number of groups that the peer leads, as the peer last reported. Only for the inbound control
+    /// connection.
     pub leads: u64,
-    /// Unprocessed bytes received from the peer on all its lanes (inbound).
+    /// Bytes received from the peer on all its connections and not yet processed (inbound).
     pub unprocessed_bytes: u64,
-    /// Remaining send credit (outbound log lane); `None` if the peer does not use credits.
+    /// Remaining flow-control credit in bytes; `None` if the peer does not use credits. Only for the outbound
+    /// log connection.
     pub credit_bytes: Option<u64>,
     /// Messages written to the stream (outbound) or accepted from it (inbound).
     pub messages: u64,
@@ -154,10 +157,10 @@ pub struct LinkStatus {
     pub frames: u64,
     /// Payload bytes written or accepted.
     pub bytes: u64,
-    /// Outbound: stale appends that were not sent.
+    /// Outbound: appends that were not sent because their entries had been truncated or compacted.
     pub cancelled: u64,
-    /// Outbound: messages rejected by a full queue or closed lane, or discarded when the stream broke. Inbound: appends
-    /// dropped because the receive budget was exhausted.
+    /// Outbound: messages rejected because the queue was full or the connection down, or discarded when the
+    /// stream broke. Inbound: appends dropped because the receive memory budget was exhausted.
     pub dropped: u64,
     /// Inbound: frames that failed validation.
     pub refused_frames: u64,

@@ -13,7 +13,8 @@ mod disabled {
     use tokio::io::{AsyncRead, AsyncWrite};
     use tonic::transport::{Channel, Endpoint, Error};
 
-    /// Has no values without the `tls` feature, so `TransportConfig::tls` is always `None`.
+    /// An uninhabited stand-in for builds without the `tls` feature, so `TransportConfig::tls` is always
+    /// `None`.
     #[derive(Clone, Debug)]
     pub enum ClientTls {}
 

@@ -129,7 +129,7 @@ impl Transport {
         Some(address)
     }
 
-    /// Closes the link to `store` and rejects its future connections.
+    /// Closes all connections to `store` and rejects its future connections.
     pub fn remove_peer(&self, store: StoreId) {
         let peer = self.shared.peers.write().unwrap_or_else(PoisonError::into_inner).remove(&store);
         if let Some(peer) = peer {
@@ -138,14 +138,14 @@ impl Transport {
         self.shared.acceptor.close(store);
     }
 
-    /// Sends a message of `group` without blocking. Appends use the log lane, and all other messages the control lane.
-    /// A message to an unknown store is discarded.
+    /// Sends a message of `group` without blocking. Appends use the log connection, and all other messages
+    /// the control connection. A message to an unknown store is discarded.
     pub fn send(&self, to: StoreId, group: GroupId, message: Message) {
         self.send_all(to, [(group, message)]);
     }
 
-    /// Sends several messages to one store, in order per lane. This is cheaper than separate calls, and the messages
-    /// share frames. Consecutive heartbeats and acknowledgements of any groups are coalesced.
+    /// Sends several messages to one store, in order per connection. This is cheaper than separate calls, and
+    /// the messages share frames. Consecutive heartbeats and acknowledgements of any groups are coalesced.
     pub fn send_all(&self, to: StoreId, messages: impl IntoIterator<Item = impl Into<OutboundMessage>>) {
         let messages = messages.into_iter();
         let at_least = messages.size_hint().0;
@@ -164,10 +164,11 @@ impl Transport {
             let OutboundMessage { group, message, admits } = parcel;
             match beat {
                 Some(beat) => Item::gather(&mut control, beat),
-                // Empty appends also use the log lane. A leader sends one to check that its earlier appends arrived,
-                // and would get a rejection if it overtook them.
+                // Empty appends use the log connection too. A leader sends one to check that its earlier
+                // appends arrived, and the follower would reject it if it overtook them on the control
+                // connection.
                 None if matches!(message.body, Body::AppendEntries(_)) => {
-                    // A leader's batch consists mostly of appends.
+                    // Preallocate on the first append, because a leader's batch consists mostly of appends.
                     if log.is_empty() {
                         log.reserve(at_least);
                     }
@@ -189,11 +190,11 @@ impl Transport {
         }
     }
 
-    /// Forwards a proposal on the log lane.
+    /// Forwards a proposal to the leader's store, on the connection that carries log entries.
     ///
     /// # Errors
-    /// The proposal was not queued, so a retry is safe. If it is queued but cannot be sent, the host gets the reply
-    /// [`ProposalOutcome::NotSent`](crate::ProposalOutcome::NotSent) instead.
+    /// The proposal was not queued, so a retry is safe. If it is queued but cannot be sent, the application
+    /// gets the reply [`ProposalOutcome::NotSent`](crate::ProposalOutcome::NotSent) instead.
     pub fn send_proposal(&self, to: StoreId, proposal: RelayedProposal) -> Result<(), QueueFull> {
         let max = self.shared.config.limits.message_bytes_max.saturating_sub(FRAME_SLACK_BYTES);
         let bytes = proposal.data.len();
@@ -204,24 +205,24 @@ impl Transport {
         peer.log.queue.push([Item::Proposal(proposal)]).map_err(|why| QueueFull { to, why })
     }
 
-    /// Replies to a forwarded proposal on the control lane. If the reply is lost, the proposer sees the commit or times
-    /// out.
+    /// Replies to a forwarded proposal on the control connection. If the reply is lost, the proposer sees the
+    /// commit or times out.
     pub fn send_proposal_reply(&self, to: StoreId, reply: ProposalReply) {
         if let Some(peer) = self.shared.peer(to) {
             let _ = peer.control.queue.push([Item::Reply(reply)]);
         }
     }
 
-    /// Sends admission reports to the leaders on `to`, on the control lane. Losses are not reported, because a later
-    /// report supersedes a lost one.
+    /// Sends followers' flow-control reports to their leaders on `to`. A lost report causes no notification,
+    /// because a later report supersedes it.
     pub fn send_reports(&self, to: StoreId, reports: impl IntoIterator<Item = Report>) {
         if let Some(peer) = self.shared.peer(to) {
             let _ = peer.control.queue.push(reports.into_iter().map(Item::Report));
         }
     }
 
-    /// Requests a snapshot from the leader on `to`, on the control lane. There is no notification if the request is
-    /// lost or the peer does not support it.
+    /// Requests a snapshot from the leader on `to`, for a replica whose state machine has lost its data.
+    /// There is no notification if the request is lost or the peer does not support it.
     pub fn want_state(&self, to: StoreId, wanted: StateWanted) {
         if let Some(peer) = self.shared.peer(to) {
             let _ = peer.control.queue.push([Item::StateWanted(wanted)]);
@@ -229,8 +230,9 @@ impl Transport {
     }
 
     /// Streams a snapshot on a separate connection, and reports the result exactly once through
-    /// [`Inbound::snapshot_sent`]. `message` is the `InstallSnapshot` that the receiver gets once the snapshot is
-    /// staged. Only one snapshot at a time goes to each store; a second one is reported as failed.
+    /// [`Inbound::snapshot_sent`]. `message` is the `InstallSnapshot` that the receiver gets once the
+    /// snapshot is on its disk. Only one snapshot at a time goes to each store; a second one is reported as
+    /// failed.
     pub fn send_snapshot(
         &self,
         to: StoreId,
@@ -247,22 +249,23 @@ impl Transport {
         self.shared.features.fetch_or(features, Ordering::Relaxed);
     }
 
-    /// Returns the gRPC service for the peer listener. Serve it with [`server_builder`](crate::server_builder) and
-    /// [`incoming`](crate::incoming), which apply the settings that links need.
+    /// Returns the gRPC service for the peer listener. Serve it with
+    /// [`server_builder`](crate::server_builder) and [`incoming`](crate::incoming), which apply the settings
+    /// that peer connections need.
     #[must_use]
     pub fn peer_service(&self) -> PeerService {
         PeerService::new(Arc::clone(&self.shared))
     }
 
-    /// Returns the peer service as routes, to which the host can add its own. It is not inlined, so that the service is
-    /// compiled at this crate's optimisation level.
+    /// Returns the peer service as routes, to which the application can add its own. It is not inlined, so
+    /// that the service is compiled at this crate's optimisation level.
     #[must_use]
     #[inline(never)]
     pub fn peer_routes(&self) -> Routes {
         Routes::new(self.peer_service())
     }
 
-    /// Returns the status of all outbound and inbound lanes, ordered by store.
+    /// Returns the status of all outbound and inbound peer connections, ordered by store.
     #[must_use]
     pub fn links(&self) -> Vec<LinkStatus> {
         let mut links: Vec<LinkStatus> = {
@@ -274,7 +277,8 @@ impl Transport {
         links
     }
 
-    /// Returns the round-trip times of each outbound lane's probes, ordered by store. A busy link sends no probes.
+    /// Returns the round-trip times of the keep-alive probes on each outbound connection, ordered by store. A
+    /// busy connection sends no probes.
     #[must_use]
     pub fn round_trips(&self) -> Vec<(StoreId, Lane, Times)> {
         let peers = self.shared.peers.read().unwrap_or_else(PoisonError::into_inner);
@@ -290,7 +294,7 @@ impl Transport {
         self.shared.budget.used()
     }
 
-    /// Sets the election timer, from which all links derive their keep-alive interval.
+    /// Sets the election timeout, from which all connections derive their keep-alive interval.
     pub fn set_election_timer(&self, millis: u64) {
         self.shared.election_timer.send_if_modified(|t| std::mem::replace(t, millis) != millis);
     }

@@ -3,7 +3,7 @@
 //! Outgoing messages are encoded without checks (`outgoing`). Incoming frames are untrusted, and a frame that violates
 //! any of these rules is rejected entirely:
 //!
-//! - Element counts are bounded, and are checked before decoding (`scan`, or `quick` on the fast path for appends).
+//! - Element counts are bounded, and are checked before decoding (by `scan`, or by `fast_path` for appends).
 //! - Numbers are bounded, so the core's arithmetic cannot overflow.
 //! - Entries are consecutive, with non-decreasing terms.
 //!
@@ -43,17 +43,17 @@ const ELECTION_TIMER_MS_MAX: u64 = 3_600_000;
 /// Maximum length of peer-supplied text, which may be logged.
 pub(crate) const TEXT_BYTES_MAX: usize = 512;
 
-/// A validated frame after the hello.
+/// A decoded and validated frame, other than the handshake.
 #[derive(Debug, Default)]
 pub(crate) struct Frame {
     pub(crate) ping: Option<u64>,
-    /// The last durable batch of the sender's log; 0 if not reported.
+    /// The number of the last durable write batch in the sender's log; 0 if not reported.
     pub(crate) reached: u64,
     /// How long the sender's log has been stalled on its disk, in milliseconds.
     pub(crate) disk_waits_ms: u64,
     /// The number of groups that the sender reports leading.
     pub(crate) leads: u64,
-    /// The stream offset up to which the sender requests credit; 0 if it requests none.
+    /// The byte offset up to which the sender requests flow-control credit; 0 if it requests none.
     pub(crate) wants: u64,
     pub(crate) messages: Vec<(GroupId, Message)>,
     pub(crate) proposals: Vec<RelayedProposal>,
@@ -66,7 +66,8 @@ pub(crate) struct Frame {
 
 // Encoding.
 
-/// Encodes a message for the wire. `entries` are those of its append, already read.
+/// Converts a message to its protobuf form. If it is an append, `entries` are its entries, already read from
+/// the log.
 pub(crate) fn message_to_wire(group: GroupId, message: Message, entries: Vec<Entry>) -> pb::RaftMessage {
     use pb::raft_message::Body as Wire;
     let body = match message.body {
@@ -235,12 +236,12 @@ fn malformed(error: &prost::DecodeError) -> WireError {
     WireError::Malformed { reason: error.to_string() }
 }
 
-/// Extracts the hello from a stream's first frame, ignoring all other fields.
+/// Extracts the handshake message from a stream's first frame, ignoring all other fields.
 pub(crate) fn hello(encoded: &Bytes) -> Option<pb::Hello> {
     scan::frame(encoded).and_then(|_| split(encoded, |_| Ok(()))).ok()?.hello
 }
 
-/// Decodes and validates a frame after the hello.
+/// Decodes and validates a frame other than the handshake.
 pub(crate) fn open(encoded: &Bytes, ends: Endpoints) -> Result<Frame, WireError> {
     let keep = CopyPolicy { frame_bytes: encoded.len() };
     let (mut messages, mut entries) = (Vec::with_capacity(scan::frame(encoded)?), 0);
@@ -261,7 +262,7 @@ fn split(
     let mut merge = |from, to| {
         if from == to { Ok(()) } else { rest.merge(encoded.slice(from..to)).map_err(|e| malformed(&e)) }
     };
-    // Start offset of the current run of non-message fields.
+    // The offset at which the current sequence of fields other than Raft messages starts.
     let mut run = 0;
     let mut fields = scan::Fields::new(encoded);
     loop {
@@ -277,7 +278,8 @@ fn split(
     Ok(rest)
 }
 
-/// Decodes one message, a slice of `frame`. `entries` is the frame's running entry count.
+/// Decodes one Raft message, whose bytes are a slice of `frame`. `entries` counts the log entries decoded
+/// from the frame so far.
 fn read_message(
     encoded: &[u8],
     frame: &Bytes,
@@ -293,7 +295,7 @@ fn read_message(
     message_from_wire(message, ends, keep)
 }
 
-/// Validates a frame's other fields, and combines them with its decoded messages.
+/// Validates the fields of a frame other than its Raft messages, and combines them with the decoded messages.
 fn check(
     frame: pb::LaneFrame,
     messages: Vec<(GroupId, Message)>,
@@ -330,7 +332,8 @@ fn check(
     })
 }
 
-/// Expands coalesced heartbeats into their positions among the messages, and collects their admission reports.
+/// Expands coalesced heartbeats into ordinary messages at their original positions, and collects the
+/// flow-control reports that they imply.
 fn with_beats(
     listed: Vec<(GroupId, Message)>,
     beats: &[pb::Beats],
@@ -372,7 +375,8 @@ impl CopyPolicy {
         if self.in_place(&data) { data } else { Bytes::copy_from_slice(&data) }
     }
 
-    /// Like `data`, for a borrowed slice of `frame`.
+    /// Returns `data`, which borrows from `frame`, as `Bytes`: a copy if it is small, and otherwise a
+    /// zero-copy slice of the frame.
     fn part(self, data: &[u8], frame: &Bytes) -> Bytes {
         if self.in_place(data) { frame.slice_ref(data) } else { Bytes::copy_from_slice(data) }
     }
@@ -425,7 +429,7 @@ fn message_from_wire(
             context: r.context,
             index: r.index.map(|i| number("a read index", i)).transpose()?.map(LogIndex),
         },
-        // A `DoubtId` is opaque, so any value is valid.
+        // A `DoubtId` is a random identifier, so there is no range to check.
         Wire::DoubtCheck(c) => Body::DoubtCheck { doubt: DoubtId(c.doubt), settled: c.settled },
         Wire::DoubtSettled(doubt) => Body::DoubtSettled { doubt: DoubtId(doubt) },
     };
@@ -449,7 +453,7 @@ fn vote_from_wire(v: pb::VoteRequest) -> Result<VoteRequest, WireError> {
 
 fn append_from_wire(a: pb::AppendEntries, term: Term, keep: CopyPolicy) -> Result<AppendEntries, WireError> {
     let prev = number("a log index", a.prev_log_index)?;
-    // The count is capped by `scan`, so the last index cannot overflow.
+    // `scan` has already limited the number of entries, so the last index cannot overflow.
     let mut before = in_range("a log term", a.prev_log_term, 0, term.0)?;
     let mut entries = Vec::with_capacity(a.entries.len());
     for (index, entry) in (prev + 1..).zip(a.entries) {

@@ -1,5 +1,5 @@
-//! Many senders and one slow receiver: unprocessed data stays within the budget, nothing is dropped, and every sender
-//! makes progress.
+//! Tests of credit-based flow control with many senders and one slow receiver: unprocessed data stays within
+//! the receive budget, nothing is dropped, and every sender makes progress.
 
 use crate::common;
 
@@ -13,10 +13,11 @@ const SENDERS: u64 = 8;
 const APPENDS: u64 = 100;
 const ENTRY_BYTES: usize = 16 << 10;
 const BUDGET: u64 = 1 << 20;
-/// The part of the budget available as credits. A quarter is reserved for other traffic.
+/// The part of the receive budget that is granted as flow-control credit. A quarter is reserved for other
+/// traffic.
 const CREDITS: u64 = BUDGET - BUDGET / 4;
 
-/// Starts a store that holds its receive permits until the test releases them.
+/// Starts a store whose received messages count as unprocessed until the test releases them.
 fn slow_store(message_bytes_max: usize) -> Store {
     let mut config = config(0xb);
     config.limits.receive_bytes_max = BUDGET;
@@ -85,7 +86,8 @@ fn all_senders_together_stay_within_the_receive_budget() {
         received() == SENDERS * APPENDS
     });
     assert!(most > CREDITS / 2, "the budget is used: {most}");
-    // Shares depend on each sender's speed, so check only for progress. `pontoon_flow` tests fairness.
+    // Each sender's share depends on its speed, so check only that all make progress. `pontoon_flow` tests
+    // fairness.
     assert!(halfway.iter().zip(&begun).all(|(now, then)| now > then), "{begun:?}, and then {halfway:?}");
     for sender in &senders {
         let inbound = slow.link(sender.id, Lane::Log, Direction::Inbound).unwrap();
@@ -98,7 +100,7 @@ fn all_senders_together_stay_within_the_receive_budget() {
     assert_eq!(held(&slow), 0);
 }
 
-/// Entries larger than any window arrive one at a time, and do not block small messages forever.
+/// Entries larger than any flow-control window arrive one at a time, and do not block small messages forever.
 #[test]
 fn a_message_larger_than_the_budget_arrives() {
     let slow = slow_store(4 << 20);
@@ -122,7 +124,8 @@ fn a_message_larger_than_the_budget_arrives() {
     }
 }
 
-/// A new stream starts with new credit. The old stream's bytes count against the budget until they are processed.
+/// A new stream starts with new flow-control credit. The old stream's bytes count against the receive budget
+/// until they are processed.
 #[test]
 fn a_new_stream_has_credits_of_its_own() {
     let slow = slow_store(16 << 20);
@@ -140,7 +143,7 @@ fn a_new_stream_has_credits_of_its_own() {
             && link.queued_messages > 0
     };
     eventually("no credit is left", starves);
-    // Changing the address breaks the connections, and their messages are reported.
+    // Changing the address breaks the connections, and their messages are reported as lost.
     sender.transport.set_peer(slow.id, slow.address.to_string());
     eventually("a new stream", || {
         sender.link(slow.id, Lane::Log, Direction::Outbound).unwrap().successes >= 2

@@ -1,5 +1,6 @@
-//! The acceptor's handling of dialers that die silently, trickle data, never read replies or never send a hello. Each
-//! is detected, and uses bounded resources meanwhile. `dead_links.rs` tests the dialing side.
+//! Tests of inbound connections whose peer dies silently, trickles data, never reads replies or never sends a
+//! handshake. Each case is detected, and uses bounded resources meanwhile. `dead_links.rs` tests outbound
+//! connections.
 
 use crate::common;
 
@@ -17,7 +18,7 @@ use tonic::Streaming;
 
 const DIALER: u64 = 0xa;
 
-/// Maximum streams without a hello, over all connections.
+/// The transport's limit on streams that have not sent a handshake, over all connections.
 const STRANGERS_MAX: usize = 256;
 /// Maximum streams per connection.
 const STREAMS_MAX: usize = 16;
@@ -26,7 +27,7 @@ fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap()
 }
 
-/// Starts a store that has the dialer as a peer but cannot reach it.
+/// Starts a store that accepts the test's client as a peer, but cannot connect back to it.
 fn store() -> Store {
     let store = Store::start(0xb);
     store.transport.set_peer(StoreId(DIALER), "127.0.0.1:1");
@@ -41,7 +42,7 @@ async fn client(address: SocketAddr) -> PeerClient<tonic::transport::Channel> {
     PeerClient::connect(format!("http://{address}")).await.unwrap()
 }
 
-/// Opens a log lane with a raw gRPC client, and returns it with the reply to its hello.
+/// Opens a log stream with a raw gRPC client, and returns it with the response to its handshake.
 async fn greet(
     client: &mut PeerClient<tonic::transport::Channel>,
 ) -> (mpsc::Sender<pb::LaneFrame>, Streaming<pb::LaneReply>, pb::HelloAck) {
@@ -101,7 +102,8 @@ fn a_dialer_that_stalls_mid_message_is_disconnected() {
     });
 }
 
-/// The acceptor keeps reading, merges its pending replies into one, and delivers the latest once the dialer reads.
+/// If a peer does not read its replies, the store keeps reading from it, merges the pending replies into one,
+/// and delivers the latest once the peer reads.
 #[test]
 fn replies_to_a_dialer_that_never_reads_are_bounded() {
     const PINGS: u64 = 30_000;
@@ -127,7 +129,7 @@ fn replies_to_a_dialer_that_never_reads_are_bounded() {
     });
 }
 
-/// Streams without a hello are limited in number and time out, after which a known peer can connect.
+/// Streams that send no handshake are limited in number and time out, after which a known peer can connect.
 #[test]
 fn streams_without_a_handshake_are_limited_and_time_out() {
     let b = store();

@@ -1,5 +1,6 @@
-//! Links whose peer dies silently while a leader keeps sending. Probes detect each in time, and the data buffered in
-//! the queue, HTTP/2 and the kernel stays within the queue's limit.
+//! Tests of outbound connections whose peer dies silently while a leader keeps sending. Keep-alive probes
+//! detect each case in time, and the data buffered in the queue, HTTP/2 and the kernel stays within the
+//! queue's limit.
 
 use crate::common;
 
@@ -17,11 +18,11 @@ const INTERVAL: Duration = Duration::from_millis(1100);
 /// A generous test timeout for busy machines.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Observations of one lane while the link was dead.
+/// What the test observed on one connection while its peer was unreachable.
 #[derive(Debug)]
 struct Found {
     after: Duration,
-    /// Peak of the queued and in-flight bytes, according to the link's status.
+    /// Peak of the queued and in-flight bytes, according to the connection's status.
     held: usize,
     /// Peak of the bytes written to both connections but not read by the proxy, an external measure of the HTTP/2 and
     /// kernel buffers.
@@ -54,7 +55,8 @@ impl Scene {
         self.a.link(pontoon_raft_core::types::StoreId(0xb), lane, Direction::Outbound).unwrap()
     }
 
-    /// Runs `happen`, keeps sending as a leader would, and waits until both lanes are dropped.
+    /// Injects the fault `happen`, keeps sending as a leader would, and waits until the control and log
+    /// connections are both dropped.
     fn find(&mut self, happen: impl FnOnce(&mut Self)) -> [Found; 2] {
         let lanes = [Lane::Control, Lane::Log];
         let before = lanes.map(|lane| self.link(lane));
@@ -70,7 +72,8 @@ impl Scene {
                 serial += 1;
                 self.a.transport.send(to, GroupId(2), heartbeat(self.a.id, to, serial));
                 self.a.transport.send(to, GroupId(1), append(self.a.id, to, 0, 100));
-                // Commands carry their data, so they fill the queue. Ignore rejections by a full queue.
+                // Forwarded commands hold their data in the queue, unlike appends, so they fill it. Ignore
+                // rejections by a full queue.
                 let _ = self.a.transport.send_proposal(to, proposal(1, u128::from(serial), 16 << 10));
             }
             let given: u64 =
@@ -93,7 +96,8 @@ impl Scene {
         found
     }
 
-    /// Asserts that probes detected both lanes in time, and that buffering stayed within the limit.
+    /// Asserts that keep-alive probes detected the failure of both connections in time, and that buffering
+    /// stayed within the limit.
     fn assert_found(&self, what: &str, found: &[Found; 2]) {
         for (lane, found) in ["control", "log"].iter().zip(found) {
             eprintln!(
@@ -114,7 +118,7 @@ impl Scene {
         self.a.host.wait("down", |log| !log.down.is_empty());
     }
 
-    /// Asserts that the link recovers once the fault is removed.
+    /// Asserts that the stores reconnect once the fault is removed.
     fn assert_recovers(&self) {
         self.proxy.set(Weather::Fair);
         self.a.wait_up(pontoon_raft_core::types::StoreId(0xb));
@@ -128,7 +132,8 @@ fn weather(what: &str, weather: Weather) {
     let mut scene = Scene::new();
     let found = scene.find(|scene| scene.proxy.set(weather));
     scene.assert_found(what, &found);
-    // This applies only to a live peer. For a dead one, the next attempt fails immediately and replaces the error.
+    // Check the reported error only if the peer process is alive. If it is dead, the next connection attempt
+    // fails immediately and replaces the error.
     for lane in [Lane::Control, Lane::Log] {
         let link = scene.link(lane);
         assert_eq!(link.last_error_kind, Some(LinkErrorKind::Silent), "{what}: {link:?}");
@@ -171,7 +176,8 @@ fn a_proxy_keeps_the_connection_open_after_the_peer_died() {
     scene.assert_found("the peer died behind a proxy", &found);
 }
 
-/// Changing the election timer of a live link changes both the probe interval and the probe timeout.
+/// Changing the election timeout of a connected store changes both the keep-alive interval and the probe
+/// timeout.
 #[test]
 fn a_changed_election_timer_changes_the_bound() {
     let mut scene = Scene::new();
@@ -179,7 +185,8 @@ fn a_changed_election_timer_changes_the_bound() {
     let found = scene.find(|scene| scene.proxy.set(Weather::BlackHole));
     for found in &found {
         eprintln!("election timer 1 s: dropped after {:.2} s (bound 4.0 s)", found.after.as_secs_f64());
-        // A reply may have been in flight, so only one interval is certain. That still rules out the old timer.
+        // A reply may have been in flight when the fault began, so only one probe interval is certain to
+        // pass. That is still longer than detection would take with the old timeout.
         assert!(found.after > Duration::from_millis(3800), "{found:?}");
     }
     scene.assert_recovers();

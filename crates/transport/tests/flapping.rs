@@ -1,5 +1,5 @@
-//! A link whose connections are repeatedly reset does not affect other links, reports each loss once, and recovers
-//! afterwards.
+//! A peer whose connections are repeatedly reset does not affect other peers. Each loss is reported once, and
+//! the peer is reconnected afterwards.
 
 use crate::common;
 
@@ -9,7 +9,7 @@ use common::*;
 use pontoon_raft_core::types::GroupId;
 use pontoon_transport::{Direction, Lane};
 
-/// Groups on each link.
+/// Number of groups that send to each peer.
 const GROUPS: u64 = 50;
 const RESET_EVERY: Duration = Duration::from_millis(200);
 
@@ -53,11 +53,12 @@ fn a_flapping_link_costs_the_others_nothing() {
         std::thread::sleep(Duration::from_millis(5));
     }
     let lost = a.host.with(|log| log.unreachable.iter().filter(|r| r.0 == b.id).count() as u64);
-    // Each failed attempt and each broken stream ends a loss epoch. Allow for a few that ended just now.
+    // A group may be notified of a loss once per failed connection attempt or broken stream. Allow for a few
+    // that happened just now.
     let epochs = 2 * (epochs() - before) + 4;
     eprintln!("{rounds} rounds, {lost} reports of {GROUPS} groups in at most {epochs} epochs");
     assert!(lost <= GROUPS * epochs, "{lost} reports of {GROUPS} groups in {epochs} epochs");
-    // The other link lost no messages and reported no losses.
+    // The other peer lost no messages, and no losses were reported for it.
     c.host.wait("all of the other link's", |log| log.received.len() as u64 == rounds * GROUPS);
     assert!(a.host.with(|log| log.unreachable.iter().all(|r| r.0 == b.id)));
     assert_eq!(a.link(c.id, Lane::Log, Direction::Outbound).unwrap().disconnections, 0);

@@ -25,7 +25,7 @@ fn hello(from: u64, to: u64) -> pb::Hello {
     }
 }
 
-/// A lane driven by a raw gRPC client.
+/// A peer stream that the test drives through a raw gRPC client.
 struct Hand {
     frames: mpsc::Sender<pb::LaneFrame>,
     replies: tonic::Streaming<pb::LaneReply>,
@@ -46,7 +46,7 @@ impl Hand {
         (hand, ack)
     }
 
-    /// Whether the acceptor has ended the stream.
+    /// Whether the store has ended the stream.
     async fn over(&mut self) -> bool {
         matches!(self.replies.message().await, Ok(None) | Err(_))
     }
@@ -78,12 +78,12 @@ fn a_wrong_hello_is_refused_with_its_reason() {
             assert!(!ack.reason.is_empty() && ack.store == 0xb && ack.cluster == CLUSTER);
             assert!(hand.over().await);
         }
-        // No hello at all.
+        // The first frame is not a handshake.
         let mut hand = Hand::open(&b, pb::LaneFrame { ping: Some(1), ..Default::default() }).await;
         let ack = hand.replies.message().await.unwrap().unwrap().hello_ack.unwrap();
         assert_eq!(ack.refusal(), pb::Refusal::Malformed);
         assert!(hand.over().await);
-        // A valid hello is accepted.
+        // A valid handshake is accepted.
         let (_hand, ack) = Hand::greet(&b, good).await;
         assert_eq!(ack.refusal(), pb::Refusal::Unspecified);
     });
@@ -94,13 +94,13 @@ fn a_wrong_hello_is_refused_with_its_reason() {
 fn the_dialer_learns_why_it_is_refused() {
     let b = Store::start(0xb);
     b.transport.set_peer(StoreId(0xa), "127.0.0.1:1");
-    // Another cluster.
+    // The dialling store belongs to another cluster.
     let config = TransportConfig { cluster: 99, ..config(0xa) };
     let a = Store::with(config, "127.0.0.1:0".parse().unwrap());
     a.knows(&b);
     let error = |a: &Store, to| a.link(to, Lane::Control, Direction::Outbound).unwrap().last_error;
     eventually("wrong cluster", || error(&a, b.id).is_some_and(|e| e.contains("(cluster)")));
-    // Another store behind the address.
+    // The dialled address belongs to a different store than expected.
     let c = Store::start(0xc);
     let meant = StoreId(0xd);
     c.transport.set_peer(meant, b.address.to_string());
@@ -139,7 +139,7 @@ fn bad_frames_are_refused_and_the_stream_survives_some() {
             let frame = pb::LaneFrame { messages: vec![good, message], ..Default::default() };
             hand.frames.send(frame).await.unwrap();
         }
-        // Too many messages to be decoded at all, and a second hello.
+        // Two more invalid frames: one with more messages than the limit, and a second handshake.
         let flood =
             pb::LaneFrame { messages: vec![pb::RaftMessage::default(); 20_000], ..Default::default() };
         hand.frames.send(flood).await.unwrap();
@@ -155,7 +155,7 @@ fn bad_frames_are_refused_and_the_stream_survives_some() {
         assert_eq!((pong.pong, pong.received_frames), (Some(42), count + 4));
         let link = b.link(StoreId(0xa), Lane::Log, Direction::Inbound).unwrap();
         assert_eq!((link.refused_frames, link.messages), (count + 2, 0), "a bad frame is refused as a whole");
-        // A good one still passes.
+        // A valid frame is still delivered after the invalid ones.
         let frame = pb::LaneFrame { messages: vec![append(vec![entry(1)], 1)], ..Default::default() };
         hand.frames.send(frame).await.unwrap();
         b.host.wait("the good frame", |log| log.received.len() == 1);
@@ -177,7 +177,8 @@ fn bad_frames_are_refused_and_the_stream_survives_some() {
     assert!(b.host.with(|log| log.proposals.is_empty()));
 }
 
-/// A peer without the credits feature, such as an older version, is kept within the budget by dropping its appends.
+/// A peer without credit-based flow control, such as an older version, is kept within the receive budget by
+/// dropping its appends.
 #[test]
 fn a_peer_without_credits_is_held_to_the_budget() {
     let mut config = config(0xb);
@@ -217,7 +218,7 @@ fn a_newer_stream_replaces_the_older_one() {
         assert_eq!(ack.refusal(), pb::Refusal::Unspecified);
         assert!(first.over().await);
     });
-    // The real store reconnects by itself.
+    // The real store, whose stream the test's client replaced, reconnects by itself.
     eventually("a's own stream", || {
         b.host.with(|log| log.received.clear());
         a.transport.send(b.id, GroupId(1), heartbeat(a.id, b.id, 1));

@@ -1,4 +1,5 @@
-//! A link that becomes idle frees the memory of its traffic. This test has its own process, with a counting allocator.
+//! A peer connection that becomes idle frees the memory of its traffic. This test has its own process, with a
+//! counting allocator.
 
 mod common;
 
@@ -14,12 +15,13 @@ use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-/// Memory that an idle link may hold beyond that of its new connections, for both ends together.
+/// Memory that the idle connections between two stores may hold beyond what new connections hold, for both
+/// ends together.
 const IDLE_BYTES_MAX: usize = 16 << 10;
 /// The read buffer that the HTTP/2 library keeps per connection once it has received full 16 KiB frames. The transport
 /// cannot free it.
 const CONNECTION_BYTES: usize = 32 << 10;
-/// One connection per lane.
+/// Each store opens two connections to its peer: control and log.
 const CONNECTIONS: usize = 2;
 
 const GROUPS: u64 = 500;
@@ -53,7 +55,7 @@ fn burst(from: &Store, to: &Store, rounds: u64) {
         let groups = (1..=GROUPS).map(GroupId);
         from.transport.send_all(to.id, groups.clone().map(|g| (g, append(from.id, to.id, 0, 1))));
         from.transport.send_all(to.id, groups.map(|g| (g, heartbeat(from.id, to.id, round))));
-        // Too large for a frame.
+        // This entry is too large for one frame, so it is sent in fragments.
         from.transport.send(to.id, GroupId(GROUPS + 1), append(from.id, to.id, 0, 1));
         from.transport.send_proposal(to.id, proposal(1, u128::from(round) + 1, 100_000)).unwrap();
         sent += 2 * GROUPS as usize + 1;
@@ -76,7 +78,7 @@ fn an_idle_link_frees_its_buffers() {
         }
         store.host.set_entries(GroupId(GROUPS + 1), 1, 5 << 20);
     }
-    // Send one message on each lane, so that the baseline includes one-time allocations.
+    // Send one message on each connection, so that the baseline includes one-time allocations.
     for (from, to) in [(&a, &b), (&b, &a)] {
         from.transport.send(to.id, GroupId(1), heartbeat(from.id, to.id, 1));
         from.transport.send(to.id, GroupId(1), append(from.id, to.id, 0, 1));
@@ -93,7 +95,7 @@ fn an_idle_link_frees_its_buffers() {
             assert_eq!((link.disconnections, link.dropped), (0, 0), "{link:?}");
         }
     }
-    // There are two links. Retaining even one frame would add 256 KiB.
+    // The limit applies to each of the two directions. Retaining even one frame would add 256 KiB.
     assert!(
         after <= before + 2 * (IDLE_BYTES_MAX + CONNECTIONS * CONNECTION_BYTES),
         "{} bytes are left of what was carried",

@@ -37,7 +37,8 @@ fn a_large_entry_stays_in_order_within_its_group() {
     a.transport.send_all(b.id, large.into_iter().chain(small).chain(behind));
     b.host.wait("everything", |log| log.received.len() == 203);
     b.host.with(|log| {
-        // `batch/tests.rs` checks that the small messages do not wait.
+        // Only the order is checked here. The frame builder's unit tests check that the small messages do not
+        // wait.
         let large = log.received.iter().position(|r| is_large(&r.2)).unwrap();
         eprintln!("{large} of 200 small messages came before the large one that was sent first");
         let prev: Vec<_> = log
@@ -106,13 +107,13 @@ fn a_stream_that_breaks_mid_message_is_reported() {
     a.transport.send_proposal(b.id, proposal(7, 42, 6 << 20)).unwrap();
     let out = || a.link(b.id, Lane::Log, Direction::Outbound).unwrap();
     eventually("it has begun", || out().large_bytes > 0);
-    // This append passes the large proposal.
+    // This append overtakes the large proposal.
     a.transport.send(b.id, GroupId(7), append(a.id, b.id, 0, 1));
     let held = || b.link(a.id, Lane::Log, Direction::Inbound).unwrap().large_bytes;
     eventually("a part has come", || held() > 1 << 20);
     assert!(b.transport.received_bytes_waiting() > 1 << 20, "it is in the budget");
     assert!(out().large_bytes > 0 && out().waits_for.is_some(), "{:?}", out());
-    // The probe finds the link dead.
+    // A keep-alive probe detects that the connection is dead.
     a.host.wait("the loss is told", |log| {
         log.unreachable.contains(&(b.id, GroupId(7))) && !log.replies.is_empty()
     });
@@ -123,7 +124,7 @@ fn a_stream_that_breaks_mid_message_is_reported() {
     });
     eventually("it is free again", || b.transport.received_bytes_waiting() == 0 && held() == 0);
     assert!(b.host.with(|log| log.proposals.is_empty()));
-    // The next stream starts with no partial state.
+    // The next stream starts without any partially received message.
     proxy.set(Weather::Fair);
     a.wait_up(b.id);
     a.transport.send(b.id, GroupId(1), append(a.id, b.id, 0, 1));
@@ -232,7 +233,7 @@ fn invalid_fragments_close_the_stream() {
     let cases: [(&str, pb::LaneKind, u64, Vec<pb::LaneFrame>); 5] = [
         ("a gap", pb::LaneKind::Log, 0, vec![frame(vec![piece(1, 0, 1000, 10), piece(1, 11, 0, 10)])]),
         ("too many at a time", pb::LaneKind::Log, 0, many),
-        // A stream starts with 256 KiB of credit.
+        // A stream starts with 256 KiB of flow-control credit, which does not cover this message.
         ("no credit", pb::LaneKind::Log, FEATURE_CREDITS, vec![frame(vec![piece(1, 0, 3 << 20, 10)])]),
         ("an impossible length", pb::LaneKind::Log, 0, vec![frame(vec![piece(1, 0, u64::MAX, 10)])]),
         ("another lane", pb::LaneKind::Control, 0, vec![frame(vec![piece(1, 0, 1000, 10)])]),
@@ -257,7 +258,8 @@ fn invalid_fragments_close_the_stream() {
             for frame in bad {
                 let _ = frames.send(frame).await;
             }
-            // Keep the sender open until then, because dropping it would also end the stream.
+            // Keep the sender open until the store ends the stream, because dropping it would end the stream
+            // too.
             let ended = async { while let Ok(Some(_)) = replies.message().await {} };
             tokio::time::timeout(PATIENCE, ended).await.unwrap_or_else(|_| panic!("{what}: not ended"));
             drop(frames);
@@ -267,8 +269,8 @@ fn invalid_fragments_close_the_stream() {
     assert!(b.host.with(|log| log.received.is_empty()));
 }
 
-/// A group that saturates a slow receiver is throttled by credits. Other groups wait for one quantum of its traffic,
-/// not for its backlog, and nothing is dropped.
+/// A group that saturates a slow receiver is throttled by flow control. Other groups wait only for its share
+/// of one round-robin round, not for its whole backlog, and nothing is dropped.
 #[test]
 fn a_hot_group_does_not_hold_up_others() {
     const HOT: u64 = 400;
@@ -303,7 +305,8 @@ fn a_hot_group_does_not_hold_up_others() {
     let order: Vec<u64> = b.host.with(|log| log.received.iter().map(|r| r.1.0).collect());
     let last_of_others = order.iter().rposition(|group| *group != 1).unwrap();
     let hot_meanwhile = order[before..last_of_others].iter().filter(|group| **group == 1).count();
-    // A quantum is 256 KiB, or 16 entries. The other groups have 40 entries each, so they need three rounds.
+    // Each group may send 256 KiB, or 16 entries, per round-robin round. The other groups have 40 entries
+    // each, so they need three rounds.
     assert!(
         hot_meanwhile <= 5 * 17,
         "{hot_meanwhile} of the hot group's entries went before the others were done"

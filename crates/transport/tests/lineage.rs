@@ -1,5 +1,5 @@
-//! Tests of peer identity: the data-directory claim in hellos, permanent rejections, and two processes with one store
-//! id.
+//! Tests of peer identity: the data directory id in the handshake, permanent rejections, and two processes
+//! with one store id.
 
 use crate::common;
 
@@ -30,14 +30,14 @@ fn hello(incarnation: u64, lane: pb::LaneKind) -> pb::Hello {
     }
 }
 
-/// A lane driven by a raw gRPC client.
+/// A peer stream that the test drives through a raw gRPC client.
 struct Hand {
     _frames: mpsc::Sender<pb::LaneFrame>,
     replies: tonic::Streaming<pb::LaneReply>,
 }
 
 impl Hand {
-    /// Sends a hello, and then a heartbeat with term 7 without waiting for the reply.
+    /// Sends a handshake, and then a heartbeat with term 7 without waiting for the response.
     async fn greet(to: &Store, hello: pb::Hello) -> (Self, pb::HelloAck) {
         let mut client = PeerClient::connect(format!("http://{}", to.address)).await.unwrap();
         let (frames, stream) = mpsc::channel(8);
@@ -73,7 +73,8 @@ fn the_handshake_exchanges_directory_ids_and_log_positions() {
     let (a, b) = identified_pair();
     for (here, there) in [(&a, &b), (&b, &a)] {
         here.host.with(|log| {
-            // Claims arrive in the peer's hellos and in its replies to ours, on two lanes each.
+            // The peer identifies its data directory four times: in its two handshakes (control and log
+            // connection), and in its responses to our two.
             assert!(log.claims.len() >= 4);
             let incarnation = log.claims[0].1.unwrap().incarnation;
             for (store, claim) in &log.claims {
@@ -167,7 +168,7 @@ fn a_permanently_rejected_store_closes_all_its_links() {
     assert!(a.host.with(|log| log.fenced.is_empty()));
     d.host.unwelcome.lock().unwrap().clear();
     a.wait_up(d.id);
-    // A permanent rejection stops the dialer at its next hello.
+    // A permanent rejection shuts down the dialling store's transport at its next handshake.
     let e = Store::identified(0xe);
     refuse(&e, a.id, true);
     e.transport.set_peer(a.id, "127.0.0.1:1");
@@ -195,7 +196,7 @@ fn only_the_addressed_store_can_reject_permanently() {
     refuse(&b, StoreId(0xa), true);
     b.transport.set_peer(StoreId(0xa), "127.0.0.1:1");
     let a = Store::identified(0xa);
-    // A hello addressed to another store is rejected before its directory is checked.
+    // A handshake addressed to another store is rejected before its data directory is checked.
     a.transport.set_peer(StoreId(0xc), b.address.to_string());
     eventually("attempts", || {
         a.link(StoreId(0xc), Lane::Control, Direction::Outbound).is_some_and(|l| l.attempts >= 2)
@@ -264,7 +265,7 @@ fn a_duplicate_with_a_wrong_directory_is_rejected_immediately() {
 #[test]
 fn a_restarted_process_is_accepted_once_the_old_one_is_gone() {
     let (a, b) = identified_pair();
-    // Disable probes, so that only closed sockets reveal the death.
+    // Disable keep-alive probes, so that only closed sockets reveal that the peer has died.
     b.transport.set_election_timer(600_000);
     a.kill();
     let start = Instant::now();
@@ -275,7 +276,8 @@ fn a_restarted_process_is_accepted_once_the_old_one_is_gone() {
             if ack.refusal() == pb::Refusal::Unspecified {
                 break;
             }
-            // The acceptor has not yet seen all the old sockets close.
+            // The store has not yet seen all sockets of the old process close, so it rejects the new one for
+            // now.
             assert_eq!(ack.refusal(), pb::Refusal::Duplicate);
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -311,8 +313,8 @@ fn an_unresponsive_process_is_replaced_after_a_timeout() {
     });
 }
 
-/// A store that resumes after a pause finds abandoned attempts in its accept queue. They must not replace the live
-/// stream.
+/// A store that resumes after a pause finds abandoned connection attempts in its accept queue. They must not
+/// replace the live stream.
 #[test]
 fn an_attempt_that_comes_late_does_not_replace_a_newer_stream() {
     let b = Store::start(0xb);
@@ -326,7 +328,8 @@ fn an_attempt_that_comes_late_does_not_replace_a_newer_stream() {
         let (_late, ack) = Hand::greet(&b, attempt(7)).await;
         assert_eq!(ack.refusal(), pb::Refusal::Busy, "{}", ack.reason);
         assert!(tokio::time::timeout(Duration::from_millis(200), newest.over()).await.is_err(), "it stays");
-        // A hello from a version without attempt numbers always replaces the stream.
+        // Older versions do not number their connection attempts. Their handshake always replaces the current
+        // stream.
         let (_older, ack) = Hand::greet(&b, attempt(0)).await;
         assert_eq!(ack.refusal(), pb::Refusal::Unspecified);
         assert!(newest.over().await);

@@ -163,9 +163,9 @@ fn forwarded_proposals_get_replies() {
 fn a_killed_store_is_noticed_at_once_and_found_again() {
     let (a, b) = pair();
     let (id, address) = (b.id, b.address);
-    // Disable probes, so that only closed sockets reveal the death.
+    // Disable keep-alive probes, so that only closed sockets reveal that the peer has died.
     a.transport.set_election_timer(600_000);
-    // Let the session last long enough to earn free tries.
+    // Let the connection last long enough to count as stable, so that reconnecting starts without back-off.
     std::thread::sleep(Duration::from_millis(1100));
     let killed = Instant::now();
     b.kill();
@@ -175,7 +175,7 @@ fn a_killed_store_is_noticed_at_once_and_found_again() {
         let told: Vec<_> = log.down.iter().map(|d| (d.0, d.1)).collect();
         assert_eq!(told, [(id, false), (id, true)], "down at once, then known to be gone, each once");
     });
-    // Between attempts the queue is closed, so forwarding a proposal fails.
+    // Between connection attempts the send queue is closed, so forwarding a proposal fails.
     eventually("a refusal", || a.transport.send_proposal(id, proposal(1, 1, 10)).is_err());
 
     let b = Store::with(common::config(id.0), address);
@@ -194,10 +194,10 @@ fn a_killed_store_is_noticed_at_once_and_found_again() {
 fn a_store_that_comes_back_late_is_dialed_when_it_says_hello() {
     let (a, mut b) = pair();
     let (id, address) = (b.id, b.address);
-    // A busy machine may take longer than the back-off now and then.
+    // Retry a few times, because a busy machine may occasionally take longer than the back-off to reconnect.
     for _ in 0..5 {
         b.kill();
-        // Wait until the free tries are used up and the back-off is long.
+        // Wait until the attempts without back-off are used up and the back-off is long.
         eventually("back-off", || {
             a.link(id, Lane::Control, Direction::Outbound).unwrap().backoff >= Duration::from_secs(2)
         });
@@ -250,8 +250,8 @@ fn messages_queued_on_a_broken_stream_are_reported_once() {
     }
     assert_eq!(link().disconnections, 0);
     a.transport.set_election_timer(500);
-    // A probe detects the dead link. The queue is dropped, and each proposal in it is reported as not sent. Their
-    // number is unknown, because the sockets may have accepted more meanwhile.
+    // A keep-alive probe detects the dead connection. The queue is dropped, and each proposal in it is
+    // reported as not sent. Their number is unknown, because the sockets may have accepted more meanwhile.
     eventually("the probe", || link().disconnections == 1);
     a.host.wait("not sent", |log| log.replies.last().is_some_and(|r| r.1.id.0 == u128::from(accepted)));
     a.host.wait("reports", |log| log.unreachable.len() >= 3);
@@ -261,7 +261,8 @@ fn messages_queued_on_a_broken_stream_are_reported_once() {
         // Exactly the newest proposals are reported, in order. The outcome of the older ones is unknown.
         let first = u128::from(accepted) - ids.len() as u128 + 1;
         assert_eq!(ids, (first..=u128::from(accepted)).collect::<Vec<_>>());
-        // The queue never drained and no new stream opened, so each group is reported once.
+        // The queue never drained and no new stream opened, so each group is notified of its losses only
+        // once.
         let mut told: Vec<u64> = log.unreachable.iter().map(|(_, group)| group.0).collect();
         told.sort_unstable();
         assert_eq!(told, [1, 2, 3]);
@@ -319,7 +320,7 @@ fn a_full_log_lane_does_not_delay_the_control_lane() {
     assert!(median < Duration::from_millis(100), "{median:?}");
 }
 
-/// Returns two linked stores. The second has a receive budget of 1 MiB and processes nothing.
+/// Returns two connected stores. The second has a receive budget of 1 MiB and processes nothing.
 fn pair_with_a_small_budget() -> (Store, Store) {
     let a = Store::start(0xa);
     let mut config = common::config(0xb);
@@ -353,7 +354,7 @@ fn over_the_receive_budget_entries_wait_and_control_goes_on() {
         b.host.with(|log| log.permits.clear());
         b.transport.received_bytes_waiting() == 0
     });
-    // Credit may split an append; nothing of it is lost.
+    // Flow control may split an append into several messages, but all its entries must arrive.
     b.host.wait("all entries", |log| {
         log.received.iter().map(|r| entries_of(&r.2).len()).sum::<usize>() == 4000
     });
@@ -361,7 +362,8 @@ fn over_the_receive_budget_entries_wait_and_control_goes_on() {
     assert!(a.host.with(|log| log.unreachable.is_empty()));
 }
 
-/// Forwarded commands must count against the budget after delivery, or they could accumulate without bound.
+/// Forwarded commands must count against the receive budget even after delivery, or they could accumulate
+/// without bound.
 #[test]
 fn over_the_receive_budget_relayed_commands_are_refused() {
     let (a, b) = pair_with_a_small_budget();
@@ -413,7 +415,8 @@ fn a_peer_that_moved_is_followed() {
 fn the_backlog_threshold_acts_at_once() {
     let (a, b) = pair();
     a.transport.set_backlog_threshold(0, 0);
-    // At least one message is always accepted. A `doubt` id keeps these heartbeats from being coalesced.
+    // An empty queue always accepts one message. Setting `doubt` prevents these heartbeats from being
+    // coalesced, so each counts as a message.
     let one_by_one = |group| {
         let doubt = Some(pontoon_raft_core::types::DoubtId(7));
         (GroupId(group), pontoon_raft_core::message::Message { doubt, ..heartbeat(a.id, b.id, group) })

@@ -69,7 +69,7 @@ fn concurrent_snapshots_are_rejected_as_busy() {
 fn failed_transfers_are_reported_and_cleaned_up() {
     let (a, b) = pair();
     let message = install_snapshot(a.id, b.id);
-    // The receiver's host rejects the snapshot.
+    // The receiving application rejects the snapshot.
     b.host.refuse_snapshots.store(true, Ordering::Relaxed);
     a.transport.send_snapshot(b.id, GroupId(1), message.clone(), image(50, 1000));
     a.host.wait("refused", |log| log.snapshots_sent.len() == 1);
@@ -81,7 +81,7 @@ fn failed_transfers_are_reported_and_cleaned_up() {
     a.transport.send_snapshot(b.id, GroupId(1), heartbeat(a.id, b.id, 1), image(1, 1));
     a.host.wait("no snapshot", |log| log.snapshots_sent.len() == 3);
     assert!(a.host.with(|log| log.snapshots_sent.iter().all(|s| !s.2)));
-    // Each failure must have released the snapshot slot.
+    // A valid snapshot succeeds, so none of the failures has leaked the permit for one snapshot at a time.
     common::eventually("a good one", || {
         let before = a.host.with(|log| log.snapshots_sent.len());
         a.transport.send_snapshot(b.id, GroupId(1), message.clone(), image(1, 1));
@@ -156,7 +156,7 @@ fn every_chunk_is_verified() {
             let result = client.snapshot(tokio_stream::iter(frames)).await.unwrap().into_inner();
             assert!(result.refused.contains(words), "{words}: {}", result.refused);
             assert_eq!(result.refused.is_empty(), words.is_empty(), "{}", result.refused);
-            // The slot is released when the writer thread exits.
+            // The receiver accepts another snapshot only once its writer thread has exited.
             common::eventually("the sink is gone", || {
                 b.host.with(|log| log.sinks_dropped + log.images.len() > 0 || words == "no header")
             });
@@ -220,7 +220,8 @@ fn a_broken_link_resumes_instead_of_starting_over() {
     a.transport.set_peer(b.id, proxy.address.to_string());
     a.wait_up(b.id);
     let read = std::sync::Arc::new(std::sync::atomic::AtomicUsize::new(0));
-    // A snapshot of 20 MB, which spans several segments. It is read slowly, so that the link can break in the middle.
+    // A snapshot of 20 MB, which takes several gRPC calls. It is read slowly, so that the connection can
+    // break in the middle.
     let piece = Bytes::from((0..200_000u32).map(|i| (i * 7 % 253) as u8).collect::<Vec<_>>());
     let image = Image { left: 100, piece: piece.clone(), pause: Duration::from_millis(10) };
     let counted = Counted { image, read: std::sync::Arc::clone(&read) };
@@ -262,7 +263,7 @@ fn an_abandoned_partial_snapshot_is_discarded() {
     });
     drop(a);
     b.host.wait("thrown away", |log| log.sinks_dropped == 1);
-    // The slot is free for other senders.
+    // The receiver now accepts snapshots from other senders.
     let c = Store::start(0xc);
     b.knows(&c);
     c.knows(&b);
@@ -274,7 +275,8 @@ fn an_abandoned_partial_snapshot_is_discarded() {
     });
 }
 
-/// The sender has lost its connection, but the receiver has not noticed. The sender's next call takes over.
+/// The sender has lost its connection, but the receiver has not noticed. The sender's retry takes over from
+/// the half-open call.
 #[test]
 fn a_retry_replaces_a_half_open_call() {
     let b = Store::start(0xb);

@@ -39,7 +39,7 @@ pub(crate) struct Shared {
     pub(crate) entry_ids: Mutex<HashMap<String, usize>>,
     /// Behave like etcd: no idempotency keys, so every received write is executed.
     pub(crate) nameless: AtomicBool,
-    /// Idempotency keys with a lower position are rejected as expired.
+    /// Idempotency keys that start with a lower log position than this are rejected as expired.
     pub(crate) floor: AtomicU64,
     /// The keyspace header of each KV call, in order.
     pub(crate) keyspaces: Mutex<Vec<Option<String>>>,
@@ -135,7 +135,8 @@ impl Service {
         Some(ResponseHeader { member_id: self.index as u64 + 1, revision, ..ResponseHeader::default() })
     }
 
-    /// Adds the log position to a response, if the store supports idempotency keys.
+    /// Adds the log position, from which clients build idempotency keys, to a response. Does nothing if the
+    /// store imitates etcd.
     fn tell_position(&self, metadata: &mut MetadataMap) {
         if !self.shared.nameless.load(Ordering::SeqCst) {
             let position = self.shared.writes.load(Ordering::SeqCst);

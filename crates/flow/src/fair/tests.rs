@@ -133,7 +133,8 @@ fn request(tenant: u64, kind: Kind) -> Request {
     Request { tenant: GroupId(tenant), weight: 4, kind, cost: 1, bytes: 100 }
 }
 
-/// Returns the share of its throughput alone that the first tenant keeps, and the outcomes of all.
+/// Returns the first tenant's throughput as a fraction of its throughput when running alone, and the results
+/// of all tenants.
 fn kept(seed: u64, store: Store, tenants: &[Clients]) -> (f64, Vec<Outcome>) {
     let (alone, together) = (simulate(seed, store, &tenants[..1]), simulate(seed, store, tenants));
     (together[0].count() / alone[0].count(), together)
@@ -188,7 +189,8 @@ fn the_window_opens_where_concurrency_is_free() {
 
 #[test]
 fn the_window_recovers_after_the_store_becomes_slower() {
-    // A large change shrinks the window to its minimum, which renews the baseline. A small one takes until the next epoch.
+    // A large rise in latency shrinks the window to its minimum, where the baseline is measured again. After
+    // a small rise, the baseline is renewed only at the next periodic reset.
     let much: fn(u64) -> u64 = |now_us| if now_us < SECOND { 2 * MS } else { 50 * MS };
     let slightly: fn(u64) -> u64 = |now_us| if now_us < SECOND { 25 * MS } else { 50 * MS };
     for (delay_us, from_us) in [(much, 3 * SECOND), (slightly, EPOCH_US + 2 * SECOND)] {

@@ -1,4 +1,4 @@
-//! Sizes the window by the latency of the requests inside it.
+//! Sizes the fair queue's concurrency limit (the *window*) by the latency of the requests inside it.
 //!
 //! A fixed window would waste throughput where requests wait for a slow disk or a distant store rather than for each other. So
 //! each request has a *target* latency, derived from its *baseline*: the mean latency of its tenant and kind at the smallest
@@ -9,7 +9,8 @@
 //! A baseline measured under load would let that load persist. So while most requests have no baseline, the window drops to its
 //! minimum and measures them. That takes two or three intervals.
 //!
-//! Light requests are not sampled: the latency of a quiet neighbour never throttles a tenant.
+//! Requests that bypass the queue (light requests) are not sampled: the latency of a quiet neighbour never
+//! throttles a tenant.
 
 use super::INTERVAL_US;
 
@@ -17,39 +18,43 @@ use super::INTERVAL_US;
 /// tenants, lower ones the latency of quiet tenants.
 const TARGET_PERCENT: u64 = 150;
 const TARGET_SLACK_US: u64 = 1000;
-/// Cost allowed in flight beyond the target. It keeps the bottleneck busy.
+/// Request cost that is allowed in flight beyond what the target latency needs. It keeps the bottleneck busy.
 const HEADROOM: u64 = 4;
-/// The smallest window.
+/// The minimum concurrency window, in units of request cost.
 pub(super) const WINDOW_MIN: u64 = 2 * HEADROOM;
-/// With accurate baselines the window settles at twice its minimum or more. Below this size they are stale and are measured again.
+/// With accurate baseline latencies, the window settles at twice its minimum or more. If it falls below this
+/// size, the baselines are assumed to be stale and are measured again.
 const WINDOW_STALE: u64 = WINDOW_MIN * 3 / 2;
-/// The window before the first sample.
+/// The concurrency window before the first latency sample.
 const WINDOW_INITIAL: u64 = 64;
-/// A baseline is valid from the first number of samples on, and is a moving average over the second.
+/// A baseline latency is valid once it has this many samples. It is a moving average over
+/// `BASELINE_SAMPLES_MAX` samples.
 const BASELINE_SAMPLES_MIN: u64 = 8;
 const BASELINE_SAMPLES_MAX: u64 = 256;
 
-/// The bound on the in-flight cost of requests that are not light.
+/// An adaptive limit on the total cost of the requests in flight. Light requests, which bypass the queue, do
+/// not count.
 #[derive(Debug)]
 pub(super) struct Window {
     size: u64,
     current: Interval,
     was_loaded: bool,
-    /// Baselines of an earlier generation are stale.
+    /// Incremented to invalidate all baseline latencies: those measured in an earlier generation are stale.
     generation: u64,
 }
 
 /// The measurements of one interval. Times are sums over the requests that ended, weighted by cost.
 #[derive(Debug, Default)]
 struct Interval {
-    /// The highest held cost.
+    /// The highest total cost in flight during the interval.
     peak: u64,
-    /// More was in flight than the smallest window admits.
+    /// Whether more was in flight than the minimum window allows, so that latencies are not usable as a
+    /// baseline.
     is_loaded: bool,
-    /// The latency and the target of requests with a baseline.
+    /// The total latency of the requests that have a baseline. The next field is their total target latency.
     latency_us: u128,
     target_us: u128,
-    /// The latency of requests without one.
+    /// The total latency of the requests that have no baseline yet.
     unknown_us: u128,
 }
 
@@ -64,8 +69,9 @@ impl Window {
         self.size
     }
 
-    /// Records the held cost after a request started. Even the smallest window can be exceeded, by costly requests or by many
-    /// tenants; while it is enforced, that is still the lowest load there can be.
+    /// Records the total cost in flight after a request has started. Costly requests or many tenants can
+    /// exceed even the minimum window. While that window is enforced, the store still counts as unloaded,
+    /// because the load cannot be any lower.
     pub(super) fn note_held(&mut self, held: u64, is_enforced: bool) {
         self.current.peak = self.current.peak.max(held);
         self.current.is_loaded |= held > WINDOW_MIN && !(is_enforced && self.size == WINDOW_MIN);
@@ -80,7 +86,8 @@ impl Window {
         if !self.was_loaded && !self.current.is_loaded {
             baseline.add(latency_us);
         }
-        // A request leaves the window after two intervals and counts for no longer, so one stalled request cannot outweigh all others.
+        // Cap the latency at two intervals, after which a request stops counting against the window. One
+        // stalled request then cannot outweigh all others.
         let counted_us = u128::from(cost) * u128::from(latency_us.min(2 * INTERVAL_US));
         match baseline.target_us() {
             Some(target_us) => {
@@ -91,7 +98,8 @@ impl Window {
         }
     }
 
-    /// Resizes the window. `held` is the cost that carries over into the next interval.
+    /// Resizes the window at the end of a sampling interval. `held` is the cost of the requests that are
+    /// still in flight.
     pub(super) fn end_interval(&mut self, held: u64) {
         let Interval { peak, is_loaded, latency_us, target_us, unknown_us } =
             std::mem::replace(&mut self.current, Interval { peak: held, ..Interval::default() });
@@ -106,7 +114,8 @@ impl Window {
             } else if peak >= self.size {
                 self.size = next;
             } else if latency_us > target_us {
-                // A window that was not filled says nothing about a larger one. It is kept for the next burst unless it was too slow.
+                // The window was not filled, so there is no evidence that a larger one is safe. Keep its size
+                // for the next burst, or shrink it if requests were too slow.
                 self.size = self.size.min(next);
             }
         }

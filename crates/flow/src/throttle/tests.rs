@@ -32,7 +32,8 @@ impl Store {
                 .map(|((id, weight, _), got)| {
                     let micros = (got * STRETCH as f64) as u64;
                     let requests = (micros as f64 / (1000.0 * slowness)).ceil() as u64;
-                    // A quiet tenant keeps its request rate, so its latency rises instead.
+                    // A light tenant keeps its request rate under load, so its latency rises instead of its
+                    // throughput falling.
                     let micros = if *got < 0.1 { requests * (1000.0 * slowness) as u64 } else { micros };
                     let are_slow = 1000.0 * slowness > self.shares.slow_micros() as f64;
                     let slow = if are_slow { requests } else { 0 };
@@ -115,7 +116,7 @@ fn ineffective_throttling_is_suspended() {
 /// Two light tenants whose requests take 1 ms.
 const QUICK: [Part; 2] = [part(2, 10, 10_000, 0), part(3, 10, 10_000, 0)];
 
-/// Returns the throttle after `intervals` intervals with only those light tenants.
+/// Returns the throttle after `intervals` sampling intervals with only the light tenants of `QUICK`.
 fn after_quiet(intervals: usize) -> Shares {
     let mut shares = Shares::default();
     for _ in 0..intervals {
@@ -152,7 +153,7 @@ fn a_bursty_tenant_is_throttled_too() {
     let lists = Part { sent_micros: 20 * STRETCH, ..part(1, 1, STRETCH, 0) };
     let mut held = 0;
     for n in 0..100 {
-        // One request in four waits for a list.
+        // One request in four waits behind a large list response.
         let waits = part(2, 2, 60_000, u64::from(shares.slow_micros() < 50_000));
         let parts = [if shares.holds() { part(2, 2, 20_000, 0) } else { waits }, quick, lists];
         shares.pass(STRETCH, if n % 4 == 0 { &parts } else { &parts[..2] });
@@ -174,7 +175,8 @@ fn repeated_large_lists_are_throttled_but_a_single_one_is_not() {
     assert!(is_held(2) && !is_held(20));
 }
 
-/// Light tenants must not count as undisturbed between the requests of a throttled tenant.
+/// A throttled tenant is served only now and then. Latency in the gaps between its requests must not become
+/// the baseline.
 #[test]
 fn pauses_of_a_throttled_tenant_do_not_change_the_baseline() {
     let mut shares = after_quiet(50);

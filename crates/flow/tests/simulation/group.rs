@@ -152,7 +152,8 @@ impl Group {
         }
     }
 
-    /// Runs one round as a host would: reports the state, evaluates, sends and settles.
+    /// Runs one round of flow control as a real store would: reports the followers' states, decides which
+    /// commands to propose, sends, and calls `settle`.
     pub(crate) fn look(&mut self, pools: &mut Pools, now: u64) -> Vec<Append> {
         let Some(mut controller) = self.controller.take() else {
             pools.forget(self.id);
@@ -162,7 +163,8 @@ impl Group {
             self.append_commands(u64::MAX, Class::Regular);
             self.append_commands(u64::MAX, Class::Elastic);
             controller.close(pools);
-            // A real host keeps no controller in this mode. Recreate it here, so that the mode can be switched back.
+            // A real store keeps no controller while flow control is off. Recreate it here, so that the mode
+            // can be switched back.
             let mut controller = Controller::new(
                 self.id,
                 Term(self.term),

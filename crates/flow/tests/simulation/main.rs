@@ -67,13 +67,15 @@ fn conservation(rng: &mut Rng) -> Profile {
     }
 }
 
-/// Regression seed: sends that were exempt from the rate limit were charged to it, which starved elastic commands.
+/// Regression seed: sends that were exempt from the rate limit were counted against it, which starved
+/// background commands.
 #[test]
 fn the_seed_that_starved_background_commands() {
     play("conservation", 2, 100_000, conservation);
 }
 
-/// All tokens are returned even though half of the reports are lost and streams break.
+/// All tokens are returned even though half of the followers' flow-control reports are lost and connections
+/// break.
 #[test]
 fn lost_reports_cost_no_tokens() {
     run("lost reports", 50, |_| Profile {
@@ -85,7 +87,7 @@ fn lost_reports_cost_no_tokens() {
     });
 }
 
-/// Replays reports from older terms and removed replicas, and checks that they return no tokens.
+/// Replays flow-control reports from older terms and removed replicas, and checks that they return no tokens.
 #[test]
 fn stale_reports_move_nothing() {
     run("stale reports", 50, |_| Profile {

@@ -18,7 +18,7 @@ pub(crate) struct Profile {
     pub(crate) duplicates: u64,
     /// Rate of changes to leaders, members, limits and modes.
     pub(crate) upheaval: u64,
-    /// Rate of replayed old reports.
+    /// Rate at which old flow-control reports are delivered again.
     pub(crate) replay: u64,
 }
 
@@ -93,7 +93,7 @@ pub(crate) struct World {
     pools: Pools,
     groups: BTreeMap<GroupId, Group>,
     network: Vec<Message>,
-    /// Earlier reports, kept for replay.
+    /// Earlier flow-control reports, kept to be delivered again.
     history: Vec<(GroupId, ReplicaId, Admitted)>,
     pending: BTreeSet<GroupId>,
     now: u64,
@@ -212,7 +212,7 @@ impl World {
         self.check()
     }
 
-    /// Runs one iteration of the host's loop, with random latencies of regular commands.
+    /// Runs one iteration of the store's event loop, with random latencies of regular commands.
     fn pass(&mut self) {
         let commands = self.rng.below(10);
         let micros = self.rng.between(500, 5_000);
@@ -256,9 +256,9 @@ impl World {
             if self.pools.mode() != Mode::All {
                 continue;
             }
-            // I11: a store gets at most one group's round beyond its tokens, plus forced bytes up to their cap and one
-            // round. A round has one batch per replica on that store, and a store can have both a leaving and a joining
-            // replica.
+            // Check that overdrafts are bounded (invariant I11): a store gets at most one group's round of
+            // sends beyond its tokens, plus forced bytes up to their cap and one round. A round has one batch
+            // per replica on that store, and a store can have both a leaving and a joining replica.
             let round =
                 BATCH_BYTES * others.iter().filter(|store| **store == view.store).count().max(1) as u64;
             let unforced = |view: &StoreView| held(view, &limits).saturating_sub(view.forced_bytes);
@@ -274,7 +274,8 @@ impl World {
         Ok(())
     }
 
-    /// The leader requests admission reports, and each follower that receives the request repeats its report.
+    /// The leader asks for flow-control reports, and each follower that receives the request repeats its
+    /// report.
     fn ask(&mut self, id: GroupId) {
         let Some(group) = self.groups.get_mut(&id) else { return };
         if let Some(controller) = &mut group.controller {
@@ -420,7 +421,7 @@ impl World {
         }
     }
 
-    /// Injects a random event into a follower's stream.
+    /// Injects a random event into the replication to one follower.
     fn link(&mut self) {
         let Some(id) = self.pick() else { return };
         self.pending.insert(id);

@@ -5,7 +5,8 @@ use super::tables::CODE_BITS;
 const BITS_MIN: usize = 5;
 const BITS_MAX: usize = 30;
 
-/// The codes of one length are consecutive numbers, in the order of their symbols.
+/// The canonical Huffman code. The codes of one length are consecutive numbers, in the order of their
+/// symbols.
 struct Codes {
     /// For each code length: the first code, the number of codes, and the offset of their symbols.
     lengths: [(u32, u32, usize); BITS_MAX + 1],
@@ -67,7 +68,7 @@ mod tests {
 
     #[test]
     fn padding_is_at_most_seven_one_bits() {
-        // `0` is 00000.
+        // The character `0` has the code 00000; the remaining bits are padding.
         assert_eq!(text(&[0b0000_0111]), Some(b"0".to_vec()));
         assert_eq!(text(&[]), Some(Vec::new()));
         for bad in [&[0b0000_0110][..], &[0b0000_0111, 0xff], &[0xff; 4], &[0xff; 9]] {

@@ -4,11 +4,13 @@ use super::Session;
 use super::sending::BATCH_BYTES;
 use crate::frame::{Code, Fault};
 
-/// The budget is resized in steps of this size, so that small requests never touch it. A remainder is not charged.
+/// Buffered bytes are reported to the memory budget in whole steps of this size, rounded down, so that small
+/// requests never touch the budget.
 const STEP_BYTES: usize = 16 << 10;
 
-/// Output up to this size is not charged. It covers one batch that is being written and one that is being filled, so only control
-/// frames that the client provokes and does not read can exceed it.
+/// Output up to this size does not count against the memory budget. It covers one batch that is being written
+/// and one that is being filled. Only a client that provokes control frames and does not read them can exceed
+/// it.
 const FREE_OUTPUT_BYTES: usize = 3 * BATCH_BYTES;
 
 impl Session {

@@ -14,8 +14,8 @@ use crate::frame::{self, ACK, Code, END_HEADERS, END_STREAM, Fault, Frame, NUMBE
 use crate::head;
 use crate::hpack::FIELD_BYTES;
 
-/// The limit on an encoded header block. A header list over its own limit gets status 431; a block over this one ends
-/// the connection.
+/// The limit on an encoded header block. Exceeding it ends the connection, whereas a decoded header list over
+/// `FIELDS_BYTES_MAX` only gets status 431.
 const BLOCK_BYTES_MAX: usize = 4 * FIELDS_BYTES_MAX;
 const BLOCK_FRAMES_MAX: usize = 64;
 
@@ -33,7 +33,8 @@ fn check_priority(id: u32, [parent @ .., _weight]: [u8; 5]) -> Result<(), Fault>
 }
 
 impl Session {
-    /// Processes bytes from the client. A fault closes the session and queues GOAWAY with the reason.
+    /// Processes bytes from the client. A connection error closes the session and queues GOAWAY with the
+    /// reason.
     pub(crate) fn receive(&mut self, bytes: &[u8], now: &dyn Fn() -> Instant) -> Result<(), Fault> {
         let initial_window = self.initial_window;
         let mut taken = self.take_frames(bytes, now).and_then(|()| self.enforce_budget());
@@ -91,11 +92,11 @@ impl Session {
             (frame::GOAWAY, 0) if frame.payload.len() < 8 => {
                 Err(Fault(Code::FrameSize, "GOAWAY is too short"))
             }
-            // The client closes the connection when it has its responses.
+            // Nothing to do: the client closes the connection itself once it has its responses.
             (frame::GOAWAY, 0) => Ok(()),
             (frame::PUSH_PROMISE, _) => Err(Fault(Code::Protocol, "clients do not push")),
             (..=frame::CONTINUATION, _) => Err(Fault(Code::Protocol, "a frame is on a wrong stream")),
-            // An extension frame.
+            // Frames of unknown types (extensions) are ignored.
             _ => Ok(()),
         }
     }
@@ -142,7 +143,7 @@ impl Session {
         let (mut length, mut is_malformed) = (None, false);
         let fields = &mut self.arrivals.fields;
         let (begin, mut size, mut timeout) = (fields.len(), 0, None);
-        // Refused blocks are decoded too, because they update the dynamic table.
+        // Decode the header block even if its request is refused, because it updates HPACK's dynamic table.
         let decoded = self.decoder.decode(block, |name, value| {
             size += name.len() + value.len() + FIELD_BYTES;
             if !is_taken || size > FIELDS_BYTES_MAX {

@@ -21,7 +21,7 @@ impl Session {
         self.out.len() >= OUTPUT_BYTES_MAX
     }
 
-    /// Swaps an empty buffer for the output.
+    /// Takes the pending output by swapping it with the buffer `empty`.
     pub(crate) fn take_out(&mut self, empty: &mut Vec<u8>) {
         std::mem::swap(&mut self.out, empty);
         self.writing_bytes = empty.len();
@@ -82,7 +82,8 @@ impl Session {
 
     fn answered(&mut self, id: u32) {
         if self.remove(id).is_some_and(|stream| !stream.has_come_whole) {
-            // The client may stop sending (section 8.1).
+            // The response is complete before the request. RST_STREAM with NO_ERROR tells the client to stop
+            // sending (RFC 9113, section 8.1).
             self.send_reset(id, Code::NoError);
         }
     }
@@ -164,7 +165,7 @@ impl Session {
             if stream.mark_queued() {
                 self.ready.push_back(id);
             } else {
-                // An empty slice would keep all of its buffer.
+                // Drop the empty slice, because it would keep its whole buffer allocated.
                 stream.pending = Bytes::new();
                 if let Some(writer) = stream.writer.take() {
                     writer.wake();

@@ -1,4 +1,5 @@
-//! Conformance with RFC 9113 and RFC 7541, in the areas that h2spec covers. Each case begins with its section.
+//! Conformance with RFC 9113 and RFC 7541, in the areas that h2spec covers. The name of each case begins with
+//! the RFC section that it tests.
 //!
 //! `raw.rs` has the cases for flow control and concurrency limits that need several steps.
 

@@ -10,7 +10,8 @@ use crate::server::{settle, start};
 const GOAWAY: u8 = 7;
 const FRAME_BYTES_MAX: usize = 16 << 10;
 
-/// The first byte is the size of the client's writes; the rest follows the preface.
+/// Serves one connection. The first byte of `data` sets the size of the client's writes, and the rest is sent
+/// after the HTTP/2 preface.
 ///
 /// The server must not panic, must send only well-formed frames, must explain an error with GOAWAY, and must leave no work behind.
 pub(crate) fn exercise_frames(data: &[u8]) {

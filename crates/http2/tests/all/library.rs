@@ -1,4 +1,4 @@
-//! The client of the `h2` crate.
+//! Tests of the server against the HTTP/2 client of the `h2` crate.
 
 use std::sync::atomic::Ordering;
 
@@ -30,7 +30,7 @@ async fn get(client: &SendRequest<Bytes>, path: &str) -> ResponseFuture {
     ask(client, path, HeaderMap::new(), Vec::new()).await
 }
 
-/// Headers, body and trailers.
+/// Reads a complete response, and returns its headers, body and trailers.
 async fn whole(response: ResponseFuture) -> Result<(HeaderMap, Vec<u8>, HeaderMap), h2::Error> {
     let (head, mut body) = response.await?.into_parts();
     let mut bytes = Vec::new();

@@ -1,4 +1,5 @@
-//! The server against another implementation of HTTP/2, and against clients that write their own frames.
+//! Tests of the server against another implementation of HTTP/2, and against clients that write their own
+//! frames.
 
 mod conformance;
 mod fuzz;

@@ -21,7 +21,7 @@ pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8>
     [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
-/// POST, http, and the path. The body is still to come.
+/// Returns the HEADERS frame of a POST request for `path`, without END_STREAM.
 pub(crate) fn request(stream: u32, path: &str) -> Vec<u8> {
     frame(HEADERS, 4, stream, &[&[0x83, 0x86, 0x04, path.len() as u8], path.as_bytes()].concat())
 }
@@ -68,7 +68,7 @@ impl Client {
 async fn a_protocol_error_ends_the_connection_with_its_code() {
     let waits = |then: Vec<u8>| [request(1, "/wait"), then].concat();
     let unfinished = |then: Vec<u8>| [frame(HEADERS, 0, 1, &[0x83]), then].concat();
-    // A field of 4,000 bytes, and a byte for each of its repetitions.
+    // An HPACK bomb: a field of 4,000 bytes, followed by 100 one-byte references to it.
     let bomb = [&[0x40, 1, b'a', 0x7f, 0xa1, 0x1e][..], &[b'v'; 4000], &[0xbe; 100]].concat();
     let cases = [
         (frame(DATA, 0, 0, b"x"), 1),
@@ -125,7 +125,7 @@ async fn an_early_response_keeps_the_connection_open() {
     let mut client = Client::new(1 << 20).await;
     let requests: Vec<_> = streams(3000).flat_map(|id| request(id, "/early")).collect();
     assert_eq!(client.codes(&requests, RST_STREAM).await, [0; 3000]);
-    // More than the connection's window.
+    // Send more data than the connection's flow-control window holds.
     let messages = streams(3000).flat_map(|id| frame(DATA, 1, id, &[0; 4096]));
     let heard = client.exchange(&messages.chain(frame(PING, 0, 0, b"8 bytes.")).collect::<Vec<_>>()).await;
     assert_eq!(heard.last(), Some(&(PING, 0, b"8 bytes.".to_vec())));
@@ -153,7 +153,7 @@ async fn the_stream_with_the_most_unread_bytes_is_reset_when_the_budget_is_exhau
     let resets = |frames: Vec<(u8, u32, Vec<u8>)>| -> Vec<_> {
         frames.into_iter().filter(|frame| frame.0 == RST_STREAM).map(|frame| (frame.1, frame.2[3])).collect()
     };
-    // 512 frames are the default budget.
+    // These 512 frames of 16 KiB exactly fill the default memory budget of 8 MiB.
     let full = [unread(1, 100), unread(3, 128), unread(5, 100), unread(7, 100), unread(9, 84)].concat();
     assert_eq!(resets(client.exchange(&full).await), []);
     assert_eq!(resets(client.exchange(&unread(11, 1)).await), [(3, 11)]);

@@ -30,7 +30,7 @@ struct Replica {
 pub(crate) struct Trio {
     replicas: Vec<Replica>,
     next_id: u128,
-    /// The number of entry lists that the host, not the core, allocated for messages.
+    /// The number of entry lists that the benchmark itself, not the core, allocated for messages.
     pub(crate) wire_buffers: u64,
 }
 
@@ -114,7 +114,7 @@ impl Trio {
         if let Some(range) = ready.committed.clone() {
             replica.applied = range.end.prev();
             replica.group.applied(replica.applied);
-            // Retain some applied entries, as a real host does.
+            // Compact the log, but retain some applied entries, as a real store does.
             if replica.applied.0 >= replica.snapshot.index.0 + 2 * COMPACT_AFTER {
                 let upto = LogIndex(replica.applied.0 - COMPACT_AFTER);
                 replica.snapshot = replica.group.snapshot_meta(upto).expect("committed");

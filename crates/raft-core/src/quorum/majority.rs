@@ -26,7 +26,7 @@ pub fn reached(voters: &BTreeSet<ReplicaId>, value: impl Fn(ReplicaId) -> u64) -
         *slot = value(*id);
     }
     values.sort_unstable();
-    // This value and those after it belong to n/2 + 1 voters.
+    // In ascending order, this value and those after it belong to n/2 + 1 voters, which is a majority.
     values[n - (n / 2 + 1)]
 }
 

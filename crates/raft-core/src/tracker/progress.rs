@@ -21,13 +21,13 @@ pub(crate) enum SendState {
         sent_at: Option<u64>,
         /// Whether the next probe carries no entries, because the previous probe was lost or the follower is slow.
         retry: bool,
-        /// Set after the link lost messages. Only the response to the next probe ends probing, not one that was already
-        /// in flight.
+        /// Set after the transport reported lost messages. Probing then ends only with the response to the
+        /// next probe, not with one that was already in flight.
         paced: bool,
     },
     /// Optimistic: appends are pipelined within the window.
     Replicate,
-    /// The host is streaming a snapshot; no appends are sent.
+    /// A snapshot is being streamed to the follower; no appends are sent.
     Snapshot {
         /// The minimum index of that snapshot.
         index: LogIndex,
@@ -38,12 +38,13 @@ pub(crate) enum SendState {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FollowerDoubt {
     pub(crate) id: DoubtId,
-    /// The index of an entry appended after the leader learned of the doubt. If `None`, the next heartbeat appends one.
+    /// The index of the entry that the follower must have in order to recover. It was appended after the
+    /// leader learned of the possible loss. If `None`, the next heartbeat appends one.
     pub(crate) settles_at: Option<LogIndex>,
     /// Whether this leader was elected unanimously, in which case the entry at `settles_at` need not be committed.
     pub(crate) unanimous: bool,
-    /// The time at which the leader learned of the doubt. Recovery takes a few heartbeats, so check-quorum counts the
-    /// follower for one election timeout from then.
+    /// The time at which the leader learned of the possible loss. Recovery takes a few heartbeats, so
+    /// check-quorum still counts the follower for one election timeout from then.
     pub(crate) since: u64,
 }
 
@@ -62,7 +63,8 @@ pub(crate) struct Progress {
     pub(crate) inflights: Inflights,
     /// The time of the follower's last response in this term.
     pub(crate) heard_at: Option<u64>,
-    /// The start of the retransmission timeout: the last send into an empty window, advance of `match_index`, or retry.
+    /// The time from which the retransmission timeout runs: the last retry, the last advance of
+    /// `match_index`, or the last send while nothing was in flight.
     pub(crate) awaited_since: u64,
     /// The retransmission timeout.
     pub(crate) retransmit: RetransmitTimeout,
@@ -85,7 +87,8 @@ pub(crate) struct Progress {
     pub(crate) lost_acknowledged: bool,
     /// Set while the follower may have lost acknowledged entries. It does not count towards quorums (`doubt.rs`).
     pub(crate) doubt: Option<FollowerDoubt>,
-    /// The id of the last settled doubt. Messages that still carry it are stale.
+    /// The id of the follower's last completed recovery from a possibly lost log tail. Messages that still
+    /// carry this id are stale.
     pub(crate) settled_doubt: Option<DoubtId>,
 }
 
@@ -112,12 +115,13 @@ impl Progress {
         }
     }
 
-    /// Whether the follower has the whole log up to `last`, is in the `Replicate` state and is not in doubt.
+    /// Whether the follower has the whole log up to `last`, is in the `Replicate` state, and is not
+    /// recovering from a possibly lost log tail.
     pub(crate) fn has_all(&self, last: LogIndex) -> bool {
         self.match_index == last && self.state == SendState::Replicate && self.doubt.is_none()
     }
 
-    /// The match index that counts towards commit: zero while the follower is in doubt.
+    /// The match index that counts towards commit: zero while the follower may have lost its log tail.
     pub(crate) fn counted_match(&self) -> LogIndex {
         if self.doubt.is_some() { LogIndex::ZERO } else { self.match_index }
     }

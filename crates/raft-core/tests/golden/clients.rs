@@ -23,7 +23,7 @@ pub(super) struct Asked {
 /// A forwarded command, or a query about one, in transit to the leader's host.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Relayed {
-    /// The incarnation of the forwarding host.
+    /// The incarnation number of the forwarding host, which changes when it restarts.
     run: u64,
     term: Term,
     at: RelayNumber,
@@ -143,7 +143,8 @@ impl Interpreter {
             asked.get(&id.0).is_some_and(|asked| asked.attempt.is_in_flight() && asked.number == number)
         });
         let run = host.life;
-        // Skip attempts of earlier terms, which the log resolves.
+        // Do not query attempts of earlier terms. Applying an entry of the current term reveals their
+        // outcome.
         for (EntryId(id), _, at) in due.ask.into_iter().filter(|(_, of, _)| *of == term) {
             let RelayNumber { number, floor } = at;
             self.tell(&format!(

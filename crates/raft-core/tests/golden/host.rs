@@ -27,11 +27,12 @@ pub(super) struct Host {
     pub(super) ledgers: BTreeMap<(u64, u64), relay::Ledger>,
     /// This host's incarnation number, unique across all hosts.
     pub(super) life: u64,
-    /// The stored term at startup, or the maximum term after a start in doubt.
+    /// The stored term at startup, or the maximum term if the replica may have lost its log tail.
     pub(super) restored: Term,
     /// The term of the last applied entry.
     pub(super) applied_term: Term,
-    /// Whether the log tail may be lost. The replica starts in doubt until it has recovered.
+    /// Whether the log tail may be lost. Until the replica has recovered, each restart sets
+    /// `InitialState::doubt`.
     pub(super) doubt: bool,
 }
 

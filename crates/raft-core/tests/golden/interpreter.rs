@@ -113,7 +113,7 @@ pub(crate) struct Interpreter {
     priorities: BTreeMap<u64, u32>,
     waiting: VecDeque<Parcel>,
     cut: BTreeSet<(u64, u64)>,
-    /// The appends that `clog` has delayed, by link.
+    /// The appends that the script command `clog` has delayed, by (from, to) pair.
     clogged: BTreeMap<(u64, u64), Vec<Parcel>>,
     /// The (from, to) pairs of stores that are disconnected.
     unlinked: BTreeSet<(u64, u64)>,

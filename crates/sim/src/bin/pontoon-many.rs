@@ -13,8 +13,8 @@ use std::collections::BinaryHeap;
 use clap::Parser;
 use pontoon_sim::raft::rng::Rng;
 
-/// The number of groups that a store notifies of a dead leader per batch; `NOTIFY_INTERVAL_US` is the interval between
-/// batches (`node/src/waking.rs`).
+/// When a leader's store dies, each other store notifies its groups in batches of this size.
+/// `NOTIFY_INTERVAL_US` is the interval between batches.
 const NOTIFIED_PER_BATCH: usize = 64;
 const NOTIFY_INTERVAL_US: u64 = 10_000;
 
@@ -36,7 +36,7 @@ struct Arguments {
     /// Memory of an idle replica, in bytes.
     #[arg(long, default_value_t = 6_000)]
     replica_bytes: usize,
-    /// Memory of a keyspace's registry record, which every store holds, in bytes.
+    /// Memory of a keyspace's record in the cluster metadata, which every store holds, in bytes.
     #[arg(long, default_value_t = 750)]
     record_bytes: usize,
     /// CPU time of an election on each participating store, in microseconds.
@@ -45,13 +45,15 @@ struct Arguments {
     /// CPU time to open a replica, in microseconds.
     #[arg(long, default_value_t = 80)]
     open_us: u64,
-    /// Keyspaces created per second in the whole cluster; every creation goes through the registry's Raft group.
+    /// Keyspaces created per second in the whole cluster; every creation goes through the Raft group that
+    /// holds the cluster metadata.
     #[arg(long, default_value_t = 8_000)]
     made_a_second: usize,
     /// Replicas moved per second in the whole cluster.
     #[arg(long, default_value_t = 50)]
     moved_a_second: usize,
-    /// CPU time per keyspace of a registry checkpoint, in nanoseconds. The checkpoint blocks registry updates.
+    /// CPU time per keyspace of a checkpoint of the cluster metadata, in nanoseconds. The checkpoint blocks
+    /// metadata updates.
     #[arg(long, default_value_t = 1_000)]
     checkpoint_ns: u64,
     #[arg(long, default_value_t = 1)]

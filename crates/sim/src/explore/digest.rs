@@ -1,5 +1,6 @@
-//! Hashes a replica's state through its derived `Debug` output, which omits no field. Timestamps, tickets and random
-//! numbers are normalized first, so that states that behave alike get the same digest.
+//! Hashes a replica's state through its derived `Debug` output, which omits no field. Timestamps, disk write
+//! sequence numbers (tickets) and random numbers are normalized first, so that states that behave alike get
+//! the same digest.
 
 use std::fmt::{Debug, Write as _};
 use std::hash::{DefaultHasher, Hasher};
@@ -33,16 +34,17 @@ const DEADLINE_FIELDS: [&str; 7] = [
 /// Fields whose absolute value does not affect behaviour.
 const IGNORED_FIELDS: [&str; 3] = ["now", "next_id", "seed"];
 
-/// The reference values for normalizing a replica's timestamps and tickets.
+/// The reference values for normalizing a replica's timestamps and disk write sequence numbers (tickets).
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Scale {
     /// The replica's clock.
     pub(super) now: u64,
     /// The replica's election timeout.
     pub(super) timer_ms: u64,
-    /// The latest durable ticket.
+    /// The sequence number (ticket) of the replica's latest durable write.
     pub(super) durable: u64,
-    /// Whether the model never depends on `heard_at` timestamps, so that they can be omitted.
+    /// Whether the model never depends on when a replica last heard from a peer, so that those timestamps can
+    /// be omitted.
     pub(super) timeless: bool,
 }
 
@@ -84,7 +86,8 @@ fn canonicalize(text: &str, scale: Scale, out: &mut Vec<u8>) {
         out.extend_from_slice(word.as_bytes());
         if word == "Ticket" && bytes.get(at) == Some(&b'(') {
             let (number, end) = number(bytes, at + 1);
-            // Normalize to the number of outstanding syncs, so that all durable tickets are equal.
+            // Normalize a write's sequence number to its distance from the last durable write, so that all
+            // durable writes look alike.
             push(out, number.saturating_sub(scale.durable));
             at = end;
         } else if word == "heard_at" && scale.timeless {
@@ -167,7 +170,8 @@ mod tests {
         }
     }
 
-    /// A timestamp that is not listed multiplies the states to explore, and nothing else would report that.
+    /// A timestamp field that is missing from the lists above multiplies the states to explore, and nothing
+    /// else would report that.
     #[test]
     fn the_lists_match_the_fields_of_the_core() {
         let mut names = Vec::new();

@@ -24,7 +24,8 @@ pub struct Bounds {
     pub proposals: u8,
     /// Power failures.
     pub crashes: u8,
-    /// Power failures that also lose the last synced batch. The replica restarts in doubt (`InitialState::doubt`).
+    /// Power failures that also lose the last synced batch. The replica restarts knowing that it may have
+    /// lost its log tail (`InitialState::doubt`).
     pub losses: u8,
     /// Duplicate deliveries of a message.
     pub duplicates: u8,

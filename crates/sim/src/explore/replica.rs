@@ -1,4 +1,4 @@
-//! One replica with its disk and state machine, and a host that processes every `Ready` immediately.
+//! One replica with its disk and state machine, driven by a loop that processes every `Ready` immediately.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -19,7 +19,7 @@ pub(super) struct Envelope {
     pub(super) machine: Option<Machine>,
 }
 
-/// A replica with its host.
+/// A Raft core with its clock and state machine.
 #[derive(Clone, Debug)]
 pub(super) struct Replica {
     pub(super) group: Group<OwnDisk>,
@@ -108,7 +108,8 @@ pub(super) fn flush(
                     replica.arrived.remove(&snapshot.index).expect("only a received snapshot is installed");
                 replica.machine.clone()
             });
-            // Each batch gets its own disk round.
+            // Use the batch's ticket as the number of its group commit, so that each batch is synced
+            // separately.
             group.log_view().change(|volume| volume.persist(persist.ticket.0, persist, restored));
         }
         for message in ready.messages {

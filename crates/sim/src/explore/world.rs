@@ -38,7 +38,7 @@ pub enum Action {
     Change(usize),
     /// An operator transfers leadership from the first replica to the second.
     Transfer(usize, usize),
-    /// The host compacts its log.
+    /// The replica compacts its log.
     Compact(usize),
     /// The replica loses power and restarts.
     Crash(usize),
@@ -394,7 +394,8 @@ impl World {
             volume.lose_last();
             invariants.lost(id, volume.durable());
         }
-        // A replica that has not finished recovering restarts in doubt again.
+        // A replica that had not finished recovering from a possibly lost log tail restarts in recovery mode
+        // again.
         let doubt = loses || replica.group.in_doubt();
         let restarted = start(model, id, volume, replica.lives + 1, doubt)?;
         self.replicas[place] = Rc::new(restarted);

@@ -315,8 +315,9 @@ impl Model for KvModel {
         }
         match (operation.input.action, operation.output()) {
             (Action::Get, None) => false,
-            // A blind write observes nothing. The revision that an earlier write consumes is irrelevant too, because
-            // every response remains possible with fewer preceding writes.
+            // An unconditional write does not depend on the key's value. The revision that an earlier write
+            // consumes is irrelevant too, because every response remains possible with fewer preceding
+            // writes.
             (Action::Put(_), _) | (Action::Delete, None) => false,
             (_, Some(&KvOutput::Got { seen, .. } | &KvOutput::NotSwapped { seen, .. })) => {
                 explains(input.action, seen)

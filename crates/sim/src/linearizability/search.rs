@@ -57,11 +57,12 @@ enum Mask {
 struct Configuration<S> {
     /// All completed operations invoked before this one are linearized.
     frontier: u32,
-    /// The bits of the linearized unknown operations, followed by those of the completed operations, starting at the
-    /// word that contains `frontier`.
+    /// A bit set of the linearized operations: first those with an unknown outcome, then the completed ones,
+    /// starting at the word that contains `frontier`.
     done: Mask,
     state: S,
-    /// The state before the last operation, if its outcome is unknown. The next operation must depend on it.
+    /// If the last linearized operation has an unknown outcome, the state before it. The next operation must
+    /// depend on that operation's effect, or the branch is pruned.
     before_unknown: Option<S>,
 }
 
@@ -319,7 +320,8 @@ impl<'a, M: Model> Search<'a, M> {
                 self.unmark(frame.chosen, frame.highest_done);
                 state = frame.state;
                 before_unknown = frame.before_unknown;
-                // A read that was valid here can come first in every order, so skip the alternatives.
+                // A read that was valid in this state can be linearized first in every valid order, so there
+                // is no need to try the alternatives.
                 cursor = match frame.chosen {
                     Cursor::Fitting(_) => Cursor::End,
                     chosen => self.after(chosen),
@@ -425,7 +427,8 @@ impl<'a, M: Model> Search<'a, M> {
     ) -> Option<M::State> {
         let operation = self.operations[self.position(candidate)];
         let next = self.model.step(state, &operation.input, operation.output())?;
-        // Prune if the preceding unknown operation is unnecessary, because this one succeeds equally well without it.
+        // Prune this branch if the preceding operation has an unknown outcome and is unnecessary, because the
+        // current operation succeeds equally well without it.
         let useless = before_unknown.is_some_and(|before| {
             let without = self.model.step(before, &operation.input, operation.output());
             without.is_some_and(|without| self.model.covers(&without, &next))
@@ -498,8 +501,8 @@ impl<'a, M: Model> Search<'a, M> {
     }
 }
 
-/// The unknown operations whose effect a completed operation could observe, directly or through other unknown
-/// operations.
+/// Returns the operations with an unknown outcome whose effect a completed operation could observe, directly
+/// or through other such operations.
 fn relevant_unknown<M: Model>(model: &M, operations: &[&Operation<M::Input, M::Output>]) -> Vec<usize> {
     let (mut left, mut observers): (Vec<usize>, Vec<usize>) = (0..operations.len())
         .filter(|&o| operations[o].completion.is_some() || !model.is_observation(&operations[o].input))

@@ -50,17 +50,18 @@ impl fmt::Display for Window {
     }
 }
 
-/// The maximum number of searches in the last phase. A window only has to be readable, not minimal.
+/// The maximum number of searches in the last phase of minimization. A counterexample only has to be
+/// readable, not minimal.
 const TRIES_MAX: usize = 1_000;
 
-/// The step limit per search. A search that reaches it counts as linearizable, which may leave the window larger than
-/// necessary, but still a valid counterexample.
+/// The step limit per search. A search that reaches it counts as linearizable, which may leave the
+/// counterexample larger than necessary, but still valid.
 const STEPS_MAX: u64 = 2_000_000;
 const CONFIGURATIONS_MAX: usize = 100_000;
 
 type OperationOf<M> = Operation<<M as Model>::Input, <M as Model>::Output>;
 
-/// A partly weakened history. Dropped operations become `None`, so indexes stay stable.
+/// A partly minimized history. Dropped operations become `None`, so indexes stay stable.
 type Draft<M> = Vec<Option<OperationOf<M>>>;
 
 /// Minimizes a non-linearizable history of one key to a small part that fails on its own.
@@ -85,7 +86,7 @@ pub fn shrink<M: Model>(
     let end = first(times.len(), |index| fails(&until::<M>(&all, times[index])));
     let draft = until::<M>(&all, times.get(end).copied().unwrap_or(u64::MAX));
 
-    // Weaken the longest possible prefix.
+    // Drop the reads and forget the outcomes in the longest prefix for which the history still fails.
     let forget = |draft: &Draft<M>, positions: &[usize]| {
         let mut draft = draft.clone();
         for &position in positions {
@@ -97,7 +98,7 @@ pub fn shrink<M: Model>(
     let strict = first(draft.len(), |count| !fails(&forget(&draft, &positions[..=count])));
     let mut current = forget(&draft, &positions[..strict]);
 
-    // Weaken the remaining operations in chunks of halving size, as in delta debugging.
+    // Do the same for the remaining operations, in chunks of halving size, as in delta debugging.
     let mut kept = positions[strict..].to_vec();
     let mut size = kept.len();
     let mut tries = 0;
@@ -138,7 +139,8 @@ fn until<M: Model>(operations: &[OperationOf<M>], time: u64) -> Draft<M> {
     operations.iter().map(|operation| (operation.call <= time).then(|| known(operation))).collect()
 }
 
-/// Builds the window from the draft's completed operations, and the unknown ones that they could have observed.
+/// Builds the counterexample from the draft's completed operations, and the operations with an unknown
+/// outcome that they could have observed.
 fn window<M: Model>(model: &M, original: &[OperationOf<M>], draft: &Draft<M>) -> Window {
     let answered: Vec<_> =
         draft.iter().flatten().filter(|operation| operation.completion.is_some()).collect();

@@ -24,7 +24,8 @@ const EVENTS_MAX: u64 = 1_500_000;
 /// The interval at which a store checks its connections; a fraction of the election timeout.
 const LINKS_EVERY_MS: u64 = 300;
 
-/// The maximum number of suspended replicas (`Group::suspend_elections`) that a store resumes per connection check.
+/// The maximum number of replicas with a suspended election timer (`Group::suspend_elections`) that a store
+/// resumes each time it checks its connections.
 const RESUMED_PER_CHECK: usize = 30;
 
 /// The increase per group of `EVENTS_AT_ONCE_MAX` and `EVENTS_MAX`, because each group adds its own load.
@@ -35,7 +36,7 @@ const EVENTS_PER_GROUP: (u64, u64) = (500, 100_000);
 pub(super) enum Event {
     /// A replica's timer fires. Carries the deadline on the store's clock.
     Tick(StoreId, GroupId, u64),
-    /// The host processes a replica's `Ready`.
+    /// The store processes a replica's `Ready`.
     Flush(StoreId, GroupId, u64),
     /// The disk completes a group commit.
     Synced(StoreId, u64),
@@ -49,7 +50,8 @@ pub(super) enum Event {
     SnapshotSent(StoreId, u64, GroupId, StoreId, bool),
     /// The first store detects that the second has died.
     LinkDown(StoreId, StoreId),
-    /// A store checks its connections, if it is still in the given incarnation.
+    /// A store checks its connections. The number is its incarnation; the event is dropped if the store has
+    /// restarted since.
     Links(StoreId, u64),
     /// A store starts or restarts.
     Restart(StoreId),
@@ -122,7 +124,8 @@ impl Cluster {
             let configuration = Configuration::of_voters(places[..voters].iter().copied().map(replica));
             let known = SnapshotMeta { configuration, ..SnapshotMeta::default() };
             for (place, store) in places.iter().enumerate() {
-                // A spare replica starts with an empty configuration.
+                // A spare replica, which is not a member until a membership change adds it, starts with an
+                // empty configuration.
                 let snapshot = if place < voters { known.clone() } else { SnapshotMeta::default() };
                 stores.get_mut(store).expect("the store is in the list").add(group, snapshot, profile.doubts);
             }
@@ -387,9 +390,9 @@ impl Cluster {
         Ok(())
     }
 
-    /// Randomly corrupts the last acknowledged record. No committed entry may be lost as long as fewer than a quorum of
-    /// a group's voters are affected at once. Runs with membership changes only get torn records, because that quorum
-    /// is harder to count there.
+    /// Randomly corrupts the last acknowledged record. No committed entry may be lost as long as fewer than a
+    /// quorum of a group's voters are affected at once. Simulation runs with membership changes skip this
+    /// fault and get only torn writes, because the quorum is harder to count there.
     fn maybe_lose_last_record(&mut self, id: StoreId) {
         if self.profile.membership || !self.rng.chance(300) {
             return;

@@ -1,8 +1,9 @@
 //! A simulated disk. Writes are readable immediately but durable only after a sync, and a crash loses unsynced writes.
 //! A *round* is one group commit, which is stored as one atomic record.
 //!
-//! [`Volume`] is one replica's part of a disk. The simulation shares it between the host and the core ([`Disk`]). The
-//! model checker gives each core its own volume, which is cloned with the core ([`OwnDisk`]).
+//! [`Volume`] is one replica's part of a disk. The simulation shares it between the simulated store and the
+//! core ([`Disk`]). The model checker gives each core its own volume, which is cloned with the core
+//! ([`OwnDisk`]).
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -117,7 +118,7 @@ pub struct Volume {
     durable: Content,
     /// The contents that reads see, including unsynced writes.
     cached: Content,
-    /// The unsynced writes, oldest first, each with its round.
+    /// The unsynced writes, oldest first, each with the number of its group commit.
     pending: VecDeque<(u64, Write)>,
     /// Undo data for the last durable record, if the disk may lose it.
     last: Option<Last>,
@@ -128,7 +129,7 @@ pub struct Volume {
 struct Last {
     /// The durable contents before this record.
     before: Content,
-    /// The record's round, or 0 if there is no record.
+    /// The number of the record's group commit, or 0 if there is no record.
     round: u64,
     writes: Vec<Write>,
 }
@@ -162,18 +163,19 @@ impl Volume {
         self.pending.push_back((round, write));
     }
 
-    /// Writes a batch from the core as part of `round`. `restored` is the state machine's data if the batch installs a
-    /// snapshot.
+    /// Writes a batch from the core as part of the group commit number `round`. `restored` is the state
+    /// machine's data if the batch installs a snapshot.
     pub fn persist(&mut self, round: u64, persist: Persist, restored: Option<Machine>) {
         self.write(round, Write::Persist(persist, restored));
     }
 
-    /// Compacts the log and saves the state machine, as part of `round`.
+    /// Compacts the log and saves the state machine, as part of the group commit number `round`.
     pub fn compact(&mut self, round: u64, snapshot: SnapshotMeta, machine: Machine) {
         self.write(round, Write::Compact(snapshot, machine));
     }
 
-    /// The round and the ticket of the oldest unsynced batch from the core.
+    /// The group commit number and the ticket (the core's write sequence number) of the oldest unsynced
+    /// batch.
     pub fn oldest_pending(&self) -> Option<(u64, Ticket)> {
         self.pending.iter().find_map(|(round, write)| match write {
             Write::Persist(persist, _) => Some((*round, persist.ticket)),
@@ -181,12 +183,12 @@ impl Volume {
         })
     }
 
-    /// The round of the newest unsynced write, or 0 if there is none.
+    /// The group commit number of the newest unsynced write, or 0 if there is none.
     pub fn newest_round(&self) -> u64 {
         self.pending.back().map_or(0, |(round, _)| *round)
     }
 
-    /// Makes all writes up to and including `round` durable. Returns the entries among them.
+    /// Makes all writes up to and including the group commit `round` durable. Returns the entries among them.
     pub fn synced(&mut self, round: u64) -> Vec<Written> {
         let (mut written, mut record) = (Vec::new(), Vec::new());
         while self.pending.front().is_some_and(|(of, _)| *of <= round) {
@@ -211,7 +213,8 @@ impl Volume {
         last.round = round;
     }
 
-    /// The round of the last durable record; 0 if there is none or the volume cannot lose it.
+    /// The group commit number of the last durable record; 0 if there is none, or if this volume does not
+    /// simulate losing it.
     pub fn last_round(&self) -> u64 {
         self.last.as_ref().map_or(0, |last| last.round)
     }
@@ -225,8 +228,8 @@ impl Volume {
         self.cached = self.durable.clone();
     }
 
-    /// Simulates a power failure, in which only the unsynced writes of rounds before `end` survive. Returns the entries
-    /// among them.
+    /// Simulates a power failure. Of the unsynced writes, only those in group commits before number `end`
+    /// survive. Returns the entries among them.
     pub fn crash(&mut self, end: u64) -> Vec<Written> {
         let (mut written, mut record) = (Vec::new(), Vec::new());
         for (round, write) in std::mem::take(&mut self.pending) {
@@ -276,7 +279,7 @@ impl Volume {
         index
     }
 
-    /// Hashes all state that can affect future behaviour. Tickets count only by their order.
+    /// Hashes all state that can affect future behaviour. Write sequence numbers count only by their order.
     fn hash_meaning(&self, hasher: &mut impl Hasher) {
         self.durable.hash(hasher);
         if let Some(last) = &self.last {
@@ -296,7 +299,7 @@ impl Volume {
     }
 }
 
-/// A volume that the host and the core's view of the log share.
+/// One replica's part of a disk, shared between the simulated store and the core's view of the log.
 #[derive(Clone, Debug, Default)]
 pub struct Disk(Rc<RefCell<Volume>>);
 

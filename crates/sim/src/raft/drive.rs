@@ -1,4 +1,4 @@
-//! The simulated host loop: calls into the core and processes each `Ready`.
+//! The simulated store's event loop: calls into the core and processes each `Ready`.
 
 use pontoon_raft_core::{
     AppendEntries, Body, Entries, Entry, Group, GroupId, LogIndex, LogView, Message, Payload, Ready, StoreId,
@@ -11,8 +11,8 @@ use super::machine::Machine;
 use super::store::Replica;
 
 impl Cluster {
-    /// Runs `act` on a replica with the store's local time, then processes the resulting work. Does nothing if the
-    /// store is down, or if `incarnation` is set and the store has restarted since that incarnation.
+    /// Runs `act` on a replica with the store's local time, then processes the resulting work. Does nothing
+    /// if the store is down, or if `incarnation` is set and the store has restarted since.
     pub(super) fn act(
         &mut self,
         id: StoreId,
@@ -69,7 +69,8 @@ impl Cluster {
         let state = self.groups.get_mut(&group).expect("the group exists");
         let Some(core) = &mut host.group else { return Ok(()) };
         let (who, invariants) = (replica(id), &mut state.invariants);
-        // `note_settled` scans all replicas of the store, so call it only when needed.
+        // Check whether this replica has just recovered from a possibly lost log tail. `note_settled` scans
+        // all replicas of the store, so call it only then.
         let settled = store.doubt && !core.in_doubt();
         invariants.stepped(who, core)?;
         host.disk.cached(|disk| invariants.ready(who, core, ready.persist.as_ref(), disk))?;
@@ -104,7 +105,8 @@ impl Cluster {
             }
         }
         for dropped in ready.dropped {
-            // Match the term too, so that a later attempt under the same id is not retried.
+            // Retry only if the dropped entry is from the term of the pending attempt. An entry from an
+            // earlier attempt with the same id says nothing about it.
             if host.waiting.get(&dropped.id) == Some(&dropped.term) {
                 host.waiting.remove(&dropped.id);
                 self.trace.count("commands retried");
@@ -212,7 +214,7 @@ impl Cluster {
         let incarnation = self.incarnation(message.from.store);
         match &message.body {
             Body::AppendEntries(AppendEntries { entries: Entries::Interval { .. }, .. }) => {
-                // Appends wait in the link's queue as index ranges.
+                // An append waits in the send queue as an index range, and its entries are read later.
                 let wait = if !self.network.healed && self.rng.chance(200) { self.rng.below(50) } else { 0 };
                 if wait == 0 {
                     return self.frame(incarnation, group, message);

@@ -31,7 +31,8 @@ pub struct Profile {
     pub duration_ms: u64,
     /// The idle time after which a group quiesces; `None` disables quiescence.
     pub quiesce_after_ms: Option<u64>,
-    /// Whether hosts track their connections, so that a leader can quiesce despite disconnected followers.
+    /// Whether stores tell their replicas which peers are connected, so that a leader can quiesce despite
+    /// disconnected followers.
     pub links: bool,
     /// Whether the heartbeats of all groups are aligned (`Config::align_heartbeats`).
     pub align_heartbeats: bool,
@@ -69,8 +70,8 @@ pub struct Profile {
     pub server_changes: bool,
     /// Whether flow-control credits (`Group::send_credit`) change at random.
     pub credits: bool,
-    /// Whether a torn record makes the store restart in doubt (`InitialState::doubt`), and a crash sometimes loses the
-    /// last acknowledged record.
+    /// Whether to simulate a possibly lost log tail: a torn record makes the store restart in recovery mode
+    /// (`InitialState::doubt`), and a crash sometimes loses the last acknowledged record.
     pub doubts: bool,
     /// Whether leaders are deposed in quick succession, each with entries that few other replicas have (thesis figure
     /// 3.7).

@@ -17,7 +17,8 @@ impl Cluster {
             let group = self.any_group();
             let stores = &self.groups[&group].stores;
             let Some(any) = self.rng.pick(stores) else { continue };
-            // Write to the leader that a random store knows of. It may be deposed, which is a case worth testing.
+            // Write to the leader that a random store knows of. That leader may already be deposed, which is
+            // a case worth testing.
             let core = self.stores[&any].replicas[&group].group.as_ref();
             if let Some(target) = core.and_then(Group::leader) {
                 let batch = self.rng.between(1, 6);

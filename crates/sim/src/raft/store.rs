@@ -11,7 +11,7 @@ use super::machine::Machine;
 use super::profile::Profile;
 use super::rng::Rng;
 
-/// A replica, with the state that its host keeps for it.
+/// A replica, with the state that its store keeps for it.
 #[derive(Debug)]
 pub struct Replica {
     /// The replica's part of the store's disk.
@@ -36,32 +36,34 @@ pub struct Replica {
 /// atomic record: a torn record is discarded entirely.
 #[derive(Debug, Default)]
 pub struct StoreDisk {
-    /// The number of the round that accepts new batches.
+    /// The number of the group commit that accepts new batches.
     open: u64,
-    /// The latest ticket of each group in that round.
+    /// For each group with a batch in that group commit, the ticket (write sequence number) of its latest
+    /// batch.
     gathered: BTreeMap<GroupId, Ticket>,
-    /// The round that is being written, and its batches.
+    /// The group commit that is being written, and its batches.
     writing: Option<(u64, BTreeMap<GroupId, Ticket>)>,
     /// The disk hangs until this time.
     pub hangs_until: u64,
     /// Whether a write has failed. The disk stays failed until the store restarts.
     pub failed: bool,
-    /// The last durable round, or 0 if there is none.
+    /// The number of the last durable group commit, or 0 if there is none.
     durable: u64,
 }
 
 impl StoreDisk {
-    /// The number of the round that a new write joins.
+    /// The number of the group commit that a new write joins.
     pub fn round(&self) -> u64 {
         self.open
     }
 
-    /// Adds a batch to the open round.
+    /// Adds a batch to the next group commit.
     pub fn gather(&mut self, group: GroupId, ticket: Ticket) {
         self.gathered.insert(group, ticket);
     }
 
-    /// Starts writing the open round if it has batches and the disk is idle. Returns whether it started.
+    /// Starts writing the next group commit if it has batches and the disk is idle. Returns whether it
+    /// started.
     pub fn begin(&mut self) -> bool {
         if self.failed || self.writing.is_some() || self.gathered.is_empty() {
             return false;
@@ -71,7 +73,7 @@ impl StoreDisk {
         true
     }
 
-    /// Completes the round that is being written. Returns its number and its batches.
+    /// Completes the group commit that is being written. Returns its number and its batches.
     pub fn end(&mut self) -> Option<(u64, BTreeMap<GroupId, Ticket>)> {
         let written = if self.failed { None } else { self.writing.take() };
         if let Some((round, _)) = &written {
@@ -80,7 +82,8 @@ impl StoreDisk {
         written
     }
 
-    /// Simulates a power failure. Returns the first round that is lost, and whether its record is torn.
+    /// Simulates a power failure. Returns the number of the first group commit that is lost, and whether its
+    /// record is torn.
     fn crash(&mut self, rng: &mut Rng) -> (u64, bool) {
         let writing = self.writing.take();
         let before = writing.as_ref().map_or(self.open, |(round, _)| *round);
@@ -114,8 +117,8 @@ pub struct Store {
     pub disk: StoreDisk,
     /// Whether the last crash left a torn record, whose contents are unknown.
     pub torn: bool,
-    /// Whether replicas start in doubt (`InitialState::doubt`): the last record was torn or lost, and recovery is not
-    /// complete.
+    /// Whether replicas start in recovery mode (`InitialState::doubt`), because the last record was torn or
+    /// lost and they have not all recovered yet.
     pub doubt: bool,
     /// The store's replicas, by group.
     pub replicas: BTreeMap<GroupId, Replica>,
@@ -212,8 +215,8 @@ impl Store {
         }
     }
 
-    /// Simulates a power failure, which loses unsynced writes. Returns the in-flight entries that survived. If `doubts`
-    /// is set, a torn record makes the replicas restart in doubt.
+    /// Simulates a power failure, which loses unsynced writes. Returns the in-flight entries that survived.
+    /// If `doubts` is set, a torn record makes the replicas restart in recovery mode (`InitialState::doubt`).
     pub fn crash(&mut self, rng: &mut Rng, doubts: bool) -> BTreeMap<GroupId, Vec<Written>> {
         self.up = false;
         self.incarnation += 1;
@@ -252,7 +255,8 @@ impl Store {
         self.disk.durable = 0;
     }
 
-    /// Records which replicas have finished recovering. Returns `true` if this completes the whole store's recovery.
+    /// Records which replicas have recovered from a possibly lost log tail. Returns `true` if this completes
+    /// the whole store's recovery.
     pub fn note_settled(&mut self) -> bool {
         let mut settled = self.doubt && self.up;
         for replica in self.replicas.values_mut() {

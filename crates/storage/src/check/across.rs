@@ -7,7 +7,7 @@ use pontoon_raft_core::types::{Configuration, GroupId, LogIndex, SnapshotMeta, T
 use crate::check::walk::{Committed, Facts, Run, Terms};
 use crate::check::{Rule, Violation};
 
-/// Compares the stores' facts about one group and appends the violations to `found`.
+/// Compares what each store recorded about one group, and appends the safety violations to `found`.
 pub(super) fn compare(group: GroupId, facts: &[Facts], found: &mut Vec<Violation>) {
     let mut across = Across { group, facts, found };
     across.leaders();

@@ -1,4 +1,5 @@
-//! Replays one store's history of one group, reports local violations, and collects facts for cross-store checks.
+//! Replays one store's recorded history of one group. Reports the safety violations that are visible on that
+//! store alone, and collects the data for comparing it with other stores.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -28,7 +29,8 @@ pub(super) struct Committed {
 /// The known entry terms of a log.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Terms {
-    /// In index order. The first run includes the snapshot entry that the log starts after, if that is known.
+    /// The runs of entries with equal terms, in index order. The first run includes the snapshot entry that
+    /// the log starts after, if that is known.
     pub(super) runs: Vec<Run>,
     /// The last index, even if its term is unknown. `None` if nothing is known about the log.
     pub(super) last: Option<LogIndex>,
@@ -49,7 +51,8 @@ pub(super) struct Seen {
     pub(super) crc: u32,
 }
 
-/// Facts about one group, collected from one store's history.
+/// The terms led, the commits and the log of one group, as collected from one store's history for comparison
+/// with other stores.
 #[derive(Debug)]
 pub(super) struct Facts {
     pub(super) store: usize,
@@ -67,7 +70,8 @@ pub(super) struct Facts {
     pub(super) snapshots: Vec<SnapshotMeta>,
 }
 
-/// Replays `history`, appends violations to `found`, and returns the collected facts.
+/// Replays `history`, appends safety violations to `found`, and returns the data for comparing this store
+/// with others.
 pub(super) fn walk(store: usize, group: GroupId, history: &[Recorded], found: &mut Vec<Violation>) -> Facts {
     let mut walk = Walk {
         group,
@@ -96,7 +100,8 @@ pub(super) fn walk(store: usize, group: GroupId, history: &[Recorded], found: &m
     facts
 }
 
-/// The state of one replica from creation to destruction. A replica that predates the records starts as unknown.
+/// The state of one replica from creation to destruction. If the replica is older than the oldest record, its
+/// state starts as unknown.
 #[derive(Debug, Default)]
 struct ReplicaState {
     replica: Option<ReplicaId>,
@@ -108,7 +113,8 @@ struct ReplicaState {
 }
 
 impl ReplicaState {
-    /// The term to attribute a commit to. An unknown term counts as the maximum, so that it constrains no leader.
+    /// Returns the term in which a commit is considered to have happened. An unknown term counts as the
+    /// maximum, so that no leader is required to have the entry.
     fn known_in(&self) -> Term {
         self.term.unwrap_or(Term(u64::MAX))
     }
@@ -164,7 +170,7 @@ impl Log {
     fn truncate(&mut self, from: LogIndex) {
         let keep = from.0.saturating_sub(self.first.0);
         self.entries.truncate(usize::try_from(keep).unwrap_or(usize::MAX));
-        // Truncation cannot remove a configuration at or before the snapshot index.
+        // Configurations at or before the snapshot index survive a truncation.
         let base = self.base.map_or(LogIndex::ZERO, |(index, _)| index);
         self.configurations.retain(|(index, _)| *index < from || *index <= base);
     }
@@ -310,7 +316,8 @@ impl Walk<'_> {
     }
 
     fn append(&mut self, life: &mut ReplicaState, first: LogIndex, entries: &[EntryMark]) {
-        // The last arm covers a gap, which recovery rejects, and the first known entries of this log.
+        // The last match arm covers two cases: the first entries seen of this log, and a gap, which recovery
+        // rejects anyway.
         match life.log.last() {
             Some(last) if first == last.next() => {}
             Some(last) if first <= last => life.log.truncate(first),
@@ -328,8 +335,8 @@ impl Walk<'_> {
             let what = format!("the entry is of term {}, and its replica only in term {term}", mark.term);
             let index = first + n as u64;
             self.violated(Rule::TermsNeverDecrease, Some(index), Some(mark.term), what);
-            // Raise the term, so that this is reported once and later commits are not attributed to too early
-            // a term.
+            // Raise the replica's term to the entry's, so that this violation is reported only once and later
+            // commits are not attributed to too early a term.
             life.term = Some(mark.term);
         }
     }
@@ -385,7 +392,7 @@ impl Walk<'_> {
 
     fn know_committed(&mut self, run: Run, known_in: Term) {
         match self.facts.committed.last_mut() {
-            // Already covered: a snapshot's index is usually known to be committed beforehand.
+            // This range is already recorded as committed, which is usual for a snapshot's index.
             Some(c)
                 if c.run.term == run.term
                     && c.run.first <= run.first
@@ -421,8 +428,8 @@ impl Walk<'_> {
         self.begins_after(life, meta);
     }
 
-    /// Applies the cold tier's summary of all earlier events: checks it against the state replayed from the
-    /// journal so far, then replaces that state.
+    /// Applies the group state that a checkpoint stored in sled, which summarizes all earlier events. Checks
+    /// it against the state replayed from the journal so far, then replaces that state.
     fn as_of(&mut self, base: &Base) {
         let mut life = self.life.take().unwrap_or_default();
         if life.replica.is_some_and(|replica| replica != base.replica) {

@@ -1,9 +1,9 @@
-//! Rewrites the cold tier when its file is much larger than its contents. sled reuses free space but never
-//! returns it to the file system.
+//! Rewrites the cold tier (the sled database) when its file is much larger than its contents. sled reuses
+//! free space but never returns it to the file system.
 //!
-//! The contents are copied into a new database (a *generation*), which is then synced. Updating `MARKER`
-//! switches to it atomically. A crash before the switch leaves the new generation unused, and a crash after
-//! it the old one. The next open removes the unused generation.
+//! The contents are copied into a new database (a *generation*), which is then synced. Updating the `MARKER`
+//! file switches to it atomically. A crash before the switch leaves the new generation unused, and a crash
+//! after it the old one. The next open removes the unused generation.
 
 use std::io;
 use std::sync::Arc;
@@ -19,10 +19,11 @@ use crate::stats::Counters;
 /// Maximum ratio of file size to live bytes, on top of `Options::cold_slack_bytes`. About four is normal for
 /// sled, so a limit that low would cause endless rewrites.
 const AMPLIFICATION_MAX: u64 = 8;
-/// Timeout for readers to release the old generation. After it, the removal is left to the next open.
+/// How long to wait for readers to release the old sled database after a rewrite. On timeout, the database is
+/// removed when the store is next opened.
 const READERS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Rewrites the cold tier if its space amplification has passed the bound.
+/// Rewrites the sled database if its space amplification exceeds `AMPLIFICATION_MAX`.
 pub(super) fn if_bloated(shared: &Shared) -> Result<(), Failure> {
     let disk_bytes = shared.cold.current().disk_bytes().map_err(io("reading the cold tier"))?;
     let live_bytes = shared.cold.contents().bytes;
@@ -30,7 +31,7 @@ pub(super) fn if_bloated(shared: &Shared) -> Result<(), Failure> {
     if disk_bytes <= AMPLIFICATION_MAX * live_bytes + shared.options.cold_slack_bytes {
         return Ok(());
     }
-    // Both generations occupy disk space during the copy.
+    // The old and the new database both occupy disk space during the copy.
     let free = shared.disk.free_bytes().unwrap_or(0);
     if free < 2 * live_bytes + shared.options.space_reserve_bytes {
         tracing::warn!(
@@ -44,7 +45,7 @@ pub(super) fn if_bloated(shared: &Shared) -> Result<(), Failure> {
     let generation = shared.cold.generation() + 1;
     tracing::info!(disk_bytes, live_bytes, generation, "rewriting the cold tier");
     match rewrite(shared, generation) {
-        // Out of disk space. This is not fatal, because nothing depends on the new generation yet.
+        // Out of disk space. This is not fatal, because nothing depends on the new database yet.
         Err(Failure::Io(what))
             if shared.disk.free_bytes().unwrap_or(0) < shared.options.space_reserve_bytes =>
         {
@@ -85,7 +86,8 @@ fn rewrite(shared: &Shared, generation: u64) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Copies all keys to `new` and verifies the contents digest, so that corruption is not carried over.
+/// Copies all keys to the `new` database, and verifies them against the stored digest of the contents, so
+/// that corruption is not carried over.
 fn copy(shared: &Shared, new: &dyn Cold) -> Result<Contents, Failure> {
     let old = shared.cold.current();
     let mut limiter = RateLimiter::new();
@@ -118,7 +120,7 @@ fn copy(shared: &Shared, new: &dyn Cold) -> Result<Contents, Failure> {
     Ok(contents)
 }
 
-/// Waits until `old` is the last reference to the replaced generation. Returns `false` on timeout.
+/// Waits until `old` is the last reference to the replaced database. Returns `false` on timeout.
 fn is_last(old: &Arc<dyn Cold>) -> bool {
     let began = Instant::now();
     while Arc::strong_count(old) > 1 {

@@ -1,5 +1,6 @@
-//! Decides when to checkpoint the oldest segment. A checkpoint copies the segment's live entries, so waiting
-//! can be cheaper: many of them may be compacted soon, once a lagging follower has caught up.
+//! Decides when to checkpoint the oldest journal segment. A checkpoint copies the segment's live entries to
+//! sled, so waiting can be cheaper: many of them may be compacted soon, once a lagging follower has caught
+//! up.
 //!
 //! A leader that retains its log for a follower keeps most of each segment live. Such segments stay in the
 //! journal, up to `Options::kept_segments_max`.
@@ -64,7 +65,8 @@ impl Scheduler {
                 let much = options.segment_bytes as usize / 4;
                 let needed = state.needed_bytes(&oldest.batches, much);
                 let is_kept = needed >= much;
-                // Wait for shrinking only after a retained backlog. Otherwise no large compaction is imminent.
+                // Postpone the checkpoint for a shrinking segment only if segments were being retained for a
+                // lagging follower. Otherwise no large log compaction is about to happen.
                 if is_kept || (state.kept_segments > 0 && self.shrinks(oldest.segment.id, needed, much)) {
                     state.kept_segments = state.segments.len() - options.live_segments_max;
                     tracing::debug!(beyond, needed, "segments are kept");
@@ -76,12 +78,12 @@ impl Scheduler {
                     continue;
                 }
             }
-            // The remaining retained segments are processed one by one. Keep counting them as retained, so
-            // that they do not throttle writes.
+            // The segments that were retained for a lagging follower are now checkpointed one by one. Keep
+            // counting the rest as retained, so that they do not trigger write throttling.
             state.kept_segments = state.kept_segments.min(beyond - 1);
             drop(state);
-            // A checkpoint grows the cold tier, and a write error there is fatal, so do not start one on a
-            // full disk.
+            // A checkpoint grows the sled database, and a write error there is fatal, so do not start one on
+            // a full disk.
             if free >= options.space_reserve_bytes / 4 {
                 return Some(oldest);
             }
@@ -92,8 +94,8 @@ impl Scheduler {
         }
     }
 
-    /// Returns whether the segment's `needed` live bytes are shrinking fast enough to postpone its
-    /// checkpoint. `much` is the threshold at which a segment is retained regardless.
+    /// Returns whether the segment's live bytes (`needed`) are shrinking fast enough to postpone its
+    /// checkpoint. With `much` live bytes or more, a segment is retained whether or not it shrinks.
     fn shrinks(&mut self, segment: u32, needed: usize, much: usize) -> bool {
         if needed <= much / 16 {
             return false;

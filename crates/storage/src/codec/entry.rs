@@ -36,7 +36,7 @@ impl Kind {
 pub(crate) struct LenAndKind(u32);
 
 impl LenAndKind {
-    /// Placeholder for an entry that has not been located.
+    /// Placeholder for an entry that recovery has not found yet.
     pub(crate) const MISSING: Self = Self((ENTRY_HEAD as u32) << 2);
 
     pub(crate) fn new(encoded_len: usize, kind: Kind) -> Self {
@@ -58,14 +58,15 @@ impl LenAndKind {
         ENTRY_OVERHEAD_BYTES
             + match self.0 & 3 {
                 1 => data,
-                // One flag byte and four counts of two bytes; the rest is 16 bytes per member.
+                // A configuration has one flag byte and four two-byte counts. `size_bytes` counts only the
+                // rest, 16 bytes per member.
                 2 => data - 9,
                 _ => 0,
             }
     }
 }
 
-/// Term, offset and shape of an encoded entry within the buffer that contains it.
+/// The term, offset, length and kind of an encoded entry within the buffer that contains it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Slot {
     pub(crate) term: Term,
@@ -104,7 +105,8 @@ pub(crate) fn encode_entry(out: &mut Vec<u8>, group: GroupId, entry: &Entry) -> 
             (Kind::ElectionTimer, &small)
         }
     };
-    // Hot path. Build the header on the stack, after the group and index, which are checksummed but not stored.
+    // Hot path: build the entry header on the stack. It is preceded by the group and the index, which are
+    // included in the checksum but not stored.
     let mut head = [0; CRC_PREFIX_BYTES + ENTRY_HEAD - 4];
     let (place, fields) = head.split_first_chunk_mut::<CRC_PREFIX_BYTES>().expect("it is longer");
     put_crc_prefix(place, group, entry.index);
@@ -161,7 +163,7 @@ pub(crate) fn parse_entry(mut bytes: Bytes, index: LogIndex) -> Result<Entry, De
     Ok(Entry { index, term, id, payload })
 }
 
-/// Reads the term and shape of an encoded entry without decoding its payload.
+/// Reads the term, length and kind of an encoded entry without decoding its payload.
 pub(crate) fn entry_slot(bytes: &[u8]) -> Result<Slot, DecodeError> {
     if bytes.len() < ENTRY_HEAD || bytes.len() >= ENTRY_BYTES_MAX {
         return Err(DecodeError("the entry is too short or too long"));

@@ -1,5 +1,5 @@
-//! A digest of the cold tier's contents. It is stored in the tier, updated atomically with each change, and
-//! verified by a full scan when the store is opened.
+//! A digest of all contents of the cold tier (the sled database). It is stored in the database, updated
+//! atomically with each change, and verified by a full scan when the store is opened.
 //!
 //! sled checksums individual records, so it does not notice when an entire record is lost. On a disk that
 //! reorders unsynced writes, it may also overwrite a record whose replacement never reached the disk. With
@@ -47,7 +47,8 @@ impl Contents {
 
     pub(crate) fn remove(&mut self, key: &[u8], value: &[u8]) {
         self.hash = self.hash.wrapping_sub(hash(key, value));
-        // Only added pairs are removed. If a bug breaks that, wrap instead of panicking: the next open reports it.
+        // Only pairs that were added are ever removed. If a bug breaks that rule, wrap instead of panicking:
+        // the digest check reports it when the store is next opened.
         self.keys = self.keys.wrapping_sub(1);
         self.bytes = self.bytes.wrapping_sub((key.len() + value.len()) as u64);
     }
@@ -81,7 +82,8 @@ mod tests {
         b.add(b"other", b"");
         assert_eq!(a, b);
         assert_eq!(Contents::decode(&a.encode()), Ok(a));
-        // The same bytes with another key-value boundary, swapped, or with trailing zeroes.
+        // The hash must differ if the same bytes are split differently into key and value, are swapped, or
+        // get trailing zeroes.
         for (key, value) in
             [(&b"k2"[..], &b""[..]), (b"", b"k2"), (b"k", b"2\0"), (b"k\0", b"2"), (b"2", b"k")]
         {

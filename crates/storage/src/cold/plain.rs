@@ -1,5 +1,6 @@
-//! A cold tier for tests and simulation: an append-only file of batches on a [`Disk`], plus a full copy in
-//! memory. Like sled, it silently drops a torn tail; recovery detects that through `MARKER`.
+//! A replacement for sled in tests and simulations: an append-only file of batches on a [`Disk`], plus a full
+//! copy in memory. Like sled, it silently drops a torn tail. Recovery detects that by comparing its
+//! checkpoint number with the one in the `MARKER` file.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,7 +11,7 @@ use crate::codec::{self, Decoder};
 use crate::cold::{Changes, Cold, Visit};
 use crate::disk::{Disk, DiskFile};
 
-/// File name of generation 0.
+/// The file's name before the first rewrite. Each rewrite creates a new file with a numeric suffix.
 pub(crate) const FILE: &str = "COLD";
 
 #[derive(Debug)]

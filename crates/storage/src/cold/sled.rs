@@ -1,4 +1,5 @@
-//! The sled-backed cold tier. It works around these pitfalls of sled:
+//! The cold tier, which holds data that outlives its journal segment, implemented with sled. This module
+//! works around these pitfalls of sled:
 //!
 //! - `flush` does not fsync on Linux. After each flush, this module syncs the database file through its own
 //!   handle.
@@ -247,8 +248,9 @@ mod tests {
         drop(SledCold::open(&disk, "cold", &cold, 1 << 20).unwrap());
     }
 
-    /// A kill while sled writes its snapshot must not prevent the store from starting again.
-    /// `a_first_start_that_is_killed_again_and_again_ends_well` hits this case only once in dozens of runs.
+    /// A kill while sled writes its internal snapshot must not prevent the store from starting again. The
+    /// end-to-end test that kills a store's first start repeatedly hits this case only once in dozens of
+    /// runs.
     #[test]
     fn an_unfinished_sled_snapshot_is_not_corruption() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
-//! The cold tier of an open store: its current generation and its contents digest. Each rewrite of the tier
-//! creates a new generation, which is a separate database.
+//! The cold tier (the sled database) of an open store, with the digest of its contents. Each rewrite to
+//! reclaim space creates a separate database, called a *generation*.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,11 +11,12 @@ use crate::cold::sled::{self, SledCold};
 use crate::cold::{self, Changes, Cold};
 use crate::disk::{Disk, RealDisk};
 
-/// Directory name of generation 0. Later generations append their number.
+/// Directory name of the first sled database. Each rewrite creates a new database (a generation), whose name
+/// has its number appended.
 const SLED_DIR: &str = "cold";
 
-/// The location of the cold tier's generations. `MARKER` names the current one; any other is either being
-/// written or left over.
+/// The location of the sled databases, one per generation (rewrite). The `MARKER` file names the current one;
+/// any other is either being written or left over.
 #[derive(Clone, Debug)]
 pub(crate) struct ColdLocation {
     disk: Arc<dyn Disk>,
@@ -42,12 +43,12 @@ impl ColdLocation {
         Some(self.disk.directory()?.join(self.file_name(generation)))
     }
 
-    /// Returns a generation's name for use in messages.
+    /// Returns the name of the database with this generation number, for use in messages.
     pub(crate) fn name(&self, generation: u64) -> String {
         self.path(generation).map_or_else(|| self.file_name(generation), |path| path.display().to_string())
     }
 
-    /// Returns whether a generation exists.
+    /// Returns whether the database with this generation number exists.
     pub(crate) fn has(&self, generation: u64) -> io::Result<bool> {
         match self.path(generation) {
             Some(dir) => Ok(dir.join("db").exists()),
@@ -55,7 +56,7 @@ impl ColdLocation {
         }
     }
 
-    /// Lists the generations on disk, including incomplete ones.
+    /// Lists the generation numbers of the databases on disk, including incomplete ones.
     pub(crate) fn generations(&self) -> io::Result<Vec<u64>> {
         let names = match self.disk.directory() {
             Some(dir) => std::fs::read_dir(dir)?
@@ -74,7 +75,8 @@ impl ColdLocation {
         Ok(names.iter().filter_map(number).collect())
     }
 
-    /// Evicts a generation from the page cache; see [`DiskFile::read_from_disk`]. The generation must not be open.
+    /// Evicts the files of the database with this generation number from the page cache; see
+    /// [`DiskFile::read_from_disk`]. The database must not be open.
     ///
     /// [`DiskFile::read_from_disk`]: crate::disk::DiskFile::read_from_disk
     pub(crate) fn read_from_disk(&self, generation: u64) -> io::Result<()> {
@@ -89,7 +91,7 @@ impl ColdLocation {
         }
     }
 
-    /// Opens a generation, or creates an empty one.
+    /// Opens the database with this generation number, or creates an empty one.
     pub(crate) fn open(&self, generation: u64) -> io::Result<Arc<dyn Cold>> {
         match self.path(generation) {
             Some(dir) => {
@@ -100,8 +102,8 @@ impl ColdLocation {
         }
     }
 
-    /// Copies a generation into the directory `to` and opens the copy, because sled modifies any database
-    /// that it opens. On a disk without a real directory, the generation is opened in place and only read.
+    /// Copies a database into the directory `to` and opens the copy, because sled modifies any database that
+    /// it opens. On a simulated disk, which does not use sled, the database is opened in place and only read.
     pub(crate) fn open_copy(&self, generation: u64, to: &Path) -> io::Result<Arc<dyn Cold>> {
         let Some(from) = self.path(generation) else { return self.open(generation) };
         copy_files(&from, &to.join(SLED_DIR))?;
@@ -109,7 +111,7 @@ impl ColdLocation {
         Self::new(disk, self.cache_bytes).open(0)
     }
 
-    /// Removes a generation, which must not be open.
+    /// Removes the database with this generation number, which must not be open.
     pub(crate) fn remove(&self, generation: u64) -> io::Result<()> {
         match self.path(generation) {
             Some(dir) => std::fs::remove_dir_all(dir)?,
@@ -134,7 +136,8 @@ fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The current cold tier. Any thread may read it; only recovery and then the checkpoint thread write to it.
+/// The current sled database. Any thread may read it; only recovery and then the checkpoint thread write to
+/// it.
 #[derive(Debug)]
 pub(crate) struct ColdTier {
     pub(crate) place: ColdLocation,
@@ -147,8 +150,8 @@ impl ColdTier {
         Self { place, current: RwLock::new((generation, cold)), contents: Mutex::new(contents) }
     }
 
-    /// Returns the current generation. Hold it for one operation only: a replaced generation cannot be
-    /// removed until its last reader releases it.
+    /// Returns the current database. Hold it for one operation only: after a rewrite, the old database cannot
+    /// be removed until its last reader releases it.
     pub(crate) fn current(&self) -> Arc<dyn Cold> {
         Arc::clone(&self.current.read().unwrap_or_else(PoisonError::into_inner).1)
     }
@@ -176,7 +179,7 @@ impl ColdTier {
         self.current().sync()
     }
 
-    /// Switches to another generation, whose digest is `contents`, and returns the previous one.
+    /// Switches to a rewritten database, whose digest is `contents`, and returns the previous one.
     pub(crate) fn replace(
         &self,
         generation: u64,
@@ -189,7 +192,7 @@ impl ColdTier {
     }
 }
 
-/// Applies `changes` to a tier whose digest is `contents`, and returns the new digest.
+/// Applies `changes` to a database whose digest is `contents`, and returns the new digest.
 pub(crate) fn apply_to(cold: &dyn Cold, contents: Contents, mut changes: Changes) -> io::Result<Contents> {
     let mut next = contents;
     for (key, value) in changes.iter() {

@@ -80,7 +80,7 @@ type UndoLog = Vec<(usize, Vec<u8>)>;
 /// The writes to a file that are only in the simulated page cache.
 #[derive(Debug, Default)]
 struct InMemory {
-    /// To be written by the next sync.
+    /// Writes that the next sync will make durable.
     dirty: UndoLog,
     /// Writes whose sync failed. They are marked clean but never reached the disk.
     lost: UndoLog,
@@ -184,7 +184,7 @@ impl MemoryDisk {
                         durable.write(*file, offset, bytes);
                     }
                 }
-                // No later sync writes this data.
+                // A failed sync drops the dirty data, as on Linux: no later sync writes it.
                 Op::FailedSync { file } => drop(unsynced.remove(file)),
                 Op::Create { .. } | Op::Rename { .. } | Op::Remove { .. } => unsynced_names.push(op),
                 Op::SyncNames => unsynced_names.drain(..).for_each(|op| durable.rename(op)),
@@ -309,7 +309,8 @@ impl Inner {
         let mut covered = bytes.get(offset..(offset + len).min(bytes.len())).unwrap_or_default().to_vec();
         covered.resize(len, 0);
         let in_memory = self.in_memory.entry(file).or_default();
-        // Lost data that is written again becomes dirty, so the next sync persists it.
+        // Data that a failed sync dropped becomes dirty when it is written again, so the next sync persists
+        // it.
         in_memory.lost.retain(|(at, bytes)| *at < offset || at + bytes.len() > offset + len);
         in_memory.dirty.push((offset, covered));
     }

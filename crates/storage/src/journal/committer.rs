@@ -22,21 +22,21 @@ use crate::journal::segment::{RECORDS_AT, Segment};
 use crate::state::{LiveSegment, Pending, Shared};
 use crate::stats::Counters;
 
-/// Maximum size of the write buffer kept between rounds. Typical rounds are smaller; see
-/// `Options::round_bytes_max`.
+/// Maximum size of the write buffer that is kept between group commits. A typical group commit is smaller;
+/// see `Options::round_bytes_max`.
 const BUFFER_BYTES_MAX: usize = 16 << 20;
 
-/// Maximum backpressure delay per round when the journal is just over its size limit. Clients should see only
-/// slightly higher latency.
+/// Maximum backpressure delay per group commit when the journal is just over its size limit. Clients should
+/// see only slightly higher latency.
 const THROTTLE_DELAY_MAX: Duration = Duration::from_millis(20);
 
-/// Maximum number of times that `THROTTLE_DELAY_MAX` doubles, once per further excess segment. Without doubling,
-/// small rounds would outrun checkpoints on a very slow disk. The longest delay stays well below an election
-/// timeout.
+/// Maximum number of times that `THROTTLE_DELAY_MAX` doubles, once per further segment over the journal's
+/// limit. Without doubling, small writes would outrun checkpoints on a very slow disk. The longest delay
+/// stays well below an election timeout.
 const THROTTLE_DOUBLINGS_MAX: u32 = 4;
 
-/// Minimum time that a durable batch stays cached, space permitting. Up-to-date readers have read it by then.
-/// It is evicted after twice this time.
+/// Minimum time that a durable batch stays in the read cache, space permitting. Readers that keep up have
+/// read it by then. It is evicted after at most twice this time.
 const CACHE_RETENTION: Duration = Duration::from_secs(5);
 
 /// The writer thread. Runs until the store is closed and the callbacks of all submitted batches have been called.
@@ -74,7 +74,8 @@ impl Aging {
     }
 }
 
-/// Waits for batches and moves as many as fit into `round`. Returns `false` once the store is closing and drained.
+/// Waits for write batches and moves as many as fit in one group commit into `round`. Returns `false` once
+/// the store is closing and no batch is left.
 fn take_round(shared: &Shared, round: &mut Vec<Pending>, aging: &mut Aging) -> bool {
     let mut state = shared.lock();
     while state.queue.is_empty() || state.committing {
@@ -105,8 +106,8 @@ fn take_round(shared: &Shared, round: &mut Vec<Pending>, aging: &mut Aging) -> b
     true
 }
 
-/// Makes a round durable or returns the fatal error. The caller must have set `State::committing` when it
-/// took the batches; this function clears the flag.
+/// Makes the batches in `round` durable with one write and one sync, or returns the fatal error. The caller
+/// must have set `State::committing` when it took the batches; this function clears the flag.
 pub(crate) fn commit(committer: &Mutex<Committer>, round: &[Pending]) -> Result<(), StoreFailed> {
     let mut committer = committer.lock().unwrap_or_else(PoisonError::into_inner);
     let outcome = catch_unwind(AssertUnwindSafe(|| committer.commit(round)));
@@ -120,9 +121,9 @@ pub(crate) fn commit(committer: &Mutex<Committer>, round: &[Pending]) -> Result<
     })
 }
 
-/// Backpressure: returns the delay for a round when checkpoints have fallen behind. Without it, sustained
-/// load above the checkpoint rate would grow the journal without bound. At two segments over the limit,
-/// writes are throttled to the checkpoint rate, and each further segment divides that rate by four.
+/// Backpressure: returns how long to delay a group commit when checkpoints have fallen behind. Without it,
+/// sustained load above the checkpoint rate would grow the journal without bound. At two segments over the
+/// limit, writes are throttled to the checkpoint rate, and each further segment divides that rate by four.
 fn throttle_delay(options: &Options, excess_segments: usize, round: &[Pending]) -> Option<Duration> {
     let late = excess_segments.checked_sub(2)?;
     let bytes: usize = round.iter().map(|pending| pending.bytes.len()).sum();
@@ -159,7 +160,7 @@ impl Committer {
             let state = shared.lock();
             (state.failed.clone(), state.excess_segments(&shared.options))
         };
-        // Sleep before starting the round's timer, so that throttling is not mistaken for a slow disk.
+        // Sleep before starting to time the write, so that throttling is not mistaken for a slow disk.
         if let Some(rest) = throttle_delay(&shared.options, too_many, round) {
             thread::sleep(rest);
         }
@@ -248,7 +249,8 @@ impl Committer {
         blocks.push(&[0; HEAD_BYTES + 8][..record::stride(body_len) - body_len]);
     }
 
-    /// Switches to the next segment. A spare is usually ready; otherwise this waits for one.
+    /// Switches to the next journal segment. A preallocated spare is usually ready; otherwise this waits for
+    /// one.
     fn next_segment(&mut self, bytes: u64, first_batch: u64) -> Result<(), StoreFailed> {
         let shared = Arc::clone(&self.shared);
         let mut state = shared.lock();
@@ -261,7 +263,8 @@ impl Committer {
             }
             let waiting = state.spare_wanted == Some(bytes);
             match state.spare_error.take() {
-                // Only the failure of an attempt made for this wait is fatal.
+                // A failure to create a segment is fatal only if the attempt was made for this blocked write.
+                // An earlier background attempt was not allowed to use the space reserve.
                 Some(error) if waiting && error.urgent => {
                     drop(state);
                     let what = error.what;
@@ -315,8 +318,8 @@ mod tests {
         assert_eq!(recent.bytes(), 0);
     }
 
-    /// Simulates instantaneous rounds of 64 KiB and checkpoints that take `seconds_per_segment`. Returns the
-    /// peak number of segments by which the journal exceeds its limit.
+    /// Simulates instantaneous group commits of 64 KiB and checkpoints that take `seconds_per_segment`.
+    /// Returns the peak number of segments by which the journal exceeds its limit.
     fn peak_excess(seconds_per_segment: f64) -> usize {
         let options =
             Options { segment_bytes: 256 << 10, checkpoint_bytes_per_second: 8 << 20, ..Options::default() };
@@ -338,8 +341,8 @@ mod tests {
         most
     }
 
-    /// On an overloaded machine, checkpoints can be slower than small rounds that are delayed by only 20 ms
-    /// each. The journal must stay bounded even then.
+    /// On an overloaded machine, checkpoints can fall behind even if each small write is delayed by 20 ms.
+    /// The journal must stay bounded even then.
     #[test]
     fn the_journal_keeps_to_its_bound_however_slow_checkpoints_are() {
         assert!(peak_excess(0.03) <= 4);

@@ -124,8 +124,8 @@ fn parse_header(bytes: &[u8]) -> Result<Header, codec::DecodeError> {
     Ok(Header::Good { journal: d.u64()?, id: d.u64()?, bytes: d.u64()? })
 }
 
-/// Creates a zero-filled file as segment `id`, calling `rest` after each chunk. The file gets its final name
-/// only once it is complete.
+/// Creates a zero-filled file as segment `id`, calling `rest` after each chunk so that the caller can
+/// throttle the writes. The file gets its final name only once it is complete.
 ///
 /// # Errors
 /// Returns any file system error, most likely a full disk. No incomplete file is left under `name`.
@@ -168,7 +168,7 @@ pub(crate) fn make(
     Ok(Segment::new(id, name.to_owned(), disk.open(name)?, bytes))
 }
 
-/// Recycles the file of a retired segment as segment `id`.
+/// Recycles the file of a segment that is no longer needed as segment `id`.
 ///
 /// # Errors
 /// Returns any file system error.

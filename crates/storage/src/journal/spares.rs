@@ -1,6 +1,6 @@
-//! The spares thread keeps one preallocated segment ready. The writer thus never zero-fills a file, and a
-//! full disk is detected while there is still space to write. The thread also polls free space, because other
-//! processes can fill the disk.
+//! A background thread keeps one preallocated journal segment, a *spare*, ready. The writer thus never
+//! zero-fills a file, and a full disk is detected while there is still space to write. The thread also polls
+//! free space, because other processes can fill the disk.
 
 use std::io;
 use std::mem;
@@ -13,13 +13,14 @@ use crate::state::{Shared, SpareError, State};
 
 /// Number of spare segments to keep ready.
 const SPARES: usize = 1;
-/// Interval for polling free space and for retrying a failed spare. Another process that fills the disk needs
-/// several seconds to use up the reserve.
+/// Interval for polling the free disk space, and for retrying a failed preallocation. It is short enough
+/// because another process needs several seconds to use up the space reserve.
 const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause after each chunk of zero fill. It limits the fill to about 32 MiB/s, several times a busy store's
 /// write rate.
 const FILL_PAUSE: Duration = Duration::from_millis(30);
-/// Maximum number of retired segment files kept for reuse. Others are deleted.
+/// Maximum number of segment files that are kept for reuse after a checkpoint has freed them. Others are
+/// deleted.
 const RETIRED_MAX: usize = 2;
 
 /// Runs until the writer has exited, because the writer may still need a segment during shutdown.
@@ -30,7 +31,8 @@ pub(crate) fn run(shared: &Shared, mut next_file: u64) {
         if let Some(reached) = job.reached
             && let Err(e) = shared.marker.update(&*shared.disk, |m| m.reached = m.reached.max(reached))
         {
-            // On a full or unwritable disk, keep the old marker. Its `reached` is lower but still valid.
+            // If the disk is full or unwritable, keep the old `MARKER` file. The durable batch that it
+            // records is older, but still valid.
             use io::ErrorKind::{PermissionDenied, QuotaExceeded, ReadOnlyFilesystem, StorageFull};
             if !matches!(e.kind(), StorageFull | QuotaExceeded | PermissionDenied | ReadOnlyFilesystem) {
                 shared.fail(&format!("writing MARKER failed: {e}"));
@@ -50,7 +52,8 @@ pub(crate) fn run(shared: &Shared, mut next_file: u64) {
 
 struct Job {
     make: bool,
-    /// A durable batch to record in `MARKER`. Set if the writer has switched segments since the previous job.
+    /// The number of a durable write batch to record in the `MARKER` file. Set if the writer has switched
+    /// segments since the previous job.
     reached: Option<u64>,
     bytes: u64,
     /// The writer is blocked until this segment exists.
@@ -88,7 +91,8 @@ fn wait_for_work(shared: &Shared, newest: &mut u32) -> Option<Job> {
     }
 }
 
-/// Takes a retired segment of the given size that no reader references.
+/// Takes a segment file for recycling: one of the given size that a checkpoint has freed and no reader
+/// references.
 fn take_retired(state: &mut State, bytes: u64) -> Option<Arc<Segment>> {
     let at = state.retired.iter().position(|s| s.bytes == bytes && Arc::strong_count(s) == 1)?;
     Some(state.retired.swap_remove(at))
@@ -97,7 +101,8 @@ fn take_retired(state: &mut State, bytes: u64) -> Option<Arc<Segment>> {
 fn make_one(shared: &Shared, job: &Job, next_file: &mut u64) {
     let (small, retired): (Vec<Arc<Segment>>, _) = {
         let mut state = shared.lock();
-        // Discard a spare that is too small for an oversized round. The new segment reuses its id.
+        // Discard spare segments that are too small for the oversized write that is waiting. The new segment
+        // reuses the id of the first.
         let small = if job.urgent { mem::take(&mut state.spares).into() } else { Vec::new() };
         (small, take_retired(&mut state, job.bytes))
     };
@@ -129,7 +134,7 @@ fn make_one(shared: &Shared, job: &Job, next_file: &mut u64) {
 }
 
 fn make_new(shared: &Shared, job: &Job, id: u32, next_file: &mut u64) -> io::Result<Segment> {
-    // If the writer is blocked, the segment may use the reserve.
+    // If the writer is blocked on this segment, it may use the disk space that is normally kept in reserve.
     let reserve = if job.urgent { 0 } else { shared.options.space_reserve_bytes };
     let free = shared.disk.free_bytes()?;
     if free < job.bytes + reserve {

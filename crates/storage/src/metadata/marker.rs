@@ -10,37 +10,42 @@ use crate::journal::segment;
 
 pub(crate) const FILE: &str = "MARKER";
 const MAGIC: &[u8; 8] = b"PTNMARK\0";
-/// Format version. Version 2 adds the cold tier's generation here and the contents digest in the cold tier.
-/// Version 3 allows leadership items in the journal.
+/// Format version. Version 2 added the sled database's generation number to this file, and a digest of its
+/// contents to the database. Version 3 allows journal items that record which terms a replica led.
 pub(crate) const FORMAT: u32 = 3;
 
 /// The contents of the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Marker {
-    /// The journal's random id. Segments and the cold tier store it too.
+    /// The journal's random id. Each segment and the sled database store it too, so that files of another
+    /// store are detected.
     pub(crate) journal: u64,
-    /// The first segment that is still needed.
+    /// The id of the first journal segment that is still needed.
     pub(crate) start_segment: u32,
-    /// The first batch in `start_segment`.
+    /// The number of the first write batch in `start_segment`.
     pub(crate) start_batch: u64,
-    /// The checkpoint number that the cold tier must have reached.
+    /// The number of the last completed checkpoint. Recovery fails if the sled database has an older one.
     pub(crate) checkpoint: u64,
-    /// A batch that was durable when the marker was written.
+    /// The number of a write batch that was durable when this file was written. Recovery fails if the journal
+    /// ends before it.
     pub(crate) reached: u64,
     /// Whether the store was shut down cleanly, with `reached` as its last batch. If so, a torn tail is
     /// corruption.
     pub(crate) clean: bool,
-    /// Whether recovery has found a torn or corrupt last record, and `settle_doubt` has not been called since.
+    /// Whether acknowledged writes may have been lost: recovery found a torn or corrupt last record, and
+    /// `LogStore::settle_doubt` has not been called since.
     pub(crate) doubt: bool,
-    /// The cold tier's current generation.
+    /// The number of the current sled database. It increases each time the database is rewritten to reclaim
+    /// space.
     pub(crate) cold_generation: u64,
-    /// Whether the cold tier has a contents digest, which format 1 lacks. Derived from the version, not stored.
+    /// Whether the sled database has a digest of its contents, which format 1 lacks. Derived from the format
+    /// version, not stored.
     pub(crate) cold_has_digest: bool,
     /// The format version that was read. Writes always use the newest version.
     pub(crate) format: u32,
 }
 
-/// The reason why `MARKER` could not be read.
+/// The reason why the `MARKER` file could not be read.
 #[derive(Debug)]
 pub(crate) enum Unreadable {
     Io(io::Error),
@@ -116,7 +121,7 @@ impl Marker {
     }
 }
 
-/// The marker of an open store. Several threads update different fields of it.
+/// The `MARKER` file of an open store. Several threads update different fields of it.
 #[derive(Debug)]
 pub(crate) struct MarkerFile(Mutex<Marker>);
 

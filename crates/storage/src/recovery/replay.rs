@@ -1,8 +1,9 @@
-//! Rebuilds the index by loading the cold tier and replaying the journal on top of it.
+//! Rebuilds the index by loading the checkpointed state from the cold tier (sled) and replaying the journal
+//! on top of it.
 //!
-//! The cold tier has each group's state as of some batch, and the journal usually starts before that batch.
-//! Up to it, replay takes only entry locations from the journal. After it, replay checks the same invariants
-//! as `submit`.
+//! sled has each group's state as of some write batch, and the journal usually starts before that batch. Up
+//! to that batch, replay takes only entry locations from the journal. After it, replay checks the same
+//! invariants as `LogStore::submit`.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -19,7 +20,7 @@ use crate::metadata::marker::Marker;
 use crate::recovery::scan::{Replayed, ReplayedItem};
 use crate::state::{Note, TombstoneState};
 
-/// A group's state from the cold tier, used until replay passes `meta.as_of`.
+/// A group's checkpointed state from sled. It is used until the replay passes the batch `meta.as_of`.
 #[derive(Debug)]
 struct Base {
     meta: Meta,
@@ -67,12 +68,13 @@ pub(crate) struct Replay {
     groups: GroupMap<Group>,
     dead: GroupMap<DeadGroup>,
     notes: BTreeMap<String, Note>,
-    /// Every entry that the cold tier holds.
+    /// Every entry that the sled database holds.
     cold_entries: Vec<(GroupId, LogIndex)>,
-    /// Unreadable cold entries, with the reason. They are an error only if a log still needs them.
+    /// Entries in sled that are unreadable, with the reason. They are an error only if a log still needs
+    /// them.
     unreadable: HashMap<(GroupId, LogIndex), &'static str>,
     garbage: Vec<ColdGarbage>,
-    /// The number of the last checkpoint in the cold tier.
+    /// The number of the last checkpoint in the sled database.
     checkpoint: u64,
 }
 
@@ -87,7 +89,7 @@ pub(crate) struct Outcome {
     pub(crate) checkpoint: u64,
 }
 
-/// A cold entry that is being reassembled from its chunks.
+/// A large entry that is being reassembled from the chunks in which sled stores it.
 struct PartialEntry {
     group: GroupId,
     index: LogIndex,
@@ -96,8 +98,8 @@ struct PartialEntry {
 }
 
 impl Replay {
-    /// Loads the entire cold tier, verifying each value and the contents digest. `journal_entries_max` is an
-    /// upper bound on the number of entries in the journal.
+    /// Loads the entire sled database, verifying each value's checksum and the digest of all contents.
+    /// `journal_entries_max` is an upper bound on the number of entries in the journal.
     pub(crate) fn load_cold(
         &mut self,
         cold: &dyn Cold,
@@ -241,7 +243,7 @@ impl Replay {
     pub(crate) fn apply(&mut self, found: Replayed<'_>) -> Result<(), OpenError> {
         let Replayed { batch, batch_at, file, item, .. } = found;
         match item {
-            // Only the offline checker uses these; see `records`.
+            // Records of leadership are used only by the offline checker; see `records`.
             ReplayedItem::Leads(..) => Ok(()),
             ReplayedItem::Note(key, value) => {
                 let note = self.notes.entry(key).or_insert(Note { value: Bytes::new(), dirty: CLEAN });

@@ -21,7 +21,8 @@ const HEADERLESS_WINDOW_BYTES: usize = 1 << 20;
 #[derive(Debug)]
 pub(crate) struct Files {
     by_id: BTreeMap<u32, Arc<Segment>>,
-    /// Files with an unreadable header: either partially prepared spares or corrupt segments.
+    /// Segment files with an unreadable header. Each is either a spare whose preparation was interrupted, or
+    /// corrupt.
     headerless: Vec<Arc<Segment>>,
     unfinished: Vec<String>,
     highest_number: u64,
@@ -375,8 +376,8 @@ struct UnusedSegments {
     retired: Vec<Arc<Segment>>,
 }
 
-/// Classifies the segments without live data. Spares must be empty and have consecutive ids after the active
-/// segment.
+/// Sorts the segments without live data into old ones and preallocated spares. Spares must be empty, and
+/// their ids must directly follow that of the segment being written.
 fn others(
     files: &Files,
     marker: &Marker,

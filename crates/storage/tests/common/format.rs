@@ -27,7 +27,7 @@ pub(crate) fn header(format: u32, cluster: u64, store: u64) -> Vec<u8> {
     sealed(&out)
 }
 
-/// The fields of `MARKER`.
+/// The fields of the `MARKER` file, which records where the journal starts.
 #[derive(Clone, Debug)]
 pub(crate) struct Marker {
     pub(crate) format: u32,
@@ -197,7 +197,7 @@ pub(crate) fn cold_key(tag: u8, numbers: &[u64]) -> Vec<u8> {
     key
 }
 
-/// Encodes a group's cold tier metadata.
+/// Encodes a group's metadata as a checkpoint stores it.
 pub(crate) fn cold_meta(as_of: u64, state: HardState, base: (u64, u64), last: (u64, u64)) -> Vec<u8> {
     let mut out = as_of.to_le_bytes().to_vec();
     replica(&mut out, (1, 1));
@@ -233,10 +233,10 @@ fn hash(key: &[u8], value: &[u8]) -> u64 {
     h
 }
 
-/// Cold tier keys and values, without the contents digest.
+/// The keys and values of the cold tier (the checkpointed state), without the digest of its contents.
 pub(crate) type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// The pairs that every cold tier has.
+/// The key-value pairs that every cold tier has: the journal id and the checkpoint number.
 pub(crate) fn cold_base(journal: u64, checkpoint: u64) -> Pairs {
     vec![(b"j".to_vec(), sealed(&journal.to_le_bytes())), (b"c".to_vec(), sealed(&checkpoint.to_le_bytes()))]
 }
@@ -251,7 +251,7 @@ pub(crate) fn cold_sum(pairs: &Pairs) -> (Vec<u8>, Vec<u8>) {
     (b"s".to_vec(), sealed(&out))
 }
 
-/// Encodes a plain cold tier file with one batch.
+/// Encodes the file that replaces sled on a simulated disk, with one batch of `pairs`.
 pub(crate) fn cold_file(pairs: &Pairs) -> Vec<u8> {
     let mut inside = Vec::new();
     for (key, value) in pairs {
@@ -264,7 +264,7 @@ pub(crate) fn cold_file(pairs: &Pairs) -> Vec<u8> {
     out
 }
 
-/// Encodes a complete plain cold tier file, including the contents digest.
+/// Encodes the file that replaces sled on a simulated disk, with `pairs` and their digest.
 pub(crate) fn cold_tier(mut pairs: Pairs) -> Vec<u8> {
     let sum = cold_sum(&pairs);
     pairs.push(sum);

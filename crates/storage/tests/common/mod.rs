@@ -106,8 +106,8 @@ pub(crate) fn small() -> Options {
     options.space_reserve_bytes = 0;
     options.checkpoint_bytes_per_second = 1 << 30;
     options.cold_cache_bytes = 1 << 20;
-    // The plain cold tier is rewritten often. sled, whose file is at least 8 MiB, is rewritten after every
-    // checkpoint.
+    // A small slack makes rewrites of the cold tier frequent. With real sled, whose file is at least 8 MiB,
+    // one follows every checkpoint.
     options.cold_slack_bytes = 32 << 10;
     options
 }
@@ -286,7 +286,8 @@ impl Model {
     }
 
     fn random_write(&self, random: &mut Random, groups_max: u64) -> GroupWrite {
-        // Group 1 is busy, the others mostly idle: their entries outlive their segments.
+        // Group 1 is busy. The others are mostly idle, so checkpoints have to move their entries out of the
+        // journal.
         let id = if random.between(0, 9) < 7 { 1 } else { random.between(1, groups_max) };
         let Some(g) = self.groups.get(&id) else {
             let number = self.destroyed.get(&id).map_or(1, |r| r.number + 1);

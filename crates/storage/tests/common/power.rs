@@ -46,7 +46,7 @@ struct Layer {
 #[derive(Clone, Debug)]
 pub(crate) struct PowerDisk {
     root: PathBuf,
-    /// `""` or `"cold/"`.
+    /// The subdirectory that this handle refers to: `""` for the data directory, or `"cold/"` for sled's.
     prefix: String,
     real: Arc<RealDisk>,
     layer: Arc<Mutex<Layer>>,

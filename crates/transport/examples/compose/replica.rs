@@ -29,7 +29,8 @@ const GROUP: GroupId = GroupId(1);
 
 /// An event for the loop.
 enum Input {
-    /// The permit charges the messages to the transport's receive budget until it is dropped.
+    /// Received Raft messages. They count against the transport's receive memory budget until the permit is
+    /// dropped.
     Messages(Vec<(GroupId, Message)>, ReceivePermit),
     Persisted(Result<Ticket, StoreFailed>),
     Unreachable(StoreId),
@@ -219,7 +220,8 @@ impl Replica {
     }
 }
 
-/// The two interfaces that the transport needs from its host. Its callbacks must not block, so they only enqueue.
+/// Implements the two traits that the transport needs from the application. The callbacks must not block, so
+/// they only enqueue.
 struct TransportHost {
     inbox: mpsc::UnboundedSender<Input>,
     log: LogStore,

@@ -96,7 +96,7 @@ fn coalescing_preserves_the_message_order() {
     assert_eq!(arrives(&new), messages);
 }
 
-/// The peer receives the same admission reports, whatever features it has.
+/// The peer receives the same flow-control reports, whatever features it supports.
 #[test]
 fn acknowledgements_carry_admission_reports() {
     let messages = [accepted(1), heartbeat(2), accepted(3), accepted(4)];

@@ -1,4 +1,5 @@
-//! The table of inbound lanes, with the peer process and the counters of each.
+//! The table of inbound lanes (connections that peers have opened to this store), with the peer process and
+//! the counters of each.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,7 +13,7 @@ use crate::inbound::receive_budget::PeerShare;
 use crate::log_limit::LogLimit;
 use crate::status::{Direction, Lane, LinkErrorKind, LinkStatus};
 
-/// The counters of one inbound lane.
+/// Traffic counters of one inbound peer connection.
 #[derive(Debug, Default)]
 pub(crate) struct ReceiveCounters {
     pub(crate) messages: AtomicU64,
@@ -22,7 +23,8 @@ pub(crate) struct ReceiveCounters {
     pub(crate) refused_frames: AtomicU64,
     /// Buffered bytes of incomplete fragmented messages.
     pub(crate) partial_bytes: AtomicU64,
-    /// The duration of the peer's disk stall, as last reported; 0 if there is none.
+    /// How long the peer's log has been waiting for a disk sync, as the peer last reported; 0 if its disk is
+    /// not stalled.
     pub(crate) disk_waits_ms: AtomicU64,
     /// The number of groups that the peer leads, as last reported.
     pub(crate) leads: AtomicU64,
@@ -37,16 +39,19 @@ impl ReceiveCounters {
     }
 }
 
-/// One inbound lane from one peer. It outlives its individual streams.
+/// The state of one inbound lane (a peer's control, log or snapshot connection). It is kept when the peer
+/// reconnects.
 #[derive(Debug)]
 pub(crate) struct InboundLane {
     pub(crate) name: String,
     pub(crate) advertise: String,
-    /// The peer process of the current or last stream.
+    /// The random id of the peer process that opened the current or last stream. It changes when the peer
+    /// restarts.
     pub(crate) incarnation: u64,
-    /// The attempt number in that stream's hello.
+    /// The connection attempt number from that stream's handshake, which orders the streams of one peer
+    /// process.
     pub(crate) attempt: u64,
-    /// Whether that process sent a data-directory identity.
+    /// Whether the peer process identified its data directory in the handshake.
     pub(crate) identified: bool,
     /// Cancels the current stream.
     pub(crate) stop: CancellationToken,
@@ -61,14 +66,16 @@ pub(crate) struct InboundLane {
     pub(crate) counters: Arc<ReceiveCounters>,
 }
 
-/// All inbound lanes. Only known peers get entries, so unknown clients cannot grow the table.
+/// The inbound connections of all peers. Only known peers get entries, so unknown clients cannot grow the
+/// table.
 #[derive(Debug, Default)]
 pub(crate) struct Acceptor {
     pub(crate) lanes: Mutex<BTreeMap<(StoreId, Lane), InboundLane>>,
     pub(crate) shares: Mutex<BTreeMap<StoreId, Arc<PeerShare>>>,
     pub(crate) streams: AtomicU64,
     pub(crate) pending_handshakes: AtomicU64,
-    /// For each store, the last incarnation that claimed its id while another process with that id was alive.
+    /// For each store id, the last process that was proven a duplicate: it connected while another process
+    /// with the same store id was alive.
     pub(crate) duplicates: Mutex<BTreeMap<StoreId, u64>>,
     pub(crate) refusals: LogLimit,
     pub(crate) bad_frames: LogLimit,
@@ -79,7 +86,8 @@ impl Acceptor {
         self.lanes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the incarnation of a different live process of `store` that is connected, if any.
+    /// Returns the process id (incarnation) of another live process that is connected as `store`, if there is
+    /// one.
     pub(crate) fn other_process(
         &self,
         (now_ms, election_timer_ms): (u64, u64),
@@ -87,7 +95,7 @@ impl Acceptor {
         store: StoreId,
         incarnation: u64,
     ) -> Option<u64> {
-        // A live store sends a probe after an election timer plus one second of silence.
+        // A live peer sends a keep-alive probe after being idle for the election timeout plus one second.
         let timeout_ms = election_timer_ms + 2000;
         [Lane::Control, Lane::Log].iter().find_map(|lane| {
             let other = lanes.get(&(store, *lane)).filter(|l| l.stream.is_some() && l.identified)?;
@@ -96,7 +104,8 @@ impl Acceptor {
         })
     }
 
-    /// Marks `incarnation` as a duplicate: another process of `store` was alive after its hello.
+    /// Marks the process `incarnation` as a duplicate, because another process with the same store id was
+    /// still alive after its handshake.
     pub(crate) fn mark_duplicate(&self, store: StoreId, incarnation: u64) {
         tracing::warn!(%store, "two processes use the same store id; rejecting the later one permanently");
         self.duplicates.lock().unwrap_or_else(PoisonError::into_inner).insert(store, incarnation);

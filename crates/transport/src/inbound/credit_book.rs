@@ -1,5 +1,6 @@
-//! Grants credits to the peers' log streams, so that their total stays within the receive budget. [`Credits`] computes
-//! the grants; this module delivers them.
+//! Credit-based flow control on the receiving side. Each peer may send only as many bytes of log entries as
+//! it was granted, so that all peers together stay within this store's receive memory budget. [`Credits`]
+//! computes the grants; this module delivers them.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -7,10 +8,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use pontoon_flow::Credits;
 use tokio::sync::watch;
 
-/// Initial credit of a stream, so a new leader can send without waiting for a round trip.
+/// Initial flow-control credit of a stream, so that a new leader can send without waiting a round trip for a
+/// grant.
 const INITIAL_CREDIT_BYTES: u64 = 256 << 10;
 
-/// The credits of all log streams into this store.
+/// The flow-control credit of all inbound streams that carry log entries.
 #[derive(Debug)]
 pub(crate) struct CreditBook {
     inner: Mutex<Inner>,
@@ -19,12 +21,13 @@ pub(crate) struct CreditBook {
 #[derive(Debug)]
 struct Inner {
     credits: Credits,
-    /// The channel on which each stream receives its granted offset.
+    /// Per stream, the channel that publishes the byte offset up to which its sender may send.
     streams: HashMap<u64, watch::Sender<u64>>,
 }
 
 impl CreditBook {
-    /// Reserves a quarter of the budget for traffic without credits: control messages, and peers that lack the feature.
+    /// Creates the table. A quarter of the receive budget is set aside for traffic without flow-control
+    /// credit: control messages, and peers that do not support credits.
     pub(crate) fn new(receive_bytes_max: u64, message_bytes_max: u64) -> Arc<Self> {
         let credits =
             Credits::new(receive_bytes_max - receive_bytes_max / 4, INITIAL_CREDIT_BYTES, message_bytes_max);
@@ -36,7 +39,8 @@ impl CreditBook {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Opens a stream. Returns its account and the receiver of its grants.
+    /// Registers a new stream. Returns its credit account, and a channel with the byte offset up to which the
+    /// peer may send.
     pub(crate) fn open(self: &Arc<Self>) -> (Account, watch::Receiver<u64>) {
         let mut inner = self.lock();
         let (stream, granted) = inner.credits.open();
@@ -62,7 +66,7 @@ impl Inner {
     }
 }
 
-/// The credit account of one stream. Dropping it closes the stream's window.
+/// The flow-control account of one inbound stream. Dropping it returns the stream's unused credit.
 #[derive(Debug)]
 pub(crate) struct Account {
     book: Arc<CreditBook>,
@@ -93,7 +97,8 @@ impl Account {
     }
 }
 
-/// Received bytes that count against a stream's credit. Dropping this marks them as processed.
+/// Received bytes that count against a stream's flow-control credit. Dropping this value marks them as
+/// processed, which frees the credit.
 #[derive(Debug)]
 pub(crate) struct Charge {
     book: Arc<CreditBook>,

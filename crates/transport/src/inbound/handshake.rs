@@ -1,4 +1,5 @@
-//! The acceptor's side of the handshake: validates a hello, and verifies that the process may act as its store.
+//! The accepting side of the handshake: validates the peer's `Hello` message, and verifies that the process
+//! may act as the store that it claims to be.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
@@ -19,21 +20,22 @@ use crate::shared::Shared;
 use crate::status::Lane;
 use crate::wire::cut;
 
-/// Maximum streams that have not sent a hello, over all connections.
+/// Maximum number of inbound streams that have not yet sent their handshake, over all connections.
 const PENDING_HANDSHAKES_MAX: u64 = 256;
 
-/// An inbound stream whose handshake is complete. Dropping it marks its lane as disconnected.
+/// An inbound stream whose handshake is complete. Dropping it marks the connection as down in the status
+/// table.
 pub(crate) struct AcceptedStream {
     shared: Arc<Shared>,
     pub(crate) store: StoreId,
     pub(crate) lane: Lane,
     /// The process's data-directory identity.
     pub(crate) claim: Option<Claim>,
-    /// Whether the host has admitted the process to act as the store.
+    /// Whether the application has allowed the peer process to act as its store (`Inbound::admit`).
     pub(crate) admitted: bool,
     /// The peer's feature bits.
     pub(crate) features: u64,
-    /// The credit account, on a log lane with credits.
+    /// The flow-control account, if this stream carries log entries and the peer supports credits.
     pub(crate) account: Option<Account>,
     stream: u64,
     pub(crate) stop: CancellationToken,
@@ -60,7 +62,7 @@ impl Drop for AcceptedStream {
     }
 }
 
-/// A guard that counts a stream until it has sent its hello.
+/// A guard that counts a stream against `PENDING_HANDSHAKES_MAX` until its handshake arrives.
 pub(crate) struct PendingHandshake(Arc<Shared>);
 
 impl Drop for PendingHandshake {
@@ -69,15 +71,15 @@ impl Drop for PendingHandshake {
     }
 }
 
-/// Reserves a slot for a stream that has not sent its hello. Returns `None` if all slots are taken.
+/// Reserves a slot for a stream that has not yet sent its handshake. Returns `None` if all slots are taken.
 pub(crate) fn reserve_handshake_slot(shared: &Arc<Shared>) -> Option<PendingHandshake> {
     let guard = PendingHandshake(Arc::clone(shared));
     (shared.acceptor.pending_handshakes.fetch_add(1, Ordering::AcqRel) < PENDING_HANDSHAKES_MAX)
         .then_some(guard)
 }
 
-/// Checks that no other process of `store` is connected. Processes without a data-directory identity are exempt, and
-/// simply replace each other.
+/// Checks that no other process with the id `store` is connected. Processes that do not identify their data
+/// directory are exempt, and simply replace each other.
 ///
 /// # Errors
 /// Another process of the store is connected and was recently active, or this process is a proven duplicate.
@@ -109,25 +111,28 @@ pub(crate) fn check_no_duplicate(
     Err(duplicate(store))
 }
 
-/// Returns the current time and the election timer, for
-/// [`Acceptor::other_process`](crate::inbound::acceptor::Acceptor::other_process).
+/// Returns the current time and the election timeout in milliseconds, which
+/// [`Acceptor::other_process`](crate::inbound::acceptor::Acceptor::other_process) needs to decide whether a
+/// process is alive.
 fn clocks(shared: &Shared) -> (u64, u64) {
     (shared.now_ms(), *shared.election_timer.borrow())
 }
 
-/// Registers the stream of an accepted process. Closes the lane's older stream, and all streams of an older process.
+/// Registers the stream of an accepted process. Closes the older stream of the same kind from that peer, and
+/// all streams of an older process of that store.
 fn register_stream(shared: &Arc<Shared>, hello: pb::Hello, lane: Lane) -> Result<AcceptedStream, Refusal> {
     let acceptor = &shared.acceptor;
     let store = StoreId(hello.store);
     let stream = acceptor.streams.fetch_add(1, Ordering::Relaxed);
     let stop = shared.stop.child_token();
     let mut lanes = acceptor.lock();
-    // Check under the lock: removing a peer closes its streams afterwards, under the same lock.
+    // Check that the store is a peer while holding the lock. `remove_peer` closes the peer's streams under
+    // the same lock, so it cannot miss this one.
     let peer = shared.peer(store).ok_or_else(|| unknown(store))?;
     let claim = Claim::from_wire(hello.lineage, hello.incarnation);
     let identified = claim.is_some();
     if identified && acceptor.other_process(clocks(shared), &lanes, store, hello.incarnation).is_some() {
-        // Another process connected while the host was checking this one.
+        // Another process with this store id connected while the application was checking this one.
         return Err(duplicate(store));
     }
     let is_newer = |known: &InboundLane| {
@@ -177,7 +182,7 @@ fn register_stream(shared: &Arc<Shared>, hello: pb::Hello, lane: Lane) -> Result
     let mut shares = acceptor.shares.lock().unwrap_or_else(PoisonError::into_inner);
     let share = Arc::clone(shares.entry(store).or_default());
     drop(shares);
-    // The peer is alive, so outbound lanes to it can skip their back-off.
+    // The peer is evidently up, so this store's outbound connections to it can skip their reconnect back-off.
     peer.control.heard(hello.incarnation);
     shared.inbound.advertised(store, &advertise);
     peer.log.heard(hello.incarnation);
@@ -197,7 +202,7 @@ fn register_stream(shared: &Arc<Shared>, hello: pb::Hello, lane: Lane) -> Result
     })
 }
 
-/// The reason for rejecting a hello, as a code and a text.
+/// The reason for rejecting a handshake, as a code and a text.
 pub(crate) type Refusal = (pb::Refusal, String);
 
 fn unknown(store: StoreId) -> Refusal {
@@ -208,7 +213,8 @@ fn duplicate(store: StoreId) -> Refusal {
     (pb::Refusal::Duplicate, format!("another process of store {store} is connected; try again"))
 }
 
-/// Validates a hello and registers the stream. No message from the process is delivered before this succeeds.
+/// Validates a peer's handshake message and registers the stream. No message from the process is delivered
+/// before this succeeds.
 pub(crate) async fn accept_hello(
     shared: &Arc<Shared>,
     hello: pb::Hello,
@@ -218,7 +224,8 @@ pub(crate) async fn accept_hello(
     let store = StoreId(hello.store);
     let claim = Claim::from_wire(hello.lineage, hello.incarnation);
     if let Err(refusal) = check_no_duplicate(shared, store, claim) {
-        // Reject a stale process permanently, so that it does not retry forever.
+        // If the duplicate process also has a stale data directory, reject it permanently, so that it does
+        // not retry forever.
         return Err(match shared.meet(store, claim).await {
             Err(PeerRejected { final_: true, reason }) => (pb::Refusal::Fenced, reason),
             _ => refusal,

@@ -1,11 +1,11 @@
-//! Reassembles fragmented messages.
+//! Reassembles large messages that a peer has sent in fragments.
 //!
-//! The first fragment declares the total size. The buffer is preallocated only if the sender has credit for that size;
-//! otherwise it grows as data arrives. A message is charged to the receive budget fragment by fragment, and to its
-//! sender's credit in full with the first fragment.
+//! The first fragment declares the total size. The buffer is preallocated only if the sender has flow-control
+//! credit for that size; otherwise it grows as data arrives. The store's receive budget is charged fragment
+//! by fragment, whereas the sender's credit is charged in full with the first fragment.
 //!
-//! A message that is never completed holds its memory until the stream ends. That is bounded per peer: at most eight
-//! messages of the maximum size, within the peer's credit or its share of the budget.
+//! A message that is never completed holds its memory until the stream ends. That is bounded per peer: at
+//! most eight messages of the maximum size, within the peer's credit or its share of the budget.
 
 use std::sync::Arc;
 
@@ -21,10 +21,11 @@ use crate::send_queue::FRAGMENTED_MESSAGES_MAX;
 use crate::wire::fragments::{Reassembled, whole};
 use crate::wire::{self, Endpoints};
 
-/// Maximum amount by which a message's encoding may exceed its credit charge, for headers that are not charged.
+/// Maximum number of bytes by which a message's encoding may exceed the flow-control credit that it declares.
+/// The slack covers headers, which consume no credit.
 const SLACK_BYTES: u64 = 64 << 10;
 
-/// The largest message that [`pass_gate`] accepts.
+/// Maximum message size in [`pass_gate`], the decoding entry point for tests and fuzzing.
 const FUZZ_MESSAGE_BYTES_MAX: u64 = 16 << 20;
 
 /// A partially received message.
@@ -37,13 +38,13 @@ struct Partial {
     received: usize,
     data: Vec<u8>,
     charge: u64,
-    /// Whether the message is being discarded because the budget was full. That happens only to messages sent without
-    /// credit.
+    /// Whether the message is being discarded because the receive memory budget was exhausted. That happens
+    /// only on streams without credit-based flow control.
     dropped: bool,
     permit: ReceivePermit,
 }
 
-/// The accounts to which one stream's bytes are charged.
+/// The memory budget and the flow-control credit against which one stream's received bytes are counted.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ChargeAccounts<'a> {
     pub(crate) budget: &'a Arc<ReceiveBudget>,
@@ -58,7 +59,8 @@ pub(crate) enum Added {
     Part,
     /// The message is complete.
     Reassembled(Box<Reassembled>, ReceivePermit),
-    /// The message is complete, but was discarded because the budget was full.
+    /// The last fragment has arrived, but the message was discarded because the receive memory budget was
+    /// exhausted.
     Dropped,
 }
 
@@ -149,8 +151,8 @@ impl Assembler {
             }
         }
         self.last = piece.message;
-        // With credit, allocate the full size now. Growing a large buffer copies megabytes, which would delay
-        // heartbeats, and untouched pages use no physical memory.
+        // If the sender has flow-control credit for the message, allocate its full size now. Growing a large
+        // buffer copies megabytes, which would delay heartbeats, and untouched pages use no physical memory.
         let data = if permit.has_credit() { Vec::with_capacity(total) } else { Vec::new() };
         self.partial.push(Partial {
             number: piece.message,

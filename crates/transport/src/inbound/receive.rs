@@ -1,6 +1,6 @@
-//! Reads inbound lanes: performs the handshake, validates frames and delivers them to the host. The stream is always
-//! drained. Messages that cannot be accepted are dropped and counted, because leaving them in the socket would block
-//! everything behind them.
+//! Reads inbound peer streams: performs the handshake, validates frames and delivers their messages to the
+//! application. The stream is always drained. Messages that cannot be accepted are dropped and counted,
+//! because leaving them in the socket would block everything behind them.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -29,14 +29,14 @@ use crate::status::Lane;
 use crate::wire::fragments::Reassembled;
 use crate::wire::{self, Endpoints, Frame};
 
-/// Timeout for the hello of a new stream.
+/// Timeout for the handshake message (`Hello`) of a new stream.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum replies queued for a peer that is not reading them.
 const REPLIES_MAX: usize = 16;
 
-/// Bytes read between two acknowledgements. This is frequent enough to show liveness on a slow link, and rare enough to
-/// be cheap.
+/// An acknowledgement is sent after this many bytes were read. This is frequent enough to show liveness on a
+/// slow network, and rare enough to be cheap.
 const ACKNOWLEDGE_BYTES: usize = 64 << 10;
 
 /// Replaces `ACKNOWLEDGE_BYTES` while more data is ready; an eighth of the default in-flight window. A fast stream
@@ -152,7 +152,8 @@ async fn serve(
     let stop = accepted_stream.stop.clone();
     let mut stopped = pin!(stop.cancelled());
     let ended = loop {
-        // A live dialer probes after an election timer plus one second of silence. Allow more than four times that.
+        // A live peer sends a keep-alive probe after being idle for the election timeout plus one second.
+        // Allow more than four times that.
         let idle_limit = Duration::from_millis(*shared.election_timer.borrow()) * 4 + Duration::from_secs(9);
         let next = tokio::select! {
             biased;
@@ -204,9 +205,9 @@ async fn serve(
     accepted_stream.ended = Some(ended);
 }
 
-/// Waits for the next credit grant, and returns its offset.
+/// Waits for the next flow-control grant, and returns the byte offset up to which the peer may send.
 async fn changed(credit: &mut Option<watch::Receiver<u64>>) -> u64 {
-    // The sender of grants lives as long as the account.
+    // `changed` cannot fail here, because the channel's sender lives as long as the stream's credit account.
     if let Some(credit) = credit
         && credit.changed().await.is_ok()
     {
@@ -217,13 +218,13 @@ async fn changed(credit: &mut Option<watch::Receiver<u64>>) -> u64 {
 }
 
 struct Reader {
-    /// Frames read from the stream, including the hello.
+    /// Number of frames read from the stream, including the handshake.
     frames: u64,
     /// Bytes since the last reply.
     unacknowledged: usize,
     /// The number of a ping that still needs a reply.
     pong: Option<u64>,
-    /// A credit grant that has not been sent yet.
+    /// A flow-control grant (a byte offset) that has not been sent to the peer yet.
     credit: Option<u64>,
     bad: u32,
     /// Partially received large messages.
@@ -235,13 +236,13 @@ struct Reader {
 struct ValidatedFrame {
     frame: Frame,
     wholes: Vec<(GroupId, Message, ReceivePermit)>,
-    /// Number of fragmented messages dropped because the budget was full.
+    /// Number of fragmented messages dropped because the receive memory budget was exhausted.
     dropped: u64,
 }
 
 impl ValidatedFrame {
-    /// Returns whether delivery requires the host to admit the process first. A snapshot request counts, because its
-    /// group may be idle and send no Raft message.
+    /// Returns whether the application must accept the sending process (`Inbound::admit`) before this frame
+    /// is delivered. A snapshot request counts too, because its group may be idle and send no Raft message.
     fn needs_admission(&self) -> bool {
         !self.frame.messages.is_empty() || !self.wholes.is_empty() || !self.frame.states_wanted.is_empty()
     }
@@ -266,7 +267,8 @@ impl Reader {
         counters.heard(shared.now_ms());
         counters.frames.fetch_add(1, Ordering::Relaxed);
         counters.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-        // A stream with credits or fragments cannot skip an invalid frame, because its charge and its fragments are
+        // An invalid frame can be skipped only on a stream without flow-control credit or incomplete
+        // fragmented messages. Otherwise the credit that it used and the fragments that it held would be
         // unknown.
         let mut goes_on = accepted_stream.account.is_none() && self.assembler.is_empty();
         let frame = wire::open(encoded, ends).and_then(|frame| {
@@ -323,7 +325,8 @@ impl Reader {
                 Added::Part => {}
                 Added::Reassembled(whole, permit) => match *whole {
                     Reassembled::Append(group, message) => taken.wholes.push((group, message, permit)),
-                    // Drop its permit: it is charged again with the frame's other proposals.
+                    // Drop the proposal's memory reservation, because it is reserved again with the frame's
+                    // other proposals.
                     Reassembled::Proposal(proposal) => taken.frame.proposals.push(proposal),
                 },
                 Added::Dropped => taken.dropped += 1,
@@ -371,7 +374,7 @@ fn deliver(shared: &Arc<Shared>, accepted_stream: &AcceptedStream, taken: Valida
     if let Some(account) = accepted_stream.account.as_ref().filter(|_| wants > 0) {
         account.wants(wants);
     }
-    // Ignore this until the host has admitted the process as that store.
+    // Ignore the peer's reported log position until the application has accepted the process as that store.
     if reached > 0 && accepted_stream.admitted {
         shared.inbound.reached(accepted_stream.store, reached);
     }
@@ -407,13 +410,15 @@ fn deliver(shared: &Arc<Shared>, accepted_stream: &AcceptedStream, taken: Valida
             shared.inbound.receive(accepted_stream.store, messages, permit);
         }
     }
-    // Reassembled messages were charged to the budget as they arrived.
+    // Reassembled messages need no reservation here: they were counted against the receive budget as their
+    // fragments arrived.
     for (group, message, permit) in wholes {
         shared.inbound.receive(accepted_stream.store, vec![(group, message)], permit);
     }
 }
 
-/// Delivers proposals to the host, or rejects them as overloaded if the receive budget is full.
+/// Delivers forwarded proposals to the application, or rejects them as overloaded if the receive memory
+/// budget is exhausted.
 fn take_proposals(shared: &Arc<Shared>, accepted_stream: &AcceptedStream, proposals: Vec<RelayedProposal>) {
     let bytes: u64 = proposals.iter().map(|p| MESSAGE_CHARGE_BYTES + p.data.len() as u64).sum();
     if shared.budget.has_room(&accepted_stream.share, bytes, false) {
@@ -432,13 +437,14 @@ fn take_proposals(shared: &Arc<Shared>, accepted_stream: &AcceptedStream, propos
                 outcome: ProposalOutcome::Overloaded,
             })
         };
-        // If the reply is dropped, the proposer sends a status query. A dropped query is repeated.
+        // Dropping a reply is safe: the proposer then sends a status query, and repeats the query until it is
+        // answered.
         let _ = peer.control.queue.push(proposals.into_iter().filter(|p| !p.asks).map(overloaded));
     }
 }
 
-/// Reserves budget for the messages. If it is insufficient, appends with entries are dropped first, because their
-/// leader retransmits them.
+/// Reserves space in the receive memory budget for the messages. If there is too little, appends with entries
+/// are dropped first, because their leader retransmits them.
 fn admit(
     shared: &Arc<Shared>,
     accepted_stream: &AcceptedStream,
@@ -446,8 +452,8 @@ fn admit(
 ) -> ReceivePermit {
     let budget = &shared.budget;
     let all: u64 = messages.iter().map(|(_, m)| charge_bytes(m)).sum();
-    // Messages within the sender's credit are always accepted. A sender that exceeds it is treated as having no
-    // credits.
+    // Messages within the sender's flow-control credit are always accepted. A sender that exceeds its credit
+    // is treated like one that does not support credits.
     if let Some(charge) = accepted_stream.account.as_ref().and_then(|account| account.received(all)) {
         return budget.take(&accepted_stream.share, all, Some(charge));
     }

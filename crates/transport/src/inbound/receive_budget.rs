@@ -1,4 +1,5 @@
-//! The budget for received but unprocessed bytes. All peers share it, and a single busy peer cannot exhaust it.
+//! The memory budget for messages that were received but not yet processed. All peers share it, and a single
+//! busy peer cannot exhaust it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,16 +9,18 @@ use pontoon_raft_core::types::Entry;
 
 use crate::inbound::credit_book::Charge;
 
-/// Fixed charge per message in addition to its payload, for its queue slots and the entry headers of small commands.
+/// Bytes counted for each message in addition to its payload. They cover its queue slots and the entry
+/// headers of small commands.
 pub(crate) const MESSAGE_CHARGE_BYTES: u64 = 128;
 
-/// Returns the charge of an append with these entries. Both ends of a link use this formula, so it is part of the
-/// protocol (`peer.proto`, `LaneReply.credit`).
+/// Returns the *charge* of an append with these entries: the bytes of flow-control credit and receive budget
+/// that it consumes. Sender and receiver both use this formula, so it is part of the protocol (`peer.proto`,
+/// `LaneReply.credit`).
 pub(crate) fn charge(entries: &[Entry]) -> u64 {
     MESSAGE_CHARGE_BYTES + entries.iter().map(Entry::size_bytes).sum::<u64>()
 }
 
-/// Returns the charge of a message.
+/// Returns the bytes of receive budget that a message consumes.
 pub(crate) fn charge_bytes(message: &Message) -> u64 {
     match &message.body {
         Body::AppendEntries(AppendEntries { entries: Entries::Inline(entries), .. }) => charge(entries),
@@ -25,7 +28,7 @@ pub(crate) fn charge_bytes(message: &Message) -> u64 {
     }
 }
 
-/// The store's receive budget.
+/// The store's memory budget for received but unprocessed messages.
 ///
 /// A peer may hold at most twice the free amount. One peer alone gets two thirds of the budget, and some always remains
 /// for a new peer. This is the dynamic-threshold scheme of shared-memory switches.
@@ -35,7 +38,7 @@ pub(crate) struct ReceiveBudget {
     used: AtomicU64,
 }
 
-/// The bytes that one peer holds.
+/// The bytes of the receive budget that one peer currently holds.
 #[derive(Debug, Default)]
 pub(crate) struct PeerShare {
     used: AtomicU64,
@@ -47,12 +50,12 @@ impl PeerShare {
     }
 }
 
-/// Holds a part of the receive budget until it is dropped.
+/// A reservation in the memory budget for received messages. Dropping it releases the reservation.
 #[derive(Debug, Default)]
 pub struct ReceivePermit {
     held: Option<(Arc<ReceiveBudget>, Arc<PeerShare>)>,
     bytes: u64,
-    /// The sender's credit for these bytes, which is released with them.
+    /// The sender's flow-control credit that these bytes consumed. It is freed together with them.
     charge: Option<Charge>,
 }
 
@@ -80,7 +83,7 @@ impl ReceivePermit {
         }
     }
 
-    /// Attaches the sender's credit charge, to be released with the permit.
+    /// Attaches the flow-control credit that the message consumed, so that dropping the permit frees it too.
     pub(crate) fn charge(&mut self, charge: Charge) {
         self.charge = Some(charge);
     }
@@ -110,8 +113,8 @@ impl ReceiveBudget {
         self.used.load(Ordering::Acquire)
     }
 
-    /// Returns whether `share` may reserve `bytes` more. Control messages set `reserve` and may exceed the budget by
-    /// half, because dropping them causes elections.
+    /// Returns whether the peer that owns `share` may reserve `bytes` more. Control messages (votes and
+    /// heartbeats) set `reserve` and may exceed the budget by half, because dropping them causes elections.
     ///
     /// Two concurrent callers may both succeed. The excess is at most one frame per connection.
     pub(crate) fn has_room(&self, share: &PeerShare, bytes: u64, reserve: bool) -> bool {
@@ -122,7 +125,8 @@ impl ReceiveBudget {
         left == max || bytes <= left && own.saturating_add(bytes) <= left.saturating_mul(2)
     }
 
-    /// Reserves `bytes`, even if that exceeds the budget. `charge` is the sender's credit for them, if any.
+    /// Reserves `bytes`, even if that exceeds the budget. `charge` is the flow-control credit that they
+    /// consumed, if the stream uses credits.
     pub(crate) fn take(
         self: &Arc<Self>,
         share: &Arc<PeerShare>,

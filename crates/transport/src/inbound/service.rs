@@ -31,7 +31,8 @@ pub fn incoming(listener: TcpListener) -> TcpIncoming {
     TcpIncoming::from(listener).with_nodelay(Some(true))
 }
 
-/// Returns a server with HTTP/2 windows sized for lane frames, and with keep-alive to free the streams of dead peers.
+/// Returns a gRPC server whose HTTP/2 windows are large enough for the transport's frames, and whose
+/// keep-alive frees the streams of dead peers.
 #[must_use]
 pub fn server_builder() -> Server {
     Server::builder()
@@ -69,7 +70,8 @@ impl NamedService for PeerService {
     const NAME: &'static str = SERVICE_NAME;
 }
 
-/// Intercepts the `Lane` call, whose frames need validation before decoding. Other calls go to the generated service.
+/// Intercepts the `Lane` RPC (the stream of Raft messages), because its frames must be validated before they
+/// are decoded. Other RPCs go to the generated service.
 impl Service<http::Request<Body>> for PeerService {
     type Response = http::Response<Body>;
     type Error = Infallible;
@@ -94,7 +96,7 @@ impl Service<http::Request<Body>> for PeerService {
     }
 }
 
-/// One `Lane` call, whose frames bypass tonic's decoder.
+/// One call of the `Lane` RPC (the stream of Raft messages). Its frames bypass tonic's decoder.
 struct LaneCall {
     shared: Arc<Shared>,
     frames: Option<Frames>,
@@ -114,7 +116,7 @@ impl StreamingService<pb::LaneFrame> for LaneCall {
     }
 }
 
-/// The calls that the generated service decodes.
+/// Implements the RPCs that the generated service decodes, which is only the snapshot transfer.
 struct Calls {
     shared: Arc<Shared>,
 }

@@ -1,8 +1,9 @@
 //! Opens connections, with a new socket and gRPC channel per attempt. The reconnect state machine decides when.
 //!
-//! Both ends of a link dial: A dials B to send, and B dials A to respond. Each direction has its own connections,
-//! probes, back-off and owner. A shared connection would need a tie-break for simultaneous dials. The cost is a few
-//! more sockets per pair of stores, regardless of the number of groups.
+//! Two stores each dial the other: A dials B to send its messages, and B dials A to send its own. Each
+//! direction has its own connections, probes, back-off and owner. A shared connection would need a tie-break
+//! for simultaneous dials. The cost is a few more sockets per pair of stores, regardless of the number of
+//! groups.
 
 use std::io;
 use std::time::Duration;
@@ -66,7 +67,7 @@ pub(crate) enum DialError {
     /// The peer's cluster has removed this store.
     #[error("the peer reports that this store was removed from the cluster: {reason}")]
     Removed { reason: String },
-    /// The local host did not accept the responding process as the expected store.
+    /// The application did not accept the process that answered as the expected store.
     #[error("the peer was not accepted as store {store}: {reason}")]
     NotAdmitted { store: StoreId, reason: String },
     #[error("reached store {found}, not {expected}")]
@@ -104,7 +105,7 @@ pub(crate) struct Session {
     pub(crate) incarnation: u64,
     /// The peer's feature bits.
     pub(crate) features: u64,
-    /// The initial credit; `None` if unlimited.
+    /// The initial flow-control credit that the peer granted, in bytes; `None` if unlimited.
     pub(crate) credit: Option<u64>,
     /// The peer's data-directory identity.
     pub(crate) claim: Option<Claim>,
@@ -126,7 +127,8 @@ pub(crate) async fn connect(
     Ok((client, kill))
 }
 
-/// Opens a channel. `keep_alive` enables HTTP/2 keep-alive, which lanes do not need because they send their own probes.
+/// Opens a gRPC channel. `keep_alive` enables HTTP/2 keep-alive, which only snapshot connections need: the
+/// others send their own probes.
 async fn open(
     address: &str,
     tls: Option<&ClientTls>,
@@ -163,7 +165,8 @@ async fn open(
     Ok((channel_over(endpoint, socket).await?, kill))
 }
 
-/// Opens a lane and waits for the reply to the hello, which is the first item of `frames`.
+/// Opens a message stream to a peer and completes the handshake. The first item of `frames` is the `Hello`
+/// message.
 pub(crate) async fn open_lane(
     address: String,
     config: &TransportConfig,

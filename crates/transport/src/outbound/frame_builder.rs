@@ -29,7 +29,8 @@ use crate::wire;
 use crate::wire::outgoing::Outgoing;
 use reads::{Interval, Reads};
 
-/// Disk waits longer than this are reported to peers. It is well above a normal sync or a brief hiccup.
+/// A disk stall longer than this is reported to peers. The threshold is well above a normal fsync or a brief
+/// hiccup.
 const DISK_STALL_REPORT_MIN: Duration = Duration::from_millis(100);
 
 /// Approximate encoding overhead of one message.
@@ -40,7 +41,8 @@ const FRAME_MESSAGES_MAX: usize = 4096;
 /// The size limits of a frame.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FrameLimits {
-    /// A frame is complete at this size. It is also each group's byte quantum per round.
+    /// Target size of a frame in bytes. It is also the number of bytes that each group may send per
+    /// round-robin round.
     pub(crate) target: usize,
     /// Maximum size of a frame with several messages. A larger message is fragmented if the peer supports that.
     pub(crate) several: usize,
@@ -58,17 +60,18 @@ pub(crate) struct FrameStream {
     shares: GroupQuanta,
 }
 
-/// The bytes that each group has sent in the current round.
+/// The bytes that each group has sent in the current round of the round-robin scheduler.
 #[derive(Debug, Default)]
 struct GroupQuanta {
     round: u64,
     had: GroupMap<usize>,
-    /// Groups that may send no more in this round, because they started a fragmented message.
+    /// Groups that may send no more in this round-robin round, because they have started a fragmented
+    /// message.
     over: Vec<GroupId>,
 }
 
 impl GroupQuanta {
-    /// Resets the quanta if `round` is a new round.
+    /// Resets the per-group byte counts if the round-robin scheduler has started a new `round`.
     fn in_round(&mut self, round: u64) {
         if self.round != round {
             self.round = round;
@@ -84,7 +87,7 @@ impl GroupQuanta {
         self.had.get(&group).copied().unwrap_or(0)
     }
 
-    /// Charges `bytes` to the group, and returns its total for the round.
+    /// Adds `bytes` to what the group has sent in this round-robin round, and returns the new total.
     fn has(&mut self, group: GroupId, bytes: usize) -> usize {
         let had = self.had.entry(group).or_default();
         *had += bytes;
@@ -109,11 +112,12 @@ impl FrameStream {
         }
     }
 
-    /// Builds a frame from `content` and further queued items. Returns `None` if all items were stale or the first did
-    /// not fit.
+    /// Builds a frame from `content` and further queued messages. Returns `None` if the first message did not
+    /// fit, or if all were appends whose entries have since been truncated or compacted.
     fn build(&mut self, content: Content) -> Option<Outgoing> {
         let Content { ping, wants, batch, fragment_bytes_max, room, features } = content;
-        // A frame reserved for fragments takes no items.
+        // An empty batch means that this frame is reserved for fragments of large messages, so it takes no
+        // other messages.
         let takes_items = !batch.items.is_empty();
         if takes_items {
             self.shares.in_round(batch.round);
@@ -160,7 +164,8 @@ impl FrameStream {
                 }
             }
         };
-        // Add no fragments if an item is waiting for window space, because they would use it.
+        // Add no fragments while an ordinary message is waiting for space in the in-flight window, because
+        // they would use up that space.
         if rest.is_none() || frame.sent.starved.is_some() {
             frame.add_fragments(fragment_bytes_max);
         }
@@ -170,7 +175,8 @@ impl FrameStream {
         self.sent.charge = room.credit - credit;
         let holds_something =
             ping.is_some() || wants.is_some() || messages > 0 || !built.rest.pieces.is_empty();
-        // Read this after taking the items, so that it covers the durable state on which they depend.
+        // Read the log's durable position after taking the messages, so that it covers all the durable state
+        // that they depend on.
         built.rest.reached = self.reads.source().durable();
         let waits = self.reads.source().disk_waits();
         if waits >= DISK_STALL_REPORT_MIN {
@@ -202,8 +208,8 @@ impl Stream for FrameStream {
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
         loop {
-            // Pings and fragments must not wait for a disk read, or the peer would consider the link dead when the disk
-            // stalls.
+            // Pings and fragments must not wait for a disk read, or the peer would consider the connection
+            // dead when the disk stalls.
             let has_read = this.reads.poll(cx).is_ready();
             let Poll::Ready(helping) = this.queue.poll_frame_input(this.epoch, cx, has_read) else {
                 this.shrink_buffers();
@@ -231,7 +237,7 @@ enum Added {
     Yes,
     /// The frame is full. The item, or its remainder, goes in the next one.
     NoRoom(Item),
-    /// The item is deferred to the next round.
+    /// The item's group has used its byte quantum, so the item waits for the next round-robin round.
     Later(Item),
     /// The frame ends here, because the item's entries must be read from disk.
     OnDisk(Item),
@@ -244,10 +250,10 @@ struct Builder<'a> {
     limits: FrameLimits,
     /// Size above which a message is fragmented.
     large: usize,
-    /// The first message may be larger than `limits.several`.
+    /// Whether the frame's first message may exceed the normal frame size limit (`limits.several`).
     allows_oversized: bool,
-    /// The remaining credit. Only appends with entries are checked against it, because a lane with credits carries no
-    /// other charged messages.
+    /// The remaining flow-control credit. Only appends with entries are checked against it, because no other
+    /// message on this connection consumes credit.
     credit: u64,
     /// The peer's feature bits.
     features: u64,
@@ -286,7 +292,8 @@ impl Builder<'_> {
                 self.frame.rest.admitted.push(wire::report_to_wire(report));
                 self.count(MESSAGE_BYTES);
             }
-            // Drop the request if the peer does not support it. The requester retries, possibly with another leader.
+            // Drop the snapshot request if the peer is too old to support it. The requester retries, possibly
+            // with another leader.
             Item::StateWanted(_) if self.features & FEATURE_STATES == 0 => {}
             Item::StateWanted(wanted) => {
                 self.frame.rest.states_wanted.push(wire::state_wanted_to_wire(wanted));
@@ -342,7 +349,8 @@ impl Builder<'_> {
         Added::Yes
     }
 
-    /// Adds a Raft message of a group that has already sent `had` bytes in this round.
+    /// Adds a Raft message to the frame. `had` is the number of bytes that its group has already sent in this
+    /// round-robin round.
     fn add_raft(&mut self, group: GroupId, mut message: Message, mut had: usize) -> Added {
         let mut rest = None;
         if let Body::AppendEntries(append) = &mut message.body {
@@ -401,7 +409,7 @@ impl Builder<'_> {
         }
     }
 
-    /// Starts a fragmented append.
+    /// Starts sending a large append in fragments.
     fn add_large(
         &mut self,
         group: GroupId,
@@ -413,7 +421,8 @@ impl Builder<'_> {
         let bytes = usize::try_from(charge).unwrap_or(usize::MAX);
         let begun = self.begin_large(group, bytes, || Large {
             group,
-            // Any inline entries have already been moved out of the message.
+            // This copy is kept only to report a loss. It is cheap, because the entries have already been
+            // moved out of the message.
             item: Item::Raft(group, message.clone()),
             of: pb::PieceOf::Append,
             charge,
@@ -431,7 +440,7 @@ impl Builder<'_> {
         Added::Later(Item::Raft(group, message))
     }
 
-    /// Adds up to `bytes_max` of fragments.
+    /// Adds up to `bytes_max` bytes of fragments of large messages to the frame.
     fn add_fragments(&mut self, bytes_max: usize) {
         let free = self.limits.several.saturating_sub(self.bytes);
         let free = if self.allows_oversized && self.bytes == 0 { free.max(FRAGMENT_BYTES_MAX) } else { free };
@@ -442,7 +451,8 @@ impl Builder<'_> {
         }
     }
 
-    /// Calls [`SendQueue::begin_large`], and ends the group's round whether or not that succeeds.
+    /// Tries to start a fragmented message ([`SendQueue::begin_large`]). Whether or not that succeeds, the
+    /// group sends nothing more in this round-robin round.
     fn begin_large(&mut self, group: GroupId, bytes: usize, make: impl FnOnce() -> Large) -> bool {
         self.shares.over.push(group);
         self.queue.begin_large(self.epoch, group, bytes, make)
@@ -454,7 +464,8 @@ impl Builder<'_> {
     }
 }
 
-/// Returns the entries of an append that fit in `room`, or `None` if the append is stale.
+/// Reads as many entries of an append as fit in `room` bytes. Returns `None` if they have been truncated or
+/// compacted since the append was queued.
 fn read(
     group: GroupId,
     append: &mut AppendEntries,

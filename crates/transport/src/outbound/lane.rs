@@ -1,4 +1,5 @@
-//! The shared state of one outbound lane. `lane_task.rs` drives it.
+//! The shared state of one outbound lane, which is the control or the log connection to one peer.
+//! `lane_task.rs` drives it.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -12,26 +13,27 @@ use crate::log_limit::LogLimit;
 use crate::send_queue::{QueueLimits, QueueStatus, SendQueue};
 use crate::status::{Direction, Lane, LinkErrorKind, LinkStatus};
 
-/// Pending requests to the lane's task.
+/// Pending requests to the task that manages this connection.
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
     pub(crate) address: Option<String>,
-    /// The incarnation of a peer process that has just sent a hello.
+    /// The id of a peer process that has just connected to this store, which shows that the peer is up.
     pub(crate) heard: Option<u64>,
-    /// A liveness check, because a second process claims to be this peer.
+    /// A request to check that the connected peer process is alive, because a second process claims the same
+    /// store id.
     pub(crate) challenge: Option<Challenge>,
 }
 
 /// A request to check whether the first of two processes with the same store id is alive.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Challenge {
-    /// The incarnation that is connected.
+    /// The id of the process that is connected.
     pub(crate) first: u64,
-    /// The incarnation that appeared later.
+    /// The id of the process that appeared later.
     pub(crate) second: u64,
 }
 
-/// The status that the lane's task last published.
+/// The connection status, as last published by the task that manages the connection.
 #[derive(Debug)]
 pub(crate) struct PublishedStatus {
     pub(crate) address: String,
@@ -48,7 +50,7 @@ pub(crate) struct PublishedStatus {
     pub(crate) last_error: Option<(LinkErrorKind, String)>,
 }
 
-/// The shared part of one outbound lane.
+/// The state of one outbound peer connection that is shared between its task and the senders.
 #[derive(Debug)]
 pub(crate) struct OutboundLane {
     pub(crate) store: StoreId,
@@ -57,7 +59,7 @@ pub(crate) struct OutboundLane {
     pub(crate) notify: Arc<Notify>,
     pub(crate) requests: Mutex<Requests>,
     pub(crate) published: Mutex<PublishedStatus>,
-    /// Round-trip times of the probes.
+    /// Round-trip times of the keep-alive probes.
     pub(crate) round_trips: Histogram,
     pub(crate) log_failed: LogLimit,
     pub(crate) log_down: LogLimit,
@@ -101,13 +103,15 @@ impl OutboundLane {
         self.notify.notify_one();
     }
 
-    /// Notifies the lane that the peer has sent a hello, and is therefore alive.
+    /// Notifies the connection's task that the peer has just connected to this store, so the peer is up and
+    /// can be dialled without back-off.
     pub(crate) fn heard(&self, incarnation: u64) {
         lock(&self.requests).heard = Some(incarnation);
         self.notify.notify_one();
     }
 
-    /// Asks the lane to probe its peer process, after a second process with the same store id has appeared.
+    /// Asks the connection's task to probe its peer process, because a second process with the same store id
+    /// has appeared.
     pub(crate) fn challenge(&self, challenge: Challenge) {
         lock(&self.requests).challenge = Some(challenge);
         self.notify.notify_one();

@@ -1,4 +1,5 @@
-//! The task of one outbound lane: runs the reconnect machine, owns the connection and reports losses.
+//! The task of one outbound lane (peer connection). It runs the reconnect state machine, owns the connection
+//! and reports lost messages.
 
 use std::future::pending;
 use std::panic::AssertUnwindSafe;
@@ -22,15 +23,16 @@ use crate::outbound::lane::{Challenge, OutboundLane, PublishedStatus, Requests, 
 use crate::shared::{FRAME_SLACK_BYTES, Shared};
 use crate::status::{Lane, LinkErrorKind};
 
-/// Attempts without back-off after a working session ends or the peer shows signs of life. Spaced by [`ATTEMPT_INTERVAL_MIN`],
-/// they cover a typical process restart.
+/// Number of connection attempts without back-off after a stable connection ends or the peer is seen to be
+/// up. Spaced by [`ATTEMPT_INTERVAL_MIN`], they cover a typical process restart.
 const ATTEMPTS_WITHOUT_BACKOFF: u64 = 10;
 
-/// Minimum time between the starts of two attempts. A refusing port would otherwise use up all free tries within a
-/// millisecond.
+/// Minimum time between the starts of two connection attempts. Otherwise a port that refuses connections
+/// would use up all attempts without back-off within a millisecond.
 const ATTEMPT_INTERVAL_MIN: Duration = Duration::from_millis(150);
 
-/// Minimum duration of a session that counts as working. A shorter one earns no new free tries.
+/// Minimum duration of a connection that counts as stable. After a shorter one, the attempts without back-off
+/// are not replenished.
 const STABLE_SESSION_MIN: Duration = Duration::from_secs(1);
 
 /// A timer that fires this late indicates that the process was suspended. Pending replies must then be read before a
@@ -39,10 +41,11 @@ const TIMER_DELAY_MAX: Duration = Duration::from_millis(200);
 
 type Attempt = Pin<Box<dyn Future<Output = Result<Session, DialError>> + Send>>;
 
-/// Delay before a lane restarts after a panic.
+/// Delay before the task restarts after a panic.
 const PANIC_RESTART_DELAY: Duration = Duration::from_secs(1);
 
-/// Runs the lane until `stop`. A panic restarts the lane, because nothing else would ever dial that peer again.
+/// Maintains the connection until `stop`. The task restarts after a panic, because nothing else would ever
+/// dial that peer again.
 pub(crate) async fn run(shared: Arc<Shared>, lane: Arc<OutboundLane>, stop: CancellationToken) {
     loop {
         let once = run_once(Arc::clone(&shared), Arc::clone(&lane), &stop);
@@ -88,7 +91,7 @@ struct Driver {
     shared: Arc<Shared>,
     lane: Arc<OutboundLane>,
     machine: Reconnect,
-    /// The origin of the reconnect machine's clock.
+    /// Time zero of the millisecond clock that the reconnect state machine uses.
     origin: Instant,
     /// The election timer in milliseconds.
     timer: watch::Receiver<u64>,
@@ -99,10 +102,12 @@ struct Driver {
     pings: u64,
     /// The number and send time of the last unanswered probe.
     probed: Option<(u64, Instant)>,
-    /// A ping number and a second process's incarnation. A reply to that ping proves that the session's process was
-    /// alive after the second one appeared.
+    /// Set while checking for two processes with the same store id: the number of a ping, and the id of the
+    /// newer process. A reply to that ping proves that the connected process was still alive after the newer
+    /// one appeared.
     challenged: Option<(u64, u64)>,
-    /// Whether the link has gone down and the host has not yet been told that the peer process is dead.
+    /// Whether the connection has broken and the application has not yet been notified that the peer process
+    /// is dead. A refused dial then triggers that notification.
     reports_refusal: bool,
 }
 
@@ -174,7 +179,8 @@ impl Driver {
                     if wake.is_some_and(|at| at.elapsed() > TIMER_DELAY_MAX) && self.session.is_some() {
                         tokio::time::sleep(Duration::from_millis(20)).await;
                     } else {
-                        // Replies were polled before the clock, and there were none.
+                        // `select!` polled the replies before the timer and found none, so a probe may now
+                        // time out.
                         self.machine.receive_attempted(self.now());
                     }
                 }
@@ -248,7 +254,7 @@ impl Driver {
             Ok(session) => {
                 self.machine.connected(now);
                 if self.lane.lane == Lane::Control {
-                    // Report the features before any message is exchanged with that process.
+                    // Report the peer's feature bits before any message is exchanged with it.
                     self.shared.inbound.features(self.lane.store, session.features);
                 }
                 // Open the queue before `link_up`, so that the callback can send.
@@ -265,7 +271,8 @@ impl Driver {
             }
             Err(error) => {
                 self.machine.connect_failed(now);
-                // Fence before publishing the status: an observer of the failed attempt must find the links shut down.
+                // If the peer rejected this store permanently, shut down all connections before publishing
+                // the status. Code that sees the failed attempt must find them already shut down.
                 match &error {
                     DialError::Fenced { reason } => self.shared.fence(self.lane.store, reason.clone(), false),
                     DialError::Removed { reason } => self.shared.fence(self.lane.store, reason.clone(), true),
@@ -305,8 +312,8 @@ impl Driver {
         }
     }
 
-    /// Drops the attempt or session at the reconnect machine's request: after a connect timeout, a probe timeout or a
-    /// forced reconnection.
+    /// Drops the connection or the connection attempt when the reconnect state machine requests it: after a
+    /// connect timeout, a probe timeout or a forced reconnection.
     fn drop_connection(&mut self, now: u64) {
         let state = self.machine.state();
         if self.attempt.take().is_some() {
@@ -344,8 +351,8 @@ impl Driver {
             published.disconnections += 1;
             published.last_error = Some((kind, why));
         });
-        // Report after publishing the status. A host that reacts by waiting for the link must not see the old session
-        // as connected.
+        // Report lost messages only after publishing the status. An application that reacts by waiting for
+        // the connection must not see the old one as still up.
         self.report();
         if self.lane.lane == Lane::Control {
             self.reports_refusal = true;
@@ -388,7 +395,7 @@ impl Driver {
         }
     }
 
-    /// Reports lost messages to the host.
+    /// Reports lost messages to the application.
     fn report(&self) {
         let events = self.lane.queue.events();
         if !events.not_sent.is_empty() {

@@ -1,7 +1,8 @@
 //! A socket that another task can force-close.
 //!
-//! HTTP/2 cannot gracefully close a connection whose peer has stopped reading, because writing the final frame would
-//! block forever. Dropping a link therefore kills its socket, which frees all its buffers.
+//! HTTP/2 cannot gracefully close a connection whose peer has stopped reading, because writing the final
+//! frame would block forever. Dropping a peer connection therefore kills its socket, which frees all its
+//! buffers.
 
 use std::io;
 use std::pin::Pin;

@@ -1,15 +1,17 @@
-//! The sender's view of one stream's credit.
+//! Credit-based flow control on the sending side: tracks how many bytes the peer still allows on one stream.
 
-/// The credit of one stream. Offsets are sums of message charges ([`charge`](crate::inbound::receive_budget::charge)).
+/// The flow-control credit of one stream. An offset is the running total of the sizes of all messages sent,
+/// as computed by [`charge`](crate::inbound::receive_budget::charge).
 #[derive(Debug, Default)]
 pub(super) struct Credit {
     /// The offset up to which the peer allows sending; `None` if unlimited.
     granted: Option<u64>,
-    /// The total charge sent on this stream.
+    /// The credit consumed so far on this stream, in bytes.
     charged: u64,
-    /// The end offset of the next message, if it exceeds the grant. Sending pauses until it is granted.
+    /// The offset at which the next message would end, if that is beyond `granted`. Sending pauses until the
+    /// peer grants it.
     starved: Option<u64>,
-    /// The offset to request from the peer in the next frame.
+    /// The byte offset up to which the next frame will request credit from the peer.
     wants: Option<u64>,
 }
 
@@ -38,7 +40,7 @@ impl Credit {
         self.wants.take()
     }
 
-    /// Records a grant up to `offset`. Grants never decrease.
+    /// Records that the peer allows sending up to the byte `offset`. The allowed offset never decreases.
     pub(super) fn granted(&mut self, offset: u64) {
         let Some(granted) = &mut self.granted else { return };
         *granted = offset.max(*granted);
@@ -46,8 +48,8 @@ impl Credit {
         self.starved.take_if(|starved| *starved <= granted);
     }
 
-    /// Records a frame with a total `charge`. If the next message, of charge `starved`, lacked credit, requests enough
-    /// for it plus `beyond`.
+    /// Records a sent frame that consumed `charge` bytes of credit. `starved` is the size of the next message
+    /// if the credit did not cover it; credit is then requested for that message plus `beyond` bytes.
     pub(super) fn sent(&mut self, charge: u64, starved: Option<u64>, beyond: u64) {
         self.charged += charge;
         let Some(needed) = starved.map(|charge| self.charged.saturating_add(charge)) else { return };

@@ -7,15 +7,16 @@ use std::time::{Duration, Instant};
 /// Consecutive frames share one record up to this size, so many small frames cost no more memory than a few large ones.
 const RUN_BYTES: usize = 16 << 10;
 
-/// Minimum adaptive limit. It matches the interval at which the peer acknowledges by itself. It is small because on a
-/// link of a few hundred KiB/s, a forwarded command waits behind this much data.
+/// Lower bound of the adaptive limit on unacknowledged bytes. It equals the number of bytes after which the
+/// peer sends an acknowledgement unprompted. It is small because on a network of a few hundred KiB/s, a
+/// forwarded command waits behind this much data.
 const LIMIT_MIN: usize = 64 << 10;
 
 /// An acknowledgement is late if it exceeds twice the minimum round-trip time by this much. That indicates queueing on
 /// the path.
 const QUEUEING_DELAY_MAX: Duration = Duration::from_millis(50);
 
-/// A run of frames.
+/// Consecutive unacknowledged frames that are tracked as one record.
 #[derive(Clone, Copy, Debug)]
 struct Run {
     /// The number of its last frame.
@@ -37,7 +38,8 @@ pub(super) struct InFlight {
     limit: usize,
     /// The minimum observed round-trip time.
     rtt_min: Duration,
-    /// Time of the last decrease. Frames written before it cannot cause another one.
+    /// The time at which the limit was last decreased. Frames written before then cannot cause another
+    /// decrease.
     decreased_at: Option<Instant>,
 }
 
@@ -67,8 +69,8 @@ impl InFlight {
         }
     }
 
-    /// Records that the peer has read `frames` frames. A peer that overstates this only gets more data than it can
-    /// read, on its own link.
+    /// Records that the peer has read `frames` frames. A peer that overstates the number harms only itself:
+    /// it gets more data than it can read.
     pub(super) fn acknowledged(&mut self, frames: u64, now: Instant) {
         let (before, mut newest) = (self.bytes, None);
         while let Some(run) = self.runs.front()
@@ -91,7 +93,8 @@ impl InFlight {
     fn adapt(&mut self, before: usize, after: Duration, written_at: Instant, now: Instant) {
         self.rtt_min = self.rtt_min.min(after);
         if after <= self.rtt_min.saturating_mul(2) + QUEUEING_DELAY_MAX / 2 {
-            // This doubles the limit every round trip.
+            // Grow by the bytes just acknowledged, which doubles the limit every round trip, like TCP slow
+            // start.
             self.limit = self.limit.saturating_add(before - self.bytes);
         } else if after > self.rtt_min.saturating_mul(2) + QUEUEING_DELAY_MAX
             && self.decreased_at.is_none_or(|decreased_at| written_at > decreased_at)

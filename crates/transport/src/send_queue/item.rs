@@ -7,7 +7,7 @@ use pontoon_raft_core::types::{EntryId, GroupId, Term};
 use crate::api::{ProposalReply, RelayedProposal, Report, StateWanted};
 use crate::heartbeats::{BEATS_MAX, Beat};
 
-/// Fixed charge per message in addition to its payload, approximating its memory overhead.
+/// Bytes counted for each queued message in addition to its payload, approximating its memory overhead.
 const ITEM_CHARGE_BYTES: usize = 160;
 
 /// A queued message.
@@ -23,7 +23,8 @@ pub(crate) enum Item {
 }
 
 impl Item {
-    /// Appends `beat` to `items`, coalescing it with a preceding run of beats.
+    /// Appends a heartbeat or acknowledgement to `items`, coalescing it with those in the last item if
+    /// possible.
     pub(crate) fn gather(items: &mut Vec<Self>, beat: Beat) {
         match items.last_mut() {
             Some(Self::Beats(beats)) if beats.len() < BEATS_MAX => beats.push(beat),
@@ -50,8 +51,9 @@ impl Item {
             }
     }
 
-    /// Returns the group within which this item must stay in order. Beats, replies and reports have no single group;
-    /// they use the control lane, which never reorders.
+    /// Returns the group within which this item must stay in order. Returns `None` for coalesced heartbeats,
+    /// proposal replies and flow-control reports. Those use the control connection, whose messages are never
+    /// reordered.
     pub(crate) fn group(&self) -> Option<GroupId> {
         match self {
             Self::Raft(group, _) => Some(*group),
@@ -61,11 +63,11 @@ impl Item {
     }
 }
 
-/// Losses that the lane task must report to the host.
+/// Lost messages that have yet to be reported to the application.
 #[derive(Debug, Default)]
 pub(crate) struct Events {
     pub(crate) unreachable: Vec<GroupId>,
-    /// Unsent proposals, each with its attempt number.
+    /// Forwarded proposals that were never sent, as (group, command id, term, attempt number).
     pub(crate) not_sent: Vec<(GroupId, EntryId, Term, u64)>,
 }
 
@@ -73,7 +75,7 @@ pub(crate) struct Events {
 #[derive(Debug, Default)]
 pub(crate) struct Batch {
     pub(crate) items: Vec<Item>,
-    /// The scheduling round. Each group's byte quantum is reset when it changes.
+    /// The number of the round-robin round. When it changes, each group may send its byte quantum again.
     pub(crate) round: u64,
 }
 
@@ -86,7 +88,7 @@ pub(crate) enum FrameInput {
     Items(Content),
 }
 
-/// See [`FrameInput::Items`].
+/// The ping, the messages and the size limits with which a frame starts.
 #[derive(Debug)]
 pub(crate) struct Content {
     pub(crate) ping: Option<u64>,
@@ -104,9 +106,11 @@ pub(crate) struct Content {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SendCapacity {
     pub(crate) bytes: usize,
-    /// Nothing is in flight, so one message of any size may be sent. An oversized message could otherwise never go.
+    /// Set if nothing is in flight. One message of any size may then be sent, because a message larger than
+    /// the window could otherwise never be sent.
     pub(crate) allows_oversized: bool,
-    /// The remaining credit, in units of [`charge`](crate::inbound::receive_budget::charge).
+    /// The remaining flow-control credit, in bytes as computed by
+    /// [`charge`](crate::inbound::receive_budget::charge).
     pub(crate) credit: u64,
 }
 
@@ -125,13 +129,14 @@ pub(crate) struct Sent {
     pub(crate) cancelled: u64,
     pub(crate) lost: Vec<GroupId>,
     pub(crate) appends: Vec<GroupId>,
-    /// The total credit charge of the frame's messages.
+    /// The flow-control credit that the frame's messages consume, in bytes.
     pub(crate) charge: u64,
-    /// The charge of the message for which the credit was insufficient, if any.
+    /// The credit that the next message needs, if the remaining credit did not cover it.
     pub(crate) starved: Option<u64>,
-    /// Whether the next message is waiting for a disk read, not for window space.
+    /// Whether the next message is waiting for a disk read, and not for space in the in-flight window.
     pub(crate) reads: bool,
-    /// Items deferred to the next round, because their groups have used their quantum.
+    /// Items deferred to the next round-robin round, because their groups have sent their byte quantum for
+    /// this one.
     pub(crate) later: Vec<Item>,
 }
 
@@ -168,13 +173,13 @@ pub(crate) struct Counters {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct QueueStatus {
     pub(crate) messages: usize,
-    /// The total charge of the queued messages.
+    /// The total size of the queued messages, including a fixed overhead for each.
     pub(crate) bytes: usize,
     /// Bytes written to the stream and not yet acknowledged.
     pub(crate) in_flight_bytes: usize,
     /// Unsent bytes of the fragmented messages in progress.
     pub(crate) large_bytes: usize,
-    /// The remaining credit.
+    /// The remaining flow-control credit in bytes; `None` if the peer does not use credits.
     pub(crate) credit_bytes: Option<u64>,
     /// The reason why the first queued message is blocked.
     pub(crate) waits_for: Option<crate::status::WaitsFor>,

@@ -18,11 +18,12 @@ use crate::wire::fragments;
 /// Maximum number of fragmented messages in progress. This is part of the protocol (`peer.proto`, `Piece.message`).
 pub(crate) const FRAGMENTED_MESSAGES_MAX: usize = 8;
 
-/// Maximum fragment size. It also limits the fragment bytes per frame while other items wait. That is a quarter of
-/// their frame size, so both make progress.
+/// Maximum size of a fragment. While ordinary messages are waiting, a frame also holds at most this many
+/// bytes of fragments. That is a quarter of a normal frame, so both kinds make progress.
 pub(crate) const FRAGMENT_BYTES_MAX: usize = 64 << 10;
 
-/// Maximum number of commands among the messages in progress. The other slots are for appends.
+/// Maximum number of forwarded commands among the fragmented messages in progress. The remaining slots are
+/// for appends.
 const COMMANDS_MAX: usize = FRAGMENTED_MESSAGES_MAX / 2;
 
 /// Returns whether a forwarded command is large enough to be fragmented.
@@ -34,10 +35,10 @@ pub(super) fn is_large(command: &RelayedProposal) -> bool {
 #[derive(Debug)]
 pub(crate) struct Large {
     pub(crate) group: GroupId,
-    /// The message without its data, for the loss report.
+    /// The message without its payload, kept to report the loss if the stream breaks.
     pub(crate) item: Item,
     pub(crate) of: pb::PieceOf,
-    /// The message's credit charge (`LaneReply.credit`).
+    /// The flow-control credit that the message consumes, in bytes.
     pub(crate) charge: u64,
     /// The unsent part of its encoding.
     pub(crate) rest: VecDeque<Bytes>,
@@ -46,7 +47,8 @@ pub(crate) struct Large {
 #[derive(Debug)]
 struct InProgress {
     large: Large,
-    /// Whether it is a forwarded command, which does not pause its group.
+    /// Whether this is a forwarded command. Unlike a large append, it does not hold back its group's other
+    /// messages.
     is_command: bool,
     number: u64,
     total: usize,
@@ -60,7 +62,7 @@ pub(super) struct Next {
     pub(super) group: GroupId,
     /// Whether this is the message's last fragment.
     pub(super) ends: bool,
-    /// The groups that can resume sending.
+    /// The groups whose messages were held back for a fragmented message and may now be sent again.
     pub(super) resume: Vec<GroupId>,
 }
 
@@ -69,9 +71,10 @@ pub(super) struct Next {
 pub(super) struct FragmentedSends {
     under_way: VecDeque<InProgress>,
     started: u64,
-    /// Groups with a large append that is waiting for a free slot.
+    /// Groups whose large append must wait, because the maximum number of fragmented messages is in progress.
     waiting: VecDeque<GroupId>,
-    /// Forwarded commands that have not started. A group has at most one in progress.
+    /// Large forwarded commands whose first fragment has not been sent yet. Each group sends at most one at a
+    /// time.
     commands: VecDeque<RelayedProposal>,
     /// Total size of the data in `commands`.
     command_bytes: usize,
@@ -82,7 +85,7 @@ impl FragmentedSends {
         self.under_way.is_empty() && self.commands.is_empty()
     }
 
-    /// Returns the number and total size of the commands that have not started.
+    /// Returns the number and total size of the large commands that are waiting to be sent.
     pub(super) fn commands(&self) -> (usize, usize) {
         (self.commands.len(), self.command_bytes)
     }
@@ -127,7 +130,7 @@ impl FragmentedSends {
             self.add(large, true);
         }
         if self.commands.is_empty() {
-            // Release the allocation, so that an idle link holds no memory.
+            // Release the allocation, so that an idle connection holds no memory.
             self.commands = VecDeque::new();
         }
     }
@@ -137,8 +140,8 @@ impl FragmentedSends {
         self.under_way.iter().map(|large| large.total - large.sent).sum()
     }
 
-    /// Returns whether another message of `bytes` may start. The largest message is exempt, and the others must fit in
-    /// `bytes_max` together.
+    /// Returns whether another fragmented message of `bytes` may start. All messages in progress except the
+    /// largest must together fit in `bytes_max`.
     pub(super) fn has_room(&self, bytes: usize, bytes_max: usize) -> bool {
         let (mut sum, mut largest) = (bytes, bytes);
         for large in &self.under_way {
@@ -148,13 +151,13 @@ impl FragmentedSends {
         self.under_way.len() < FRAGMENTED_MESSAGES_MAX && sum - largest <= bytes_max
     }
 
-    /// Registers `group` to be resumed when a slot is free.
+    /// Registers `group` to be resumed when one of the fragmented messages in progress completes.
     pub(super) fn wait(&mut self, group: GroupId) {
         self.waiting.push_back(group);
     }
 
-    /// Returns all waiting groups if no message is in progress. The group that was resumed may not have started one,
-    /// because its append became stale.
+    /// Takes all waiting groups if no fragmented message is in progress. This avoids a stall when the last
+    /// group to be resumed sent nothing, because its entries had been truncated or compacted.
     pub(super) fn retry(&mut self) -> VecDeque<GroupId> {
         if self.under_way.is_empty() { std::mem::take(&mut self.waiting) } else { VecDeque::new() }
     }

@@ -1,4 +1,5 @@
-//! Collects the groups to notify of lost messages, each at most once per loss epoch.
+//! Collects the groups that must be notified of lost messages. A group is notified at most once per *loss
+//! epoch*, which lasts until the next reconnection or until an overflowed queue has drained.
 
 use pontoon_raft_core::GroupSet;
 use pontoon_raft_core::types::GroupId;
@@ -8,18 +9,20 @@ use crate::heartbeats::Beat;
 
 #[derive(Debug, Default)]
 pub(super) struct Losses {
-    /// Groups already reported in this loss epoch.
+    /// Groups already notified of a loss since the last reconnection or queue drain. They are not notified
+    /// again.
     reported: GroupSet,
     events: Events,
-    /// Groups with unacknowledged appends in frames up to `older_until`. `newer` has those in later frames.
+    /// Groups with unacknowledged appends in the frames up to number `older_until`. `newer` holds the groups
+    /// with appends in later frames.
     older: GroupSet,
     older_until: u64,
     newer: GroupSet,
 }
 
 impl Losses {
-    /// Starts a new loss epoch, in which every group may be reported again. An epoch ends only when a full queue drains
-    /// or a stream opens, which limits the rate of reports.
+    /// Allows every group to be notified of a loss again. Called only when an overflowed queue has drained or
+    /// a new stream opens, which limits the rate of notifications.
     pub(super) fn new_epoch(&mut self) {
         self.reported = GroupSet::default();
     }
@@ -66,12 +69,14 @@ impl Losses {
         }
     }
 
-    /// Records an item that `push` rejected. A proposal needs no event, because its caller gets the error.
+    /// Records the loss of an item that the queue rejected. A proposal needs no notification, because its
+    /// caller gets the error directly.
     pub(super) fn refuse(&mut self, item: Item) {
         match item {
             Item::Raft(group, _) => self.lose(group),
             Item::Beats(beats) => self.lose_all(&beats),
-            // Replies and reports need no event either; see `drop`.
+            // Lost replies, flow-control reports and snapshot requests need no notification either; see
+            // `drop`.
             Item::Proposal(_) | Item::Reply(_) | Item::Report(_) | Item::StateWanted(_) => {}
         }
     }
@@ -79,16 +84,17 @@ impl Losses {
     /// Records a queued item that will not be sent.
     pub(super) fn drop(&mut self, item: Item) {
         match item {
-            // A lost status query says nothing about whether its command was sent.
+            // Do not report a lost status query as "not sent": the command that it asks about may have been
+            // sent.
             Item::Proposal(p) if p.asks => {}
             Item::Proposal(p) => self.events.not_sent.push((p.group, p.id, p.term, p.at.number)),
-            // A lost reply is harmless: the proposer sees the commit or times out. A lost admission report is repeated
-            // when the leader requests it.
+            // A lost reply is harmless: the proposer sees the commit or times out. A lost flow-control report
+            // is repeated when the leader requests it.
             item => self.refuse(item),
         }
     }
 
-    /// Returns whether any events are pending.
+    /// Returns whether any losses have yet to be reported.
     pub(super) fn any(&self) -> bool {
         !self.events.unreachable.is_empty() || !self.events.not_sent.is_empty()
     }

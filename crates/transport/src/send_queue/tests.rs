@@ -70,7 +70,7 @@ fn limits_hold_and_each_loss_is_reported_once_per_epoch() {
     assert_eq!(take(&queue, epoch), Some(3));
     assert_eq!(queue.push([raft(1), raft(1), raft(1), raft(4)]), Err(NotQueued::Messages { max: 3 }));
     assert_eq!(groups(&queue), [4]);
-    // A frame is offered all items, but only one fits.
+    // The frame builder takes all queued items, but only one fits in the frame.
     let Poll::Ready(Some(FrameInput::Items(Content { batch: Batch { items, .. }, .. }))) =
         queue.poll_frame_input(epoch, &Context::from_waker(Waker::noop()), true)
     else {
@@ -95,7 +95,7 @@ fn a_broken_stream_reports_queued_and_in_flight_messages() {
         let mut sent = Sent { messages: 1, appends: vec![GroupId(group)], ..Sent::default() };
         queue.sent(epoch, [].into_iter(), &mut sent, true);
     };
-    // The hello was frame 1.
+    // The handshake was frame 1.
     sent(1);
     queue.acknowledged(2);
     sent(2);
@@ -112,10 +112,10 @@ fn a_broken_stream_reports_queued_and_in_flight_messages() {
         queue.poll_frame_input(epoch, &Context::from_waker(Waker::noop()), true),
         Poll::Ready(None)
     ));
-    // While the lane is down, pushes are rejected and no group is reported twice.
+    // While the connection is down, pushes are rejected and no group is notified of a loss twice.
     assert_eq!(queue.push([raft(4), raft(5)]), Err(NotQueued::Down));
     assert_eq!(self::groups(&queue), [5]);
-    // During the next attempt, messages are queued.
+    // During the next connection attempt, messages are queued again.
     let epoch = queue.begin(pb::Hello::default());
     assert_eq!(queue.push([raft(6)]), Ok(()));
     assert_eq!(take(&queue, epoch), Some(0));
@@ -133,7 +133,7 @@ fn acknowledged_frames_are_forgotten_within_two_steps() {
         let mut sent = Sent { messages: 1, appends: vec![GroupId(group)], ..Sent::default() };
         queue.sent(epoch, [].into_iter(), &mut sent, true);
         if group % 10 == 9 {
-            // The peer stays five frames behind; the hello counts as a frame.
+            // The peer's acknowledgements stay five frames behind. The handshake counts as a frame.
             queue.acknowledged(group + 2 - 5);
         }
     }
@@ -179,7 +179,7 @@ fn poll(queue: &SendQueue, epoch: u64) -> Option<(Option<u64>, usize, SendCapaci
     }
 }
 
-/// Reports a built frame of `bytes`.
+/// Reports to the queue that a frame of `bytes` was built and sent.
 fn made(queue: &SendQueue, epoch: u64, bytes: u64) {
     queue.sent(epoch, [].into_iter(), &mut Sent { messages: 1, bytes, ..Sent::default() }, true);
 }
@@ -207,11 +207,11 @@ fn queued_plus_in_flight_bytes_stay_within_the_limit() {
         assert!(held.bytes + held.in_flight_bytes <= BOUND, "{held:?}");
     }
     assert_eq!(queue.status().in_flight_bytes, BOUND / 2);
-    // With this much in flight the peer acknowledges by itself, so no ping is sent.
+    // With this many bytes in flight the peer acknowledges unprompted, so the queue sends no ping.
     queue.acknowledged(frame - 1);
     assert_eq!(queue.status().in_flight_bytes, 1 << 20);
     assert_eq!(poll(&queue, epoch).unwrap().1, TAKE_ITEMS_MAX);
-    // A new stream begins with an empty window.
+    // A new stream begins with nothing in flight.
     queue.close();
     let held = queue.status();
     assert_eq!((held.messages, held.bytes, held.in_flight_bytes), (0, 0, 0));
@@ -233,7 +233,7 @@ fn an_oversized_message_requests_an_acknowledgement_and_is_sent_alone() {
     assert_eq!(room, SendCapacity { bytes: (100 << 10) - 48, allows_oversized: false, credit: u64::MAX });
     // The item did not fit, so the frame was empty.
     queue.sent(epoch, items.into_iter(), &mut Sent::default(), false);
-    // The peer would not acknowledge 48 bytes by itself, so one ping is sent.
+    // The peer would not acknowledge a mere 48 bytes unprompted, so the queue sends one ping to request that.
     queue.ping(5);
     assert_eq!(poll(&queue, epoch).map(|p| (p.0, p.1)), Some((Some(5), 0)));
     assert_eq!(poll(&queue, epoch), None);
@@ -246,7 +246,8 @@ fn an_oversized_message_requests_an_acknowledgement_and_is_sent_alone() {
     assert_eq!(poll(&queue, epoch), None);
 }
 
-/// Items without credit wait for a grant. Credit is requested once, and pings and acknowledgements do not unblock them.
+/// Without flow-control credit, messages wait for a grant. The queue requests credit once, and pings and
+/// acknowledgements do not unblock the messages.
 #[test]
 fn without_credit_the_queue_blocks_and_requests_more() {
     let queue = queue(100, 10_000);
@@ -262,7 +263,7 @@ fn without_credit_the_queue_blocks_and_requests_more() {
     };
     let (_, wants, items, credit) = next().unwrap();
     assert_eq!((wants, items.len(), credit), (None, 2, 1_000));
-    // The first item was charged 700, and the second needs 400.
+    // The first item consumed 700 bytes of credit, and the second needs 400.
     let mut sent = Sent { messages: 1, charge: 700, starved: Some(400), ..Sent::default() };
     queue.sent(epoch, items.into_iter().skip(1), &mut sent, true);
     assert_eq!(queue.status().credit_bytes, Some(300));
@@ -280,7 +281,7 @@ fn without_credit_the_queue_blocks_and_requests_more() {
     queue.credited(1_100);
     let (_, _, items, credit) = next().unwrap();
     assert_eq!((items.len(), credit), (1, 400));
-    // A new stream does not inherit the starved state.
+    // A new stream does not inherit the old stream's wait for credit.
     queue.sent(epoch, items.into_iter(), &mut Sent { starved: Some(500), ..Sent::default() }, false);
     queue.close();
     let epoch = queue.begin(pb::Hello::default());
@@ -290,7 +291,7 @@ fn without_credit_the_queue_blocks_and_requests_more() {
     assert_eq!(take(&queue, epoch), Some(1));
 }
 
-/// Small items pass a large command, even within its group. Only a status query stays behind it.
+/// Small messages overtake a large command, even within the same group. Only a status query stays behind it.
 #[test]
 fn small_commands_overtake_large_ones() {
     const LARGE: usize = 1 << 20;

@@ -15,7 +15,8 @@ use pontoon_raft_core::{GroupMap, GroupSet};
 
 use super::item::{Batch, Item};
 
-/// Maximum items per `take`. The frame builder calls it repeatedly to fill a frame.
+/// Maximum number of items that one `take` call returns. The frame builder calls it repeatedly to fill a
+/// frame.
 pub(crate) const TAKE_ITEMS_MAX: usize = 64;
 
 /// An empty queue frees its allocation above this capacity, so an idle peer costs almost no memory.
@@ -24,22 +25,24 @@ pub(crate) const KEEP_CAPACITY: usize = 16;
 #[derive(Debug, Default)]
 pub(super) struct Waiting {
     items: VecDeque<Item>,
-    /// Forwarded commands, which are scheduled outside the rounds.
+    /// Forwarded commands. They bypass the round-robin scheduling, because a client is waiting for each.
     commands: VecDeque<Item>,
-    /// Whether commands went first in the last frame and that frame was full.
+    /// Whether forwarded commands were placed first in the last frame and that frame was full. The other
+    /// messages then go first in the next frame.
     commands_last: bool,
-    /// The number of `items` that belong to the current round.
+    /// The number of `items`, from the front, that belong to the current round-robin round.
     in_round: usize,
     round: u64,
-    /// Items deferred to later rounds, in order.
+    /// Items that wait for a later round-robin round, in order.
     deferred: VecDeque<(GroupId, Item)>,
     /// The number of each group's items in `deferred`. The group's newer items must wait behind them.
     deferred_counts: GroupMap<usize>,
-    /// Groups that are paused for a fragmented message.
+    /// Groups whose messages are held back until their large message has been sent in fragments.
     paused: GroupSet,
-    /// The total charge of all queued items.
+    /// The total size of all queued items, including a fixed overhead for each.
     bytes: usize,
-    /// The charge of the items lent to the frame builder, which returns those that do not fit.
+    /// The total size of the items that the frame builder currently holds. It returns those that do not fit
+    /// in the frame.
     building: usize,
 }
 
@@ -48,12 +51,12 @@ impl Waiting {
         self.items.len() + self.commands.len() + self.deferred.len()
     }
 
-    /// Returns the total charge of the queued items.
+    /// Returns the total size of the queued items, including a fixed overhead for each.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Returns the charge of the queued items plus those in the frame being built.
+    /// Returns the total size of the queued items plus those in the frame being built.
     pub(super) fn held_bytes(&self) -> usize {
         self.bytes.saturating_add(self.building)
     }
@@ -79,9 +82,10 @@ impl Waiting {
         if !self.commands_last {
             self.take_commands(&mut items, TAKE_ITEMS_MAX / 2);
         }
-        // Two passes suffice: the second starts a new round, in which every unpaused group may send.
+        // Two passes suffice: the second starts a new round-robin round, in which every group that is not
+        // paused may send.
         for _ in 0..2 {
-            // If no item is deferred, a new round may start at any time.
+            // If no item is deferred, starting a new round early is fair to all groups and fills the batch.
             if self.in_round == 0 || (self.in_round < TAKE_ITEMS_MAX && self.deferred.is_empty()) {
                 self.begin_round();
             }
@@ -161,7 +165,7 @@ impl Waiting {
         self.deferred.push_back((group, item));
     }
 
-    /// Defers items that were taken to the next round.
+    /// Puts back items that the frame builder took, to be sent in the next round-robin round.
     pub(super) fn postpone_all(&mut self, later: impl Iterator<Item = Item>) {
         for item in later {
             let charge = item.charge_bytes();
@@ -199,7 +203,7 @@ impl Waiting {
         self.paused.insert(group);
     }
 
-    /// Resumes `group` from the next round on.
+    /// Unpauses `group`. Its messages are sent from the next round-robin round on.
     pub(super) fn resume(&mut self, group: GroupId) {
         self.paused.remove(&group);
     }

@@ -1,5 +1,6 @@
-//! Receives snapshots, one at a time per store, and verifies each chunk before writing it. A partial snapshot is kept
-//! between its calls and after a failed call ([`Parked`]).
+//! Receives snapshots, one at a time per store, and verifies each chunk before writing it. A large snapshot
+//! arrives in several gRPC calls, so the partial data is kept between calls and after a failed call
+//! ([`Parked`]).
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
@@ -29,7 +30,8 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a new snapshot waits for the previous one to be discarded.
 const PERMIT_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Handles one snapshot call. Errors are returned in the result message.
+/// Handles one gRPC call of a snapshot transfer. Errors are returned in the response message, not as a gRPC
+/// status.
 pub(crate) async fn run(
     shared: &Arc<Shared>,
     mut frames: Streaming<pb::SnapshotFrame>,
@@ -78,11 +80,13 @@ async fn receive(shared: &Arc<Shared>, frames: &mut Streaming<pb::SnapshotFrame>
     let call = CancellationToken::new();
     // Cancel the token on return, so that a later call does not wait for this one.
     let _over = call.clone().drop_guard();
-    // Do this before the handshake, which closes the peer's earlier call without keeping its partial data.
+    // Take over from an earlier call for this snapshot before the handshake, because the handshake closes
+    // that call and would discard its partial data.
     let overtaken = image != 0 && overtake(shared, image, &call);
     let mut accepted_stream =
         accept_hello(shared, hello, &[Lane::Snapshot]).await.map_err(|(_, reason)| failed(reason))?;
-    // A snapshot ends in a Raft message, so the process must be admitted.
+    // A completed snapshot is delivered as a Raft message, so the application must first accept the sending
+    // process.
     shared.admit(from, accepted_stream.claim).await.map_err(|rejection| failed(rejection.reason))?;
     let message = header.message.ok_or_else(|| failed("a header without a message"))?;
     let (group, message) = wire::install_snapshot(message, ends).map_err(|e| failed(e.to_string()))?;
@@ -102,8 +106,9 @@ async fn receive(shared: &Arc<Shared>, frames: &mut Streaming<pb::SnapshotFrame>
     result
 }
 
-/// Registers a call for the snapshot `image`, and returns whether it cancelled an earlier call for it. That happens
-/// when the sender has abandoned a connection whose failure was not detected here. The cancelled call parks its data.
+/// Registers a gRPC call for the snapshot with the id `image`, and returns whether that cancelled an earlier
+/// call for the same snapshot. This happens when the sender has abandoned a connection whose failure was not
+/// detected here. The cancelled call leaves its partial data for the new one.
 fn overtake(shared: &Shared, image: u64, call: &CancellationToken) -> bool {
     let mut under_way = shared.snapshot_call.lock().unwrap_or_else(PoisonError::into_inner);
     let earlier = under_way.replace((image, call.clone()));
@@ -114,8 +119,8 @@ fn overtake(shared: &Shared, image: u64, call: &CancellationToken) -> bool {
     true
 }
 
-/// Takes the parked part of this snapshot. A different parked snapshot from the same sender is discarded, because the
-/// sender has restarted the transfer.
+/// Takes the data kept from earlier calls of this snapshot transfer. Partial data of a different snapshot
+/// from the same sender is discarded, because the sender has restarted the transfer.
 fn take_parked(shared: &Shared, from: StoreId, group: GroupId, image: u64) -> Option<Staging> {
     let mut parked = shared.snapshot_parked.lock().unwrap_or_else(PoisonError::into_inner);
     let Parked(staging) = parked.take_if(|Parked(staging)| staging.from == from)?;
@@ -143,7 +148,7 @@ fn park(shared: &Arc<Shared>, staging: Staging) {
     });
 }
 
-/// Starts staging a new snapshot.
+/// Starts writing a new incoming snapshot to disk.
 async fn begin(
     shared: &Arc<Shared>,
     from: StoreId,
@@ -175,7 +180,8 @@ async fn stage(
             // The sink failed or rejected the snapshot, so stop reading.
             result = &mut staging.writer.written => return Err(ended_early(result)),
             () = call.cancelled() => Err(failed("its sender has begun another call")),
-            // This also fires when a newer connection replaces this one.
+            // The token is cancelled when the peer is removed, and also when a newer connection replaces this
+            // one.
             () = accepted_stream.stop.cancelled() => Err(failed("closed here: no longer a peer")),
             part = next(frames, idle_limit) => part,
         };

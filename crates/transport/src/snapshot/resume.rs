@@ -1,13 +1,15 @@
 //! The bookkeeping for resuming a snapshot after a connection failure, on both sides. This module does no I/O.
 //!
-//! A snapshot is sent in *segments*, one gRPC call each. The response confirms that the segment is staged, and only
-//! then does the sender drop it. If a call fails, the receiver keeps its data for a while, and the sender resends the
-//! segment with the same snapshot id. The receiver verifies and skips the chunks that it already has. A failure
-//! therefore costs at most one segment, and the sender buffers at most one segment per snapshot.
+//! A snapshot is sent in *segments*, one gRPC call each. The response confirms that the segment is written,
+//! and only then does the sender drop it. If a call fails, the receiver keeps its data for a while, and the
+//! sender resends the segment with the same snapshot id. The receiver verifies and skips the chunks that it
+//! already has. A failure therefore costs at most one segment, and the sender buffers at most one segment per
+//! snapshot.
 
 use bytes::Bytes;
 
-/// Segment size. It is large enough to amortise one round trip, and small enough to buffer in memory.
+/// Number of snapshot bytes sent per gRPC call. It is large enough to amortise one round trip, and small
+/// enough to buffer in memory for a retry.
 pub(crate) const SEGMENT_BYTES: u64 = 4 << 20;
 
 /// A chunk of a snapshot.
@@ -46,7 +48,8 @@ pub(crate) struct Outgoing {
 }
 
 impl Outgoing {
-    /// Starts a call, rewinding to the first unacknowledged chunk. Returns the start position.
+    /// Starts a gRPC call, rewinding to the first unacknowledged chunk. Returns the position at which the
+    /// call starts.
     pub(crate) fn begin(&mut self) -> Position {
         (self.next, self.sent) = (0, self.answered);
         self.answered
@@ -61,7 +64,8 @@ impl Outgoing {
         Some((offset, piece))
     }
 
-    /// Returns whether the segment is full. No more is read until it is acknowledged.
+    /// Returns whether a full segment (one call's worth of data) is buffered. No more is read from the
+    /// snapshot until the receiver acknowledges it.
     pub(crate) fn is_full(&self) -> bool {
         self.kept_bytes >= SEGMENT_BYTES
     }
@@ -89,9 +93,9 @@ impl Outgoing {
 /// The receiver's decision for a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Arrived {
-    /// The chunk is next in sequence and must be staged.
+    /// The chunk is next in sequence and must be written.
     New,
-    /// The chunk is already staged.
+    /// The chunk was already written in an earlier call.
     Known,
     /// The chunk is out of sequence.
     Misplaced,

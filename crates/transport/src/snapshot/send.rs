@@ -32,8 +32,9 @@ const CHUNKS_WAITING_MAX: usize = 2;
 /// Connect timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum consecutive retries without completing a segment. With back-off they take about three seconds, enough for a
-/// brief outage. After that, the leader reassesses what the follower needs.
+/// Maximum number of consecutive retries in which the receiver acknowledges no new data. With back-off they
+/// take about three seconds, enough for a brief outage. After that, the leader decides again what the
+/// follower needs.
 const TRIES_MAX: u32 = 5;
 
 /// Delay before the first retry. It grows linearly with each further retry.
@@ -65,7 +66,7 @@ enum SendError {
     Stopped,
 }
 
-/// Sends one snapshot and reports the result to the host.
+/// Sends one snapshot and reports the result to the application.
 pub(crate) async fn run(
     shared: Arc<Shared>,
     to: StoreId,
@@ -116,7 +117,7 @@ fn turns(shared: &Shared, peer: &Peer) -> Option<[OwnedSemaphorePermit; 2]> {
 
 /// The result of a successful call.
 enum Progress {
-    /// The receiver has staged the segment, and more follow.
+    /// The receiver has written this segment of the snapshot, and more segments follow.
     More,
     Done,
 }
@@ -142,8 +143,8 @@ async fn stream(
             Ok(Progress::Done) => return Ok(()),
             Ok(Progress::More) => tries = 0,
             Err(error) => {
-                // The receiver keeps a partial snapshot for a while. On a retry, `Busy` may refer to this transfer's
-                // previous call.
+                // The receiver keeps a partial snapshot for a while, so a failed call can be retried. On a
+                // retry, even `Busy` is not final: it may refer to this transfer's own previous call.
                 let resumes = match &error {
                     SendError::Dial(_) | SendError::Stalled(_) | SendError::Stream(_) => true,
                     SendError::Busy => tries > 0,
@@ -181,7 +182,8 @@ enum Source {
 /// A snapshot connection, and the guard that closes it on drop.
 type Connection = (PeerClient<Channel>, KillOnDrop);
 
-/// Makes one call, which sends all unacknowledged chunks up to the end of a segment or of the snapshot.
+/// Makes one gRPC call, which sends all unacknowledged chunks up to the end of the current 4 MiB segment or
+/// of the snapshot.
 async fn segment(
     shared: &Arc<Shared>,
     peer: &Peer,
@@ -234,12 +236,12 @@ async fn segment(
     }
 }
 
-/// The amount that was written to a call.
+/// How much of the snapshot was written to one gRPC call.
 #[derive(Clone, Copy)]
 enum FeedOutcome {
     /// The rest of the snapshot.
     Image,
-    /// A full segment.
+    /// A full segment; the rest of the snapshot needs further calls.
     Segment,
     /// The call ended early; its response has the reason.
     Interrupted,
@@ -251,7 +253,7 @@ async fn feed(
     sending: &mut Sending,
     stall: Duration,
 ) -> Result<FeedOutcome, SendError> {
-    // Returns false if the call has ended.
+    // Sends one message on the gRPC call. Returns false if the call has ended.
     let give = async |part| {
         let frame = pb::SnapshotFrame { part: Some(part) };
         match timeout(stall, frames.send(frame)).await {

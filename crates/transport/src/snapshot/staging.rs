@@ -1,4 +1,4 @@
-//! Stages an incoming snapshot: its progress, and the thread that writes it to disk.
+//! Writes an incoming snapshot to a staging area on disk: the transfer's progress, and the writer thread.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ pub(crate) fn failed(reason: impl Into<String>) -> Refused {
     Refused::Failed { reason: reason.into() }
 }
 
-/// A snapshot that is being staged.
+/// An incoming snapshot that is being written to disk.
 pub(crate) struct Staging {
     /// The transfer's id; 0 if it cannot be resumed.
     pub(crate) image: u64,
@@ -30,7 +30,8 @@ pub(crate) struct Staging {
     pub(crate) writer: Writer,
 }
 
-/// A partially staged snapshot that waits for its sender's next call. It keeps the store's only receive slot.
+/// A partially written snapshot that waits for its sender's next gRPC call. Meanwhile the store accepts no
+/// other snapshot.
 pub(crate) struct Parked(pub(crate) Staging);
 
 /// A message to the writer thread.
@@ -67,7 +68,8 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    /// Starts the writer thread, which creates the sink (this may block) and holds the permit `turn` until it ends.
+    /// Starts the writer thread. The thread creates the sink, which may block. Until it ends, it holds
+    /// `turn`, the store's only permit for receiving a snapshot.
     pub(crate) fn begin(
         sink: impl FnOnce() -> Result<Box<dyn SnapshotSink>, Refused> + Send + 'static,
         turn: OwnedSemaphorePermit,

@@ -73,8 +73,8 @@ impl<'a> Cursor<'a> {
     }
 }
 
-/// Decodes a `RaftMessage`, a slice of `frame`. `entries` is the frame's running entry count. Returns `None` to fall
-/// back to the general decoder.
+/// Decodes a `RaftMessage` whose bytes are a slice of `frame`. `entries` counts the log entries decoded from
+/// the frame so far. Returns `None` to fall back to the general decoder.
 pub(super) fn append(
     encoded: &[u8],
     frame: &Bytes,

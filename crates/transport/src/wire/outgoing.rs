@@ -88,7 +88,7 @@ impl Outgoing {
 fn entries(append: &AppendEntries) -> &[Entry] {
     match &append.entries {
         Entries::Inline(entries) => entries,
-        // A range at this point is an empty append.
+        // An append that still has an index range instead of inline entries is an empty append.
         Entries::Interval { .. } => &[],
     }
 }
@@ -167,7 +167,7 @@ fn put_append(
     head.flush(buffer);
 }
 
-/// Capacity of `Head`: the scalar fields of a message, an append and an entry.
+/// Size of the stack buffer `Head`. It holds the scalar fields of one message, one append and one entry.
 const HEAD_BYTES: usize = 192;
 
 /// A stack buffer for small fields, so that they reach the output buffer in one write.

@@ -7,7 +7,7 @@ use crate::error::WireError;
 
 /// Maximum Raft messages, proposals and replies in one frame. This crate sends at most a quarter as many.
 pub(crate) const ITEMS_MAX: usize = 16_384;
-/// Maximum numbers in the columns of one frame's coalesced heartbeats: eight per heartbeat.
+/// Maximum number of integers in all coalesced heartbeats of one frame: eight fields per heartbeat.
 pub(crate) const COLUMNS_MAX: usize = 8 * ITEMS_MAX;
 /// Maximum entries in one frame. This crate sends at most one per 48 bytes of a 1 MiB frame.
 pub(crate) const ENTRIES_MAX: usize = 65_536;
@@ -100,8 +100,8 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// Checks the counts of an encoded `LaneFrame`, except those inside its Raft messages (see [`message`]). Returns the
-/// number of Raft messages.
+/// Checks the element counts of an encoded `LaneFrame` against their limits, except those inside its Raft
+/// messages (see [`message`]). Returns the number of Raft messages.
 pub(super) fn frame(encoded: &[u8]) -> Result<usize, WireError> {
     let (mut messages, mut items, mut columns) = (0, 0, 0);
     let mut fields = Fields::new(encoded);
@@ -124,7 +124,8 @@ pub(super) fn frame(encoded: &[u8]) -> Result<usize, WireError> {
     Ok(messages)
 }
 
-/// Returns the number of coalesced heartbeats, and adds their column values to `columns`.
+/// Returns the number of coalesced heartbeats, and adds the number of integers in their per-field lists to
+/// `columns`.
 fn beats(encoded: &[u8], columns: &mut usize) -> Result<usize, WireError> {
     let mut fields = Fields::new(encoded);
     let mut beats = 0;
@@ -145,12 +146,13 @@ fn beats(encoded: &[u8], columns: &mut usize) -> Result<usize, WireError> {
     Ok(beats)
 }
 
-/// Checks the counts of a reassembled `RaftMessage`.
+/// Checks the element counts of a reassembled `RaftMessage` against their limits.
 pub(super) fn whole_message(encoded: &[u8]) -> Result<(), WireError> {
     message(encoded, &mut 0)
 }
 
-/// Checks the counts of an encoded `RaftMessage`, and adds its entries to `entries`.
+/// Checks the element counts of an encoded `RaftMessage` against their limits, and adds its number of log
+/// entries to `entries`.
 pub(super) fn message(encoded: &[u8], entries: &mut usize) -> Result<(), WireError> {
     let mut fields = Fields::new(encoded);
     while let Some((number, value)) = fields.next()? {

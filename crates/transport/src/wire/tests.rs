@@ -34,7 +34,8 @@ fn payload() -> impl Strategy<Value = Payload> {
     ]
 }
 
-/// Entries after `prev` whose terms grow from `term` by small steps.
+/// Generates an append whose entries follow the index `prev`, with terms that grow from `prev_term` in small
+/// steps.
 fn append(prev: u64, prev_term: u64) -> impl Strategy<Value = (AppendEntries, u64)> {
     (vec((0..3u64, any::<u128>(), payload()), 0..6), 0..100u64).prop_map(move |(parts, commit)| {
         let mut term = prev_term;
@@ -397,7 +398,8 @@ fn counts_are_refused_before_they_are_decoded() {
         gate(frame.encode_to_vec()).unwrap_err(),
         WireError::TooMany { what: "entries", max: scan::ENTRIES_MAX }
     );
-    // The maximum number of beats, one more than that, and columns without any beat.
+    // Three cases: the maximum number of coalesced heartbeats, one more than that, and field lists without
+    // any group.
     let beats = |n| pb::Beats { groups: vec![1; n], ..Default::default() };
     let frame = |beats| pb::LaneFrame { beats: vec![beats], ..Default::default() }.encode_to_vec();
     assert_eq!(
@@ -407,7 +409,7 @@ fn counts_are_refused_before_they_are_decoded() {
     assert_eq!(gate(frame(beats(scan::ITEMS_MAX - 1))).unwrap_err(), WireError::Columns { what: "terms" });
     let columns = pb::Beats { commits: vec![1; scan::COLUMNS_MAX + 1], ..Default::default() };
     assert!(matches!(gate(frame(columns)), Err(WireError::TooMany { what: "numbers in columns", .. })));
-    // A position beyond the frame's messages.
+    // Coalesced heartbeats that claim a position beyond the frame's last message.
     let nowhere = pb::Beats { after: 1, ..Default::default() };
     assert!(matches!(gate(frame(nowhere)), Err(WireError::OutOfRange { .. })));
     // A declared length that exceeds the input.

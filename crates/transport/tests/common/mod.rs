@@ -27,7 +27,7 @@ pub const CLUSTER: u64 = 0xc1;
 /// Timeout for all waits. It is far longer than any operation should take.
 pub const PATIENCE: Duration = Duration::from_secs(20);
 
-/// The callbacks that a host has received.
+/// A record of the callbacks that the transport has made.
 #[derive(Default)]
 pub struct Log {
     pub received: Vec<(StoreId, GroupId, Message)>,
@@ -43,30 +43,32 @@ pub struct Log {
     pub images: Vec<Vec<u8>>,
     pub sinks_dropped: usize,
     pub claims: Vec<(StoreId, Option<Claim>)>,
-    /// The `admit` calls, each with the number of messages received before it.
+    /// The `Inbound::admit` calls, each with the number of messages received before it.
     pub admitted: Vec<(StoreId, Option<Claim>, usize)>,
-    /// The `reached` calls, each with the number of messages received before it.
+    /// The `Inbound::reached` calls (a peer's durable log position), each with the number of messages
+    /// received before it.
     pub reached: Vec<(StoreId, u64, usize)>,
     pub fenced: Vec<(StoreId, String)>,
     pub states_wanted: Vec<(StoreId, StateWanted)>,
 }
 
-/// A host that records all callbacks.
+/// A fake application that records all callbacks from the transport.
 #[derive(Default)]
 pub struct Host {
     log: Mutex<Log>,
     changed: Condvar,
-    /// Keep receive permits instead of releasing them.
+    /// If set, received messages keep their reservation in the receive budget, as if they were never
+    /// processed.
     pub hold_permits: AtomicBool,
     /// Count and drop received messages, for tests with heavy traffic.
     pub count_only: AtomicBool,
     pub counted: AtomicUsize,
     pub refuse_snapshots: AtomicBool,
-    /// The stores that `meet` rejects, with their errors.
+    /// The stores whose handshake `Inbound::meet` rejects, with their errors.
     pub unwelcome: Mutex<HashMap<StoreId, PeerRejected>>,
-    /// The stores that `admit` rejects, with their errors.
+    /// The stores that `Inbound::admit` rejects at their first message, with their errors.
     pub not_admitted: Mutex<HashMap<StoreId, PeerRejected>>,
-    /// The last durable batch that this host reports.
+    /// The number of the last durable log batch, which this store reports to its peers.
     pub durable: AtomicU64,
     pub disk_waits_ms: AtomicU64,
     pub leads: AtomicU64,
@@ -175,7 +177,7 @@ impl Drop for Sink {
     }
 }
 
-/// The host as the transport sees it.
+/// Implements the transport's callbacks for a `Host`.
 #[derive(Clone)]
 pub struct HostInbound(pub Arc<Host>);
 
@@ -257,7 +259,7 @@ pub struct Store {
 
 pub fn config(id: u64) -> TransportConfig {
     TransportConfig {
-        // A probe after 1.1 s, a drop after 2.2 s.
+        // With this timeout, an idle connection is probed after 1.1 s and dropped after 2.2 s.
         election_timer_ms: 100,
         ..TransportConfig::new(CLUSTER, StoreId(id), format!("store-{id}"))
     }
@@ -268,7 +270,7 @@ impl Store {
         Self::with(config(id), "127.0.0.1:0".parse().unwrap())
     }
 
-    /// Starts a store that has a data-directory identity.
+    /// Starts a store that identifies its data directory in the handshake.
     pub fn identified(id: u64) -> Self {
         let identity = Identity { lineage: 0x1000 + id, start: 3, opened_at: 17, in_doubt: false };
         let config = TransportConfig { identity: Some(identity), ..config(id) };
@@ -320,7 +322,7 @@ impl Store {
             .find(|l| l.store == to && l.lane == lane && l.direction == direction)
     }
 
-    /// Waits until both outbound lanes to `to` are open.
+    /// Waits until both outbound connections (control and log) to `to` are open.
     #[track_caller]
     pub fn wait_up(&self, to: StoreId) {
         use pontoon_transport::{Direction, Lane};
@@ -341,12 +343,12 @@ impl Drop for Store {
     }
 }
 
-/// Two stores that know each other, with their links up.
+/// Starts two stores that are each other's peers, and waits until they are connected.
 pub fn pair() -> (Store, Store) {
     linked(Store::start(0xa), Store::start(0xb))
 }
 
-/// Makes two stores known to each other and waits for their links.
+/// Makes two stores each other's peers, and waits until they are connected.
 pub fn linked(a: Store, b: Store) -> (Store, Store) {
     a.knows(&b);
     b.knows(&a);
@@ -542,7 +544,8 @@ async fn carry(
             taken.fetch_add(n, Ordering::Relaxed);
         }
         if is(Weather::NeverReads) && upward {
-            // This was read just before the fault began. Drop it, or it would count as a sign of life.
+            // This data was read just before the fault began. Drop it, or the other side would take it as a
+            // sign of life.
             lost = true;
             continue;
         }

@@ -1,5 +1,5 @@
-//! Commit monotonicity: between restarts, a replica's term and commit index never decrease, and its tickets are
-//! consecutive.
+//! Commit monotonicity: between restarts, a replica's term and commit index never decrease, and the sequence
+//! numbers (tickets) of its disk writes are consecutive.
 
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
@@ -14,7 +14,8 @@ pub(super) struct CommitMonotonicity {
     tickets: BTreeMap<ReplicaId, Ticket>,
 }
 
-/// Hashes nothing: this state is reset at each restart and only mirrors the replicas' own state.
+/// Contributes nothing to the model checker's state hash, because this state is reset at each restart and
+/// only mirrors the replicas' own state.
 impl Hash for CommitMonotonicity {
     fn hash<H: Hasher>(&self, _: &mut H) {}
 }

@@ -25,8 +25,8 @@ pub(super) fn persists<L: LogView>(
             let detail = format!("{id} writes {configuration:?} at {index}, after {before:?}");
             return violated("configuration safety", detail);
         }
-        // Check timing only for the current leader's own entries. A follower's were checked when their leader wrote
-        // them.
+        // Check that the previous configuration is committed only for the current leader's own entries. A
+        // follower's entries were checked when their leader wrote them.
         if group.is_leader() && group.term() == term {
             let commit = group.commit_index();
             if before_index > commit {

@@ -12,7 +12,7 @@ pub(super) fn sends<L: LogView>(
 ) -> Result<(), Violation> {
     let Message { from, term, body, .. } = message;
     let stored = disk.hard_state;
-    // A pre-vote carries a term that has not started yet.
+    // Pre-vote messages are exempt, because they carry a term that has not started yet.
     let hypothetical = matches!(body, Body::PreVote(_) | Body::PreVoteReply { granted: true });
     if !hypothetical && stored.term < *term {
         return violated(

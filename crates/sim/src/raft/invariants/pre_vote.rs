@@ -12,7 +12,8 @@ pub(super) struct PreVote {
     seen: BTreeMap<ReplicaId, Term>,
 }
 
-/// Hashes nothing: this state only mirrors the replicas' own terms.
+/// Contributes nothing to the model checker's state hash, because this state only mirrors the replicas' own
+/// terms.
 impl Hash for PreVote {
     fn hash<H: Hasher>(&self, _: &mut H) {}
 }

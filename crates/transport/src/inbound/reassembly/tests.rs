@@ -1,5 +1,5 @@
-//! Valid fragments reassemble to the original message in any interleaving. Invalid ones use no more memory than their
-//! size.
+//! Tests of reassembly. Valid fragments yield the original message in any interleaving, and invalid fragments
+//! use no more memory than their own size.
 
 use std::collections::VecDeque;
 
@@ -92,7 +92,8 @@ fn first(message: u64, of: pb::PieceOf, total: usize, charge: u64, data: &[u8]) 
     pb::Piece { total: total as u64, of: of.into(), charge, ..piece(message, 0, data) }
 }
 
-/// Splits a rope into fragments of `size` bytes, ignoring its slice boundaries.
+/// Splits an encoded message, given as a list of slices, into fragments of `size` bytes regardless of the
+/// slice boundaries.
 fn cut(message: u64, of: pb::PieceOf, rope: &VecDeque<Bytes>, charge: u64, size: usize) -> Vec<pb::Piece> {
     let all: Vec<u8> = rope.iter().flatten().copied().collect();
     let mut pieces: Vec<_> =
@@ -203,7 +204,7 @@ fn invalid_fragments_are_rejected() {
     refused("no message", &[first(1, Append, 3, 200, &[0xff; 3])]);
     let many: Vec<_> = (1..=FRAGMENTED_MESSAGES_MAX as u64 + 1).map(ok).collect();
     refused("too many", &many);
-    // The declared kind does not match the content.
+    // The fragment declares an append, but contains a proposal.
     let rope = fragments::proposal(proposal(10));
     refused("a proposal as an append", &cut(1, Append, &rope, 500, 1000));
     let (message, entries) = append(&[100]);
@@ -217,7 +218,7 @@ fn the_first_fragment_needs_credit_for_the_whole_message() {
     let (message, entries) = append(&[1 << 20]);
     let rope = fragments::append(GroupId(1), message, &entries);
     let charge = charge(&entries);
-    // A stream starts with 256 KiB of credit.
+    // A stream starts with 256 KiB of flow-control credit.
     let mut scene = Scene::new(true);
     let pieces = cut(1, pb::PieceOf::Append, &rope, charge, 65_536);
     assert!(scene.add(&pieces[0]).is_err(), "no credit for a mebibyte");
@@ -226,7 +227,7 @@ fn the_first_fragment_needs_credit_for_the_whole_message() {
     for piece in &pieces {
         scene.add(piece).unwrap();
     }
-    // The declared charge is too low or too high.
+    // The first fragment declares one byte less or more flow-control credit than the message really costs.
     for lie in [charge - 1, charge + 1] {
         let mut scene = Scene::new(true);
         scene.account.as_ref().unwrap().wants(charge + 1);
@@ -243,8 +244,8 @@ fn the_first_fragment_needs_credit_for_the_whole_message() {
     drop(scene.book);
 }
 
-/// Incomplete messages use only the memory of their received bytes, within the peer's share, and free it when the
-/// stream ends.
+/// Incomplete messages use memory only for the bytes received so far, stay within the peer's share of the
+/// receive budget, and are freed when the stream ends.
 #[test]
 fn incomplete_messages_cost_only_their_received_bytes() {
     let mut scene = Scene::new(false);
@@ -261,7 +262,8 @@ fn incomplete_messages_cost_only_their_received_bytes() {
             assert!(matches!(scene.add(&piece(n, 1000 + at * data.len(), &data)), Ok(Added::Part)));
         }
     }
-    // One peer gets at most two thirds of the budget. A message beyond that is discarded, and counted when it ends.
+    // One peer gets at most two thirds of the receive budget. A message beyond that is discarded, and is
+    // counted as dropped when its last fragment arrives.
     assert!(scene.budget.used() <= (8 << 20) / 3 * 2 + 60_000, "{}", scene.budget.used());
     let capacity: usize = scene.assembler.partial.iter().map(|partial| partial.data.capacity()).sum();
     assert!(capacity as u64 <= 2 * scene.budget.used(), "{capacity}");

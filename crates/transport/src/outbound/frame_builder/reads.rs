@@ -16,7 +16,8 @@ use tokio::task::JoinHandle;
 use crate::api::{EntrySource, OnDisk};
 use crate::send_queue::Item;
 
-/// The entry reader of one stream.
+/// Reads the log entries of queued appends for one outbound stream, and prefetches those that are only on
+/// disk.
 pub(super) struct Reads {
     source: Arc<dyn EntrySource>,
     under_way: Option<JoinHandle<Vec<Fetched>>>,
@@ -40,7 +41,7 @@ impl Interval {
         (last > prev).then_some(Self { group, prev, last, last_term })
     }
 
-    /// Reads at least one entry, or returns `None` if the range is stale.
+    /// Reads at least one entry, or returns `None` if the range has been truncated or compacted.
     fn read(&self, source: &dyn EntrySource, bytes_max: u64) -> Option<Vec<Entry>> {
         let entries = source.entries(self.group, self.prev, self.last, self.last_term, bytes_max)?;
         (!entries.is_empty()).then_some(entries)
@@ -49,7 +50,8 @@ impl Interval {
 
 struct Fetched {
     interval: Interval,
-    /// A prefix of the range; `None` if it is stale.
+    /// The entries that were read, a prefix of the range. `None` if the range has been truncated or
+    /// compacted.
     entries: Option<Vec<Entry>>,
 }
 
@@ -74,7 +76,8 @@ impl Reads {
         &*self.source
     }
 
-    /// Returns the range's entries up to `bytes_max`, but at least one. Returns `None` if the range is stale.
+    /// Returns the range's entries up to `bytes_max`, but at least one. Returns `None` if the range has been
+    /// truncated or compacted.
     pub(super) fn entries(
         &mut self,
         interval: Interval,

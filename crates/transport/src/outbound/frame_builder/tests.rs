@@ -15,7 +15,7 @@ use crate::wire::fragments::{Reassembled, whole};
 const KIB: usize = 1 << 10;
 const LIMITS: FrameLimits = FrameLimits { target: 256 * KIB, several: 1024 * KIB, single: 64 << 20 };
 
-/// Each group's log has entries of one size.
+/// A fake log in which all entries of a group have the same size.
 struct Source(Mutex<HashMap<GroupId, usize>>);
 
 impl EntrySource for Source {
@@ -170,7 +170,8 @@ fn small_appends_overtake_a_large_message_of_another_group() {
             break;
         }
     }
-    // Send small appends one by one during the large ones. Each must arrive within two frames.
+    // Send small appends one by one while the large append is in progress. Each must arrive within two
+    // frames.
     let mut next = 200;
     while peer.of(1).len() < 2 {
         scene.push(2, next, next + 1);
@@ -212,7 +213,8 @@ fn large_messages_are_sent_round_robin_and_all_complete() {
         scene.push(group, 0, 1);
         scene.push(group, 1, 2);
     }
-    // One append becomes stale while it waits for a slot. It must not block the others.
+    // One append's entries disappear from the log while it waits to be fragmented. It must not block the
+    // other appends.
     let mut peer = Peer::default();
     while let Some(frame) = scene.next() {
         peer.take(&frame);
@@ -231,7 +233,7 @@ fn large_messages_are_sent_round_robin_and_all_complete() {
     assert!(small < peer.come.iter().position(|come| *come == (1, 1)).unwrap(), "{:?}", peer.come);
 }
 
-/// Wherever the stream breaks, each message is either sent or reported, but not both.
+/// Wherever the stream breaks, each message is either sent or reported as lost, but not both.
 #[test]
 fn a_broken_stream_reports_every_incomplete_message() {
     for frames in 0..60 {
@@ -272,7 +274,8 @@ fn no_fragments_are_sent_to_a_peer_without_the_feature() {
     assert_eq!(come, [1, 2]);
 }
 
-/// One group has a hundred times the backlog of nine others, which all finish within a few of its quanta.
+/// One group has a hundred times the backlog of nine others. Round-robin scheduling lets the nine finish
+/// within a few rounds.
 #[test]
 fn groups_are_served_round_robin() {
     let sizes: Vec<_> = (1..=10).map(|group| (group, 10_000)).collect();
@@ -384,7 +387,8 @@ async fn disk_reads_run_on_another_thread_and_keep_the_order() {
     assert!(reads.len() < 30, "{} reads for 1.1 MB on the disk", reads.len());
 }
 
-/// After a range with compacted entries, the leader sends its remainder, which has the same end index.
+/// An append is dropped because its first entries are compacted. The leader then sends the rest of the range,
+/// with the same last index, and that append must not be dropped too.
 #[tokio::test]
 async fn an_append_that_was_stale_does_not_cancel_the_one_after_it() {
     let (_, mut scene) = with_disk(50, &[(1, 0, 500), (1, 50, 500), (1, 50, 500)]);

@@ -99,7 +99,8 @@ fn commands_have_every_other_frame() {
 #[derive(Clone, Debug)]
 enum Step {
     Push(u64),
-    /// Takes a batch: `sent` items are sent, the groups in `over` have used their quantum, and the rest does not fit.
+    /// Builds a frame: `sent` items are sent, the groups in `over` have used up their byte quantum, and the
+    /// other items do not fit.
     Frame {
         sent: usize,
         over: u64,
