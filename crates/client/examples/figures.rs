@@ -79,7 +79,7 @@ async fn moves(remotes: Vec<String>, length: Duration, check: Duration) -> Resul
         match move_leader(&stores, done).await {
             Ok(to) => {
                 done += 1;
-                let mut seen = seen.lock().expect("nobody panics with it");
+                let mut seen = seen.lock().expect("the lock is not poisoned");
                 seen.leader = Some((to, Instant::now()));
             }
             Err(_) => refused += 1,
@@ -87,11 +87,11 @@ async fn moves(remotes: Vec<String>, length: Duration, check: Duration) -> Resul
     }
     watcher.await?;
     let (writes, slowest, failed) = writer.await?;
-    let seen = std::mem::take(&mut *seen.lock().expect("nobody panics with it"));
+    let seen = std::mem::take(&mut *seen.lock().expect("the lock is not poisoned"));
     println!("{done} moves in {length:?} ({refused} were refused), leader checked every {check:?}");
     println!("without any connection:   {}", figures(&seen.without_any, done));
     println!("not with the new leader:  {}", figures(&seen.with_another, done));
-    println!("{writes} writes beside, the slowest took {slowest:?}, {failed} failed");
+    println!("{writes} concurrent writes, the slowest took {slowest:?}, {failed} failed");
     let attempts = keyspace.session().stats.attempts - attempts_before;
     println!("{attempts} attempts to connect, the longest back-off was {} ms", seen.backoff_max_ms);
     Ok(())
@@ -104,7 +104,7 @@ async fn move_leader(
 ) -> Result<String, Box<dyn Error>> {
     let (_, any) = stores.values().next().ok_or("no stores")?;
     let leader = MaintenanceClient::new(any.clone()).status(StatusRequest {}).await?.into_inner().leader;
-    let (_, channel) = stores.get(&leader).ok_or("nobody leads")?;
+    let (_, channel) = stores.get(&leader).ok_or("there is no leader")?;
     let mut others: Vec<_> = stores.keys().copied().filter(|store| *store != leader).collect();
     others.sort_unstable();
     let target_id = others[round % others.len()];
@@ -118,7 +118,7 @@ async fn watch(keyspace: Keyspace, seen: Arc<Mutex<Seen>>, end: Instant) {
     while Instant::now() < end {
         let session = keyspace.session();
         {
-            let mut seen = seen.lock().expect("nobody panics with it");
+            let mut seen = seen.lock().expect("the lock is not poisoned");
             seen.backoff_max_ms = seen.backoff_max_ms.max(session.stats.backoff_ms);
             match (&session.remote, without_since) {
                 (None, None) => without_since = Some(Instant::now()),

@@ -106,7 +106,7 @@ mod tests {
         remotes.suggest(2, 100);
         assert_eq!(choices(&mut remotes, 1), [1], "two that point at each other do not hide the third");
         remotes.suggest(2, 102);
-        assert_eq!(choices(&mut remotes, 2), [2, 0], "nobody points at itself");
+        assert_eq!(choices(&mut remotes, 2), [2, 0], "a hint to the same store is ignored");
         remotes.suggest(1, 102);
         remotes.settle();
         assert_eq!(choices(&mut remotes, 1), [1]);

@@ -5,7 +5,7 @@ mod fake;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-use fake::{Cluster, NOBODY, Proxy};
+use fake::{Cluster, NO_LEADER, Proxy};
 use pontoon_client::proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest, request_op};
 use pontoon_client::{CallError, Client, Config, Keyspace, Outcome};
 use pontoon_reconnect::BackoffLimits;
@@ -123,7 +123,7 @@ async fn the_leader_is_found_without_waiting_and_hints_are_followed() {
         (3, 0),
         "no wait was made"
     );
-    assert_eq!(cluster.accepted(), [1, 1, 2], "one look at each, and two channels where it suits");
+    assert_eq!(cluster.accepted(), [1, 1, 2], "one check per store, and two channels to the suitable one");
 
     // The client now knows every store's member id, so it follows the leader hint: store 1 is tried before
     // store 0.
@@ -151,7 +151,7 @@ async fn an_election_is_waited_for_without_back_off() {
     let keyspace = Client::new(leader_only(&cluster)).unwrap().default_keyspace();
     keyspace.put("k", "1").await.unwrap();
     let before = keyspace.session().stats.attempts;
-    cluster.lead(NOBODY);
+    cluster.lead(NO_LEADER);
     until(&keyspace, |session| session.remote.is_none()).await;
     sleep(ms(150)).await;
     cluster.lead(2);
@@ -229,7 +229,7 @@ async fn all_remotes_down_for_a_minute() {
 #[tokio::test]
 async fn without_a_leader_the_back_off_limits_attempts() {
     let cluster = Cluster::start(3);
-    cluster.lead(NOBODY);
+    cluster.lead(NO_LEADER);
     let keyspace = Client::new(leader_only(&cluster)).unwrap().default_keyspace().with_timeout(ms(2500));
     let error = keyspace.put("k", "v").await.unwrap_err();
     assert_eq!(error.outcome(), Outcome::NotExecuted);
@@ -244,7 +244,7 @@ async fn without_a_leader_the_back_off_limits_attempts() {
 #[tokio::test]
 async fn unsuitable_stores_cause_no_reconnect_storm() {
     let cluster = Cluster::start(2);
-    cluster.lead(NOBODY);
+    cluster.lead(NO_LEADER);
     cluster.shared.strict.store(true, SeqCst);
     let mut config = config(&cluster);
     config.channels_per_store = 1;

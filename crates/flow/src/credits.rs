@@ -218,7 +218,7 @@ mod tests {
             let mut credits = Credits::new(budget, 64 << 10, message);
             let greedy: Vec<_> = (0..16).map(|_| credits.open()).collect();
             let (late, none) = credits.open();
-            assert!(none < 64 << 10, "there is no room left");
+            assert!(none < 64 << 10, "the budget is exhausted");
             let mut state: BTreeMap<u64, (u64, u64)> = greedy.iter().map(|(s, a)| (*s, (*a, 0))).collect();
             let mut allowed = none;
             credits.wants(late, message);

@@ -272,9 +272,9 @@ mod tests {
         assert!(longest <= 110, "{longest} ms");
         let all = done[0] + done[1];
         assert!(all >= 175, "the link is never idle for long: {done:?}");
-        assert!(done[0].abs_diff(done[1]) <= all / 10, "both have their turn: {done:?}");
+        assert!(done[0].abs_diff(done[1]) <= all / 10, "both origins make progress: {done:?}");
         let (_, done) = simulate([0, 3], 10_000_000, 2_000);
-        assert!(done[1] >= 17, "who is alone waits for nobody: {done:?}");
+        assert!(done[1] >= 17, "a single origin never waits for the other: {done:?}");
     }
 
     #[test]
@@ -317,6 +317,6 @@ mod tests {
         let mut look = window.look(Origin::Elsewhere);
         assert!(look.passes(&mut window, MIB));
         look.stays(&mut window, MIB);
-        assert!(window.look(Origin::Elsewhere).passes(&mut window, 64 * MIB), "nothing is under way");
+        assert!(window.look(Origin::Elsewhere).passes(&mut window, 64 * MIB), "nothing is in flight");
     }
 }

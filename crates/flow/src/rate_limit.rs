@@ -270,7 +270,7 @@ mod tests {
             simulate(&mut limit, 0, 5, room, false, 0);
             let (rate, took) = simulate(&mut limit, 5_000, 40, room, true, 0);
             assert!(rate > room / 2 && rate < room + room / 4, "{rate} of {room}");
-            assert!(took < 1_600, "{took} us with room for {room}");
+            assert!(took < 1_600, "{took} us with spare capacity of {room}");
         }
     }
 
@@ -286,7 +286,7 @@ mod tests {
         for now in (90_000..210_000).step_by(5) {
             limit.pass(now, 0, 0);
         }
-        assert!(limit.rate() < 2 * RATE_MIN, "what was once fast need not be so later: {}", limit.rate());
+        assert!(limit.rate() < 2 * RATE_MIN, "the rate decays while idle: {}", limit.rate());
     }
 
     #[test]

@@ -42,7 +42,7 @@ fn elastic_work_waits_for_a_slow_store_and_not_for_one_whose_disk_hangs() {
     pools.take_wakes();
 
     pools.set_stalled(StoreId(3), true);
-    assert!(pools.take_wakes().contains(&GroupId(7)), "who waits is told");
+    assert!(pools.take_wakes().contains(&GroupId(7)), "the waiting group is woken");
     assert!(goes(&mut pools, &mut group, 30_000));
     pools.set_stalled(StoreId(3), false);
     assert!(!goes(&mut pools, &mut group, 40_000), "it is live again, and has not admitted anything");

@@ -18,19 +18,19 @@ struct Mutant {
 
 const MUTANTS: &[Mutant] = &[
     Mutant {
-        name: "a closed stream forgets to return what it sent",
+        name: "a closed stream does not return its send tokens",
         file: "controller.rs",
         before: "pools.disconnected(replica.store, stream.held());",
         after: "pools.disconnected(replica.store, Held { send: Bytes::ZERO, forced: 0, ..stream.held() });",
     },
     Mutant {
-        name: "a grant that was not used is forgotten when its stream closes",
+        name: "an unused grant leaks when its stream closes",
         file: "controller.rs",
         before: "            if stream.granted > 0 {\n                pools.give_grant(replica.store, stream.granted);\n            }",
         after: "",
     },
     Mutant {
-        name: "a grant that was not fetched is forgotten when its stream closes",
+        name: "an unfetched grant leaks when its stream closes",
         file: "pools.rs",
         before: "        if let Some(bytes) = pools.grants.remove(&key) {\n            self.give_grant(key.1.store, bytes);\n        }",
         after: "        pools.grants.remove(&key);",
@@ -42,7 +42,7 @@ const MUTANTS: &[Mutant] = &[
         after: "        pools.window.admitted(held.send.total());\n        self.give(store, held);\n        self.give(store, held);",
     },
     Mutant {
-        name: "a repeated report returns again",
+        name: "a duplicate report returns tokens again",
         file: "stream.rs",
         before: "            sent.pop_front();\n        }\n        held",
         after: "            if oldest.last < index {\n                sent.pop_front();\n            } else {\n                break;\n            }\n        }\n        held",
@@ -60,7 +60,7 @@ const MUTANTS: &[Mutant] = &[
         after: "",
     },
     Mutant {
-        name: "a controller is dropped without its waiting group being forgotten",
+        name: "a closed controller leaves its group in the wait queues",
         file: "controller.rs",
         before: "        pools.forget(self.group);\n    }",
         after: "    }",
@@ -72,37 +72,37 @@ const MUTANTS: &[Mutant] = &[
         after: "            self.links.remove(&replica);",
     },
     Mutant {
-        name: "a follower counts what an earlier leader was told as admitted",
+        name: "a follower keeps its admitted index from an earlier term",
         file: "follower.rs",
         before: "(self.term, self.accepted) = (term, LogIndex::ZERO);",
         after: "self.term = term;",
     },
     Mutant {
-        name: "a group whose followers should be asked is left alone",
+        name: "a group with overdue reports is not processed",
         file: "controller.rs",
         before: "            && !self.asks(now)\n            && self.links",
         after: "            && self.links",
     },
     Mutant {
-        name: "a queue that is denied once is denied for ever",
+        name: "forcing new entries to a follower never stops",
         file: "plan.rs",
         before: "if queue { Force::Flush } else { Force::Deny }",
         after: "if queue { Force::Flush } else { Force::Flush }",
     },
     Mutant {
-        name: "force knows no cap",
+        name: "forced sends have no cap",
         file: "pools.rs",
         before: "self.limits.forced_bytes.saturating_sub(self.stores.get(&store).map_or(0, |pools| pools.forced))",
         after: "self.limits.forced_bytes.max(self.stores.get(&store).map_or(0, |_| 0))",
     },
     Mutant {
-        name: "who was looked at keeps its turn",
+        name: "a woken group stays at the front of the wait queue",
         file: "controller.rs",
         before: "        pools.end_turns(self.group);\n",
         after: "",
     },
     Mutant {
-        name: "nobody is forced, though the quorum has a queue",
+        name: "no send is forced although the quorum has a backlog",
         file: "plan.rs",
         before: "while contributes.intersection(&set).count() < quorum(set.len()) {",
         after: "while contributes.is_empty() {",
@@ -110,7 +110,7 @@ const MUTANTS: &[Mutant] = &[
 ];
 
 /// Mutants that are expected to survive, because they affect only throughput and not the token accounting.
-const HARMLESS: &[&str] = &["a queue that is denied once is denied for ever"];
+const HARMLESS: &[&str] = &["forcing new entries to a follower never stops"];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
@@ -123,7 +123,7 @@ fn every_mutant_fits_the_sources() {
         let found = text.matches(before).count();
         assert_eq!(
             found, 1,
-            "{name}: its text occurs {found} times in {file}; make the same mistake again:\n{before}"
+            "{name}: its text occurs {found} times in {file}; update the mutant to match:\n{before}"
         );
     }
 }

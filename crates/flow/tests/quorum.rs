@@ -159,9 +159,9 @@ fn slow_quorum(rate: u64, length_ms: u64) {
     // group, the cap on forced sends, and one more round.
     let round = 100 * ENTRY_BYTES;
     let most = 2 * (limits.regular_bytes + limits.forced_bytes + 2 * round);
-    assert!(under_way <= most, "{under_way} bytes are under way");
+    assert!(under_way <= most, "{under_way} bytes are in flight");
     // Once the windows have adapted, at most one second of data plus one round is in flight.
-    assert!(late <= rate + round, "{late} bytes are under way to a store that takes {rate} a second");
+    assert!(late <= rate + round, "{late} bytes are in flight to a store that admits {rate} per second");
 }
 
 /// Removing a replica from the configuration returns its tokens, even if it has a backlog.

@@ -99,14 +99,14 @@ mod tests {
         parse(&fields)
     }
 
-    const LEAST: &str = ":method=POST :scheme=http :path=/a";
+    const MINIMAL: &str = ":method=POST :scheme=http :path=/a";
 
     #[test]
     fn a_host_may_be_named_by_a_url() {
         for host in ["db.test:1", "http://db.test:1", "https://db.test:1"] {
-            assert_eq!(parsed(&format!("{LEAST} :authority={host}")).unwrap().uri(), "http://db.test:1/a");
+            assert_eq!(parsed(&format!("{MINIMAL} :authority={host}")).unwrap().uri(), "http://db.test:1/a");
         }
-        assert_eq!(parsed(LEAST).unwrap().uri(), "/a");
+        assert_eq!(parsed(MINIMAL).unwrap().uri(), "/a");
     }
 
     #[test]
@@ -119,7 +119,7 @@ mod tests {
             "",
         ];
         for host in hosts {
-            assert_eq!(parsed(&format!("{LEAST} :authority={host}")).expect(host).uri(), "/a");
+            assert_eq!(parsed(&format!("{MINIMAL} :authority={host}")).expect(host).uri(), "/a");
         }
     }
 
@@ -137,7 +137,7 @@ mod tests {
             "=nameless",
         ];
         for more in more {
-            assert!(parsed(&format!("{LEAST} {more}")).is_none(), "{more}");
+            assert!(parsed(&format!("{MINIMAL} {more}")).is_none(), "{more}");
         }
         for less in [":scheme=http :path=/a", ":method=GET :path=/a", ":method=GET :scheme=http :path="] {
             assert!(parsed(less).is_none(), "{less}");

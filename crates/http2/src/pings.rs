@@ -51,7 +51,7 @@ mod tests {
         let mut judge = PingPolicy::default();
         for n in 0..100 {
             judge.answered = n % 3 == 0;
-            assert!(judge.ping(second(0)), "who gets answers may measure");
+            assert!(judge.ping(second(0)), "pings that follow a response are allowed");
         }
     }
 }

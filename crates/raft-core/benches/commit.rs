@@ -7,7 +7,7 @@
 //! `cargo run --release --manifest-path benches/raft-compare/Cargo.toml`.
 //!
 //! `PONTOON_BENCH_ENTRIES` sets the number of entries per run.
-#![expect(clippy::print_stdout, reason = "the table is what it is run for")]
+#![expect(clippy::print_stdout, reason = "the benchmark prints its results")]
 #![expect(clippy::disallowed_methods, clippy::disallowed_types, reason = "a benchmark measures time")]
 
 mod trio;

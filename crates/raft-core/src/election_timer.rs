@@ -136,7 +136,7 @@ mod tests {
         };
         group.step(10, message).expect("an honest leader");
         group.leader_lost(20);
-        group.next_deadline().expect("it stands")
+        group.next_deadline().expect("the replica campaigns")
     }
 
     /// The groups that a failed store led must not all elect the same successor.

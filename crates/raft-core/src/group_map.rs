@@ -58,7 +58,7 @@ mod tests {
             let hashes: Vec<u64> = (0..1024_u64).map(|n| hasher.hash_one(GroupId(n << shift))).collect();
             let low: BTreeSet<_> = hashes.iter().map(|hash| hash % 1024).collect();
             let high: BTreeSet<_> = hashes.iter().map(|hash| hash >> 57).collect();
-            assert!(low.len() > 500, "{} places for multiples of 2^{shift}", low.len());
+            assert!(low.len() > 500, "{} buckets for multiples of 2^{shift}", low.len());
             assert!(high.len() > 100, "{} tags for multiples of 2^{shift}", high.len());
         }
     }

@@ -341,18 +341,18 @@ mod tests {
         assert_eq!(
             ledger.asked(Term(2), at(6, 4), false),
             Verdict::Silent,
-            "it leads no more: a later term tells"
+            "no longer the leader, so a later term decides"
         );
         assert_eq!(
             ledger.receive(Term(2), at(7, 4), false),
             Verdict::NotTaken,
-            "it never led when this came"
+            "not the leader when the command arrived"
         );
         assert_eq!(ledger.receive(Term(3), at(8, 8), true), Verdict::Take);
         assert_eq!(ledger.asked(Term(2), at(6, 4), true), Verdict::Silent);
         assert_eq!(ledger.receive(Term(3), at(9 + GAPS_MAX, 8), true), Verdict::Silent, "too far ahead");
         assert_eq!(ledger.receive(Term(3), at(0, 0), true), Verdict::Silent);
-        assert_eq!(ledger.receive(Term(3), at(9, 10), true), Verdict::Silent, "over before it came");
+        assert_eq!(ledger.receive(Term(3), at(9, 10), true), Verdict::Silent, "finished before it arrived");
     }
 
     #[test]

@@ -12,15 +12,15 @@ static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
 /// A log that stores nothing in this process. The test never makes the core read it.
 #[derive(Debug)]
-struct Elsewhere;
+struct NullLog;
 
-impl LogView for Elsewhere {
+impl LogView for NullLog {
     fn entries(&self, range: std::ops::Range<LogIndex>, _: u64) -> Result<Vec<Entry>, LogReadError> {
-        unreachable!("nobody asked for {range:?}")
+        unreachable!("unexpected read of {range:?}")
     }
 
     fn extent(&self, range: std::ops::Range<LogIndex>, _: u64) -> LogIndex {
-        unreachable!("nobody asked for {range:?}")
+        unreachable!("unexpected read of {range:?}")
     }
 }
 
@@ -28,16 +28,16 @@ fn replica(n: u64) -> ReplicaId {
     ReplicaId { store: StoreId(n), number: 1 }
 }
 
-fn start(n: u64) -> Group<Elsewhere> {
+fn start(n: u64) -> Group<NullLog> {
     let configuration = Configuration::of_voters((1..=3).map(replica));
     let snapshot = SnapshotMeta { configuration, ..SnapshotMeta::default() };
     let config = Config { id: replica(n), seed: n, ..Config::default() };
     let initial = InitialState { snapshot, ..InitialState::default() };
-    Group::new(config, initial, Elsewhere, 0).expect("a new group")
+    Group::new(config, initial, NullLog, 0).expect("a new group")
 }
 
 /// Processes the group's pending work, and returns the entries written and the messages sent.
-fn drive(group: &mut Group<Elsewhere>) -> (Vec<Entry>, Vec<Message>) {
+fn drive(group: &mut Group<NullLog>) -> (Vec<Entry>, Vec<Message>) {
     let (mut written, mut said) = (Vec::new(), Vec::new());
     while group.has_ready() {
         let ready = group.ready();
@@ -54,7 +54,7 @@ fn drive(group: &mut Group<Elsewhere>) -> (Vec<Entry>, Vec<Message>) {
 }
 
 /// Commits `entries` commands of 1 KiB, one at a time, on a leader and one follower. The third replica is down.
-fn commit(leader: &mut Group<Elsewhere>, follower: &mut Group<Elsewhere>, entries: u64) {
+fn commit(leader: &mut Group<NullLog>, follower: &mut Group<NullLog>, entries: u64) {
     for n in 0..entries {
         let proposal = Proposal::new(EntryId(u128::from(n) + 1), vec![0; 1024]);
         leader.propose(0, [proposal]).expect("it leads");
@@ -66,7 +66,7 @@ fn commit(leader: &mut Group<Elsewhere>, follower: &mut Group<Elsewhere>, entrie
                     append.entries = Entries::Inline(written.iter().filter(sent).cloned().collect());
                 }
                 if message.to == follower.id() {
-                    follower.step(0, message).expect("the leader tells the truth");
+                    follower.step(0, message).expect("the leader sends valid messages");
                 }
             }
             for answer in drive(follower).1 {

@@ -21,10 +21,10 @@ struct Host {
 }
 
 /// A message in transit, with the state machine's data if it is a snapshot.
-type Parcel = (Message, Option<Vec<EntryId>>);
+type Packet = (Message, Option<Vec<EntryId>>);
 
 /// Processes the pending work of one replica.
-fn drive(host: &mut Host, now: u64, network: &mut VecDeque<Parcel>) {
+fn drive(host: &mut Host, now: u64, network: &mut VecDeque<Packet>) {
     while host.group.has_ready() {
         let Ready { persist, messages, committed, reads, dropped, server_changes, state_change } =
             host.group.ready();
@@ -64,7 +64,7 @@ fn drive(host: &mut Host, now: u64, network: &mut VecDeque<Parcel>) {
         // 3. Apply. Applying an entry completes the request that waits for its id.
         if let Some(range) = committed {
             host.applied = range.end.prev();
-            for entry in host.log.entries(range, u64::MAX).expect("what is committed is there") {
+            for entry in host.log.entries(range, u64::MAX).expect("committed entries are readable") {
                 if let Payload::Command(_) = entry.payload {
                     host.executed.push(entry.id);
                     host.told.push(format!("command {}: {}", entry.id, CommandStatus::Success));

@@ -19,7 +19,7 @@ fn seeds() {
             let outcomes = seeds.map(|seed| (seed, std::panic::catch_unwind(|| run(seed, false))));
             let failures = outcomes.filter_map(|(seed, outcome)| match outcome {
                 Ok(Ok(report)) => {
-                    kinds.lock().expect("nobody panics with it").extend(report.counts.into_keys());
+                    kinds.lock().expect("the lock is not poisoned").extend(report.counts.into_keys());
                     None
                 }
                 Ok(Err(failure)) => Some(failure.to_string()),
@@ -30,7 +30,7 @@ fn seeds() {
         let workers: Vec<_> = (1..=threads).map(|first| scope.spawn(move || worker(first))).collect();
         workers.into_iter().flat_map(|worker| worker.join().expect("panics are caught inside")).collect()
     });
-    let kinds = kinds.into_inner().expect("nobody panics with it");
+    let kinds = kinds.into_inner().expect("the lock is not poisoned");
     assert!(failures.is_empty(), "{} of {SEEDS} seeds failed:\n{}", failures.len(), failures.join("\n"));
     let weather = KINDS.into_iter().filter(|kind| !kinds.contains(kind)).collect::<Vec<_>>();
     assert!(weather.is_empty(), "the weather is too good: no {weather:?}");
@@ -59,13 +59,13 @@ const KINDS: [&str; 16] = [
 /// Hundreds of groups on a few stores.
 #[test]
 fn hundreds_of_groups() {
-    let report = run(CROWD, false).unwrap_or_else(|failure| panic!("{failure}"));
-    assert!(report.groups >= 100, "seed {CROWD} has {} groups only", report.groups);
+    let report = run(MANY_GROUPS_SEED, false).unwrap_or_else(|failure| panic!("{failure}"));
+    assert!(report.groups >= 100, "seed {MANY_GROUPS_SEED} has {} groups only", report.groups);
     assert!(report.acknowledged > 100, "{} commands in all", report.acknowledged);
 }
 
 /// A seed with more than a hundred groups.
-const CROWD: u64 = 19;
+const MANY_GROUPS_SEED: u64 = 19;
 
 /// Two runs of one seed are identical, event by event.
 #[test]
@@ -74,7 +74,7 @@ fn a_seed_is_deterministic() {
         let [once, again] = [(); 2].map(|()| run(seed, true).unwrap_or_else(|failure| panic!("{failure}")));
         assert!(!once.trace.is_empty());
         for (number, (a, b)) in once.trace.iter().zip(&again.trace).enumerate() {
-            assert_eq!(a, b, "seed {seed} tells line {number} in two ways");
+            assert_eq!(a, b, "two runs of seed {seed} differ at line {number}");
         }
         assert_eq!(once, again, "seed {seed}");
     }
@@ -82,57 +82,58 @@ fn a_seed_is_deterministic() {
 
 /// Regression seeds, each with the bug that it exposed. A change to the simulation changes what a seed does, so the
 /// golden scripts of `pontoon-raft-core`, the models and the invariants named here also cover these bugs.
-const STORIES: [(&[u64], &str); 9] = [
+const REGRESSION_SEEDS: [(&[u64], &str); 9] = [
     (
         &[31, 88, 199],
-        "Without pre-vote, a candidate with an outdated log tried again and again, and each refusal reset the timers of those \
-         who could have won: no leader for ever. Script `outdated_candidate`.",
+        "Without pre-vote, a candidate with an outdated log kept campaigning. Each attempt reset the \
+         election timers of the replicas that could have won, so no leader was ever elected. Script \
+         `outdated_candidate`.",
     ),
     (
         &[276, 396, 559, 1345],
-        "Small appends in a wide window, with loss and reordering: each late refusal and each late acknowledgement made the \
-         leader send the whole window again, until there was nothing else on the network.",
+        "With small appends in a large window, under loss and reordering, each late rejection or \
+         acknowledgement made the leader resend the whole window, until that saturated the network.",
     ),
     (
         &[1421],
-        "A command that was cut off one log was reported as overwritten, retried under its id, and then the first one came back \
-         from another replica's log and was executed too. Scripts `overwritten`, `overwritten_and_back`.",
+        "A command that was truncated from one log was reported as overwritten and retried under its id. \
+         The first attempt then came back from another replica's log and was executed too. Scripts \
+         `overwritten`, `overwritten_and_back`.",
     ),
     (
         &[353_006_187],
-        "The first attempt of a command was reported as overwritten where the second one was under way, for both have one id: its \
-         client tried a third time, and it was executed twice. `Dropped` names the term now. Script `overwritten_and_tried_again`.",
+        "The first attempt of a command was reported as overwritten while the second, with the same id, \
+         was in flight. The client retried a third time, and the command was executed twice. `Dropped` \
+         therefore includes the term. Script `overwritten_and_tried_again`.",
     ),
     (
         &[2144, 2527, 2602],
-        "A leader wrote the entry that takes its own vote away and crashed before anybody had it: the others could not be \
-         elected without its vote, and it did not stand any more. Script `demoted_leader_must_stand`.",
+        "A leader wrote the entry that demotes itself and crashed before replicating it. The others could \
+         not be elected without its vote, and it no longer campaigned. Script `demoted_leader_must_stand`.",
     ),
     (
         &[511_216, 1_009_619],
-        "A mistake of the simulation: a leader of term 3 was elected by a vote that was long under way, after the leader of term \
-         4 had committed entries of term 1. It may lack them; leader completeness now compares with the term that committed. \
-         Model `late-leader`.",
+        "A false alarm of the simulation: a delayed vote elected a leader of term 3 after the leader of \
+         term 4 had committed entries of term 1. That leader may lack them, so leader completeness \
+         compares with the term of the commit. Model `late-leader`.",
     ),
     (
         &[3_015_085],
-        "A mistake of the simulation: a lone voter that loses power before its disk knows of its election may lead the same term \
-         again, with another log. Leader completeness forgets elections that nobody else knows of.",
+        "A false alarm of the simulation: a sole voter that loses power before its election is durable may \
+         lead the same term again, with another log. Leader completeness therefore ignores elections that \
+         no other replica knows of.",
     ),
     (
         &[2_016_411],
-        "The busiest run that is still bounded: a window of 256 one-entry appends, sent again to each follower at every heartbeat. \
-         The bound on events (`no storm`) is above it.",
+        "The busiest run that is still bounded: a window of 256 one-entry appends, resent to each follower \
+         at every heartbeat. The limit on events (`no storm`) is above it.",
     ),
-    (
-        &[4_341],
-        "Named among the seeds that found something in the first sessions; what, was not written down.",
-    ),
+    (&[4_341], "This seed once exposed a bug whose description was not recorded."),
 ];
 
 #[test]
 fn regression_seeds() {
-    for (seeds, story) in STORIES {
+    for (seeds, story) in REGRESSION_SEEDS {
         for seed in seeds {
             if let Err(failure) = run(*seed, false) {
                 panic!("{failure}\nit once had this story: {story}");

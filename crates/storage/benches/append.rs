@@ -40,19 +40,19 @@ const WARM_UP_ROUNDS: usize = 4000;
 
 /// The cases: number of groups, entries per group and batch, and batches in flight.
 const CASES: [(&str, Load); 6] = [
-    ("1", Load { groups: 1, entries: 1, under_way: 1 }),
-    ("8", Load { groups: 1, entries: 8, under_way: 1 }),
-    ("64", Load { groups: 1, entries: 64, under_way: 1 }),
-    ("100 groups x 1", Load { groups: GROUPS, entries: 1, under_way: 1 }),
-    ("64, ahead", Load { groups: 1, entries: 64, under_way: 2 }),
-    ("100 x 1, ahead", Load { groups: GROUPS, entries: 1, under_way: 2 }),
+    ("1", Load { groups: 1, entries: 1, in_flight: 1 }),
+    ("8", Load { groups: 1, entries: 8, in_flight: 1 }),
+    ("64", Load { groups: 1, entries: 64, in_flight: 1 }),
+    ("100 groups x 1", Load { groups: GROUPS, entries: 1, in_flight: 1 }),
+    ("64, ahead", Load { groups: 1, entries: 64, in_flight: 2 }),
+    ("100 x 1, ahead", Load { groups: GROUPS, entries: 1, in_flight: 2 }),
 ];
 
 #[derive(Clone, Copy)]
 struct Load {
     groups: u64,
     entries: u64,
-    under_way: usize,
+    in_flight: usize,
 }
 
 fn directory() -> TempDir {
@@ -63,8 +63,8 @@ fn directory() -> TempDir {
 /// An engine under test, which makes batches of entries durable.
 trait Engine {
     fn prepare(&mut self, groups: u64, entries: u64);
-    /// Submits the prepared batch. Returns once fewer than `under_way` batches are in flight.
-    fn commit(&mut self, under_way: usize);
+    /// Submits the prepared batch. Returns once fewer than `in_flight` batches are in flight.
+    fn commit(&mut self, in_flight: usize);
     /// Bytes written so far.
     fn written(&self) -> u64 {
         0
@@ -79,7 +79,7 @@ struct Log {
     live: u64,
     payload: bytes::Bytes,
     batch: Batch,
-    under_way: VecDeque<mpsc::Receiver<Result<(), StoreFailed>>>,
+    in_flight: VecDeque<mpsc::Receiver<Result<(), StoreFailed>>>,
     dir: TempDir,
 }
 
@@ -94,7 +94,7 @@ impl Log {
             live: (4096 / groups).max(64),
             payload,
             batch: Batch::default(),
-            under_way: VecDeque::new(),
+            in_flight: VecDeque::new(),
             dir,
         };
         let create = |g| GroupWrite {
@@ -148,17 +148,17 @@ impl Engine for Log {
         self.batch.groups = (0..groups).map(|g| self.write(g, entries)).collect();
     }
 
-    fn commit(&mut self, under_way: usize) {
+    fn commit(&mut self, in_flight: usize) {
         let batch = std::mem::take(&mut self.batch);
-        if under_way == 1 {
+        if in_flight == 1 {
             self.store.commit(batch).expect("durable");
             return;
         }
         let (sender, receiver) = mpsc::sync_channel(1);
         self.store.submit(batch, Box::new(move |outcome| drop(sender.send(outcome))));
-        self.under_way.push_back(receiver);
-        while self.under_way.len() >= under_way
-            && let Some(oldest) = self.under_way.pop_front()
+        self.in_flight.push_back(receiver);
+        while self.in_flight.len() >= in_flight
+            && let Some(oldest) = self.in_flight.pop_front()
         {
             oldest.recv().expect("answered").expect("durable");
         }
@@ -277,7 +277,7 @@ fn percentile(times: &[Duration], percent: usize) -> f64 {
 
 /// The main loop of an engine's process. For each input line it runs one repetition and prints the CPU time,
 /// the bytes written, and the latency of each append.
-fn serve(which: &str, Load { groups, entries, under_way }: Load, round_bytes: usize) {
+fn serve(which: &str, Load { groups, entries, in_flight }: Load, round_bytes: usize) {
     let mut engine: Box<dyn Engine> = match which {
         "log" => {
             let mut log = Log::open(groups);
@@ -298,16 +298,16 @@ fn serve(which: &str, Load { groups, entries, under_way }: Load, round_bytes: us
         line.expect("the parent writes lines");
         times.clear();
         let (cpu_before, written) = (cpu(), engine.written());
-        if under_way > 1 {
+        if in_flight > 1 {
             // The first batch of a repetition only fills the pipeline.
             engine.prepare(groups, entries);
-            engine.commit(under_way);
+            engine.commit(in_flight);
         }
         let mut last = Instant::now();
         for _ in 0..APPENDS {
             engine.prepare(groups, entries);
-            let began = if under_way > 1 { last } else { Instant::now() };
-            engine.commit(under_way);
+            let began = if in_flight > 1 { last } else { Instant::now() };
+            engine.commit(in_flight);
             last = Instant::now();
             times.push(last - began);
         }
@@ -331,8 +331,8 @@ struct Measured {
 
 impl Measured {
     fn start(name: &'static str, load: Load, round_bytes: u64) -> Self {
-        let Load { groups, entries, under_way } = load;
-        let numbers = [groups, entries, under_way as u64, round_bytes].map(|n| n.to_string());
+        let Load { groups, entries, in_flight } = load;
+        let numbers = [groups, entries, in_flight as u64, round_bytes].map(|n| n.to_string());
         let mut child = Command::new(std::env::current_exe().expect("it runs"))
             .args(["--serve", name])
             .args(numbers)
@@ -378,7 +378,7 @@ fn appends(name: &str, load: Load) {
     let turns: usize = std::env::var("PONTOON_BENCH_TURNS").map_or(15, |n| n.parse().expect("a number"));
     let mut log = Measured::start("log", load, 0);
     log.turn();
-    let rounds = APPENDS + usize::from(load.under_way > 1);
+    let rounds = APPENDS + usize::from(load.in_flight > 1);
     let round_bytes = log.written / rounds as u64;
     let [limit, sled] = ["limit", "sled"].map(|name| Measured::start(name, load, round_bytes));
     let mut measured = [log, limit, sled];
@@ -447,7 +447,7 @@ fn reopen_and_compact() {
         live: 0,
         payload,
         batch: Batch::default(),
-        under_way: VecDeque::new(),
+        in_flight: VecDeque::new(),
         dir,
     };
     let snapshot = SnapshotMeta { index: LogIndex(ENTRIES / 2), term: Term(1), ..SnapshotMeta::default() };
@@ -508,12 +508,12 @@ fn idle_groups() {
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).filter(|arg| !arg.starts_with("--")).collect();
     let all: Vec<String> = std::env::args().collect();
-    if let [_, serve_, which, groups, entries, under_way, round_bytes] = all.as_slice()
+    if let [_, serve_, which, groups, entries, in_flight, round_bytes] = all.as_slice()
         && serve_ == "--serve"
     {
         let number = |text: &String| text.parse::<u64>().expect("the parent gives numbers");
-        let under_way = number(under_way) as usize;
-        let load = Load { groups: number(groups), entries: number(entries), under_way };
+        let in_flight = number(in_flight) as usize;
+        let load = Load { groups: number(groups), entries: number(entries), in_flight };
         return serve(which, load, number(round_bytes) as usize);
     }
     // `cargo test --benches` only checks that the benchmark starts.

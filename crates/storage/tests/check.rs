@@ -93,7 +93,7 @@ fn read(disk: &MemoryDisk) -> StoreRecords {
     StoreRecords::read_on(Arc::new(disk.clone()), &[]).unwrap()
 }
 
-fn judge(disks: &[MemoryDisk]) -> Findings {
+fn check_recovery(disks: &[MemoryDisk]) -> Findings {
     check(&disks.iter().map(read).collect::<Vec<_>>())
 }
 
@@ -185,7 +185,7 @@ fn finds(
 ) {
     let disks = good_cluster();
     corrupt(&disks);
-    let found = judge(&disks).violations;
+    let found = check_recovery(&disks).violations;
     let [violation] = &found[..] else { panic!("exactly one violation: {found:#?}") };
     assert_eq!(violation.rule, rule, "{violation:?}");
     assert_eq!((violation.store, violation.other), stores, "{violation:?}");
@@ -204,7 +204,7 @@ fn a_good_cluster_passes() {
         files
     };
     let before: Vec<_> = disks.iter().map(files).collect();
-    let findings = judge(&disks);
+    let findings = check_recovery(&disks);
     assert_eq!(findings.violations, []);
     assert_eq!((findings.groups, findings.entries), (1, 29));
     let after: Vec<_> = disks.iter().map(files).collect();
@@ -234,7 +234,7 @@ fn a_replica_that_joined_begins_without_members() {
         }
     }
     store.close();
-    let findings = judge(&[disks[0].clone(), disks[1].clone(), joined]);
+    let findings = check_recovery(&[disks[0].clone(), disks[1].clone(), joined]);
     assert!(findings.violations.is_empty(), "{:?}", findings.violations);
 }
 
@@ -257,7 +257,7 @@ fn a_term_that_begins_twice() {
     // The violation is reported against both stores that have the term's entries from the other leader.
     let disks = good_cluster();
     corrupt(&disks);
-    let found = judge(&disks).violations;
+    let found = check_recovery(&disks).violations;
     let told: Vec<_> = found.iter().map(|v| (v.rule, v.store, v.other, v.index)).collect();
     let rule = Rule::ElectionSafety;
     assert_eq!(told, [(rule, 0, Some(2), Some(LogIndex(10))), (rule, 1, Some(2), Some(LogIndex(10)))]);
@@ -336,7 +336,7 @@ fn two_entries_that_are_committed_at_one_index() {
     // The violation is reported against both stores that committed the other entry.
     let disks = good_cluster();
     corrupt(&disks);
-    let found = judge(&disks).violations;
+    let found = check_recovery(&disks).violations;
     let told: Vec<_> = found.iter().map(|v| (v.rule, v.store, v.other, v.index)).collect();
     let rule = Rule::StateMachineSafety;
     assert_eq!(told, [(rule, 0, Some(2), Some(LogIndex(9))), (rule, 1, Some(2), Some(LogIndex(9)))]);
@@ -386,7 +386,7 @@ fn a_configuration_that_jumps() {
         log.close();
         disk
     });
-    let found = judge(&disks).violations;
+    let found = check_recovery(&disks).violations;
     assert_eq!(found.len(), 3, "{found:#?}");
     for (n, violation) in found.iter().enumerate() {
         assert_eq!((violation.rule, violation.store), (Rule::ConfigurationChain, n));
@@ -427,8 +427,8 @@ fn the_cold_tier_is_checked_too() {
         matches!(records.groups[&GroupId(G)].history[0].event, Event::AsOf(_)),
         "the journal lost group 1"
     );
-    assert_eq!(judge(&[a.clone(), b.clone(), c.clone()]).violations, []);
-    let found = judge(&[a, b, c, d]).violations;
+    assert_eq!(check_recovery(&[a.clone(), b.clone(), c.clone()]).violations, []);
+    let found = check_recovery(&[a, b, c, d]).violations;
     let told: Vec<_> = found.iter().map(|v| (v.rule, v.store, v.other, v.index)).collect();
     assert_eq!(told, [(Rule::LogMatching, 3, Some(2), Some(LogIndex(45)))]);
 }

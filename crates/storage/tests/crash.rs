@@ -25,7 +25,7 @@ const MOMENT: &str = "PONTOON_CRASH_MOMENT";
 /// Number of unacknowledged batches to keep in flight, so that group commits hold several.
 const IN_FLIGHT: u64 = 8;
 /// Log messages that the store emits at the most interesting crash points.
-const MOMENTS: [&str; 9] = [
+const CRASH_POINTS: [&str; 9] = [
     "checkpoint begins",
     "checkpoint copied",
     "checkpoint synced",
@@ -166,8 +166,9 @@ fn survives_kills_at_random_and_chosen_points() {
     let mut last = 0;
     let (mut reached, mut torn) = (BTreeMap::new(), 0);
     for round in 0..rounds {
-        // Two out of three kills happen right after one of the log messages in `MOMENTS`.
-        let moment = (round % 3 > 0).then(|| MOMENTS[(round - round / 3 - 1) as usize % MOMENTS.len()]);
+        // Two out of three kills happen right after one of the log messages in `CRASH_POINTS`.
+        let moment =
+            (round % 3 > 0).then(|| CRASH_POINTS[(round - round / 3 - 1) as usize % CRASH_POINTS.len()]);
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["crash::child", "--exact", "--nocapture"]).env(CHILD, dir.path());
         command.env("PONTOON_CRASH_ROUND", (round / 6).to_string()).stdout(Stdio::piped());
@@ -222,6 +223,6 @@ fn survives_kills_at_random_and_chosen_points() {
     if rounds >= 24 {
         // The two rewrite crash points may be missed: sled is large enough for a rewrite in only half of the
         // rounds.
-        assert!(reached.len() >= MOMENTS.len() - 2, "{reached:?}");
+        assert!(reached.len() >= CRASH_POINTS.len() - 2, "{reached:?}");
     }
 }

@@ -108,7 +108,7 @@ fn low_space_is_reported_before_writes_fail_and_clears_again() {
     );
     append_some(2); // the spare segment still accepts writes
     disk.set_capacity(None);
-    until("room again", || store.space() == Space::Enough);
+    until("free space again", || store.space() == Space::Enough);
     append_some(60);
     assert_eq!(store.stats().failed, None);
 }
@@ -122,15 +122,15 @@ fn a_disk_that_others_fill_is_noticed() {
     let used: u64 = Disk::list(&disk).unwrap().iter().map(|name| disk.read(name).unwrap().len() as u64).sum();
     assert_eq!(store.space(), Space::Enough);
     disk.set_capacity(Some(used + (50 << 10)));
-    until("less room than the reserve", || store.space() == Space::Low);
+    until("less free space than the reserve", || store.space() == Space::Low);
     assert!(store.stats().space_low);
     disk.set_capacity(Some(used + (20 << 10)));
     until("half of the reserve is gone", || store.space() == Space::AlmostNone);
     // Hysteresis: freeing just the reserve is not enough to return to `Enough`.
     disk.set_capacity(Some(used + (70 << 10)));
-    until("a little more room", || store.space() == Space::Low);
+    until("a little more free space", || store.space() == Space::Low);
     disk.set_capacity(Some(used + (90 << 10)));
-    until("room again", || store.space() == Space::Enough);
+    until("free space again", || store.space() == Space::Enough);
 }
 
 #[test]
@@ -202,7 +202,10 @@ fn a_ten_second_sync_stall_is_reported_and_survived() {
     store.submit(of(vec![append(1, 4, 1, 1, 50)]), Box::new(move |o| sender.send(o).unwrap()));
     let ten = Duration::from_secs(10);
     assert_eq!(receiver.recv_timeout(ten), Err(mpsc::RecvTimeoutError::Timeout), "nothing is acknowledged");
-    assert!(store.sync_pending_micros() >= 9_000_000, "the host is told, and can give leaderships away");
+    assert!(
+        store.sync_pending_micros() >= 9_000_000,
+        "the stall is reported, so that leaderships can be transferred"
+    );
     assert_eq!(all_entries(&store, 1).len(), 4, "readers go on");
     assert_eq!(store.failed(), None);
     disk.hang(false);
@@ -242,13 +245,13 @@ fn a_disk_that_fills_at_any_point_loses_nothing() {
             }
         }
         if store.space() != Space::Enough && outcome == "went on" {
-            outcome = "went on, short of room";
+            outcome = "continued with low space";
         }
         *outcomes.entry(outcome).or_insert(0) += 1;
         disk.set_capacity(None);
         // Noticing free space takes up to a second, so check it only in some iterations.
         if store.failed().is_none() && n % 4 == 0 {
-            until("room again", || store.space() == Space::Enough);
+            until("free space again", || store.space() == Space::Enough);
         }
         drop(store);
         let (store, report) = open_memory(&disk, options).unwrap();
@@ -293,11 +296,11 @@ fn on_a_small_real_file_system() {
         let _ = file.sync_all();
     };
     fill(11 << 20);
-    until("less room than the reserve", || store.space() != Space::Enough);
+    until("less free space than the reserve", || store.space() != Space::Enough);
     append_some(&store, 50).unwrap();
     assert_eq!(store.failed(), None);
     std::fs::remove_file(&ballast).unwrap();
-    until("room again, by itself", || store.space() == Space::Enough);
+    until("free space again, detected by polling", || store.space() == Space::Enough);
     append_some(&store, 2000).unwrap();
     // Fill the disk completely.
     fill(0);

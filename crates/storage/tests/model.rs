@@ -56,5 +56,5 @@ fn on_sled() {
         let dir = tempfile::tempdir().unwrap();
         checkpoints += run(seed, 400, &mut || LogStore::open(dir.path(), small_sled()).unwrap());
     }
-    assert!(checkpoints > 10, "only {checkpoints} checkpoints: the test does not reach what it is for");
+    assert!(checkpoints > 10, "only {checkpoints} checkpoints: too few for this test to be meaningful");
 }

@@ -35,7 +35,7 @@ fn record(seed: u64, batches: u64, disk: &MemoryDisk) -> Vec<Model> {
 }
 
 /// Checks recovery from a power failure after `at` disk operations. Returns a description of the failure, if any.
-fn judge(
+fn check_recovery(
     disk: &MemoryDisk,
     models: &[Model],
     at: usize,
@@ -87,7 +87,7 @@ fn run(seed: u64, batches: u64, unsynced: Option<&str>, cuts: usize) -> Vec<Stri
     (0..cuts)
         .filter_map(|n| {
             let at = if cuts >= total { n } else { random.between(0, total as u64) as usize };
-            judge(&disk, &models, at, random.next(), &|step| numbers[step as usize])
+            check_recovery(&disk, &models, at, random.next(), &|step| numbers[step as usize])
         })
         .collect()
 }
@@ -118,7 +118,7 @@ fn batch(model: &mut Model, life: u64, n: u64) -> Vec<GroupWrite> {
 
 /// Cuts the power repeatedly at arbitrary points. Each of the `lives` runs starts from the disk that the
 /// previous run left.
-fn many_lives(seed: u64, lives: u64) -> u64 {
+fn repeated_power_failures(seed: u64, lives: u64) -> u64 {
     let mut random = Random(seed);
     let mut disk = MemoryDisk::new();
     let mut models = vec![Model::default()];
@@ -218,6 +218,6 @@ fn a_segment_is_kept_until_the_batch_that_dropped_its_last_entry_is_durable() {
 fn survives_repeated_power_failures() {
     let lives = std::env::var("PONTOON_POWER_LIVES").map_or(12, |n| n.parse().unwrap());
     for seed in 0..6 {
-        assert!(many_lives(seed, lives) > 100);
+        assert!(repeated_power_failures(seed, lives) > 100);
     }
 }

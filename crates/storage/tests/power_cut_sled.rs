@@ -89,7 +89,7 @@ fn acknowledged_is_behind(store: &LogStore) -> bool {
 }
 
 /// Checks recovery from `cut`. Returns a description of the failure, if any.
-fn judge(cut: &Cut, models: &[Model], options: &Options) -> Option<String> {
+fn check_recovery(cut: &Cut, models: &[Model], options: &Options) -> Option<String> {
     let told = |e: OpenError| format!("{} acknowledged, refused: {e}", cut.acknowledged);
     let (store, report) = match LogStore::open(cut.dir.path(), options.clone()) {
         Ok(opened) => opened,
@@ -113,7 +113,7 @@ fn run(seeds: std::ops::Range<u64>, left_out: Option<&str>, options: &Options) -
         let (models, found) = record(seed, 250, 12, left_out, options);
         for cut in &found {
             cuts += 1;
-            failures.extend(judge(cut, &models, options).map(|what| format!("seed {seed}: {what}")));
+            failures.extend(check_recovery(cut, &models, options).map(|what| format!("seed {seed}: {what}")));
         }
     }
     (cuts, failures)

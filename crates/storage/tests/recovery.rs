@@ -11,7 +11,7 @@ use pontoon_storage::disk::memory::MemoryDisk;
 use pontoon_storage::{OpenError, Options};
 
 const JOURNAL: u64 = 0x77;
-const WAY_BACK: &str = "wipe this data directory and rejoin as a learner";
+const REMEDY: &str = "wipe this data directory and rejoin as a learner";
 
 /// A data directory with three batches in two journal segments, and one group in the cold tier (the
 /// checkpointed state).
@@ -92,7 +92,7 @@ fn refused(dir: &Dir, words: &[&str]) -> OpenError {
         Err(error) => error,
     };
     let text = error.to_string();
-    for word in words.iter().chain([&WAY_BACK]) {
+    for word in words.iter().chain([&REMEDY]) {
         assert!(text.contains(word), "expected {word:?} in: {text}");
     }
     assert!(files(&disk) == before, "a refused directory was changed: {text}");

@@ -120,7 +120,7 @@ async fn new_files_are_reloaded_and_invalid_ones_change_nothing() {
     std::fs::write(&own.chain, "nonsense").expect("writes");
     let error = reloader.check().expect_err("nonsense").to_string();
     assert!(error.contains("store.pem"), "{error}");
-    assert!(!reloader.check().expect("told once"));
+    assert!(!reloader.check().expect("reported once"));
     echo(&address, &old, &mut connections).await.expect("the old certificate still serves");
 
     let second = Authority::new("second");

@@ -33,7 +33,7 @@ async fn a_connection_over_the_limit_is_closed_until_a_slot_is_free() {
     }
     let mut late = TcpStream::connect(address).await.expect("connects");
     // The client sees either a close or a reset.
-    let end = late.read_u8().await.expect_err("no place").kind();
+    let end = late.read_u8().await.expect_err("the limit is reached").kind();
     assert!(matches!(end, ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset), "{end}");
     assert_eq!((places.open(), places.refused()), (2, 1));
     served.pop();
@@ -60,7 +60,7 @@ async fn a_client_without_a_preface_times_out() {
     client.write_all(b"GET / HTTP/1.1\r\n\r\n").await.expect("writes");
     let mut connection = next(&mut connections).await;
     let mut heard = [0; 18];
-    connection.read_exact(&mut heard).await.expect("what was said");
+    connection.read_exact(&mut heard).await.expect("the request header");
     assert!(tokio::time::timeout(Duration::from_secs(3600), connection.read_u8()).await.is_err());
 }
 

@@ -270,9 +270,9 @@ fn round_trips(a: &Store, b: &Store) -> Vec<Duration> {
 }
 
 /// Number of groups that send heartbeats.
-const BEATING: u64 = 1000;
+const HEARTBEAT_GROUPS: u64 = 1000;
 /// The heartbeat interval of each group.
-const BEAT_EVERY: Duration = Duration::from_millis(100);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns frames/s, bytes/s and CPU cores used, for heartbeats sent in `bursts` bursts per interval.
 fn heartbeats(a: &Store, b: &Store, bursts: u64, time: Duration) -> (f64, f64, f64) {
@@ -291,10 +291,10 @@ fn heartbeats(a: &Store, b: &Store, bursts: u64, time: Duration) -> (f64, f64, f
     let mut burst = 0;
     while start.elapsed() < time {
         let (round, part) = (burst / bursts, burst % bursts);
-        let groups = part * BEATING / bursts..(part + 1) * BEATING / bursts;
+        let groups = part * HEARTBEAT_GROUPS / bursts..(part + 1) * HEARTBEAT_GROUPS / bursts;
         a.transport.send_all(B, groups.map(|group| heartbeat(group, round)));
         burst += 1;
-        let due = BEAT_EVERY.mul_f64(burst as f64 / bursts as f64);
+        let due = HEARTBEAT_INTERVAL.mul_f64(burst as f64 / bursts as f64);
         std::thread::sleep(due.saturating_sub(start.elapsed()));
     }
     let (took, after) = (start.elapsed().as_secs_f64(), link());
@@ -368,10 +368,10 @@ fn main() -> Outcome<()> {
         medians.push((rate, cpu));
     }
     if only.as_ref().is_none_or(|only| "heartbeats".contains(only.as_str())) {
-        for (how, bursts) in [("each at its own time", BEATING), ("all together", 1)] {
+        for (how, bursts) in [("each at its own time", HEARTBEAT_GROUPS), ("all together", 1)] {
             let (frames, bytes, cpu) = heartbeats(&a, &b, bursts, time);
             println!(
-                "heartbeats of {BEATING} groups every {BEAT_EVERY:?}, {how}: {frames:.0} frames/s, {:.0} KiB/s, \
+                "heartbeats of {HEARTBEAT_GROUPS} groups every {HEARTBEAT_INTERVAL:?}, {how}: {frames:.0} frames/s, {:.0} KiB/s, \
                  {:.1} % of a core at both ends",
                 bytes / 1024.0,
                 cpu * 100.0

@@ -148,7 +148,7 @@ fn a_new_stream_has_credits_of_its_own() {
     eventually("a new stream", || {
         sender.link(slow.id, Lane::Log, Direction::Outbound).unwrap().successes >= 2
     });
-    eventually("the loss is told", || sender.host.with(|log| !log.unreachable.is_empty()));
+    eventually("the loss is reported", || sender.host.with(|log| !log.unreachable.is_empty()));
     sender.wait_up(slow.id);
     send(&sender, slow.id, 200, 400);
     // The old stream's bytes are unprocessed, so they still use most of the credits.

@@ -7,7 +7,7 @@ use crate::common;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use common::{CLUSTER, PATIENCE, Proxy, Store, Weather, eventually};
+use common::{CLUSTER, Proxy, ProxyFault, Store, TIMEOUT, eventually};
 use pontoon_proto::peer::v1 as pb;
 use pontoon_proto::peer::v1::peer_client::PeerClient;
 use pontoon_raft_core::types::StoreId;
@@ -19,7 +19,7 @@ use tonic::Streaming;
 const DIALER: u64 = 0xa;
 
 /// The transport's limit on streams that have not sent a handshake, over all connections.
-const STRANGERS_MAX: usize = 256;
+const PENDING_HANDSHAKES_MAX: usize = 256;
 /// Maximum streams per connection.
 const STREAMS_MAX: usize = 16;
 
@@ -63,7 +63,7 @@ async fn greet(
 }
 
 /// Runs a dialer that stops in the middle of a large message without closing its stream.
-fn falls_silent(weather: Weather) {
+fn falls_silent(fault: ProxyFault) {
     let b = store();
     let proxy = Proxy::to(b.address);
     runtime().block_on(async {
@@ -77,18 +77,15 @@ fn falls_silent(weather: Weather) {
             ..pb::Piece::default()
         };
         frames.send(pb::LaneFrame { pieces: vec![piece.clone()], ..Default::default() }).await.unwrap();
-        eventually("a part has come", || link(&b).is_some_and(|link| link.large_bytes > 0));
+        eventually("part of the message has arrived", || link(&b).is_some_and(|link| link.large_bytes > 0));
         assert!(b.transport.received_bytes_waiting() > 0);
-        proxy.set(weather);
+        proxy.set(fault);
         let next = pb::Piece { offset: 100 << 10, total: 0, of: 0, charge: 0, ..piece };
         let _ = frames.send(pb::LaneFrame { pieces: vec![next], ..Default::default() }).await;
-        eventually("the stream is given up", || link(&b).is_some_and(|link| !link.connected));
+        eventually("the stream is closed", || link(&b).is_some_and(|link| !link.connected));
         let ended = link(&b).unwrap();
-        assert!(
-            ended.last_error.as_ref().is_some_and(|why| why.contains("silent")),
-            "{weather:?}: {ended:?}"
-        );
-        assert_eq!(ended.large_bytes, 0, "{weather:?}");
+        assert!(ended.last_error.as_ref().is_some_and(|why| why.contains("silent")), "{fault:?}: {ended:?}");
+        assert_eq!(ended.large_bytes, 0, "{fault:?}");
         eventually("nothing is held for it", || b.transport.received_bytes_waiting() == 0);
     });
 }
@@ -96,8 +93,10 @@ fn falls_silent(weather: Weather) {
 #[test]
 fn a_dialer_that_stalls_mid_message_is_disconnected() {
     std::thread::scope(|scope| {
-        for weather in [Weather::BlackHole, Weather::OtherWay, Weather::NeverReads, Weather::Trickle] {
-            scope.spawn(move || falls_silent(weather));
+        for fault in
+            [ProxyFault::BlackHole, ProxyFault::DropRequests, ProxyFault::NeverReads, ProxyFault::Trickle]
+        {
+            scope.spawn(move || falls_silent(fault));
         }
     });
 }
@@ -116,7 +115,7 @@ fn replies_to_a_dialer_that_never_reads_are_bounded() {
         eventually("everything is read", || link(&b).is_some_and(|link| link.frames == PINGS));
         let mut told = 0;
         loop {
-            let reply = tokio::time::timeout(PATIENCE, replies.message()).await.expect("the last word");
+            let reply = tokio::time::timeout(TIMEOUT, replies.message()).await.expect("the last word");
             let reply = reply.unwrap().expect("the stream goes on");
             told += 1;
             if reply.pong == Some(PINGS) {
@@ -134,11 +133,11 @@ fn replies_to_a_dialer_that_never_reads_are_bounded() {
 fn streams_without_a_handshake_are_limited_and_time_out() {
     let b = store();
     runtime().block_on(async {
-        let until = std::time::Instant::now() + PATIENCE;
+        let until = std::time::Instant::now() + TIMEOUT;
         let mut silent = Vec::new();
         // On a busy machine the first streams time out before the last open, so open more as needed.
         loop {
-            for _ in 0..STRANGERS_MAX / STREAMS_MAX {
+            for _ in 0..PENDING_HANDSHAKES_MAX / STREAMS_MAX {
                 let mut client = client(b.address).await;
                 for _ in 0..STREAMS_MAX {
                     let (frames, stream) = mpsc::channel::<pb::LaneFrame>(1);
@@ -157,9 +156,9 @@ fn streams_without_a_handshake_are_limited_and_time_out() {
         for (_, replies) in &mut silent {
             // Some streams first receive the reason for their rejection.
             let end = async { while let Ok(Some(_)) = replies.message().await {} };
-            tokio::time::timeout(PATIENCE, end).await.expect("the stream ends");
+            tokio::time::timeout(TIMEOUT, end).await.expect("the stream ends");
         }
-        let until = std::time::Instant::now() + PATIENCE;
+        let until = std::time::Instant::now() + TIMEOUT;
         loop {
             let (_frames, _replies, ack) = greet(&mut client(b.address).await).await;
             if ack.refusal() == pb::Refusal::Unspecified {

@@ -7,7 +7,7 @@ use crate::common;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use common::{Proxy, Store, Weather, append, eventually, heartbeat, proposal};
+use common::{Proxy, ProxyFault, Store, append, eventually, heartbeat, proposal};
 use pontoon_raft_core::types::GroupId;
 use pontoon_transport::{Direction, Lane, LinkErrorKind, LinkStatus};
 
@@ -16,7 +16,7 @@ const QUEUE_BYTES: usize = 1 << 20;
 /// The probe interval and probe timeout: the election timer (0.1 s) plus 1 s.
 const INTERVAL: Duration = Duration::from_millis(1100);
 /// A generous test timeout for busy machines.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What the test observed on one connection while its peer was unreachable.
 #[derive(Debug)]
@@ -30,13 +30,13 @@ struct Found {
 }
 
 /// Two stores, with a leader's traffic flowing through a proxy to the second.
-struct Scene {
+struct Fixture {
     a: Store,
     b: Option<Store>,
     proxy: Proxy,
 }
 
-impl Scene {
+impl Fixture {
     fn new() -> Self {
         let b = Store::start(0xb);
         let proxy = Proxy::to(b.address);
@@ -66,7 +66,7 @@ impl Scene {
         let mut found = lanes.map(|_| Found { after: Duration::ZERO, held: 0, seen: 0 });
         let mut serial = 0;
         while found.iter().any(|found| found.after.is_zero()) {
-            assert!(since.elapsed() < PATIENCE, "not found: {:?}", lanes.map(|lane| self.link(lane)));
+            assert!(since.elapsed() < TIMEOUT, "not found: {:?}", lanes.map(|lane| self.link(lane)));
             let to = pontoon_raft_core::types::StoreId(0xb);
             for _ in 0..10 {
                 serial += 1;
@@ -120,7 +120,7 @@ impl Scene {
 
     /// Asserts that the stores reconnect once the fault is removed.
     fn assert_recovers(&self) {
-        self.proxy.set(Weather::Fair);
+        self.proxy.set(ProxyFault::Healthy);
         self.a.wait_up(pontoon_raft_core::types::StoreId(0xb));
         eventually("the queues are empty", || {
             [Lane::Control, Lane::Log].iter().all(|lane| self.link(*lane).queued_bytes == 0)
@@ -128,70 +128,70 @@ impl Scene {
     }
 }
 
-fn weather(what: &str, weather: Weather) {
-    let mut scene = Scene::new();
-    let found = scene.find(|scene| scene.proxy.set(weather));
-    scene.assert_found(what, &found);
+fn fault(what: &str, fault: ProxyFault) {
+    let mut fixture = Fixture::new();
+    let found = fixture.find(|fixture| fixture.proxy.set(fault));
+    fixture.assert_found(what, &found);
     // Check the reported error only if the peer process is alive. If it is dead, the next connection attempt
     // fails immediately and replaces the error.
     for lane in [Lane::Control, Lane::Log] {
-        let link = scene.link(lane);
+        let link = fixture.link(lane);
         assert_eq!(link.last_error_kind, Some(LinkErrorKind::Silent), "{what}: {link:?}");
     }
-    scene.assert_recovers();
+    fixture.assert_recovers();
 }
 
 #[test]
 fn accepts_and_never_reads() {
-    weather("accepts and never reads", Weather::NeverReads);
+    fault("accepts and never reads", ProxyFault::NeverReads);
 }
 
 #[test]
 fn a_partition_of_the_reply_direction_is_detected() {
-    weather("cut on the way back", Weather::OneWay);
+    fault("replies are dropped", ProxyFault::DropReplies);
 }
 
 #[test]
 fn a_partition_of_the_send_direction_is_detected() {
-    weather("cut on the way there", Weather::OtherWay);
+    fault("requests are dropped", ProxyFault::DropRequests);
 }
 
 #[test]
 fn trickles_a_byte_a_second() {
-    weather("trickles a byte a second", Weather::Trickle);
+    fault("trickles a byte a second", ProxyFault::Trickle);
 }
 
 #[test]
 fn a_black_hole_is_detected() {
-    weather("takes everything, passes nothing on", Weather::BlackHole);
+    fault("takes everything, passes nothing on", ProxyFault::BlackHole);
 }
 
 #[test]
 fn a_proxy_keeps_the_connection_open_after_the_peer_died() {
-    let mut scene = Scene::new();
-    let found = scene.find(|scene| {
-        scene.proxy.set(Weather::Orphans);
-        scene.b.take().unwrap().kill();
+    let mut fixture = Fixture::new();
+    let found = fixture.find(|fixture| {
+        fixture.proxy.set(ProxyFault::KeepsOpen);
+        fixture.b.take().unwrap().kill();
     });
-    scene.assert_found("the peer died behind a proxy", &found);
+    fixture.assert_found("the peer died behind a proxy", &found);
 }
 
 /// Changing the election timeout of a connected store changes both the keep-alive interval and the probe
 /// timeout.
 #[test]
 fn a_changed_election_timer_changes_the_bound() {
-    let mut scene = Scene::new();
-    scene.a.transport.set_election_timer(1000);
-    let found = scene.find(|scene| scene.proxy.set(Weather::BlackHole));
+    let mut fixture = Fixture::new();
+    fixture.a.transport.set_election_timer(1000);
+    let found = fixture.find(|fixture| fixture.proxy.set(ProxyFault::BlackHole));
     for found in &found {
         eprintln!("election timer 1 s: dropped after {:.2} s (bound 4.0 s)", found.after.as_secs_f64());
         // A reply may have been in flight when the fault began, so only one probe interval is certain to
         // pass. That is still longer than detection would take with the old timeout.
         assert!(found.after > Duration::from_millis(3800), "{found:?}");
     }
-    scene.assert_recovers();
-    scene.a.transport.set_election_timer(100);
-    let found = scene.find(|scene| scene.proxy.set(Weather::BlackHole));
+    fixture.assert_recovers();
+    fixture.a.transport.set_election_timer(100);
+    let found = fixture.find(|fixture| fixture.proxy.set(ProxyFault::BlackHole));
     for found in &found {
         assert!(found.after > INTERVAL && found.after < 2 * INTERVAL + Duration::from_secs(5), "{found:?}");
     }

@@ -69,5 +69,5 @@ fn a_flapping_link_costs_the_others_nothing() {
     a.transport.send_all(b.id, (1..=GROUPS).map(|group| (GroupId(group), append(a.id, b.id, 0, 1))));
     b.host.wait("the first after it", |log| log.received.len() as u64 >= GROUPS);
     eprintln!("full speed after {:?}", since.elapsed());
-    assert!(since.elapsed() < Duration::from_secs(2) + PATIENCE / 2, "{:?}", since.elapsed());
+    assert!(since.elapsed() < Duration::from_secs(2) + TIMEOUT / 2, "{:?}", since.elapsed());
 }

@@ -26,12 +26,12 @@ fn hello(from: u64, to: u64) -> pb::Hello {
 }
 
 /// A peer stream that the test drives through a raw gRPC client.
-struct Hand {
+struct RawStream {
     frames: mpsc::Sender<pb::LaneFrame>,
     replies: tonic::Streaming<pb::LaneReply>,
 }
 
-impl Hand {
+impl RawStream {
     async fn open(to: &Store, first: pb::LaneFrame) -> Self {
         let mut client = PeerClient::connect(format!("http://{}", to.address)).await.unwrap();
         let (frames, stream) = mpsc::channel(8);
@@ -41,9 +41,9 @@ impl Hand {
     }
 
     async fn greet(to: &Store, hello: pb::Hello) -> (Self, pb::HelloAck) {
-        let mut hand = Self::open(to, pb::LaneFrame { hello: Some(hello), ..Default::default() }).await;
-        let ack = hand.replies.message().await.unwrap().unwrap().hello_ack.unwrap();
-        (hand, ack)
+        let mut raw = Self::open(to, pb::LaneFrame { hello: Some(hello), ..Default::default() }).await;
+        let ack = raw.replies.message().await.unwrap().unwrap().hello_ack.unwrap();
+        (raw, ack)
     }
 
     /// Whether the store has ended the stream.
@@ -73,18 +73,18 @@ fn a_wrong_hello_is_refused_with_its_reason() {
             (pb::Hello { lane: pb::LaneKind::Snapshot.into(), ..good.clone() }, pb::Refusal::Malformed),
         ];
         for (hello, refusal) in cases {
-            let (mut hand, ack) = Hand::greet(&b, hello).await;
+            let (mut raw, ack) = RawStream::greet(&b, hello).await;
             assert_eq!(ack.refusal(), refusal, "{}", ack.reason);
             assert!(!ack.reason.is_empty() && ack.store == 0xb && ack.cluster == CLUSTER);
-            assert!(hand.over().await);
+            assert!(raw.over().await);
         }
         // The first frame is not a handshake.
-        let mut hand = Hand::open(&b, pb::LaneFrame { ping: Some(1), ..Default::default() }).await;
-        let ack = hand.replies.message().await.unwrap().unwrap().hello_ack.unwrap();
+        let mut raw = RawStream::open(&b, pb::LaneFrame { ping: Some(1), ..Default::default() }).await;
+        let ack = raw.replies.message().await.unwrap().unwrap().hello_ack.unwrap();
         assert_eq!(ack.refusal(), pb::Refusal::Malformed);
-        assert!(hand.over().await);
+        assert!(raw.over().await);
         // A valid handshake is accepted.
-        let (_hand, ack) = Hand::greet(&b, good).await;
+        let (_hand, ack) = RawStream::greet(&b, good).await;
         assert_eq!(ack.refusal(), pb::Refusal::Unspecified);
     });
     assert!(b.host.with(|log| log.received.is_empty()));
@@ -115,7 +115,7 @@ fn bad_frames_are_refused_and_the_stream_survives_some() {
     let b = Store::start(0xb);
     b.transport.set_peer(StoreId(0xa), "127.0.0.1:1");
     runtime().block_on(async {
-        let (mut hand, _) = Hand::greet(&b, hello(0xa, 0xb)).await;
+        let (mut raw, _) = RawStream::greet(&b, hello(0xa, 0xb)).await;
         let message = |body| pb::RaftMessage { group: 1, term: 3, body, ..Default::default() };
         let append = |entries, prev| {
             let append =
@@ -137,17 +137,17 @@ fn bad_frames_are_refused_and_the_stream_survives_some() {
         for message in bad {
             let good = append(vec![entry(1)], 1);
             let frame = pb::LaneFrame { messages: vec![good, message], ..Default::default() };
-            hand.frames.send(frame).await.unwrap();
+            raw.frames.send(frame).await.unwrap();
         }
         // Two more invalid frames: one with more messages than the limit, and a second handshake.
         let flood =
             pb::LaneFrame { messages: vec![pb::RaftMessage::default(); 20_000], ..Default::default() };
-        hand.frames.send(flood).await.unwrap();
+        raw.frames.send(flood).await.unwrap();
         let again = pb::LaneFrame { hello: Some(hello(0xa, 0xb)), ..Default::default() };
-        hand.frames.send(again).await.unwrap();
-        hand.frames.send(pb::LaneFrame { ping: Some(42), ..Default::default() }).await.unwrap();
+        raw.frames.send(again).await.unwrap();
+        raw.frames.send(pb::LaneFrame { ping: Some(42), ..Default::default() }).await.unwrap();
         let pong = loop {
-            let reply = hand.replies.message().await.unwrap().unwrap();
+            let reply = raw.replies.message().await.unwrap().unwrap();
             if reply.pong.is_some() {
                 break reply;
             }
@@ -157,22 +157,22 @@ fn bad_frames_are_refused_and_the_stream_survives_some() {
         assert_eq!((link.refused_frames, link.messages), (count + 2, 0), "a bad frame is refused as a whole");
         // A valid frame is still delivered after the invalid ones.
         let frame = pb::LaneFrame { messages: vec![append(vec![entry(1)], 1)], ..Default::default() };
-        hand.frames.send(frame).await.unwrap();
+        raw.frames.send(frame).await.unwrap();
         b.host.wait("the good frame", |log| log.received.len() == 1);
         // A peer that keeps sending invalid frames is disconnected.
         for _ in 0..200 {
             let frame = pb::LaneFrame { messages: vec![message(None)], ..Default::default() };
-            if hand.frames.send(frame).await.is_err() {
+            if raw.frames.send(frame).await.is_err() {
                 break;
             }
         }
-        while !hand.over().await {}
+        while !raw.over().await {}
         // A frame over the limit ends the stream before it is read.
-        let (mut hand, _) = Hand::greet(&b, hello(0xa, 0xb)).await;
+        let (mut raw, _) = RawStream::greet(&b, hello(0xa, 0xb)).await;
         let data = vec![0u8; 17 << 20].into();
         let giant = pb::RelayedProposal { group: 1, id_low: 1, data, ..Default::default() };
-        let _ = hand.frames.send(pb::LaneFrame { proposals: vec![giant], ..Default::default() }).await;
-        assert!(hand.over().await);
+        let _ = raw.frames.send(pb::LaneFrame { proposals: vec![giant], ..Default::default() }).await;
+        assert!(raw.over().await);
     });
     assert!(b.host.with(|log| log.proposals.is_empty()));
 }
@@ -187,7 +187,7 @@ fn a_peer_without_credits_is_held_to_the_budget() {
     b.transport.set_peer(StoreId(0xa), "127.0.0.1:1");
     b.host.hold_permits.store(true, std::sync::atomic::Ordering::Relaxed);
     runtime().block_on(async {
-        let (hand, _) = Hand::greet(&b, hello(0xa, 0xb)).await;
+        let (raw, _) = RawStream::greet(&b, hello(0xa, 0xb)).await;
         let payload = pb::entry::Payload::Command(vec![7; 64 << 10].into());
         let entry = pb::Entry { term: 1, payload: Some(payload), ..Default::default() };
         let append = pb::AppendEntries {
@@ -200,7 +200,7 @@ fn a_peer_without_credits_is_held_to_the_budget() {
         let message = pb::RaftMessage { group: 1, term: 3, body, ..Default::default() };
         for _ in 0..40 {
             let frame = pb::LaneFrame { messages: vec![message.clone()], ..Default::default() };
-            hand.frames.send(frame).await.unwrap();
+            raw.frames.send(frame).await.unwrap();
         }
         let link = || b.link(StoreId(0xa), Lane::Log, Direction::Inbound).unwrap();
         eventually("all frames", || link().messages == 40);
@@ -213,8 +213,8 @@ fn a_peer_without_credits_is_held_to_the_budget() {
 fn a_newer_stream_replaces_the_older_one() {
     let (a, b) = pair();
     runtime().block_on(async {
-        let (mut first, _) = Hand::greet(&b, hello(0xa, 0xb)).await;
-        let (_second, ack) = Hand::greet(&b, hello(0xa, 0xb)).await;
+        let (mut first, _) = RawStream::greet(&b, hello(0xa, 0xb)).await;
+        let (_second, ack) = RawStream::greet(&b, hello(0xa, 0xb)).await;
         assert_eq!(ack.refusal(), pb::Refusal::Unspecified);
         assert!(first.over().await);
     });

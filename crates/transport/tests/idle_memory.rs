@@ -7,7 +7,7 @@ use std::alloc::System;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use common::{PATIENCE, Store, append, heartbeat, pair, proposal};
+use common::{Store, TIMEOUT, append, heartbeat, pair, proposal};
 use pontoon_raft_core::types::GroupId;
 use pontoon_transport::{Direction, Lane};
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
@@ -34,7 +34,7 @@ fn live_bytes() -> usize {
 }
 
 /// Returns the allocated bytes when idle: the minimum, once it has been stable for a while.
-fn at_rest() -> usize {
+fn idle_bytes() -> usize {
     let (mut least, mut since) = (live_bytes(), Instant::now());
     // Wait longer than the probe interval, because the probe's reply acknowledges all frames.
     while since.elapsed() < Duration::from_millis(2500) {
@@ -59,9 +59,9 @@ fn burst(from: &Store, to: &Store, rounds: u64) {
         from.transport.send(to.id, GroupId(GROUPS + 1), append(from.id, to.id, 0, 1));
         from.transport.send_proposal(to.id, proposal(1, u128::from(round) + 1, 100_000)).unwrap();
         sent += 2 * GROUPS as usize + 1;
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         while to.host.counted.load(Ordering::Relaxed) < before + sent {
-            assert!(Instant::now() < until, "not everything has come");
+            assert!(Instant::now() < until, "some messages have not arrived");
             std::thread::sleep(Duration::from_millis(1));
         }
     }
@@ -83,12 +83,12 @@ fn an_idle_link_frees_its_buffers() {
         from.transport.send(to.id, GroupId(1), heartbeat(from.id, to.id, 1));
         from.transport.send(to.id, GroupId(1), append(from.id, to.id, 0, 1));
     }
-    let before = at_rest();
+    let before = idle_bytes();
     burst(&a, &b, 5);
     burst(&b, &a, 5);
     let busy = live_bytes();
-    let after = at_rest();
-    eprintln!("{before} bytes before, {busy} at the end of the burst, {after} at rest");
+    let after = idle_bytes();
+    eprintln!("{before} bytes before, {busy} at the end of the burst, {after} when idle");
     for (from, to) in [(&a, &b), (&b, &a)] {
         for lane in [Lane::Control, Lane::Log] {
             let link = from.link(to.id, lane, Direction::Outbound).unwrap();
@@ -98,7 +98,7 @@ fn an_idle_link_frees_its_buffers() {
     // The limit applies to each of the two directions. Retaining even one frame would add 256 KiB.
     assert!(
         after <= before + 2 * (IDLE_BYTES_MAX + CONNECTIONS * CONNECTION_BYTES),
-        "{} bytes are left of what was carried",
+        "the idle connections still hold {} bytes",
         after.saturating_sub(before)
     );
 }

@@ -50,7 +50,7 @@ fn a_large_entry_stays_in_order_within_its_group() {
         assert_eq!(prev, [(1, true), (0, false), (1, true)], "the large group's own order holds");
     });
     let out = a.link(b.id, Lane::Log, Direction::Outbound).unwrap();
-    assert!(out.frames > 2 * LARGE as u64 / (300 << 10), "no frame is larger than a few pieces: {out:?}");
+    assert!(out.frames > 2 * LARGE as u64 / (300 << 10), "no frame is larger than a few fragments: {out:?}");
     assert_eq!((out.messages, out.dropped, out.large_bytes, out.waits_for), (203, 0, 0, None));
     let link = b.link(a.id, Lane::Log, Direction::Inbound).unwrap();
     assert_eq!((link.messages, link.dropped, link.refused_frames, link.large_bytes), (203, 0, 0, 0));
@@ -103,18 +103,18 @@ fn a_stream_that_breaks_mid_message_is_reported() {
     a.host.set_entries(GroupId(7), 1, 1000);
     a.host.set_entries(GroupId(1), 1, LARGE);
     // Drop the acknowledgements, so that the sender stops after half of the queue's byte limit.
-    proxy.set(Weather::OneWay);
+    proxy.set(ProxyFault::DropReplies);
     a.transport.send_proposal(b.id, proposal(7, 42, 6 << 20)).unwrap();
     let out = || a.link(b.id, Lane::Log, Direction::Outbound).unwrap();
     eventually("it has begun", || out().large_bytes > 0);
     // This append overtakes the large proposal.
     a.transport.send(b.id, GroupId(7), append(a.id, b.id, 0, 1));
     let held = || b.link(a.id, Lane::Log, Direction::Inbound).unwrap().large_bytes;
-    eventually("a part has come", || held() > 1 << 20);
+    eventually("part of the message has arrived", || held() > 1 << 20);
     assert!(b.transport.received_bytes_waiting() > 1 << 20, "it is in the budget");
     assert!(out().large_bytes > 0 && out().waits_for.is_some(), "{:?}", out());
     // A keep-alive probe detects that the connection is dead.
-    a.host.wait("the loss is told", |log| {
+    a.host.wait("the loss is reported", |log| {
         log.unreachable.contains(&(b.id, GroupId(7))) && !log.replies.is_empty()
     });
     a.host.with(|log| {
@@ -125,20 +125,20 @@ fn a_stream_that_breaks_mid_message_is_reported() {
     eventually("it is free again", || b.transport.received_bytes_waiting() == 0 && held() == 0);
     assert!(b.host.with(|log| log.proposals.is_empty()));
     // The next stream starts without any partially received message.
-    proxy.set(Weather::Fair);
+    proxy.set(ProxyFault::Healthy);
     a.wait_up(b.id);
     a.transport.send(b.id, GroupId(1), append(a.id, b.id, 0, 1));
     b.host.wait("whole", |log| log.received.iter().any(|r| is_large(&r.2)));
 }
 
 /// A peer of an earlier version, which advertises `features` and records the frames that it receives.
-struct Elder {
+struct OldPeer {
     features: u64,
     frames: Arc<Mutex<Vec<pb::LaneFrame>>>,
 }
 
 #[tonic::async_trait]
-impl Peer for Elder {
+impl Peer for OldPeer {
     type LaneStream = ReceiverStream<Result<pb::LaneReply, Status>>;
 
     async fn lane(
@@ -188,7 +188,7 @@ fn a_store_without_fragment_support_gets_unfragmented_messages() {
         let frames = Arc::new(Mutex::new(Vec::new()));
         let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
         let address = listener.local_addr().unwrap();
-        let elder = Elder { features, frames: Arc::clone(&frames) };
+        let elder = OldPeer { features, frames: Arc::clone(&frames) };
         let service = PeerServer::new(elder).max_decoding_message_size(64 << 20);
         runtime.spawn(server_builder().add_service(service).serve_with_incoming(incoming(listener)));
         let a = Store::start(0xa);
@@ -207,7 +207,7 @@ fn a_store_without_fragment_support_gets_unfragmented_messages() {
             eventually("one whole message", || count(whole) == 1);
             assert_eq!(count(pieces), 0);
         } else {
-            eventually("all pieces", || count(pieces) > 3 << 20);
+            eventually("all fragments", || count(pieces) > 3 << 20);
             assert_eq!(count(whole), 0);
         }
     }
@@ -261,7 +261,7 @@ fn invalid_fragments_close_the_stream() {
             // Keep the sender open until the store ends the stream, because dropping it would end the stream
             // too.
             let ended = async { while let Ok(Some(_)) = replies.message().await {} };
-            tokio::time::timeout(PATIENCE, ended).await.unwrap_or_else(|_| panic!("{what}: not ended"));
+            tokio::time::timeout(TIMEOUT, ended).await.unwrap_or_else(|_| panic!("{what}: not ended"));
             drop(frames);
         }
     });

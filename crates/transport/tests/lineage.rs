@@ -31,12 +31,12 @@ fn hello(incarnation: u64, lane: pb::LaneKind) -> pb::Hello {
 }
 
 /// A peer stream that the test drives through a raw gRPC client.
-struct Hand {
+struct RawStream {
     _frames: mpsc::Sender<pb::LaneFrame>,
     replies: tonic::Streaming<pb::LaneReply>,
 }
 
-impl Hand {
+impl RawStream {
     /// Sends a handshake, and then a heartbeat with term 7 without waiting for the response.
     async fn greet(to: &Store, hello: pb::Hello) -> (Self, pb::HelloAck) {
         let mut client = PeerClient::connect(format!("http://{}", to.address)).await.unwrap();
@@ -60,8 +60,8 @@ fn runtime() -> tokio::runtime::Runtime {
 }
 
 fn refuse(at: &Store, whom: StoreId, final_: bool) {
-    let unwelcome = PeerRejected { final_, reason: "its directory is not the one".to_owned() };
-    at.host.unwelcome.lock().unwrap().insert(whom, unwelcome);
+    let rejected = PeerRejected { final_, reason: "its directory is not the one".to_owned() };
+    at.host.rejected.lock().unwrap().insert(whom, rejected);
 }
 
 fn identified_pair() -> (Store, Store) {
@@ -89,7 +89,11 @@ fn the_handshake_exchanges_directory_ids_and_log_positions() {
     a.transport.send(b.id, GROUP, heartbeat(a.id, b.id, 1));
     b.host.wait("the heartbeat", |log| !log.received.is_empty());
     b.host.with(|log| {
-        assert_eq!(log.reached.last(), Some(&(a.id, 55, 0)), "told before what rests on it");
+        assert_eq!(
+            log.reached.last(),
+            Some(&(a.id, 55, 0)),
+            "the log position is reported before the messages that depend on it"
+        );
         let admitted: Vec<_> = log.admitted.iter().map(|(from, claim, n)| (*from, *claim, *n)).collect();
         assert_eq!(admitted.len(), 1, "a link without messages is no act");
         assert_eq!((admitted[0].0, admitted[0].1.unwrap().identity.start, admitted[0].2), (a.id, 3, 0));
@@ -104,7 +108,7 @@ fn a_process_that_fails_admit_is_disconnected_at_its_first_message() {
     a.host.durable.store(55, Ordering::Relaxed);
     a.transport.send(b.id, GROUP, heartbeat(a.id, b.id, 1));
     b.host.wait("the question", |log| !log.admitted.is_empty());
-    eventually("it is cut off", || {
+    eventually("the process is disconnected", || {
         let link = b.link(a.id, Lane::Control, Direction::Inbound).unwrap();
         link.disconnections > 0 && link.last_error.is_some_and(|why| why.contains("not now"))
     });
@@ -124,15 +128,15 @@ fn nothing_of_a_refused_process_is_delivered() {
         for lane in [pb::LaneKind::Control, pb::LaneKind::Log] {
             for (final_, refusal) in [(true, pb::Refusal::Fenced), (false, pb::Refusal::Busy)] {
                 refuse(&b, StoreId(0xa), final_);
-                let (mut hand, ack) = Hand::greet(&b, hello(1, lane)).await;
+                let (mut raw, ack) = RawStream::greet(&b, hello(1, lane)).await;
                 assert_eq!(ack.refusal(), refusal);
                 assert!(ack.reason.contains("not the one") && ack.store == 0xb && ack.cluster == CLUSTER);
-                assert!(hand.over().await);
+                assert!(raw.over().await);
             }
         }
         assert!(b.host.with(|log| log.received.is_empty() && log.reached.is_empty()));
-        b.host.unwelcome.lock().unwrap().clear();
-        let (_hand, ack) = Hand::greet(&b, hello(1, pb::LaneKind::Control)).await;
+        b.host.rejected.lock().unwrap().clear();
+        let (_hand, ack) = RawStream::greet(&b, hello(1, pb::LaneKind::Control)).await;
         assert_eq!(ack.refusal(), pb::Refusal::Unspecified);
         assert_eq!(ack.lineage.unwrap().lineage, 0x100b);
         b.host.wait("the heartbeat", |log| log.received.len() == 1);
@@ -143,7 +147,7 @@ fn nothing_of_a_refused_process_is_delivered() {
 fn a_snapshot_of_a_refused_process_is_not_taken() {
     let (a, b) = identified_pair();
     refuse(&b, a.id, false);
-    let image = common::Image { left: 3, piece: vec![1; 100].into(), pause: Duration::ZERO };
+    let image = common::FakeSnapshot { left: 3, piece: vec![1; 100].into(), pause: Duration::ZERO };
     a.transport.send_snapshot(b.id, GROUP, common::install_snapshot(a.id, b.id), Box::new(image));
     a.host.wait("the refusal", |log| log.snapshots_sent == [(StoreId(0xb), GROUP, false)]);
     assert!(b.host.with(|log| log.images.is_empty() && log.sinks_dropped == 0));
@@ -166,14 +170,14 @@ fn a_permanently_rejected_store_closes_all_its_links() {
         a.link(d.id, Lane::Control, Direction::Outbound).is_some_and(|l| l.attempts >= 2)
     });
     assert!(a.host.with(|log| log.fenced.is_empty()));
-    d.host.unwelcome.lock().unwrap().clear();
+    d.host.rejected.lock().unwrap().clear();
     a.wait_up(d.id);
     // A permanent rejection shuts down the dialling store's transport at its next handshake.
     let e = Store::identified(0xe);
     refuse(&e, a.id, true);
     e.transport.set_peer(a.id, "127.0.0.1:1");
     a.knows(&e);
-    a.host.wait("it is told", |log| !log.fenced.is_empty());
+    a.host.wait("the process learns of its rejection", |log| !log.fenced.is_empty());
     for peer in [&b, &c, &d] {
         eventually("no link", || {
             peer.link(a.id, Lane::Control, Direction::Inbound).is_some_and(|l| !l.connected)
@@ -226,16 +230,16 @@ fn a_duplicate_process_is_rejected_permanently_once_the_first_proves_alive() {
     let hellos = first().attempts;
     runtime().block_on(async {
         let start = Instant::now();
-        let (mut hand, ack) = Hand::greet(&b, hello(1, pb::LaneKind::Control)).await;
+        let (mut raw, ack) = RawStream::greet(&b, hello(1, pb::LaneKind::Control)).await;
         assert_eq!(ack.refusal(), pb::Refusal::Duplicate, "{}", ack.reason);
-        assert!(hand.over().await);
+        assert!(raw.over().await);
         let reason = loop {
-            let (_, ack) = Hand::greet(&b, hello(1, pb::LaneKind::Log)).await;
+            let (_, ack) = RawStream::greet(&b, hello(1, pb::LaneKind::Log)).await;
             if ack.refusal() == pb::Refusal::Fenced {
                 break ack.reason;
             }
             assert_eq!(ack.refusal(), pb::Refusal::Duplicate);
-            assert!(start.elapsed() < common::PATIENCE);
+            assert!(start.elapsed() < common::TIMEOUT);
             tokio::time::sleep(Duration::from_millis(10)).await;
         };
         assert!(reason.contains("another process"), "{reason}");
@@ -254,9 +258,9 @@ fn a_duplicate_with_a_wrong_directory_is_rejected_immediately() {
     for (final_, refusal) in [(false, pb::Refusal::Duplicate), (true, pb::Refusal::Fenced)] {
         refuse(&b, a.id, final_);
         runtime().block_on(async {
-            let (mut hand, ack) = Hand::greet(&b, hello(1, pb::LaneKind::Control)).await;
+            let (mut raw, ack) = RawStream::greet(&b, hello(1, pb::LaneKind::Control)).await;
             assert_eq!(ack.refusal(), refusal, "{}", ack.reason);
-            assert!(hand.over().await);
+            assert!(raw.over().await);
         });
     }
     assert!(b.link(a.id, Lane::Control, Direction::Inbound).unwrap().connected);
@@ -271,8 +275,8 @@ fn a_restarted_process_is_accepted_once_the_old_one_is_gone() {
     let start = Instant::now();
     runtime().block_on(async {
         loop {
-            assert!(start.elapsed() < common::PATIENCE, "it is refused for ever");
-            let (_hand, ack) = Hand::greet(&b, hello(1, pb::LaneKind::Control)).await;
+            assert!(start.elapsed() < common::TIMEOUT, "the process is rejected permanently");
+            let (_hand, ack) = RawStream::greet(&b, hello(1, pb::LaneKind::Control)).await;
             if ack.refusal() == pb::Refusal::Unspecified {
                 break;
             }
@@ -290,25 +294,25 @@ fn an_unresponsive_process_is_replaced_after_a_timeout() {
     b.transport.set_peer(StoreId(0xa), "127.0.0.1:1");
     runtime().block_on(async {
         // The first process keeps its connections open but sends nothing more.
-        let (mut control, ack) = Hand::greet(&b, hello(1, pb::LaneKind::Control)).await;
+        let (mut control, ack) = RawStream::greet(&b, hello(1, pb::LaneKind::Control)).await;
         assert_eq!(ack.refusal(), pb::Refusal::Unspecified);
-        let (mut log, ack) = Hand::greet(&b, hello(1, pb::LaneKind::Log)).await;
+        let (mut log, ack) = RawStream::greet(&b, hello(1, pb::LaneKind::Log)).await;
         assert_eq!(ack.refusal(), pb::Refusal::Unspecified);
         let start = Instant::now();
         let mut duplicates = 0;
         let _second = loop {
-            let (second, ack) = Hand::greet(&b, hello(2, pb::LaneKind::Control)).await;
+            let (second, ack) = RawStream::greet(&b, hello(2, pb::LaneKind::Control)).await;
             match ack.refusal() {
                 pb::Refusal::Unspecified => break second,
                 pb::Refusal::Duplicate => duplicates += 1,
                 other => panic!("{other:?}: {}", ack.reason),
             }
-            assert!(start.elapsed() < common::PATIENCE);
+            assert!(start.elapsed() < common::TIMEOUT);
             tokio::time::sleep(Duration::from_millis(20)).await;
         };
         assert!(duplicates > 0 && start.elapsed() > Duration::from_secs(2), "it seemed alive for a while");
         assert!(control.over().await && log.over().await, "all streams of the old process are closed");
-        let (_, ack) = Hand::greet(&b, hello(1, pb::LaneKind::Log)).await;
+        let (_, ack) = RawStream::greet(&b, hello(1, pb::LaneKind::Log)).await;
         assert_eq!(ack.refusal(), pb::Refusal::Duplicate, "now the old one is the second one");
     });
 }
@@ -321,16 +325,16 @@ fn an_attempt_that_comes_late_does_not_replace_a_newer_stream() {
     b.transport.set_peer(StoreId(0xa), "127.0.0.1:1");
     let attempt = |attempt| pb::Hello { attempt, ..hello(1, pb::LaneKind::Log) };
     runtime().block_on(async {
-        let (_early, ack) = Hand::greet(&b, attempt(6)).await;
+        let (_early, ack) = RawStream::greet(&b, attempt(6)).await;
         assert_eq!(ack.refusal(), pb::Refusal::Unspecified);
-        let (mut newest, ack) = Hand::greet(&b, attempt(8)).await;
+        let (mut newest, ack) = RawStream::greet(&b, attempt(8)).await;
         assert_eq!(ack.refusal(), pb::Refusal::Unspecified);
-        let (_late, ack) = Hand::greet(&b, attempt(7)).await;
+        let (_late, ack) = RawStream::greet(&b, attempt(7)).await;
         assert_eq!(ack.refusal(), pb::Refusal::Busy, "{}", ack.reason);
         assert!(tokio::time::timeout(Duration::from_millis(200), newest.over()).await.is_err(), "it stays");
         // Older versions do not number their connection attempts. Their handshake always replaces the current
         // stream.
-        let (_older, ack) = Hand::greet(&b, attempt(0)).await;
+        let (_older, ack) = RawStream::greet(&b, attempt(0)).await;
         assert_eq!(ack.refusal(), pb::Refusal::Unspecified);
         assert!(newest.over().await);
     });
@@ -342,9 +346,9 @@ fn processes_without_a_directory_id_replace_each_other() {
     b.transport.set_peer(StoreId(0xa), "127.0.0.1:1");
     let silent = |incarnation| pb::Hello { lineage: None, ..hello(incarnation, pb::LaneKind::Control) };
     runtime().block_on(async {
-        let (mut first, ack) = Hand::greet(&b, silent(1)).await;
+        let (mut first, ack) = RawStream::greet(&b, silent(1)).await;
         assert_eq!(ack.refusal(), pb::Refusal::Unspecified);
-        let (_second, ack) = Hand::greet(&b, silent(2)).await;
+        let (_second, ack) = RawStream::greet(&b, silent(2)).await;
         assert_eq!((ack.refusal(), ack.lineage), (pb::Refusal::Unspecified, None));
         assert!(first.over().await);
     });

@@ -5,7 +5,7 @@ use crate::common;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use common::{PATIENCE, Proxy, Store, Weather, append, entries_of, eventually, heartbeat, pair, proposal};
+use common::{Proxy, ProxyFault, Store, TIMEOUT, append, entries_of, eventually, heartbeat, pair, proposal};
 use pontoon_raft_core::types::{EntryId, GroupId, LogIndex, ReplicaId, StoreId, Term};
 use pontoon_transport::{Direction, Lane, NotQueued, ProposalOutcome, ProposalReply, QueueFull, StateWanted};
 
@@ -51,7 +51,7 @@ fn disk_stalls_are_reported_to_peers() {
     };
     let heard = || b.link(a.id, Lane::Control, Direction::Inbound).map(|link| link.disk_waits.as_millis());
     says(3_000);
-    eventually("the peer hears of it", || heard() == Some(3_000));
+    eventually("the peer receives the report", || heard() == Some(3_000));
     // A normal sync duration is not reported.
     says(20);
     eventually("and that it is over", || heard() == Some(0));
@@ -63,7 +63,7 @@ fn the_leader_count_is_reported_to_peers() {
     for groups in [7, 0] {
         a.host.leads.store(groups, Ordering::Relaxed);
         a.transport.send(b.id, GroupId(1), heartbeat(a.id, b.id, 1));
-        eventually("the peer hears of it", || {
+        eventually("the peer receives the report", || {
             b.link(a.id, Lane::Control, Direction::Inbound).map(|link| link.leads) == Some(groups)
         });
     }
@@ -76,7 +76,7 @@ fn a_snapshot_request_is_delivered_without_other_traffic() {
     let replica = |store| ReplicaId { store, number: 1 };
     let (group, at_least) = (GroupId(1), LogIndex(0));
     let wanted = StateWanted { group, from: replica(a.id), to: replica(b.id), at_least };
-    eventually("it is heard", || {
+    eventually("the request is delivered", || {
         a.transport.want_state(b.id, wanted);
         b.host.with(|log| log.states_wanted.contains(&(a.id, wanted)))
     });
@@ -229,7 +229,7 @@ fn messages_queued_on_a_broken_stream_are_reported_once() {
     }
     // The peer stops reading. Fill the sockets and windows until messages stay queued. Half of the limit may be in
     // flight, plus one message.
-    proxy.set(Weather::NeverReads);
+    proxy.set(ProxyFault::NeverReads);
     let more_than_goes = u32::try_from(bound / 2 / size).unwrap() + 2;
     let mut accepted = 0u32;
     let full = loop {
@@ -291,7 +291,7 @@ fn a_full_log_lane_does_not_delay_the_control_lane() {
     let mut sent = Vec::new();
     let mut serial = 1000;
     while started.elapsed() < Duration::from_secs(2) || bytes() <= 20 << 20 {
-        assert!(started.elapsed() < PATIENCE, "the log lane was hardly used: {}", bytes());
+        assert!(started.elapsed() < TIMEOUT, "the log lane was hardly used: {}", bytes());
         for _ in 0..20 {
             a.transport.send(b.id, GroupId(1), append(a.id, b.id, 0, 200));
         }
@@ -312,7 +312,7 @@ fn a_full_log_lane_does_not_delay_the_control_lane() {
     delays.sort();
     let median = delays[delays.len() / 2];
     eprintln!(
-        "{} heartbeats beside {} MiB: median {median:?}, worst {:?}",
+        "{} heartbeats during {} MiB of appends: median {median:?}, worst {:?}",
         delays.len(),
         bytes() >> 20,
         delays.last().unwrap()
@@ -340,7 +340,7 @@ fn over_the_receive_budget_entries_wait_and_control_goes_on() {
     for i in 0..400u64 {
         a.transport.send(b.id, GroupId(1), append(a.id, b.id, i, i + 10));
     }
-    eventually("what waits", || {
+    eventually("the queued messages", || {
         let link = a.link(b.id, Lane::Log, Direction::Outbound).unwrap();
         link.queued_messages > 0 && link.credit_bytes.is_some_and(|left| left < 11_000)
     });

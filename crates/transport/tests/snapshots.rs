@@ -6,16 +6,16 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use common::{Image, Proxy, Store, Weather, heartbeat, install_snapshot, pair};
+use common::{FakeSnapshot, Proxy, ProxyFault, Store, heartbeat, install_snapshot, pair};
 use pontoon_proto::peer::v1 as pb;
 use pontoon_proto::peer::v1::peer_client::PeerClient;
 use pontoon_proto::peer::v1::snapshot_frame::Part;
 use pontoon_raft_core::types::{GroupId, StoreId};
 use pontoon_transport::SNAPSHOT_CHUNK_BYTES_MAX;
 
-fn image(pieces: usize, bytes: usize) -> Box<Image> {
+fn image(pieces: usize, bytes: usize) -> Box<FakeSnapshot> {
     let piece: Vec<u8> = (0..bytes).map(|i| (i * 31 % 251) as u8).collect();
-    Box::new(Image { left: pieces, piece: Bytes::from(piece), pause: Duration::ZERO })
+    Box::new(FakeSnapshot { left: pieces, piece: Bytes::from(piece), pause: Duration::ZERO })
 }
 
 #[test]
@@ -41,7 +41,8 @@ fn a_snapshot_is_staged_before_its_message_is_delivered() {
 fn concurrent_snapshots_are_rejected_as_busy() {
     let (a, b) = pair();
     let message = install_snapshot(a.id, b.id);
-    let slow = Image { left: 10, piece: Bytes::from_static(b"piece"), pause: Duration::from_millis(100) };
+    let slow =
+        FakeSnapshot { left: 10, piece: Bytes::from_static(b"piece"), pause: Duration::from_millis(100) };
     a.transport.send_snapshot(b.id, GroupId(1), message.clone(), Box::new(slow));
     b.host.wait("nothing yet", |_| true);
     std::thread::sleep(Duration::from_millis(200));
@@ -55,7 +56,8 @@ fn concurrent_snapshots_are_rejected_as_busy() {
     let c = Store::start(0xc);
     b.knows(&c);
     c.knows(&b);
-    let slow = Image { left: 10, piece: Bytes::from_static(b"piece"), pause: Duration::from_millis(100) };
+    let slow =
+        FakeSnapshot { left: 10, piece: Bytes::from_static(b"piece"), pause: Duration::from_millis(100) };
     a.transport.send_snapshot(b.id, GroupId(1), message, Box::new(slow));
     std::thread::sleep(Duration::from_millis(200));
     c.transport.send_snapshot(b.id, GroupId(3), install_snapshot(c.id, b.id), image(1, 10));
@@ -99,7 +101,7 @@ fn a_corrupt_chunk_is_rejected() {
     b.knows(&a);
     a.transport.set_peer(b.id, proxy.address.to_string());
     a.wait_up(b.id);
-    proxy.set(Weather::Corrupt);
+    proxy.set(ProxyFault::Corrupt);
     for i in 0..4 {
         a.transport.send_snapshot(b.id, GroupId(1), install_snapshot(a.id, b.id), image(3, 200_000));
         a.host.wait("an end", |log| log.snapshots_sent.len() == i + 1);
@@ -180,16 +182,17 @@ fn both_sides_abort_a_stalled_stream() {
     b.knows(&a);
     a.transport.set_peer(b.id, proxy.address.to_string());
     a.wait_up(b.id);
-    let slow = Image { left: 1000, piece: Bytes::from(vec![1; 100_000]), pause: Duration::from_millis(10) };
+    let slow =
+        FakeSnapshot { left: 1000, piece: Bytes::from(vec![1; 100_000]), pause: Duration::from_millis(10) };
     a.transport.send_snapshot(b.id, GroupId(1), install_snapshot(a.id, b.id), Box::new(slow));
     common::eventually("chunks", || {
         b.transport.links().iter().any(|l| l.lane == pontoon_transport::Lane::Snapshot && l.frames > 10)
     });
-    proxy.set(Weather::BlackHole);
-    a.host.wait("given up", |log| log.snapshots_sent == [(b.id, GroupId(1), false)]);
+    proxy.set(ProxyFault::BlackHole);
+    a.host.wait("the transfer is aborted", |log| log.snapshots_sent == [(b.id, GroupId(1), false)]);
     b.host.wait("thrown away", |log| log.sinks_dropped == 1);
     // Both ends accept the next snapshot.
-    proxy.set(Weather::Fair);
+    proxy.set(ProxyFault::Healthy);
     common::eventually("the next one", || {
         let before = a.host.with(|log| log.snapshots_sent.len());
         a.transport.send_snapshot(b.id, GroupId(1), install_snapshot(a.id, b.id), image(2, 1000));
@@ -200,7 +203,7 @@ fn both_sides_abort_a_stalled_stream() {
 
 /// A snapshot reader that counts its reads.
 struct Counted {
-    image: Image,
+    image: FakeSnapshot,
     read: std::sync::Arc<std::sync::atomic::AtomicUsize>,
 }
 
@@ -223,7 +226,7 @@ fn a_broken_link_resumes_instead_of_starting_over() {
     // A snapshot of 20 MB, which takes several gRPC calls. It is read slowly, so that the connection can
     // break in the middle.
     let piece = Bytes::from((0..200_000u32).map(|i| (i * 7 % 253) as u8).collect::<Vec<_>>());
-    let image = Image { left: 100, piece: piece.clone(), pause: Duration::from_millis(10) };
+    let image = FakeSnapshot { left: 100, piece: piece.clone(), pause: Duration::from_millis(10) };
     let counted = Counted { image, read: std::sync::Arc::clone(&read) };
     a.transport.send_snapshot(b.id, GroupId(1), install_snapshot(a.id, b.id), Box::new(counted));
     for pieces in [10, 35, 60, 85] {
@@ -237,7 +240,7 @@ fn a_broken_link_resumes_instead_of_starting_over() {
     }
     a.host.wait("the end", |log| !log.snapshots_sent.is_empty());
     assert_eq!(a.host.with(|log| log.snapshots_sent.clone()), [(b.id, GroupId(1), true)]);
-    assert_eq!(read.load(Ordering::Relaxed), 101, "each piece is read once, and the end");
+    assert_eq!(read.load(Ordering::Relaxed), 101, "each chunk is read once, plus one read at the end");
     b.host.with(|log| {
         assert_eq!(log.images.len(), 1);
         assert_eq!(log.images[0].len(), 100 * piece.len());
@@ -256,7 +259,8 @@ fn an_abandoned_partial_snapshot_is_discarded() {
     b.knows(&a);
     a.knows(&b);
     a.wait_up(b.id);
-    let slow = Image { left: 1000, piece: Bytes::from(vec![1; 100_000]), pause: Duration::from_millis(10) };
+    let slow =
+        FakeSnapshot { left: 1000, piece: Bytes::from(vec![1; 100_000]), pause: Duration::from_millis(10) };
     a.transport.send_snapshot(b.id, GroupId(1), install_snapshot(a.id, b.id), Box::new(slow));
     common::eventually("chunks", || {
         b.transport.links().iter().any(|l| l.lane == pontoon_transport::Lane::Snapshot && l.frames > 5)
@@ -340,6 +344,6 @@ fn a_retry_replaces_a_half_open_call() {
     });
     b.host.with(|log| {
         assert_eq!(log.images, [b"onetwo3!"]);
-        assert_eq!(log.sinks_dropped, 0, "what the first call brought was kept");
+        assert_eq!(log.sinks_dropped, 0, "the data of the first call was kept");
     });
 }

@@ -20,7 +20,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
 /// The value of `Shared::leader` when there is no leader.
-pub(crate) const NOBODY: usize = usize::MAX;
+pub(crate) const NO_LEADER: usize = usize::MAX;
 
 /// State shared by all stores, in place of replication.
 #[derive(Default)]
@@ -260,7 +260,7 @@ impl Maintenance for Service {
             std::future::pending::<()>().await;
         }
         let leader = match self.shared.leader.load(Ordering::SeqCst) {
-            NOBODY => 0,
+            NO_LEADER => 0,
             index => index as u64 + 1,
         };
         let status = StatusResponse { header: self.header(), leader, ..StatusResponse::default() };

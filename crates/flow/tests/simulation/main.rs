@@ -4,7 +4,7 @@
 //! commands must then be proposed, all followers must catch up, and all pools must refill without a leader change. A
 //! failure prints its seed; replay it with
 //! `PONTOON_FLOW_FIRST=seed PONTOON_FLOW_SEEDS=1 cargo test -p pontoon-flow --test simulation`.
-#![allow(clippy::print_stdout, reason = "how much was played is worth a line")]
+#![allow(clippy::print_stdout, reason = "the test prints its coverage")]
 
 mod group;
 mod rng;

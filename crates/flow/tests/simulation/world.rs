@@ -73,7 +73,7 @@ impl Totals {
                 ("debts", debts),
                 ("admissions held back", held_back),
             ] {
-                assert!(*times > 0, "no {what} in {events} events: the simulation is about nothing");
+                assert!(*times > 0, "no {what} in {events} events: the simulation does not cover it");
             }
         }
     }
@@ -609,7 +609,7 @@ fn follower() -> Follower {
 fn held(view: &StoreView, limits: &Limits) -> u64 {
     let left = view.send_available.regular;
     u64::try_from(i64::try_from(limits.regular_bytes).expect("small") - left)
-        .expect("what is held is not negative")
+        .expect("held tokens are not negative")
 }
 
 fn is_full(view: &StoreView, limits: &Limits) -> bool {

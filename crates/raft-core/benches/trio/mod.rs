@@ -73,7 +73,7 @@ impl Trio {
             *next_id += 1;
             Proposal { id: EntryId(*next_id), data: Bytes::from(command()), prerequisite: None }
         });
-        self.replicas[0].group.propose(0, commands).expect("the leader has room");
+        self.replicas[0].group.propose(0, commands).expect("the leader accepts the proposal");
     }
 
     /// Runs one iteration: each replica processes its inbox and then its `Ready`.
@@ -81,7 +81,7 @@ impl Trio {
         for i in 0..self.replicas.len() {
             let mut inbox = std::mem::take(&mut self.replicas[i].inbox);
             for message in inbox.drain(..) {
-                self.replicas[i].group.step(0, message).expect("peers tell the truth");
+                self.replicas[i].group.step(0, message).expect("peers send valid messages");
             }
             self.replicas[i].inbox = inbox;
             while self.replicas[i].group.has_ready() {

@@ -4,7 +4,7 @@
 use pontoon_raft_core::relay::{RelayNumber, Verdict};
 use pontoon_raft_core::*;
 
-use super::{Interpreter, Parcel};
+use super::{Interpreter, Packet};
 
 /// The back-off before a rejected command is forwarded again.
 const RETRY_MS: u64 = 50;
@@ -76,7 +76,7 @@ impl Interpreter {
     }
 
     /// Proposes or forwards each pending command at host `n` that has no attempt in flight.
-    pub(super) fn hand_on(&mut self, n: u64) {
+    pub(super) fn forward_pending(&mut self, n: u64) {
         let now = self.now;
         let Some(host) = self.hosts.get_mut(&n) else { return };
         let Some(group) = host.group.as_mut() else { return };
@@ -94,7 +94,7 @@ impl Interpreter {
                     "{n} -> {leader} passes command {id:x} on as number {number}, to the leader of term {term}"
                 ));
                 let relayed = Relayed { run: host.life, term, at, id: *id, prerequisite, asks: false };
-                self.waiting.push_back(Parcel::Command { from: n, to: leader, relayed });
+                self.waiting.push_back(Packet::Command { from: n, to: leader, relayed });
                 asked.attempt.forwarded(term);
                 asked.number = number;
                 continue;
@@ -127,7 +127,7 @@ impl Interpreter {
     }
 
     /// Queries or times out the forwarded commands of host `n`, if that is due.
-    pub(super) fn look_after(&mut self, n: u64) {
+    pub(super) fn check_forwarded(&mut self, n: u64) {
         let now = self.now;
         let Some(host) = self.hosts.get_mut(&n) else { return };
         if host.relay.next_deadline().is_none_or(|at| now < at) {
@@ -151,7 +151,7 @@ impl Interpreter {
                 "{n} -> {leader} asks about command {id:x}, number {number} (open from {floor} on)"
             ));
             let relayed = Relayed { run, term, at, id, prerequisite: None, asks: true };
-            self.waiting.push_back(Parcel::Command { from: n, to: leader, relayed });
+            self.waiting.push_back(Packet::Command { from: n, to: leader, relayed });
         }
         for (EntryId(id), _) in due.silent.into_iter().filter(|(_, of)| *of == term) {
             self.end(n, id, CommandStatus::TimedOut);
@@ -184,7 +184,7 @@ impl Interpreter {
         };
         self.tell(&format!("{n} -> {from} command {id:x}, number {number} of term {term}: {status}"));
         let answer = Answer { term, number, id, status };
-        self.waiting.push_back(Parcel::Answer { from: n, to: from, answer });
+        self.waiting.push_back(Packet::Answer { from: n, to: from, answer });
     }
 
     /// Handles a response from the leader's host at host `n`.

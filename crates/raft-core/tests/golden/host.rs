@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use pontoon_raft_core::*;
 
 use super::clients::Asked;
-use super::{Interpreter, Parcel, number, replica};
+use super::{Interpreter, Packet, number, replica};
 
 /// A replica, with the state that a store keeps for it.
 pub(super) struct Host {
@@ -132,11 +132,11 @@ impl Interpreter {
     /// Processes every replica's `Ready` until none has pending work.
     pub(super) fn drive(&mut self) {
         for n in self.hosts.keys().copied().collect::<Vec<_>>() {
-            self.hand_on(n);
+            self.forward_pending(n);
             while self.hosts[&n].group.as_ref().is_some_and(Group::has_ready) {
                 let ready = self.group(n).ready();
                 self.carry_out(n, ready);
-                self.hand_on(n);
+                self.forward_pending(n);
             }
         }
     }
@@ -176,7 +176,7 @@ impl Interpreter {
             if let Body::AppendEntries(append) = &mut message.body {
                 read(append);
             }
-            self.waiting.push_back(Parcel::Core(message));
+            self.waiting.push_back(Packet::Core(message));
         }
         if let Some(persist) = ready.persist {
             if !host.tickets.contains(&persist.ticket) {

@@ -72,7 +72,7 @@ use pontoon_raft_core::*;
 
 /// A message between two stores.
 #[derive(Clone)]
-enum Parcel {
+enum Packet {
     Core(Message),
     /// A command forwarded to the presumed leader, or a query about one.
     Command {
@@ -88,7 +88,7 @@ enum Parcel {
     },
 }
 
-impl Parcel {
+impl Packet {
     fn link(&self) -> (u64, u64) {
         match self {
             Self::Core(message) => (message.from.store.0, message.to.store.0),
@@ -111,10 +111,10 @@ pub(crate) struct Interpreter {
     promises_briefly: bool,
     now: u64,
     priorities: BTreeMap<u64, u32>,
-    waiting: VecDeque<Parcel>,
+    waiting: VecDeque<Packet>,
     cut: BTreeSet<(u64, u64)>,
     /// The appends that the script command `clog` has delayed, by (from, to) pair.
-    clogged: BTreeMap<(u64, u64), Vec<Parcel>>,
+    clogged: BTreeMap<(u64, u64), Vec<Packet>>,
     /// The (from, to) pairs of stores that are disconnected.
     unlinked: BTreeSet<(u64, u64)>,
     lives: u64,
@@ -186,7 +186,7 @@ impl Interpreter {
             "at" => self.now = arg(1),
             "tick" => {
                 self.tick(arg(1));
-                self.look_after(arg(1));
+                self.check_forwarded(arg(1));
             }
             "timeout" => {
                 let Some(deadline) = self.group(arg(1)).next_deadline() else {
@@ -362,7 +362,7 @@ impl Interpreter {
             }
             "unclog" => {
                 let waited = self.clogged.remove(&link(words[1])).expect("it is clogged");
-                let full = waited.iter().filter_map(Parcel::append).filter(|append| match &append.entries {
+                let full = waited.iter().filter_map(Packet::append).filter(|append| match &append.entries {
                     Entries::Interval { last, .. } => *last > append.prev_log_index,
                     Entries::Inline(entries) => !entries.is_empty(),
                 });
@@ -399,7 +399,7 @@ impl Interpreter {
             }
             "step" => {
                 let message = forged::message(words);
-                self.deliver(Parcel::Core(message));
+                self.deliver(Packet::Core(message));
             }
             other => panic!("unknown command {other}"),
         }
@@ -427,7 +427,7 @@ impl Interpreter {
             let Some((deadline, n)) = next.min().filter(|(deadline, _)| *deadline <= end) else { break };
             self.now = self.now.max(deadline);
             self.tick(n);
-            self.look_after(n);
+            self.check_forwarded(n);
             self.settle();
         }
         self.now = end;
@@ -438,7 +438,7 @@ impl Interpreter {
         self.say(&line);
     }
 
-    fn deliver(&mut self, parcel: Parcel) {
+    fn deliver(&mut self, parcel: Packet) {
         let now = self.now;
         if self.cut.contains(&parcel.link()) {
             return;
@@ -453,9 +453,9 @@ impl Interpreter {
             return;
         };
         match parcel {
-            Parcel::Command { from, relayed, .. } => self.relayed(from, to, relayed),
-            Parcel::Answer { answer, .. } => self.answered(to, answer),
-            Parcel::Core(message) => {
+            Packet::Command { from, relayed, .. } => self.relayed(from, to, relayed),
+            Packet::Answer { answer, .. } => self.answered(to, answer),
+            Packet::Core(message) => {
                 let (sender, receiver) = (message.from, message.to);
                 let snapshot = matches!(message.body, Body::InstallSnapshot(_));
                 if let Err(error) = group.step(now, message) {

@@ -303,11 +303,11 @@ mod tests {
         (0..5).for_each(|_| recent.push(Bytes::from_static(b"batch")));
         assert!(
             aging.evict_expired(&mut recent, 3, began + CACHE_RETENTION / 2).is_empty(),
-            "it looks now and then"
+            "eviction runs only periodically"
         );
         assert!(
             aging.evict_expired(&mut recent, 3, began + CACHE_RETENTION).is_empty(),
-            "they may have come a moment ago"
+            "the batches may have just become durable"
         );
         assert_eq!(
             aging.evict_expired(&mut recent, 5, began + 2 * CACHE_RETENTION).len(),

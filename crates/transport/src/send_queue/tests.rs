@@ -65,7 +65,7 @@ fn limits_hold_and_each_loss_is_reported_once_per_epoch() {
     assert_eq!(queue.push([raft(4), raft(4), raft(5)]), Err(NotQueued::Messages { max: 3 }));
     assert_eq!(groups(&queue), [4, 5]);
     assert!(queue.push([raft(4)]).is_err());
-    assert!(groups(&queue).is_empty(), "already told");
+    assert!(groups(&queue).is_empty(), "already reported");
     // Once the queue has drained, losses are reported again.
     assert_eq!(take(&queue, epoch), Some(3));
     assert_eq!(queue.push([raft(1), raft(1), raft(1), raft(4)]), Err(NotQueued::Messages { max: 3 }));
@@ -78,12 +78,12 @@ fn limits_hold_and_each_loss_is_reported_once_per_epoch() {
     };
     queue.sent(epoch, items.into_iter().skip(1), &mut Sent::default(), true);
     assert_eq!(queue.push([raft(1), raft(4)]), Err(NotQueued::Messages { max: 3 }));
-    assert!(groups(&queue).is_empty(), "the queue has not been sent whole");
+    assert!(groups(&queue).is_empty(), "the queue has not drained");
     assert_eq!(take(&queue, epoch), Some(3));
     // The byte limit applies, except that an empty queue accepts any size.
     assert_eq!(queue.push([proposal(1, 20_000)]), Ok(()));
     assert!(matches!(queue.push([proposal(2, 1)]), Err(NotQueued::Bytes { max: 10_000, .. })));
-    assert!(queue.events().not_sent.is_empty(), "the caller was told by the result");
+    assert!(queue.events().not_sent.is_empty(), "the caller already got the error");
     assert_eq!(queue.status().messages, 1);
 }
 

@@ -23,7 +23,7 @@ pub(crate) fn exercise(data: &[u8]) -> bool {
 }
 
 fn assert_sound(message: &Message) {
-    assert_eq!((message.from.store, message.to.store), (FROM, TO), "nobody speaks for others");
+    assert_eq!((message.from.store, message.to.store), (FROM, TO), "a peer cannot claim other store ids");
     assert!(message.term.0 <= NUMBER_MAX);
     match &message.body {
         Body::AppendEntries(append) => {

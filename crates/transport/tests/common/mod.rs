@@ -25,7 +25,7 @@ use tokio::runtime::Runtime;
 
 pub const CLUSTER: u64 = 0xc1;
 /// Timeout for all waits. It is far longer than any operation should take.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+pub const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A record of the callbacks that the transport has made.
 #[derive(Default)]
@@ -65,7 +65,7 @@ pub struct Host {
     pub counted: AtomicUsize,
     pub refuse_snapshots: AtomicBool,
     /// The stores whose handshake `Inbound::meet` rejects, with their errors.
-    pub unwelcome: Mutex<HashMap<StoreId, PeerRejected>>,
+    pub rejected: Mutex<HashMap<StoreId, PeerRejected>>,
     /// The stores that `Inbound::admit` rejects at their first message, with their errors.
     pub not_admitted: Mutex<HashMap<StoreId, PeerRejected>>,
     /// The number of the last durable log batch, which this store reports to its peers.
@@ -88,7 +88,7 @@ impl Host {
     /// Waits until `what` holds.
     #[track_caller]
     pub fn wait(&self, why: &str, what: impl Fn(&Log) -> bool) {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         let mut log = self.log.lock().unwrap();
         while !what(&log) {
             let left = until.saturating_duration_since(Instant::now());
@@ -234,7 +234,7 @@ impl Inbound for HostInbound {
     }
     fn meet(&self, from: StoreId, claim: Option<Claim>) -> Result<(), PeerRejected> {
         self.0.note(|log| log.claims.push((from, claim)));
-        self.0.unwelcome.lock().unwrap().get(&from).cloned().map_or(Ok(()), Err)
+        self.0.rejected.lock().unwrap().get(&from).cloned().map_or(Ok(()), Err)
     }
     fn admit(&self, from: StoreId, claim: Option<Claim>) -> Result<(), PeerRejected> {
         self.0.note(|log| log.admitted.push((from, claim, log.received.len())));
@@ -359,7 +359,7 @@ pub fn linked(a: Store, b: Store) -> (Store, Store) {
 
 #[track_caller]
 pub fn eventually(why: &str, mut what: impl FnMut() -> bool) {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     while !what() {
         assert!(Instant::now() < until, "waited too long for: {why}");
         std::thread::sleep(Duration::from_millis(5));
@@ -424,14 +424,14 @@ pub fn entries_of(message: &Message) -> &[Entry] {
 }
 
 /// A snapshot reader that yields `left` copies of `piece`.
-pub struct Image {
+pub struct FakeSnapshot {
     pub left: usize,
     pub piece: Bytes,
     /// Delay before each chunk.
     pub pause: Duration,
 }
 
-impl SnapshotReader for Image {
+impl SnapshotReader for FakeSnapshot {
     fn read(&mut self) -> io::Result<Option<Bytes>> {
         if self.left == 0 {
             return Ok(None);
@@ -445,27 +445,27 @@ impl SnapshotReader for Image {
 /// The fault that a proxy injects.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
-pub enum Weather {
-    Fair,
+pub enum ProxyFault {
+    Healthy,
     /// Discards all data in both directions, and keeps the connections open.
     BlackHole,
     /// Stops reading from the dialer.
     NeverReads,
     /// Forwards the dialer's bytes and drops the responses.
-    OneWay,
+    DropReplies,
     /// Drops the dialer's bytes and forwards the responses.
-    OtherWay,
+    DropRequests,
     /// Forwards one byte a second each way.
     Trickle,
     /// Keeps the dialer's connection open and keeps reading it after the far side has closed.
-    Orphans,
+    KeepsOpen,
     /// Flips a bit in each large read from the dialer.
     Corrupt,
 }
 
 pub struct Proxy {
     pub address: SocketAddr,
-    weather: Arc<AtomicU8>,
+    fault: Arc<AtomicU8>,
     pub accepted: Arc<AtomicUsize>,
     /// Bytes read from the dialers.
     pub taken: Arc<AtomicUsize>,
@@ -478,12 +478,12 @@ impl Proxy {
     pub fn to(target: SocketAddr) -> Self {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-        let weather = Arc::new(AtomicU8::new(Weather::Fair as u8));
+        let fault = Arc::new(AtomicU8::new(ProxyFault::Healthy as u8));
         let accepted = Arc::new(AtomicUsize::new(0));
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
         let address = listener.local_addr().unwrap();
         let taken = Arc::new(AtomicUsize::new(0));
-        let (w, n, t) = (Arc::clone(&weather), Arc::clone(&accepted), Arc::clone(&taken));
+        let (w, n, t) = (Arc::clone(&fault), Arc::clone(&accepted), Arc::clone(&taken));
         let resets = tokio::sync::watch::Sender::new(0);
         let reset = resets.subscribe();
         runtime.spawn(async move {
@@ -504,7 +504,7 @@ impl Proxy {
                 });
             }
         });
-        Self { address, weather, accepted, taken, resets, _runtime: runtime }
+        Self { address, fault, accepted, taken, resets, _runtime: runtime }
     }
 
     /// Closes all connections, like a TCP reset.
@@ -512,30 +512,30 @@ impl Proxy {
         self.resets.send_modify(|n| *n += 1);
     }
 
-    pub fn set(&self, weather: Weather) {
-        self.weather.store(weather as u8, Ordering::SeqCst);
+    pub fn set(&self, fault: ProxyFault) {
+        self.fault.store(fault as u8, Ordering::SeqCst);
     }
 }
 
 async fn carry(
     mut from: tokio::net::tcp::OwnedReadHalf,
     mut to: tokio::net::tcp::OwnedWriteHalf,
-    weather: Arc<AtomicU8>,
+    fault: Arc<AtomicU8>,
     // Counts the dialer's bytes; `None` in the response direction.
     taken: Option<Arc<AtomicUsize>>,
 ) {
     let upward = taken.is_some();
-    let is = |w: Weather| weather.load(Ordering::SeqCst) == w as u8;
+    let is = |w: ProxyFault| fault.load(Ordering::SeqCst) == w as u8;
     let mut buffer = vec![0u8; 64 << 10];
     // A TCP stream has no gaps, so once data is dropped, nothing more may be forwarded.
     let mut lost = false;
     loop {
-        while is(Weather::NeverReads) && upward {
+        while is(ProxyFault::NeverReads) && upward {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        let max = if is(Weather::Trickle) { 1 } else { buffer.len() };
+        let max = if is(ProxyFault::Trickle) { 1 } else { buffer.len() };
         let Ok(n @ 1..) = from.read(&mut buffer[..max]).await else {
-            if is(Weather::Orphans) && !upward {
+            if is(ProxyFault::KeepsOpen) && !upward {
                 std::future::pending::<()>().await;
             }
             return;
@@ -543,22 +543,22 @@ async fn carry(
         if let Some(taken) = &taken {
             taken.fetch_add(n, Ordering::Relaxed);
         }
-        if is(Weather::NeverReads) && upward {
+        if is(ProxyFault::NeverReads) && upward {
             // This data was read just before the fault began. Drop it, or the other side would take it as a
             // sign of life.
             lost = true;
             continue;
         }
-        if is(Weather::Trickle) {
+        if is(ProxyFault::Trickle) {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
-        lost |= is(Weather::BlackHole)
-            || (is(Weather::OneWay) && !upward)
-            || ((is(Weather::OtherWay) || is(Weather::Orphans)) && upward);
+        lost |= is(ProxyFault::BlackHole)
+            || (is(ProxyFault::DropReplies) && !upward)
+            || ((is(ProxyFault::DropRequests) || is(ProxyFault::KeepsOpen)) && upward);
         if lost {
             continue;
         }
-        if is(Weather::Corrupt) && upward && n > 1000 {
+        if is(ProxyFault::Corrupt) && upward && n > 1000 {
             buffer[n / 2] ^= 0x10;
         }
         if to.write_all(&buffer[..n]).await.is_err() {

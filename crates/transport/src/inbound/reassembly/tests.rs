@@ -17,7 +17,7 @@ use crate::wire::fragments;
 const ENDS: Endpoints = Endpoints { from: StoreId(0xa), to: StoreId(0xb) };
 const MAX: usize = 4 << 20;
 
-struct Scene {
+struct Fixture {
     budget: Arc<ReceiveBudget>,
     share: Arc<PeerShare>,
     book: Arc<CreditBook>,
@@ -25,7 +25,7 @@ struct Scene {
     assembler: Assembler,
 }
 
-impl Scene {
+impl Fixture {
     fn new(credits: bool) -> Self {
         let book = CreditBook::new(8 << 20, MAX as u64);
         let account = credits.then(|| book.open().0);
@@ -110,32 +110,34 @@ fn fragments_reassemble_to_the_original() {
         let charge = charge(&entries);
         assert!(total(&rope) as u64 <= charge, "{} bytes are charged as {charge}", total(&rope));
         for size in [1000, 4096, 65_536, usize::MAX] {
-            let mut scene = Scene::new(false);
+            let mut fixture = Fixture::new(false);
             let mut pieces = cut(1, pb::PieceOf::Append, &rope, charge, size);
             let last = pieces.pop().unwrap();
             for piece in &pieces {
-                assert!(matches!(scene.add(piece), Ok(Added::Part)));
-                assert_eq!(scene.budget.used(), scene.assembler.bytes() as u64);
+                assert!(matches!(fixture.add(piece), Ok(Added::Part)));
+                assert_eq!(fixture.budget.used(), fixture.assembler.bytes() as u64);
             }
-            let Ok(Added::Reassembled(whole, permit)) = scene.add(&last) else { panic!("not whole") };
+            let Ok(Added::Reassembled(whole, permit)) = fixture.add(&last) else {
+                panic!("the message is incomplete")
+            };
             let Reassembled::Append(group, come) = *whole else { panic!("no append") };
             assert_eq!((group, &come), (GroupId(u64::MAX), &message));
-            assert_eq!((permit.bytes(), scene.budget.used()), (charge, charge));
-            assert!(scene.assembler.is_empty());
+            assert_eq!((permit.bytes(), fixture.budget.used()), (charge, charge));
+            assert!(fixture.assembler.is_empty());
         }
     }
     let rope = fragments::proposal(proposal(500_000));
-    let mut scene = Scene::new(true);
+    let mut fixture = Fixture::new(true);
     let mut come = None;
     for piece in cut(1, pb::PieceOf::Proposal, &rope, 0, 65_536) {
-        if let Added::Reassembled(whole, _) = scene.add(&piece).unwrap()
+        if let Added::Reassembled(whole, _) = fixture.add(&piece).unwrap()
             && let Reassembled::Proposal(proposal) = *whole
         {
             come = Some(proposal);
         }
     }
     assert_eq!(come, Some(proposal(500_000)));
-    assert_eq!(scene.budget.used(), 0);
+    assert_eq!(fixture.budget.used(), 0);
 }
 
 /// Fragmenting does not copy a message's data, and yields the same encoding as an unfragmented message.
@@ -153,7 +155,7 @@ fn fragmenting_does_not_copy_the_data() {
 
 #[test]
 fn fragments_of_several_messages_interleave() {
-    let mut scene = Scene::new(true);
+    let mut fixture = Fixture::new(true);
     let ropes: Vec<_> = (1..=3u64)
         .map(|n| {
             let (message, entries) = append(&[40_000 * n as usize]);
@@ -165,7 +167,7 @@ fn fragments_of_several_messages_interleave() {
     for turn in 0..ropes.iter().map(Vec::len).max().unwrap() {
         for rope in &ropes {
             let Some(piece) = rope.get(turn) else { continue };
-            if let Added::Reassembled(one, permit) = scene.add(piece).unwrap()
+            if let Added::Reassembled(one, permit) = fixture.add(piece).unwrap()
                 && let Reassembled::Append(group, _) = *one
             {
                 whole.push((group.0, permit));
@@ -174,7 +176,7 @@ fn fragments_of_several_messages_interleave() {
     }
     assert_eq!(whole.iter().map(|(group, _)| *group).collect::<Vec<_>>(), [1, 2, 3]);
     drop(whole);
-    assert_eq!(scene.budget.used(), 0);
+    assert_eq!(fixture.budget.used(), 0);
 }
 
 #[test]
@@ -182,20 +184,20 @@ fn invalid_fragments_are_rejected() {
     use pb::PieceOf::Append;
     let refused = |what: &str, pieces: &[pb::Piece]| {
         for credits in [false, true] {
-            let mut scene = Scene::new(credits);
+            let mut fixture = Fixture::new(credits);
             let (last, before) = pieces.split_last().unwrap();
             for piece in before {
-                assert!(scene.add(piece).is_ok(), "{what}");
+                assert!(fixture.add(piece).is_ok(), "{what}");
             }
-            assert!(scene.add(last).is_err(), "{what}");
+            assert!(fixture.add(last).is_err(), "{what}");
         }
     };
     let ok = |n| first(n, Append, 100, 228, &[0; 10]);
     refused("nothing in it", &[first(1, Append, 100, 228, &[])]);
-    refused("nothing to come", &[first(1, Append, 0, 228, &[0])]);
+    refused("a declared length of zero", &[first(1, Append, 0, 228, &[0])]);
     refused("too long", &[first(1, Append, MAX + 1, 228, &[0])]);
-    refused("longer than it says", &[first(1, Append, 5, 228, &[0; 6])]);
-    refused("longer than it says, later", &[ok(1), piece(1, 10, &[0; 91])]);
+    refused("longer than declared", &[first(1, Append, 5, 228, &[0; 6])]);
+    refused("a later fragment exceeds the declared length", &[ok(1), piece(1, 10, &[0; 91])]);
     refused("a gap", &[ok(1), piece(1, 11, &[0])]);
     refused("once more", &[ok(1), ok(1)]);
     refused("the middle of nothing", &[piece(1, 10, &[0])]);
@@ -210,7 +212,7 @@ fn invalid_fragments_are_rejected() {
     let (message, entries) = append(&[100]);
     let mut vote = wire::message_to_wire(GroupId(1), message, entries);
     vote.body = Some(pb::raft_message::Body::TimeoutNow(true));
-    refused("a vote in pieces", &cut(1, Append, &[vote.encode_to_vec().into()].into(), 500, 1000));
+    refused("a fragmented vote", &cut(1, Append, &[vote.encode_to_vec().into()].into(), 500, 1000));
 }
 
 #[test]
@@ -219,59 +221,59 @@ fn the_first_fragment_needs_credit_for_the_whole_message() {
     let rope = fragments::append(GroupId(1), message, &entries);
     let charge = charge(&entries);
     // A stream starts with 256 KiB of flow-control credit.
-    let mut scene = Scene::new(true);
+    let mut fixture = Fixture::new(true);
     let pieces = cut(1, pb::PieceOf::Append, &rope, charge, 65_536);
-    assert!(scene.add(&pieces[0]).is_err(), "no credit for a mebibyte");
-    let mut scene = Scene::new(true);
-    scene.account.as_ref().unwrap().wants(charge);
+    assert!(fixture.add(&pieces[0]).is_err(), "no credit for a mebibyte");
+    let mut fixture = Fixture::new(true);
+    fixture.account.as_ref().unwrap().wants(charge);
     for piece in &pieces {
-        scene.add(piece).unwrap();
+        fixture.add(piece).unwrap();
     }
     // The first fragment declares one byte less or more flow-control credit than the message really costs.
     for lie in [charge - 1, charge + 1] {
-        let mut scene = Scene::new(true);
-        scene.account.as_ref().unwrap().wants(charge + 1);
+        let mut fixture = Fixture::new(true);
+        fixture.account.as_ref().unwrap().wants(charge + 1);
         let pieces = cut(1, pb::PieceOf::Append, &rope, lie, 65_536);
         let (last, before) = pieces.split_last().unwrap();
         for piece in before {
-            scene.add(piece).unwrap();
+            fixture.add(piece).unwrap();
         }
-        assert!(scene.add(last).is_err(), "charged {lie} for {charge}");
+        assert!(fixture.add(last).is_err(), "charged {lie} for {charge}");
     }
-    let mut scene = Scene::new(true);
+    let mut fixture = Fixture::new(true);
     let small = first(1, pb::PieceOf::Append, 200_000, 1000, &[0; 10]);
-    assert!(scene.add(&small).is_err(), "longer than its declared charge");
-    drop(scene.book);
+    assert!(fixture.add(&small).is_err(), "longer than its declared charge");
+    drop(fixture.book);
 }
 
 /// Incomplete messages use memory only for the bytes received so far, stay within the peer's share of the
 /// receive budget, and are freed when the stream ends.
 #[test]
 fn incomplete_messages_cost_only_their_received_bytes() {
-    let mut scene = Scene::new(false);
+    let mut fixture = Fixture::new(false);
     for n in 1..=FRAGMENTED_MESSAGES_MAX as u64 {
         let piece = first(n, pb::PieceOf::Append, MAX, 0, &[7; 1000]);
-        assert!(matches!(scene.add(&piece), Ok(Added::Part)));
+        assert!(matches!(fixture.add(&piece), Ok(Added::Part)));
     }
-    assert_eq!(scene.budget.used(), 8 * 1000);
-    let capacity: usize = scene.assembler.partial.iter().map(|partial| partial.data.capacity()).sum();
+    assert_eq!(fixture.budget.used(), 8 * 1000);
+    let capacity: usize = fixture.assembler.partial.iter().map(|partial| partial.data.capacity()).sum();
     assert!(capacity <= 8 * 2000, "{capacity}: a length was believed");
     let data = vec![7; 60_000];
     for n in 1..=FRAGMENTED_MESSAGES_MAX as u64 {
         for at in 0..60 {
-            assert!(matches!(scene.add(&piece(n, 1000 + at * data.len(), &data)), Ok(Added::Part)));
+            assert!(matches!(fixture.add(&piece(n, 1000 + at * data.len(), &data)), Ok(Added::Part)));
         }
     }
     // One peer gets at most two thirds of the receive budget. A message beyond that is discarded, and is
     // counted as dropped when its last fragment arrives.
-    assert!(scene.budget.used() <= (8 << 20) / 3 * 2 + 60_000, "{}", scene.budget.used());
-    let capacity: usize = scene.assembler.partial.iter().map(|partial| partial.data.capacity()).sum();
-    assert!(capacity as u64 <= 2 * scene.budget.used(), "{capacity}");
+    assert!(fixture.budget.used() <= (8 << 20) / 3 * 2 + 60_000, "{}", fixture.budget.used());
+    let capacity: usize = fixture.assembler.partial.iter().map(|partial| partial.data.capacity()).sum();
+    assert!(capacity as u64 <= 2 * fixture.budget.used(), "{capacity}");
     let dropped =
-        scene.assembler.partial.iter().find(|partial| partial.dropped).map(|p| (p.number, p.received));
-    let (number, come) = dropped.expect("not all found room");
+        fixture.assembler.partial.iter().find(|partial| partial.dropped).map(|p| (p.number, p.received));
+    let (number, come) = dropped.expect("some messages exceed the budget");
     let rest = vec![0; MAX - come];
-    assert!(matches!(scene.add(&piece(number, come, &rest)), Ok(Added::Dropped)));
-    drop(scene.assembler);
-    assert_eq!(scene.budget.used(), 0);
+    assert!(matches!(fixture.add(&piece(number, come, &rest)), Ok(Added::Dropped)));
+    drop(fixture.assembler);
+    assert_eq!(fixture.budget.used(), 0);
 }

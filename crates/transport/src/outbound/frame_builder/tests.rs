@@ -40,14 +40,14 @@ impl EntrySource for Source {
     }
 }
 
-struct Scene {
+struct Fixture {
     queue: Arc<SendQueue>,
     source: Arc<Source>,
     stream: FrameStream,
     frames: u64,
 }
 
-impl Scene {
+impl Fixture {
     fn new(features: u64, sizes: &[(u64, usize)]) -> Self {
         let limits = QueueLimits { messages: 10_000.into(), bytes: (8 << 20).into() };
         let queue = Arc::new(SendQueue::new(Arc::new(limits), Arc::default()));
@@ -55,15 +55,15 @@ impl Scene {
         source.0.lock().unwrap().extend(sizes.iter().map(|(group, size)| (GroupId(*group), *size)));
         let epoch = queue.begin(pb::Hello::default());
         let entries: Arc<dyn EntrySource> = Arc::<Source>::clone(&source);
-        let mut scene = Self {
+        let mut fixture = Self {
             stream: FrameStream::new(Arc::clone(&queue), epoch, entries, LIMITS),
             queue,
             source,
             frames: 0,
         };
-        assert!(scene.next().is_some_and(|frame| frame.hello.is_some()));
-        scene.queue.opened(features, None);
-        scene
+        assert!(fixture.next().is_some_and(|frame| frame.hello.is_some()));
+        fixture.queue.opened(features, None);
+        fixture
     }
 
     /// Returns the next frame and acknowledges it immediately; `None` if there is nothing to send.
@@ -156,15 +156,15 @@ impl Peer {
 
 #[test]
 fn small_appends_overtake_a_large_message_of_another_group() {
-    let mut scene = Scene::new(FEATURES, &[(1, 32 << 20), (2, 1000)]);
-    scene.push(1, 0, 1);
-    scene.push(1, 1, 2);
+    let mut fixture = Fixture::new(FEATURES, &[(1, 32 << 20), (2, 1000)]);
+    fixture.push(1, 0, 1);
+    fixture.push(1, 1, 2);
     for n in 0..200 {
-        scene.push(2, n, n + 1);
+        fixture.push(2, n, n + 1);
     }
     let mut peer = Peer::default();
     for frame in 0.. {
-        peer.take(&scene.next().expect("there is more"));
+        peer.take(&fixture.next().expect("there is more"));
         if peer.of(2).len() == 200 {
             assert!(frame < 3, "{frame} frames for 200 KB");
             break;
@@ -174,31 +174,31 @@ fn small_appends_overtake_a_large_message_of_another_group() {
     // frames.
     let mut next = 200;
     while peer.of(1).len() < 2 {
-        scene.push(2, next, next + 1);
+        fixture.push(2, next, next + 1);
         next += 1;
         for _ in 0..2 {
-            if let Some(frame) = scene.next() {
+            if let Some(frame) = fixture.next() {
                 peer.take(&frame);
             }
         }
         assert_eq!(peer.of(2).last(), Some(&next));
     }
-    assert_eq!((peer.of(1), scene.next().is_none()), (vec![1, 2], true));
-    assert!(next > 400, "the giants took {next} turns");
-    assert_eq!(scene.queue.status().messages, 0);
+    assert_eq!((peer.of(1), fixture.next().is_none()), (vec![1, 2], true));
+    assert!(next > 400, "the large messages took {next} frames");
+    assert_eq!(fixture.queue.status().messages, 0);
 }
 
 #[test]
 fn a_large_message_progresses_under_load() {
-    let mut scene = Scene::new(FEATURES, &[(1, 4 << 20), (2, 1000)]);
-    scene.push(1, 0, 1);
+    let mut fixture = Fixture::new(FEATURES, &[(1, 4 << 20), (2, 1000)]);
+    fixture.push(1, 0, 1);
     let (mut peer, mut prev, mut frames) = (Peer::default(), 0, 0);
     while peer.of(1).is_empty() {
-        while scene.queue.status().messages < 1000 {
-            scene.push(2, prev, prev + 1);
+        while fixture.queue.status().messages < 1000 {
+            fixture.push(2, prev, prev + 1);
             prev += 1;
         }
-        peer.take(&scene.next().expect("a flood has no end"));
+        peer.take(&fixture.next().expect("the queue is never empty under this load"));
         frames += 1;
     }
     // There are 64 fragments, sent in every other frame.
@@ -207,27 +207,27 @@ fn a_large_message_progresses_under_load() {
 
 #[test]
 fn large_messages_are_sent_round_robin_and_all_complete() {
-    let mut scene =
-        Scene::new(FEATURES, &[(1, 20 << 20), (2, 3 << 20), (3, 3 << 20), (4, 9 << 20), (5, 2 << 20)]);
+    let mut fixture =
+        Fixture::new(FEATURES, &[(1, 20 << 20), (2, 3 << 20), (3, 3 << 20), (4, 9 << 20), (5, 2 << 20)]);
     for group in 1..=5 {
-        scene.push(group, 0, 1);
-        scene.push(group, 1, 2);
+        fixture.push(group, 0, 1);
+        fixture.push(group, 1, 2);
     }
     // One append's entries disappear from the log while it waits to be fragmented. It must not block the
     // other appends.
     let mut peer = Peer::default();
-    while let Some(frame) = scene.next() {
+    while let Some(frame) = fixture.next() {
         peer.take(&frame);
         let under_way = peer.partial.values().map(Vec::len).sum::<usize>();
         assert!(under_way <= 28 << 20, "{under_way}: one of any size, and the queue's bound");
         if peer.of(1).len() == 1 {
-            scene.source.0.lock().unwrap().remove(&GroupId(4));
+            fixture.source.0.lock().unwrap().remove(&GroupId(4));
         }
     }
     for group in [1, 2, 3, 5] {
         assert_eq!(peer.of(group), [1, 2], "group {group}");
     }
-    let held = scene.queue.status();
+    let held = fixture.queue.status();
     assert_eq!((held.messages, held.bytes, held.large_bytes), (0, 0, 0));
     let small = peer.come.iter().position(|come| *come == (5, 1)).unwrap();
     assert!(small < peer.come.iter().position(|come| *come == (1, 1)).unwrap(), "{:?}", peer.come);
@@ -237,38 +237,38 @@ fn large_messages_are_sent_round_robin_and_all_complete() {
 #[test]
 fn a_broken_stream_reports_every_incomplete_message() {
     for frames in 0..60 {
-        let mut scene = Scene::new(FEATURES, &[(1, 2 << 20), (2, 3 << 20), (3, 1000)]);
+        let mut fixture = Fixture::new(FEATURES, &[(1, 2 << 20), (2, 3 << 20), (3, 1000)]);
         for group in 1..=3 {
-            scene.push(group, 0, 1);
+            fixture.push(group, 0, 1);
         }
         let mut peer = Peer::default();
         for _ in 0..frames {
-            if let Some(frame) = scene.next() {
+            if let Some(frame) = fixture.next() {
                 peer.take(&frame);
             }
         }
-        scene.queue.close();
+        fixture.queue.close();
         let lost: Vec<u64> = (1..=3).filter(|group| peer.of(*group).is_empty()).collect();
         // Every sent frame was acknowledged here, so only unsent messages are reported.
-        assert_eq!(scene.groups(), lost, "after {frames} frames");
-        assert!(scene.next().is_none());
-        let held = scene.queue.status();
+        assert_eq!(fixture.groups(), lost, "after {frames} frames");
+        assert!(fixture.next().is_none());
+        let held = fixture.queue.status();
         assert_eq!((held.messages, held.bytes, held.large_bytes, held.waits_for), (0, 0, 0, None));
     }
 }
 
 #[test]
 fn no_fragments_are_sent_to_a_peer_without_the_feature() {
-    let mut scene = Scene::new(FEATURES & !FEATURE_FRAGMENTS, &[(1, 2 << 20), (2, 1000)]);
-    scene.push(1, 0, 1);
-    scene.push(2, 0, 1);
+    let mut fixture = Fixture::new(FEATURES & !FEATURE_FRAGMENTS, &[(1, 2 << 20), (2, 1000)]);
+    fixture.push(1, 0, 1);
+    fixture.push(2, 0, 1);
     let mut cx = Context::from_waker(Waker::noop());
     let mut come = Vec::new();
-    while let Poll::Ready(Some(frame)) = Pin::new(&mut scene.stream).poll_next(&mut cx) {
+    while let Poll::Ready(Some(frame)) = Pin::new(&mut fixture.stream).poll_next(&mut cx) {
         let frame = as_read(frame);
         assert!(frame.pieces.is_empty());
-        scene.frames += 1;
-        scene.queue.acknowledged(scene.frames);
+        fixture.frames += 1;
+        fixture.queue.acknowledged(fixture.frames);
         come.extend(frame.messages.iter().map(|message| message.group));
     }
     assert_eq!(come, [1, 2]);
@@ -279,24 +279,24 @@ fn no_fragments_are_sent_to_a_peer_without_the_feature() {
 #[test]
 fn groups_are_served_round_robin() {
     let sizes: Vec<_> = (1..=10).map(|group| (group, 10_000)).collect();
-    let mut scene = Scene::new(FEATURES, &sizes);
+    let mut fixture = Fixture::new(FEATURES, &sizes);
     // The busy group has one long range and many short ones.
-    scene.push(1, 0, 1000);
+    fixture.push(1, 0, 1000);
     for n in 1000..2000 {
-        scene.push(1, n, n + 1);
+        fixture.push(1, n, n + 1);
     }
     for n in 0..20 {
         for group in 2..=10 {
-            scene.push(group, n, n + 1);
+            fixture.push(group, n, n + 1);
         }
     }
     let mut peer = Peer::default();
     while (2..=10).any(|group| peer.of(group).len() < 20) {
-        peer.take(&scene.next().expect("there is more"));
+        peer.take(&fixture.next().expect("there is more"));
     }
     let hot = peer.of(1).len();
     assert!(hot <= 3 * 26, "{hot} of the hot group went before the others were done");
-    while let Some(frame) = scene.next() {
+    while let Some(frame) = fixture.next() {
         peer.take(&frame);
     }
     for group in 1..=10 {
@@ -345,10 +345,10 @@ impl EntrySource for Disk {
 }
 
 /// Appends as (group, prev, last): the followers of two groups lag far behind, and that of the third is current.
-const LACKING: [(u64, u64, u64); 4] = [(1, 0, 500), (2, 100, 1000), (3, 1000, 1010), (1, 500, 700)];
+const APPENDS: [(u64, u64, u64); 4] = [(1, 0, 500), (2, 100, 1000), (3, 1000, 1010), (1, 500, 700)];
 
-fn with_disk(compacted: u64, appends: &[(u64, u64, u64)]) -> (Arc<Disk>, Scene) {
-    let mut scene = Scene::new(FEATURES, &[]);
+fn with_disk(compacted: u64, appends: &[(u64, u64, u64)]) -> (Arc<Disk>, Fixture) {
+    let mut fixture = Fixture::new(FEATURES, &[]);
     let logs = Source(Mutex::new((1..=3).map(|group| (GroupId(group), 1000)).collect()));
     let disk = Arc::new(Disk {
         logs,
@@ -357,23 +357,23 @@ fn with_disk(compacted: u64, appends: &[(u64, u64, u64)]) -> (Arc<Disk>, Scene) 
         gate: Mutex::default(),
         reads: Mutex::default(),
     });
-    scene.stream.reads = Reads::new(Arc::<Disk>::clone(&disk));
+    fixture.stream.reads = Reads::new(Arc::<Disk>::clone(&disk));
     for (group, prev, last) in appends {
-        scene.push(*group, *prev, *last);
+        fixture.push(*group, *prev, *last);
     }
-    (disk, scene)
+    (disk, fixture)
 }
 
 #[tokio::test]
 async fn disk_reads_run_on_another_thread_and_keep_the_order() {
-    let (disk, mut scene) = with_disk(0, &LACKING);
+    let (disk, mut fixture) = with_disk(0, &APPENDS);
     let mut peer = Peer::default();
     let mut frames = 0;
-    while scene.queue.status().messages > 0 {
-        let frame = std::future::poll_fn(|cx| Pin::new(&mut scene.stream).poll_next(cx)).await;
+    while fixture.queue.status().messages > 0 {
+        let frame = std::future::poll_fn(|cx| Pin::new(&mut fixture.stream).poll_next(cx)).await;
         peer.take(&as_read(frame.expect("the stream goes on")));
         frames += 1;
-        scene.queue.acknowledged(frames + 1);
+        fixture.queue.acknowledged(frames + 1);
     }
     for (group, indexes) in [(1, 1..=700), (2, 101..=1000), (3, 1001..=1010)] {
         assert!(peer.of(group).iter().copied().eq(indexes), "group {group}");
@@ -391,35 +391,36 @@ async fn disk_reads_run_on_another_thread_and_keep_the_order() {
 /// with the same last index, and that append must not be dropped too.
 #[tokio::test]
 async fn an_append_that_was_stale_does_not_cancel_the_one_after_it() {
-    let (_, mut scene) = with_disk(50, &[(1, 0, 500), (1, 50, 500), (1, 50, 500)]);
+    let (_, mut fixture) = with_disk(50, &[(1, 0, 500), (1, 50, 500), (1, 50, 500)]);
     let mut peer = Peer::default();
     for frames in 2.. {
-        let frame = std::future::poll_fn(|cx| Pin::new(&mut scene.stream).poll_next(cx)).await;
+        let frame = std::future::poll_fn(|cx| Pin::new(&mut fixture.stream).poll_next(cx)).await;
         peer.take(&as_read(frame.expect("the stream goes on")));
-        scene.queue.acknowledged(frames);
-        if scene.queue.status().messages == 0 {
+        fixture.queue.acknowledged(frames);
+        if fixture.queue.status().messages == 0 {
             break;
         }
     }
     assert!(peer.of(1).iter().copied().eq((51..=500).chain(51..=500)), "{:?}", peer.of(1));
-    assert_eq!(scene.queue.status().counters.cancelled, 1);
+    assert_eq!(fixture.queue.status().counters.cancelled, 1);
 }
 
 #[tokio::test]
 async fn a_stalled_disk_read_blocks_no_thread_and_loses_nothing_when_the_stream_ends() {
-    let (disk, mut scene) = with_disk(0, &LACKING);
+    let (disk, mut fixture) = with_disk(0, &APPENDS);
     let hangs = disk.gate.lock().unwrap();
-    assert!(scene.next().is_none(), "nothing before the first message, and no wait either");
+    assert!(fixture.next().is_none(), "nothing before the first message, and no wait either");
     for number in 1..4 {
-        scene.queue.ping(number);
-        let probe = scene.next().expect("a probe does not wait for the disk, or the link is taken for dead");
+        fixture.queue.ping(number);
+        let probe =
+            fixture.next().expect("a probe does not wait for the disk, or the link is taken for dead");
         assert_eq!((probe.ping, probe.messages.len()), (Some(number), 0));
-        assert!(scene.next().is_none(), "one frame for each probe");
+        assert!(fixture.next().is_none(), "one frame for each probe");
     }
-    scene.queue.close();
-    assert_eq!(scene.groups(), [1, 2, 3], "reported, as the disk has not answered");
+    fixture.queue.close();
+    assert_eq!(fixture.groups(), [1, 2, 3], "reported, as the disk has not answered");
     let mut cx = Context::from_waker(Waker::noop());
-    let end = Pin::new(&mut scene.stream).poll_next(&mut cx);
+    let end = Pin::new(&mut fixture.stream).poll_next(&mut cx);
     assert!(matches!(end, Poll::Ready(None)), "the stream is over, whatever the disk does");
     drop(hangs);
 }
