@@ -14,6 +14,7 @@ pub(crate) mod fragments;
 mod keys;
 pub(crate) mod outgoing;
 mod scan;
+mod varint;
 
 use std::collections::BTreeSet;
 

@@ -9,7 +9,7 @@ use pontoon_raft_core::message::{AppendEntries, Body, Entries, Message};
 use pontoon_raft_core::types::{DoubtId, Entry, GroupId, LogIndex, Payload, ReplicaId, Term};
 
 use super::scan::ENTRIES_MAX;
-use super::{CopyPolicy, Endpoints, NUMBER_MAX, id_from_wire, keys};
+use super::{CopyPolicy, Endpoints, NUMBER_MAX, id_from_wire, keys, varint};
 
 /// The unread part of the input.
 struct Cursor<'a>(&'a [u8]);
@@ -17,28 +17,7 @@ struct Cursor<'a>(&'a [u8]);
 impl<'a> Cursor<'a> {
     #[inline]
     fn varint(&mut self) -> Option<u64> {
-        let (first, rest) = self.0.split_first()?;
-        if *first < 0x80 {
-            self.0 = rest;
-            return Some(u64::from(*first));
-        }
-        self.long_varint()
-    }
-
-    fn long_varint(&mut self) -> Option<u64> {
-        let mut value = 0;
-        for (i, byte) in self.0.iter().take(10).enumerate() {
-            // The tenth byte may hold only the 64th bit.
-            if i == 9 && *byte > 1 {
-                return None;
-            }
-            value |= u64::from(byte & 0x7f) << (7 * i);
-            if byte & 0x80 == 0 {
-                self.0 = &self.0[i + 1..];
-                return Some(value);
-            }
-        }
-        None
+        varint::take(&mut self.0)
     }
 
     /// Reads a varint of at most `NUMBER_MAX`.

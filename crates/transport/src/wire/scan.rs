@@ -3,6 +3,7 @@
 //! An empty message takes two bytes on the wire and a hundred in memory, so decoding before counting would allow memory
 //! amplification. This scan allocates nothing.
 
+use super::varint;
 use crate::error::WireError;
 
 /// Maximum Raft messages, proposals and replies in one frame. This crate sends at most a quarter as many.
@@ -50,25 +51,7 @@ impl<'a> Fields<'a> {
 
     #[inline]
     fn varint(&mut self) -> Result<u64, WireError> {
-        match self.rest {
-            [byte, rest @ ..] if *byte < 0x80 => {
-                self.rest = rest;
-                Ok(u64::from(*byte))
-            }
-            _ => self.long_varint(),
-        }
-    }
-
-    fn long_varint(&mut self) -> Result<u64, WireError> {
-        let mut value = 0u64;
-        for (i, byte) in self.rest.iter().take(10).enumerate() {
-            value |= u64::from(byte & 0x7f) << (7 * i).min(63);
-            if byte & 0x80 == 0 {
-                self.rest = &self.rest[i + 1..];
-                return Ok(value);
-            }
-        }
-        Err(malformed("a varint is unterminated"))
+        varint::take(&mut self.rest).ok_or_else(|| malformed("a varint is truncated or exceeds 64 bits"))
     }
 
     fn skip(&mut self, n: u64) -> Result<&'a [u8], WireError> {
