@@ -50,12 +50,12 @@ pub struct Config {
     pub retry_unknown_writes: bool,
     /// Maximum size of a response. Default: 64 MiB.
     pub response_bytes_max: usize,
-    /// TLS settings for remotes with an `https` URI. Default: none.
+    /// TLS settings for store addresses with an `https` URI. Default: none.
     pub tls: Option<ClientTlsConfig>,
 }
 
 impl Config {
-    /// Returns the default configuration with the given remotes.
+    /// Returns the default configuration with the given store addresses.
     #[must_use]
     pub fn new<R: Into<String>>(remotes: impl IntoIterator<Item = R>) -> Self {
         Self {
@@ -75,7 +75,7 @@ impl Config {
         }
     }
 
-    /// Validates the configuration and converts the remotes to endpoints.
+    /// Validates the configuration and converts the store addresses to gRPC endpoints.
     pub(crate) fn endpoints(&self) -> Result<Vec<Endpoint>, ConfigError> {
         if self.remotes.is_empty() {
             return Err(ConfigError::NoRemotes);

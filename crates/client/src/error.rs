@@ -8,22 +8,22 @@ use crate::trace::id_of;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
-    /// The list of remotes is empty.
+    /// The list of store addresses is empty.
     #[error("no remotes: name at least one store as HOST:PORT")]
     NoRemotes,
-    /// A remote is not a valid address.
+    /// A store address is malformed.
     #[error("remote {remote:?} is neither HOST:PORT nor an http or https URI")]
     Remote {
-        /// The remote as configured.
+        /// The address as configured.
         remote: String,
         /// The underlying error.
         #[source]
         source: tonic::transport::Error,
     },
-    /// A remote has no port.
+    /// A store address has no port.
     #[error("remote {remote:?} names no port: write HOST:PORT")]
     Port {
-        /// The remote as configured.
+        /// The address as configured.
         remote: String,
     },
     /// The number of channels is out of bounds.
@@ -65,7 +65,7 @@ pub enum CallError {
     /// No connection to a suitable store was found before the deadline.
     #[error("no suitable store among {remotes} remotes before the deadline ({reason}); nothing was sent")]
     NotConnected {
-        /// The number of configured remotes.
+        /// The number of configured store addresses.
         remotes: usize,
         /// The error of the last connection attempt.
         reason: String,

@@ -38,7 +38,7 @@ impl Remotes {
         self.endpoints.len()
     }
 
-    /// Returns the remote for the next attempt, and its index.
+    /// Returns the store address for the next connection attempt, and its index.
     pub(crate) fn choose(&mut self) -> (usize, Endpoint) {
         let remote = match self.hint.take().filter(|_| !self.followed) {
             Some(hint) => {

@@ -4,12 +4,12 @@
 /// Latency up to 1.25 times the baseline plus this many microseconds counts as noise.
 const SLACK_MICROS: u64 = 250;
 
-/// The baseline latency of regular commands, as a moving average over sampling intervals.
+/// The baseline latency of regular (non-background) commands, as a moving average over sampling intervals.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LatencyBaseline {
     /// The baseline, in microseconds.
     micros: Option<u64>,
-    /// Whether regular commands completed in the last interval.
+    /// Whether any regular (non-background) command completed in the last sampling interval.
     had_commands: bool,
 }
 

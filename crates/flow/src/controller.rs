@@ -120,7 +120,7 @@ impl Controller {
         self.mean_bytes = bytes;
     }
 
-    /// Applies a new group configuration, and returns the tokens of removed members.
+    /// Applies a new group configuration, and releases the flow-control tokens held for removed members.
     pub fn set_configuration(&mut self, pools: &mut Pools, configuration: &Configuration) {
         if self.configuration == *configuration {
             return;
@@ -351,7 +351,7 @@ impl Controller {
         queues.min_by_key(|queue| queue.start)
     }
 
-    /// Whether commands wait for tokens.
+    /// Whether any commands wait for flow-control tokens.
     #[must_use]
     pub const fn has_waiting(&self) -> bool {
         self.waits.regular || self.waits.elastic
@@ -375,7 +375,7 @@ impl Controller {
         self.moved_at = now;
     }
 
-    /// Returns all tokens. Call it when the term or the leadership ends.
+    /// Releases all flow-control tokens to the pools. Call it when the term or the leadership ends.
     pub fn close(mut self, pools: &mut Pools) {
         let replicas: Vec<_> = self.links.keys().copied().collect();
         for replica in replicas {
@@ -398,7 +398,7 @@ impl Controller {
         self.fresh.first().map_or(self.next, |entry| entry.index)
     }
 
-    /// Returns all tokens held for `replica`, and replaces its state with `link`.
+    /// Releases all tokens held for `replica` to the pools, and replaces its state with `link`.
     fn disconnect(&mut self, pools: &mut Pools, replica: ReplicaId, link: Link) {
         let Some(place) = self.links.get_mut(&replica) else { return };
         if let Link::Open(stream) = std::mem::replace(place, link) {

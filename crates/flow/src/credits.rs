@@ -112,7 +112,8 @@ impl Credits {
     pub fn received(&mut self, stream: u64, bytes: u64) -> bool {
         let Some(window) = self.windows.get_mut(&stream) else { return false };
         let allowed = window.granted - window.received.min(window.granted);
-        // Bytes beyond the credit are not counted: the caller drops them or charges another budget.
+        // Bytes beyond the sender's credit are not counted here: the caller drops them or counts them against
+        // another budget.
         if bytes > allowed {
             return false;
         }
@@ -154,7 +155,7 @@ impl Credits {
         let target = wanted.clamp(floor.min(widest), widest).min(most);
         let granted = window.processed + target;
         let increase = granted.saturating_sub(window.granted);
-        // Do not send a grant for a small increase, unless the sender has run out.
+        // A small increase of the credit is not worth a message, unless the sender has run out.
         if increase == 0 || (increase < target / 4 && window.received < window.granted) {
             return None;
         }

@@ -22,8 +22,9 @@ pub struct Admitted {
 /// so the leader's flow-control tokens stay held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BacklogLimits {
-    /// The limit for regular entries; default 16 MiB. If it is too small, a state machine that writes in bursts slows
-    /// its leader. If it is too large, a new leader has much to apply before it can serve.
+    /// The limit for regular (latency-sensitive) entries; default 16 MiB. If it is too small, a state machine
+    /// that writes in bursts slows its leader. If it is too large, a new leader has much to apply before it
+    /// can serve.
     pub regular_bytes: u64,
     /// The limit for elastic (background) entries. The default of 4 MiB is lower, so background work stops
     /// first.
@@ -161,8 +162,9 @@ impl LogTracker {
         Some(Admitted { term: self.term, upto })
     }
 
-    /// Returns whether the committed but unapplied bytes exceed the backlog limit of `class`. A leader uses this for
-    /// its own state machine; followers signal the same condition through their admission reports.
+    /// Returns whether the committed but unapplied bytes exceed the backlog limit of `class`. A leader uses
+    /// this for its own state machine; followers signal the same condition through their flow-control
+    /// reports.
     #[must_use]
     pub fn lags(&self, class: Class, commit: LogIndex) -> bool {
         let bound = match class {

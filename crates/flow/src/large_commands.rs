@@ -71,7 +71,7 @@ impl BaseLatency {
         }
     }
 
-    /// Returns the base latency, in milliseconds.
+    /// Returns the commit latency of a small command with no large one in flight, in milliseconds.
     fn takes(&self) -> u64 {
         match self.least {
             Some(least) if self.known > 0 => least.min(self.known),

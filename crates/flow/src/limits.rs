@@ -73,16 +73,17 @@ impl Mode {
 /// proposals (evaluation), and one limits sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Token limit for regular work. The default of 16 MiB allows 160 MB/s to each store at a round-trip time of 100
-    /// ms. Throughput is at most this limit divided by the round-trip time. With a larger limit, a slow store receives
-    /// more data before backpressure starts.
+    /// Token limit for regular (latency-sensitive) work. The default of 16 MiB allows 160 MB/s to each store
+    /// at a round-trip time of 100 ms. Throughput is at most this limit divided by the round-trip time. With
+    /// a larger limit, a slow store receives more data before backpressure starts.
     pub regular_bytes: u64,
     /// Token limit for elastic (background) work. It gets no tokens once regular and elastic work together
     /// hold this many bytes. Default 8 MiB; never above `regular_bytes`.
     pub elastic_bytes: u64,
-    /// Cap on the bytes in flight to one store beyond its tokens, sent because a group's quorum needs that store. It
-    /// applies over all groups; default 32 MiB. If it is too small, groups whose only quorum includes a slow store run
-    /// at that store's admission rate. If it is too large, their entries pile up there.
+    /// Cap on the bytes that are sent to one store without tokens, because a group's quorum needs that store.
+    /// It applies to the bytes in flight over all groups; default 32 MiB. If it is too small, groups whose
+    /// only quorum includes a slow store run at that store's speed. If it is too large, their entries pile up
+    /// there.
     pub forced_bytes: u64,
 }
 

@@ -14,8 +14,8 @@ use crate::queues::{Queues, StreamKey};
 use crate::rate_limit::ElasticRateLimit;
 use crate::window::Window;
 
-/// One token pool. It stores the held tokens instead of the available ones, so a return can never exceed the limit, and
-/// limits can change at any time.
+/// One pool of flow-control tokens. It stores the tokens in use instead of the available ones, so that
+/// releasing tokens can never exceed the limit, and the limits can change at any time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Pool {
     pub(crate) held: Bytes,
@@ -102,7 +102,7 @@ impl StorePools {
 /// Cumulative counters of one destination store, in bytes unless noted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Send tokens deducted.
+    /// Tokens taken from the pool for entries that were sent.
     pub deducted: Bytes,
     /// Send tokens returned because the follower reported the entries as admitted (durable and within its
     /// apply backlog limit).

@@ -54,7 +54,7 @@ const BURST_BYTES_MIN: u64 = 32 << 10;
 /// Refill interval while work waits for the rate limit, in milliseconds.
 const STEP_MS: u64 = 5;
 
-/// A token bucket whose rate adapts to the latency of regular commands.
+/// The rate limit for background work: a token bucket whose rate adapts to the latency of regular commands.
 #[derive(Clone, Debug)]
 pub(crate) struct ElasticRateLimit {
     /// The refill rate, in bytes per second.
@@ -226,8 +226,9 @@ impl ElasticRateLimit {
 mod tests {
     use super::*;
 
-    /// Simulates a store on which a regular command takes 1 ms, and longer when elastic work exceeds `room` bytes per
-    /// second. Returns the mean elastic rate and the mean latency of the last ten seconds.
+    /// Simulates a store on which a regular command takes 1 ms, and longer when background work exceeds
+    /// `room` bytes per second. Returns the mean background rate and the mean latency of the last ten
+    /// seconds.
     fn simulate(
         limit: &mut ElasticRateLimit,
         from: u64,
@@ -240,7 +241,7 @@ mod tests {
         let steps = seconds * 200;
         for step in 0..steps {
             let now = from + step * 5;
-            // The elastic rate over about the last 100 ms.
+            // The rate of background work over about the last 100 ms.
             let load = recent * 10;
             let took = 1_000 + load.saturating_sub(room) / 1_000;
             limit.pass(now, 10, 10 * took);
@@ -342,7 +343,7 @@ mod tests {
         for (commands_per_second, backlog, seconds) in [(0, 1 << 30, 10), (0, 16 << 20, 6), (5, 1 << 30, 10)]
         {
             let mut limit = ElasticRateLimit::default();
-            // Start from a store whose regular commands were just slowed by elastic work.
+            // Start from a store whose regular commands were just slowed by background work.
             let start = 10_000;
             simulate(&mut limit, 0, 5, 200 << 20, false, 0);
             simulate(&mut limit, 5_000, 5, 1 << 10, true, 0);

@@ -141,7 +141,8 @@ impl Stream {
         }
     }
 
-    /// Records that the follower has admitted `class` up to `index`, and returns the freed tokens.
+    /// Handles the follower's report that it has admitted the entries of `class` up to `index`. Returns the
+    /// tokens that they held.
     pub(crate) fn admit(&mut self, class: Class, index: LogIndex) -> Held {
         let mut held = Held::default();
         let sent = self.sent.get_mut(class);

@@ -32,7 +32,8 @@ pub(crate) struct Window {
     fits: [u64; INTERVALS_KEPT],
     /// Index of the oldest element of `fits`.
     at: usize,
-    /// Start time of the current interval. `admitted` counts the bytes admitted in it.
+    /// Start time of the current sampling interval. The next field counts the bytes that the store has
+    /// ingested since then.
     since: u64,
     admitted: u64,
 }

@@ -7,7 +7,7 @@ use pontoon_raft_core::types::{Configuration, GroupId, LogIndex, ReplicaId, Stor
 const GROUPS: u64 = 200;
 const ENTRY_BYTES: u64 = 64 << 10;
 const BACKLOG: u64 = 64;
-/// Maximum entries that a group sends in one round.
+/// Maximum number of entries that a group sends per iteration of the test.
 const ROUND_ENTRIES: u64 = 4;
 
 const fn replica(store: u64) -> ReplicaId {

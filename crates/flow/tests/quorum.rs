@@ -160,7 +160,8 @@ fn slow_quorum(rate: u64, length_ms: u64) {
     let round = 100 * ENTRY_BYTES;
     let most = 2 * (limits.regular_bytes + limits.forced_bytes + 2 * round);
     assert!(under_way <= most, "{under_way} bytes are in flight");
-    // Once the windows have adapted, at most one second of data plus one round is in flight.
+    // Once the adaptive windows have converged, at most one second of data plus one group's batch is in
+    // flight.
     assert!(late <= rate + round, "{late} bytes are in flight to a store that admits {rate} per second");
 }
 

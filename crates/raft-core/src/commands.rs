@@ -23,7 +23,7 @@ pub struct Proposal {
 }
 
 impl Proposal {
-    /// A command without a prerequisite.
+    /// Creates an unconditional proposal.
     pub fn new(id: EntryId, data: impl Into<Bytes>) -> Self {
         Self { id, data: data.into(), prerequisite: None }
     }

@@ -99,7 +99,7 @@ impl ProposeError {
 /// A configuration change was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigurationError {
-    /// See [`ProposeError`].
+    /// The replica does not accept proposals now, for example because it is not the leader.
     #[error(transparent)]
     Propose(#[from] ProposeError),
     /// The previous change is not committed yet. Retry later.
@@ -128,7 +128,7 @@ pub enum ConfigurationError {
 /// A request to add or remove a server was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ServerChangeError {
-    /// See [`ProposeError`].
+    /// The replica does not accept proposals now, for example because it is not the leader.
     #[error(transparent)]
     Propose(#[from] ProposeError),
     /// The server is already a voter.
@@ -162,7 +162,7 @@ pub enum ServerChangeError {
 /// A change of the election timeout was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TimerError {
-    /// See [`ProposeError`].
+    /// The replica does not accept proposals now, for example because it is not the leader.
     #[error(transparent)]
     Propose(#[from] ProposeError),
     /// The timeout is outside the allowed range.

@@ -37,7 +37,7 @@ struct Waiting {
 #[derive(Clone, Debug)]
 struct Round {
     round: u64,
-    /// The commit index when the round began.
+    /// The commit index when the heartbeat round began. It is the read index of these reads.
     index: LogIndex,
     started_at: u64,
     reads: Vec<Waiting>,
@@ -248,7 +248,7 @@ impl Raft {
         }
     }
 
-    /// Completes the reads whose round a quorum has acknowledged.
+    /// Completes the reads whose heartbeat round a quorum has acknowledged.
     pub(crate) fn confirm_reads(&mut self) {
         let id = self.id();
         let RoleState::Leader(leader) = &mut self.role else { return };

@@ -377,7 +377,8 @@ fn empty_append(progress: &mut Progress, log: &Log) -> AppendEntries {
     }
 }
 
-/// The exclusive end of the append that starts at `start`, and the bytes that the in-flight window charges for it.
+/// The exclusive end of the append that starts at `start`, and the bytes that it counts against the in-flight
+/// window.
 fn extent(log: &Log, view: &dyn LogView, start: LogIndex, bytes_max: u64) -> (LogIndex, u64) {
     let fresh = log.handed().next();
     if start < fresh {

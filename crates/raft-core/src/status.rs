@@ -60,7 +60,7 @@ pub enum ServerPhase {
     /// The server is being added as a learner, or is receiving the log as one. A round ends when the server has all
     /// entries that existed at the start of that round.
     CatchUp {
-        /// The round number, starting at 1.
+        /// The number of the catch-up round, starting at 1.
         round: u32,
     },
     /// The server has caught up: a catch-up round took less than an election timeout. Its promotion waits
@@ -93,7 +93,7 @@ pub enum ServerChangeOutcome {
     Done,
     /// The opposite change was requested before this change reached the log.
     Cancelled,
-    /// The new server did not catch up within ten rounds. It stays a learner.
+    /// The new server did not catch up within ten replication rounds (thesis 4.2.1). It stays a learner.
     TooSlow,
     /// This replica is no longer the leader. The change may still take effect. Retrying it with the next leader is
     /// safe, because it is never applied twice.

@@ -144,7 +144,7 @@ pub struct Entry {
 pub const ENTRY_OVERHEAD_BYTES: u64 = 48;
 
 impl Entry {
-    /// The size that all in-flight windows and byte budgets charge for this entry.
+    /// The size with which this entry counts against all in-flight windows and byte limits.
     #[must_use]
     pub fn size_bytes(&self) -> u64 {
         ENTRY_OVERHEAD_BYTES

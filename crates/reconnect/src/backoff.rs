@@ -2,11 +2,11 @@
 
 /// Lower limit for the back-off, the probe interval and the connect timeout.
 ///
-/// With less than a second, a list of dead remotes causes a reconnect storm, and a healthy remote under load
+/// With less than a second, a list of dead servers causes a reconnect storm, and a healthy server under load
 /// may not respond in time.
 pub const FLOOR_MS: u64 = 1000;
 
-/// The default maximum back-off. A remote that recovers is found within 8 s.
+/// The default maximum back-off. A server that recovers is found within 8 s.
 pub const DEFAULT_MAX_BACKOFF_MS: u64 = 8000;
 
 /// The minimum and maximum of the exponential back-off.
@@ -62,10 +62,10 @@ impl BackoffLimits {
         }
     }
 
-    /// Returns how many attempts a machine can start within `window_ms` of being enabled, if every attempt
-    /// fails immediately and the first `free_tries` attempts have no back-off.
+    /// Returns how many attempts a reconnect state machine can start within `window_ms` of being enabled, if
+    /// every attempt fails immediately and the first `free_tries` attempts have no back-off.
     ///
-    /// Use it as the upper bound when measuring a client that cannot reach any remote.
+    /// Use it as the upper bound when measuring a client that cannot reach any server.
     #[must_use]
     pub fn attempts_within(self, window_ms: u64, free_tries: u64) -> u64 {
         // The first attempt is always immediate, so `free_tries` values of 0 and 1 are equivalent.

@@ -56,7 +56,7 @@ pub trait Connector: Send {
     /// The error of a failed attempt, reported by [`Handle::last_error`].
     type Error: fmt::Display + Send;
 
-    /// Starts an attempt. This is called once per attempt, so choose the next remote here if there are
+    /// Starts an attempt. This is called once per attempt, so choose the next address here if there are
     /// several. The driver enforces the connect timeout.
     fn connect(&mut self) -> Attempt<Self::Connection, Self::Error>;
 }
@@ -102,7 +102,7 @@ pub enum Event {
     /// disconnects and makes up to `remotes` attempts without back-off. Use this only if the peer was
     /// suitable before.
     Unsuitable {
-        /// The number of remotes.
+        /// The number of addresses that the connector can try.
         remotes: u64,
     },
     /// The peer violates the protocol or refuses service, for the given reason. The driver disconnects and
@@ -230,7 +230,8 @@ impl Handle {
         self.shared.update(|inner, now| inner.machine.disable(now));
     }
 
-    /// See [`Reconnect::force_reconnect`]; `reason` is kept as the last error.
+    /// Disconnects from an unhealthy peer and backs off; see [`Reconnect::force_reconnect`]. `reason` is kept
+    /// as the last error.
     pub fn force_reconnect(&self, reason: &str) {
         self.shared.update(|inner, now| {
             inner.machine.force_reconnect(now);
@@ -238,37 +239,40 @@ impl Handle {
         });
     }
 
-    /// See [`Reconnect::graceful_reconnect`].
+    /// Leaves a healthy peer, and allows `remotes` attempts without back-off; see
+    /// [`Reconnect::graceful_reconnect`].
     pub fn graceful_reconnect(&self, remotes: u64) {
         self.shared.update(|inner, now| inner.machine.graceful_reconnect(now, remotes));
     }
 
-    /// See [`Reconnect::set_backoff`].
+    /// Sets the minimum and maximum back-off; see [`Reconnect::set_backoff`].
     pub fn set_backoff(&self, min_ms: u64, max_ms: u64) {
         self.shared.update(|inner, _| inner.machine.set_backoff(min_ms, max_ms));
     }
 
-    /// See [`Reconnect::set_free_tries`].
+    /// Sets the number of consecutive attempts without back-off; see [`Reconnect::set_free_tries`].
     pub fn set_free_tries(&self, free_tries: u64) {
         self.shared.update(|inner, _| inner.machine.set_free_tries(free_tries));
     }
 
-    /// See [`Reconnect::set_max_tries`].
+    /// Limits the number of remaining connection attempts; see [`Reconnect::set_max_tries`].
     pub fn set_max_tries(&self, max_tries: Option<u64>) {
         self.shared.update(|inner, _| inner.machine.set_max_tries(max_tries));
     }
 
-    /// See [`Reconnect::set_probe_interval`].
+    /// Sets the idle time before a keep-alive probe; see [`Reconnect::set_probe_interval`].
     pub fn set_probe_interval(&self, interval_ms: u64) {
         self.shared.update(|inner, _| inner.machine.set_probe_interval(interval_ms));
     }
 
-    /// See [`Reconnect::set_probe_for_election_timer`].
+    /// Derives the keep-alive interval from a Raft election timeout; see
+    /// [`Reconnect::set_probe_for_election_timer`].
     pub fn set_probe_for_election_timer(&self, election_timer_ms: u64) {
         self.shared.update(|inner, _| inner.machine.set_probe_for_election_timer(election_timer_ms));
     }
 
-    /// See [`Reconnect::set_probe_for_joining`].
+    /// Sets the long keep-alive interval for a replica that is joining its group; see
+    /// [`Reconnect::set_probe_for_joining`].
     pub fn set_probe_for_joining(&self) {
         self.shared.update(|inner, _| inner.machine.set_probe_for_joining());
     }

@@ -118,10 +118,10 @@ impl Reconnect {
     }
 
     /// Requests a disconnect from a healthy peer, for example one that is no longer the leader. The caller
-    /// can then try each of its `remotes` remotes once without delay, before the back-off starts at its
-    /// minimum.
+    /// can then try each of its addresses (`remotes` is their number) once without delay, before the back-off
+    /// starts at its minimum.
     ///
-    /// Use this only for a peer that *was* suitable. If no remote is ever suitable, repeatedly skipping the
+    /// Use this only for a peer that *was* suitable. If no peer is ever suitable, repeatedly skipping the
     /// back-off causes a reconnect storm; use [`force_reconnect`](Self::force_reconnect) in that case.
     pub fn graceful_reconnect(&mut self, now: u64, remotes: u64) {
         self.reset_backoff(remotes);

@@ -1,4 +1,4 @@
-//! The statistics of a machine.
+//! The statistics of a reconnect state machine.
 
 use crate::state::State;
 

@@ -183,7 +183,8 @@ impl GroupIndex {
         Some(self.terms[run.checked_sub(1)?].1)
     }
 
-    /// See `LogView::extent`. An end beyond the log counts as the log's end.
+    /// Returns the exclusive end of the longest prefix of `range` that fits in `bytes_max`, as
+    /// `LogView::extent` does. An end beyond the log counts as the log's end.
     pub(crate) fn extent(&self, range: &Range<LogIndex>, bytes_max: u64) -> LogIndex {
         let (mut at, mut bytes) = (range.start, 0);
         while at < range.end

@@ -72,7 +72,7 @@ fn plan(
     (range.start.0..end.0).map(|at| source(LogIndex(at))).collect()
 }
 
-/// See `LogStore::entries`.
+/// Reads a range of a group's entries, from disk if necessary; see `LogStore::entries`.
 pub(crate) fn entries(
     shared: &Shared,
     group: GroupId,
@@ -93,7 +93,7 @@ pub(crate) fn entries(
     Err(failure.expect("the loop ran"))
 }
 
-/// See `LogStore::cached_entries`.
+/// Reads a range of a group's entries only if all are cached; see `LogStore::cached_entries`.
 pub(crate) fn cached_entries(
     shared: &Shared,
     group: GroupId,

@@ -23,8 +23,8 @@ pub trait SnapshotSink: Send {
     /// The write failed. The stream is aborted.
     fn write(&mut self, chunk: Bytes) -> io::Result<()>;
 
-    /// Makes the complete staged snapshot durable, without installing it. Dropping the sink without this call discards
-    /// the snapshot.
+    /// Makes the completely received snapshot durable, without installing it. Dropping the sink without this
+    /// call discards the snapshot.
     ///
     /// # Errors
     /// The snapshot is incomplete or cannot be made durable.

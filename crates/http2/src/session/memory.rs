@@ -1,4 +1,4 @@
-//! Charges a session's buffers to its [`Budget`](crate::Budget).
+//! Counts a connection's buffered bytes against its memory [`Budget`](crate::Budget).
 
 use super::Session;
 use super::sending::BATCH_BYTES;

@@ -96,13 +96,13 @@ pub struct Model {
     /// This removes many states that differ only in such leftovers. It would also hide a core that acts on them, so
     /// some models turn it off.
     pub forget_stale: bool,
-    /// See `Config::pre_vote`.
+    /// Whether pre-vote is enabled.
     pub pre_vote: bool,
-    /// See `Config::check_quorum`.
+    /// Whether check-quorum is enabled.
     pub check_quorum: bool,
-    /// See `Config::append_bytes_max`: 1 sends entries one by one.
+    /// The maximum bytes per append; 1 sends entries one by one.
     pub append_bytes_max: u64,
-    /// See `Config::inflight_messages_max`.
+    /// The maximum number of unacknowledged appends per follower.
     pub inflight_messages_max: usize,
     /// The maximum number of events of each kind.
     pub bounds: Bounds,

@@ -34,7 +34,7 @@ impl Written {
     }
 }
 
-/// The contents of a volume.
+/// The stored state of one replica.
 #[derive(Clone, Debug, Default, Hash)]
 pub struct Content {
     /// Term and vote.
@@ -135,7 +135,7 @@ struct Last {
 }
 
 impl Volume {
-    /// Creates the volume of a new replica.
+    /// Creates the stored state of a new replica, whose log begins after `snapshot`.
     pub fn new(snapshot: SnapshotMeta) -> Self {
         let content = Content { snapshot, ..Content::default() };
         Self { durable: content.clone(), cached: content, pending: VecDeque::new(), last: None }
@@ -310,32 +310,32 @@ impl Disk {
         Self(Rc::new(RefCell::new(if forgetful { volume.forgetful() } else { volume })))
     }
 
-    /// See [`Volume::persist`].
+    /// Writes a batch from the core, without syncing it; see [`Volume::persist`].
     pub fn persist(&self, round: u64, persist: Persist, restored: Option<Machine>) {
         self.0.borrow_mut().persist(round, persist, restored);
     }
 
-    /// See [`Volume::compact`].
+    /// Compacts the log and saves the state machine; see [`Volume::compact`].
     pub fn compact(&self, round: u64, snapshot: SnapshotMeta, machine: Machine) {
         self.0.borrow_mut().compact(round, snapshot, machine);
     }
 
-    /// See [`Volume::synced`].
+    /// Makes the writes up to the group commit `round` durable; see [`Volume::synced`].
     pub fn synced(&self, round: u64) -> Vec<Written> {
         self.0.borrow_mut().synced(round)
     }
 
-    /// See [`Volume::crash`].
+    /// Simulates a power failure; see [`Volume::crash`].
     pub fn crash(&self, end: u64) -> Vec<Written> {
         self.0.borrow_mut().crash(end)
     }
 
-    /// See [`Volume::last_round`].
+    /// The group commit number of the last durable record; see [`Volume::last_round`].
     pub fn last_round(&self) -> u64 {
         self.0.borrow().last_round()
     }
 
-    /// See [`Volume::lose_last`].
+    /// Discards the last durable record; see [`Volume::lose_last`].
     pub fn lose_last(&self) {
         self.0.borrow_mut().lose_last();
     }
@@ -361,8 +361,8 @@ impl LogView for Disk {
     }
 }
 
-/// A volume that one core owns and that is cloned with it. Its `Debug` output is a digest of its contents, for the
-/// model checker.
+/// A simulated disk that one Raft core owns and that is cloned with it. Its `Debug` output is a digest of its
+/// contents, for the model checker.
 #[derive(Clone, Default)]
 pub struct OwnDisk(RefCell<Volume>);
 

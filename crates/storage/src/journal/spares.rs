@@ -11,7 +11,7 @@ use crate::journal::segment::{self, Segment};
 use crate::space::{self, Space};
 use crate::state::{Shared, SpareError, State};
 
-/// Number of spare segments to keep ready.
+/// Number of preallocated, empty segments to keep ready.
 const SPARES: usize = 1;
 /// Interval for polling the free disk space, and for retrying a failed preallocation. It is short enough
 /// because another process needs several seconds to use up the space reserve.

@@ -35,7 +35,7 @@ pub(crate) const PROTOCOL_VERSION: u32 = 1;
 
 /// HTTP/2 flow-control window per stream. With the default of 64 KiB, a 256 KiB frame takes four round trips.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 2 << 20;
-/// See [`STREAM_WINDOW_BYTES`].
+/// HTTP/2 flow-control window per connection, raised for the same reason as [`STREAM_WINDOW_BYTES`].
 pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
 /// Maximum size of a reply. Real replies are tiny.

@@ -53,7 +53,7 @@ impl Credit {
     pub(super) fn sent(&mut self, charge: u64, starved: Option<u64>, beyond: u64) {
         self.charged += charge;
         let Some(needed) = starved.map(|charge| self.charged.saturating_add(charge)) else { return };
-        // The grant may have arrived while the frame was being built.
+        // Check again, because the peer may have granted more credit while the frame was being built.
         if self.granted.is_some_and(|granted| granted < needed) {
             (self.starved, self.wants) = (Some(needed), Some(needed.saturating_add(beyond)));
         }

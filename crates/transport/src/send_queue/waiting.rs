@@ -178,8 +178,8 @@ impl Waiting {
         }
     }
 
-    /// Ends a frame. The items in `first` return to the front of the queue, and those in `later` are deferred to the
-    /// next round. Returns the length of `first`.
+    /// Ends a frame. The items in `first` return to the front of the queue, and those in `later` are deferred
+    /// to the next round-robin round. Returns the length of `first`.
     pub(super) fn built(
         &mut self,
         first: impl DoubleEndedIterator<Item = Item>,
