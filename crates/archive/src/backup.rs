@@ -1,20 +1,15 @@
-//! `pontoon backup` and `pontoon restore`: save all keyspaces and logs of a cluster, with their definitions and the operators,
-//! to a directory or to object storage ([`upload`]), and restore them into another cluster.
+//! A one-off backup: a history with a single restore point, in a directory or in object storage.
 //!
-//! ```text
-//!   DIR/keyspace-NAME   the keyspace at one revision, in the format of `keyspace save`
-//!   DIR/log-NAME        the log's entries at the time it was saved ([`log_file`])
-//!   DIR/PROGRESS        one line per completed file; exists only until the manifest is written
-//!   DIR/MANIFEST        written last, with the length and SHA-256 of each file, and its own SHA-256 ([`manifest`])
-//! ```
-//! Each group is internally consistent, but the snapshots of two groups can be as far apart as the duration of the backup. An
-//! interrupted backup has no manifest. It cannot be restored, and running the command again completes it.
+//! Each group becomes one full copy in `copies/`, streamed from a store. The catalogue is written last, and marks the backup as
+//! complete. An interrupted backup has no catalogue and cannot be restored; the next run keeps its finished copies.
+//!
+//! Each group is internally consistent, but the snapshots of two groups can be as far apart as the duration of the backup.
 
-use std::collections::HashSet;
-use std::path::Path;
+use std::collections::{HashMap, HashSet};
 
 use anyhow::Context as _;
 use futures_util::TryStreamExt as _;
+use pontoon_bucket::Bucket;
 use pontoon_cluster::UsageError;
 use pontoon_node::DriverStep;
 use pontoon_node::meta::Operators;
@@ -24,16 +19,17 @@ use prost::Message as _;
 use serde::Serialize;
 
 use crate::error::{Error, unusable};
-use crate::format::Hex;
-use crate::restore::shelf::BackupLocation;
+use crate::format::catalogue::GroupKind;
+use crate::format::{Hex, history, piece};
+use crate::reader::location::BackupLocation;
+use crate::reader::manifest::MANIFEST;
+use crate::reader::selection::check_key;
+use crate::reader::survey::check_copy;
 use crate::session::{Retry, Session, is_denied};
-use crate::snapshot::download::SnapshotStream;
-use crate::snapshot::{definition, file, log_file};
-use crate::{Catalogue, SavedGroup};
-use manifest::{GroupEntry, Kind, Manifest, Progress};
+use crate::snapshot::definition;
+use crate::{Catalogue, SavedGroup, histories, now_ms};
 
-pub(crate) mod manifest;
-mod upload;
+mod copy;
 
 /// The options of [`backup`].
 #[derive(Clone, Debug, Default)]
@@ -62,10 +58,119 @@ pub struct BackupReport {
     pub kept: usize,
 }
 
+/// Saves all keyspaces and logs, their definitions and the operators. After an interruption, the same call completes the backup.
+///
+/// # Errors
+/// The destination holds other data or cannot be written, or a store rejects a call.
+pub async fn backup(
+    session: &Session,
+    to: &BackupLocation,
+    options: &BackupOptions,
+) -> Result<BackupReport, Error> {
+    Ok(run(session, &to.bucket(), options).await?)
+}
+
+async fn run(session: &Session, root: &Bucket, options: &BackupOptions) -> anyhow::Result<BackupReport> {
+    let list_stores =
+        session.admin(Retry::Idempotent, async |client| client.list_stores(ListStoresRequest {}).await);
+    let cluster = Hex(list_stores.await?.cluster).to_string();
+    let groups = select_groups(&options.exclude, session).await?;
+    let bucket = open_history(root, &cluster).await?;
+    let earlier = piece::copies(&bucket).map_ok(|(group, piece, bytes)| (group, (piece, bytes)));
+    let mut earlier: HashMap<_, _> = earlier.try_collect().await?;
+
+    let directory = root.place().to_string();
+    let progress = session.begin("backup", "", &directory);
+    let (mut saved, mut objects, mut kept, mut bytes, mut first_ms) =
+        (Vec::new(), HashSet::new(), 0, 0, now_ms());
+    for (n, group) in groups.iter().enumerate() {
+        progress.at(n as u64, groups.len() as u64, "keyspaces");
+        let (piece, length) = match earlier.remove(&group.id) {
+            Some(copy) if check_copy(&bucket, group, copy).await.is_ok() => {
+                kept += 1;
+                copy
+            }
+            _ => {
+                session.note(&format!(
+                    "{} of {}: {} {}",
+                    n + 1,
+                    groups.len(),
+                    GroupKind::of(group).noun(),
+                    group.name
+                ));
+                let save = async {
+                    match copy::save(&bucket, group, options.user.as_deref(), session).await {
+                        Ok(copy) => Ok(Some(copy)),
+                        Err(error) => skip_or_fail(group, error, session).await.map(|()| None),
+                    }
+                };
+                let Some(copy) = session.failures.around_async(DriverStep::SaveGroup, save).await? else {
+                    continue;
+                };
+                copy
+            }
+        };
+        objects.insert(piece.copy(group.id));
+        saved.push(group.clone());
+        (bytes, first_ms) = (bytes + length, first_ms.min(piece.at_ms));
+    }
+    if saved.is_empty() {
+        return Err(UsageError::new("there is nothing to back up: every keyspace and log is left out").into());
+    }
+
+    // An earlier run may have left damaged or partial copies, or copies of groups that have since been deleted.
+    let mut others: Vec<_> = bucket.list("", None).map_ok(|object| object.name).try_collect().await?;
+    others.retain(|name| name != history::IDENTITY && !objects.contains(name));
+    bucket.delete(others).await?;
+    let logs = saved.iter().filter(|group| group.is_log).count();
+    let report = BackupReport { cluster, directory, keyspaces: saved.len() - logs, logs, bytes, kept };
+    // The catalogue is valid from the first copy on, so that `--at` accepts every time that `backup list` shows.
+    let (name, catalogue) = (Catalogue::object(first_ms), build_catalogue(saved, session).await?);
+    session
+        .failures
+        .around_async(DriverStep::WriteManifest, bucket.put(&name, catalogue.to_bytes().into()))
+        .await?;
+    Ok(report)
+}
+
+/// Returns the history of an interrupted backup of this cluster, or creates one in an empty location.
+async fn open_history(root: &Bucket, cluster: &str) -> anyhow::Result<Bucket> {
+    let refuse = |why: &str| Err(unusable(root.place(), &format!("{why}; name a new directory or prefix")));
+    let complete = "it holds a complete backup, and a backup never replaces another";
+    match &histories(root).await?[..] {
+        [] if root.get(MANIFEST).await?.is_some() => refuse(complete),
+        [] => {
+            let mut objects = root.list("", None);
+            while let Some(object) = objects.try_next().await? {
+                // A crash can leave the staging file of the first object.
+                if !object.name.ends_with("/IDENTITY.part") {
+                    return refuse("it is not empty, and holds no backup that this release can continue");
+                }
+            }
+            Ok(history::create_one_off(root, cluster).await?)
+        }
+        [history] if history.is_one_off() => {
+            let bucket = root.below(&history.name);
+            if !Catalogue::times(&bucket).await?.is_empty() {
+                return refuse(complete);
+            }
+            if history.cluster != cluster {
+                return refuse(&format!(
+                    "it holds an unfinished backup of the cluster {}, not of {cluster}",
+                    history.cluster
+                ));
+            }
+            check_key(root, history).map(|()| bucket)
+        }
+        _ => refuse("it holds a continuous backup, or several backups"),
+    }
+}
+
 /// Lists the cluster's keyspaces and logs with their definitions.
-async fn groups(session: &Session) -> anyhow::Result<Vec<SavedGroup>> {
-    let store = session.connect().await?;
-    let keyspaces = definition::describe(&store, &[]).await.map_err(|status| store.refusal(&status))?;
+async fn list_groups(session: &Session) -> anyhow::Result<Vec<SavedGroup>> {
+    let describe =
+        async |store| definition::describe(&store, &[]).await.map_err(|status| store.refusal(&status));
+    let keyspaces = session.with_failover(describe).await?;
     let logs =
         session.admin(Retry::Idempotent, async |client| client.list_logs(ListLogsRequest {}).await).await?;
     let logs = logs.logs.into_iter().map(|log| SavedGroup {
@@ -82,22 +187,19 @@ async fn groups(session: &Session) -> anyhow::Result<Vec<SavedGroup>> {
         .collect())
 }
 
-/// Returns the cluster's id and the groups to save.
-async fn select(exclude: &[String], session: &Session) -> anyhow::Result<(u64, Vec<SavedGroup>)> {
-    let cluster = session
-        .admin(Retry::Idempotent, async |client| client.list_stores(ListStoresRequest {}).await)
-        .await?;
-    let mut groups = groups(session).await?;
+/// Returns the groups to save.
+async fn select_groups(exclude: &[String], session: &Session) -> anyhow::Result<Vec<SavedGroup>> {
+    let mut groups = list_groups(session).await?;
     if let Some(name) = exclude.iter().find(|name| groups.iter().all(|group| group.name != **name)) {
         return Err(UsageError::new(format!("--exclude: there is no keyspace or log {name:?}")).into());
     }
     groups.retain(|group| !exclude.contains(&group.name));
-    Ok((cluster.cluster, groups))
+    Ok(groups)
 }
 
 /// Handles a group that could not be saved. A keyspace that was deleted, or is being restored or imported, is skipped.
 async fn skip_or_fail(group: &SavedGroup, error: anyhow::Error, session: &Session) -> anyhow::Result<()> {
-    let (noun, name) = (Kind::of(group).noun(), &group.name);
+    let (noun, name) = (GroupKind::of(group).noun(), &group.name);
     if !group.is_log
         && let Ok(store) = session.connect().await
         && let Ok(found) = store.look(name).await
@@ -109,36 +211,29 @@ async fn skip_or_fail(group: &SavedGroup, error: anyhow::Error, session: &Sessio
         return Ok(());
     }
     Err(error.context(format!(
-        "{noun} {name}: the backup is not complete; run it again to go on, or leave it out with --exclude {name}"
+        "{noun} {name}: the backup is not complete; run it again to continue, or leave it out with --exclude {name}"
     )))
 }
 
-/// Builds the manifest, with the definitions of the saved groups and the operators.
-async fn complete(
-    cluster: u64,
-    selected: &[SavedGroup],
-    entries: Vec<GroupEntry>,
-    session: &Session,
-) -> anyhow::Result<Manifest> {
-    let saved: HashSet<_> = entries.iter().map(|entry| entry.name.as_str()).collect();
+/// Builds the catalogue of the saved groups, with the access rules that apply now, and the operators.
+async fn build_catalogue(mut groups: Vec<SavedGroup>, session: &Session) -> anyhow::Result<Catalogue> {
     // A keyspace may have been closed and then written to between the start of the backup and its own snapshot.
-    let closed: HashSet<_> =
-        groups(session).await?.iter().filter(|group| group.is_closed).map(|group| group.id).collect();
-    let groups = selected.iter().filter(|group| saved.contains(group.name.as_str()));
-    let groups = groups.map(|group| SavedGroup {
-        is_closed: group.is_closed || closed.contains(&group.id),
-        ..group.clone()
-    });
-    let catalogue =
-        Catalogue { groups: groups.collect(), gone: Vec::new(), operators: operators(session).await? };
-    if catalogue.operators.is_none() && !closed.is_empty() {
+    let mut latest: HashMap<_, _> =
+        list_groups(session).await?.into_iter().map(|group| (group.id, group)).collect();
+    for group in &mut groups {
+        if let Some(latest) = latest.remove(&group.id) {
+            group.tighten_access(latest);
+        }
+    }
+    let operators = read_operators(session).await?;
+    if operators.is_none() && groups.iter().any(|group| group.is_closed) {
         session.note("the operators are not in the backup: only an admin may read them");
     }
-    Ok(Manifest::new(cluster, entries, &catalogue))
+    Ok(Catalogue { groups, gone: Vec::new(), operators })
 }
 
 /// Reads the operators; `None` if the caller may not.
-async fn operators(session: &Session) -> anyhow::Result<Option<Operators>> {
+async fn read_operators(session: &Session) -> anyhow::Result<Option<Operators>> {
     let store = session.connect().await?;
     let read = async {
         let request = SaveRequest { name: String::new(), operators: true };
@@ -150,111 +245,4 @@ async fn operators(session: &Session) -> anyhow::Result<Option<Operators>> {
         Err(status) if is_denied(&status) => Ok(None),
         Err(status) => Err(store.refusal(&status)),
     }
-}
-
-/// Saves all keyspaces and logs, their definitions and the operators. After an interruption, the same call completes the backup.
-///
-/// # Errors
-/// The destination holds other data or cannot be written, or a store rejects a call.
-pub async fn backup(
-    session: &Session,
-    to: &BackupLocation,
-    options: &BackupOptions,
-) -> Result<BackupReport, Error> {
-    Ok(run(session, to, options).await?)
-}
-
-async fn run(
-    session: &Session,
-    to: &BackupLocation,
-    options: &BackupOptions,
-) -> anyhow::Result<BackupReport> {
-    let (user, exclude) = (options.user.as_deref(), &options.exclude);
-    let (shown, cluster, (manifest, kept)) = match to {
-        BackupLocation::Directory(dir) => {
-            if manifest::is_in(dir) {
-                return Err(unusable(
-                    &dir.display(),
-                    "there is a backup that is complete; a backup never replaces another; name a new directory",
-                ));
-            }
-            let (cluster, groups) = select(exclude, session).await?;
-            (dir.display().to_string(), cluster, to_directory(dir, cluster, &groups, user, session).await?)
-        }
-        BackupLocation::Storage(bucket) => {
-            let (cluster, groups) = select(exclude, session).await?;
-            let saved = upload::backup(bucket, cluster, &groups, user, session).await?;
-            (bucket.place().to_string(), cluster, saved)
-        }
-    };
-    let count = |kind| manifest.groups.iter().filter(|g| g.kind == kind).count();
-    Ok(BackupReport {
-        cluster: Hex(cluster).to_string(),
-        directory: shown,
-        keyspaces: count(Kind::Keyspace),
-        logs: count(Kind::Log),
-        bytes: manifest.groups.iter().map(|g| g.bytes).sum(),
-        kept,
-    })
-}
-
-/// Saves the groups. Returns the manifest, and the number of files reused from an earlier run.
-async fn to_directory(
-    dir: &Path,
-    cluster: u64,
-    groups: &[SavedGroup],
-    user: Option<&str>,
-    session: &Session,
-) -> anyhow::Result<(Manifest, usize)> {
-    let mut progress = Progress::open(dir, cluster)?;
-    let failures = &session.failures;
-    let task = session.begin("backup", "", &dir.display().to_string());
-    let mut entries = Vec::new();
-    let mut kept = 0;
-    for (n, group) in groups.iter().enumerate() {
-        task.at(n as u64, groups.len() as u64, "keyspaces");
-        let kind = Kind::of(group);
-        if let Some(entry) = progress.done(kind, &group.name, group.id) {
-            entries.push(entry.clone());
-            kept += 1;
-            continue;
-        }
-        session.note(&format!("{} of {}: {} {}", n + 1, groups.len(), kind.noun(), group.name));
-        let saved = async {
-            match save(dir, group, user, session).await {
-                Ok(entry) => progress.add(&entry).map(|()| Some(entry)),
-                Err(error) => skip_or_fail(group, error, session).await.map(|()| None),
-            }
-        };
-        entries.extend(failures.around_async(DriverStep::SaveGroup, saved).await?);
-    }
-    // Remove an earlier run's files of groups that have since been deleted.
-    progress.remove_others(&entries)?;
-    let manifest = complete(cluster, groups, entries, session).await?;
-    failures.around(DriverStep::WriteManifest, || manifest.save(dir))?;
-    progress.remove()?;
-    Ok((manifest, kept))
-}
-
-async fn save(
-    dir: &Path,
-    group: &SavedGroup,
-    user: Option<&str>,
-    session: &Session,
-) -> anyhow::Result<GroupEntry> {
-    let path = dir.join(Kind::of(group).file(&group.name));
-    // An earlier run may have written the file and crashed before recording it.
-    match std::fs::remove_file(&path) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            return Err(anyhow::Error::new(error).context(format!("cannot remove {}", path.display())));
-        }
-        _ => {}
-    }
-    let last = if group.is_log {
-        log_file::save(&group.name, &path, session).await?
-    } else {
-        SnapshotStream::as_cluster(&group.name, user, session).await?.save_to(&path).await?;
-        file::revision(&path)?.unsigned_abs()
-    };
-    Ok(GroupEntry::new(group, last, manifest::digest(&path)?))
 }

@@ -1,17 +1,18 @@
-//! `pontoon backup list` and `backup verify`: what a backup can restore, and whether it is intact. Neither needs a cluster.
+//! Lists the restore points of a backup, and verifies its objects. Neither needs a cluster.
 
 use std::collections::{BTreeMap, HashSet};
 
 use futures_util::{StreamExt as _, stream};
 use pontoon_bucket::Bucket;
-use pontoon_cluster::{UsageError, one_line};
+use pontoon_cluster::one_line;
 use serde::Serialize;
 
-use crate::backup::manifest::{Kind, Manifest};
 use crate::error::Error;
 use crate::format::Hex;
-use crate::restore::selection::{LISTED_AT_ONCE, check_key, choose};
-use crate::restore::shelf::{BackupLocation, read_manifest};
+use crate::format::catalogue::GroupKind;
+use crate::reader::location::BackupLocation;
+use crate::reader::manifest::Manifest;
+use crate::reader::selection::{CONCURRENT_LISTINGS, check_key, choose_history, no_catalogue, no_histories};
 use crate::{Catalogue, History, Inventory, SavedGroup, format_time, histories, verify_batches};
 
 /// The result of [`list_backup`] and [`verify_backup`].
@@ -31,7 +32,7 @@ pub struct ListedGroup {
     /// The history that has the group.
     pub history: Option<String>,
     /// Keyspace or log.
-    pub kind: Kind,
+    pub kind: GroupKind,
     /// The group's name.
     pub name: String,
     /// Its id, as 16 hex digits.
@@ -67,7 +68,7 @@ pub struct ListedRange {
 /// # Errors
 /// The location cannot be read, or holds no backup.
 pub async fn list_backup(from: &BackupLocation, history: Option<&str>) -> Result<BackupListing, Error> {
-    Ok(inspect(from, history, false).await?)
+    Ok(inspect(&from.bucket(), history, false).await?)
 }
 
 /// Like [`list_backup`], and also reads and checks every object. The backup is intact if the result has no problems.
@@ -75,60 +76,41 @@ pub async fn list_backup(from: &BackupLocation, history: Option<&str>) -> Result
 /// # Errors
 /// As for [`list_backup`].
 pub async fn verify_backup(from: &BackupLocation, history: Option<&str>) -> Result<BackupListing, Error> {
-    Ok(inspect(from, history, true).await?)
+    Ok(inspect(&from.bucket(), history, true).await?)
 }
 
-async fn inspect(
-    shelf: &BackupLocation,
-    name: Option<&str>,
-    reads_all: bool,
-) -> anyhow::Result<BackupListing> {
-    let mut report = BackupListing::default();
-    let mut found = match shelf {
-        BackupLocation::Directory(_) => Vec::new(),
-        BackupLocation::Storage(bucket) => histories(bucket).await?,
-    };
-    match shelf {
-        BackupLocation::Storage(bucket) if !found.is_empty() => {
-            if name.is_some() {
-                found = vec![choose(bucket, found, name)?];
-            }
-            for history in &found {
-                match check_key(bucket, history) {
-                    Ok(()) => report.add_history(&bucket.below(&history.name), history, reads_all).await?,
-                    Err(error) if found.len() == 1 => return Err(error),
-                    Err(error) => report.problems.push(format!("history {}: {error}", history.name)),
-                }
-            }
+async fn inspect(root: &Bucket, name: Option<&str>, verifies: bool) -> anyhow::Result<BackupListing> {
+    let (mut listing, mut found) = (BackupListing::default(), histories(root).await?);
+    if found.is_empty() {
+        let manifest = Manifest::read(root).await?;
+        if name.is_some() {
+            return Err(no_histories(root));
         }
-        _ if name.is_some() => {
-            return Err(UsageError::new(
-                "--history is for a continuous backup, and there is none; leave it out",
-            )
-            .into());
-        }
-        BackupLocation::Storage(bucket) => {
-            report.add_one_off(shelf, read_manifest(bucket).await?, reads_all).await?;
-        }
-        BackupLocation::Directory(dir) => report.add_one_off(shelf, Manifest::read(dir)?, reads_all).await?,
+        listing.add_manifest(root, manifest, verifies).await?;
+    } else if name.is_some() {
+        found = vec![choose_history(root, found, name)?];
     }
-    Ok(report)
+    for history in &found {
+        match check_key(root, history) {
+            Ok(()) => listing.add_history(&root.below(&history.name), history, verifies).await?,
+            Err(error) if found.len() == 1 => return Err(error),
+            Err(error) => listing.problems.push(format!("history {}: {error}", history.name)),
+        }
+    }
+    Ok(listing)
 }
 
 impl BackupListing {
-    async fn add_one_off(
+    async fn add_manifest(
         &mut self,
-        shelf: &BackupLocation,
+        root: &Bucket,
         manifest: Manifest,
-        reads_all: bool,
+        verifies: bool,
     ) -> anyhow::Result<()> {
         for (group, entry) in manifest.catalogue()?.groups.iter().zip(&manifest.groups) {
-            let checked = match shelf {
-                _ if !reads_all => Ok(()),
-                BackupLocation::Directory(dir) => entry.check(&dir.join(&entry.file), &dir.display()),
-                BackupLocation::Storage(_) => shelf.fetch(entry).await.map(drop),
-            };
-            self.problems.extend(checked.err().map(|error| one_line(&error)));
+            if verifies && let Err(error) = entry.copy_to(root, std::io::sink()).await {
+                self.problems.push(one_line(&error));
+            }
             let (revision, time) = (entry.last.cast_signed(), manifest.at.clone());
             let range = ListedRange {
                 first_revision: revision,
@@ -136,8 +118,7 @@ impl BackupListing {
                 last_revision: revision,
                 last_time: time,
             };
-            let row = ListedGroup::new(group, vec![range], (1, entry.bytes));
-            self.groups.push(ListedGroup { id: entry.id.clone(), ..row });
+            self.groups.push(ListedGroup::new(group, vec![range], (1, entry.bytes)));
         }
         Ok(())
     }
@@ -146,13 +127,13 @@ impl BackupListing {
         &mut self,
         bucket: &Bucket,
         history: &History,
-        reads_all: bool,
+        verifies: bool,
     ) -> anyhow::Result<()> {
         // Deleted groups are only in older catalogues.
         let (mut groups, mut live) = (BTreeMap::new(), HashSet::new());
         let times = Catalogue::times(bucket).await?;
         if times.is_empty() {
-            self.problems.push(format!("history {} has no catalogue", history.name));
+            self.problems.push(no_catalogue(history));
         }
         let mut catalogues = stream::iter(times).map(|at_ms| Catalogue::read(bucket, at_ms)).buffered(8);
         while let Some(catalogue) = catalogues.next().await {
@@ -168,14 +149,14 @@ impl BackupListing {
         }
         let inventory = Inventory::load(bucket).await?;
         self.problems.extend_from_slice(inventory.problems());
-        if reads_all {
+        if verifies {
             for (ids, error) in verify_batches(bucket, None).await?.damaged {
                 self.problems.push(format!("{}: {error}", names(&ids, &groups)));
             }
         }
         let check =
-            async |group| inspect_group(bucket, &inventory, group, live.contains(&group.id), reads_all).await;
-        let concurrency = if reads_all { 4 } else { LISTED_AT_ONCE };
+            async |group| inspect_group(bucket, &inventory, group, live.contains(&group.id), verifies).await;
+        let concurrency = if verifies { 4 } else { CONCURRENT_LISTINGS };
         let mut checked = stream::iter(groups.values()).map(check).buffered(concurrency);
         while let Some(checked) = checked.next().await {
             let (row, problems) = checked?;
@@ -194,7 +175,7 @@ impl BackupListing {
 fn names(ids: &[u64], groups: &BTreeMap<u64, SavedGroup>) -> String {
     const NAMED_MAX: usize = 5;
     let name = |id: &u64| match groups.get(id) {
-        Some(group) => format!("{} {}", Kind::of(group).noun(), group.name),
+        Some(group) => format!("{} {}", GroupKind::of(group).noun(), group.name),
         None => format!("group {}", Hex(*id)),
     };
     let named = ids.iter().take(NAMED_MAX).map(name).collect::<Vec<_>>().join(", ");
@@ -207,13 +188,13 @@ async fn inspect_group(
     inventory: &Inventory,
     group: &SavedGroup,
     is_live: bool,
-    reads_all: bool,
+    verifies: bool,
 ) -> anyhow::Result<(ListedGroup, Vec<String>)> {
     let found = inventory.survey(group.id).await?;
-    let mut problems = if reads_all { found.verify_objects(bucket, group).await } else { Vec::new() };
+    let mut problems = if verifies { found.verify_objects(bucket, group).await } else { Vec::new() };
     if found.piece_count == 0 && is_live {
         problems.push(
-            "the backup has nothing of it: it is new, or being imported, or its objects were deleted".into(),
+            "the backup has nothing of it: it is new or being imported, or its objects were deleted".into(),
         );
     } else if found.piece_count > 0 && !found.is_latest_restorable {
         problems.push("objects are missing, so its newest changes cannot be restored".into());
@@ -240,7 +221,7 @@ async fn inspect_group(
 
 impl ListedGroup {
     fn new(group: &SavedGroup, ranges: Vec<ListedRange>, (objects, bytes): (usize, u64)) -> Self {
-        let (kind, name, id) = (Kind::of(group), group.name.clone(), Hex(group.id).to_string());
+        let (kind, name, id) = (GroupKind::of(group), group.name.clone(), Hex(group.id).to_string());
         Self {
             history: None,
             kind,

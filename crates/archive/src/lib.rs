@@ -1,11 +1,18 @@
-//! Continuous backup to object storage, and point-in-time recovery from it.
+//! Backups, point-in-time recovery, and cloning and rewinding of keyspaces.
+//!
+//! Stores run an [`Archivist`] for continuous backup. Clients open a [`Session`] and call [`backup()`], [`restore()`],
+//! [`rewind()`] or [`clone_keyspace`]. [`list_backup`] and [`verify_backup`] need no cluster.
+//!
+//! # Format
+//! One-off and continuous backups have the same layout, in object storage or in a directory. A one-off backup has one catalogue
+//! and one full copy per group.
 //!
 //! ```text
 //!   PREFIX/HISTORY/IDENTITY                   the cluster that the history belongs to ([`History`])
 //!   PREFIX/HISTORY/catalogue/TIME             the definitions of keyspaces and logs, and the operators ([`Catalogue`])
 //!   PREFIX/HISTORY/batches/SEGMENT/NUMBER     the pieces of all groups that one store uploaded in one interval
 //!   PREFIX/HISTORY/index/SEGMENT              a summary of up to 256 batches
-//!   PREFIX/HISTORY/copies/ID_PIECE            a full copy that is too large for a batch
+//!   PREFIX/HISTORY/copies/ID_PIECE            a full copy in an object of its own
 //!   PREFIX/HISTORY/PRUNED                     the time before which objects were deleted
 //!   PREFIX/HISTORY/groups/ID/KIND/PIECE       one object per piece; only earlier versions write these
 //! ```
@@ -17,16 +24,15 @@
 //! outcome is unknown can be repeated with newer data. Stores never continue from a piece in `groups/`, so the pruning of an
 //! earlier version cannot break their chains.
 //!
-//! A cluster that is founded again gets a new history, even with the same name and flags. Stores recognise theirs by the
-//! random ids (lineages) of their data directories.
+//! A cluster that is bootstrapped again gets a new history, even with the same name and flags. Stores recognise their history by
+//! the random ids (lineages) of their data directories.
 //!
-//! # Map
-//! - Formats: `history` identities · `catalogue` definitions · `piece` positions and names · `envelope` checksums ·
-//!   `timeline` commit times · `batch`, `records` shared objects · `segment` indexes · `chain` paths of pieces
-//! - Stores: `archivist` the event loop · `shipping` one group's progress · `packing` fills batches · `ledger` a store's view
-//!   of the bucket · `pruning` deletes old segments · `cleaning` deletes old catalogues and `groups/`
-//! - Readers: `download` fetches batches · `stored` locates pieces · `restore_point` finds a time or revision ·
-//!   `assembly` joins pieces · `survey` lists and verifies
+//! # Modules
+//! - `format`: the names, encodings and checksums of objects.
+//! - `continuous`: the uploader in each store, its checks of the bucket, and pruning.
+//! - `reader`: finds a restore point in a backup of any release, and assembles a group from its pieces.
+//! - [`session`], [`snapshot`]: the connection to a cluster; snapshots and files of single groups.
+//! - `backup`, `restore`, `rewind`, `inspect`: the operations.
 
 mod backup;
 mod continuous;
@@ -41,21 +47,22 @@ pub mod snapshot;
 #[cfg(test)]
 mod tests;
 
-pub use backup::manifest::Kind as GroupKind;
 pub use backup::{BackupOptions, BackupReport, backup};
 pub use continuous::archivist::Archivist;
 pub use error::Error;
-pub use format::catalogue::{Catalogue, GoneGroup, SavedGroup};
+pub use format::catalogue::{Catalogue, GoneGroup, GroupKind, SavedGroup};
 pub use format::history::{History, histories};
 pub use format::piece::{Kind, Piece};
 pub use inspect::{BackupListing, ListedGroup, ListedRange, list_backup, verify_backup};
 pub use reader::assembly::{AssemblyError, assemble};
 pub use reader::download::{Download, locate, plan};
+pub use reader::location::BackupLocation;
 pub use reader::restore_point::{Plan, PlanError, RestorePoint, Until};
 pub use reader::survey::{CheckedBatches, Inventory, Range, Survey, survey, verify, verify_batches};
 pub use restore::keyspace::{RestoredKeyspace, RevisionBump, clone_keyspace, restore_keyspace};
-pub use restore::shelf::BackupLocation;
-pub use restore::{Reached, RestoreOptions, RestoreReport, restore};
+pub use restore::{
+    KeyspaceRestoreOptions, Reached, RestoreOptions, RestoreReport, restore, restore_keyspace_from_backup,
+};
 pub use rewind::{RewindOptions, RewindReport, rewind};
 pub use session::{Event, Operation, Session};
 pub use snapshot::definition::{KeyspaceSpec, Overrides};

@@ -1,8 +1,8 @@
-//! `pontoon restore`: a one-off or a continuous backup, into a cluster that has none of its groups.
+//! Restores a backup of any format into a cluster that has none of its groups.
 //!
-//! It may be killed at any point and run again. An existing keyspace counts as restored if it has the saved keys and users at
-//! the saved revision, and a log that begins like the saved one is completed. Any other group of the same name is left alone
-//! and reported.
+//! A restore may be killed at any point and run again. An existing keyspace counts as restored if it has the saved keys and users
+//! at the saved revision, and a log that is a prefix of the saved one is completed. Any other group of the same name is left
+//! unchanged and reported.
 
 use anyhow::{Context as _, bail};
 use pontoon_cluster::UsageError;
@@ -11,22 +11,21 @@ use pontoon_node::DriverStep;
 use pontoon_node::meta::AUDIT_NAME;
 use serde::Serialize;
 
-use crate::backup::manifest::{Kind, Manifest};
 use crate::error::Error;
+use crate::format::catalogue::GroupKind;
+use crate::reader::location::BackupLocation;
+use crate::reader::selection::{Data, Query, Selection, select};
 use crate::session::Session;
-use crate::snapshot::Source;
-use crate::snapshot::definition::KeyspaceSpec;
+use crate::snapshot::definition::{KeyspaceSpec, Overrides};
 use crate::snapshot::download::SnapshotStream;
+use crate::snapshot::{Scratch, Source};
 use crate::{SavedGroup, Until};
-use keyspace::{RevisionBump, create_empty, restore_from};
-use operators::{Returning, has_admin};
-use shelf::{Backup, BackupLocation, Data, Local, check_lengths, read_manifest};
+use keyspace::{RestoredKeyspace, RevisionBump, create_empty, restore_from};
+use operators::{OperatorRestore, has_admin};
 
 pub(crate) mod keyspace;
 mod log;
 mod operators;
-pub(crate) mod selection;
-pub(crate) mod shelf;
 
 /// The options of [`restore`]. The default restores the latest state of everything.
 #[derive(Clone, Debug, Default)]
@@ -73,7 +72,7 @@ pub struct RestoreReport {
 #[non_exhaustive]
 pub struct Reached {
     /// Keyspace or log.
-    pub kind: Kind,
+    pub kind: GroupKind,
     /// The name in the restored cluster.
     pub name: String,
     /// The keyspace's revision. For a log, the index of its last entry in the saved cluster.
@@ -88,49 +87,14 @@ pub struct Reached {
 
 impl Reached {
     fn new(group: &SavedGroup, name: String, data: &Data) -> Self {
-        let (revision, time) = data.reaches();
-        let uncertain_until = match data {
-            Data::Pieces(_, point) => point.uncertain_until,
-            Data::File(..) => None,
-        };
-        Self { kind: Kind::of(group), name, revision, time, uncertain_until, closed: group.is_closed }
+        let ((revision, time), uncertain_until) = (data.position(), data.uncertain_until());
+        Self { kind: GroupKind::of(group), name, revision, time, uncertain_until, closed: group.is_closed }
     }
-}
-
-/// Opens the backup and checks all that can be checked before anything is created.
-async fn open(from: &BackupLocation, args: &RestoreOptions, session: &Session) -> anyhow::Result<Backup> {
-    let keyspace = args.keyspace.as_deref();
-    let manifest = match from {
-        BackupLocation::Directory(dir) => Manifest::load(dir)?,
-        BackupLocation::Storage(bucket) => {
-            if let Some(backup) =
-                selection::select(bucket, args.at, args.history.as_deref(), keyspace).await?
-            {
-                return Ok(backup);
-            }
-            let manifest = read_manifest(bucket).await?;
-            check_lengths(bucket, &manifest).await?;
-            manifest
-        }
-    };
-    if args.at != Until::Now || args.history.is_some() {
-        return Err(UsageError::new(
-            "--at and --history are for a continuous backup (`serve --backup-to`), and this one holds a single moment; leave \
-             them out",
-        )
-        .into());
-    }
-    if !manifest.has_definitions() {
-        session.note(
-            "this backup of an older version does not record limits or which keyspaces were closed; to keep one closed, create it closed first",
-        );
-    }
-    Backup::one_off(from, manifest, keyspace)
 }
 
 /// Makes sure that no closed keyspace comes back open, unless `--open` asks for it.
-async fn settle_access(
-    backup: &mut Backup,
+async fn check_access(
+    backup: &mut Selection,
     open: bool,
     gets_admin: bool,
     session: &Session,
@@ -142,20 +106,20 @@ async fn settle_access(
         return Ok(());
     }
     if backup.groups.len() > 1 && backup.groups.iter().any(|(group, _)| group.name == AUDIT_NAME) {
-        session.note("the audit trail is left out: this cluster has no admin, so it cannot be closed");
+        session.note("the audit log is left out: this cluster has no admin, so it cannot be closed");
         backup.groups.retain(|(group, _)| group.name != AUDIT_NAME);
     }
     let Some((closed, _)) = backup.groups.iter().find(|(group, _)| group.is_closed) else { return Ok(()) };
     Err(UsageError::new(format!(
-        "the keyspace {} was closed, and this cluster has no admin to keep it so; add one first (`pontoon operator add NAME --role \
+        "the keyspace {} was closed, and this cluster has no admin to enforce that; add one first (`pontoon operator add NAME --role \
          admin`), or restore closed keyspaces as open with --open",
         closed.name
     ))
     .into())
 }
 
-/// A free name for the saved audit trail. The new cluster writes its own.
-fn audit_name(backup: &Backup) -> String {
+/// A free name for the saved audit log. The new cluster writes its own.
+fn audit_name(backup: &Selection) -> String {
     let names = (1..)
         .map(|n| if n == 1 { format!("{AUDIT_NAME}-before") } else { format!("{AUDIT_NAME}-before-{n}") });
     let is_free = |name: &String| backup.groups.iter().all(|(group, _)| group.name != *name);
@@ -182,16 +146,28 @@ async fn run(
     if args.rename.is_some() && args.keyspace.is_none() {
         return Err(UsageError::new("--rename needs --keyspace").into());
     }
-    let mut backup = open(from, args, session).await?;
+    let (root, history) = (from.bucket(), args.history.as_deref());
+    let mut backup =
+        select(&root, Query { until: args.at, history, keyspace: args.keyspace.as_deref() }).await?;
+    backup.warnings.iter().for_each(|warning| session.note(warning));
+    if root.is_directory() {
+        // Reading local files twice is cheap, so damage is detected before anything is created.
+        for (group, data) in &backup.groups {
+            let checked = data.copy_to(group, std::io::sink()).await;
+            checked.map_err(|error| {
+                UsageError::new(format!("{}: {error:#}; nothing was restored", group.name))
+            })?;
+        }
+    }
     let operators = backup.operators.take().filter(|_| args.keyspace.is_none() && !args.without_operators);
-    let operators = Returning::new(operators.unwrap_or_default(), session)?;
-    settle_access(&mut backup, args.open, operators.has_admin(), session).await?;
+    let operators = OperatorRestore::new(operators.unwrap_or_default(), session)?;
+    check_access(&mut backup, args.open, operators.has_admin(), session).await?;
     // An admin must exist before a keyspace can be closed.
-    operators.come_first(session).await?;
-    let (task, failures) = (session.begin("restore", "", &backup.place), &session.failures);
+    operators.add_all_but_owners(session).await?;
+    let (task, failures) = (session.begin("restore", "", &from.shown()), &session.failures);
     let (total, mut kept, mut groups) = (backup.groups.len(), 0, Vec::new());
     for (n, (group, data)) in backup.groups.iter().enumerate() {
-        let noun = Kind::of(group).noun();
+        let noun = GroupKind::of(group).noun();
         session.note(&format!("{} of {total}: {noun} {}", n + 1, group.name));
         task.at(n as u64, total as u64, "keyspaces");
         let name = match &args.rename {
@@ -200,36 +176,66 @@ async fn run(
             None => group.name.clone(),
         };
         let restored = async {
-            let file = data.fetch(group).await?;
+            let file = data.copy_to(group, Scratch::new()?).await?;
             if group.is_log {
-                return log::log(&name, file.path(), group.replicas, session).await;
+                return log::restore_log(&name, file.path(), group.replicas, session).await;
             }
             let wanted = KeyspaceSpec::as_saved(&name, group.definition());
-            keyspace(&wanted, source(&file, data)?, args.user.as_deref(), session).await
+            keyspace(&wanted, data.source(&file)?, args.user.as_deref(), session).await
         };
-        let was_there = failures.around_async(DriverStep::RestoreGroup, restored).await;
-        kept += usize::from(was_there.with_context(|| {
-            format!("{noun} {}: not everything is restored; run it again to go on", group.name)
+        let was_kept = failures.around_async(DriverStep::RestoreGroup, restored).await;
+        kept += usize::from(was_kept.with_context(|| {
+            format!("{noun} {}: not everything is restored; run it again to continue", group.name)
         })?);
         groups.push(Reached::new(group, name, data));
     }
     let names =
         backup.groups.iter().zip(&groups).map(|((group, _), reached)| (group.id, reached.name.clone()));
-    operators.come_last(&names.collect(), session).await?;
-    let logs = groups.iter().filter(|group| group.kind == Kind::Log).count();
-    let Backup { history, cluster: cluster_saved, empty, .. } = backup;
+    operators.add_owners(&names.collect(), session).await?;
+    let logs = groups.iter().filter(|group| group.kind == GroupKind::Log).count();
+    let Selection { history, cluster: cluster_saved, empty, .. } = backup;
     Ok(RestoreReport { history, cluster_saved, keyspaces: total - logs, logs, kept, empty, groups })
 }
 
-fn source(file: &Local, data: &Data) -> anyhow::Result<Source> {
-    let path = file.path();
-    match data {
-        Data::File(..) => Source::open(path, true),
-        Data::Pieces(_, point) => {
-            let (length, revision) = (std::fs::metadata(path)?.len(), point.plan.revision);
-            Ok(Source::Saved { path: path.to_owned(), length, revision, definition: None })
-        }
+/// The options of [`restore_keyspace_from_backup`].
+#[derive(Clone, Debug, Default)]
+pub struct KeyspaceRestoreOptions {
+    /// The keyspace's name in the backup, if that differs from the new name.
+    pub saved_name: Option<String>,
+    /// The point to restore to.
+    pub at: Until,
+    /// The history to use, if the backup has several.
+    pub history: Option<String>,
+    /// Changes to the saved definition.
+    pub overrides: Overrides,
+    /// A change to the saved revision.
+    pub bump: RevisionBump,
+}
+
+/// Creates the keyspace `name` from one keyspace of a backup. Unlike [`restore`], it can change the definition and the revision.
+///
+/// # Errors
+/// The backup is damaged or lacks the keyspace at that point, or as for [`crate::restore_keyspace`].
+pub async fn restore_keyspace_from_backup(
+    session: &Session,
+    from: &BackupLocation,
+    name: &str,
+    options: &KeyspaceRestoreOptions,
+) -> Result<RestoredKeyspace, Error> {
+    let keyspace = Some(options.saved_name.as_deref().unwrap_or(name));
+    let backup =
+        select(&from.bucket(), Query { until: options.at, history: options.history.as_deref(), keyspace })
+            .await?;
+    backup.warnings.iter().for_each(|warning| session.note(warning));
+    let (group, data) = &backup.groups[0];
+    if let Some(last) = data.uncertain_until() {
+        session.note(&format!(
+            "warning: later revisions up to {last} may also precede --at; choose one with --at REVISION"
+        ));
     }
+    let file = data.copy_to(group, Scratch::new()?).await?;
+    let wanted = options.overrides.apply(name, Some(group.definition()));
+    Ok(restore_from(&wanted, data.source(&file)?, options.bump, None, session).await?)
 }
 
 /// Restores a keyspace. Returns whether an earlier run had done so.
@@ -243,11 +249,11 @@ async fn keyspace(
     let found = session.connect().await?.look(name).await?;
     let exists = found.is_some_and(|found| found.restore.is_none());
     if exists {
-        let there = contents(name, revision, user, session)
+        let existing = contents(name, revision, user, session)
             .await
             .context("it exists already, and cannot be compared")?;
-        if !there.is_blank {
-            if has(&there, &saved) {
+        if !existing.is_blank {
+            if matches(&existing, &saved) {
                 return Ok(true);
             }
             bail!(
@@ -262,7 +268,7 @@ async fn keyspace(
     restore_from(wanted, source, RevisionBump::default(), None, session).await?;
     match contents(name, revision, user, session).await {
         // Its clients may have compacted it already.
-        Ok(there) if there.keys.is_some() && there.keys != saved.keys => {
+        Ok(existing) if existing.keys.is_some() && existing.keys != saved.keys => {
             bail!("it differs from the backup at revision {revision}; delete it, and report this as a bug")
         }
         Ok(_) => {}
@@ -276,8 +282,10 @@ async fn keyspace(
 }
 
 /// Whether a keyspace matches the backup. Users are ignored if the saved keyspace had none.
-fn has(there: &Contents, saved: &Contents) -> bool {
-    there.keys.is_some() && there.keys == saved.keys && (saved.users.is_none() || there.users == saved.users)
+fn matches(existing: &Contents, saved: &Contents) -> bool {
+    existing.keys.is_some()
+        && existing.keys == saved.keys
+        && (saved.users.is_none() || existing.users == saved.users)
 }
 
 /// Reads a keyspace of the cluster and summarises it as of a revision.

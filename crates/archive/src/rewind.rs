@@ -1,4 +1,4 @@
-//! `pontoon keyspace rewind`: writes an earlier state of a live keyspace as new revisions, so that watchers stay correct.
+//! Writes an earlier state of a live keyspace as new revisions, so that watchers stay correct.
 //!
 //! Keys with a lease, then or now, are left alone: they belong to sessions and locks, which a rewind must not revive or break.
 
@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use pontoon_cluster::UsageError;
-use pontoon_kv::archive::LiveKeys;
+use pontoon_kv::archive::{LiveKeys, RevisionAt};
 use pontoon_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::request_op::Request;
@@ -18,11 +18,13 @@ use pontoon_proto::mvccpb::KeyValue;
 use serde::Serialize;
 use tonic::Code;
 
+use crate::Until;
 use crate::error::{Error, unusable};
-use crate::restore::selection::select;
-use crate::restore::shelf::{BackupLocation, Data};
+use crate::format::Hex;
+use crate::reader::location::BackupLocation;
+use crate::reader::selection::{Query, select};
 use crate::session::{Session, Store, addressed};
-use crate::{Until, assemble};
+use crate::snapshot::download::SnapshotStream;
 
 /// Keys per range request.
 const PAGE_KEYS: i64 = 256;
@@ -33,7 +35,7 @@ const TXN_BYTES_MAX: usize = 256 * 1024;
 /// The options of [`rewind`].
 #[derive(Clone, Debug, Default)]
 pub struct RewindOptions {
-    /// The revision or time whose state is written. A time needs [`Self::backup`].
+    /// The revision or time whose state is written. Without [`Self::backup`], a time needs a keyspace that records authors.
     pub to: Until,
     /// Rewinds only the keys with this prefix.
     pub prefix: Option<String>,
@@ -74,6 +76,8 @@ struct Keyspace<'a> {
     store: Store,
     name: &'a str,
     token: Option<String>,
+    /// The cluster id in the keyspace's response headers.
+    cluster: u64,
 }
 
 impl<'a> Keyspace<'a> {
@@ -84,11 +88,11 @@ impl<'a> Keyspace<'a> {
                 Some(user) => store.log_in(name, user).await?,
                 None => None,
             };
-            let keyspace = Self { store, name, token };
+            let keyspace = Self { store, name, token, cluster: 0 };
             let count = RangeRequest { key: "\0".into(), count_only: true, ..RangeRequest::default() };
             let counted = keyspace.store.in_time(keyspace.client().range(keyspace.request(count)?)).await;
-            let header = counted.map_err(|status| keyspace.refusal(&status))?.header;
-            Ok((keyspace, header.unwrap_or_default().revision))
+            let header = counted.map_err(|status| keyspace.refusal(&status))?.header.unwrap_or_default();
+            Ok((Self { cluster: header.cluster_id, ..keyspace }, header.revision))
         };
         session.with_failover(attempt).await
     }
@@ -162,7 +166,7 @@ async fn run(session: &Session, name: &str, args: &RewindOptions) -> anyhow::Res
         Vec::new()
     } else {
         session.note(&format!("changing {} keys; `--to {from_revision}` undoes that", edits.len()));
-        apply(&keyspace, &edits).await.context("the rewind is incomplete; run it again to go on")?
+        apply(&keyspace, &edits).await.context("the rewind is incomplete; run it again to continue")?
     };
     edits.retain(|edit| conflicts.binary_search(&edit.key).is_err());
     let keys = |is_put| {
@@ -187,43 +191,58 @@ async fn old_state(
     keyspace: &Keyspace<'_>,
 ) -> anyhow::Result<(i64, BTreeMap<Bytes, KeyValue>)> {
     let Some(location) = &args.backup else {
-        let Until::Revision(revision) = args.to else {
-            return Err(UsageError::new(
-                "only a continuous backup knows times; add --backup URL, or give a revision",
-            )
-            .into());
+        let revision = match args.to {
+            Until::Revision(revision) => revision,
+            Until::Time(ms) => revision_at(ms, keyspace, args.user.as_deref()).await?,
+            Until::Now => return Err(UsageError::new("name the revision or time to rewind to").into()),
         };
         let mut keys = BTreeMap::new();
         scan(keyspace, prefix, revision, |pair| _ = keys.insert(pair.key.clone(), pair)).await?;
         return Ok((revision, keys));
     };
-    let (name, place) = (keyspace.name, &location.shown());
-    let backup = match location {
-        BackupLocation::Storage(bucket) => {
-            select(bucket, args.to, args.history.as_deref(), Some(name)).await?
-        }
-        BackupLocation::Directory(_) => None,
-    };
-    let Some((group, Data::Pieces(history, point))) = backup.and_then(|mut backup| backup.groups.pop())
-    else {
-        return Err(unusable(place, "there is no continuous backup; name the URL of `serve --backup-to`"));
-    };
-    // A deleted keyspace of the same name may have been another tenant's.
-    let id = keyspace.store.look(name).await?.map(|found| found.id);
-    if args.history.is_none() && id != Some(group.id) {
+    let (name, session) = (keyspace.name, keyspace.store.session());
+    let query = Query { until: args.to, history: args.history.as_deref(), keyspace: Some(name) };
+    let backup = select(&location.bucket(), query).await?;
+    backup.warnings.iter().for_each(|warning| session.note(warning));
+    let (group, data) = &backup.groups[0];
+    if args.history.is_none() && !is_same_keyspace(keyspace, &backup.cluster, group.id).await? {
+        let fix = match &backup.history {
+            Some(history) => format!("to take its keys anyway, add --history {history}"),
+            None => "restore it under another name instead".to_owned(),
+        };
         let why = format!(
-            "the keyspace {name} of that point is a different one; to take its keys anyway, name the --history"
+            "the keyspace {name} in the backup is a different one, of another cluster or deleted since; {fix}"
         );
-        return Err(unusable(place, &why));
+        return Err(unusable(location, &why));
     }
-    let revision = point.plan.revision;
-    if let Some(last) = point.uncertain_until {
+    let (revision, _) = data.position();
+    if let Some(last) = data.uncertain_until() {
         let why = format!(
             "at that time the keyspace had a revision from {revision} to {last}; give one of them with --to"
         );
-        return Err(unusable(place, &why));
+        return Err(unusable(location, &why));
     }
-    Ok((revision, assemble(&history, &group, &point, LiveKeys::new(prefix)).await?.finish()?))
+    Ok((revision, data.copy_to(group, LiveKeys::new(prefix)).await?.finish()?))
+}
+
+/// Whether the live keyspace has these cluster and group ids. A keyspace that only shares its name may be another tenant's.
+async fn is_same_keyspace(keyspace: &Keyspace<'_>, cluster: &str, group: u64) -> anyhow::Result<bool> {
+    if keyspace.store.look(keyspace.name).await?.is_none_or(|found| found.id != group) {
+        return Ok(false);
+    }
+    Ok(Hex(keyspace.cluster).to_string() == cluster)
+}
+
+/// Finds the revision that the keyspace had at a time, from the author records in its retained history.
+async fn revision_at(time_ms: u64, keyspace: &Keyspace<'_>, user: Option<&str>) -> anyhow::Result<i64> {
+    let mut snapshot = SnapshotStream::as_cluster(keyspace.name, user, keyspace.store.session()).await?;
+    let mut search = RevisionAt::new(time_ms);
+    while let Some((bytes, _)) = snapshot.next().await? {
+        search.feed(&bytes)?;
+    }
+    let why = "the keyspace's history has no write times for that point: they are kept with `keyspace limit --record-authors`, \
+               until a compaction; add --backup DIR|URL, or give a revision";
+    search.finish()?.ok_or_else(|| UsageError::new(why).into())
 }
 
 /// Reads the keys with a prefix at a revision, in pages.
@@ -250,7 +269,7 @@ async fn scan(
         let page = match keyspace.store.in_time(client.range(keyspace.request(range)?)).await {
             Ok(page) => page,
             Err(status) if status.code() == Code::OutOfRange && status.message().contains("compacted") => {
-                bail!("revision {revision} is compacted; take it from a continuous backup with --backup URL")
+                bail!("revision {revision} is compacted; take it from a backup with --backup DIR|URL")
             }
             Err(status) => return Err(keyspace.refusal(&status)),
         };

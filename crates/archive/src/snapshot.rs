@@ -4,6 +4,7 @@ pub(crate) mod definition;
 pub(crate) mod download;
 pub(crate) mod file;
 pub(crate) mod log_file;
+pub(crate) mod log_reader;
 mod scratch;
 mod source;
 

@@ -13,6 +13,7 @@ use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
 use object_store::{BackoffConfig, ObjectStore, RetryConfig};
 
 use crate::Env;
+use crate::directory::Directory;
 use crate::error::BucketError;
 use crate::http::Connector;
 use crate::place::{Addressing, Place, Service, endpoint_url};
@@ -40,8 +41,9 @@ pub(crate) struct Clients {
 }
 
 impl Clients {
-    pub(crate) fn in_memory() -> Self {
-        let store = Arc::new(object_store::memory::InMemory::new());
+    /// Wraps a store that needs no retries.
+    pub(crate) fn local(store: impl ObjectStore) -> Self {
+        let store = Arc::new(store);
         Self { first: store.clone(), patient: store, has_answered: AtomicBool::new(true) }
     }
 
@@ -65,6 +67,7 @@ pub(crate) fn open(place: &Place, env: &Env<'_>) -> Result<Clients, BucketError>
     let client = |timeout| match place.service {
         Service::S3 => s3(place, &env, retries(timeout)),
         Service::Google => google(place, &env, retries(timeout)),
+        Service::Directory => Ok(Arc::new(Directory(place.bucket.clone().into())) as _),
         Service::Azure => azure(place, &env, retries(timeout)),
     };
     Ok(Clients {

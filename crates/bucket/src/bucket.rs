@@ -5,12 +5,14 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, stream};
+use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::{Error as StoreError, ObjectStoreExt as _, PutPayload, WriteMultipart};
 
 use crate::access::Clients;
+use crate::directory::Directory;
 use crate::error::BucketError;
-use crate::place::Place;
+use crate::place::{Place, Service};
 use crate::seal::{HEADER_BYTES, Key, Opener, Sealer, sealed_bytes};
 use crate::{Env, access};
 
@@ -52,7 +54,23 @@ impl Bucket {
     /// Creates an in-memory bucket, for tests.
     #[must_use]
     pub fn in_memory(place: &Place, key: Option<Key>) -> Self {
-        Self { place: place.clone(), clients: Arc::new(Clients::in_memory()), key }
+        Self { place: place.clone(), clients: Arc::new(Clients::local(InMemory::new())), key }
+    }
+
+    /// Creates a client for a local directory, which the first write creates. Its calls block the thread.
+    #[must_use]
+    pub fn directory(path: &std::path::Path, key: Option<Key>) -> Self {
+        Self {
+            place: Place::directory(path),
+            clients: Arc::new(Clients::local(Directory(path.to_owned()))),
+            key,
+        }
+    }
+
+    /// Whether the objects are local files, and so cheap to read twice.
+    #[must_use]
+    pub fn is_directory(&self) -> bool {
+        self.place.service == Service::Directory
     }
 
     /// The bucket's location.
@@ -390,8 +408,10 @@ mod tests {
 
     #[tokio::test]
     async fn what_is_written_is_read() {
-        for key in [None, Some("0f")] {
-            let bucket = bucket(key);
+        let dir = tempfile::tempdir().expect("a directory");
+        for bucket in
+            [bucket(None), bucket(Some("0f")), Bucket::directory(&dir.path().join("new/root"), None)]
+        {
             assert_eq!(bucket.get("a/none").await.expect("answers"), None);
             for length in [0, 10, 47, 48, 49, 17 << 20] {
                 let mut whole = (0..=252).collect::<Vec<u8>>().repeat(1 + length as usize / 253);
@@ -410,8 +430,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn lists_begin_after_a_name_and_know_no_prefix() {
-        let bucket = bucket(None);
+    async fn listings_start_after_a_name_and_omit_the_prefix() {
+        check_listings(&bucket(None)).await;
+        let dir = tempfile::tempdir().expect("a directory");
+        check_listings(&Bucket::directory(dir.path(), None).below("sub")).await;
+    }
+
+    async fn check_listings(bucket: &Bucket) {
         for name in ["a/1", "a/2", "a/b/3", "ab", "c/4"] {
             bucket.put(name, Bytes::from_static(b"x")).await.expect("writes");
         }

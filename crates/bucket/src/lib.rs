@@ -23,12 +23,13 @@
 //!
 //! # Modules
 //! `place` URLs · `access` credentials · `profile` AWS profile files · `http` connections · `bucket` objects ·
-//! `seal` encryption · `error` error messages.
+//! `directory` local files · `seal` encryption · `error` error messages.
 //!
 //! The crate `object_store` implements the protocols. Its HTTP client is not used, because it would add a second TLS library.
 
 mod access;
 mod bucket;
+mod directory;
 mod error;
 mod http;
 mod place;

@@ -11,6 +11,8 @@ pub(crate) enum Service {
     S3,
     Google,
     Azure,
+    /// A local directory, whose path is in `Place::bucket`. No URL selects it.
+    Directory,
 }
 
 impl Service {
@@ -19,6 +21,7 @@ impl Service {
             Self::S3 => "s3",
             Self::Google => "gs",
             Self::Azure => "az",
+            Self::Directory => "file",
         }
     }
 }
@@ -47,6 +50,17 @@ pub struct Place {
 }
 
 impl Place {
+    pub(crate) fn directory(path: &std::path::Path) -> Self {
+        Self {
+            service: Service::Directory,
+            bucket: path.display().to_string(),
+            prefix: Path::default(),
+            endpoint: None,
+            region: None,
+            addressing: Addressing::Auto,
+        }
+    }
+
     /// Whether `text` is an object storage URL, and not a directory.
     #[must_use]
     pub fn is_meant(text: &str) -> bool {
@@ -76,7 +90,10 @@ impl Place {
 /// Formats the URL without its settings.
 impl fmt::Display for Place {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}://{}", self.service.scheme(), self.bucket)?;
+        match self.service {
+            Service::Directory => f.write_str(&self.bucket)?,
+            service => write!(f, "{}://{}", service.scheme(), self.bucket)?,
+        }
         match self.prefix.as_ref() {
             "" => Ok(()),
             prefix => write!(f, "/{prefix}"),

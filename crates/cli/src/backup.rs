@@ -1,4 +1,4 @@
-//! The arguments and output of `pontoon backup`, `restore` and `keyspace rewind`. `pontoon-archive` does the work.
+//! The arguments and output of `pontoon backup`, `restore`, `keyspace restore` and `keyspace rewind`. `pontoon-archive` does the work.
 
 use clap::Args;
 use pontoon_archive::BackupOptions;
@@ -9,11 +9,13 @@ use inspect::InspectCommand;
 use place::{Access, Target};
 
 mod inspect;
+mod keyspace;
 mod place;
 mod restore;
 mod rewind;
 mod session;
 
+pub(crate) use keyspace::{KeyspaceRestoreArgs, print_restored, restore_one};
 pub(crate) use restore::{RestoreArgs, restore};
 pub(crate) use rewind::{RewindArgs, rewind};
 pub(crate) use session::session;

@@ -14,7 +14,7 @@ use pontoon_proto::v1::{
 use serde::Serialize;
 
 use super::Global;
-use super::backup::{RewindArgs, rewind, session};
+use super::backup::{KeyspaceRestoreArgs, RewindArgs, print_restored, restore_one, rewind, session};
 use super::connect::{Repeat, ask, ask_any};
 use super::export::ExportArgs;
 use super::health::Names;
@@ -23,10 +23,9 @@ use super::limits::{LimitArgs, Limits, Taken};
 use super::output::or_dash;
 use super::placed::Placed;
 use super::saved::definition::DefinitionArgs;
-use super::source::Source;
 use super::status::Size;
 use super::{certificates, credentials};
-use super::{deletion, export, import, keyspace_restore, limits, many, relocate, saved};
+use super::{deletion, export, import, limits, many, relocate, saved};
 
 /// The subcommands of `keyspace`.
 #[derive(Debug, Subcommand)]
@@ -105,25 +104,8 @@ pub(crate) enum KeyspaceCommand {
         #[arg(long, value_name = "NAME:PASSWORD")]
         user: Option<String>,
     },
-    /// Create a keyspace from a Pontoon or etcd snapshot; run it again after an interruption
-    Restore {
-        /// The new keyspace's name: 1 to 63 lower-case letters, digits or inner hyphens
-        #[arg(value_parser = keyspace_name)]
-        name: String,
-        /// A file from `keyspace save` or `etcdctl snapshot save`, or the data directory of a stopped etcd member
-        #[arg(long, value_name = "PATH")]
-        from: PathBuf,
-        /// Omit etcd's users and roles, which disables authentication
-        #[arg(long)]
-        without_users: bool,
-        /// Accept an etcd file without a checksum, such as a copy of member/snap/db
-        #[arg(long)]
-        skip_hash_check: bool,
-        #[command(flatten)]
-        aging: keyspace_restore::Aging,
-        #[command(flatten)]
-        definition: DefinitionArgs,
-    },
+    /// Create a keyspace from a Pontoon or etcd snapshot, or from a backup; run it again after an interruption
+    Restore(Box<KeyspaceRestoreArgs>),
     /// Copy a live keyspace, with its history, leases, users and definition
     Clone {
         /// The keyspace to copy
@@ -249,21 +231,13 @@ pub(crate) async fn run(command: KeyspaceCommand, global: &Global) -> anyhow::Re
         KeyspaceCommand::Save { name, to, format, user } => {
             saved::save(&name, &to, format, user.as_deref(), global).await
         }
-        KeyspaceCommand::Restore { name, from, without_users, skip_hash_check, aging, definition } => {
-            let source = Source::open(&from, !without_users)?;
-            if !skip_hash_check {
-                source.require_checksum()?;
-            }
-            let wanted = definition.apply(&name, source.definition())?;
-            let restored = keyspace_restore::restore_from(&wanted, source, aging, None, global).await?;
-            keyspace_restore::print(&restored, global)
-        }
+        KeyspaceCommand::Restore(args) => restore_one(*args, global).await,
         KeyspaceCommand::Clone { name, new_name, user, definition } => {
             let (session, overrides) = (session(global)?, definition.overrides());
             let cloned =
                 pontoon_archive::clone_keyspace(&session, &name, &new_name, user.as_deref(), &overrides)
                     .await?;
-            keyspace_restore::print(&cloned, global)
+            print_restored(&cloned, global)
         }
         KeyspaceCommand::Usage(args) => crate::keys::usage::run(args, global).await,
         KeyspaceCommand::Rewind(args) => rewind(*args, global).await,

@@ -7,10 +7,11 @@
 
 use futures_util::TryStreamExt as _;
 use pontoon_bucket::{Bucket, BucketError};
-use pontoon_node::meta::{GroupKind, GroupRecord, Operators, Registry};
+use pontoon_node::meta::{self, GroupRecord, Operators, Registry};
 use pontoon_proto::v1::{KeyspaceCertificate, KeyspaceLimits, KeyspaceSettings, NewKeyspace};
 use prost::Message;
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
+use serde::{Deserialize, Serialize};
 
 use crate::format::envelope::damaged;
 
@@ -20,7 +21,32 @@ const OPENING: &[u8] = b"\x70\x01";
 /// The encoded field 15 up to the checksum.
 const CLOSING: &[u8] = b"\x7a\x28PNSHA256";
 
-/// A keyspace or a log.
+/// The kind of a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum GroupKind {
+    /// An etcd database.
+    Keyspace,
+    /// A plain replicated log.
+    Log,
+}
+
+impl GroupKind {
+    pub(crate) fn of(group: &SavedGroup) -> Self {
+        if group.is_log { Self::Log } else { Self::Keyspace }
+    }
+
+    /// `keyspace` or `log`.
+    #[must_use]
+    pub const fn noun(self) -> &'static str {
+        match self {
+            Self::Keyspace => "keyspace",
+            Self::Log => "log",
+        }
+    }
+}
+
+/// The definition of a keyspace or a log in a [`Catalogue`].
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct SavedGroup {
     /// Its id.
@@ -56,6 +82,13 @@ impl SavedGroup {
         // Without `..`: a field that is added to the definition must be saved too.
         let NewKeyspace { name, replicas, limits, closed, settings, certificates } = definition;
         Self { id, name, is_log: false, replicas, limits, is_closed: closed, settings, certificates }
+    }
+
+    /// Applies the access rules of a later definition. Old data must not come back open if the keyspace was closed since, or
+    /// with a certificate that was revoked since.
+    pub(crate) fn tighten_access(&mut self, later: Self) {
+        self.is_closed |= later.is_closed;
+        self.certificates = later.certificates;
     }
 
     /// The definition from which a restore creates the keyspace.
@@ -104,7 +137,7 @@ impl Catalogue {
             .map(|record| SavedGroup {
                 id: record.group,
                 name: record.name.clone(),
-                is_log: record.kind() == GroupKind::Log,
+                is_log: record.kind() == meta::GroupKind::Log,
                 replicas: record.wished,
                 limits: record.limits,
                 is_closed: registry.is_closed(record.id()),

@@ -7,9 +7,11 @@ use pontoon_node::meta::Registry;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
+use super::hex;
 use crate::now_ms;
 
-const IDENTITY: &str = "IDENTITY";
+/// The first object of a history: a [`History`] as unencrypted JSON.
+pub(crate) const IDENTITY: &str = "IDENTITY";
 const FORMAT: u32 = 1;
 /// A history without data. Earlier builds would ignore the batches and restore stale data; with this second history their
 /// `restore` stops and prints its notice. Their stores skip it, so a cluster can run mixed.
@@ -37,9 +39,15 @@ pub struct History {
 }
 
 impl History {
+    /// Whether `pontoon backup` wrote it. Such a history has a single restore point, and no store ever continues it.
+    #[must_use]
+    pub fn is_one_off(&self) -> bool {
+        self.lineages.is_empty()
+    }
+
     fn checksum(&self) -> String {
         let bare = serde_json::to_vec(&Self { sha256: None, ..self.clone() }).unwrap_or_default();
-        digest(&SHA256, &bare).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+        hex(digest(&SHA256, &bare).as_ref())
     }
 
     fn is_intact(&self) -> bool {
@@ -129,21 +137,31 @@ pub(crate) async fn attach(
     if found.is_some() || !may_begin {
         return Ok(found);
     }
+    let name = create(bucket, &cluster, lineages.clone(), own).await?;
+    tracing::info!(place = %bucket.place(), name, "starting a new backup history");
+    find(bucket, &cluster, &lineages).await
+}
+
+/// Creates the history of a one-off backup, and returns its directory.
+pub(crate) async fn create_one_off(bucket: &Bucket, cluster: &str) -> Result<Bucket, BucketError> {
+    Ok(bucket.below(&create(bucket, cluster, BTreeSet::new(), std::process::id().into()).await?))
+}
+
+/// Writes the identity of a new history, and returns its name. `salt` separates histories that start in the same second.
+async fn create(
+    bucket: &Bucket,
+    cluster: &str,
+    lineages: BTreeSet<String>,
+    salt: u64,
+) -> Result<String, BucketError> {
     let began = humantime::format_rfc3339_seconds(std::time::SystemTime::now()).to_string();
     // Names sort by time.
-    let name = format!("{}-{:08x}", began.replace(':', "-"), (own ^ now_ms()) & 0xffff_ffff);
-    let mut history = History {
-        format: FORMAT,
-        name: String::new(),
-        cluster: cluster.clone(),
-        began,
-        lineages: lineages.clone(),
-        key: bucket.key_id(),
-        sha256: None,
-    };
+    let name = format!("{}-{:08x}", began.replace(':', "-"), (salt ^ now_ms()) & 0xffff_ffff);
+    let (cluster, key) = (cluster.to_owned(), bucket.key_id());
+    let mut history =
+        History { format: FORMAT, name: String::new(), cluster, began, lineages, key, sha256: None };
     history.sha256 = Some(history.checksum());
     let text = serde_json::to_vec_pretty(&history).unwrap_or_default();
     bucket.without_key().put(&format!("{name}/{IDENTITY}"), text.into()).await?;
-    tracing::info!(place = %bucket.place(), name, "a new history begins in the bucket");
-    find(bucket, &cluster, &lineages).await
+    Ok(name)
 }

@@ -11,7 +11,7 @@ use crate::format::catalogue::SavedGroup;
 use crate::format::chain::Chain;
 use crate::format::piece::{self, Kind, Piece};
 use crate::format::segment::{self, Method, Span};
-use crate::reader::assembly::{assemble, check_batch};
+use crate::reader::assembly::{AssemblyError, assemble, check_batch};
 use crate::reader::restore_point::RestorePoint;
 use crate::reader::stored::{Location, Locations, Stored};
 
@@ -55,6 +55,17 @@ impl Survey {
         let checked = stream::iter(&self.pieces).map(check).buffered(CONCURRENT_CHECKS);
         checked.filter_map(async |error| error.map(|error| error.to_string())).collect().await
     }
+}
+
+/// Downloads and decodes a full copy in `copies/`.
+pub(crate) async fn check_copy(
+    bucket: &Bucket,
+    group: &SavedGroup,
+    (piece, bytes): (Piece, u64),
+) -> Result<(), AssemblyError> {
+    let locations = Locations::new(vec![(piece, bytes, Location::Copy)]);
+    let point = RestorePoint { locations, ..RestorePoint::end_of(vec![(piece, bytes)]) };
+    assemble(bucket, group, &point, std::io::sink()).await.map(drop)
 }
 
 /// The spans of one group. Contiguous ones are merged, so that memory does not grow with the retention.

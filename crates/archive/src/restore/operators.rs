@@ -25,7 +25,7 @@ pub(crate) async fn has_admin(session: &Session) -> anyhow::Result<bool> {
 }
 
 /// The operators to restore.
-pub(crate) struct Returning {
+pub(crate) struct OperatorRestore {
     operators: Operators,
     /// The admin whose token this command has.
     own: Option<String>,
@@ -41,7 +41,7 @@ fn role(record: &OperatorRecord) -> OperatorRole {
     }
 }
 
-impl Returning {
+impl OperatorRestore {
     /// # Errors
     /// The backup has admins, and this command does not have the token of one of them.
     pub(crate) fn new(operators: Operators, session: &Session) -> anyhow::Result<Self> {
@@ -50,34 +50,34 @@ impl Returning {
         let own = owner.filter(|owner| owner.role() == Role::Admin).map(|owner| owner.name.clone());
         if operators.ask_for_login() && own.is_none() {
             return Err(UsageError::new(
-                "the cluster had admins, and asks for a login again when they are back; give the token of one of them by \
-                 --token-file, or leave them out by --without-operators",
+                "the backup has admins, so the restored cluster requires a login; give the token of one of them with \
+                 --token-file, or skip the operators with --without-operators",
             )
             .into());
         }
         Ok(Self { operators, own })
     }
 
-    /// Whether an admin is among them.
+    /// Whether the saved operators include an admin.
     pub(crate) fn has_admin(&self) -> bool {
         self.own.is_some()
     }
 
     /// Adds all operators except owners.
-    pub(crate) async fn come_first(&self, session: &Session) -> anyhow::Result<()> {
+    pub(crate) async fn add_all_but_owners(&self, session: &Session) -> anyhow::Result<()> {
         if self.operators.by_name.is_empty() {
             return Ok(());
         }
-        let listed = session.call(Retry::Idempotent, async |line| {
-            OperatorsClient::new(line).list_operators(ListOperatorsRequest {}).await
+        let listed = session.call(Retry::Idempotent, async |channel| {
+            OperatorsClient::new(channel).list_operators(ListOperatorsRequest {}).await
         });
-        let there = listed.await?.operators;
-        let is_there =
-            |name: &str, role: OperatorRole| there.iter().any(|o| o.name == name && o.role() == role);
+        let existing = listed.await?.operators;
+        let exists =
+            |name: &str, role: OperatorRole| existing.iter().any(|o| o.name == name && o.role() == role);
         let mut admins = Vec::new();
         for record in self.operators.by_name.values().filter(|record| record.role() != Role::Owner) {
             let role = role(record);
-            if is_there(&record.name, role) {
+            if exists(&record.name, role) {
                 continue;
             }
             let first = if role == OperatorRole::Admin { OperatorRole::Operator } else { role };
@@ -94,7 +94,7 @@ impl Returning {
     }
 
     /// Adds the owners of the restored groups, whose new names are given by their saved ids.
-    pub(crate) async fn come_last(
+    pub(crate) async fn add_owners(
         &self,
         names: &HashMap<u64, String>,
         session: &Session,
@@ -139,8 +139,8 @@ impl Returning {
         for token in tokens {
             let request = AddTokenRequest { operator: record.name.clone(), token: Some(token) };
             session
-                .call(Retry::Idempotent, async |line| {
-                    OperatorsClient::new(line).add_token(request.clone()).await
+                .call(Retry::Idempotent, async |channel| {
+                    OperatorsClient::new(channel).add_token(request.clone()).await
                 })
                 .await?;
         }
@@ -154,7 +154,8 @@ fn request(record: &OperatorRecord, role: OperatorRole) -> AddOperatorRequest {
 }
 
 async fn send(request: AddOperatorRequest, session: &Session) -> anyhow::Result<()> {
-    let added = session
-        .call(Retry::Idempotent, async |line| OperatorsClient::new(line).add_operator(request.clone()).await);
+    let added = session.call(Retry::Idempotent, async |channel| {
+        OperatorsClient::new(channel).add_operator(request.clone()).await
+    });
     added.await.map(drop)
 }

@@ -205,6 +205,14 @@ impl SnapshotStream {
         Ok(revision)
     }
 
+    /// Whether the name still belongs to the keyspace with this id.
+    pub(crate) async fn has_id(&self, id: u64) -> anyhow::Result<bool> {
+        match definition::describe(&self.store, &[&self.name]).await {
+            Ok(found) => Ok(found.iter().any(|(found, _)| *found == id)),
+            Err(status) => Err(self.store.refusal(&status)),
+        }
+    }
+
     async fn definition(&self) -> anyhow::Result<NewKeyspace> {
         let name = &self.name;
         match definition::describe(&self.store, &[name]).await {

@@ -28,9 +28,18 @@ impl Scratch {
     /// The error context for a failed write.
     pub fn trouble() -> String {
         format!(
-            "cannot write to {}; TMPDIR can name a directory with more room",
+            "cannot write to {}; set TMPDIR to a directory with more free space",
             std::env::temp_dir().display()
         )
+    }
+
+    /// Adds the advice of [`Self::trouble`] to an error of the operating system. A writer that is not a file reports other errors.
+    pub(crate) fn write_error(error: io::Error) -> anyhow::Error {
+        if error.raw_os_error().is_some() {
+            anyhow::Error::new(error).context(Self::trouble())
+        } else {
+            error.into()
+        }
     }
 
     /// The path for APIs that open files by name.
@@ -40,7 +49,11 @@ impl Scratch {
 
     /// Formats a path for messages, replacing a `/dev/fd` path with a description.
     pub fn shown(path: &Path) -> String {
-        if path.starts_with("/dev/fd") { "what was fetched".to_owned() } else { path.display().to_string() }
+        if path.starts_with("/dev/fd") {
+            "the downloaded snapshot".to_owned()
+        } else {
+            path.display().to_string()
+        }
     }
 
     /// The open file.

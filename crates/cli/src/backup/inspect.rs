@@ -24,7 +24,7 @@ pub(crate) struct InspectArgs {
     #[arg(value_name = "DIR|URL")]
     from: Target,
 
-    /// Only this history of a continuous backup [default: all]
+    /// Only this history [default: all]
     #[arg(long, value_name = "NAME")]
     history: Option<String>,
 

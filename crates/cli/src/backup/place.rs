@@ -24,7 +24,7 @@ impl FromStr for Target {
     }
 }
 
-/// Flags for access to object storage.
+/// Flags for access to a backup.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct Access {
     /// The URL of an S3-compatible server [default: AWS_ENDPOINT_URL, or AWS]
@@ -50,31 +50,34 @@ impl Access {
         }
     }
 
-    fn bucket(&self, place: Place) -> anyhow::Result<Bucket> {
-        let place = place.with(self.endpoint_url.as_deref(), self.region.as_deref());
-        let place = place.map_err(|error| UsageError::new(format!("--endpoint-url: {error}")))?;
+    fn key(&self) -> Result<Option<Key>, UsageError> {
         let key = self.encryption_key.as_deref().map(Key::load).transpose();
-        let key = key.map_err(|error| UsageError::new(format!("--encryption-key: {error}")))?;
-        let opened = Bucket::open(&place, key, &|name| std::env::var(name).ok());
-        opened.map_err(|error| UsageError::new(error.to_string()).into())
+        key.map_err(|error| UsageError::new(format!("--encryption-key: {error}")))
     }
 
     pub(super) fn is_unset(&self) -> bool {
         self.endpoint_url.is_none() && self.region.is_none() && self.encryption_key.is_none()
     }
 
-    /// Opens a location. These flags are rejected for a directory: ignoring them would hide a mistake, such as expecting
-    /// encryption.
+    /// Opens a location without sending a request.
     pub(super) fn open(&self, target: Target) -> anyhow::Result<BackupLocation> {
-        match target {
-            Target::Storage(place) => self.bucket(place).map(BackupLocation::Storage),
-            Target::Directory(dir) if self.is_unset() => Ok(BackupLocation::Directory(dir)),
-            Target::Directory(_) => Err(UsageError::new(
-                "--endpoint-url, --region and --encryption-key are for object storage, and a directory is named; write \
-                 s3://BUCKET/PREFIX, or leave them out",
-            )
-            .into()),
-        }
+        let bucket = match target {
+            Target::Storage(place) => {
+                let place = place.with(self.endpoint_url.as_deref(), self.region.as_deref());
+                let place = place.map_err(|error| UsageError::new(format!("--endpoint-url: {error}")))?;
+                let opened = Bucket::open(&place, self.key()?, &|name| std::env::var(name).ok());
+                opened.map_err(|error| UsageError::new(error.to_string()))?
+            }
+            Target::Directory(_) if self.endpoint_url.is_some() || self.region.is_some() => {
+                return Err(UsageError::new(
+                    "--endpoint-url and --region are for object storage, not for a directory; write s3://BUCKET/PREFIX, or leave \
+                     them out",
+                )
+                .into());
+            }
+            Target::Directory(dir) => Bucket::directory(&dir, self.key()?),
+        };
+        Ok(BackupLocation::Storage(bucket))
     }
 }
 

@@ -78,7 +78,7 @@ fn report(done: &RestoreReport, global: &Global) -> anyhow::Result<()> {
         };
         let lines: String = d.groups.iter().map(line).collect();
         format!(
-            "{lines}what cluster {} had is restored: {} keyspaces, {} logs",
+            "{lines}the backup of cluster {} is restored: {} keyspaces, {} logs",
             d.cluster_saved, d.keyspaces, d.logs
         )
     })

@@ -16,7 +16,7 @@ pub(crate) struct RewindArgs {
     #[arg(value_parser = keyspace_name)]
     name: String,
 
-    /// A revision, or with --backup a time: `2026-12-21 14:03:00` (UTC) or `10m ago`
+    /// A revision, or a time: `2026-12-21 14:03:00` (UTC) or `10m ago`; a time needs --backup, or a keyspace that records authors
     #[arg(long, value_name = "TIME|REVISION", value_parser = restore_point)]
     to: Until,
 
@@ -28,8 +28,8 @@ pub(crate) struct RewindArgs {
     #[arg(long)]
     dry_run: bool,
 
-    /// Take the old state from this continuous backup instead of the keyspace's history
-    #[arg(long, value_name = "URL")]
+    /// Take the old state from this backup instead of the keyspace's history
+    #[arg(long, value_name = "DIR|URL")]
     backup: Option<Target>,
 
     /// The backup's history, if it has several or belongs to another cluster
@@ -48,7 +48,7 @@ pub(crate) struct RewindArgs {
 pub(crate) async fn rewind(args: RewindArgs, global: &Global) -> anyhow::Result<()> {
     let RewindArgs { name, to, prefix, dry_run, backup, history, user, access } = args;
     if backup.is_none() && !access.is_unset() {
-        return Err(UsageError::new("the flags for object storage need --backup URL").into());
+        return Err(UsageError::new("--endpoint-url, --region and --encryption-key need --backup").into());
     }
     let backup = backup.map(|backup| access.open(backup)).transpose()?;
     let options = RewindOptions { to, prefix, dry_run, backup, history, user };

@@ -152,7 +152,7 @@ async fn a_cluster_is_saved_to_a_bucket_and_comes_back() {
     let (code, _, error) = stage.run(&other, &["restore", &stage.server.url("nothing")]);
     assert!(code == Some(2) && error.contains("there is no backup"), "{error}");
     let (code, _, error) = stage.run(&other, &["restore", &url, "--encryption-key", key, "--at", "5m ago"]);
-    assert!(code == Some(2) && error.contains("a single moment"), "{error}");
+    assert!(code == Some(2) && error.contains("does not reach back"), "{error}");
     let restored = stage.done(&other, &["restore", &url, "--encryption-key", key]);
     assert_eq!((&restored["keyspaces"], &restored["logs"]), (&2.into(), &1.into()), "{restored}");
     for keyspace in ["default", "tenant"] {

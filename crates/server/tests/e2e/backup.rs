@@ -1,6 +1,5 @@
 //! Backs up a cluster to a directory, and restores it into another cluster.
 
-use std::path::Path;
 use std::process::Command;
 
 use pontoon_node::DriverStep;
@@ -15,6 +14,7 @@ use tonic::Request;
 
 use crate::cluster::Cluster;
 use crate::drivers::{Play, points};
+use crate::restore_points::files;
 
 const USER: &str = "root:secret";
 
@@ -69,10 +69,6 @@ fn revision(cluster: &Cluster, keyspace: &str) -> Value {
     done(cluster, &["keyspace", "describe", keyspace])["revision"].clone()
 }
 
-fn manifest(dir: &Path) -> Value {
-    serde_json::from_slice(&std::fs::read(dir.join("MANIFEST")).expect("a manifest")).expect("JSON")
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_is_saved_and_another_one_made_of_it_whoever_dies_on_the_way() {
     let mut cluster = Cluster::start(3, &[]);
@@ -113,9 +109,9 @@ async fn a_cluster_is_saved_and_another_one_made_of_it_whoever_dies_on_the_way()
     let dies = DriverStep::WriteManifest.after().to_string();
     let (code, _, error) = run(&cluster, &["backup", shown, "--user", USER, "--failure-test", &dies]);
     assert!(code.is_none(), "{error}");
-    let saved = manifest(&dir);
+    let saved = done(&cluster, &["backup", "list", shown]);
     assert_eq!(saved["groups"].as_array().map(Vec::len), Some(5), "{saved}");
-    assert!(!dir.join("log-quiet").exists());
+    assert_eq!(files(&dir, "/copies/").len(), 5);
     let (code, _, error) = run(&cluster, &["backup", shown, "--user", USER]);
     assert!(code == Some(2) && error.contains("never replaces another"), "{error}");
 
@@ -130,13 +126,17 @@ async fn a_cluster_is_saved_and_another_one_made_of_it_whoever_dies_on_the_way()
     // Corruption is detected before anything is created.
     let other = Cluster::start(1, &[]);
     other.leader(&[0]).await;
-    let file = dir.join("keyspace-tenant");
+    let tenant =
+        saved["groups"].as_array().and_then(|groups| groups.iter().find(|group| group["name"] == "tenant"));
+    let file =
+        files(&dir, &format!("/copies/{}", tenant.and_then(|group| group["id"].as_str()).expect("an id")))
+            .remove(0);
     let whole = std::fs::read(&file).expect("reads");
     let mut damaged = whole.clone();
     damaged[whole.len() / 2] ^= 1;
     std::fs::write(&file, damaged).expect("writes");
     let (code, _, error) = run(&other, &["restore", shown]);
-    assert!(code == Some(2) && error.contains("keyspace-tenant is damaged"), "{error}");
+    assert!(code == Some(2) && error.contains("tenant: ") && error.contains("is damaged"), "{error}");
     assert_eq!(done(&other, &["keyspace", "list"])["keyspaces"].as_array().map(Vec::len), Some(1));
     std::fs::write(&file, whole).expect("writes");
 

@@ -14,6 +14,7 @@ mod definitions;
 mod formats;
 mod migration;
 mod model;
+mod one_off;
 mod real_etcd;
 mod rewind;
 mod tenant;
@@ -95,7 +96,7 @@ fn text(path: &Path) -> &str {
 }
 
 /// All files below a directory whose paths contain `part`, sorted.
-fn files(directory: &Path, part: &str) -> Vec<PathBuf> {
+pub(crate) fn files(directory: &Path, part: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for path in std::fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()) {
         if path.is_dir() {

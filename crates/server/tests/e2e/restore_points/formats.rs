@@ -1,5 +1,5 @@
-//! Backups that earlier builds wrote: `tests/golden/backup-N` has a one-off and a continuous backup of each format. Format 3
-//! changed only the continuous one. In `backup-2-and-3`, builds of these two formats alternated on one data directory.
+//! Backups that earlier builds wrote: `tests/golden/backup-N` has a one-off and a continuous backup of each format. From format 3
+//! on, both have the same layout. In `backup-2-and-3`, builds of these two formats alternated on one data directory.
 //!
 //! In each, the keyspace `tenant` has a limit of 77 watches and the values `v1` to `v3` of the key `k`, and the log `orders`
 //! has the entries `first` and `second`.
@@ -31,7 +31,7 @@ async fn restores(from: &str, environment: &[(&'static str, &'static str)], has_
 async fn backups_of_every_format_restore() {
     for format in ["1", "2", "3", "2-and-3"] {
         let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/golden/backup-{format}"));
-        if matches!(format, "1" | "2") {
+        if format != "2-and-3" {
             restores(text(&golden.join("one-off")), &[], format != "1").await;
         }
         let Some(stage) = Stage::new() else { continue };

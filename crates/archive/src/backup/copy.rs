@@ -1,0 +1,133 @@
+//! Streams the full copy of one keyspace or log from a store into an object.
+
+use anyhow::{Context as _, bail};
+use bytes::Bytes;
+use pontoon_bucket::{Bucket, Upload};
+use pontoon_kv::archive::{FullCopy, LOG_MAGIC, Moment};
+use prost::Message as _;
+
+use crate::format::envelope::{Checksum, Header};
+use crate::format::timeline::Sample;
+use crate::session::Session;
+use crate::snapshot::download::SnapshotStream;
+use crate::snapshot::log_reader::LogReader;
+use crate::{Kind, Piece, SavedGroup, now_ms};
+
+/// The upload of one full copy in its envelope.
+struct CopyWriter {
+    piece: Piece,
+    upload: Upload,
+    checksum: Checksum,
+}
+
+impl CopyWriter {
+    /// Starts the object of a state that has just been read from a store, and so was committed by now.
+    async fn begin(
+        bucket: &Bucket,
+        group: u64,
+        (at, revision, compact_revision): (Moment, i64, i64),
+        expected_bytes: u64,
+    ) -> anyhow::Result<Self> {
+        let piece = Piece {
+            at,
+            revision,
+            compact_revision,
+            at_ms: now_ms(),
+            after: Moment::default(),
+            kind: Kind::Whole,
+        };
+        let timeline = vec![Sample { from_ms: 0, at_ms: piece.at_ms, revision, index: at.index }];
+        let name = piece.copy(group);
+        let (checksum, start) = Checksum::begin(&name, &Header { timeline, ..Header::default() });
+        let mut upload = bucket.upload(&name, expected_bytes);
+        upload.write(start).await?;
+        Ok(Self { piece, upload, checksum })
+    }
+
+    async fn write(&mut self, bytes: Bytes) -> anyhow::Result<()> {
+        self.checksum.add(&bytes);
+        Ok(self.upload.write(bytes).await?)
+    }
+
+    /// Completes the object, or aborts the upload if writing the payload has failed. Returns the piece and its stored length.
+    async fn end(self, payload: anyhow::Result<()>) -> anyhow::Result<(Piece, u64)> {
+        let Self { piece, mut upload, checksum } = self;
+        let written = match payload {
+            Ok(()) => upload.write(checksum.finish()).await.map_err(anyhow::Error::new),
+            failed => failed,
+        };
+        if let Err(error) = written {
+            upload.abort().await;
+            return Err(error);
+        }
+        Ok((piece, upload.finish().await?))
+    }
+}
+
+/// Saves a group. Returns its piece and the object's length.
+pub(super) async fn save(
+    bucket: &Bucket,
+    group: &SavedGroup,
+    user: Option<&str>,
+    session: &Session,
+) -> anyhow::Result<(Piece, u64)> {
+    if group.is_log {
+        save_log(bucket, group, session).await
+    } else {
+        save_keyspace(bucket, group, user, session).await
+    }
+}
+
+async fn save_keyspace(
+    bucket: &Bucket,
+    group: &SavedGroup,
+    user: Option<&str>,
+    session: &Session,
+) -> anyhow::Result<(Piece, u64)> {
+    let (mut snapshot, mut copy) =
+        (SnapshotStream::as_cluster(&group.name, user, session).await?, FullCopy::default());
+    // The object's name contains the position, which is in the snapshot's header.
+    let (position, first, expected_bytes) = loop {
+        let (bytes, estimate) = snapshot.next().await?.context("the store sent an empty snapshot")?;
+        let first = copy.feed(&bytes)?;
+        if let Some(position) = copy.position() {
+            break ((position.moment, position.revision, position.compact_revision), first, estimate);
+        }
+    };
+    let mut writer = CopyWriter::begin(bucket, group.id, position, expected_bytes).await?;
+    let payload = async {
+        writer.write(first).await?;
+        while let Some((bytes, _)) = snapshot.next().await? {
+            writer.write(copy.feed(&bytes)?).await?;
+        }
+        // The snapshot was requested by name, and must not be saved under the definition of a deleted keyspace of that name.
+        if !snapshot.has_id(group.id).await? {
+            bail!("the keyspace was deleted during the backup");
+        }
+        writer.write(copy.finish()?).await
+    };
+    let payload = payload.await;
+    writer.end(payload).await
+}
+
+async fn save_log(bucket: &Bucket, group: &SavedGroup, session: &Session) -> anyhow::Result<(Piece, u64)> {
+    let mut log = LogReader::open(&group.name, session).await?;
+    // Clients do not see a log's term. A history with one piece per group does not need it.
+    let (last, mut index) = (log.last(), 0);
+    let mut writer =
+        CopyWriter::begin(bucket, group.id, (Moment { term: 0, index: last }, last.cast_signed(), -1), 0)
+            .await?;
+    let payload = async {
+        writer.write(Bytes::from_static(LOG_MAGIC)).await?;
+        while let Some(entry) = log.next().await? {
+            index = entry.index;
+            writer.write(entry.encode_length_delimited_to_vec().into()).await?;
+        }
+        if index != last {
+            bail!("the log ends at entry {index} instead of {last}: it was deleted during the backup");
+        }
+        Ok(())
+    };
+    let payload = payload.await;
+    writer.end(payload).await
+}

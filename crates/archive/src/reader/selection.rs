@@ -1,0 +1,331 @@
+//! Selects a restore point in a backup of any format. Restores and rewinds see every format as a [`Selection`].
+
+use std::collections::HashMap;
+use std::io::Write;
+use std::time::{Duration, UNIX_EPOCH};
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use pontoon_bucket::Bucket;
+use pontoon_cluster::UsageError;
+use pontoon_node::meta::Operators;
+
+use super::manifest::{FileEntry, Manifest};
+use crate::error::unusable;
+use crate::snapshot::{Scratch, Source};
+use crate::{
+    AssemblyError, Catalogue, Download, History, PlanError, RestorePoint, SavedGroup, Until, assemble,
+    format_time, histories,
+};
+
+/// The number of groups whose objects are listed concurrently.
+pub(crate) const CONCURRENT_LISTINGS: usize = 32;
+
+/// The part of a backup to select.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Query<'a> {
+    pub(crate) until: Until,
+    /// May be omitted if the backup has one history.
+    pub(crate) history: Option<&'a str>,
+    /// `None` selects all keyspaces and logs.
+    pub(crate) keyspace: Option<&'a str>,
+}
+
+/// The definitions, the operators and the location of each group's data at one restore point.
+pub(crate) struct Selection {
+    /// The id of the saved cluster.
+    pub(crate) cluster: String,
+    /// `None` for a backup with a [`Manifest`].
+    pub(crate) history: Option<String>,
+    pub(crate) operators: Option<Operators>,
+    pub(crate) groups: Vec<(SavedGroup, Data)>,
+    /// The names of groups that existed at that point, but had not been uploaded.
+    pub(crate) empty: Vec<String>,
+    /// Lines to show to the user.
+    pub(crate) warnings: Vec<String>,
+}
+
+/// The location of one group's data.
+pub(crate) enum Data {
+    /// The pieces of a restore point, in the directory of a history.
+    Pieces(Bucket, RestorePoint),
+    /// A file of a backup with a [`Manifest`], and the time at which that backup completed.
+    File(Bucket, FileEntry, String),
+}
+
+impl Data {
+    /// The revision (for a log, the last index), and a time by which it was committed.
+    pub(crate) fn position(&self) -> (i64, String) {
+        match self {
+            Self::Pieces(_, point) => (point.plan.revision, format_time(point.at_ms)),
+            Self::File(_, entry, at) => (entry.last.cast_signed(), at.clone()),
+        }
+    }
+
+    /// See [`RestorePoint::uncertain_until`].
+    pub(crate) fn uncertain_until(&self) -> Option<i64> {
+        match self {
+            Self::Pieces(_, point) => point.uncertain_until,
+            Self::File(..) => None,
+        }
+    }
+
+    /// Downloads and verifies the group, and writes it to `out` as a saved keyspace or a log file.
+    pub(crate) async fn copy_to<W: Write>(&self, group: &SavedGroup, out: W) -> anyhow::Result<W> {
+        match self {
+            Self::Pieces(bucket, point) => match assemble(bucket, group, point, out).await {
+                Err(AssemblyError::Output(error)) => Err(Scratch::write_error(error)),
+                other => Ok(other?),
+            },
+            Self::File(bucket, entry, _) => entry.copy_to(bucket, out).await,
+        }
+    }
+
+    /// Opens a keyspace that [`Self::copy_to`] has written to `file`.
+    pub(crate) fn source(&self, file: &Scratch) -> anyhow::Result<Source> {
+        match self {
+            Self::Pieces(_, point) => {
+                let (length, revision) = (file.file().metadata()?.len(), point.plan.revision);
+                Ok(Source::Saved { path: file.path().to_owned(), length, revision, definition: None })
+            }
+            Self::File(..) => Source::open(file.path(), true),
+        }
+    }
+}
+
+/// Locates the restore point of every selected group. The result has at least one group.
+pub(crate) async fn select(root: &Bucket, query: Query<'_>) -> anyhow::Result<Selection> {
+    if matches!(query.until, Until::Revision(_)) && query.keyspace.is_none() {
+        let why =
+            "--at is a revision, and each keyspace has its own; name one with --keyspace, or give a time";
+        return Err(UsageError::new(why).into());
+    }
+    let all = histories(root).await?;
+    let selection = if all.is_empty() {
+        from_manifest(root, query).await?
+    } else {
+        from_history(root, choose_history(root, all, query.history)?, query).await?
+    };
+    if selection.groups.is_empty() {
+        let why = format!(
+            "the backup has no keyspace {} at that point; `pontoon backup list` shows its keyspaces, including deleted ones, \
+             and their restore points",
+            query.keyspace.unwrap_or("at all")
+        );
+        return Err(unusable(root.place(), &why));
+    }
+    Ok(selection)
+}
+
+impl Query<'_> {
+    fn selects(&self, group: &SavedGroup) -> bool {
+        self.keyspace.is_none_or(|name| !group.is_log && group.name == name)
+    }
+}
+
+/// Selects the history with this name, or the only one.
+pub(crate) fn choose_history(
+    root: &Bucket,
+    mut all: Vec<History>,
+    name: Option<&str>,
+) -> anyhow::Result<History> {
+    let names: Vec<_> =
+        all.iter().map(|h| format!("{} (cluster {}, since {})", h.name, h.cluster, h.began)).collect();
+    let names = names.join(", ");
+    all.retain(|history| name.is_none_or(|name| history.name == name));
+    let why = match all.pop() {
+        Some(history) if all.is_empty() => return Ok(history),
+        Some(_) => format!("the backup has several histories: {names}; choose one by --history"),
+        None => format!("there is no history {:?}; there are: {names}", name.unwrap_or_default()),
+    };
+    Err(unusable(root.place(), &why))
+}
+
+/// The explanation for a history without a catalogue.
+pub(crate) fn no_catalogue(history: &History) -> String {
+    if history.is_one_off() {
+        return "this backup is not complete; run `pontoon backup` with the same destination again to finish it".to_owned();
+    }
+    format!("history {} has no catalogue, so nothing can be restored from it", history.name)
+}
+
+/// The error for `--history` with a backup that has a [`Manifest`].
+pub(crate) fn no_histories(root: &Bucket) -> anyhow::Error {
+    unusable(root.place(), "this backup of an earlier release has no histories; leave out --history")
+}
+
+fn single_point_warning(time: &str) -> String {
+    format!("warning: this one-off backup has a single restore point, from {time}; it lacks all later writes")
+}
+
+async fn from_history(root: &Bucket, history: History, query: Query<'_>) -> anyhow::Result<Selection> {
+    check_key(root, &history)?;
+    let bucket = root.below(&history.name);
+    let times = Catalogue::times(&bucket).await?;
+    let Some(&oldest_ms) = times.first() else { return Err(unusable(root.place(), &no_catalogue(&history))) };
+    let until_ms = if let Until::Time(ms) = query.until { ms } else { u64::MAX };
+    let (earlier, later) = times.split_at(times.partition_point(|ms| *ms <= until_ms));
+    let Some(Catalogue { mut groups, operators, .. }) = find_catalogue(&bucket, earlier, query).await? else {
+        return Err(unusable(
+            root.place(),
+            &PlanError::TooOld { oldest: format_time(oldest_ms) }.to_string(),
+        ));
+    };
+    groups.retain(|group| query.selects(group));
+    apply_latest_access(&bucket, &mut groups, later).await?;
+    let mut warnings = Vec::new();
+    if history.is_one_off() && matches!(query.until, Until::Time(_)) {
+        warnings.push(single_point_warning(&format_time(oldest_ms)));
+    }
+    if let (Some(then), Some(newest_ms), None) = (&operators, later.last(), query.keyspace) {
+        let newest = Catalogue::read(&bucket, *newest_ms).await?.and_then(|newest| newest.operators);
+        warnings.extend(newest.and_then(|newest| revoked_access_warning(then, &newest)));
+    }
+
+    let ids: Vec<_> = groups.iter().map(|group| group.id).collect();
+    let download = Download::new(&bucket, &ids, query.until).await?;
+    let points = stream::iter(&groups).map(|group| locate(&bucket, &download, group));
+    let points: Vec<_> = points.buffered(CONCURRENT_LISTINGS).try_collect().await?;
+    let (mut located, mut empty) = (Vec::new(), Vec::new());
+    for (group, point) in groups.into_iter().zip(points) {
+        match point {
+            Some(point) => located.push((group, Data::Pieces(bucket.clone(), point))),
+            // The catalogue of a one-off backup lists only groups that were saved.
+            None if history.is_one_off() => {
+                let why = format!("the copy of {} is missing; use another copy of the backup", group.name);
+                return Err(unusable(root.place(), &why));
+            }
+            None => empty.push(group.name),
+        }
+    }
+    Ok(Selection {
+        cluster: history.cluster,
+        history: Some(history.name),
+        operators,
+        groups: located,
+        empty,
+        warnings,
+    })
+}
+
+/// Reads the last of the catalogues with these times. For a revision, reads the last one that lists the keyspace, so that a
+/// deleted keyspace is found.
+async fn find_catalogue(
+    bucket: &Bucket,
+    times: &[u64],
+    query: Query<'_>,
+) -> anyhow::Result<Option<Catalogue>> {
+    let mut found = None;
+    for at_ms in times.iter().rev() {
+        // A store may have pruned it since the listing.
+        let Some(catalogue) = Catalogue::read(bucket, *at_ms).await? else { break };
+        let has_keyspace = found.insert(catalogue).groups.iter().any(|group| query.selects(group));
+        if has_keyspace || !matches!(query.until, Until::Revision(_)) {
+            break;
+        }
+    }
+    Ok(found)
+}
+
+/// Names the operators whose tokens, certificates or role were changed or removed after the restore point.
+fn revoked_access_warning(then: &Operators, newest: &Operators) -> Option<String> {
+    let lost_token = |name: &String| {
+        then.tokens.iter().any(|(id, token)| token.operator == *name && !newest.tokens.contains_key(id))
+    };
+    let changed = then.by_name.iter().filter(|(name, record)| {
+        let is_kept = newest.by_name.get(*name).is_some_and(|now| {
+            now.role() == record.role() && record.certificates.iter().all(|it| now.certificates.contains(it))
+        });
+        !is_kept || lost_token(name)
+    });
+    let names: Vec<_> = changed.map(|(name, _)| name.as_str()).collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "warning: the access of these operators was changed or revoked after that time, and restoring the operators undoes \
+             that: {}; check them with `pontoon operator list`",
+            names.join(", ")
+        )
+    })
+}
+
+async fn locate(
+    bucket: &Bucket,
+    download: &Download,
+    group: &SavedGroup,
+) -> anyhow::Result<Option<RestorePoint>> {
+    download.locate(group.id).await.map_err(|error| match error {
+        PlanError::Bucket(error) => anyhow::Error::new(error).context(group.name.clone()),
+        other => unusable(bucket.place(), &format!("{}: {other}", group.name)),
+    })
+}
+
+async fn from_manifest(root: &Bucket, query: Query<'_>) -> anyhow::Result<Selection> {
+    let manifest = Manifest::read(root).await?;
+    if query.history.is_some() {
+        return Err(no_histories(root));
+    }
+    let mut warnings = Vec::new();
+    if !manifest.has_definitions() {
+        warnings.push(
+            "this backup of an older version does not record limits or which keyspaces were closed; to keep one closed, create \
+             it closed first"
+                .to_owned(),
+        );
+    }
+    let (Catalogue { groups, operators, .. }, at) = (manifest.catalogue()?, manifest.at);
+    let files: Vec<_> =
+        groups.into_iter().zip(manifest.groups).filter(|(group, _)| query.selects(group)).collect();
+    match (query.until, &files[..]) {
+        (Until::Time(ms), _) if UNIX_EPOCH + Duration::from_millis(ms) < humantime::parse_rfc3339(&at)? => {
+            return Err(unusable(root.place(), &PlanError::TooOld { oldest: at }.to_string()));
+        }
+        (Until::Time(_), _) => warnings.push(single_point_warning(&at)),
+        (Until::Revision(revision), [(group, entry)]) if revision != entry.last.cast_signed() => {
+            let why = format!("this backup has {} only at revision {}", group.name, entry.last);
+            return Err(unusable(root.place(), &why));
+        }
+        _ => {}
+    }
+    let groups = files
+        .into_iter()
+        .map(|(group, entry)| (group, Data::File(root.clone(), entry, at.clone())))
+        .collect();
+    Ok(Selection { cluster: manifest.cluster, history: None, operators, groups, empty: Vec::new(), warnings })
+}
+
+/// Checks the encryption key before any download. The error names the required key.
+pub(crate) fn check_key(bucket: &Bucket, history: &History) -> anyhow::Result<()> {
+    let why = match (&history.key, bucket.key_id()) {
+        (Some(with), None) => {
+            format!("it is encrypted with the key {with}; pass that key's file with --encryption-key")
+        }
+        (Some(with), Some(given)) if *with != given => {
+            format!(
+                "it is encrypted with the key {with}, and the one given is {given}; pass the first key's file"
+            )
+        }
+        (None, Some(_)) => "it is not encrypted; leave --encryption-key out".to_owned(),
+        _ => return Ok(()),
+    };
+    Err(unusable(bucket.place(), &why))
+}
+
+/// Gives each group the access rules of the last of the `later` catalogues that lists it. For a deleted keyspace, that is not
+/// the newest catalogue.
+async fn apply_latest_access(
+    bucket: &Bucket,
+    groups: &mut [SavedGroup],
+    later: &[u64],
+) -> anyhow::Result<()> {
+    let mut pending: HashMap<_, _> = groups.iter_mut().map(|group| (group.id, group)).collect();
+    for at_ms in later.iter().rev() {
+        if pending.is_empty() {
+            break;
+        }
+        for latest in Catalogue::read(bucket, *at_ms).await?.unwrap_or_default().groups {
+            if let Some(group) = pending.remove(&latest.id) {
+                group.tighten_access(latest);
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,141 @@
+//! `pontoon keyspace restore`: creates one keyspace from a snapshot file, an etcd data directory or a backup.
+
+use std::path::Path;
+
+use clap::Args;
+use pontoon_archive::snapshot::Source;
+use pontoon_archive::{
+    BackupLocation, KeyspaceRestoreOptions, RestoredKeyspace, RevisionBump, Until, restore_keyspace,
+    restore_keyspace_from_backup,
+};
+use pontoon_cluster::{UsageError, keyspace_name};
+
+use super::place::{Access, Target, restore_point};
+use super::session::session;
+use crate::Global;
+use crate::output::note;
+use crate::saved::definition::DefinitionArgs;
+
+/// Arguments of `keyspace restore`.
+#[derive(Args, Debug)]
+pub(crate) struct KeyspaceRestoreArgs {
+    /// The new keyspace's name: 1 to 63 lower-case letters, digits or inner hyphens
+    #[arg(value_parser = keyspace_name)]
+    name: String,
+
+    /// A file from `keyspace save` or `etcdctl snapshot save`, the data directory of a stopped etcd member, or the directory or
+    /// URL of a backup
+    #[arg(long, value_name = "PATH|URL")]
+    from: Target,
+
+    /// Omit etcd's users and roles, which disables authentication
+    #[arg(long)]
+    without_users: bool,
+
+    /// Accept an etcd file without a checksum, such as a copy of member/snap/db
+    #[arg(long)]
+    skip_hash_check: bool,
+
+    /// Add N to the snapshot's revision; choose N larger than the number of revisions written since the snapshot
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    bump_revision: u64,
+
+    /// With --bump-revision, mark all earlier revisions as compacted, so that watchers that resume from one of them list the
+    /// keys again
+    #[arg(long)]
+    mark_compacted: bool,
+
+    #[command(flatten)]
+    definition: DefinitionArgs,
+
+    /// The keyspace's name in the backup [default: the new name]
+    #[arg(long, value_name = "NAME", value_parser = keyspace_name)]
+    saved_name: Option<String>,
+
+    /// Take the backup's state at this revision or time: `2026-12-21 14:03:00` (UTC) or `10m ago` [default: the latest]
+    #[arg(long, value_name = "TIME|REVISION", value_parser = restore_point)]
+    at: Option<Until>,
+
+    /// The history to use, if the backup has several; `backup list` shows them
+    #[arg(long, value_name = "NAME")]
+    history: Option<String>,
+
+    #[command(flatten)]
+    access: Access,
+}
+
+/// Splits `DIR/keyspace-NAME` into the backup and the keyspace. Backups of earlier releases have such files, and scripts that name
+/// them keep working with the current format.
+fn keyspace_in_backup(path: &Path) -> Option<(Target, String)> {
+    let name = path.file_name()?.to_str()?.strip_prefix("keyspace-")?;
+    let directory =
+        path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));
+    (!path.exists() && BackupLocation::is_backup(directory))
+        .then(|| (Target::Directory(directory.to_owned()), name.to_owned()))
+}
+
+/// Restores a keyspace, and prints the result.
+pub(crate) async fn restore_one(mut args: KeyspaceRestoreArgs, global: &Global) -> anyhow::Result<()> {
+    if let Target::Directory(path) = &args.from
+        && let Some((backup, name)) = keyspace_in_backup(path)
+    {
+        args.from = backup;
+        args.saved_name.get_or_insert(name);
+    }
+    let bump = RevisionBump { bump_revision: args.bump_revision, mark_compacted: args.mark_compacted };
+    let (name, overrides) = (&args.name, args.definition.overrides());
+    let warn_about_users = || {
+        if args.without_users {
+            note(
+                "warning: --without-users applies only to etcd's files; the keyspace keeps its users and roles",
+            );
+        }
+    };
+    let restored = match args.from {
+        Target::Directory(path) if !BackupLocation::is_backup(&path) => {
+            if args.saved_name.is_some()
+                || args.at.is_some()
+                || args.history.is_some()
+                || !args.access.is_unset()
+            {
+                return Err(UsageError::new(format!(
+                    "{} is not a backup; leave out --saved-name, --at, --history, --endpoint-url, --region and --encryption-key",
+                    path.display()
+                ))
+                .into());
+            }
+            let source = Source::open(&path, !args.without_users)?;
+            if !args.skip_hash_check {
+                source.require_checksum()?;
+            }
+            if matches!(source, Source::Saved { .. }) {
+                warn_about_users();
+            }
+            let wanted = overrides.apply(name, source.definition());
+            restore_keyspace(&session(global)?, &wanted, source, bump, None).await?
+        }
+        backup => {
+            warn_about_users();
+            let (saved_name, at, history) = (args.saved_name, args.at.unwrap_or_default(), args.history);
+            let options = KeyspaceRestoreOptions { saved_name, at, history, overrides, bump };
+            restore_keyspace_from_backup(&session(global)?, &args.access.open(backup)?, name, &options)
+                .await?
+        }
+    };
+    print_restored(&restored, global)
+}
+
+/// Prints the result of a restore or a clone.
+pub(crate) fn print_restored(restored: &RestoredKeyspace, global: &Global) -> anyhow::Result<()> {
+    global.output.print(restored, |r| {
+        let access = if r.closed { "closed" } else { "open" };
+        let what = format!(
+            "keyspace {} with id {} is restored, at revision {}, and {access}",
+            r.keyspace, r.id, r.revision
+        );
+        match r.etcd_hash {
+            Some(hash) => format!("{what}; etcd's hash of it is {hash}"),
+            None => what,
+        }
+    })
+}
