@@ -160,7 +160,7 @@ async fn run(
         }
     }
     let operators = backup.operators.take().filter(|_| args.keyspace.is_none() && !args.without_operators);
-    let operators = OperatorRestore::new(operators.unwrap_or_default(), session)?;
+    let operators = OperatorRestore::new(operators.unwrap_or_default(), session).await?;
     check_access(&mut backup, args.open, operators.has_admin(), session).await?;
     // An admin must exist before a keyspace can be closed.
     operators.add_all_but_owners(session).await?;

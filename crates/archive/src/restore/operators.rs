@@ -1,7 +1,7 @@
 //! Restores the operators and their tokens.
 //!
 //! Once an admin exists, every caller must log in. Admins are therefore added with a lower role first. Then the admin whose
-//! token this command uses is promoted, and promotes the others. Owners are added last, after their keyspaces and logs exist.
+//! token the caller uses, if any, is promoted before the others. Owners are added last, after their keyspaces and logs exist.
 
 use std::collections::HashMap;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -43,22 +43,23 @@ fn role(record: &OperatorRecord) -> OperatorRole {
 
 impl OperatorRestore {
     /// # Errors
-    /// The backup has admins, and this command does not have the token of one of them.
-    pub(crate) fn new(operators: Operators, session: &Session) -> anyhow::Result<Self> {
+    /// Restoring the saved admins would lock the caller out: it has none of their tokens, and the cluster has no admin yet.
+    pub(crate) async fn new(operators: Operators, session: &Session) -> anyhow::Result<Self> {
         let token = session.token_id.and_then(|id| operators.tokens.get(&id));
         let owner = token.and_then(|token| operators.by_name.get(&token.operator));
         let own = owner.filter(|owner| owner.role() == Role::Admin).map(|owner| owner.name.clone());
-        if operators.ask_for_login() && own.is_none() {
+        if operators.ask_for_login() && own.is_none() && !has_admin(session).await? {
             return Err(UsageError::new(
                 "the backup has admins, so the restored cluster requires a login; give the token of one of them with \
-                 --token-file, or skip the operators with --without-operators",
+                 --token-file, add an admin first (`pontoon operator add NAME --role admin`), or skip the operators with \
+                 --without-operators",
             )
             .into());
         }
         Ok(Self { operators, own })
     }
 
-    /// Whether the saved operators include an admin.
+    /// Whether the caller becomes an admin by this restore.
     pub(crate) fn has_admin(&self) -> bool {
         self.own.is_some()
     }
@@ -72,12 +73,21 @@ impl OperatorRestore {
             OperatorsClient::new(channel).list_operators(ListOperatorsRequest {}).await
         });
         let existing = listed.await?.operators;
-        let exists =
-            |name: &str, role: OperatorRole| existing.iter().any(|o| o.name == name && o.role() == role);
         let mut admins = Vec::new();
         for record in self.operators.by_name.values().filter(|record| record.role() != Role::Owner) {
             let role = role(record);
-            if exists(&record.name, role) {
+            if let Some(existing) = existing.iter().find(|o| o.name == record.name && o.role() == role) {
+                // Adding the saved tokens could revive one that this cluster has revoked.
+                let mut saved =
+                    self.operators.tokens.iter().filter(|(_, token)| token.operator == record.name);
+                if saved.any(|(id, _)| existing.tokens.iter().all(|token| token.id != *id))
+                    || existing.certificates != record.certificates
+                {
+                    session.note(&format!(
+                        "warning: the operator {} exists already, and keeps its own tokens and certificates instead of the saved ones",
+                        record.name
+                    ));
+                }
                 continue;
             }
             let first = if role == OperatorRole::Admin { OperatorRole::Operator } else { role };
