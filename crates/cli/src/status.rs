@@ -23,6 +23,7 @@ use super::output::{Hex, OutputFormat, print_text, table};
 use super::paint::Paint;
 use super::units;
 
+mod backup;
 mod connection;
 mod flow;
 mod group;
@@ -154,6 +155,9 @@ struct ClusterDocument {
     leftovers: Option<u64>,
     /// Current and past health warnings of the contacted store and its replicas.
     troubles: Vec<String>,
+    /// Present if a store has a continuous backup.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    backup: Option<backup::BackupStatus>,
     #[serde(flatten)]
     verdict: Verdict,
 }
@@ -176,6 +180,7 @@ impl ClusterDocument {
             flow: status.flow.map(FlowDocument::from),
             leftovers: status.leftovers,
             troubles: status.troubles,
+            backup: None,
         }
     }
 }
@@ -221,6 +226,7 @@ pub(crate) async fn run(args: StatusArgs, global: &Global) -> anyhow::Result<Exi
         let mut status = cluster_status(global).await?;
         args.wanted.keep(&mut status)?;
         let mut document = ClusterDocument::new(status, found.clone());
+        document.backup = backup::BackupStatus::new(&health);
         for store in &mut document.stores {
             let report = health.reports.iter().find(|report| Hex(report.store) == store.store);
             store.size = report.and_then(|report| report.size).map(Size::from);

@@ -218,6 +218,9 @@ fn groups(health: &HealthResponse, paint: Paint) -> String {
             paint.wrapped("", &format!("largest store {name}: {}", Size::from(size)), 2)
         );
     }
+    if let Some(backup) = super::backup::BackupStatus::new(health) {
+        let _ = write!(text, "\n{}", paint.wrapped("", &backup.to_string(), 2));
+    }
     text
 }
 

@@ -3,7 +3,7 @@
 import { restoreKeyspace } from "../actions.js";
 import { get } from "../api.js";
 import { el, said } from "../dom.js";
-import { span } from "../format.js";
+import { span, timestamp } from "../format.js";
 import { heading, link, prose, section, state, table } from "../parts.js";
 import { worksTable } from "./moves.js";
 
@@ -37,6 +37,7 @@ export const backups = {
             { name: "Store", of: (row) => link("store", { id: row.store.id }, said(row.store.name)) },
             { name: "Destination", wide: true, of: (row) => (row.backup ? said(row.backup.place) : "–") },
             { name: "State", wide: true, of: status },
+            { name: "Restorable up to (UTC)", wide: true, of: (row) => (row.backup ? timestamp(Date.now() - row.backup.behind_ms) : "–") },
             { name: "Lag", wide: true, number: true, of: (row) => span(row.backup?.behind_ms) },
           ],
         }), el("p", { class: "note" }, prose(`\`pontoon backup list ${place}\` shows the restore points, and \`pontoon backup verify ${place}\` checks them.`))]

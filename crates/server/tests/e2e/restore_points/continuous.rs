@@ -126,6 +126,8 @@ async fn an_upload_that_was_stored_without_a_response_does_not_fork_the_chain() 
     scene.put_and_wait(2).await;
     scene.proxy.set(Fault::Refused);
     let revision = put(&scene.cluster, "tenant", 3, 0).await;
+    let backup = &scene.cli.done(&["status"])["backup"];
+    assert!(backup["restorable_time"].is_string(), "{backup}");
     scene.proxy.set(Fault::None);
     shipped(&scene.stage, &scene.cluster, ("keyspace", "tenant"), revision).await;
     let revision = scene.put_and_wait(4).await;

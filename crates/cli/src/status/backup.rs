@@ -1,0 +1,78 @@
+//! The latest time to which the continuous backup can restore the whole cluster.
+
+use std::fmt;
+use std::time::{Duration, UNIX_EPOCH};
+
+use pontoon_proto::v1::HealthResponse;
+use serde::Serialize;
+
+/// The state of the continuous backup, from the reports of the stores that responded.
+#[derive(Debug, Serialize)]
+pub(super) struct BackupStatus {
+    /// In RFC 3339, by this machine's clock; `None` if a store without `--backup-to` leads groups.
+    restorable_time: Option<String>,
+    /// The age of the oldest change that a store has yet to upload.
+    behind_ms: u64,
+    /// The stores that lead groups and do not upload them.
+    stores_without_backup: Vec<String>,
+}
+
+impl BackupStatus {
+    /// Returns `None` if no store has a continuous backup.
+    pub(super) fn new(health: &HealthResponse) -> Option<Self> {
+        let behind_ms =
+            health.reports.iter().flat_map(|report| &report.backups).map(|backup| backup.behind_ms).max()?;
+        let uncovered =
+            health.reports.iter().filter(|report| report.backups.is_empty() && report.leaders > 0);
+        let stores_without_backup: Vec<_> = uncovered.map(|report| report.name.clone()).collect();
+        let time = UNIX_EPOCH + Duration::from_millis(pontoon_cluster::now_ms().saturating_sub(behind_ms));
+        let restorable_time =
+            stores_without_backup.is_empty().then(|| humantime::format_rfc3339_seconds(time).to_string());
+        Some(Self { restorable_time, behind_ms, stores_without_backup })
+    }
+}
+
+impl fmt::Display for BackupStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.restorable_time {
+            Some(time) => {
+                write!(f, "backup: restorable up to {time} ({:.1} s behind)", self.behind_ms as f64 / 1000.0)
+            }
+            None => {
+                write!(f, "backup: incomplete, no --backup-to on {}", self.stores_without_backup.join(", "))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pontoon_proto::v1::{FollowingBackup, StoreHealth};
+
+    use super::*;
+
+    fn status(lags: &[Option<u64>]) -> Option<BackupStatus> {
+        let report = |lag: &Option<u64>| StoreHealth {
+            name: "s".into(),
+            leaders: 1,
+            backups: lag
+                .iter()
+                .map(|&behind_ms| FollowingBackup { behind_ms, ..FollowingBackup::default() })
+                .collect(),
+            ..StoreHealth::default()
+        };
+        BackupStatus::new(&HealthResponse {
+            reports: lags.iter().map(report).collect(),
+            ..HealthResponse::default()
+        })
+    }
+
+    #[test]
+    fn the_slowest_store_sets_the_restorable_time() {
+        assert!(status(&[None]).is_none());
+        let stalled = status(&[Some(0), Some(u64::MAX)]).expect("a backup");
+        assert_eq!(stalled.restorable_time.as_deref(), Some("1970-01-01T00:00:00Z"));
+        let partial = status(&[Some(0), None]).expect("a backup");
+        assert_eq!(partial.to_string(), "backup: incomplete, no --backup-to on s");
+    }
+}
