@@ -1,8 +1,8 @@
 //! The store side of a continuous backup: uploads, consistency checks and pruning.
 
 pub(crate) mod archivist;
+pub(crate) mod bucket_view;
 pub(crate) mod cleaning;
-pub(crate) mod ledger;
 pub(crate) mod packing;
 pub(crate) mod pruning;
-pub(crate) mod shipping;
+pub(crate) mod source;

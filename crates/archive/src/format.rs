@@ -1,4 +1,13 @@
 //! The objects of a backup: their names, encodings and checksums.
+//!
+//! | term | meaning |
+//! |---|---|
+//! | history | all objects that one cluster, or one run of `pontoon backup`, has written |
+//! | piece | a full copy of one group, or its changes between two Raft positions |
+//! | moment | a Raft position: a term and an index |
+//! | batch | one object with the pieces of many groups |
+//! | segment | up to 256 consecutive batches of one store; a *cold* one holds only full copies, a *hot* one also changes |
+//! | catalogue | the manifest of a history at one time: the definitions of the groups, and the operators |
 
 pub(crate) mod batch;
 pub(crate) mod catalogue;

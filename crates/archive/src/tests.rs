@@ -12,7 +12,7 @@ use pontoon_proto::v1::LogEntry;
 use prost::Message as _;
 use ring::digest::{SHA256, digest};
 
-use crate::continuous::ledger::Ledger;
+use crate::continuous::bucket_view::BucketView;
 use crate::continuous::pruning;
 use crate::format::batch::Builder;
 use crate::format::envelope::Header;
@@ -124,8 +124,8 @@ async fn pruning_levels_off_and_keeps_every_point_of_the_retention() {
         if second % 30 != 29 || second < KEEP + 10 {
             continue;
         }
-        let ledger = Ledger::load(&bucket, u64::MAX, Method::CheckedIndex).await.expect("loaded");
-        pruning::prune(&bucket, &registry, &ledger, 1000 * (second - KEEP)).await.expect("pruned");
+        let bucket_view = BucketView::load(&bucket, u64::MAX, Method::CheckedIndex).await.expect("loaded");
+        pruning::prune(&bucket, &registry, &bucket_view, 1000 * (second - KEEP)).await.expect("pruned");
         counts.push(segment::list(&bucket).await.expect("listed").len());
         let inventory = Inventory::load(&bucket).await.expect("loaded");
         for group in 1..=5 {
@@ -134,7 +134,7 @@ async fn pruning_levels_off_and_keeps_every_point_of_the_retention() {
                 survey.ranges.len() == 1 && survey.is_latest_restorable,
                 "{group} at {second}: {survey:?}"
             );
-            assert_eq!(ledger.tip(group).map(|tip| tip.at.index), Some(history[&(group, second)]));
+            assert_eq!(bucket_view.tip(group).map(|tip| tip.at.index), Some(history[&(group, second)]));
             for then in [second - KEEP, second - random.below(KEEP), second] {
                 let expected = log_file(group, 0, history[&(group, then)]);
                 assert_eq!(
@@ -168,7 +168,7 @@ async fn a_missing_batch_is_a_gap_although_the_index_names_it() {
     assert!(restored(&bucket, 1, Until::Now).await.is_err_and(|error| error.contains("are missing")));
     assert_eq!(restored(&bucket, 1, Until::Time(2000)).await, Ok(log_file(1, 0, 2)));
     assert!(!crate::survey(&bucket, 1).await.expect("listed").is_latest_restorable);
-    assert_eq!(Ledger::load(&bucket, u64::MAX, Method::CheckedIndex).await.expect("loaded").tip(1), None);
+    assert_eq!(BucketView::load(&bucket, u64::MAX, Method::CheckedIndex).await.expect("loaded").tip(1), None);
 }
 
 async fn load(bucket: &Bucket, directory: &Path) {
@@ -205,8 +205,8 @@ async fn read_all(history: &Bucket) -> (Option<Vec<Vec<u8>>>, bool) {
         };
         states = restore.await;
     }
-    if let Ok(ledger) = Ledger::load(history, u64::MAX, Method::Index).await {
-        ids.iter().for_each(|id| _ = crate::continuous::shipping::Progress::find(&ledger, *id, 1));
+    if let Ok(bucket_view) = BucketView::load(history, u64::MAX, Method::Index).await {
+        ids.iter().for_each(|id| _ = crate::continuous::source::Progress::find(&bucket_view, *id, 1));
     }
     let verified = async {
         let inventory = Inventory::load(history).await.ok()?;

@@ -19,10 +19,10 @@ use crate::http::Connector;
 use crate::place::{Addressing, Place, Service, endpoint_url};
 use crate::profile::Profile;
 
-/// How long a request is retried. A credential must last as long.
-const RETRIED_MAX: Duration = Duration::from_secs(120);
-/// The same before the service has answered once, so that a wrong endpoint is reported quickly.
-const FIRST_RETRIED_MAX: Duration = Duration::from_secs(5);
+/// The retry timeout of a request. Temporary credentials must be valid for at least this long.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
+/// The retry timeout until the service has responded once, so that a wrong endpoint is reported quickly.
+const FIRST_RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest back-off, and so the longest delay after an outage has ended.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
@@ -36,26 +36,26 @@ fn retries(retry_timeout: Duration) -> RetryConfig {
 #[derive(Debug)]
 pub(crate) struct Clients {
     first: Arc<dyn ObjectStore>,
-    patient: Arc<dyn ObjectStore>,
-    has_answered: AtomicBool,
+    retrying: Arc<dyn ObjectStore>,
+    has_responded: AtomicBool,
 }
 
 impl Clients {
     /// Wraps a store that needs no retries.
     pub(crate) fn local(store: impl ObjectStore) -> Self {
         let store = Arc::new(store);
-        Self { first: store.clone(), patient: store, has_answered: AtomicBool::new(true) }
+        Self { first: store.clone(), retrying: store, has_responded: AtomicBool::new(true) }
     }
 
     /// Returns the client for the next request.
     pub(crate) fn get(&self) -> &dyn ObjectStore {
-        if self.has_answered.load(Ordering::Relaxed) { &*self.patient } else { &*self.first }
+        if self.has_responded.load(Ordering::Relaxed) { &*self.retrying } else { &*self.first }
     }
 
     /// Records that the service exists, if the result shows it. From then on, an error is an outage to wait out.
     pub(crate) fn record<T>(&self, result: object_store::Result<T>) -> object_store::Result<T> {
         if matches!(result, Ok(_) | Err(object_store::Error::NotFound { .. })) {
-            self.has_answered.store(true, Ordering::Relaxed);
+            self.has_responded.store(true, Ordering::Relaxed);
         }
         result
     }
@@ -71,9 +71,9 @@ pub(crate) fn open(place: &Place, env: &Env<'_>) -> Result<Clients, BucketError>
         Service::Azure => azure(place, &env, retries(timeout)),
     };
     Ok(Clients {
-        first: client(FIRST_RETRIED_MAX)?,
-        patient: client(RETRIED_MAX)?,
-        has_answered: AtomicBool::new(false),
+        first: client(FIRST_RETRY_TIMEOUT)?,
+        retrying: client(RETRY_TIMEOUT)?,
+        has_responded: AtomicBool::new(false),
     })
 }
 

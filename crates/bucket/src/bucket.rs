@@ -19,11 +19,11 @@ use crate::{Env, access};
 /// The minimum part size of a multipart upload. S3 rejects small parts, except for the last one.
 const PART_BYTES_MIN: u64 = 8 << 20;
 /// The target number of parts. S3 allows 10,000, so an object may be twice as large as estimated.
-const PARTS_WISHED: u64 = 5_000;
+const PARTS_TARGET: u64 = 5_000;
 /// Objects per delete request. S3 allows 1,000, but slower servers would time out.
-const DELETED_AT_ONCE: usize = 250;
+const DELETES_PER_REQUEST: usize = 250;
 /// The maximum number of parts in flight.
-const PARTS_AT_ONCE: usize = 4;
+const PARTS_IN_FLIGHT_MAX: usize = 4;
 
 /// A client for one bucket and prefix. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -140,7 +140,7 @@ impl Bucket {
     #[must_use]
     pub fn upload(&self, name: &str, expected_bytes: u64) -> Upload {
         Upload {
-            part_bytes: usize::try_from((expected_bytes / PARTS_WISHED).max(PART_BYTES_MIN))
+            part_bytes: usize::try_from((expected_bytes / PARTS_TARGET).max(PART_BYTES_MIN))
                 .unwrap_or(usize::MAX),
             sealer: self.key.as_ref().map(|key| Sealer::new(key, name)),
             bucket: self.clone(),
@@ -155,7 +155,7 @@ impl Bucket {
     /// Reads a small object; `None` if there is none.
     ///
     /// # Errors
-    /// The service refuses, or the object cannot be decrypted.
+    /// The service rejects the request, or the object cannot be decrypted.
     pub async fn get(&self, name: &str) -> Result<Option<Bytes>, BucketError> {
         let mut reading = match self.read(name).await {
             Ok(reading) => reading,
@@ -210,7 +210,7 @@ impl Bucket {
     /// The names of the directories in a directory.
     ///
     /// # Errors
-    /// The service refuses.
+    /// The service rejects the request.
     pub async fn directories(&self, directory: &str) -> Result<Vec<String>, BucketError> {
         let found = self.clients.get().list_with_delimiter(Some(&self.path(directory))).await;
         let found =
@@ -224,7 +224,7 @@ impl Bucket {
     /// The service rejects a request. Some objects may have been deleted.
     pub async fn delete(&self, names: Vec<String>) -> Result<usize, BucketError> {
         let mut deleted = 0;
-        for names in names.chunks(DELETED_AT_ONCE) {
+        for names in names.chunks(DELETES_PER_REQUEST) {
             let paths: Vec<_> = names.iter().map(|name| Ok(self.path(name))).collect();
             let mut gone = self.clients.get().delete_stream(stream::iter(paths).boxed());
             while let Some(gone) = gone.next().await {
@@ -291,7 +291,7 @@ impl Upload {
             self.first.drain(..).for_each(|bytes| parts.put(bytes));
             self.parts = Some(parts);
         } else if let Some(parts) = &mut self.parts {
-            parts.wait_for_capacity(PARTS_AT_ONCE).await.map_err(failed)?;
+            parts.wait_for_capacity(PARTS_IN_FLIGHT_MAX).await.map_err(failed)?;
             parts.put(bytes);
         }
         Ok(())
@@ -376,7 +376,7 @@ impl Reading {
                 return Ok(Bytes::new());
             }
             stored = head.freeze();
-            self.opener = Opener::judge(&stored, self.bucket.key.as_ref(), &self.name)?;
+            self.opener = Opener::from_header(&stored, self.bucket.key.as_ref(), &self.name)?;
             if self.opener.is_some() {
                 stored = stored.slice(HEADER_BYTES..);
             }

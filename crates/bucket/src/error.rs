@@ -31,7 +31,7 @@ impl BucketError {
     }
 
     pub(crate) fn of(place: &Place, name: &str, error: &StoreError) -> Self {
-        let text = all_of(error);
+        let text = with_causes(error);
         let code = element(&text, "Code");
         let is_bucket = code == Some("NoSuchBucket") || text.contains("ContainerNotFound");
         let what = match (code, error) {
@@ -44,7 +44,7 @@ impl BucketError {
                 )
             }
             (Some("RequestTimeTooSkewed"), _) => {
-                "the clock of this machine differs too much from the server's; set it right".to_owned()
+                "the clock of this machine differs too much from the server's; correct the clock".to_owned()
             }
             (
                 Some(
@@ -55,7 +55,7 @@ impl BucketError {
                 _,
             ) => {
                 format!(
-                    "the bucket {} is in another region; name that one by --region or AWS_REGION",
+                    "the bucket {} is in another region; set it with --region or AWS_REGION",
                     place.bucket
                 )
             }
@@ -65,7 +65,7 @@ impl BucketError {
                 code.or_else(|| element(&text, "Message")).unwrap_or("access denied")
             ),
             (Some(code), _) => {
-                format!("{name} failed: {code}: {}", element(&text, "Message").unwrap_or("no more was said"))
+                format!("{name} failed: {code}: {}", element(&text, "Message").unwrap_or("no message"))
             }
             _ => format!("{name} failed: {}", innermost(error)),
         };
@@ -86,8 +86,8 @@ impl BucketError {
     }
 }
 
-/// An error and its causes.
-fn all_of(error: &StoreError) -> String {
+/// Formats an error and its causes, one per line.
+fn with_causes(error: &StoreError) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {

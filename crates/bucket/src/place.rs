@@ -107,7 +107,7 @@ pub(crate) fn endpoint_url(text: &str) -> Result<String, String> {
     let host = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://"));
     match host {
         Some(host) if !host.is_empty() && !host.contains(['?', '#', ' ', '@']) => Ok(text.to_owned()),
-        _ => Err(format!("the endpoint {text:?} is no URL; write http://HOST:PORT or https://HOST")),
+        _ => Err(format!("the endpoint {text:?} is not a URL; write http://HOST:PORT or https://HOST")),
     }
 }
 
@@ -117,7 +117,7 @@ impl FromStr for Place {
     fn from_str(text: &str) -> Result<Self, String> {
         let text = text.trim();
         let (scheme, rest) = text.split_once("://").ok_or_else(|| {
-            format!("{text:?} is no place in object storage; write s3://BUCKET/PREFIX, with two slashes")
+            format!("{text:?} is not an object storage URL; write s3://BUCKET/PREFIX, with two slashes")
         })?;
         let service = match scheme.to_ascii_lowercase().as_str() {
             "s3" => Service::S3,
@@ -125,7 +125,7 @@ impl FromStr for Place {
             "az" => Service::Azure,
             _ => {
                 return Err(format!(
-                    "{scheme}:// is no object storage that is known here; write s3://BUCKET/PREFIX, or gs:// or az://; the \
+                    "{scheme}:// is not a supported object storage scheme; write s3://BUCKET/PREFIX, or gs:// or az://; the \
                      server's URL goes into --endpoint-url"
                 ));
             }
@@ -139,7 +139,7 @@ impl FromStr for Place {
             ));
         }
         let prefix = Path::parse(prefix.trim_matches('/')).map_err(|error| {
-            format!("the prefix {prefix:?} cannot be used ({error}); take letters, digits, `-` and `/`")
+            format!("the prefix {prefix:?} cannot be used ({error}); use letters, digits, `-` and `/`")
         })?;
         let mut place = Self {
             service,

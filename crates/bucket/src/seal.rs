@@ -58,7 +58,7 @@ pub enum KeyError {
     },
     /// The file does not hold a valid key.
     #[error(
-        "the file {path} holds no key of 32 bytes; make one by `openssl rand -hex 32 > FILE`, and keep a copy elsewhere: without \
+        "the file {path} does not hold a 32-byte key; generate one with `openssl rand -hex 32 > FILE`, and keep a copy elsewhere: without \
          it the backups are lost"
     )]
     NoKey {
@@ -123,13 +123,13 @@ fn hex(bytes: &[u8]) -> String {
 pub(crate) enum SealError {
     #[error("it is encrypted with the key {0}; give that key's file")]
     NeedsKey(String),
-    #[error("it is encrypted with the key {with}, and the one given is {given}; give the file of the first")]
+    #[error("it is encrypted with the key {with}, and the one given is {given}; give the first key's file")]
     OtherKey { with: String, given: String },
     #[error(
-        "it is not encrypted, and a key was given: somebody else may have written it; leave the key out to read it"
+        "it is not encrypted, and a key was given: it may not be authentic; leave the key out to read it"
     )]
     NotSealed,
-    #[error("it was cut off or changed, or had another name")]
+    #[error("it was truncated, modified or renamed")]
     Damaged,
 }
 
@@ -210,7 +210,7 @@ pub(crate) struct Opener {
 
 impl Opener {
     /// Parses an object's first [`HEADER_BYTES`], or the whole object if it is shorter. Returns `None` if it is not encrypted.
-    pub(crate) fn judge(head: &[u8], key: Option<&Key>, name: &str) -> Result<Option<Self>, SealError> {
+    pub(crate) fn from_header(head: &[u8], key: Option<&Key>, name: &str) -> Result<Option<Self>, SealError> {
         let (Some(rest), true) = (head.strip_prefix(MAGIC), head.len() >= HEADER_BYTES) else {
             return if key.is_some() { Err(SealError::NotSealed) } else { Ok(None) };
         };
@@ -270,7 +270,7 @@ mod tests {
 
     fn open(key: Option<&Key>, name: &str, sealed: &[u8]) -> Result<Vec<u8>, SealError> {
         let head = &sealed[..sealed.len().min(HEADER_BYTES)];
-        let Some(mut opener) = Opener::judge(head, key, name)? else { return Ok(sealed.to_vec()) };
+        let Some(mut opener) = Opener::from_header(head, key, name)? else { return Ok(sealed.to_vec()) };
         let mut plain = Vec::new();
         for bytes in sealed[HEADER_BYTES..].chunks(70_001) {
             plain.extend_from_slice(&opener.push(bytes)?);

@@ -21,25 +21,25 @@ mod catalogues;
 mod segments;
 mod uploader;
 
-/// How often the groups that have changed are sampled. It is the resolution of restores to a time.
-const TICK: Duration = Duration::from_millis(400);
-/// The delay before another attempt.
-const RETRY: Duration = Duration::from_secs(1);
+/// The interval at which changed groups are sampled. It is the resolution of restores to a time.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(400);
+/// The delay before a failed request is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The longest interval between checks that the history exists.
-const IDENTITY_CHECKED_EVERY: Duration = Duration::from_secs(10);
-/// The longest time for which a group's latest state depends on the same batch.
+const IDENTITY_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10);
+/// The maximum time from a group's change to its next full copy, after which restoring its latest state no longer needs old batches.
 const REBASE_PERIOD_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// Uploads the groups that a store leads.
+/// The continuous backup of one store. It uploads the groups that the store leads.
 #[derive(Debug)]
 pub struct Archivist {
-    /// This store.
+    /// The store's Raft runtime.
     pub node: Node,
-    /// Its keyspaces.
+    /// The engine that holds the store's keyspaces.
     pub engine: Engine,
-    /// Its logs.
+    /// The directory in which the store's logs are looked up.
     pub directory: Arc<KeyspaceDirectory>,
-    /// The list of groups.
+    /// The registry, from which catalogues are built.
     pub registry: watch::Receiver<Arc<Registry>>,
     /// The cluster's id.
     pub cluster: u64,
@@ -50,7 +50,7 @@ pub struct Archivist {
 }
 
 /// The current error of the task that uploads catalogues.
-type Trouble = Arc<Mutex<Option<String>>>;
+type SharedError = Arc<Mutex<Option<String>>>;
 
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
@@ -74,10 +74,10 @@ impl Archivist {
         loop {
             let bucket = self.attach(&work).await;
             tracing::info!(place = %bucket.place(), "the groups that this store leads are backed up to object storage");
-            let trouble = Trouble::default();
+            let trouble = SharedError::default();
             tokio::select! {
                 () = Uploader::new(&self, bucket.clone(), &work, Arc::clone(&trouble), interval).run() => {}
-                () = self.keep_catalogues(&bucket, &trouble) => {}
+                () = self.maintain_catalogues(&bucket, &trouble) => {}
                 () = self.until_emptied(&bucket) => {}
             }
             tracing::error!(
@@ -87,9 +87,9 @@ impl Archivist {
         }
     }
 
-    /// Finds this cluster's history. The leader of the registry begins it.
+    /// Finds this cluster's history. Waits until the leader of the registry has created it.
     async fn attach(&self, work: &Work) -> Bucket {
-        let (mut told, begun) = (String::new(), Instant::now());
+        let (mut logged, begun) = (String::new(), Instant::now());
         loop {
             let registry = Arc::clone(&self.registry.borrow());
             let (own, leads) = (self.node.identity().lineage, self.node.leads(META_GROUP));
@@ -106,23 +106,23 @@ impl Archivist {
                     work.behind(Duration::ZERO);
                     return bucket;
                 }
-                Ok(None) => "waits for the leader of the registry to begin".to_owned(),
+                Ok(None) => "waiting for the leader of the registry to create the history".to_owned(),
                 Err(error) => error.to_string(),
             };
             work.trouble(&trouble);
             work.behind(begun.elapsed());
-            if told != trouble {
-                tracing::warn!("nothing is shipped yet: {trouble}");
-                told = trouble;
+            if logged != trouble {
+                tracing::warn!("the backup has not started yet: {trouble}");
+                logged = trouble;
             }
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
     /// Returns when the history has been deleted from the bucket.
     async fn until_emptied(&self, bucket: &Bucket) {
         loop {
-            tokio::time::sleep(self.check_period().min(IDENTITY_CHECKED_EVERY)).await;
+            tokio::time::sleep(self.check_period().min(IDENTITY_CHECK_INTERVAL_MAX)).await;
             // Uploads report an unreachable bucket.
             if matches!(history::exists(bucket).await, Ok(false)) {
                 return;
@@ -140,12 +140,12 @@ impl Archivist {
         now_ms().saturating_sub(millis(self.keep))
     }
 
-    /// Whether a chain that needs a batch of this time is due for a full copy.
+    /// Whether a group is due for a full copy, given the time of the oldest hot batch that its latest state needs.
     fn is_aged(&self, hot_since_ms: Option<u64>) -> bool {
         hot_since_ms.is_some_and(|ms| now_ms().saturating_sub(ms) > millis(self.keep.min(REBASE_PERIOD_MAX)))
     }
 
-    /// The age of the oldest segment that may have pieces of a chain that is not aged, with a margin.
+    /// The age up to which hot segments must be read, with a margin. A group that needs an older one is due for a full copy.
     fn window_ms(&self) -> u64 {
         millis(self.keep.min(REBASE_PERIOD_MAX) + 3 * self.check_period())
     }

@@ -12,22 +12,24 @@ use crate::format::chain::Chain;
 use crate::format::piece::{Kind, legacy_groups, list, pieces};
 use crate::now_ms;
 
-/// Objects that are listed and deleted at a time.
+/// The number of objects that one step lists and deletes, which bounds memory.
 const BATCH: usize = 1000;
-/// The pieces after a full copy that must connect to it before older ones are deleted. Duplicates overlap by far fewer.
+/// The number of pieces after a full copy that must be reachable from it before older pieces are deleted. Duplicate uploads
+/// overlap by far fewer.
 const SUCCESSORS_CHECKED: usize = 16;
 
 /// Deletes the pieces of a group that no restore to `before_ms` or later needs.
 pub(crate) async fn group(bucket: &Bucket, group: u64, before_ms: u64) -> Result<(), BucketError> {
-    let wholes = pieces(bucket, group, Kind::Whole, Moment::default()).await?;
-    let Some(kept) = wholes.iter().rposition(|(piece, _)| piece.at_ms <= before_ms).filter(|kept| *kept > 0)
+    let full_copies = pieces(bucket, group, Kind::Whole, Moment::default()).await?;
+    let Some(kept) =
+        full_copies.iter().rposition(|(piece, _)| piece.at_ms <= before_ms).filter(|kept| *kept > 0)
     else {
         return Ok(());
     };
-    let first = wholes[kept].0.at;
+    let first = full_copies[kept].0.at;
     let successors = list(bucket, group, Kind::Changes, first).take(SUCCESSORS_CHECKED);
     let mut successors: Vec<_> = successors.try_collect().await?;
-    successors.extend_from_slice(&wholes[kept..]);
+    successors.extend_from_slice(&full_copies[kept..]);
     if Chain::new(successors).links.iter().any(|link| !link.is_reachable) {
         // They may connect to an older full copy. A later one will allow pruning.
         return Ok(());
@@ -40,8 +42,8 @@ pub(crate) async fn group(bucket: &Bucket, group: u64, before_ms: u64) -> Result
             break;
         }
     }
-    // Last, so that an interrupted pass is repeated.
-    bucket.delete(wholes[..kept].iter().map(|(piece, _)| piece.object(group)).collect()).await.map(drop)
+    // The full copies are deleted last, so that the next pass finishes an interrupted one.
+    bucket.delete(full_copies[..kept].iter().map(|(piece, _)| piece.object(group)).collect()).await.map(drop)
 }
 
 /// Whether a group's directory has a piece that ends after `moment`.
@@ -54,8 +56,8 @@ pub(crate) async fn reaches_beyond(bucket: &Bucket, group: u64, moment: Moment) 
     Ok(false)
 }
 
-/// Whether readers use a group's directory, if its backup was pruned up to a full copy at `floor`. Otherwise the directory
-/// may be partly deleted.
+/// Whether readers need a group's directory in `groups/`. `floor` is the full copy up to which the backup was pruned; a directory
+/// that ends before it may be partly deleted, and must be ignored.
 pub(crate) async fn is_in_use(
     bucket: &Bucket,
     group: u64,
@@ -77,14 +79,14 @@ pub(crate) async fn delete_group(bucket: &Bucket, group: u64) -> Result<(), Buck
     }
 }
 
-/// Deletes the groups that were gone by `before_ms`, and the old catalogues. Updates the list of gone groups.
+/// Deletes the groups that had been deleted by `before_ms`, and the old catalogues. Updates the list of deleted groups.
 pub(crate) async fn gone(
     bucket: &Bucket,
     registry: &Registry,
     gone: &mut Vec<GoneGroup>,
     before_ms: u64,
 ) -> Result<(), BucketError> {
-    // By the bucket and not by the catalogues, which miss groups whose grace period has ended.
+    // The ids come from the bucket, because the catalogues omit groups whose grace period has ended.
     let ids = legacy_groups(bucket).await?.into_iter();
     let known: std::collections::HashMap<_, _> = gone.iter().map(|gone| (gone.id, gone.since_ms)).collect();
     let ids = ids.filter(|id| *id < registry.next_group && !registry.groups.contains_key(id));

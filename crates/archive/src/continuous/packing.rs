@@ -4,7 +4,7 @@ use bytes::Bytes;
 use pontoon_bucket::{Bucket, Upload};
 use pontoon_raft_core::types::GroupId;
 
-use crate::continuous::shipping::{PayloadReader, Position, ShipError, Snapshot, Source, engine};
+use crate::continuous::source::{PayloadReader, Position, Snapshot, Source, UploadError, engine};
 use crate::format::batch::{self, Builder};
 use crate::format::envelope::{Checksum, Header};
 use crate::format::piece::{Kind, Piece};
@@ -14,12 +14,12 @@ use crate::format::timeline::Sample;
 pub(crate) const PIECE_BYTES_MAX: usize = 4 << 20;
 /// At this size a batch is full, and the next one follows without waiting for the interval.
 const BATCH_BYTES_MAX: usize = 16 << 20;
-/// From this size on a batch takes no optional full copies, so that they do not delay changes.
+/// A batch of this size takes no optional full copies, so that they do not delay changes.
 const OPTIONAL_BYTES_MAX: usize = 4 << 20;
 /// The largest full copy in a cold batch. It bounds the number of cold segments, which every store reads at its start.
 const COLD_PIECE_BYTES_MAX: u64 = 256 << 10;
 
-/// The reason for a full copy in addition to the changes.
+/// The reason for uploading a full copy in addition to the incremental piece.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rebase {
     /// Restores would read too many pieces.
@@ -28,17 +28,17 @@ pub(crate) enum Rebase {
     Age,
 }
 
-/// A tenure of this store as the leader of a group. Results of earlier tenures are ignored.
+/// One uninterrupted period in which this store leads a group. Upload results from earlier periods are ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Tenure {
+pub(crate) struct Leadership {
     pub(crate) group: GroupId,
     pub(crate) number: u64,
 }
 
-/// A group that is due.
+/// The input for reading the next piece of one group.
 #[derive(Debug)]
 pub(crate) struct Task {
-    pub(crate) tenure: Tenure,
+    pub(crate) leadership: Leadership,
     pub(crate) term: u64,
     pub(crate) source: Source,
     pub(crate) since: Option<Position>,
@@ -46,10 +46,10 @@ pub(crate) struct Task {
     pub(crate) header: Header,
 }
 
-/// Describes a piece while it is uploaded.
+/// The metadata of a piece in flight, which updates the group's progress when the upload succeeds.
 #[derive(Debug)]
 pub(crate) struct Receipt {
-    pub(crate) tenure: Tenure,
+    pub(crate) leadership: Leadership,
     pub(crate) piece: Piece,
     pub(crate) bytes: u64,
     /// The position from which the next piece continues; `None` for an additional full copy.
@@ -58,7 +58,7 @@ pub(crate) struct Receipt {
 
 /// A batch with the receipts of its pieces.
 #[derive(Debug, Default)]
-pub(crate) struct Parcel {
+pub(crate) struct PackedBatch {
     pub(crate) batch: Builder,
     pub(crate) receipts: Vec<Receipt>,
 }
@@ -74,49 +74,49 @@ pub(crate) struct Large {
     expected_bytes: u64,
 }
 
-/// The uploads of large pieces that may still be started. Full copies have their own, as they can take long.
+/// The free slots for concurrent uploads of large pieces. Full copies have separate slots, because they can take long.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Slots {
-    pub(crate) wholes: usize,
+    pub(crate) full_copies: usize,
     pub(crate) changes: usize,
 }
 
 impl Slots {
     pub(crate) fn of(&mut self, kind: Kind) -> &mut usize {
-        if kind == Kind::Whole { &mut self.wholes } else { &mut self.changes }
+        if kind == Kind::Whole { &mut self.full_copies } else { &mut self.changes }
     }
 }
 
-/// Why a task has no piece that continues its chain.
+/// The reason why a task produced no new piece.
 #[derive(Debug)]
 pub(crate) enum Skipped {
-    /// It has no new entries, or the batch is full.
+    /// The group has no new entries, or the batch is full.
     Nothing,
     /// A large piece of this kind needs a slot.
     NoSlot(Kind),
-    Failed(ShipError),
+    Failed(UploadError),
 }
 
 /// The result of [`pack`].
 #[derive(Debug, Default)]
 pub(crate) struct Packed {
-    pub(crate) hot: Parcel,
-    pub(crate) cold: Parcel,
+    pub(crate) hot: PackedBatch,
+    pub(crate) cold: PackedBatch,
     pub(crate) large: Vec<Large>,
-    pub(crate) skipped: Vec<(Tenure, Skipped)>,
+    pub(crate) skipped: Vec<(Leadership, Skipped)>,
     /// Groups had to be left for the next batch.
     pub(crate) is_full: bool,
     slots: Slots,
 }
 
-/// Reads the groups in order. It blocks. The tasks have the samples up to `observed_ms`.
+/// Reads the groups in order, with blocking I/O. The tasks have the samples up to `observed_ms`.
 pub(crate) fn pack(tasks: Vec<Task>, slots: Slots, observed_ms: u64) -> Packed {
     let mut packed = Packed { slots, ..Packed::default() };
     for task in tasks {
-        let tenure = task.tenure;
+        let leadership = task.leadership;
         packed.is_full |= packed.hot.batch.len() >= BATCH_BYTES_MAX;
         let added = if packed.is_full { Err(Skipped::Nothing) } else { packed.add(task, observed_ms) };
-        packed.skipped.extend(added.err().map(|why| (tenure, why)));
+        packed.skipped.extend(added.err().map(|why| (leadership, why)));
     }
     packed
 }
@@ -141,7 +141,7 @@ impl Packed {
         }
         let changes = task.since.as_ref().and_then(|since| snapshot.changes(since));
         let is_incremental = changes.is_some();
-        let piece = changes.unwrap_or_else(|| snapshot.whole());
+        let piece = changes.unwrap_or_else(|| snapshot.full_copy());
         self.add_piece(&task, piece, Some(snapshot.position.clone()), false)?;
         if is_incremental {
             self.add_rebase(&task, &snapshot);
@@ -149,14 +149,14 @@ impl Packed {
         Ok(())
     }
 
-    /// Adds the full copy that the task asks for, if it fits. The next task of the group asks again otherwise.
+    /// Adds the full copy that the task asks for, if it fits. Otherwise the group's next task asks again.
     fn add_rebase(&mut self, task: &Task, snapshot: &Snapshot) {
         let Some(rebase) = task.rebase else { return };
         let is_cold = rebase == Rebase::Age;
         if (if is_cold { &self.cold } else { &self.hot }).batch.len() < OPTIONAL_BYTES_MAX
-            && let Err(Skipped::Failed(error)) = self.add_piece(task, snapshot.whole(), None, is_cold)
+            && let Err(Skipped::Failed(error)) = self.add_piece(task, snapshot.full_copy(), None, is_cold)
         {
-            tracing::warn!(group = %task.tenure.group, "cannot make a full copy for the backup: {error}");
+            tracing::warn!(group = %task.leadership.group, "cannot make a full copy for the backup: {error}");
         }
     }
 
@@ -170,11 +170,11 @@ impl Packed {
         let expected_bytes = if piece.kind == Kind::Whole { task.source.size_bytes() } else { 0 };
         let is_small = expected_bytes <= if is_cold { COLD_PIECE_BYTES_MAX } else { PIECE_BYTES_MAX as u64 };
         let (mut receipt, mut start) =
-            (Receipt { tenure: task.tenure, piece, bytes: 0, position }, Vec::new());
+            (Receipt { leadership: task.leadership, piece, bytes: 0, position }, Vec::new());
         while is_small && start.len() <= PIECE_BYTES_MAX {
             let Some(bytes) = rest.read().map_err(Skipped::Failed)? else {
                 let parcel = if is_cold { &mut self.cold } else { &mut self.hot };
-                parcel.batch.add(task.tenure.group.0, piece, &task.header, &start);
+                parcel.batch.add(task.leadership.group.0, piece, &task.header, &start);
                 receipt.bytes = start.len() as u64;
                 parcel.receipts.push(receipt);
                 return Ok(());
@@ -190,14 +190,14 @@ impl Packed {
 
 impl Large {
     /// Streams the piece into the object `name`: a batch of its own, or for a full copy a plain piece.
-    pub(crate) async fn upload(self, bucket: &Bucket, name: &str) -> (Receipt, Result<(), ShipError>) {
+    pub(crate) async fn upload(self, bucket: &Bucket, name: &str) -> (Receipt, Result<(), UploadError>) {
         let Self { mut receipt, mut header, start, rest, expected_bytes } = self;
         if receipt.piece.kind != Kind::Whole {
-            header = batch::streamed(receipt.tenure.group.0, receipt.piece, &header);
+            header = batch::streamed(receipt.leadership.group.0, receipt.piece, &header);
         }
         let mut upload = bucket.upload(name, expected_bytes);
         let result = match stream(&mut upload, name, &header, start, rest).await {
-            Ok(()) => upload.finish().await.map_err(ShipError::from),
+            Ok(()) => upload.finish().await.map_err(UploadError::from),
             Err(error) => {
                 upload.abort().await;
                 Err(error)
@@ -214,7 +214,7 @@ async fn stream(
     header: &Header,
     start: Vec<u8>,
     mut rest: PayloadReader,
-) -> Result<(), ShipError> {
+) -> Result<(), UploadError> {
     let (mut sum, envelope) = Checksum::begin(name, header);
     upload.write(envelope).await?;
     let mut next = Some(Bytes::from(start));

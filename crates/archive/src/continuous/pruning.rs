@@ -1,7 +1,7 @@
 //! Deletes the segments and full copies that no restore within `--backup-keep` needs.
 //!
 //! A group's *base* is its newest full copy from before the cutoff. A segment is deleted when each of its spans precedes the
-//! base of its group, or belongs to a group that was gone by the cutoff. The pruner holds one base per group and a few
+//! base of its group, or belongs to a group that had been deleted by the cutoff. The pruner holds one base per group and a few
 //! summaries in memory.
 //!
 //! An idle group would keep its cold segment for ever, so that one is rewritten without its stale copies.
@@ -16,8 +16,8 @@ use pontoon_bucket::{Bucket, BucketError};
 use pontoon_node::meta::Registry;
 use prost::Message;
 
+use crate::continuous::bucket_view::BucketView;
 use crate::continuous::cleaning;
-use crate::continuous::ledger::Ledger;
 use crate::format::batch::{BatchReader, Builder};
 use crate::format::catalogue::GoneGroup;
 use crate::format::envelope::{get_message, put_message};
@@ -26,8 +26,8 @@ use crate::format::segment::{self, Method, Segment, Span};
 use crate::now_ms;
 
 const STATE: &str = "PRUNED";
-/// Full copies that are deleted at a time.
-const DELETED_AT_ONCE: usize = 1000;
+/// The number of full copies that one step deletes, which bounds memory.
+const DELETES_PER_REQUEST: usize = 1000;
 
 #[derive(Clone, PartialEq, Eq, Message)]
 struct State {
@@ -39,7 +39,7 @@ struct State {
     gone: Vec<GoneGroup>,
 }
 
-/// Returns the time from which on the bucket has every restore point.
+/// Returns the pruning cutoff. The bucket has every restore point after it.
 pub(crate) async fn cutoff_ms(bucket: &Bucket) -> Result<u64, BucketError> {
     Ok(get_message::<State>(bucket, STATE).await?.unwrap_or_default().cutoff_ms)
 }
@@ -48,17 +48,17 @@ struct Pass<'a> {
     bucket: &'a Bucket,
     cutoff_ms: u64,
     bases: BTreeMap<u64, Span>,
-    /// When each deleted group was first missed.
+    /// The time at which the deletion of each group was first noticed.
     gone: BTreeMap<u64, u64>,
     /// `None` if the stored state is damaged.
     stored: Option<State>,
 }
 
-/// Runs one pass. `ledger` names the groups of the recent segments.
+/// Runs one pass. `bucket_view` names the groups of the recent segments.
 pub(crate) async fn prune(
     bucket: &Bucket,
     registry: &Registry,
-    ledger: &Ledger,
+    bucket_view: &BucketView,
     cutoff_ms: u64,
 ) -> Result<(), BucketError> {
     let stored = match get_message::<State>(bucket, STATE).await {
@@ -72,7 +72,7 @@ pub(crate) async fn prune(
     let old: Vec<_> =
         segments.map(|(segment, has_index)| (segment, Method::CheckedIndex.if_indexed(has_index))).collect();
 
-    let mut present: BTreeSet<u64> = ledger.groups.keys().copied().collect();
+    let mut present: BTreeSet<u64> = bucket_view.groups.keys().copied().collect();
     let mut copies = piece::copies(bucket);
     while let Some((group, piece, bytes)) = copies.try_next().await? {
         present.insert(group);
@@ -105,7 +105,7 @@ pub(crate) async fn prune(
         }
     }
     pass.prune_copies().await?;
-    for &group in &ledger.legacy {
+    for &group in &bucket_view.legacy {
         match pass.bases.get(&group) {
             Some(base) if !cleaning::reaches_beyond(bucket, group, base.last.at).await? => {
                 pass.save(true).await?;
@@ -119,7 +119,7 @@ pub(crate) async fn prune(
 
 impl Pass<'_> {
     fn offer_base(&mut self, group: u64, span: Span) {
-        if span.is_whole()
+        if span.is_full_copy()
             && span.last.at_ms <= self.cutoff_ms
             && self.bases.get(&group).is_none_or(|base| base.last.order() < span.last.order())
         {
@@ -140,7 +140,11 @@ impl Pass<'_> {
 
     fn is_stale(&self, group: u64, span: &Span) -> bool {
         let precedes = |base: &Span| {
-            if span.is_whole() { span.last.order() < base.last.order() } else { span.last.at <= base.last.at }
+            if span.is_full_copy() {
+                span.last.order() < base.last.order()
+            } else {
+                span.last.at <= base.last.at
+            }
         };
         self.gone.get(&group).is_some_and(|since_ms| *since_ms <= self.cutoff_ms)
             || self.bases.get(&group).is_some_and(precedes)
@@ -186,7 +190,7 @@ impl Pass<'_> {
             let is_stale =
                 |(group, piece, bytes): &_| self.is_stale(*group, &Span::new(*piece, *bytes, None));
             stale.extend(next.filter(is_stale).map(|(group, piece, _)| piece.copy(group)));
-            if stale.len() >= DELETED_AT_ONCE || (next.is_none() && !stale.is_empty()) {
+            if stale.len() >= DELETES_PER_REQUEST || (next.is_none() && !stale.is_empty()) {
                 self.save(true).await?;
                 self.bucket.delete(std::mem::take(&mut stale)).await?;
             }

@@ -12,7 +12,7 @@ use crate::format::envelope::{self, Header, PieceReader, damaged};
 use crate::format::piece::Piece;
 use crate::format::records::EntryRecord;
 
-/// A checked [`EntryRecord`].
+/// One piece in the header of a batch: a validated [`EntryRecord`].
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     pub(crate) group: u64,

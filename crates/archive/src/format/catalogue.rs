@@ -49,34 +49,34 @@ impl GroupKind {
 /// The definition of a keyspace or a log in a [`Catalogue`].
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct SavedGroup {
-    /// Its id.
+    /// The group's id.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// Its name.
+    /// The group's name.
     #[prost(string, tag = "2")]
     pub name: String,
-    /// It is a log, and no keyspace.
+    /// Whether the group is a log instead of a keyspace.
     #[prost(bool, tag = "3")]
     pub is_log: bool,
-    /// How many replicas it is to have; 0: the cluster's default.
+    /// The target replica count; 0 means the cluster's default.
     #[prost(uint32, tag = "4")]
     pub replicas: u32,
-    /// What it may take.
+    /// The keyspace's quotas, rate limits and service class.
     #[prost(message, optional, tag = "5")]
     pub limits: Option<KeyspaceLimits>,
-    /// It is closed to strangers.
+    /// Whether the keyspace is closed (private): only operators, its owners and bound certificates have access.
     #[prost(bool, tag = "6")]
     pub is_closed: bool,
-    /// Its leader zone, aliases and retention.
+    /// The keyspace's leader zone, aliases and retention.
     #[prost(message, optional, tag = "10")]
     pub settings: Option<KeyspaceSettings>,
-    /// Its client certificates and CAs, including revoked ones.
+    /// The keyspace's client certificates and CAs, including revoked ones.
     #[prost(message, repeated, tag = "36")]
     pub certificates: Vec<KeyspaceCertificate>,
 }
 
 impl SavedGroup {
-    /// The entry of a keyspace.
+    /// Creates the entry for a keyspace with this id and definition.
     #[must_use]
     pub fn keyspace(id: u64, definition: NewKeyspace) -> Self {
         // Without `..`: a field that is added to the definition must be saved too.
@@ -103,37 +103,37 @@ impl SavedGroup {
 /// A group that was deleted.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct GoneGroup {
-    /// Its id.
+    /// The group's id.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// When it was missed first, in milliseconds since 1970.
+    /// The time at which a store first noticed the deletion, in milliseconds since 1970.
     #[prost(uint64, tag = "2")]
     pub since_ms: u64,
 }
 
-/// What there was at one moment.
+/// The manifest of a backup at one time: the definitions of all keyspaces and logs, and the operators.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Catalogue {
-    /// The groups, by id.
+    /// The groups that existed at that time.
     #[prost(message, repeated, tag = "1")]
     pub groups: Vec<SavedGroup>,
-    /// Those of which there are still pieces.
+    /// The deleted groups that still have pieces in `groups/`, and so are yet to be pruned.
     #[prost(message, repeated, tag = "2")]
     pub gone: Vec<GoneGroup>,
-    /// The operators.
+    /// The operators (admin API users) and their token hashes; `None` if the writer was not allowed to read them.
     #[prost(message, optional, tag = "3")]
     pub operators: Option<Operators>,
 }
 
 impl Catalogue {
-    /// The groups and operators of a registry, without the list of gone groups.
+    /// Builds the catalogue of a registry. The list of deleted groups stays empty.
     pub(crate) fn new(registry: &Registry) -> Self {
         // A keyspace in its grace period is not listed. Its pieces stay until the registry drops it.
-        let is_there = |record: &&GroupRecord| record.retired.is_none();
+        let is_live = |record: &&GroupRecord| record.retired.is_none();
         let mut groups: Vec<_> = registry
             .groups
             .values()
-            .filter(is_there)
+            .filter(is_live)
             .map(|record| SavedGroup {
                 id: record.group,
                 name: record.name.clone(),
@@ -149,7 +149,7 @@ impl Catalogue {
         Self { groups, gone: Vec::new(), operators: Some(registry.operators.clone()) }
     }
 
-    /// Encodes it with a checksum.
+    /// Encodes the catalogue with a checksum.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = [OPENING, &self.encode_to_vec(), CLOSING].concat();
@@ -158,7 +158,7 @@ impl Catalogue {
         bytes
     }
 
-    /// Decodes it. Returns `None` if it is damaged.
+    /// Decodes a catalogue. Returns `None` if the bytes are damaged.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (body, sum) = bytes.split_at(bytes.len().saturating_sub(SHA256_OUTPUT_LEN));
@@ -170,7 +170,7 @@ impl Catalogue {
         Self::decode(bytes).ok().filter(|catalogue| !catalogue.groups.is_empty())
     }
 
-    /// The name of the one that is valid from a time on.
+    /// The object name of the catalogue that takes effect at `at_ms`.
     pub(crate) fn object(at_ms: u64) -> String {
         format!("{DIRECTORY}/{at_ms:016x}")
     }
@@ -187,10 +187,10 @@ impl Catalogue {
         Ok(all)
     }
 
-    /// Reads the one that is valid from exactly this time on; `None` if there is none.
+    /// Reads the catalogue that takes effect at exactly `at_ms`; `None` if there is no such object.
     ///
     /// # Errors
-    /// The bucket cannot be read, or it is damaged.
+    /// The bucket cannot be read, or the catalogue is damaged.
     pub async fn read(bucket: &Bucket, at_ms: u64) -> Result<Option<Self>, BucketError> {
         let name = Self::object(at_ms);
         let Some(bytes) = bucket.get(&name).await? else { return Ok(None) };
@@ -199,10 +199,10 @@ impl Catalogue {
             .ok_or_else(|| damaged(bucket, &name, "its checksum or encoding is wrong"))
     }
 
-    /// The one of a time, in milliseconds since 1970; `None` if there was none yet.
+    /// Reads the catalogue that was in effect at `at_ms` (milliseconds since 1970); `None` if all catalogues are newer.
     ///
     /// # Errors
-    /// The bucket cannot be read, or it is damaged.
+    /// The bucket cannot be read, or the catalogue is damaged.
     pub async fn load(bucket: &Bucket, at_ms: u64) -> Result<Option<Self>, BucketError> {
         match Self::times(bucket).await?.into_iter().rfind(|ms| *ms <= at_ms) {
             Some(ms) => Self::read(bucket, ms).await,

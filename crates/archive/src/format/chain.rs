@@ -17,7 +17,7 @@ pub(crate) struct Link {
     previous: Option<usize>,
 }
 
-/// Pieces in the order of their moments. At the same moment, reachable ones come last.
+/// The pieces of one group, sorted by end position. At the same position, reachable pieces come last.
 #[derive(Debug)]
 pub(crate) struct Chain {
     pub(crate) links: Vec<Link>,
@@ -26,7 +26,7 @@ pub(crate) struct Chain {
 impl Chain {
     pub(crate) fn new(mut pieces: Vec<(Piece, u64)>) -> Self {
         pieces.sort_unstable_by_key(|(piece, _)| (piece.at, piece.kind != Kind::Whole, piece.at_ms));
-        // The first reachable piece of each moment: a full copy if there is one, which keeps paths short.
+        // The first reachable piece at each position: a full copy if there is one, which keeps paths short.
         let mut reached: BTreeMap<Moment, usize> = BTreeMap::new();
         let mut links = Vec::with_capacity(pieces.len());
         for same_moment in pieces.chunk_by(|a, b| a.0.at == b.0.at) {

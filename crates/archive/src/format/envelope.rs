@@ -1,8 +1,8 @@
 //! The frame around each piece, batch and index: commit times in front, a checksum behind.
 //!
 //! ```text
-//!   "PNOB" version=1  length:4  header  check:8    the header is a protobuf; `check` begins its SHA-256
-//!   payload                                        a keyspace's image, a log's entries, or a protobuf
+//!   "PNOB" version=1  length:4  header  check:8    the header is a protobuf; `check` is a prefix of its SHA-256
+//!   payload                                        a keyspace's snapshot, a log's entries, or a protobuf
 //!   sum:32                                         the SHA-256 of the object's name and all bytes before
 //! ```
 //! Objects of older stores consist of the payload alone.
@@ -25,10 +25,10 @@ const HEADER_BYTES_MAX: usize = 32 << 20;
 /// The metadata that a piece stores in addition to its name.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct Header {
-    /// When its changes were committed, in order.
+    /// The commit times of the piece's changes, in order.
     #[prost(message, repeated, tag = "1")]
     pub(crate) timeline: Vec<Sample>,
-    /// The bucket had nothing of the group before.
+    /// Whether this is the group's first piece in the history.
     #[prost(bool, tag = "2")]
     pub(crate) is_first: bool,
     /// The pieces of a batch.

@@ -1,4 +1,4 @@
-//! The histories in a bucket, and which one is a cluster's own.
+//! Lists and creates the histories in a bucket, and finds the one that a cluster writes to.
 
 use std::collections::BTreeSet;
 
@@ -17,20 +17,20 @@ const FORMAT: u32 = 1;
 /// `restore` stops and prints its notice. Their stores skip it, so a cluster can run mixed.
 const NOTICE: &str = "NEEDS-A-NEWER-BUILD";
 
-/// One unbroken life of a cluster.
+/// The identity of a history: the directory with all objects of one cluster's continuous backup, or of one one-off backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
     format: u32,
-    /// Its directory.
+    /// The name of the history's directory.
     #[serde(skip)]
     pub name: String,
-    /// The cluster's id. A cluster that is founded anew by the same names has the same.
+    /// The cluster's id. A cluster that is bootstrapped again with the same store names has the same id.
     pub cluster: String,
-    /// When it began.
+    /// The creation time, in RFC 3339.
     pub began: String,
-    /// The lineages of the stores then.
+    /// The random ids of the stores' data directories at that time. They distinguish clusters that have the same id.
     lineages: BTreeSet<String>,
-    /// The id of the key by which its objects are encrypted.
+    /// The id of the key that encrypts the history's objects.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
     /// The SHA-256 of this document without this field; older stores write none.
@@ -55,7 +55,7 @@ impl History {
     }
 }
 
-/// Whether the history at this place still has its identity, which is gone when the bucket was emptied.
+/// Whether a history still has its `IDENTITY` object. It is missing after the bucket has been emptied.
 pub(crate) async fn exists(history: &Bucket) -> Result<bool, BucketError> {
     Ok(history.without_key().get(IDENTITY).await?.is_some())
 }
@@ -75,7 +75,7 @@ pub(crate) async fn warn_earlier_builds(bucket: &Bucket) -> Result<(), BucketErr
     bucket.put(&name, notice.to_string().into()).await
 }
 
-/// The histories in a bucket, the oldest first.
+/// Lists the histories in a bucket, oldest first.
 ///
 /// # Errors
 /// The bucket cannot be read.
@@ -95,14 +95,14 @@ pub async fn histories(bucket: &Bucket) -> Result<Vec<History>, BucketError> {
                 )));
             }
             Ok(history) if history.format <= FORMAT => found.push(History { name, ..history }),
-            Ok(_) => return Err(bucket.unusable(format!("{name} is of a newer version; use a newer build"))),
+            Ok(_) => return Err(bucket.unusable(format!("{name} has a newer format; use a newer build"))),
             Err(error) => return Err(bucket.unusable(format!("{name}/{IDENTITY} is damaged: {error}"))),
         }
     }
     Ok(found)
 }
 
-/// The lineages that a cluster has ever known: those of stores that are gone are never forgotten.
+/// The data-directory ids of all current and removed stores of a cluster, and `own`.
 fn known(registry: &Registry, own: u64) -> BTreeSet<String> {
     let stores = registry.stores.values().map(|store| store.lineage);
     let removed = registry.removed.values().map(|store| store.lineage);
@@ -110,7 +110,7 @@ fn known(registry: &Registry, own: u64) -> BTreeSet<String> {
     all.map(|lineage| format!("{lineage:016x}")).collect()
 }
 
-/// Returns the history of the cluster that has one of these lineages. If two were begun at once, all stores take the first.
+/// Returns the history of the cluster that has one of these lineages. If two were created concurrently, all stores choose the first.
 async fn find(
     bucket: &Bucket,
     cluster: &str,
@@ -124,7 +124,7 @@ async fn find(
     Ok(found.map(|history| bucket.below(&history.name)))
 }
 
-/// Finds the history of this cluster, or begins one if `may_begin`; the bucket below it. `own` is this store's lineage.
+/// Returns the directory of this cluster's history, which is created if `may_begin`. `own` is this store's data-directory id.
 pub(crate) async fn attach(
     bucket: &Bucket,
     cluster: u64,

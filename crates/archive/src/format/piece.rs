@@ -1,4 +1,5 @@
-//! Pieces, and the names of those that are objects of their own. A name says which positions the piece connects.
+//! Pieces (full and incremental backups of one group), and their object names. A name encodes the Raft positions at which
+//! the piece starts and ends.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -16,26 +17,26 @@ const COPIES: &str = "copies";
 pub enum Kind {
     /// A full copy.
     Whole,
-    /// The new versions, and all leases and users.
+    /// Incremental: the new versions, and all leases and users.
     Complete,
-    /// The new versions, and the changes to leases and users.
+    /// Incremental: the new versions, and the changes to leases and users.
     Changes,
 }
 
-/// A piece of a keyspace or a log.
+/// The metadata of a full or incremental backup of one keyspace or log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Piece {
-    /// The moment to which it leads.
+    /// The Raft position at which the piece ends.
     pub at: Moment,
-    /// The keyspace's revision then, or the index of the log's last entry.
+    /// The keyspace's revision at that position, or the index of the log's last entry.
     pub revision: i64,
     /// The revision to which the keyspace was compacted; -1 if it never was.
     pub compact_revision: i64,
-    /// When it was made, in milliseconds since 1970.
+    /// The time at which the state was read, in milliseconds since 1970.
     pub at_ms: u64,
-    /// The moment from which it leads on.
+    /// The Raft position at which the piece starts; zero for a full copy.
     pub after: Moment,
-    /// Its contents.
+    /// Full or incremental.
     pub kind: Kind,
 }
 
@@ -46,7 +47,7 @@ impl fmt::Display for Piece {
             Kind::Complete => 'c',
             Kind::Changes => 'd',
         };
-        // Its first fields sort as moments do.
+        // The fixed-width term and index make names sort by Raft position.
         write!(
             f,
             "{:016x}-{:016x}-{:x}-{:x}-{:x}-{:x}-{:x}-{kind}",
@@ -62,7 +63,7 @@ impl fmt::Display for Piece {
 }
 
 impl Piece {
-    /// Reads the last part of an object's name.
+    /// Parses the last component of an object's name.
     #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
         let mut fields = name.rsplit('/').next()?.split('-');
@@ -87,18 +88,18 @@ impl Piece {
         })
     }
 
-    /// Its object below the history, in the layout of the versions that wrote no batches.
+    /// The piece's object name in `groups/`, the layout of releases without batches.
     #[must_use]
     pub fn object(&self, group: u64) -> String {
         format!("{}/{self}", directory(group, self.kind))
     }
 
-    /// Its object below the history, if it is a large full copy.
+    /// The object name of a full copy in `copies/`.
     pub(crate) fn copy(&self, group: u64) -> String {
         format!("{COPIES}/{group:016x}_{self}")
     }
 
-    /// The sort key. Of two full copies of the same moment, the later one supersedes the earlier one.
+    /// The sort key. Of two full copies at the same Raft position, the later one supersedes the earlier one.
     pub(crate) fn order(&self) -> (Moment, u64) {
         (self.at, self.at_ms)
     }
@@ -106,7 +107,7 @@ impl Piece {
     /// Whether the piece can be applied to the state at `moment`.
     pub(crate) fn follows(&self, moment: Moment) -> bool {
         match self.kind {
-            // The term of a log's moment is that of the upload, so only the index shows a gap there.
+            // A log's position has the term in which it was uploaded, so only the index reveals a gap.
             Kind::Whole | Kind::Complete => self.after <= moment && self.after.index <= moment.index,
             Kind::Changes => self.after == moment,
         }
@@ -135,7 +136,7 @@ pub(crate) fn directory(group: u64, kind: Kind) -> String {
     format!("groups/{group:016x}/{kind}")
 }
 
-/// Lists a group's full or incremental pieces in `groups/` that end after a moment, with their lengths.
+/// Lists a group's full or incremental pieces in `groups/` that end after a Raft position, with their lengths.
 pub(crate) fn list(
     bucket: &Bucket,
     group: u64,

@@ -24,11 +24,11 @@ const CONCURRENT_SEGMENTS: usize = 8;
 /// The name of a segment. Names sort by time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Segment {
-    /// When it was begun, in milliseconds since 1970.
+    /// The creation time, in milliseconds since 1970.
     pub(crate) start_ms: u64,
-    /// The lineage of the store that writes it.
+    /// The data-directory id of the store that writes the segment.
     pub(crate) writer: u64,
-    /// It holds only full copies, which may stay in use for as long as their groups are idle.
+    /// Whether the segment holds only full copies, which may stay in use for as long as their groups are idle.
     pub(crate) is_cold: bool,
 }
 
@@ -60,7 +60,7 @@ impl Batches {
     }
 }
 
-/// A full copy, or incremental pieces of one group of which each begins where the previous one ends.
+/// A full copy, or a run of contiguous incremental pieces of one group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Span {
     pub(crate) first: Piece,
@@ -78,15 +78,15 @@ impl Span {
         Self { first: piece, last: piece, pieces: 1, bytes, segment, batches: Batches::default() }
     }
 
-    pub(crate) fn is_whole(&self) -> bool {
+    pub(crate) fn is_full_copy(&self) -> bool {
         self.first.kind == Kind::Whole
     }
 
     /// Appends `next` to the last incremental span of `spans` if it continues that one, and as a new span otherwise.
     /// The location of a span is valid only if all its parts are of the same segment.
     pub(crate) fn append(spans: &mut Vec<Self>, next: Self) {
-        let is_continued = |span: &&mut Self| !span.is_whole() && span.last.at == next.first.after;
-        match spans.last_mut().filter(is_continued).filter(|_| !next.is_whole()) {
+        let is_continued = |span: &&mut Self| !span.is_full_copy() && span.last.at == next.first.after;
+        match spans.last_mut().filter(is_continued).filter(|_| !next.is_full_copy()) {
             Some(span) => {
                 span.last = next.last;
                 span.pieces = span.pieces.saturating_add(next.pieces);
@@ -97,9 +97,9 @@ impl Span {
         }
     }
 
-    /// Returns a single piece that connects the same moments, with the length of the span.
+    /// Returns a single piece that has the same start and end positions, with the length of the span.
     pub(crate) fn as_piece(&self) -> (Piece, u64) {
-        let kind = if self.is_whole() { Kind::Whole } else { Kind::Complete };
+        let kind = if self.is_full_copy() { Kind::Whole } else { Kind::Complete };
         (Piece { after: self.first.after, kind, ..self.last }, self.bytes)
     }
 }
@@ -131,7 +131,7 @@ struct Index {
 pub(crate) struct Summary {
     /// The spans of each group, in the order of their uploads.
     pub(crate) groups: BTreeMap<u64, Vec<Span>>,
-    /// The batches that it covers.
+    /// The batches that the summary covers.
     pub(crate) batches: Batches,
     /// The error of an index that had to be bypassed.
     pub(crate) damaged_index: Option<BucketError>,
@@ -148,7 +148,7 @@ impl Summary {
 /// The source of a [`Summary`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Method {
-    /// The index.
+    /// The index object, unchecked.
     Index,
     /// The index, if a listing shows exactly its batches.
     CheckedIndex,
@@ -280,7 +280,7 @@ impl Segment {
                         Span::append(summary.groups.entry(entry.group).or_default(), span);
                     }
                 }
-                // It was pruned after the listing.
+                // The batch was pruned after the listing.
                 Err(error) if error.is_missing() => {}
                 Err(error) if error.is_unusable() => summary.damaged_batches.push(error),
                 Err(error) => return Err(error),

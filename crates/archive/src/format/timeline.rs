@@ -1,14 +1,14 @@
-//! When changes were committed. Raft entries carry no time, so the leader samples each changed group on every tick.
+//! The commit times of changes. Raft entries carry no time, so the leader samples each changed group on every tick.
 //!
-//! The samples wait here during an outage and travel with the next piece. A restore to a time inside the outage finds its
-//! revision by them.
+//! Samples are buffered during an outage and uploaded with the next piece. A restore to a time inside the outage uses them to
+//! find its revision.
 
 use prost::Message;
 
 /// Bounds the memory of a long outage. Beyond it, neighbouring samples are merged.
 const SAMPLES_MAX: usize = 1024;
 
-/// The group reached this position between two times, in milliseconds since 1970.
+/// A position of a group, and the time interval in which the group reached it, in milliseconds since 1970.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(crate) struct Sample {
     /// The last time at which the group was seen at the previous position; 0 if this store did not lead it then.
@@ -19,7 +19,7 @@ pub(crate) struct Sample {
     /// The keyspace's revision, or the index of the log's last entry.
     #[prost(int64, tag = "3")]
     pub(crate) revision: i64,
-    /// The applied index. It also moves with leases and users.
+    /// The applied index. Unlike the revision, it also advances when leases or users change.
     #[prost(uint64, tag = "4")]
     pub(crate) index: u64,
 }
@@ -33,7 +33,7 @@ pub(crate) struct Timeline {
 }
 
 impl Timeline {
-    /// Records a sample, if the group has moved.
+    /// Records a sample, if the applied index has advanced.
     pub(crate) fn observe(&mut self, mut sample: Sample) {
         match self.index.replace(sample.index) {
             Some(index) if index == sample.index => return,
@@ -55,7 +55,7 @@ impl Timeline {
         }
     }
 
-    /// Drops the samples up to an applied index, which is in the bucket.
+    /// Drops the samples up to an applied index that has been uploaded.
     pub(crate) fn uploaded(&mut self, index: u64) {
         self.samples.retain(|sample| sample.index > index);
         self.samples.shrink_to_fit();

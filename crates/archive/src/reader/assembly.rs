@@ -19,10 +19,10 @@ use crate::reader::stored::Payload;
 /// Pieces up to this length are downloaded concurrently, and larger ones are streamed.
 const SMALL_BYTES: u64 = 256 * 1024;
 const CONCURRENT_DOWNLOADS: usize = 32;
-/// No log entry is larger. A greater length is damage.
+/// The size limit of a log entry. A greater length means corruption.
 const ENTRY_BYTES_MAX: usize = 4 << 20;
 
-/// Why a restore point cannot be assembled.
+/// The failure to assemble a restore point.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AssemblyError {
@@ -37,7 +37,7 @@ pub enum AssemblyError {
 /// Writes a group's state at a restore point to `out`: a keyspace as `Restore.Fill` takes it, or a log file.
 ///
 /// # Errors
-/// A piece is missing or damaged, or `out` fails. What was written by then must be discarded.
+/// A piece is missing or damaged, or `out` fails. The partial output must be discarded.
 pub async fn assemble<W: Write>(
     bucket: &Bucket,
     group: &SavedGroup,
@@ -60,7 +60,7 @@ pub async fn assemble<W: Write>(
     joined.finish().map_err(AssemblyError::Output)
 }
 
-/// Takes pieces in order. Errors of the kind `InvalidData` mean damage.
+/// Joins the pieces of one group, which it receives in order. Errors of the kind `InvalidData` mean damage.
 trait Joiner {
     fn begin_piece(&mut self, piece: &Piece);
     fn feed_piece(&mut self, bytes: &[u8]) -> io::Result<()>;

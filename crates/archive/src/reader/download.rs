@@ -19,8 +19,8 @@ use crate::reader::restore_point::{self, Plan, PlanError, RestorePoint, Until};
 use crate::reader::stored::{Location, Locations, Stored, spool_error};
 
 const CONCURRENT_DOWNLOADS: usize = 16;
-/// The full copies, and the incremental spans, that are kept after the requested point. The first covers the point, and the
-/// others stand in if it is a failed upload that was stored.
+/// The number of full copies, and of incremental spans, that are selected after the requested point. The first covers the point.
+/// The others are fallbacks, in case the first is an upload that was reported as failed and then repeated.
 const LATER_SPANS_KEPT: usize = 3;
 
 /// The spans of one group that may be needed for a point.
@@ -33,31 +33,31 @@ struct Selection {
     /// The incremental spans that begin at or before the point.
     changes: Vec<Span>,
     later_changes: Vec<Span>,
-    later_wholes: Vec<Span>,
+    later_full_copies: Vec<Span>,
 }
 
 impl Selection {
     fn add(&mut self, span: Span, until: Until, cutoff_ms: u64) {
         let is_newer = |than: Option<Span>| {
-            span.is_whole() && than.is_none_or(|than| than.last.order() < span.last.order())
+            span.is_full_copy() && than.is_none_or(|than| than.last.order() < span.last.order())
         };
         if span.last.at_ms <= cutoff_ms && is_newer(self.floor) {
             self.floor = Some(span);
         }
-        match (span.is_whole(), until.includes(&span.first)) {
+        match (span.is_full_copy(), until.includes(&span.first)) {
             (true, true) if is_newer(self.base) => self.base = Some(span),
             (true, true) => {}
             (false, true) => self.changes.push(span),
-            (true, false) => self.later_wholes.push(span),
+            (true, false) => self.later_full_copies.push(span),
             (false, false) => self.later_changes.push(span),
         }
         let floor = self.floor.map(|floor| floor.last.order());
         self.base.take_if(|base| Some(base.last.order()) < floor);
-        let start = self.base.or(self.floor).map(|whole| whole.last);
+        let start = self.base.or(self.floor).map(|full_copy| full_copy.last);
         self.changes.retain(|span| Some(span.last.at) > start.map(|start| start.at));
         self.later_changes.retain(|span| Some(span.last.at) > start.map(|start| start.at));
-        self.later_wholes.retain(|span| Some(span.last.order()) >= start.map(|start| start.order()));
-        for later in [&mut self.later_changes, &mut self.later_wholes] {
+        self.later_full_copies.retain(|span| Some(span.last.order()) >= start.map(|start| start.order()));
+        for later in [&mut self.later_changes, &mut self.later_full_copies] {
             later.sort_unstable_by_key(|span| span.first.order());
             later.truncate(LATER_SPANS_KEPT);
         }
@@ -65,20 +65,20 @@ impl Selection {
 
     fn spans(&self) -> impl Iterator<Item = &Span> {
         let floor =
-            self.floor.iter().filter(|floor| self.base.is_none() && !self.later_wholes.contains(floor));
+            self.floor.iter().filter(|floor| self.base.is_none() && !self.later_full_copies.contains(floor));
         self.base
             .iter()
             .chain(floor)
             .chain(&self.changes)
             .chain(&self.later_changes)
-            .chain(&self.later_wholes)
+            .chain(&self.later_full_copies)
     }
 
     /// Whether a piece in a batch belongs to one of the spans.
     fn has(&self, piece: &Piece, segment: Segment) -> bool {
         let has = |span: &Span| {
             span.segment == Some(segment)
-                && span.is_whole() == (piece.kind == piece::Kind::Whole)
+                && span.is_full_copy() == (piece.kind == piece::Kind::Whole)
                 && (span.first.order()..=span.last.order()).contains(&piece.order())
         };
         self.spans().any(has)
@@ -91,7 +91,7 @@ impl Selection {
 pub struct Download {
     bucket: Bucket,
     until: Until,
-    /// The pieces of each group, and the moment before which its backup was pruned.
+    /// The pieces of each group, and the position before which its backup was pruned.
     groups: BTreeMap<u64, (Locations, Option<Moment>)>,
     legacy: BTreeSet<u64>,
 }
@@ -177,7 +177,7 @@ async fn select(
     let segments = segments.map(|(segment, has_index)| (segment, method.if_indexed(has_index)));
     let mut summaries = segment::summaries(bucket, segments.collect());
     while let Some((_, mut summary)) = summaries.try_next().await? {
-        // It may hold the newest changes of any group.
+        // A damaged batch may hold the newest changes of any group.
         if let Some(error) = summary.damaged_batches.pop() {
             return Err(error);
         }

@@ -8,11 +8,11 @@ use crate::format::timeline::Sample;
 use crate::format_time;
 use crate::reader::stored::{Locations, Stored};
 
-/// Changes of this last interval before the requested time may be missing without a warning.
+/// The precision of a restore to a time: changes committed up to this long before it may be missing without a warning.
 const RESOLUTION_MS: u64 = 1000;
-/// A group that is first sampled this soon after the requested time was new then, and is restored as of that sample.
+/// If a group's first sample is at most this long after the requested time, the group was new then, and that sample is restored.
 const NEW_MS: u64 = 2000;
-/// The same for a first piece without commit times.
+/// Like [`NEW_MS`], for a first piece of an earlier release, which has no commit times.
 const NEW_WITHOUT_TIMES_MS: u64 = 10_000;
 
 /// The point to restore to.
@@ -51,7 +51,7 @@ pub struct Plan {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RestorePoint {
-    /// How to assemble it.
+    /// The pieces that make up the state.
     pub plan: Plan,
     /// A time by which this state was committed, in milliseconds since 1970.
     pub at_ms: u64,
@@ -90,27 +90,27 @@ fn contains(piece: &Piece, revision: i64) -> bool {
     piece.kind != Kind::Whole || piece.compact_revision <= revision
 }
 
-/// Why a point cannot be restored.
+/// The reason why a point cannot be restored.
 #[derive(Debug, thiserror::Error)]
 pub enum PlanError {
     /// The bucket cannot be read.
     #[error(transparent)]
     Bucket(#[from] BucketError),
-    /// It precedes the oldest full copy.
+    /// The point precedes the oldest full copy.
     #[error("the backup does not reach back to that point; the oldest restore point is {oldest}")]
     TooOld {
         /// The time of that copy.
         oldest: String,
     },
     /// The backup has not reached that revision.
-    #[error("the backup goes up to revision {last}; ask for one up to that")]
+    #[error("the backup goes up to revision {last}; choose that revision or an earlier one")]
     TooNew {
         /// The newest revision.
         last: i64,
     },
     /// A piece is missing.
     #[error(
-        "changes after {last} are missing in the bucket; restore with --at {last} to do without what came later"
+        "changes after {last} are missing in the bucket; restore with --at {last} to get the state before the gap"
     )]
     Gap {
         /// The time of the last piece before the gap.
@@ -120,18 +120,19 @@ pub enum PlanError {
 
 /// Finds a restore point among the stored pieces. Returns `None` if the group had not been uploaded by then.
 pub(crate) async fn find(stored: &Stored<'_>, until: Until) -> Result<Option<RestorePoint>, PlanError> {
-    let wholes = stored.wholes().await?;
-    let point = match (wholes.first(), wholes.iter().rposition(|(piece, _)| until.includes(piece))) {
+    let full_copies = stored.full_copies().await?;
+    let point = match (full_copies.first(), full_copies.iter().rposition(|(piece, _)| until.includes(piece)))
+    {
         (None, _) if stored.chain(&[]).await?.links.is_empty() => None,
         (None, _) => {
             let why = format!("every full copy of the group {:016x} is missing", stored.group);
             return Err(stored.bucket.unusable(why).into());
         }
         (Some(first), None) => within_first(stored, *first, until).await?,
-        (_, Some(start)) => Some(match from_wholes(stored, &wholes[start..], until).await {
+        (_, Some(start)) => Some(match from_full_copies(stored, &full_copies[start..], until).await {
             // The incremental pieces may bypass a full copy that an earlier version uploaded concurrently with them.
             Err(PlanError::Gap { .. }) if start > 0 => {
-                from_wholes(stored, &wholes[start - 1..], until).await?
+                from_full_copies(stored, &full_copies[start - 1..], until).await?
             }
             other => other?,
         }),
@@ -178,12 +179,12 @@ fn uncertain_until(point: &RestorePoint, timeline: &[Sample], ms: u64) -> Option
 }
 
 /// Finds a point at or after the first of these full copies.
-async fn from_wholes(
+async fn from_full_copies(
     stored: &Stored<'_>,
-    wholes: &[(Piece, u64)],
+    full_copies: &[(Piece, u64)],
     until: Until,
 ) -> Result<RestorePoint, PlanError> {
-    let chain = stored.chain(wholes).await?;
+    let chain = stored.chain(full_copies).await?;
     let links = &chain.links;
     let precedes = |piece: &Piece| until.includes(piece);
     // The first full copy qualifies, as the caller chose it so.
@@ -191,7 +192,7 @@ async fn from_wholes(
     let (base, mut point) = (links[n].piece, RestorePoint::end_of(chain.path(n)));
     let later = || (n + 1..links.len()).filter(|m| links[*m].piece.at > base.at);
     let next = later().find(|m| links[*m].is_reachable).map(|next| {
-        // An incremental piece has the versions that a full copy of the same moment may have compacted away.
+        // An incremental piece has the versions that a full copy of the same position may have compacted away.
         let mut same_moment = (next..links.len()).take_while(|m| links[*m].piece.at == links[next].piece.at);
         same_moment.find(|m| links[*m].piece.kind != Kind::Whole).unwrap_or(next)
     });
@@ -222,7 +223,7 @@ async fn from_wholes(
         Until::Now => Ok(point),
         Until::Time(ms) => {
             let Some(m) = later().next() else { return Ok(point) };
-            // An unreachable piece counts only if no reachable one covers the same moment.
+            // An unreachable piece counts only if no reachable one ends at the same position.
             let m = next.filter(|next| links[*next].piece.at == links[m].piece.at).unwrap_or(m);
             let piece = links[m].piece;
             let header = if links[m].is_reachable { stored.header(&piece).await? } else { None };

@@ -119,27 +119,29 @@ pub(crate) struct Stored<'a> {
 }
 
 impl Stored<'_> {
-    async fn pieces(&self, is_whole: bool, after: Moment) -> Result<Vec<(Piece, u64)>, BucketError> {
-        let kind = if is_whole { Kind::Whole } else { Kind::Changes };
+    async fn pieces(&self, is_full_copy: bool, after: Moment) -> Result<Vec<(Piece, u64)>, BucketError> {
+        let kind = if is_full_copy { Kind::Whole } else { Kind::Changes };
         let mut all =
             if self.has_legacy { pieces(self.bucket, self.group, kind, after).await? } else { Vec::new() };
         let located = self.locations.0.iter().map(|(piece, bytes, _)| (*piece, *bytes));
-        all.extend(located.filter(|(piece, _)| (piece.kind == Kind::Whole) == is_whole && piece.at >= after));
-        all.retain(|(piece, _)| is_whole || piece.at > after);
+        all.extend(
+            located.filter(|(piece, _)| (piece.kind == Kind::Whole) == is_full_copy && piece.at >= after),
+        );
+        all.retain(|(piece, _)| is_full_copy || piece.at > after);
         all.sort_unstable_by_key(|(piece, _)| piece.order());
         Ok(all)
     }
 
     /// The full copies, oldest first.
-    pub(crate) async fn wholes(&self) -> Result<Vec<(Piece, u64)>, BucketError> {
+    pub(crate) async fn full_copies(&self) -> Result<Vec<(Piece, u64)>, BucketError> {
         self.pieces(true, Moment::default()).await
     }
 
-    /// Links `wholes` and the incremental pieces after the first of them.
-    pub(crate) async fn chain(&self, wholes: &[(Piece, u64)]) -> Result<Chain, BucketError> {
+    /// Links `full_copies` and the incremental pieces after the first of them.
+    pub(crate) async fn chain(&self, full_copies: &[(Piece, u64)]) -> Result<Chain, BucketError> {
         let mut all =
-            self.pieces(false, wholes.first().map(|(piece, _)| piece.at).unwrap_or_default()).await?;
-        all.extend_from_slice(wholes);
+            self.pieces(false, full_copies.first().map(|(piece, _)| piece.at).unwrap_or_default()).await?;
+        all.extend_from_slice(full_copies);
         Ok(Chain::new(all))
     }
 

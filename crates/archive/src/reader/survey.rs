@@ -17,17 +17,17 @@ use crate::reader::stored::{Location, Locations, Stored};
 
 const CONCURRENT_CHECKS: usize = 8;
 
-/// An unbroken range of restore points.
+/// A contiguous range of restore points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Range {
-    /// The full copy that begins it.
+    /// The full copy at the start of the range.
     pub first: Piece,
-    /// The piece that ends it.
+    /// The piece at the end of the range.
     pub last: Piece,
 }
 
-/// A group's pieces, by the names and indexes in the bucket.
+/// A summary of a group's pieces, derived from object names and indexes without reading payloads.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Survey {
@@ -72,7 +72,7 @@ pub(crate) async fn check_copy(
 #[derive(Debug, Default)]
 struct Spans {
     spans: Vec<Span>,
-    /// A moment that is known to be reachable.
+    /// A position that is known to be reachable from a full copy.
     reached: Option<Moment>,
     copies: Vec<(Piece, u64, Location)>,
     piece_count: u64,
@@ -87,10 +87,10 @@ impl Spans {
             self.copies.push((span.first, span.bytes, Location::Copy));
         }
         let is_redundant = self.reached == Some(span.last.at) && span.last.at_ms > cutoff_ms;
-        if span.is_whole() && is_redundant {
+        if span.is_full_copy() && is_redundant {
             return;
         }
-        if span.is_whole() || self.reached.is_some_and(|reached| span.as_piece().0.follows(reached)) {
+        if span.is_full_copy() || self.reached.is_some_and(|reached| span.as_piece().0.follows(reached)) {
             self.reached = Some(span.last.at);
         }
         Span::append(&mut self.spans, span);
@@ -152,14 +152,14 @@ impl Inventory {
         let (bucket, nothing) = (&self.bucket, Spans::default());
         let known = self.groups.get(&group).unwrap_or(&nothing);
         let mut all: Vec<_> = known.spans.iter().map(Span::as_piece).collect();
-        let wholes = all.iter().map(|(piece, _)| *piece).filter(|piece| piece.kind == Kind::Whole);
-        let floor = wholes.filter(|piece| piece.at_ms <= self.cutoff_ms).max_by_key(Piece::order);
+        let full_copies = all.iter().map(|(piece, _)| *piece).filter(|piece| piece.kind == Kind::Whole);
+        let floor = full_copies.filter(|piece| piece.at_ms <= self.cutoff_ms).max_by_key(Piece::order);
         all.retain(|(piece, _)| floor.is_none_or(|floor| piece.order() >= floor.order()));
 
         let has_legacy = self.legacy.contains(&group)
             && cleaning::is_in_use(bucket, group, floor.map(|floor| floor.at)).await?;
         let stored = Stored { bucket, group, locations: Locations::default(), has_legacy };
-        let legacy = stored.chain(&stored.wholes().await?).await?;
+        let legacy = stored.chain(&stored.full_copies().await?).await?;
         let mut pieces: Vec<_> = legacy.links.iter().map(|link| (link.piece, link.bytes)).collect();
         let piece_count = known.piece_count.saturating_add(pieces.len() as u64);
         let bytes = pieces.iter().fold(known.bytes, |sum, (_, bytes)| sum.saturating_add(*bytes));

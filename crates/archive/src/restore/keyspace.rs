@@ -1,4 +1,4 @@
-//! `pontoon keyspace restore`: creates a keyspace from a snapshot file.
+//! Creates a keyspace from a snapshot. Every restore, clone and import goes through this module.
 //!
 //! The command can be killed at any point and run again:
 //!
@@ -48,13 +48,13 @@ use crate::snapshot::{Scratch, Source};
 
 /// An unfinished restore counts as stalled after this time without progress. A chunk of half a megabyte takes far less, even
 /// during an election.
-const WATCHED: Duration = Duration::from_secs(3);
+const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The number of attempts to claim the keyspace's name when concurrent commands interfere.
 const ATTEMPTS: usize = 3;
 
 /// The timeout for a new keyspace to elect a leader, and the polling interval.
-const READY_WITHIN: Duration = Duration::from_secs(30);
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(50);
 
 /// Protects clients that have seen later revisions than the snapshot's, like the flags of `etcdutl snapshot restore`.
@@ -89,7 +89,7 @@ pub struct RestoredKeyspace {
     pub closed: bool,
 }
 
-/// One restore.
+/// The state of one attempt to restore a keyspace.
 struct Restore<'a> {
     name: &'a str,
     wanted: &'a KeyspaceSpec,
@@ -158,13 +158,13 @@ pub(crate) async fn restore_from(
     let filled = async {
         match restore.fill(from).await? {
             Ok(filled) => Ok(filled),
-            Err(status) => Err(restore.take_back(&status).await),
+            Err(status) => Err(restore.roll_back(&status).await),
         }
     };
     let filled: FillResponse = failures.around_async(DriverStep::FillKeyspace, filled).await?;
     if !is_bumped(saved, filled.revision, bump) {
         bail!(
-            "the store that was asked knows no --bump-revision yet: keyspace {name} with id {} is restored at revision {}; \
+            "the store is too old for --bump-revision: keyspace {name} with id {} is restored at revision {}; \
              delete it, and try again when all stores are upgraded",
             Hex(id),
             filled.revision
@@ -207,7 +207,7 @@ impl<'a> Restore<'a> {
         RestoreClient::new(self.store.channel.clone())
     }
 
-    /// Creates the keyspace, or takes over what an earlier restore has left. Returns its id, and whether it is closed.
+    /// Creates the keyspace, or takes over an empty one or that of an interrupted restore. Returns its id, and whether it is closed.
     async fn claim(&self) -> anyhow::Result<(u64, bool)> {
         let (name, mut definition) = (self.name, self.wanted.definition.clone());
         for _ in 0..ATTEMPTS {
@@ -228,33 +228,33 @@ impl<'a> Restore<'a> {
             // An operator may have prepared the keyspace. Its replacement must not be more accessible.
             let described =
                 describe(&self.store, &[name]).await.map_err(|status| self.store.refusal(&status))?;
-            let (_, there) = described.into_iter().next().unwrap_or_default();
-            definition.closed |= there.closed;
+            let (_, existing) = described.into_iter().next().unwrap_or_default();
+            definition.closed |= existing.closed;
             let records_authors = definition.limits.and_then(|limits| limits.record_authors);
-            definition.limits = there.limits.or(definition.limits);
+            definition.limits = existing.limits.or(definition.limits);
             if let Some(limits) = &mut definition.limits {
                 limits.record_authors = limits.record_authors.or(records_authors);
             }
-            if let Some(prepared) = there.settings.clone() {
+            if let Some(prepared) = existing.settings.clone() {
                 // Decoding into a message merges: the prepared settings win, and the aliases add up.
                 definition.settings.get_or_insert_default().merge(&prepared.encode_to_vec()[..])?;
             }
-            definition.certificates.extend(there.certificates.iter().cloned());
+            definition.certificates.extend(existing.certificates.iter().cloned());
             let Some(unfinished) = found.restore else {
-                self.define(&definition, &there).await?;
+                self.define(&definition, &existing).await?;
                 return Ok((found.id, definition.closed));
             };
             if unfinished.follows && !unfinished.given_up {
                 bail!(
-                    "the keyspace {} follows an etcd; go on with `pontoon keyspace import`, or delete it first",
+                    "the keyspace {} is being imported from an etcd; continue with `pontoon keyspace import`, or delete it first",
                     self.name
                 );
             }
             if !unfinished.given_up {
-                tokio::time::sleep(WATCHED).await;
+                tokio::time::sleep(STALL_TIMEOUT).await;
                 if self.look().await?.restore != Some(unfinished) {
                     bail!(
-                        "somebody else restores the keyspace {} just now; wait until that is done, or stop it and try \
+                        "another command is restoring the keyspace {}; wait until it finishes, or stop it and try \
                          again",
                         self.name
                     );
@@ -263,7 +263,7 @@ impl<'a> Restore<'a> {
             }
             self.delete(found.id).await?;
         }
-        bail!("others restore the keyspace {} at the same time; look at what they do", self.name)
+        bail!("other commands keep creating the keyspace {}; stop them and try again", self.name)
     }
 
     async fn create(&self, definition: &NewKeyspace) -> anyhow::Result<KeyspaceOutcome> {
@@ -279,50 +279,54 @@ impl<'a> Restore<'a> {
         let response = self.store.in_time(created).await.map_err(|status| self.store.refusal(&status))?;
         response
             .and_then(|mut response| response.outcomes.pop())
-            .context("the store has ended its response early")
+            .context("the store ended its response early")
     }
 
     /// Closes and limits an existing empty keyspace as the definition says.
-    async fn define(&self, definition: &NewKeyspace, there: &NewKeyspace) -> anyhow::Result<()> {
+    async fn define(&self, definition: &NewKeyspace, existing: &NewKeyspace) -> anyhow::Result<()> {
         // Without `..`: a field that is added to the definition must be applied too. Replicas are fixed at creation.
         let NewKeyspace { name, replicas: _, limits, closed, settings, certificates } = definition.clone();
-        let line = || self.store.channel.clone();
-        if certificates.iter().any(|certificate| !there.certificates.contains(certificate)) {
+        let channel = || self.store.channel.clone();
+        if certificates.iter().any(|certificate| !existing.certificates.contains(certificate)) {
             let request = AddCertificatesRequest { name: name.clone(), certificates, from_backup: true };
-            let added = self.store.in_time(CredentialsClient::new(line()).add_certificates(request)).await;
+            let added = self.store.in_time(CredentialsClient::new(channel()).add_certificates(request)).await;
             added.map_err(|status| self.store.refusal(&status))?;
         }
-        if closed && !there.closed {
+        if closed && !existing.closed {
             let request = CloseKeyspaceRequest { name: name.clone(), open: false };
-            let closed = self.store.in_time(OperatorsClient::new(line()).close_keyspace(request)).await;
+            let closed = self.store.in_time(OperatorsClient::new(channel()).close_keyspace(request)).await;
             closed
                 .map_err(|status| self.store.refusal(&status))
                 .context("the keyspace must be closed, or restored with --open")?;
         }
         if let Some(settings) = settings {
-            self.apply_settings(settings, &there.settings.clone().unwrap_or_default()).await?;
+            self.apply_settings(settings, &existing.settings.clone().unwrap_or_default()).await?;
         }
-        if limits != there.limits {
+        if limits != existing.limits {
             let request = SetLimitsRequest { name, change: limits };
-            let limited = self.store.in_time(LimitsClient::new(line()).set_limits(request)).await;
+            let limited = self.store.in_time(LimitsClient::new(channel()).set_limits(request)).await;
             limited.map_err(|status| self.store.refusal(&status))?;
         }
         Ok(())
     }
 
-    /// Adds the settings that an existing keyspace lacks. This cluster may lack the zone or have given an alias away; that only
-    /// costs a warning.
-    async fn apply_settings(&self, saved: KeyspaceSettings, there: &KeyspaceSettings) -> anyhow::Result<()> {
+    /// Adds the settings that an existing keyspace lacks. An unknown zone, or an alias that another keyspace has, only causes a
+    /// warning.
+    async fn apply_settings(
+        &self,
+        saved: KeyspaceSettings,
+        existing: &KeyspaceSettings,
+    ) -> anyhow::Result<()> {
         let KeyspaceSettings { leader_zone, aliases, auto_compaction } = saved;
         let empty = SetKeyspaceRequest { name: self.name.to_owned(), ..SetKeyspaceRequest::default() };
         let mut requests = Vec::new();
-        if there.auto_compaction.is_none() && auto_compaction.is_some() {
+        if existing.auto_compaction.is_none() && auto_compaction.is_some() {
             requests.push(SetKeyspaceRequest { auto_compaction, ..empty.clone() });
         }
-        if leader_zone != there.leader_zone {
+        if leader_zone != existing.leader_zone {
             requests.push(SetKeyspaceRequest { leader_zone: Some(leader_zone), ..empty.clone() });
         }
-        let missing = aliases.into_iter().filter(|alias| !there.aliases.contains(alias));
+        let missing = aliases.into_iter().filter(|alias| !existing.aliases.contains(alias));
         requests
             .extend(missing.map(|alias| SetKeyspaceRequest { add_aliases: vec![alias], ..empty.clone() }));
         for request in requests {
@@ -351,10 +355,10 @@ impl<'a> Restore<'a> {
         loop {
             match self.look().await {
                 Ok(found) if found.id == id => return Ok(()),
-                Ok(_) if begun.elapsed() > READY_WITHIN => {
+                Ok(_) if begun.elapsed() > READY_TIMEOUT => {
                     bail!("another keyspace {} has replaced the new one", self.name)
                 }
-                Err(error) if begun.elapsed() > READY_WITHIN => return Err(error),
+                Err(error) if begun.elapsed() > READY_TIMEOUT => return Err(error),
                 _ => tokio::time::sleep(POLL).await,
             }
         }
@@ -382,9 +386,9 @@ impl<'a> Restore<'a> {
     }
 
     /// Deletes the unusable keyspace after a failure if this attempt owns its restore. Returns the error to report.
-    async fn take_back(&self, why: &Status) -> anyhow::Error {
+    async fn roll_back(&self, why: &Status) -> anyhow::Error {
         let (why, name) = (self.store.refusal(why), self.name);
-        let taken_back = async {
+        let rolled_back = async {
             let found = self.look().await?;
             let Some(unfinished) = found.restore.filter(|r| r.attempt == self.attempt) else {
                 return anyhow::Ok(false);
@@ -393,9 +397,9 @@ impl<'a> Restore<'a> {
             self.delete(found.id).await?;
             Ok(true)
         };
-        match taken_back.await {
+        match rolled_back.await {
             Ok(true) => anyhow!("{why}; the new keyspace {name} was deleted again"),
-            Ok(false) => anyhow!("{why}; nothing of this restore is in the keyspace {name}"),
+            Ok(false) => anyhow!("{why}; this restore wrote nothing to the keyspace {name}"),
             Err(error) => anyhow!("{why}; the unfinished keyspace {name} could not be deleted: {error}"),
         }
     }
@@ -422,8 +426,8 @@ impl<'a> Restore<'a> {
             })
         });
         let request: Request<_> = addressed(ReceiverStream::new(stream), self.name, None)?;
-        let answer = self.client().fill(request).await;
+        let response = self.client().fill(request).await;
         reading.await??;
-        Ok(answer.map(Response::into_inner))
+        Ok(response.map(Response::into_inner))
     }
 }

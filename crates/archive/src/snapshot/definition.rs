@@ -49,7 +49,7 @@ pub struct KeyspaceSpec {
 }
 
 impl KeyspaceSpec {
-    /// The keyspace as it was saved, under a name.
+    /// Returns a saved definition with a new name.
     pub(crate) fn as_saved(name: &str, saved: NewKeyspace) -> Self {
         let replicas = if has_default_replicas(&saved) { 0 } else { saved.replicas };
         Self {
@@ -59,7 +59,8 @@ impl KeyspaceSpec {
     }
 }
 
-/// The cluster's own keyspaces report the number of stores, which a copy must not be fixed at.
+/// Whether a copy gets the default replica count. `default` and the audit log report a count that follows the number of stores,
+/// which must not become the copy's fixed count.
 fn has_default_replicas(saved: &NewKeyspace) -> bool {
     [0, REPLICAS_DEFAULT].contains(&saved.replicas)
         || [DEFAULT_KEYSPACE, AUDIT_NAME].contains(&saved.name.as_str())
@@ -117,7 +118,8 @@ pub(crate) fn blocks(definition: &NewKeyspace) -> Vec<u8> {
     [&zeros[..], &encoded, &(encoded.len() as u32).to_le_bytes(), MAGIC, &[VERSION]].concat()
 }
 
-/// Reads the definition of a checked file, whose checksum begins at `body`. Returns the length without it too.
+/// Reads the definition of a checked file, whose checksum begins at `body`. Also returns the file's length without
+/// the definition and the checksum.
 pub(crate) fn read(path: &Path, body: u64) -> anyhow::Result<(Option<NewKeyspace>, u64)> {
     let reading = || format!("cannot read the keyspace's definition in {}", path.display());
     let file = File::open(path).with_context(reading)?;

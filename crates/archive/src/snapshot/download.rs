@@ -52,10 +52,10 @@ impl SnapshotFormat {
         match EtcdFile::open(path) {
             Err(FileError::Foreign) => {
                 bail!(
-                    "the store that was asked writes no snapshots of etcd yet; upgrade all stores, and try again"
+                    "the store is too old to write etcd's snapshot format; upgrade all stores and try again"
                 )
             }
-            opened => opened.map(drop).context("what came is no whole snapshot"),
+            opened => opened.map(drop).context("the downloaded snapshot is incomplete"),
         }
     }
 }
@@ -296,9 +296,9 @@ impl StreamChecker {
     /// Verifies the checksum, and returns the snapshot's revision.
     fn revision(&self) -> anyhow::Result<i64> {
         if self.sum.clone().finish().as_ref() != self.last {
-            bail!("what the store has sent is damaged: its checksum is wrong; try again");
+            bail!("the downloaded snapshot is damaged: its checksum is wrong; try again");
         }
-        pontoon_kv::saved_revision(&self.head).context("what the store has sent is no keyspace")
+        pontoon_kv::saved_revision(&self.head).context("the download is not a keyspace's snapshot")
     }
 }
 
@@ -330,25 +330,25 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_checked_whole_before_anything_is_made() {
+    fn a_truncated_or_damaged_file_is_rejected() {
         let mut body = vec![0; 3 * CHUNK_BYTES + 512];
         body[..4].copy_from_slice(&MAGIC);
         let whole = sealed(&body);
         assert_eq!(check(file(&whole).path()).expect("whole"), body.len() as u64);
-        assert!(refused(&whole[..whole.len() - 1]).contains("cut off"));
-        assert!(refused(b"").contains("cut off"));
+        assert!(refused(&whole[..whole.len() - 1]).contains("truncated"));
+        assert!(refused(b"").contains("truncated"));
         let mut damaged = whole.clone();
         damaged[CHUNK_BYTES + 7] ^= 1;
         assert!(refused(&damaged).contains("checksum is wrong"));
         let mut damaged = whole;
         *damaged.last_mut().expect("a sum") ^= 1;
         assert!(refused(&damaged).contains("checksum is wrong"));
-        assert!(refused(&sealed(&[7; 1024])).contains("no saved keyspace"));
+        assert!(refused(&sealed(&[7; 1024])).contains("not a Pontoon snapshot"));
         assert!(check(Path::new("/no/such/file")).is_err());
     }
 
     #[test]
-    fn a_state_that_goes_by_is_checked_whatever_its_pieces() {
+    fn a_streamed_snapshot_is_verified_for_any_chunk_size() {
         let mut body = vec![7; 2048];
         // The header of `frames.rs`: the revision follows two numbers.
         body[..5].copy_from_slice(b"PNKV\x02");

@@ -37,11 +37,13 @@ pub(crate) fn read_up_to(file: &mut impl std::io::Read, buffer: &mut [u8]) -> st
 pub(crate) fn check(path: &Path) -> anyhow::Result<u64> {
     let shown = path.display();
     let mut file = File::open(path).with_context(|| format!("cannot open {shown}"))?;
-    let length = file.metadata().with_context(|| format!("cannot look at {shown}"))?.len();
+    let length = file.metadata().with_context(|| format!("cannot read the size of {shown}"))?.len();
     let sum_bytes = SHA256_OUTPUT_LEN as u64;
     let body = length.saturating_sub(sum_bytes);
     if length < sum_bytes + BLOCK_BYTES || !body.is_multiple_of(BLOCK_BYTES) {
-        bail!("{shown} has {length} bytes, which no saved keyspace has; it was cut off, use another copy");
+        bail!(
+            "{shown} has {length} bytes, which is not the length of a snapshot; it was cut off or truncated, so use another copy"
+        );
     }
     let mut sum = Context::new(&SHA256);
     let mut buffer = vec![0; CHUNK_BYTES];
@@ -54,7 +56,7 @@ pub(crate) fn check(path: &Path) -> anyhow::Result<u64> {
             bail!("{shown} became shorter while it was read; try again");
         }
         if left == body && !buffer.starts_with(&MAGIC) {
-            bail!("{shown} is no saved keyspace of Pontoon");
+            bail!("{shown} is not a Pontoon snapshot");
         }
         sum.update(&buffer[..got]);
         left -= got as u64;
@@ -73,5 +75,5 @@ pub(crate) fn revision(path: &Path) -> anyhow::Result<i64> {
     let mut file = File::open(path).with_context(|| format!("cannot open {}", path.display()))?;
     let read = read_up_to(&mut file, &mut head).with_context(|| format!("cannot read {}", path.display()))?;
     pontoon_kv::saved_revision(&head[..read])
-        .with_context(|| format!("{} does not say which revision it is of", path.display()))
+        .with_context(|| format!("{} has no valid snapshot header", path.display()))
 }

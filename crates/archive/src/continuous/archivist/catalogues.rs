@@ -9,25 +9,25 @@ use pontoon_bucket::{Bucket, BucketError};
 use pontoon_node::meta::{META_GROUP, Registry};
 use tokio::sync::mpsc;
 
-use super::{Archivist, RETRY, TICK, Trouble};
+use super::{Archivist, RETRY_DELAY, SAMPLE_INTERVAL, SharedError};
 use crate::continuous::cleaning;
 use crate::format::catalogue::{Catalogue, GoneGroup};
 use crate::now_ms;
 
-/// Changes that wait for the bucket. When the queue is full, later changes are merged and get a later time.
+/// The capacity of the queue of registry changes that are not uploaded yet. When the queue is full, later changes are merged and get a later time.
 const QUEUED_MAX: usize = 256;
 /// The longest interval between checks of the newest catalogue, which also prune deleted groups.
-const CLEANED_EVERY_MAX: Duration = Duration::from_secs(3600);
+const CLEAN_INTERVAL_MAX: Duration = Duration::from_secs(3600);
 
-/// The registry from a time on.
+/// A version of the registry, and the time at which it took effect.
 struct Change {
     at_ms: u64,
     registry: Arc<Registry>,
-    /// It is the first since this store became the leader.
+    /// Whether this is the first change since this store became the leader.
     is_first: bool,
 }
 
-/// The uploader's view of the bucket.
+/// The state of the newest uploaded catalogue.
 #[derive(Default)]
 struct Uploaded {
     /// The time of the newest catalogue.
@@ -36,7 +36,7 @@ struct Uploaded {
 }
 
 impl Archivist {
-    pub(super) async fn keep_catalogues(&self, bucket: &Bucket, trouble: &Trouble) {
+    pub(super) async fn maintain_catalogues(&self, bucket: &Bucket, trouble: &SharedError) {
         let (sender, receiver) = mpsc::channel(QUEUED_MAX);
         tokio::join!(self.observe_registry(sender), self.upload_catalogues(bucket, receiver, trouble));
     }
@@ -49,7 +49,7 @@ impl Archivist {
                 || (last.is_none() && self.node.read_barrier(META_GROUP).await.is_err())
             {
                 last = None;
-                tokio::time::sleep(TICK).await;
+                tokio::time::sleep(SAMPLE_INTERVAL).await;
                 continue;
             }
             let registry = Arc::clone(&self.registry.borrow());
@@ -64,7 +64,7 @@ impl Archivist {
                 }
                 last = Some((registry, catalogue));
             }
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
@@ -72,7 +72,7 @@ impl Archivist {
         &self,
         bucket: &Bucket,
         mut changes: mpsc::Receiver<Change>,
-        trouble: &Trouble,
+        trouble: &SharedError,
     ) {
         let report = |result: &Result<(), BucketError>| {
             *trouble.lock().unwrap_or_else(PoisonError::into_inner) =
@@ -80,12 +80,12 @@ impl Archivist {
             result.is_ok()
         };
         let (mut uploaded, mut newest) = (Uploaded::default(), None);
-        let (period, mut cleaned) = (self.check_period().min(CLEANED_EVERY_MAX), None::<Instant>);
+        let (period, mut cleaned) = (self.check_period().min(CLEAN_INTERVAL_MAX), None::<Instant>);
         loop {
-            if let Ok(change) = tokio::time::timeout(RETRY, changes.recv()).await {
+            if let Ok(change) = tokio::time::timeout(RETRY_DELAY, changes.recv()).await {
                 let Some(change) = change else { return };
                 while !report(&uploaded.add(bucket, &change).await) {
-                    tokio::time::sleep(RETRY).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 newest = Some(change.registry);
             } else if !self.node.leads(META_GROUP) {
@@ -129,11 +129,11 @@ impl Uploaded {
         if change.is_first
             && let Some(at_ms) = Catalogue::times(bucket).await?.pop()
         {
-            // Losing the list of gone groups only delays their pruning.
+            // Losing the list of deleted groups only delays their pruning.
             let stored = bucket.get(&Catalogue::object(at_ms)).await?;
             let gone = stored.and_then(|bytes| Catalogue::from_bytes(&bytes)).unwrap_or_default().gone;
-            // After an outage, the newest one may be that of a later leader, and this one must not supersede it.
-            let is_late = now_ms().saturating_sub(change.at_ms) > 5 * RETRY.as_millis() as u64;
+            // After an outage, the newest stored catalogue may come from a later leader, and this one must not supersede it.
+            let is_late = now_ms().saturating_sub(change.at_ms) > 5 * RETRY_DELAY.as_millis() as u64;
             *self = Self { at_ms: if is_late { self.at_ms } else { at_ms }, gone };
         }
         // Names ascend even if the previous leader's clock is ahead.

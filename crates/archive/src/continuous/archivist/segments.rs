@@ -17,7 +17,7 @@ struct Current {
 #[derive(Debug)]
 pub(super) struct Segments {
     writer: u64,
-    /// A segment is closed at this age, so that the ledger's window covers it and it can be pruned.
+    /// A segment is closed at this age, so that the bucket view's window covers it and it can be pruned.
     age_max: Duration,
     current: Option<Current>,
     last_start_ms: u64,
@@ -44,14 +44,14 @@ impl Segments {
         Segment { start_ms: self.last_start_ms, writer: self.writer, is_cold }
     }
 
-    /// Returns the place of a new batch. A number is never reused, because a failed upload may have been stored.
+    /// Allocates the segment and number of a new batch. A number is never reused, because a failed upload may have been stored.
     pub(super) fn start_upload(&mut self, is_cold: bool) -> (Segment, u8) {
         self.close_if_old();
         let (segment, number) = match self.current.take_if(|_| !is_cold) {
             Some(current) => {
-                let place = (current.segment, current.next);
+                let allocated = (current.segment, current.next);
                 self.current = current.next.checked_add(1).map(|next| Current { next, ..current });
-                place
+                allocated
             }
             None => {
                 let segment = self.begin(is_cold);

@@ -16,9 +16,11 @@ use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
 use super::segments::Segments;
-use super::{Archivist, RETRY, TICK, Trouble};
-use crate::continuous::packing::{Packed, Parcel, Rebase, Receipt, Skipped, Slots, Task, Tenure, pack};
-use crate::continuous::shipping::{Progress, ShipError, Source};
+use super::{Archivist, RETRY_DELAY, SAMPLE_INTERVAL, SharedError};
+use crate::continuous::packing::{
+    Leadership, Packed, PackedBatch, Rebase, Receipt, Skipped, Slots, Task, pack,
+};
+use crate::continuous::source::{Progress, Source, UploadError};
 use crate::format::envelope::Header;
 use crate::format::piece::Kind;
 use crate::format::segment::Segment;
@@ -29,8 +31,8 @@ use maintenance::Maintenance;
 mod maintenance;
 
 /// Concurrent uploads of large pieces. Each takes up to 40 MiB of memory.
-const SLOTS: Slots = Slots { wholes: 2, changes: 2 };
-/// A request that has been retried for this long is reported as a failure, although its retries go on.
+const SLOTS: Slots = Slots { full_copies: 2, changes: 2 };
+/// A request that has been retried for this long is reported as a failure, although its retries continue.
 const STALLED_AFTER: Duration = Duration::from_secs(15);
 /// The longest time for which a segment takes batches.
 const SEGMENT_AGE_MAX: Duration = Duration::from_secs(600);
@@ -39,18 +41,18 @@ const SEGMENT_AGE_MAX: Duration = Duration::from_secs(600);
 #[derive(Debug)]
 struct Group {
     term: u64,
-    tenure: u64,
+    leadership: u64,
     led_since: Instant,
-    /// `None` until the ledger has been consulted.
+    /// `None` until the bucket view has been consulted.
     progress: Option<Progress>,
     timeline: Timeline,
     /// The next piece is being read or uploaded.
     is_busy: bool,
     /// An additional full copy is being uploaded.
     is_copying: bool,
-    /// The last check found that the chain is due for a full copy.
+    /// The last check found that the group depends on old batches, and so is due for a full copy.
     is_aged: bool,
-    /// The next piece is known to need a slot of this kind.
+    /// The next piece is large, and waits for an upload slot of this kind.
     needs_slot: Option<Kind>,
     /// The time of the oldest change that is not in the bucket.
     behind: Option<Instant>,
@@ -59,7 +61,7 @@ struct Group {
     trouble: Option<String>,
 }
 
-/// The object of an upload.
+/// The kind of object that an upload writes: a shared batch, a batch with one streamed piece, or an object in `copies/`.
 #[derive(Clone, Copy, Debug)]
 enum Target {
     Shared(Segment),
@@ -70,8 +72,8 @@ enum Target {
 /// The result of a job.
 enum Done {
     Packed(Instant, Box<Packed>),
-    /// With the time at which the pieces were read.
-    Uploaded(Instant, Target, Vec<Receipt>, Result<(), ShipError>),
+    /// The `Instant` is the time at which the pieces were read.
+    Uploaded(Instant, Target, Vec<Receipt>, Result<(), UploadError>),
     Maintained(maintenance::Done),
 }
 
@@ -79,10 +81,10 @@ pub(super) struct Uploader<'a> {
     archivist: &'a Archivist,
     bucket: Bucket,
     work: &'a Work,
-    trouble: Trouble,
+    trouble: SharedError,
     interval: Duration,
     groups: BTreeMap<GroupId, Group>,
-    tenures: u64,
+    leaderships: u64,
     changed: ChangedGroups,
     /// The groups that may have something to upload, or have failed.
     pending: BTreeSet<GroupId>,
@@ -104,7 +106,7 @@ impl<'a> Uploader<'a> {
         archivist: &'a Archivist,
         bucket: Bucket,
         work: &'a Work,
-        trouble: Trouble,
+        trouble: SharedError,
         interval: Duration,
     ) -> Self {
         let (node, period) = (&archivist.node, archivist.check_period());
@@ -115,7 +117,7 @@ impl<'a> Uploader<'a> {
             trouble,
             interval,
             groups: BTreeMap::new(),
-            tenures: 0,
+            leaderships: 0,
             changed: node.changed_groups(),
             pending: BTreeSet::new(),
             observed_ms: 0,
@@ -130,7 +132,7 @@ impl<'a> Uploader<'a> {
     }
 
     pub(super) async fn run(mut self) {
-        let mut ticks = tokio::time::interval(TICK.min(self.interval));
+        let mut ticks = tokio::time::interval(SAMPLE_INTERVAL.min(self.interval));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // Whether the groups were sampled after `next_batch`. From then on, the ticks start the next batch.
         let mut has_polled = true;
@@ -163,14 +165,14 @@ impl<'a> Uploader<'a> {
         engine.keyspace(group).map(Source::Keyspace).or_else(|| directory.log(group).map(Source::Log))
     }
 
-    /// Starts a new tenure, which keeps only the samples and the lag of the previous one.
-    fn begin_tenure(&mut self, id: GroupId, term: u64, progress: Option<Progress>) {
+    /// Resets a group's upload state for a new leadership. Keeps only its commit times and its lag.
+    fn begin_leadership(&mut self, id: GroupId, term: u64, progress: Option<Progress>) {
         let (timeline, behind) =
             self.groups.remove(&id).map(|old| (old.timeline, old.behind)).unwrap_or_default();
-        self.tenures += 1;
+        self.leaderships += 1;
         let group = Group {
             term,
-            tenure: self.tenures,
+            leadership: self.leaderships,
             led_since: Instant::now(),
             progress,
             timeline,
@@ -201,7 +203,7 @@ impl<'a> Uploader<'a> {
             let is_applied = node.progress(id).is_some_and(|(commit, applied)| commit == applied);
             let Some(source) = self.source(id) else { continue };
             if self.groups.get(&id).is_none_or(|group| group.term != term) {
-                self.begin_tenure(id, term, None);
+                self.begin_leadership(id, term, None);
             }
             let Some(group) = self.groups.get_mut(&id).filter(|_| source.is_readable()) else { continue };
             // The index is read first: a revision that is newer than it only causes one more sample.
@@ -241,13 +243,13 @@ impl<'a> Uploader<'a> {
             let rebase = match group.is_aged {
                 _ if group.is_copying => None,
                 true => Some(Rebase::Age).filter(|_| !self.is_cold_in_flight),
-                false => Some(Rebase::Cost).filter(|_| progress.wants_whole()),
+                false => Some(Rebase::Cost).filter(|_| progress.wants_full_copy()),
             };
             let timeline = group.timeline.samples().to_vec();
             let header = Header { timeline, is_first: progress.is_new, ..Header::default() };
             (group.is_busy, group.needs_slot) = (true, None);
-            let tenure = Tenure { group: id, number: group.tenure };
-            Some(Task { tenure, term: group.term, source, since: progress.last.clone(), rebase, header })
+            let leadership = Leadership { group: id, number: group.leadership };
+            Some(Task { leadership, term: group.term, source, since: progress.last.clone(), rebase, header })
         };
         let tasks: Vec<_> = due.into_iter().filter_map(task).collect();
         if tasks.is_empty() {
@@ -259,10 +261,11 @@ impl<'a> Uploader<'a> {
         true
     }
 
-    /// Returns the group if this store still leads it in that tenure, and has it sampled again.
-    fn group(&mut self, tenure: Tenure) -> Option<&mut Group> {
-        let group = self.groups.get_mut(&tenure.group).filter(|group| group.tenure == tenure.number)?;
-        self.pending.insert(tenure.group);
+    /// Returns the group if this store still leads it in that leadership, and has it sampled again.
+    fn group(&mut self, leadership: Leadership) -> Option<&mut Group> {
+        let group =
+            self.groups.get_mut(&leadership.group).filter(|group| group.leadership == leadership.number)?;
+        self.pending.insert(leadership.group);
         Some(group)
     }
 
@@ -281,15 +284,15 @@ impl<'a> Uploader<'a> {
         if is_full {
             self.next_batch = began;
         }
-        for (tenure, why) in skipped {
-            let Some(group) = self.group(tenure) else { continue };
+        for (leadership, why) in skipped {
+            let Some(group) = self.group(leadership) else { continue };
             group.is_busy = false;
             match why {
-                Skipped::Nothing | Skipped::Failed(ShipError::Behind) => {}
+                Skipped::Nothing | Skipped::Failed(UploadError::Behind) => {}
                 Skipped::NoSlot(kind) => group.needs_slot = Some(kind),
                 Skipped::Failed(error) => {
                     if group.fail(&error) {
-                        tracing::warn!(group = %tenure.group, "cannot back up a group: {error}");
+                        tracing::warn!(group = %leadership.group, "cannot back up a group: {error}");
                     }
                 }
             }
@@ -297,7 +300,7 @@ impl<'a> Uploader<'a> {
         let receipts =
             hot.receipts.iter().chain(&cold.receipts).chain(large.iter().map(|large| &large.receipt));
         for copy in receipts.filter(|receipt| receipt.position.is_none()) {
-            if let Some(group) = self.group(copy.tenure) {
+            if let Some(group) = self.group(copy.leadership) {
                 group.is_copying = true;
             }
         }
@@ -305,7 +308,7 @@ impl<'a> Uploader<'a> {
             self.batch_since = None;
         }
         self.is_cold_in_flight |= !cold.receipts.is_empty();
-        for (Parcel { batch, receipts }, is_cold) in [(hot, false), (cold, true)] {
+        for (PackedBatch { batch, receipts }, is_cold) in [(hot, false), (cold, true)] {
             if receipts.is_empty() {
                 continue;
             }
@@ -313,14 +316,14 @@ impl<'a> Uploader<'a> {
             self.jobs.spawn(async move {
                 let name = segment.batch(number);
                 let stored = bucket.put(&name, batch.finish(&name)).await;
-                Done::Uploaded(began, Target::Shared(segment), receipts, stored.map_err(ShipError::from))
+                Done::Uploaded(began, Target::Shared(segment), receipts, stored.map_err(UploadError::from))
             });
         }
         for large in large {
-            let (bucket, Receipt { tenure, piece, .. }) = (self.bucket.clone(), &large.receipt);
+            let (bucket, Receipt { leadership, piece, .. }) = (self.bucket.clone(), &large.receipt);
             *self.slots.of(piece.kind) -= 1;
             let (target, name) = if piece.kind == Kind::Whole {
-                (Target::Copy, piece.copy(tenure.group.0))
+                (Target::Copy, piece.copy(leadership.group.0))
             } else {
                 let (segment, number) = self.segments.start_upload(false);
                 (Target::Streamed(segment), segment.batch(number))
@@ -337,13 +340,13 @@ impl<'a> Uploader<'a> {
         began: Instant,
         target: Target,
         receipts: Vec<Receipt>,
-        result: &Result<(), ShipError>,
+        result: &Result<(), UploadError>,
     ) {
         match target {
             Target::Shared(segment) if segment.is_cold => self.is_cold_in_flight = false,
             Target::Shared(_) => self.batch_since = None,
             Target::Streamed(_) => self.slots.changes += 1,
-            Target::Copy => self.slots.wholes += 1,
+            Target::Copy => self.slots.full_copies += 1,
         }
         let mut is_hot = false;
         if let Target::Shared(segment) | Target::Streamed(segment) = target {
@@ -351,8 +354,8 @@ impl<'a> Uploader<'a> {
             is_hot = !segment.is_cold;
         }
         let (groups, mut is_new_error) = (receipts.len(), false);
-        for Receipt { tenure, piece, bytes, position } in receipts {
-            let Some(group) = self.group(tenure) else { continue };
+        for Receipt { leadership, piece, bytes, position } in receipts {
+            let Some(group) = self.group(leadership) else { continue };
             *(if position.is_some() { &mut group.is_busy } else { &mut group.is_copying }) = false;
             if let Err(error) = result {
                 is_new_error |= group.fail(error);
@@ -365,7 +368,7 @@ impl<'a> Uploader<'a> {
             if position.is_some() {
                 progress.last = position;
                 group.timeline.uploaded(piece.at.index);
-                // No later change is older than this.
+                // Any change that is still missing was committed after the batch was read.
                 group.behind = Some(began);
             }
         }
@@ -394,11 +397,11 @@ impl<'a> Uploader<'a> {
 
 impl Group {
     /// Records a failure. Returns whether it is the first since a success.
-    fn fail(&mut self, error: &ShipError) -> bool {
+    fn fail(&mut self, error: &UploadError) -> bool {
         if let Some(progress) = &mut self.progress {
             progress.record_failure();
         }
-        self.retry_at = Some(Instant::now() + RETRY);
+        self.retry_at = Some(Instant::now() + RETRY_DELAY);
         self.trouble.replace(error.to_string()).is_none()
     }
 }

@@ -1,4 +1,4 @@
-//! The uploader's background work: it loads the ledger, writes indexes, checks the bucket, prunes, and wakes the dormant
+//! The uploader's background work: it loads the bucket view, writes indexes, checks the bucket, prunes, and wakes the dormant
 //! groups that the backup needs.
 
 use std::sync::Arc;
@@ -10,34 +10,34 @@ use pontoon_node::Need;
 use pontoon_node::meta::META_GROUP;
 use pontoon_raft_core::types::GroupId;
 
-use super::{Group, RETRY, Uploader};
-use crate::continuous::ledger::Ledger;
-use crate::continuous::packing::Tenure;
+use super::{Group, RETRY_DELAY, Uploader};
+use crate::continuous::bucket_view::BucketView;
+use crate::continuous::packing::Leadership;
 use crate::continuous::pruning;
-use crate::continuous::shipping::Progress;
+use crate::continuous::source::Progress;
 use crate::format::segment::Method;
 
 /// A new leader uploads up to this many revisions a second time, rather than read the newest batches of the other stores.
 const OVERLAP_REVISIONS_MAX: i64 = 64;
 /// The longest delay of the first check, so that a store that restarts often still prunes. Also the delay after a failure.
 const FIRST_CHECK_AFTER: Duration = Duration::from_secs(600);
-/// Dormant groups that are woken per tick.
+/// The rate limit for loading dormant groups, per sampling tick.
 const WOKEN_PER_TICK: usize = 200;
 
 /// The result of a job, with the time at which it began.
 pub(super) enum Done {
-    Refreshed(Instant, Result<Ledger, BucketError>),
-    /// With the positions that were confirmed at its start.
-    Checked(Instant, Vec<(Tenure, Moment)>, Result<Ledger, BucketError>),
+    Refreshed(Instant, Result<BucketView, BucketError>),
+    /// Includes the positions whose uploads were confirmed when the check started.
+    Checked(Instant, Vec<(Leadership, Moment)>, Result<BucketView, BucketError>),
     Pruned,
     Indexed,
 }
 
 #[derive(Debug)]
 pub(super) struct Maintenance {
-    /// The ledger, and the time before which it has every upload.
-    ledger: Option<(Arc<Ledger>, Instant)>,
-    /// A group waits for a newer ledger.
+    /// The bucket view, and the time up to which it reflects every upload.
+    bucket_view: Option<(Arc<BucketView>, Instant)>,
+    /// A group waits for a newer bucket view.
     wants_refresh: bool,
     /// The earliest time for the next refresh; `None` while one runs.
     next_refresh: Option<Instant>,
@@ -45,9 +45,9 @@ pub(super) struct Maintenance {
     next_check: Option<Instant>,
     is_indexing: bool,
     /// The dormant groups that are still to be woken.
-    sleepers: Vec<GroupId>,
-    /// The time since which dormant groups may be missing in the bucket.
-    unsure_since: Option<Instant>,
+    groups_to_wake: Vec<GroupId>,
+    /// The start time, until every dormant group is known to be in the bucket or has been woken. Counts as backup lag.
+    unverified_since: Option<Instant>,
     pub(super) trouble: Option<String>,
 }
 
@@ -55,21 +55,21 @@ impl Maintenance {
     pub(super) fn new(check_period: Duration) -> Self {
         let now = Instant::now();
         Self {
-            ledger: None,
+            bucket_view: None,
             wants_refresh: true,
             next_refresh: Some(now),
             next_check: Some(now + check_period.min(FIRST_CHECK_AFTER)),
             is_indexing: false,
-            sleepers: Vec::new(),
-            unsure_since: Some(now),
+            groups_to_wake: Vec::new(),
+            unverified_since: Some(now),
             trouble: None,
         }
     }
 
-    /// Returns the progress from which a new leader continues, or `None` if it must wait for a newer ledger.
+    /// Returns the progress from which a new leader continues, or `None` if it must wait for a newer bucket view.
     pub(super) fn progress(&mut self, id: GroupId, group: &Group, revision: i64) -> Option<Progress> {
-        let (ledger, as_of) = self.ledger.as_ref()?;
-        let progress = Progress::find(ledger, id.0, group.term);
+        let (bucket_view, as_of) = self.bucket_view.as_ref()?;
+        let progress = Progress::find(bucket_view, id.0, group.term);
         let overlap = revision - progress.last.as_ref().map_or(0, |last| last.mark.revision);
         let is_usable = overlap <= OVERLAP_REVISIONS_MAX || group.led_since <= *as_of;
         self.wants_refresh |= !is_usable;
@@ -77,7 +77,7 @@ impl Maintenance {
     }
 
     pub(super) fn behind(&self) -> Option<Instant> {
-        self.unsure_since
+        self.unverified_since
     }
 }
 
@@ -89,21 +89,23 @@ impl Uploader<'_> {
     /// Starts the jobs that are due.
     pub(super) fn maintain(&mut self) {
         let (now, window_ms, state) = (Instant::now(), self.archivist.window_ms(), &mut self.maintenance);
-        for group in state.sleepers.drain(state.sleepers.len().saturating_sub(WOKEN_PER_TICK)..) {
+        for group in state.groups_to_wake.drain(state.groups_to_wake.len().saturating_sub(WOKEN_PER_TICK)..) {
             self.archivist.node.wake(group, Need::Soon);
         }
-        let ledger = state.ledger.as_ref().map(|(ledger, _)| Arc::clone(ledger));
-        state.unsure_since.take_if(|_| ledger.is_some() && state.sleepers.is_empty());
+        let bucket_view = state.bucket_view.as_ref().map(|(bucket_view, _)| Arc::clone(bucket_view));
+        state.unverified_since.take_if(|_| bucket_view.is_some() && state.groups_to_wake.is_empty());
         let refreshes =
-            std::mem::take(&mut state.wants_refresh) || ledger.is_none() || state.trouble.is_some();
+            std::mem::take(&mut state.wants_refresh) || bucket_view.is_none() || state.trouble.is_some();
         let refreshes = refreshes && state.next_refresh.take_if(|at| *at <= now).is_some();
-        let checks = ledger.is_some() && state.next_check.take_if(|at| *at <= now).is_some();
+        let checks = bucket_view.is_some() && state.next_check.take_if(|at| *at <= now).is_some();
         if refreshes {
             let bucket = self.bucket.clone();
             self.spawn(async move {
-                let loaded = match ledger {
-                    Some(ledger) => Ledger::clone(&ledger).refresh(&bucket, window_ms, Method::Index).await,
-                    None => Ledger::load(&bucket, window_ms, Method::Index).await,
+                let loaded = match bucket_view {
+                    Some(bucket_view) => {
+                        BucketView::clone(&bucket_view).refresh(&bucket, window_ms, Method::Index).await
+                    }
+                    None => BucketView::load(&bucket, window_ms, Method::Index).await,
                 };
                 Done::Refreshed(now, loaded)
             });
@@ -111,7 +113,11 @@ impl Uploader<'_> {
         if checks {
             let (bucket, confirmed) = (self.bucket.clone(), self.confirmed());
             self.spawn(async move {
-                Done::Checked(now, confirmed, Ledger::load(&bucket, window_ms, Method::CheckedIndex).await)
+                Done::Checked(
+                    now,
+                    confirmed,
+                    BucketView::load(&bucket, window_ms, Method::CheckedIndex).await,
+                )
             });
         }
         if !self.maintenance.is_indexing
@@ -130,13 +136,13 @@ impl Uploader<'_> {
         }
     }
 
-    /// The positions that the bucket must reach.
-    fn confirmed(&self) -> Vec<(Tenure, Moment)> {
+    /// The end positions of the confirmed uploads. A check that does not find them in the bucket triggers a repair.
+    fn confirmed(&self) -> Vec<(Leadership, Moment)> {
         let position = |(id, group): (&GroupId, &Group)| {
-            // An aged chain may begin before the ledger's window. It gets a full copy anyway.
+            // A chain that is due for a full copy may begin before the bucket view's window.
             let progress =
                 group.progress.as_ref().filter(|progress| !self.archivist.is_aged(progress.hot_since_ms))?;
-            Some((Tenure { group: *id, number: group.tenure }, progress.moment()?))
+            Some((Leadership { group: *id, number: group.leadership }, progress.moment()?))
         };
         self.groups.iter().filter_map(position).collect()
     }
@@ -145,24 +151,24 @@ impl Uploader<'_> {
         let (now, period) = (Instant::now(), self.archivist.check_period());
         match done {
             Done::Refreshed(began, loaded) => {
-                self.maintenance.next_refresh = Some(began + RETRY);
+                self.maintenance.next_refresh = Some(began + RETRY_DELAY);
                 self.maintenance.trouble = loaded.as_ref().err().map(ToString::to_string);
                 match loaded {
-                    Ok(ledger) => {
-                        if self.maintenance.ledger.is_none() {
-                            self.queue_work(&ledger);
+                    Ok(bucket_view) => {
+                        if self.maintenance.bucket_view.is_none() {
+                            self.queue_work(&bucket_view);
                         }
-                        self.maintenance.ledger = Some((Arc::new(ledger), began));
+                        self.maintenance.bucket_view = Some((Arc::new(bucket_view), began));
                     }
-                    Err(_) => self.maintenance.next_refresh = Some(now + RETRY),
+                    Err(_) => self.maintenance.next_refresh = Some(now + RETRY_DELAY),
                 }
             }
-            Done::Checked(began, confirmed, Ok(ledger)) => {
-                self.repair(&ledger, confirmed);
-                self.queue_work(&ledger);
-                let ledger = Arc::new(ledger);
-                self.maintenance.ledger = Some((Arc::clone(&ledger), began));
-                self.start_pruning(ledger);
+            Done::Checked(began, confirmed, Ok(bucket_view)) => {
+                self.repair(&bucket_view, confirmed);
+                self.queue_work(&bucket_view);
+                let bucket_view = Arc::new(bucket_view);
+                self.maintenance.bucket_view = Some((Arc::clone(&bucket_view), began));
+                self.start_pruning(bucket_view);
             }
             Done::Checked(.., Err(error)) => {
                 tracing::warn!("cannot check the backup: {error}");
@@ -173,14 +179,14 @@ impl Uploader<'_> {
         }
     }
 
-    /// Schedules a full copy of each group whose objects are missing, or whose chain is aged.
-    fn repair(&mut self, ledger: &Ledger, confirmed: Vec<(Tenure, Moment)>) {
+    /// Schedules a full copy of each group whose objects are missing, or that depends on old batches.
+    fn repair(&mut self, bucket_view: &BucketView, confirmed: Vec<(Leadership, Moment)>) {
         let mut groups = 0;
-        for (tenure, moment) in confirmed {
-            if ledger.tip(tenure.group.0).is_none_or(|tip| tip.at < moment)
-                && let Some(term) = self.group(tenure).map(|group| group.term)
+        for (leadership, moment) in confirmed {
+            if bucket_view.tip(leadership.group.0).is_none_or(|tip| tip.at < moment)
+                && let Some(term) = self.group(leadership).map(|group| group.term)
             {
-                self.begin_tenure(tenure.group, term, Some(Progress::default()));
+                self.begin_leadership(leadership.group, term, Some(Progress::default()));
                 groups += 1;
             }
         }
@@ -198,22 +204,22 @@ impl Uploader<'_> {
         self.pending.extend(self.groups.keys());
     }
 
-    /// Queues this store's segments without an index, and the dormant groups that are missing in the bucket or aged. Only
+    /// Queues this store's segments without an index, and the dormant groups that are missing in the bucket or due for a full copy. Only
     /// a leader uploads, so these groups have to be opened.
-    fn queue_work(&mut self, ledger: &Ledger) {
-        ledger.unindexed.keys().for_each(|segment| self.segments.add_unindexed(*segment));
-        let mut sleepers = self.archivist.node.dormant_groups(GroupId(0), usize::MAX);
-        sleepers.retain(|(group, applied)| {
-            ledger.groups.get(&group.0).is_none_or(|tail| {
+    fn queue_work(&mut self, bucket_view: &BucketView) {
+        bucket_view.unindexed.keys().for_each(|segment| self.segments.add_unindexed(*segment));
+        let mut groups_to_wake = self.archivist.node.dormant_groups(GroupId(0), usize::MAX);
+        groups_to_wake.retain(|(group, applied)| {
+            bucket_view.groups.get(&group.0).is_none_or(|tail| {
                 tail.tip().is_none_or(|tip| tip.at.index != applied.0)
                     || self.archivist.is_aged(tail.hot_since_ms())
             })
         });
-        self.maintenance.sleepers = sleepers.into_iter().map(|(group, _)| group).collect();
+        self.maintenance.groups_to_wake = groups_to_wake.into_iter().map(|(group, _)| group).collect();
     }
 
     /// Prunes, if this store leads the registry.
-    fn start_pruning(&mut self, ledger: Arc<Ledger>) {
+    fn start_pruning(&mut self, bucket_view: Arc<BucketView>) {
         let Some(registry) =
             self.archivist.node.leads(META_GROUP).then(|| Arc::clone(&self.archivist.registry.borrow()))
         else {
@@ -221,7 +227,7 @@ impl Uploader<'_> {
         };
         let (bucket, cutoff_ms) = (self.bucket.clone(), self.archivist.oldest_ms());
         self.spawn(async move {
-            if let Err(error) = pruning::prune(&bucket, &registry, &ledger, cutoff_ms).await {
+            if let Err(error) = pruning::prune(&bucket, &registry, &bucket_view, cutoff_ms).await {
                 tracing::warn!("cannot prune the backup; the next check tries again: {error}");
             }
             Done::Pruned

@@ -1,7 +1,7 @@
 //! A store's view of the bucket: for each group, the newest full copy and the spans after it.
 //!
 //! Loading it takes a few listings and the recent indexes, however many groups there are. Older segments can be skipped,
-//! because stores replace every chain that is older than the rebase period with a full copy in a cold segment or in `copies/`.
+//! because stores replace every chain that is older than `--backup-keep` or a day with a full copy in a cold segment or in `copies/`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,36 +16,41 @@ use crate::now_ms;
 /// The part of a group's backup that restores its latest state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Tail {
-    pub(crate) whole: Option<Span>,
+    pub(crate) full_copy: Option<Span>,
     pub(crate) changes: Vec<Span>,
 }
 
 impl Tail {
     fn add(&mut self, span: Span) {
-        if span.is_whole() && self.whole.is_none_or(|whole| whole.last.order() < span.last.order()) {
-            self.whole = Some(span);
+        if span.is_full_copy()
+            && self.full_copy.is_none_or(|full_copy| full_copy.last.order() < span.last.order())
+        {
+            self.full_copy = Some(span);
             self.changes.retain(|changes| changes.last.at > span.last.at);
-        } else if !span.is_whole() && self.whole.is_none_or(|whole| whole.last.at < span.last.at) {
+        } else if !span.is_full_copy()
+            && self.full_copy.is_none_or(|full_copy| full_copy.last.at < span.last.at)
+        {
             Span::append(&mut self.changes, span);
         }
     }
 
     /// The newest piece, unless a gap precedes it.
     pub(crate) fn tip(&self) -> Option<Piece> {
-        Chain::new(self.whole.iter().chain(&self.changes).map(Span::as_piece).collect()).tip()
+        Chain::new(self.full_copy.iter().chain(&self.changes).map(Span::as_piece).collect()).tip()
     }
 
-    /// The time of the oldest piece that it needs from a segment that is not cold.
+    /// The time of the oldest piece that the latest state needs from a hot segment.
     pub(crate) fn hot_since_ms(&self) -> Option<u64> {
-        let whole = self.whole?;
-        let spans = self.changes.iter().chain([&whole]);
+        let full_copy = self.full_copy?;
+        let spans = self.changes.iter().chain([&full_copy]);
         let hot = spans.filter(|span| span.segment.is_some_and(|segment| !segment.is_cold));
-        hot.map(|span| span.first.at_ms.max(whole.last.at_ms)).min()
+        hot.map(|span| span.first.at_ms.max(full_copy.last.at_ms)).min()
     }
 }
 
+/// A store's cached summary of the bucket, from which a new leader continues a group's backup.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Ledger {
+pub(crate) struct BucketView {
     pub(crate) groups: BTreeMap<u64, Tail>,
     /// The groups that have objects of earlier versions.
     pub(crate) legacy: BTreeSet<u64>,
@@ -55,11 +60,11 @@ pub(crate) struct Ledger {
     indexed: BTreeSet<Segment>,
 }
 
-impl Ledger {
-    /// Reads the cold segments, and the others that were begun within `window_ms` before the newest one.
+impl BucketView {
+    /// Reads the cold segments, and the hot ones that were created within `window_ms` before the newest one.
     pub(crate) async fn load(bucket: &Bucket, window_ms: u64, method: Method) -> Result<Self, BucketError> {
-        let ledger = Self { legacy: piece::legacy_groups(bucket).await?, ..Self::default() };
-        ledger.refresh(bucket, window_ms, method).await
+        let bucket_view = Self { legacy: piece::legacy_groups(bucket).await?, ..Self::default() };
+        bucket_view.refresh(bucket, window_ms, method).await
     }
 
     /// Adds the objects that were uploaded since the last call.

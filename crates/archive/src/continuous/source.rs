@@ -9,15 +9,15 @@ use pontoon_kv::archive::{Cut, KeyspaceMark, Moment, OwnedLogShipment, Shipment,
 use pontoon_kv::log::LogState;
 use pontoon_raft_core::types::LogIndex;
 
-use crate::continuous::ledger::Ledger;
+use crate::continuous::bucket_view::BucketView;
 use crate::format::piece::{Kind, Piece};
 use crate::now_ms;
 
-/// The cost of a piece in addition to its bytes: a restore has to fetch its batch.
+/// The fixed restore cost of a piece, in byte equivalents: a restore has to fetch its batch.
 const PIECE_COST_BYTES: u64 = 4096;
-/// No full copy is made for cost before the incremental pieces cost this much.
-const WHOLE_COST_BYTES_MIN: u64 = 4 << 20;
-/// A recovery without a quorum raises a group's term by this much. The backup may have entries that the group has lost.
+/// The minimum restore cost of the incremental pieces that triggers a new full copy.
+const FULL_COPY_COST_BYTES_MIN: u64 = 4 << 20;
+/// A recovery without a quorum raises a group's term by this amount. The backup may have entries that the group has lost.
 const RECOVERED_TERMS: u64 = 1_000_000;
 
 /// The local replica of a group.
@@ -27,9 +27,9 @@ pub(crate) enum Source {
     Log(Arc<LogState>),
 }
 
-/// Why a group is not uploaded.
+/// The failure to upload a group.
 #[derive(Clone, Debug, thiserror::Error)]
-pub(crate) enum ShipError {
+pub(crate) enum UploadError {
     #[error(transparent)]
     Bucket(#[from] BucketError),
     #[error("the state cannot be read: {0}")]
@@ -39,8 +39,8 @@ pub(crate) enum ShipError {
     Behind,
 }
 
-pub(crate) fn engine(error: impl std::fmt::Display) -> ShipError {
-    ShipError::Engine(error.to_string())
+pub(crate) fn engine(error: impl std::fmt::Display) -> UploadError {
+    UploadError::Engine(error.to_string())
 }
 
 impl Source {
@@ -85,12 +85,12 @@ impl Source {
     }
 
     /// Takes a snapshot as the leader of `term`.
-    pub(crate) fn snapshot(&self, term: u64) -> Result<Snapshot, ShipError> {
+    pub(crate) fn snapshot(&self, term: u64) -> Result<Snapshot, UploadError> {
         let (state, mark, side) = match self {
             Self::Keyspace(keyspace) => {
                 let cut = keyspace
                     .cut()
-                    .map_err(|error| if self.is_readable() { engine(error) } else { ShipError::Behind })?;
+                    .map_err(|error| if self.is_readable() { engine(error) } else { UploadError::Behind })?;
                 let (mark, side) = (cut.mark(), Some(cut.side_records()));
                 (State::Keyspace(cut), mark, side)
             }
@@ -103,17 +103,18 @@ impl Source {
         // With one writer per term, no full copy of another store can end inside one of this store's pieces. Pruning
         // relies on that.
         if mark.moment.term != term {
-            return Err(ShipError::Behind);
+            return Err(UploadError::Behind);
         }
         Ok(Snapshot { state, position: Position { mark, side }, at_ms: now_ms() })
     }
 }
 
-/// The end of a piece.
+/// The position at which a piece ends, and from which the next one continues.
 #[derive(Clone, Debug)]
 pub(crate) struct Position {
     pub(crate) mark: KeyspaceMark,
-    /// The leases and users there. Without them, the next piece carries all, and so follows any piece that it overlaps.
+    /// The leases and users at that position. If `None`, the next piece includes all of them, so that it can follow any piece that
+    /// it overlaps.
     side: Option<SideRecords>,
 }
 
@@ -129,7 +130,7 @@ pub(crate) struct Snapshot {
     pub(crate) at_ms: u64,
 }
 
-/// Reads the payload of a piece. It blocks.
+/// Reads the payload of a piece, with blocking I/O.
 #[derive(Debug)]
 pub(crate) enum PayloadReader {
     Keyspace(Box<Shipment>),
@@ -137,7 +138,7 @@ pub(crate) enum PayloadReader {
 }
 
 impl PayloadReader {
-    pub(crate) fn read(&mut self) -> Result<Option<Bytes>, ShipError> {
+    pub(crate) fn read(&mut self) -> Result<Option<Bytes>, UploadError> {
         match self {
             Self::Keyspace(shipment) => shipment.read().map_err(engine),
             Self::Log(shipment) => shipment.read().map_err(engine),
@@ -147,16 +148,16 @@ impl PayloadReader {
 
 impl Snapshot {
     /// Whether the snapshot has entries after a position.
-    pub(crate) fn is_after(&self, since: &Position) -> Result<bool, ShipError> {
+    pub(crate) fn is_after(&self, since: &Position) -> Result<bool, UploadError> {
         let (now, then) = (self.position.mark.moment, since.mark.moment);
         match self.state {
-            _ if now < then || now.index < then.index => Err(ShipError::Behind),
+            _ if now < then || now.index < then.index => Err(UploadError::Behind),
             State::Keyspace(_) => Ok(now > then),
             State::Log(_) => Ok(now.index > then.index),
         }
     }
 
-    pub(crate) fn whole(&self) -> (Piece, PayloadReader) {
+    pub(crate) fn full_copy(&self) -> (Piece, PayloadReader) {
         match &self.state {
             State::Keyspace(cut) => self.of_keyspace(cut.full(), Moment::default()),
             State::Log(log) => self.of_log(log, Kind::Whole, Moment::default()),
@@ -198,24 +199,24 @@ impl Snapshot {
 pub(crate) struct Progress {
     /// The end of the last piece; `None` if the next one must be a full copy.
     pub(crate) last: Option<Position>,
-    /// The bucket has nothing of the group.
+    /// Whether the bucket has no piece of the group yet.
     pub(crate) is_new: bool,
-    /// The time of the oldest piece that the latest state needs from a segment that is not cold.
+    /// The time of the oldest piece that the latest state needs from a hot segment.
     pub(crate) hot_since_ms: Option<u64>,
-    /// The moment and the length of the last full copy.
-    whole: (Moment, u64),
-    /// The cost of the pieces since then.
+    /// The position and the length of the last full copy.
+    full_copy: (Moment, u64),
+    /// The restore cost of the pieces since the last full copy.
     cost_bytes: u64,
 }
 
 impl Progress {
-    /// Continues from the pieces in the ledger, which may be outdated. After a gap, the next piece is a full copy.
-    pub(crate) fn find(ledger: &Ledger, group: u64, term: u64) -> Self {
-        let Some(tail) = ledger.groups.get(&group) else {
-            return Self { is_new: !ledger.legacy.contains(&group), ..Self::default() };
+    /// Continues from the pieces in the bucket view, which may be outdated. After a gap, the next piece is a full copy.
+    pub(crate) fn find(bucket_view: &BucketView, group: u64, term: u64) -> Self {
+        let Some(tail) = bucket_view.groups.get(&group) else {
+            return Self { is_new: !bucket_view.legacy.contains(&group), ..Self::default() };
         };
         let tip = tail.tip().filter(|tip| term < tip.at.term.saturating_add(RECOVERED_TERMS));
-        let Some((tip, whole)) = tip.zip(tail.whole) else { return Self::default() };
+        let Some((tip, full_copy)) = tip.zip(tail.full_copy) else { return Self::default() };
         let mark = KeyspaceMark { moment: tip.at, revision: tip.revision, others: None };
         let costs = tail
             .changes
@@ -225,7 +226,7 @@ impl Progress {
             last: Some(Position { mark, side: None }),
             is_new: false,
             hot_since_ms: tail.hot_since_ms(),
-            whole: (whole.last.at, whole.bytes),
+            full_copy: (full_copy.last.at, full_copy.bytes),
             cost_bytes: costs.fold(0, u64::saturating_add),
         }
     }
@@ -235,24 +236,24 @@ impl Progress {
     }
 
     /// Whether a full copy would be cheaper to restore than the incremental pieces since the last one.
-    pub(crate) fn wants_whole(&self) -> bool {
-        self.cost_bytes > self.whole.1.max(WHOLE_COST_BYTES_MIN)
+    pub(crate) fn wants_full_copy(&self) -> bool {
+        self.cost_bytes > self.full_copy.1.max(FULL_COPY_COST_BYTES_MIN)
     }
 
-    /// Records a stored piece. `is_hot` if it is in a segment that is not cold.
+    /// Records a stored piece. `is_hot` if it is in a hot segment.
     pub(crate) fn record(&mut self, piece: &Piece, bytes: u64, is_hot: bool) {
-        if piece.kind == Kind::Whole && piece.at >= self.whole.0 {
-            (self.whole, self.cost_bytes, self.is_new) = ((piece.at, bytes), 0, false);
+        if piece.kind == Kind::Whole && piece.at >= self.full_copy.0 {
+            (self.full_copy, self.cost_bytes, self.is_new) = ((piece.at, bytes), 0, false);
             let has_later_pieces = self.moment().is_some_and(|last| last > piece.at);
             self.hot_since_ms = (is_hot || has_later_pieces).then_some(piece.at_ms);
-        } else if piece.at > self.whole.0 {
+        } else if piece.at > self.full_copy.0 {
             self.cost_bytes = self.cost_bytes.saturating_add(bytes + PIECE_COST_BYTES);
             self.hot_since_ms.get_or_insert(piece.at_ms);
         }
     }
 
-    /// Records a failed upload, which the bucket may have stored nevertheless. The next piece follows that one as well as the
-    /// last confirmed one.
+    /// Records a failed upload, which the bucket may have stored nevertheless. The next piece is made so that it can
+    /// follow either the failed piece or the last confirmed one.
     pub(crate) fn record_failure(&mut self) {
         if let Some(last) = &mut self.last {
             last.side = None;
