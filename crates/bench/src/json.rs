@@ -123,7 +123,7 @@ impl Caller {
                 let length = std::str::from_utf8(&line).ok().and_then(|line| {
                     usize::from_str_radix(line.trim().split(';').next().unwrap_or_default(), 16).ok()
                 });
-                let length = length.ok_or("the length of a chunk is no number")?;
+                let length = length.ok_or("invalid chunk length")?;
                 self.pass(stream, length, &mut shown).await?;
                 self.pass(stream, 2, &mut Vec::new()).await?;
                 if length == 0 {
@@ -132,7 +132,7 @@ impl Caller {
             }
         } else {
             let length = field("content-length").and_then(|length| length.parse().ok());
-            self.pass(stream, length.ok_or("the answer has no length")?, &mut shown).await?;
+            self.pass(stream, length.ok_or("the response has no length")?, &mut shown).await?;
         }
         let status = head.split_whitespace().nth(1).unwrap_or_default();
         Ok(match status {
@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn answers_are_read_to_their_ends_in_both_forms() {
+    async fn responses_are_read_completely_with_and_without_chunking() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string().parse().unwrap();
         let serving = tokio::spawn(async move {

@@ -21,7 +21,10 @@ const PUT: &str = "/etcdserverpb.KV/Put";
 const TXN: &str = "/etcdserverpb.KV/Txn";
 
 /// A connection, with the constant parts of its requests.
-#[expect(clippy::large_enum_variant, reason = "there are few, and each is used for every request")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "there are few connections, and boxing would add an indirection to every request"
+)]
 pub(super) enum Lane {
     Grpc { connection: wire::Connection, range: wire::Call, put: wire::Call, txn: wire::Call },
     Json { dialer: Dialer, address: Endpoint },
@@ -46,7 +49,10 @@ impl Lane {
 }
 
 /// One client's handle for sequential requests.
-#[expect(clippy::large_enum_variant, reason = "there are few, and each is used for every request")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "there are few connections, and boxing would add an indirection to every request"
+)]
 pub(super) enum Caller<'a> {
     Grpc { caller: wire::Caller<'a>, range: &'a wire::Call, put: &'a wire::Call, txn: &'a wire::Call },
     Json(json::Caller),

@@ -16,7 +16,7 @@ use pontoon_cluster::one_line;
 use serde::Serialize;
 
 use load::Outcome;
-use material::Material;
+use material::Dataset;
 use pontoon_cli::tools::{Global, note, table};
 use pontoon_cli::units;
 
@@ -167,7 +167,10 @@ fn value_size(text: &str) -> Result<usize, String> {
     const MAX: u64 = 1 << 20;
     match units::size(text)? {
         size if size <= MAX => usize::try_from(size).map_err(|error| error.to_string()),
-        _ => Err("a value has at most 1MiB, so that its request stays below etcd's limit of 1.5 MiB".into()),
+        _ => {
+            Err("a value may have at most 1MiB, so that its request stays below etcd's limit of 1.5 MiB"
+                .into())
+        }
     }
 }
 
@@ -274,7 +277,7 @@ impl Report {
         let duration = load.args.duration;
         let mut latency_us = outcome.gets.latency_us.clone();
         latency_us.add(&outcome.puts.latency_us)?;
-        let part = |side: &load::Side| {
+        let part = |side: &load::KindStats| {
             (load.op == "mixed").then(|| Figures::new(side.completed, &side.latency_us, duration))
         };
         Ok(Self {
@@ -355,12 +358,12 @@ pub fn run(command: BenchCommand, global: &Global) -> anyhow::Result<ExitCode> {
         BenchCommand::Watch(args) => return watch::run(&args, global),
         BenchCommand::Sink(args) => return sink::run(&args),
     };
-    let material = Arc::new(Material::new(&load)?);
+    let material = Arc::new(Dataset::new(&load)?);
     let leftovers = preload::run(&load, &material, global)?;
     let outcome = load::run(&load, &material, global);
     // Clean up even after a failed run. A cleanup error must not hide the run's result.
     if let Err(error) = leftovers.remove(&material, global) {
-        note(&format!("not all that the load has written could be removed: {}", one_line(&error)));
+        note(&format!("cannot delete all of the benchmark's data: {}", one_line(&error)));
     }
     let outcome = outcome?;
     let report = Report::new(&load, global, &outcome)?;
@@ -369,7 +372,7 @@ pub fn run(command: BenchCommand, global: &Global) -> anyhow::Result<ExitCode> {
     }
     if report.all.requests == 0 {
         bail!(
-            "no request was answered within {:?}; the reasons are above, if there were any; check --endpoints",
+            "no request succeeded within {:?}; see any errors above, and check --endpoints",
             load.args.duration
         );
     }

@@ -18,7 +18,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::LocalSet;
 
 use super::lane::{Caller, Lane};
-use super::material::{Material, Random};
+use super::material::{Dataset, Random};
 use super::{LATENCY_US_MAX, Load};
 use pontoon_cli::tools::Dialer;
 use pontoon_cli::tools::Global;
@@ -28,13 +28,13 @@ use pontoon_cli::tools::Progress;
 const ERROR_PAUSE: Duration = Duration::from_millis(10);
 
 /// Interval between progress updates.
-const LOOK: Duration = Duration::from_millis(100);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// The exit code after SIGINT.
 const INTERRUPTED: i32 = 130;
 
 /// The statistics of one request kind.
 #[derive(Clone, Debug)]
-pub(super) struct Side {
+pub(super) struct KindStats {
     /// Requests completed within the measurement window.
     pub(super) completed: u64,
     /// Latencies of all requests started within the window, in microseconds. They count even if they end after it, so
@@ -42,7 +42,7 @@ pub(super) struct Side {
     pub(super) latency_us: Histogram<u64>,
 }
 
-impl Side {
+impl KindStats {
     fn new() -> anyhow::Result<Self> {
         Ok(Self { completed: 0, latency_us: Histogram::new_with_bounds(1, LATENCY_US_MAX, 3)? })
     }
@@ -51,15 +51,15 @@ impl Side {
 /// The statistics of all requests.
 #[derive(Clone, Debug)]
 pub(super) struct Outcome {
-    pub(super) gets: Side,
-    pub(super) puts: Side,
+    pub(super) gets: KindStats,
+    pub(super) puts: KindStats,
     /// Error counts within the measurement window, by message.
     pub(super) errors: BTreeMap<String, u64>,
 }
 
 impl Outcome {
     fn new() -> anyhow::Result<Self> {
-        Ok(Self { gets: Side::new()?, puts: Side::new()?, errors: BTreeMap::new() })
+        Ok(Self { gets: KindStats::new()?, puts: KindStats::new()?, errors: BTreeMap::new() })
     }
 
     fn add(&mut self, other: &Self) -> anyhow::Result<()> {
@@ -78,7 +78,7 @@ impl Outcome {
 struct Shared {
     load: Load,
     global: Global,
-    material: Arc<Material>,
+    material: Arc<Dataset>,
     /// Completed requests, for the progress display.
     answered: AtomicU64,
     /// Set by Ctrl-C to stop the run early.
@@ -89,7 +89,7 @@ struct Shared {
 }
 
 /// Runs the load until its duration ends or the user presses Ctrl-C.
-pub(super) fn run(load: &Load, material: &Arc<Material>, global: &Global) -> anyhow::Result<Outcome> {
+pub(super) fn run(load: &Load, material: &Arc<Dataset>, global: &Global) -> anyhow::Result<Outcome> {
     // Use at most one thread per connection. A thread without a connection would have nothing to do.
     let threads = load.args.threads.min(load.connections);
     let shared = Arc::new(Shared {
@@ -131,7 +131,7 @@ fn watch(shared: &Shared, is_over: impl Fn() -> bool) -> anyhow::Result<()> {
         let mut rate = 0.0;
         while !is_over() {
             tokio::select! {
-                () = tokio::time::sleep(LOOK) => {}
+                () = tokio::time::sleep(PROGRESS_INTERVAL) => {}
                 _ = interrupts.recv() => {
                     if shared.stopped.swap(true, Relaxed) {
                         std::process::exit(INTERRUPTED);
@@ -256,7 +256,7 @@ impl Client {
             .await
             {
                 Ok(answer) => answer,
-                Err(_elapsed) => Err(format!("no answer within {:?}", self.shared.global.timeout).into()),
+                Err(_elapsed) => Err(format!("no response within {:?}", self.shared.global.timeout).into()),
             };
             now = Instant::now();
             if let Err(error) = answer {

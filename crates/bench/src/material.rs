@@ -42,7 +42,7 @@ pub(super) fn key(number: usize) -> Bytes {
 
 /// Keys, values and keyspaces to choose from.
 #[derive(Debug)]
-pub(super) struct Material {
+pub(super) struct Dataset {
     pub(super) keys: Vec<Bytes>,
     /// Names of the keyspaces. If empty, requests do not name a keyspace.
     pub(super) keyspaces: Vec<String>,
@@ -51,7 +51,7 @@ pub(super) struct Material {
     headers: Vec<HeaderValue>,
 }
 
-impl Material {
+impl Dataset {
     pub(super) fn new(load: &Load) -> anyhow::Result<Self> {
         let keyspaces: Vec<_> = (0..load.args.keyspaces).map(|i| format!("bench-{i}")).collect();
         let keys = (load.args.keys / load.args.keyspaces.max(1)).max(1);

@@ -9,7 +9,7 @@ use tonic::Request;
 use tonic::metadata::{Ascii, MetadataValue};
 
 use super::Load;
-use super::material::{Material, Random};
+use super::material::{Dataset, Random};
 use super::tidy::Leftovers;
 use pontoon_cli::tools::Global;
 use pontoon_cli::tools::Progress;
@@ -23,7 +23,7 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// Creates missing keyspaces, and missing keys if the workload needs them. Returns what must be cleaned up after the
 /// run.
-pub(super) fn run(load: &Load, material: &Material, global: &Global) -> anyhow::Result<Leftovers> {
+pub(super) fn run(load: &Load, material: &Dataset, global: &Global) -> anyhow::Result<Leftovers> {
     if material.keyspaces.is_empty() && !load.wants_keys() && load.args.keep {
         return Ok(Leftovers::default());
     }
@@ -67,7 +67,7 @@ pub(super) fn run(load: &Load, material: &Material, global: &Global) -> anyhow::
 }
 
 /// Returns a request that counts the benchmark's keys.
-fn count(material: &Material) -> RangeRequest {
+fn count(material: &Dataset) -> RangeRequest {
     RangeRequest {
         key: "bench/".into(),
         range_end: material.end(),
@@ -79,7 +79,7 @@ fn count(material: &Material) -> RangeRequest {
 /// Writes all keys of one keyspace, unless it already has that many. Reports progress to `written`.
 async fn fill(
     client: &mut KvClient<Line>,
-    material: &Material,
+    material: &Dataset,
     keyspace: Option<&MetadataValue<Ascii>>,
     random: &mut Random,
     written: &mut impl FnMut(usize),

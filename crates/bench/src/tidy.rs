@@ -4,7 +4,7 @@ use anyhow::Context as _;
 use pontoon_proto::etcdserverpb::DeleteRangeRequest;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 
-use super::material::{Material, key};
+use super::material::{Dataset, key};
 use pontoon_cli::tools::Global;
 use pontoon_cli::tools::Progress;
 use pontoon_cli::tools::{Dialer, refusal};
@@ -24,7 +24,7 @@ pub(super) struct Leftovers {
 
 impl Leftovers {
     /// Deletes the keyspaces and keys.
-    pub(super) fn remove(&self, material: &Material, global: &Global) -> anyhow::Result<()> {
+    pub(super) fn remove(&self, material: &Dataset, global: &Global) -> anyhow::Result<()> {
         if self.keyspaces.is_empty() && !self.keys {
             return Ok(());
         }
@@ -32,7 +32,7 @@ impl Leftovers {
             let (dialer, address) = (Dialer::new(global)?, &global.endpoints[0]);
             delete_keyspaces(&dialer, address, &self.keyspaces)
                 .await
-                .context("deleting the load's keyspaces")?;
+                .context("deleting the benchmark's keyspaces")?;
             if !self.keys {
                 return Ok(());
             }
@@ -48,8 +48,8 @@ impl Leftovers {
                 let deleted = client.delete_range(request).await;
                 deleted
                     .map_err(|status| refusal(&dialer, address, &status))
-                    .context("deleting the load's keys")?;
-                progress.at(end as u64, all as u64, "removing what was written");
+                    .context("deleting the benchmark's keys")?;
+                progress.at(end as u64, all as u64, "deleting the benchmark's data");
             }
             Ok(())
         })

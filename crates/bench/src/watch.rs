@@ -27,7 +27,7 @@ use pontoon_cli::units;
 /// Maximum puts in flight. If the store is slower than the rate, further puts queue, which counts as latency.
 const PUTS_MAX: usize = 2_000;
 /// Timeout for the remaining events after the last put.
-const LAST_EVENTS_MAX: Duration = Duration::from_secs(10);
+const LAST_EVENTS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Flags of the watch benchmark.
 #[derive(Args, Clone, Debug)]
@@ -102,7 +102,7 @@ impl Report {
 
 /// The combined statistics of all watchers.
 #[derive(Debug)]
-struct Heard {
+struct EventStats {
     events: AtomicU64,
     disordered: AtomicU64,
     delays_us: Mutex<Histogram<u64>>,
@@ -124,7 +124,7 @@ async fn load(args: &WatchArgs, global: &Global) -> anyhow::Result<ExitCode> {
     let origin = Instant::now();
     let alone = put(args, &writers, keys, origin).await?;
 
-    let heard = Arc::new(Heard {
+    let event_stats = Arc::new(EventStats {
         events: AtomicU64::new(0),
         disordered: AtomicU64::new(0),
         delays_us: Mutex::new(histogram()?),
@@ -136,7 +136,7 @@ async fn load(args: &WatchArgs, global: &Global) -> anyhow::Result<ExitCode> {
         let own: Vec<u32> =
             (stream..args.watchers).step_by(args.streams as usize).map(|w| w % keys).collect();
         let watching = open(channel, &own).await.with_context(|| format!("stream {stream}"))?;
-        streams.spawn(listen(watching, Arc::clone(&heard), origin));
+        streams.spawn(listen(watching, Arc::clone(&event_stats), origin));
     }
     if !args.pause.is_zero() {
         note(&format!("{} watchers are open; pausing for {:?}", args.watchers, args.pause));
@@ -145,17 +145,17 @@ async fn load(args: &WatchArgs, global: &Global) -> anyhow::Result<ExitCode> {
     let watched = put(args, &writers, keys, origin).await?;
     let expected = (0..args.watchers).map(|w| watched.by_key[(w % keys) as usize]).sum::<u64>();
     let last = Instant::now();
-    while heard.events.load(Ordering::Relaxed) < expected && last.elapsed() < LAST_EVENTS_MAX {
+    while event_stats.events.load(Ordering::Relaxed) < expected && last.elapsed() < LAST_EVENTS_TIMEOUT {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     if let Some(ended) = streams.try_join_next() {
         match ended? {
-            Ok(()) => bail!("a watch stream ended; the store has to say why in its log"),
+            Ok(()) => bail!("a watch stream ended; see the store's log for the reason"),
             Err(error) => return Err(error),
         }
     }
-    let events = heard.events.load(Ordering::Relaxed);
-    let delays = heard.delays_us.lock().unwrap_or_else(PoisonError::into_inner);
+    let events = event_stats.events.load(Ordering::Relaxed);
+    let delays = event_stats.delays_us.lock().unwrap_or_else(PoisonError::into_inner);
     let report = Report {
         op: "watch",
         endpoints: global.endpoints.iter().map(ToString::to_string).collect(),
@@ -169,12 +169,13 @@ async fn load(args: &WatchArgs, global: &Global) -> anyhow::Result<ExitCode> {
         put_watched: Figures::new(watched.latency_us.len(), &watched.latency_us, args.duration),
         delivery: Figures::new(events, &delays, args.duration),
         missing: expected.saturating_sub(events),
-        disordered: heard.disordered.load(Ordering::Relaxed),
+        disordered: event_stats.disordered.load(Ordering::Relaxed),
     };
     global.output.print(&report, Report::table)?;
     if report.missing > 0 || report.disordered > 0 {
         bail!(
-            "{} of {expected} events did not come within {LAST_EVENTS_MAX:?} of the last put, {} came twice or out of order",
+            "{} of {expected} events did not arrive within {LAST_EVENTS_TIMEOUT:?} of the last put, and {} arrived \
+             twice or out of order",
             report.missing,
             report.disordered
         );
@@ -273,20 +274,20 @@ async fn open(channel: Line, keys: &[u32]) -> anyhow::Result<Watching> {
 }
 
 /// Records every event until the stream ends.
-async fn listen(mut watching: Watching, heard: Arc<Heard>, origin: Instant) -> anyhow::Result<()> {
+async fn listen(mut watching: Watching, event_stats: Arc<EventStats>, origin: Instant) -> anyhow::Result<()> {
     let mut last: HashMap<i64, i64> = HashMap::new();
     while let Some(response) = watching.responses.message().await? {
         let now = micros(origin.elapsed());
-        let mut delays = heard.delays_us.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut delays = event_stats.delays_us.lock().unwrap_or_else(PoisonError::into_inner);
         for kv in response.events.iter().filter_map(|event| event.kv.as_ref()) {
             let last = last.entry(response.watch_id).or_default();
             if kv.mod_revision <= *last {
-                heard.disordered.fetch_add(1, Ordering::Relaxed);
+                event_stats.disordered.fetch_add(1, Ordering::Relaxed);
             }
             *last = (*last).max(kv.mod_revision);
             let Some(sent) = kv.value.first_chunk().map(|bytes| u64::from_le_bytes(*bytes)) else { continue };
             delays.record(now.saturating_sub(sent).clamp(1, LATENCY_US_MAX))?;
-            heard.events.fetch_add(1, Ordering::Relaxed);
+            event_stats.events.fetch_add(1, Ordering::Relaxed);
         }
     }
     Ok(())

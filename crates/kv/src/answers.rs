@@ -4,7 +4,7 @@
 //! connection until the client reads it. Its memory is charged to a pool of the store from the first key until the last
 //! byte is handed to the connection. A request that finds the pool empty drops its partial response, queues for the
 //! memory that it will need, and starts again. Memory therefore does not grow with the number of large requests. Small
-//! ones never wait, because the first [`FREE_BYTES`] of each response are not charged.
+//! ones never wait, because the first [`UNCHARGED_BYTES`] of each response are not charged.
 //!
 //! Responses to commands are built by the apply worker, which must not wait. They have their own pool. If that is empty
 //! the response is omitted: the command is executed, and its client gets [`EtcdError::AnswerTooLarge`].
@@ -25,15 +25,15 @@ use pontoon_raft_core::types::GroupId;
 use tokio::sync::Semaphore;
 use tonic::{Response, Status};
 
-use crate::error::{AnswerFault, EtcdError};
+use crate::error::{EtcdError, ResponseError};
 use crate::shares::{Holder, Permit, SharedPool};
 
 /// The first bytes of each response, which are not charged to a memory pool. At the store's limit of 50,000
 /// concurrent requests that could be 3 GiB, but a typical response has a few hundred bytes.
-pub(crate) const FREE_BYTES: usize = 64 << 10;
+pub(crate) const UNCHARGED_BYTES: usize = 64 << 10;
 
 /// The amount taken from the pool at a time, so that not every key touches the semaphore.
-const STEP_BYTES: usize = 1 << 20;
+const CHARGE_STEP_BYTES: usize = 1 << 20;
 
 /// The size of one permit of a pool.
 const UNIT_BYTES: usize = 1 << 10;
@@ -43,7 +43,7 @@ pub(crate) const KEY_OVERHEAD_BYTES: usize = 128;
 
 /// The memory pool for data queued on streams is the response budget divided by this, and at least
 /// `STREAMS_BYTES_MIN`.
-const STREAMS_PART: usize = 4;
+const STREAM_POOL_DIVISOR: usize = 4;
 const STREAMS_BYTES_MIN: usize = 4 << 20;
 
 /// The bytes that each stream may queue without using the shared pool.
@@ -92,7 +92,7 @@ impl Charge {
 /// A response extension that holds the response's memory charge. The sender keeps it until the last byte is written.
 #[derive(Clone)]
 pub struct AnswerCharge {
-    #[allow(dead_code, reason = "it is there to be dropped")]
+    #[allow(dead_code, reason = "held only to be released on drop")]
     charge: Arc<dyn Send + Sync>,
     rest: Option<Arc<Rest>>,
 }
@@ -134,19 +134,19 @@ pub(crate) struct Rest(Mutex<Queue>);
 struct Queue {
     pieces: VecDeque<Bytes>,
     /// Set when no more chunks will be added.
-    end: Option<Result<(), BrokenOff>>,
+    end: Option<Result<(), ResponseAborted>>,
     /// Wakes the body that waits for the next chunk.
     waker: Option<Waker>,
 }
 
 /// The reason why a response ends early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum BrokenOff {
+pub(crate) enum ResponseAborted {
     /// It was discarded because the client did not read it.
-    #[error("the client did not take the answer")]
+    #[error("the client did not read the response")]
     NotTaken,
     /// The engine failed.
-    #[error("pontoon: the rest of the answer could not be read")]
+    #[error("pontoon: the rest of the response could not be read")]
     NotRead,
 }
 
@@ -177,7 +177,7 @@ impl Rest {
     }
 
     /// Marks the end of the response. Only the first call has an effect.
-    pub(crate) fn end(&self, how: Result<(), BrokenOff>) {
+    pub(crate) fn end(&self, how: Result<(), ResponseAborted>) {
         let mut queue = self.queue();
         if queue.end.is_none() {
             queue.end = Some(how);
@@ -188,12 +188,12 @@ impl Rest {
     /// Frees the queued chunks, and ends the response with an error.
     pub(crate) fn throw_away(&self) {
         let mut queue = self.queue();
-        (queue.pieces, queue.end) = (VecDeque::new(), Some(Err(BrokenOff::NotTaken)));
+        (queue.pieces, queue.end) = (VecDeque::new(), Some(Err(ResponseAborted::NotTaken)));
         wake(queue);
     }
 
     /// Polls for the next chunk; `None` after the last.
-    pub(crate) fn poll_next(&self, cx: &Context<'_>) -> Poll<Result<Option<Bytes>, BrokenOff>> {
+    pub(crate) fn poll_next(&self, cx: &Context<'_>) -> Poll<Result<Option<Bytes>, ResponseAborted>> {
         let mut queue = self.queue();
         if let Some(piece) = queue.pieces.pop_front() {
             return Poll::Ready(Ok(Some(piece)));
@@ -227,9 +227,9 @@ impl Answers {
 
     fn waiting(bytes_max: u64, wait_max: Duration) -> Self {
         let bytes_max =
-            usize::try_from(bytes_max).unwrap_or(usize::MAX).clamp(STEP_BYTES, Semaphore::MAX_PERMITS);
+            usize::try_from(bytes_max).unwrap_or(usize::MAX).clamp(CHARGE_STEP_BYTES, Semaphore::MAX_PERMITS);
         let pool = || Arc::new(SharedPool::new(bytes_max / UNIT_BYTES));
-        let streams = (bytes_max / STREAMS_PART).max(STREAMS_BYTES_MIN) / STREAM_UNIT_BYTES;
+        let streams = (bytes_max / STREAM_POOL_DIVISOR).max(STREAMS_BYTES_MIN) / STREAM_UNIT_BYTES;
         let streams = Arc::new(SharedPool::new(streams));
         Self(Arc::new(Pools { reads: pool(), applied: pool(), streams, bytes_max, wait_max }), GroupId(0))
     }
@@ -259,16 +259,16 @@ impl Answers {
     ///
     /// # Errors
     /// The wait times out, or `bytes` exceeds the pool.
-    pub(crate) async fn meter_with(&self, bytes: usize) -> Result<Meter, AnswerFault> {
+    pub(crate) async fn meter_with(&self, bytes: usize) -> Result<Meter, ResponseError> {
         let mut meter = self.meter();
         if bytes > self.0.bytes_max {
-            return Err(AnswerFault::TooLarge { bytes_max: self.0.bytes_max });
+            return Err(ResponseError::TooLarge { bytes_max: self.0.bytes_max });
         }
         let taken = self.0.reads.acquire(meter.holder, units(bytes));
         match tokio::time::timeout(self.0.wait_max, taken).await {
             // `None` would mean that the pool was closed, which never happens.
             Ok(Some(permit)) => meter.charge = Some(Charge { permit }),
-            Ok(None) | Err(_) => return Err(AnswerFault::Full { wanted: bytes }),
+            Ok(None) | Err(_) => return Err(ResponseError::Full { wanted: bytes }),
         }
         Ok(meter)
     }
@@ -282,8 +282,8 @@ impl Answers {
         let mut meter = self.meter();
         match meter.add(bytes) {
             Ok(()) => {}
-            Err(AnswerFault::Full { .. }) => {
-                meter = self.meter_with(bytes).await.map_err(AnswerFault::status)?;
+            Err(ResponseError::Full { .. }) => {
+                meter = self.meter_with(bytes).await.map_err(ResponseError::status)?;
             }
             Err(fault) => return Err(fault.status()),
         }
@@ -338,14 +338,14 @@ impl Meter {
     }
 
     fn granted(&self) -> usize {
-        FREE_BYTES + self.charge.as_ref().map_or(0, Charge::bytes)
+        UNCHARGED_BYTES + self.charge.as_ref().map_or(0, Charge::bytes)
     }
 
     /// Charges additional bytes.
     ///
     /// # Errors
     /// The response is too large, or the pool is empty. The caller must then drop the partial response.
-    pub(crate) fn add(&mut self, bytes: usize) -> Result<(), AnswerFault> {
+    pub(crate) fn add(&mut self, bytes: usize) -> Result<(), ResponseError> {
         // A retry asks for twice the size reached so far, so that few attempts fail.
         self.grow(bytes, 2)
     }
@@ -354,28 +354,28 @@ impl Meter {
     ///
     /// # Errors
     /// As for [`add`](Self::add).
-    pub(crate) fn add_rest(&mut self, bytes: usize) -> Result<(), AnswerFault> {
+    pub(crate) fn add_rest(&mut self, bytes: usize) -> Result<(), ResponseError> {
         self.grow(bytes, 1)
     }
 
     /// Charges `bytes` more. If the pool is empty, the error tells the caller to wait for `times` the
     /// response's current size before it retries.
-    fn grow(&mut self, bytes: usize, times: usize) -> Result<(), AnswerFault> {
+    fn grow(&mut self, bytes: usize, times: usize) -> Result<(), ResponseError> {
         self.used = self.used.saturating_add(bytes);
         if self.used > self.bytes_max {
             let bytes_max = self.bytes_max;
             return Err(if self.is_own_limit {
-                AnswerFault::OverLimit { bytes_max }
+                ResponseError::OverLimit { bytes_max }
             } else {
-                AnswerFault::TooLarge { bytes_max }
+                ResponseError::TooLarge { bytes_max }
             });
         }
         let granted = self.granted();
         if self.used <= granted {
             return Ok(());
         }
-        let more = (self.used - granted).max(STEP_BYTES).min(self.bytes_max);
-        let full = AnswerFault::Full { wanted: self.used.saturating_mul(times).min(self.bytes_max) };
+        let more = (self.used - granted).max(CHARGE_STEP_BYTES).min(self.bytes_max);
+        let full = ResponseError::Full { wanted: self.used.saturating_mul(times).min(self.bytes_max) };
         let mut permit = self.charge.take().map(|charge| charge.permit);
         let is_granted = self.pool.try_grow(self.holder, &mut permit, units(more));
         self.charge = permit.map(|permit| Charge { permit });
@@ -475,31 +475,31 @@ mod tests {
     fn only_large_responses_are_charged() {
         let answers = Answers::new(4 << 20);
         let mut small = answers.meter();
-        small.add(FREE_BYTES).expect("free");
+        small.add(UNCHARGED_BYTES).expect("free");
         let mut large = answers.meter();
         large.add(3 * MIB).expect("there is room");
         let mut third = answers.meter();
-        assert_eq!(third.add(2 * MIB), Err(AnswerFault::Full { wanted: 4 * MIB }));
+        assert_eq!(third.add(2 * MIB), Err(ResponseError::Full { wanted: 4 * MIB }));
         let response = large.respond(());
         assert_eq!(
             answers.meter().add(2 * MIB),
-            Err(AnswerFault::Full { wanted: 4 * MIB }),
+            Err(ResponseError::Full { wanted: 4 * MIB }),
             "it is being sent"
         );
         drop(response);
         answers.meter().add(2 * MIB).expect("it is sent");
-        assert_eq!(answers.meter().add(4 * MIB + 1), Err(AnswerFault::TooLarge { bytes_max: 4 * MIB }));
+        assert_eq!(answers.meter().add(4 * MIB + 1), Err(ResponseError::TooLarge { bytes_max: 4 * MIB }));
         answers.meter_applied().add(4 * MIB).expect("commands have their own");
     }
 
     #[test]
-    fn a_keyspaces_own_limit_is_kept_where_memory_is_free() {
+    fn a_keyspace_limit_applies_even_if_memory_is_free() {
         let answers = Answers::new(4 << 20);
         let mut own = answers.meter().within(Some(10_000));
         own.add(10_000).expect("as much as it may");
-        assert_eq!(own.add(1), Err(AnswerFault::OverLimit { bytes_max: 10_000 }));
+        assert_eq!(own.add(1), Err(ResponseError::OverLimit { bytes_max: 10_000 }));
         let mut wide = answers.meter().within(Some(64 << 20));
-        assert_eq!(wide.add(5 * MIB), Err(AnswerFault::TooLarge { bytes_max: 4 * MIB }));
+        assert_eq!(wide.add(5 * MIB), Err(ResponseError::TooLarge { bytes_max: 4 * MIB }));
     }
 
     #[test]
@@ -513,13 +513,17 @@ mod tests {
                 meter.remove(30_000);
             }
             let held = meter.hold(Bytes::from_static(b"x"));
-            assert!(free() + keys * 70_000 <= 8 * MIB + FREE_BYTES, "{} are free with {keys} keys", free());
+            assert!(
+                free() + keys * 70_000 <= 8 * MIB + UNCHARGED_BYTES,
+                "{} are free with {keys} keys",
+                free()
+            );
             drop((meter, held));
             assert_eq!(free(), 8 * MIB);
         }
     }
 
-    fn next(rest: &Rest) -> Poll<Result<Option<usize>, BrokenOff>> {
+    fn next(rest: &Rest) -> Poll<Result<Option<usize>, ResponseAborted>> {
         let piece = rest.poll_next(&Context::from_waker(Waker::noop()));
         piece.map_ok(|piece| piece.map(|piece| piece.len()))
     }
@@ -535,9 +539,9 @@ mod tests {
         assert_eq!(next(&rest), Poll::Ready(Ok(Some(1))));
         assert_eq!(next(&rest), Poll::Ready(Ok(None)));
         let broken = Rest::default();
-        broken.end(Err(BrokenOff::NotRead));
+        broken.end(Err(ResponseAborted::NotRead));
         broken.end(Ok(()));
-        assert_eq!(next(&broken), Poll::Ready(Err(BrokenOff::NotRead)));
+        assert_eq!(next(&broken), Poll::Ready(Err(ResponseAborted::NotRead)));
     }
 
     #[test]
@@ -553,7 +557,7 @@ mod tests {
         assert_eq!(charge.left(), MIB);
         charge.throw_away();
         assert_eq!(charge.left(), 0);
-        assert_eq!(next(&rest), Poll::Ready(Err(BrokenOff::NotTaken)));
+        assert_eq!(next(&rest), Poll::Ready(Err(ResponseAborted::NotTaken)));
         drop((response, charge));
         answers.meter().add(4 * MIB).expect("given back");
     }
@@ -585,14 +589,14 @@ mod tests {
         });
         tokio::task::yield_now().await;
         drop(first);
-        assert_eq!(waiting.await.expect("ends"), Ok(FREE_BYTES + 3 * MIB));
+        assert_eq!(waiting.await.expect("ends"), Ok(UNCHARGED_BYTES + 3 * MIB));
         let answers = Answers::waiting(4 << 20, Duration::from_millis(10));
         let mut again = answers.meter();
         again.add(4 * MIB).expect("given back");
-        assert_eq!(answers.meter_with(MIB).await.map(drop), Err(AnswerFault::Full { wanted: MIB }));
+        assert_eq!(answers.meter_with(MIB).await.map(drop), Err(ResponseError::Full { wanted: MIB }));
         assert_eq!(
             answers.meter_with(5 * MIB).await.map(drop),
-            Err(AnswerFault::TooLarge { bytes_max: 4 * MIB })
+            Err(ResponseError::TooLarge { bytes_max: 4 * MIB })
         );
     }
 }

@@ -13,7 +13,7 @@ const REVISION_INTERVAL: Duration = Duration::from_secs(5 * 60);
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// The revision of a keyspace that was never written to, and so has nothing to compact.
-const NEW: i64 = 1;
+const INITIAL_REVISION: i64 = 1;
 
 /// The number of times per compaction interval that the keyspace's revision is sampled.
 const SAMPLES: u32 = 10;
@@ -43,7 +43,7 @@ impl Retention {
             Self::Revisions(n) => revision.saturating_sub(n),
             Self::Period(_) => revision,
         };
-        wanted <= compacted.max(NEW)
+        wanted <= compacted.max(INITIAL_REVISION)
     }
 }
 
@@ -62,7 +62,7 @@ pub(crate) struct AutoCompact {
 
 impl AutoCompact {
     /// Returns the revision to compact to, if a compaction is due and this store leads. Call it periodically.
-    pub(crate) fn look(
+    pub(crate) fn due_revision(
         &mut self,
         keep: Retention,
         now: Instant,
@@ -90,7 +90,8 @@ impl AutoCompact {
                 self.samples.front().filter(|s| old(s)).map_or(0, |(_, revision)| *revision)
             }
         };
-        if now.duration_since(last) < interval || !is_leader || wanted <= self.compacted.max(NEW) {
+        if now.duration_since(last) < interval || !is_leader || wanted <= self.compacted.max(INITIAL_REVISION)
+        {
             return None;
         }
         self.before = self.last.replace(now);
@@ -123,7 +124,7 @@ mod tests {
         let mut done = Vec::new();
         for second in (0..=until).step_by(step as usize) {
             let now = begin + Duration::from_secs(second);
-            if let Some(to) = rule.look(keep, now, revision(second), leads(second)) {
+            if let Some(to) = rule.due_revision(keep, now, revision(second), leads(second)) {
                 done.push((second, to));
             }
         }
@@ -168,7 +169,7 @@ mod tests {
         let mut rule = AutoCompact::default();
         let by = Retention::Period(Duration::from_secs(10 * 3600));
         for second in 0..100_000 {
-            rule.look(by, begin + Duration::from_secs(second), 1, false);
+            rule.due_revision(by, begin + Duration::from_secs(second), 1, false);
         }
         assert!(rule.samples.len() <= 102, "{}", rule.samples.len());
     }
@@ -186,10 +187,10 @@ mod tests {
         let at = |s| begin + Duration::from_secs(s);
         let mut rule = AutoCompact::default();
         let by = Retention::Period(Duration::from_secs(10));
-        assert_eq!(rule.look(by, at(0), 7, true), None);
-        assert_eq!(rule.look(by, at(10), 7, true), Some(7));
+        assert_eq!(rule.due_revision(by, at(0), 7, true), None);
+        assert_eq!(rule.due_revision(by, at(10), 7, true), Some(7));
         rule.failed();
-        assert_eq!(rule.look(by, at(11), 7, true), Some(7));
-        assert_eq!(rule.look(by, at(40), 7, true), None, "done already");
+        assert_eq!(rule.due_revision(by, at(11), 7, true), Some(7));
+        assert_eq!(rule.due_revision(by, at(40), 7, true), None, "done already");
     }
 }

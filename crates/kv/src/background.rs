@@ -127,7 +127,7 @@ impl Background {
         let thread = match thread {
             Ok(thread) => Some(thread),
             Err(e) => {
-                tracing::error!(error = %e, "no background thread: compacted versions stay on disk until a restart");
+                tracing::error!(error = %e, "cannot start the background thread: compacted versions stay on disk until a restart");
                 None
             }
         };
@@ -166,8 +166,8 @@ impl Worker {
         while let Some(mut job) = self.next() {
             let (began, clients_write) = (Instant::now(), self.tables.db.last_commit() > own_commit);
             let step = AssertUnwindSafe(|| job.step(&self.tables, self.step));
-            let unfinished =
-                catch_unwind(step).unwrap_or_else(|_| Err(StoreError::damaged("the work panicked")));
+            let unfinished = catch_unwind(step)
+                .unwrap_or_else(|_| Err(StoreError::damaged("the background job panicked")));
             own_commit = self.tables.db.last_commit();
             match unfinished {
                 Ok(true) => {
@@ -186,7 +186,7 @@ impl Worker {
                 Ok(false) => {}
                 Err(e) => {
                     self.tables.suspect(&e);
-                    tracing::error!(error = %e, ?job, "background work failed; it is tried again at the next start");
+                    tracing::error!(error = %e, ?job, "background work failed; it is retried at the next start");
                 }
             }
         }

@@ -8,14 +8,14 @@ use crate::error::StoreError;
 
 /// The write batch that keyspaces share. Each keyspace adds either all of its changes or none.
 #[derive(Default)]
-pub(crate) struct Common(Mutex<(Batch, Ticket)>);
+pub(crate) struct SharedBatch(Mutex<(Batch, Ticket)>);
 
 /// The outcome of a shared batch, once it has one: the number of its commit, or `None` if it failed.
 #[derive(Clone, Default)]
 pub(crate) struct Ticket(Arc<OnceLock<Option<u64>>>);
 
-impl Common {
-    pub(crate) fn hand_in(&self, changes: Batch) -> Ticket {
+impl SharedBatch {
+    pub(crate) fn join_shared_batch(&self, changes: Batch) -> Ticket {
         let (batch, ticket) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         batch.append(changes);
         ticket.clone()
@@ -75,10 +75,10 @@ mod tests {
 
     #[test]
     fn a_failed_batch_fails_all_its_keyspaces_and_no_later_ones() {
-        let common = Common::default();
-        let [one, other] = [(); 2].map(|()| common.hand_in(Batch::default()));
+        let common = SharedBatch::default();
+        let [one, other] = [(); 2].map(|()| common.join_shared_batch(Batch::default()));
         assert!(common.settle(one, |_| Err(StoreError::stopped())).is_err());
-        let later = common.hand_in(Batch::default());
+        let later = common.join_shared_batch(Batch::default());
         assert!(common.settle(other, |_| Ok(1)).is_err());
         assert_eq!(common.settle(later, |_| Ok(1)).unwrap(), 1);
     }

@@ -53,7 +53,7 @@ impl Default for Limits {
 
 impl Limits {
     /// Returns whether a keyspace of `size` bytes may grow by `more`.
-    pub(crate) fn has_room(&self, size: u64, more: u64) -> bool {
+    pub(crate) fn fits_quota(&self, size: u64, more: u64) -> bool {
         self.quota_bytes.is_none_or(|quota| size.saturating_add(more) <= quota)
     }
 
@@ -237,10 +237,10 @@ mod tests {
     #[test]
     fn the_quota_leaves_a_margin_to_the_alarm() {
         let limits = Limits { quota_bytes: Some(1600), ..Limits::default() };
-        assert!(limits.has_room(1600, 0) && !limits.has_room(1600, 1) && !limits.has_room(1, u64::MAX));
+        assert!(limits.fits_quota(1600, 0) && !limits.fits_quota(1600, 1) && !limits.fits_quota(1, u64::MAX));
         assert!(limits.is_full(1501) && !limits.is_full(1500));
         let none = Limits { quota_bytes: None, ..limits };
-        assert!(none.has_room(u64::MAX, u64::MAX) && !none.is_full(u64::MAX));
+        assert!(none.fits_quota(u64::MAX, u64::MAX) && !none.is_full(u64::MAX));
     }
 
     #[test]

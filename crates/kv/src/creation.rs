@@ -18,11 +18,11 @@ pub(crate) const DAMAGED: &str = "damaged";
 
 /// Directory entries that are never removed: `lost+found`, and the quarantined files of a damaged engine
 /// (`set_aside.rs`).
-const LEFT_ALONE: [&str; 2] = ["lost+found", DAMAGED];
+const PRESERVED_ENTRIES: [&str; 2] = ["lost+found", DAMAGED];
 
 /// A creation in progress. [`Creation::done`] removes the marker.
 #[derive(Debug)]
-#[must_use = "the mark stays, and what is made is removed at the next start"]
+#[must_use = "without `done`, the marker stays and the next start removes the new files"]
 pub(crate) struct Creation(PathBuf);
 
 impl Creation {
@@ -35,7 +35,7 @@ impl Creation {
         for entry in fs::read_dir(dir)? {
             let entry = entry?;
             let name = entry.file_name();
-            if name == MARK || LEFT_ALONE.iter().any(|left_alone| name == *left_alone) {
+            if name == MARK || PRESERVED_ENTRIES.iter().any(|left_alone| name == *left_alone) {
                 continue;
             }
             is_empty = false;

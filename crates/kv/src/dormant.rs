@@ -50,7 +50,7 @@ impl Engine {
             if meta.state != SlotState::Live
                 || leased.contains(&slot)
                 || keep.is_some_and(|keep| !keep.is_settled(meta.revision, compacted))
-                || (controlled.contains(&slot) && !Control::open(&snapshot, slot)?.is_calm())
+                || (controlled.contains(&slot) && !Control::open(&snapshot, slot)?.is_idle())
             {
                 continue;
             }
@@ -108,7 +108,7 @@ mod tests {
     use crate::{Command, EngineOptions};
 
     #[tokio::test]
-    async fn only_states_with_nothing_to_do_stay_closed_and_they_keep_their_size_and_hash() {
+    async fn only_idle_states_stay_dormant_and_report_their_size_and_hash() {
         let dir = tempfile::tempdir().unwrap();
         let engine = Engine::open(dir.path(), &EngineOptions::default()).unwrap();
         let put = || Command::Put(PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() });

@@ -254,7 +254,7 @@ impl EtcdError {
             Self::RequestTooLarge => "etcdserver: request is too large",
             Self::InvalidSortOption => "etcdserver: invalid sort option",
             Self::UnknownCommand => {
-                "pontoon: the command is of a kind that this version does not know; upgrade every store first"
+                "pontoon: this version does not support the command; upgrade every store first"
             }
             Self::MemberNotFound => "etcdserver: member not found",
             Self::NotLeader => "etcdserver: not leader",
@@ -262,19 +262,19 @@ impl EtcdError {
             Self::LeaseExists => "etcdserver: lease already exists",
             Self::LeaseTtlTooLarge => "etcdserver: too large lease TTL",
             Self::WriteIdExpired => {
-                "pontoon: the write's pontoon-eid is older than what the keyspace remembers; this attempt was not \
-                 executed, an earlier one may have been"
+                "pontoon: the write's pontoon-eid is older than the keyspace's deduplication window; this \
+                 attempt was not executed, but an earlier one may have been"
             }
             Self::WriteIdAhead => {
-                "pontoon: the position in the write's pontoon-eid lies ahead of the keyspace; begin with the one in \
-                 pontoon-position"
+                "pontoon: the position in the write's pontoon-eid is ahead of the keyspace; use the position \
+                 from pontoon-position"
             }
             Self::NoSpace => "etcdserver: mvcc: database space exceeded",
             Self::Corrupt => "etcdserver: corrupt cluster",
             Self::TooManyLeases => {
-                "pontoon: the keyspace has as many leases as it may (262144); revoke some, or let them expire"
+                "pontoon: the keyspace has reached its limit of 262144 leases; revoke some, or let them expire"
             }
-            Self::TooManyAlarms => "pontoon: the keyspace has as many alarms as it may; disarm some",
+            Self::TooManyAlarms => "pontoon: the keyspace has reached its limit of alarms; disarm some",
             Self::RootUserNotExist => "etcdserver: root user does not exist",
             Self::RootRoleNotExist => "etcdserver: root user does not have root role",
             Self::UserAlreadyExists => "etcdserver: user name already exists",
@@ -293,34 +293,35 @@ impl EtcdError {
             Self::InvalidAuthManagement => "etcdserver: invalid auth management",
             Self::AuthOldRevision => "etcdserver: revision of auth store is old",
             Self::AuthTooLarge => {
-                "pontoon: users and roles of a keyspace take at most 8 MiB, and a name 1024 bytes"
+                "pontoon: a keyspace's users and roles are limited to 8 MiB, and a name to 1024 bytes"
             }
-            Self::PasswordTooLong => "pontoon: a password has at most 72 bytes",
+            Self::PasswordTooLong => "pontoon: a password is limited to 72 bytes",
             Self::BadPasswordHash => {
-                "pontoon: a hashed password must be a bcrypt hash of a cost from 4 to 14"
+                "pontoon: a hashed password must be a bcrypt hash with a cost from 4 to 14"
             }
             Self::Restoring => {
-                "pontoon: the keyspace is being restored and cannot be used before that is finished; if the restore was broken \
-                 off, run `pontoon keyspace restore` again; or `pontoon keyspace import`, if it comes from a running etcd"
+                "pontoon: the keyspace is being restored and is unavailable until that finishes; if the restore \
+                 was interrupted, run `pontoon keyspace restore` again, or `pontoon keyspace import` if the \
+                 source is a running etcd"
             }
             Self::NotEmpty => {
-                "pontoon: only a new keyspace can be restored into, and this one has been written to; name another"
+                "pontoon: only a new keyspace can be restored into, and this one has been written to; choose another name"
             }
             Self::RestorePiece => {
-                "pontoon: a piece of the restore is missing or out of order; run `pontoon keyspace restore` again"
+                "pontoon: a chunk of the restore is missing or out of order; run `pontoon keyspace restore` again"
             }
             Self::RestoreGoesOn => {
-                "pontoon: the restore that was to be given up is finished, or has gone on; look at it again"
+                "pontoon: the restore cannot be aborted, because it has finished or made progress; check its state again"
             }
             Self::RestoreGivenUp => {
-                "pontoon: the restore was given up by somebody who restores the same keyspace; look at what they do"
+                "pontoon: the restore was aborted by another restore into the same keyspace; check the result of that one"
             }
             Self::AnswerNotKept => {
-                "pontoon: the write was executed by an earlier attempt, whose answer was too large to be kept"
+                "pontoon: the write was executed by an earlier attempt, whose response was too large to be stored"
             }
             Self::AnswerTooLarge => {
-                "pontoon: the request was executed, and its answer takes more memory than the store has for answers \
-                 (--answers-bytes-max); do not repeat it: read what it was to return, less at a time"
+                "pontoon: the request was executed, but its response exceeds the store's response memory \
+                 (--answers-bytes-max); do not repeat it; read the data in smaller ranges instead"
             }
         }
     }
@@ -340,7 +341,7 @@ impl EtcdError {
     }
 
     /// The status for a write with an idempotency key, which includes its outcome.
-    pub(crate) fn status_of_named(self) -> Status {
+    pub(crate) fn status_with_outcome(self) -> Status {
         let outcome = match self {
             Self::WriteIdExpired | Self::WriteIdAhead => outcome::EXPIRED,
             Self::AnswerNotKept | Self::AnswerTooLarge => outcome::EXECUTED,
@@ -409,9 +410,11 @@ impl From<std::io::Error> for StoreError {
 /// The reason why this store cannot read a group's state, although the engine is intact.
 #[derive(Debug, thiserror::Error)]
 enum Withheld {
-    #[error("pontoon: this store fetches the state anew from another one; ask another store, or try again")]
+    #[error(
+        "pontoon: this store is fetching the keyspace's state from another replica; try another store, or retry later"
+    )]
     Lost,
-    #[error("pontoon: this store has removed its replica; ask another store, or try again")]
+    #[error("pontoon: this store has removed its replica; try another store, or retry later")]
     Removed,
 }
 
@@ -474,7 +477,7 @@ impl StoreError {
 
 /// The reason why a response was not built.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AnswerFault {
+pub(crate) enum ResponseError {
     /// The response would exceed the store's whole memory budget for responses.
     TooLarge { bytes_max: usize },
     /// The response would exceed its keyspace's limit on response size.
@@ -483,18 +486,17 @@ pub(crate) enum AnswerFault {
     Full { wanted: usize },
 }
 
-impl AnswerFault {
+impl ResponseError {
     pub(crate) fn status(self) -> Status {
         match self {
             Self::TooLarge { bytes_max } => Status::resource_exhausted(format!(
-                "pontoon: the answer would take more than {} MiB, which this store holds of large answers \
-                 (--answers-bytes-max); ask for less at a time: a limit and then from the last key on, keys_only, \
-                 count_only, or RangeStream",
+                "pontoon: the response would exceed this store's response memory of {} MiB \
+                 (--answers-bytes-max); paginate with a limit, or use keys_only, count_only or RangeStream",
                 bytes_max >> 20
             )),
             Self::OverLimit { bytes_max } => Status::resource_exhausted(format!(
-                "pontoon: the answer would take more than {bytes_max} bytes, the limit of this keyspace; ask for less at a \
-                 time: a limit and then from the last key on, keys_only, or count_only"
+                "pontoon: the response would exceed {bytes_max} bytes, the limit of this keyspace; paginate \
+                 with a limit, or use keys_only or count_only"
             )),
             // etcd's message, which clients recognize.
             Self::Full { .. } => Status::resource_exhausted("etcdserver: too many requests"),
@@ -508,7 +510,7 @@ pub(crate) enum Fault {
     /// The request is invalid, and the client gets this error.
     Request(EtcdError),
     /// The response exceeds a memory budget.
-    Answer(AnswerFault),
+    Answer(ResponseError),
     /// The replica is broken.
     Store(StoreError),
 }
@@ -519,8 +521,8 @@ impl From<EtcdError> for Fault {
     }
 }
 
-impl From<AnswerFault> for Fault {
-    fn from(fault: AnswerFault) -> Self {
+impl From<ResponseError> for Fault {
+    fn from(fault: ResponseError) -> Self {
         Self::Answer(fault)
     }
 }

@@ -17,7 +17,7 @@ use crate::mvcc::state::Keyspace;
 const TICK: Duration = Duration::from_millis(500);
 
 /// A longer gap between ticks means that the process was suspended or starved.
-const LATE: Duration = Duration::from_millis(1000);
+const TICK_GAP_MAX: Duration = Duration::from_millis(1000);
 
 /// The most leases of one keyspace that one tick revokes. The others wait for the next tick.
 const EXPIRED_MAX: usize = 500;
@@ -36,7 +36,7 @@ pub async fn expire_leases<C: Consensus>(engine: Engine, consensus: Arc<C>) {
     loop {
         ticks.tick().await;
         let now = Instant::now();
-        let late = now.duration_since(last).checked_sub(LATE).unwrap_or_default();
+        let late = now.duration_since(last).checked_sub(TICK_GAP_MAX).unwrap_or_default();
         last = now;
         for keyspace in engine.leased() {
             let leading = consensus
@@ -49,7 +49,7 @@ pub async fn expire_leases<C: Consensus>(engine: Engine, consensus: Arc<C>) {
                 continue;
             };
             if !late.is_zero() {
-                leases.put_off(late);
+                leases.extend_deadlines(late);
             }
             leases.lead(term, now);
             let expired = leases.take_expired(now, EXPIRED_MAX);
@@ -70,7 +70,7 @@ async fn end<C: Consensus>(consensus: &C, keyspace: &Keyspace, term: u64, expire
                 command = with_author(&author::of_lease_expiry(), &command);
             }
             if let Err(error) = consensus.propose(keyspace.group(), command).await {
-                tracing::debug!(group = %keyspace.group(), lease = id, %error, "cannot end a lease yet");
+                tracing::debug!(group = %keyspace.group(), lease = id, %error, "cannot revoke an expired lease; retrying");
                 keyspace.leases().not_ended(id, Instant::now());
             }
         })

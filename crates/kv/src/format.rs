@@ -43,8 +43,9 @@ pub(crate) fn read(dir: &Path) -> Result<Format, StoreError> {
         (CURRENT, _) => Ok(Format::Current),
         (FJALL, list) => Ok(Format::Fjall(Some(list.to_owned()))),
         (first, _) => {
-            let what =
-                format!("a newer version wrote it ({first:?}; this one knows {CURRENT:?}): start that one");
+            let what = format!(
+                "a newer version wrote it ({first:?}; this version supports {CURRENT:?}): start that version"
+            );
             Err(io::Error::new(io::ErrorKind::Unsupported, what).into())
         }
     }

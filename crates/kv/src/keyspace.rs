@@ -210,8 +210,9 @@ pub(crate) fn url_for_client(url: String, dialled: Option<&str>) -> String {
 pub(crate) fn unknown(name: &str) -> Status {
     Status::not_found(format!(
         "pontoon: there is no keyspace {name:?}; name one by the first label of the host you dial \
-         (tenant.db.example:2379), by the gRPC metadata pontoon-keyspace, or by a listener bound to it; \
-         an IP address or localhost means {DEFAULT_KEYSPACE:?}; one that is closed is there for its own logins and certificates"
+         (tenant.db.example:2379), by the gRPC metadata pontoon-keyspace, or by a listener bound to it; an IP \
+         address or localhost means {DEFAULT_KEYSPACE:?}; a closed keyspace is visible only with its own logins \
+         and certificates"
     ))
 }
 
@@ -342,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn members_have_addresses_by_which_the_keyspace_is_found() {
+    fn member_addresses_select_the_same_keyspace() {
         let mut metadata = HeaderMap::new();
         let mut extensions = Extensions::new();
         let url = |m: &HeaderMap, e: &Extensions| {

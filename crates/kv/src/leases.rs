@@ -172,7 +172,7 @@ impl Leases {
     }
 
     /// Extends all deadlines after the leader was stalled, because no client could renew during that time.
-    pub(crate) fn put_off(&mut self, by: Duration) {
+    pub(crate) fn extend_deadlines(&mut self, by: Duration) {
         let queued = std::mem::take(&mut self.queue);
         for (_, id) in queued {
             if let Some(lease) = self.granted.get_mut(&id) {
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_ends_when_its_time_is_over_and_not_before() {
+    fn a_lease_expires_after_its_ttl_and_not_before() {
         let t = Instant::now();
         let mut leases = Leases::default();
         leases.lead(Term(1), t);
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn leases_that_come_from_elsewhere_keep_their_rest() {
+    fn imported_leases_keep_their_remaining_ttl() {
         let t = Instant::now();
         let opened = || {
             let mut leases = Leases::default();
@@ -288,7 +288,7 @@ mod tests {
         let mut leases = Leases::default();
         leases.lead(Term(1), t);
         leases.granted(1, 10, t);
-        leases.put_off(seconds(30));
+        leases.extend_deadlines(seconds(30));
         assert_eq!(leases.take_expired(t + seconds(39), 9), [0; 0]);
         assert_eq!(leases.take_expired(t + seconds(40), 9), [1]);
     }
@@ -329,7 +329,7 @@ mod tests {
         leases.lead(Term(1), t);
         leases.granted(1, 9_000_000_000, t);
         leases.granted(2, i64::MAX, t);
-        leases.put_off(seconds(u64::MAX / 2));
+        leases.extend_deadlines(seconds(u64::MAX / 2));
         assert_eq!(leases.take_expired(t + seconds(1_000_000_000), 9), [0; 0]);
     }
 }

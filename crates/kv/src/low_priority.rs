@@ -19,7 +19,7 @@ thread_local! {
 }
 
 /// Yields the CPU if called on the low-priority thread. The kernel alone would preempt it only every few milliseconds.
-pub(crate) fn make_way() {
+pub(crate) fn yield_cpu() {
     if IS_LOW.get() {
         thread::yield_now();
     }
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn work_may_begin_more_on_the_runtime() {
+    async fn a_job_can_use_the_tokio_runtime() {
         let low = LowPriority::default();
         let (tell, told) = tokio::sync::oneshot::channel();
         low.run(move || drop(tokio::task::spawn_blocking(move || tell.send(()))));
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn work_is_done_in_turn_and_a_panic_ends_only_itself() {
+    fn jobs_run_in_order_and_a_panic_ends_only_its_job() {
         let low = LowPriority::default();
         let (tell, told) = channel();
         for n in 0..3 {

@@ -80,7 +80,7 @@ pub(crate) fn suspect(dir: &Path, error: &StoreError) {
         sync(dir)
     };
     if let Err(error) = leave() {
-        tracing::warn!(%error, "cannot note that the key-value engine is to be checked at the next start");
+        tracing::warn!(%error, "cannot write the marker that makes the next start verify the key-value engine");
     }
 }
 
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_files_are_kept_and_half_a_move_is_finished() {
+    fn the_first_quarantine_is_kept_and_an_interrupted_one_is_completed() {
         let dir = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| {
             let path = dir.path().join(name);

@@ -41,7 +41,7 @@ pub(crate) fn is_next(meta: &SlotMeta, index: LogIndex) -> Result<bool, StoreErr
 }
 
 /// Durably replaces the group's live state with an empty one. The old slot is cleared in the background.
-pub(crate) fn begin_anew(
+pub(crate) fn reset_to_empty(
     engine: &Engine,
     old: u64,
     old_meta: &SlotMeta,
@@ -112,7 +112,7 @@ pub(crate) fn activate(
             // that.
             return Ok(None);
         }
-        return Err(StoreError::damaged(format!("no finished image as of entry {index} is staged")));
+        return Err(StoreError::damaged(format!("no complete snapshot as of entry {index} is staged")));
     };
     meta.state = SlotState::Live;
     let dead = SlotMeta { state: SlotState::Dead, ..old_meta.clone() };

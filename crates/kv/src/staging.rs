@@ -28,7 +28,7 @@ impl StagingFlag {
 
     fn check(&self) -> io::Result<()> {
         if self.0.load(Ordering::Acquire) {
-            return Err(io::Error::other("another image has taken the place of this one"));
+            return Err(io::Error::other("a newer snapshot has replaced this one"));
         }
         Ok(())
     }
@@ -103,7 +103,7 @@ impl<R: Records> SnapshotSink for ImageSink<R> {
     fn write(&mut self, chunk: Bytes) -> io::Result<()> {
         self.flag.check()?;
         if self.parser.ended() {
-            return Err(bad("it goes on after its end"));
+            return Err(bad("it has trailing data"));
         }
         self.parser.feed(&chunk);
         if !self.have_header {
@@ -118,7 +118,7 @@ impl<R: Records> SnapshotSink for ImageSink<R> {
             }
         }
         if self.parser.ended() && !self.parser.rest().is_empty() {
-            return Err(bad("it goes on after its end"));
+            return Err(bad("it has trailing data"));
         }
         Ok(())
     }

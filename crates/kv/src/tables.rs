@@ -11,7 +11,7 @@ use pontoon_measure::works::Works;
 use pontoon_raft_core::types::GroupId;
 
 use crate::answers::Answers;
-use crate::changes::Common;
+use crate::changes::SharedBatch;
 use crate::check::Limits;
 use crate::creation::Creation;
 use crate::db::{self, Batch, Database, Snapshot, Table};
@@ -80,7 +80,7 @@ pub fn table_files_max(limit: usize) -> usize {
 
 pub(crate) struct Tables {
     pub(crate) db: Database,
-    pub(crate) common: Common,
+    pub(crate) common: SharedBatch,
     pub(crate) answers: Answers,
     pub(crate) dir: Box<Path>,
     /// Long-running operations on keyspaces, such as backups.
@@ -115,7 +115,7 @@ impl Tables {
         };
         Ok(Self {
             db,
-            common: Common::default(),
+            common: SharedBatch::default(),
             answers: Answers::new(options.answers_bytes_max),
             dir: dir.into(),
             works: Works::default(),

@@ -104,7 +104,7 @@ pub async fn look_after<C: Consensus>(
             }
             if let Some(keep) = keep
                 && control.restore().is_none()
-                && let Some(revision) = watched.rule.look(keep, now, keyspace.revision(), leads())
+                && let Some(revision) = watched.rule.due_revision(keep, now, keyspace.revision(), leads())
             {
                 due.push((*group, Command::AutoCompact { revision }));
             }
@@ -124,7 +124,7 @@ pub async fn look_after<C: Consensus>(
                 Ok(_) if compacts => _ = stats.compactions.fetch_add(1, Ordering::Relaxed),
                 Ok(_) => _ = stats.alarms_cleared.fetch_add(1, Ordering::Relaxed),
                 Err(error) => {
-                    tracing::debug!(%group, ?command, %error, "cannot look after a keyspace yet");
+                    tracing::debug!(%group, ?command, %error, "background maintenance of a keyspace failed; retrying");
                     if compacts {
                         stats.failed_compactions.fetch_add(1, Ordering::Relaxed);
                         if let Some(watched) = watched.get_mut(&group) {

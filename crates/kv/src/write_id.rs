@@ -12,7 +12,7 @@ use std::fmt;
 use bytes::{BufMut, Bytes, BytesMut};
 use pontoon_raft_core::types::LogIndex;
 
-use crate::command::{FORMAT, KIND_NAMED};
+use crate::command::{FORMAT, KIND_IDEMPOTENT};
 
 /// The idempotency key of a write. All its attempts carry the same one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -57,7 +57,7 @@ impl WriteId {
     pub fn name(self, command: &[u8]) -> Bytes {
         let mut out = BytesMut::with_capacity(2 + WRITE_ID_BYTES + command.len());
         out.put_u8(FORMAT);
-        out.put_u8(KIND_NAMED);
+        out.put_u8(KIND_IDEMPOTENT);
         out.put_slice(&self.to_bytes());
         out.put_slice(command);
         out.freeze()
@@ -65,7 +65,7 @@ impl WriteId {
 
     /// Reverses [`name`](Self::name). A command without a key is returned unchanged.
     pub(crate) fn split(command: &Bytes) -> (Option<Self>, Bytes) {
-        if let [FORMAT, KIND_NAMED, rest @ ..] = &command[..]
+        if let [FORMAT, KIND_IDEMPOTENT, rest @ ..] = &command[..]
             && let Some((&id, _)) = rest.split_first_chunk()
         {
             return (Some(Self::from_bytes(id)), command.slice(2 + WRITE_ID_BYTES..));
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_read_and_everything_else_is_not() {
+    fn only_valid_idempotency_keys_parse() {
         let id = WriteId { position: LogIndex(0xabc), nonce: u64::MAX - 1 };
         assert_eq!(id.to_string(), "0000000000000abcfffffffffffffffe");
         assert_eq!(WriteId::parse(id.to_string().as_bytes()), Some(id));

@@ -84,7 +84,7 @@ async fn large_lists_queue_and_short_reads_do_not() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_command_whose_answer_is_too_large_is_done_and_says_so() {
+async fn a_command_with_an_oversized_response_is_executed_and_reports_that() {
     let (server, mut kv) = filled(10).await;
     let txn = TxnRequest {
         success: vec![
@@ -121,7 +121,7 @@ async fn a_command_whose_answer_is_too_large_is_done_and_says_so() {
 /// Applies the same commands, some with idempotency keys, to a store that has memory for the responses and to one that
 /// has not.
 #[test]
-fn stores_with_more_and_with_less_memory_stay_the_same() {
+fn stores_with_different_response_budgets_stay_identical() {
     let generous = EngineOptions::default();
     let states = [options(), generous].map(|options| {
         let dir = tempfile::tempdir().unwrap();
@@ -158,7 +158,7 @@ fn stores_with_more_and_with_less_memory_stay_the_same() {
 
 /// A sorted and limited list is a prefix of the full sorted list, even if candidates are pruned on the way.
 #[test]
-fn a_short_list_out_of_a_long_one_is_its_beginning() {
+fn a_limited_list_is_a_prefix_of_the_full_list() {
     const KEYS: usize = 3000;
     let dir = tempfile::tempdir().unwrap();
     let engine = Engine::open(dir.path(), &EngineOptions::default()).unwrap();
@@ -195,7 +195,7 @@ fn a_short_list_out_of_a_long_one_is_its_beginning() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_list_has_what_was_written_before_the_leader_answered() {
+async fn a_list_includes_writes_from_before_its_read_index() {
     for (values, bytes) in [(3, 10), (8, VALUE_BYTES / 2)] {
         let server = Running::start().await;
         let mut kv = KvClient::new(server.channel().await).max_decoding_message_size(usize::MAX);

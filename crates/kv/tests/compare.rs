@@ -10,7 +10,7 @@ use pontoon_raft_core::types::{EntryId, GroupId, LogIndex, Term};
 
 const GROUP: GroupId = GroupId(3);
 /// A timeout that is longer than any test takes.
-const PATIENCE: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 
 fn command(n: u64) -> Command {
     let key = || format!("key/{}", n * 7 % 50).into_bytes().into();
@@ -50,7 +50,7 @@ fn apply(machine: &mut KeyspaceMachine, last: u64, together: usize) {
 }
 
 async fn hash_at(keyspace: &Arc<Keyspace>, index: u64) -> StateHash {
-    keyspace.hash_at(LogIndex(index), PATIENCE).await.unwrap()
+    keyspace.hash_at(LogIndex(index), TIMEOUT).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -37,7 +37,7 @@ const GOLDEN: [(&str, u32, i64); 4] = [
 ];
 
 #[test]
-fn directories_of_each_version_open_with_all_they_had() {
+fn directories_of_each_version_open_with_all_their_data() {
     for (version, hash, revision) in GOLDEN {
         let dir = tempfile::tempdir().unwrap();
         copy(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(version), dir.path());

@@ -21,7 +21,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 
 /// A timeout that is generous enough for a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Client {
     lease: LeaseClient<Channel>,
@@ -117,7 +117,7 @@ async fn a_lease_lives_while_it_is_kept_alive_and_takes_its_keys_with_it() {
     let mut answers = client.lease.lease_keep_alive(requests_of_stream).await.unwrap().into_inner();
     let mut renewed_before = start;
     while client.keys().await.contains(&"left".to_owned()) {
-        assert!(start.elapsed() < PATIENCE, "a lease never ended");
+        assert!(start.elapsed() < TIMEOUT, "a lease never ended");
         let asked = Instant::now();
         requests.send(LeaseKeepAliveRequest { id: 1 }).await.unwrap();
         let answer = answers.next().await.unwrap().unwrap();
@@ -139,7 +139,7 @@ async fn a_lease_lives_while_it_is_kept_alive_and_takes_its_keys_with_it() {
     drop(requests);
     assert!(answers.next().await.is_none(), "the client ended the stream");
     while !client.keys().await.is_empty() {
-        assert!(start.elapsed() < PATIENCE, "a lease that nobody keeps alive never ended");
+        assert!(start.elapsed() < TIMEOUT, "a lease that nobody keeps alive never ended");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     assert_eq!(client.ids().await, [0; 0]);
@@ -204,7 +204,7 @@ async fn a_follower_neither_renews_nor_expires_leases() {
     assert!(left >= 1 && granted == 2, "a new leader counts from the full TTL, not {left}");
     let start = Instant::now();
     while !client.ids().await.is_empty() {
-        assert!(start.elapsed() < PATIENCE, "the lease never ended");
+        assert!(start.elapsed() < TIMEOUT, "the lease never ended");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
@@ -240,7 +240,7 @@ async fn hasleader_calls_fail_without_a_leader() {
     server.consensus.0.lock().unwrap().leader = Some(STORE);
     waits.await.unwrap().expect("there is a leader in time");
     server.consensus.0.lock().unwrap().leader = None;
-    let ended = tokio::time::timeout(PATIENCE, kept.message()).await.unwrap();
+    let ended = tokio::time::timeout(TIMEOUT, kept.message()).await.unwrap();
     let status = ended.unwrap_err();
     assert_eq!((status.code(), status.message()), no_leader);
 }
@@ -283,7 +283,7 @@ impl LeasesElsewhere for Elsewhere {
 
 /// A call that a failed leader did not answer goes to the next one, while the client's stream stays open.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_next_leader_answers_what_a_lost_one_was_asked() {
+async fn lease_calls_are_retried_at_the_next_leader() {
     let (server, next) = (Running::start().await, Running::start().await);
     let (mut client, mut there) = (Client::of(&server).await, Client::of(&next).await);
     // In a real cluster both stores would apply the same grant. Here the test grants the lease on each store

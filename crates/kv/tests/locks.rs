@@ -17,7 +17,7 @@ use support::Running;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Clients {
     lock: LockClient<Channel>,
@@ -61,7 +61,7 @@ impl Clients {
             if line == expected {
                 return;
             }
-            assert!(start.elapsed() < PATIENCE, "the line is {line:?}, expected {expected:?}");
+            assert!(start.elapsed() < TIMEOUT, "the line is {line:?}, expected {expected:?}");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
@@ -77,7 +77,7 @@ fn refused<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, message: &
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lock_is_held_by_one_and_handed_on_in_order() {
+async fn a_lock_is_exclusive_and_granted_in_order() {
     let server = Running::start().await;
     let mut c = Clients::of(&server).await;
     for id in [0x1f, 2, 3, 4] {
@@ -145,7 +145,7 @@ async fn an_election_has_one_leader_that_publishes_values() {
         value: value.into(),
     };
     let said = async |observed: &mut tonic::Streaming<pontoon_proto::v3electionpb::LeaderResponse>| {
-        let next = tokio::time::timeout(PATIENCE, observed.message()).await.expect("in time");
+        let next = tokio::time::timeout(TIMEOUT, observed.message()).await.expect("in time");
         let kv = next.unwrap().unwrap().kv.unwrap();
         (String::from_utf8(kv.key.to_vec()).unwrap(), String::from_utf8(kv.value.to_vec()).unwrap())
     };

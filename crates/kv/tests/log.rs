@@ -46,7 +46,7 @@ fn all(state: &LogState) -> Vec<(u64, u128, String)> {
 }
 
 #[test]
-fn an_id_is_appended_once_and_prerequisites_are_judged_in_the_order_of_the_log() {
+fn an_id_is_appended_once_and_prerequisites_are_checked_in_log_order() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, mut machine) = open(dir.path());
     let replies = machine
@@ -110,7 +110,7 @@ fn reads_are_paged_and_give_at_least_one_entry() {
 }
 
 #[test]
-fn an_image_makes_another_store_equal_and_a_damaged_one_is_refused() {
+fn a_snapshot_reproduces_the_log_and_a_damaged_one_is_rejected() {
     let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (_engine, mut machine) = open(here.path());
     for n in 1..=300 {
@@ -175,7 +175,7 @@ proptest! {
 
     /// Compares with a list as the model, for any appends, batch sizes and restarts.
     #[test]
-    fn is_what_a_list_would_be(
+    fn matches_a_list_model(
         asked in prop::collection::vec((1u128..12, prop::option::of(0u128..12), 0u8..3, any::<bool>()), 1..60),
     ) {
         let dir = tempfile::tempdir().unwrap();

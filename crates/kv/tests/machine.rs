@@ -83,7 +83,7 @@ fn expected(upto: u64) -> (u32, u32, i64) {
 }
 
 #[test]
-fn a_restart_keeps_the_state_and_entries_may_come_again() {
+fn a_restart_keeps_the_state_and_replayed_entries_are_ignored() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, mut machine) = open(dir.path());
     apply_upto(&mut machine, 2000);
@@ -110,7 +110,7 @@ fn a_restart_keeps_the_state_and_entries_may_come_again() {
     machine.apply(&[entry(2002, &command(2))]).unwrap();
 }
 
-/// Not a test by itself: the process that [`kills_leave_a_state_that_was`] kills.
+/// Not a test by itself: the process that [`a_kill_leaves_the_state_of_some_applied_entry`] kills.
 #[test]
 fn victim() {
     let Ok(dir) = std::env::var("PONTOON_KV_VICTIM") else { return };
@@ -125,7 +125,7 @@ fn victim() {
 }
 
 #[test]
-fn kills_leave_a_state_that_was() {
+fn a_kill_leaves_the_state_of_some_applied_entry() {
     let dir = tempfile::tempdir().unwrap();
     let mut last = 0;
     for round in 0..6 {
@@ -281,7 +281,7 @@ fn a_staged_snapshot_survives_the_next_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn physical_compaction_frees_what_the_logical_one_gave_up() {
+async fn physical_compaction_frees_the_compacted_versions() {
     let dir = tempfile::tempdir().unwrap();
     let (_engine, mut machine) = open(dir.path());
     let keyspace = machine.keyspace();
@@ -365,7 +365,7 @@ fn keys_of_a_lease_go_with_it_in_one_revision() {
 }
 
 #[test]
-fn a_lease_expires_only_by_the_word_of_the_leader_of_the_term() {
+fn a_lease_expiry_applies_only_in_the_term_that_proposed_it() {
     let dir = tempfile::tempdir().unwrap();
     let (_engine, mut machine) = open(dir.path());
     let grant = Command::LeaseGrant(LeaseGrantRequest { ttl: 60, id: 5 });
@@ -411,7 +411,7 @@ fn keyspaces_of_one_engine_do_not_see_each_other() {
 /// Sent bytes count against the throttle, and streams wait for it.
 #[test]
 #[expect(deprecated, reason = "programs may still use the throttle")]
-fn a_keyspace_that_steps_back_pauses_after_much_was_sent() {
+fn a_throttled_keyspace_pauses_after_a_large_response() {
     let dir = tempfile::tempdir().unwrap();
     let (_engine, machine) = open(dir.path());
     let keyspace = machine.keyspace();

@@ -69,7 +69,7 @@ async fn hear(watcher: &mut Streaming<WatchResponse>, next: &mut i64, last: i64)
 }
 
 /// The history is compacted before the clients start to read, so they get exactly the data that was queued for them.
-async fn what_waits(from_the_start: bool) {
+async fn check_queued_data(from_the_start: bool) {
     let server = start().await;
     let mut kv = KvClient::new(server.channel().await);
     // Use HTTP/2 windows that are large enough for the streams not to block each other.
@@ -106,13 +106,13 @@ async fn what_waits(from_the_start: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn little_waits_for_watchers_that_begin_in_the_past() {
-    what_waits(true).await;
+async fn little_data_is_queued_for_watchers_that_start_in_the_past() {
+    check_queued_data(true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn little_waits_for_watchers_that_fall_behind() {
-    what_waits(false).await;
+async fn little_data_is_queued_for_watchers_that_fall_behind() {
+    check_queued_data(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

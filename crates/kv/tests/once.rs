@@ -13,7 +13,7 @@ use proptest::prelude::*;
 /// The limits of `mvcc/once.rs`: a generation of deduplication records ends after this many bytes, or after
 /// the number of writes below.
 const GENERATION_BYTES: u64 = 16 << 20;
-const ANSWER_BYTES_MAX: usize = 4096;
+const RESPONSE_BYTES_MAX: usize = 4096;
 
 fn open(dir: &Path) -> (Engine, KeyspaceMachine) {
     let options =
@@ -70,7 +70,7 @@ fn moved(machine: &mut KeyspaceMachine, dir: &Path) -> (Engine, KeyspaceMachine)
 }
 
 #[test]
-fn a_write_that_comes_again_is_answered_as_the_first_time() {
+fn a_retry_gets_the_response_of_the_first_attempt() {
     let (dir, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (engine, mut machine) = open(dir.path());
     apply(&mut machine, put("k", "old"));
@@ -106,7 +106,7 @@ fn a_write_that_comes_again_is_answered_as_the_first_time() {
 }
 
 #[test]
-fn a_refusal_is_an_outcome_too() {
+fn a_rejected_write_is_deduplicated_too() {
     let dir = tempfile::tempdir().unwrap();
     let (_engine, mut machine) = open(dir.path());
     let absent = PutRequest { key: "k".into(), ignore_value: true, ..Default::default() };
@@ -118,7 +118,7 @@ fn a_refusal_is_an_outcome_too() {
 
 /// A replica's deduplication records must not depend on whether a client waits there for the response.
 #[test]
-fn stores_remember_the_same() {
+fn all_replicas_store_the_same_deduplication_records() {
     let hash = |wants_reply| {
         let dir = tempfile::tempdir().unwrap();
         let (_engine, mut machine) = open(dir.path());
@@ -215,13 +215,13 @@ fn a_key_older_than_the_window_is_rejected() {
 }
 
 #[test]
-fn an_answer_that_is_too_large_is_not_kept_but_the_write_is_remembered() {
+fn an_oversized_response_is_not_stored_but_its_write_is_deduplicated() {
     let dir = tempfile::tempdir().unwrap();
     let (_engine, mut machine) = open(dir.path());
-    apply(&mut machine, put("k", vec![b'v'; ANSWER_BYTES_MAX]));
+    apply(&mut machine, put("k", vec![b'v'; RESPONSE_BYTES_MAX]));
     let named = id(1, 1).name(&put("k", "new"));
     let first = decode_reply::<PutResponse>(apply(&mut machine, named.clone())).unwrap().unwrap();
-    assert_eq!(first.prev_kv.unwrap().value.len(), ANSWER_BYTES_MAX);
+    assert_eq!(first.prev_kv.unwrap().value.len(), RESPONSE_BYTES_MAX);
     assert_eq!(refusal(&apply(&mut machine, named)), EtcdError::AnswerNotKept);
     assert_eq!(version(&machine, "k"), 2);
 }
@@ -258,7 +258,7 @@ proptest! {
 
     /// Every write has exactly one effect and one answer, in whatever order its attempts come.
     #[test]
-    fn each_write_has_one_effect_and_one_answer(steps in steps()) {
+    fn each_write_has_one_effect_and_one_response(steps in steps()) {
         let mut dirs = vec![tempfile::tempdir().unwrap()];
         let mut store = Some(open(dirs[0].path()));
         let mut answers: HashMap<WriteId, Bytes> = HashMap::new();

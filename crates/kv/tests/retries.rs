@@ -87,7 +87,7 @@ async fn every_kind_of_write_is_executed_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn names_are_checked() {
+async fn idempotency_keys_are_validated() {
     let server = Running::start().await;
     let (mut kv, name) = connect(&server).await;
     let before = position(kv.put(named(&name, put("k", "v"))).await.unwrap().metadata());

@@ -136,7 +136,7 @@ async fn refusals_have_etcds_codes_and_messages() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_is_judged_before_any_of_it_is_applied() {
+async fn a_transaction_is_validated_before_any_of_it_is_applied() {
     let server = Running::start().await;
     let mut kv = kv(&server).await;
     kv.put(put("a", "1")).await.unwrap();

@@ -85,7 +85,7 @@ fn put(key: &str, value: &str) -> PutRequest {
 }
 
 /// Formats each event as "key=value@revision", or as "-key@revision" for a deletion.
-fn told(events: &[Event]) -> Vec<String> {
+fn describe(events: &[Event]) -> Vec<String> {
     let text = |e: &Event| {
         let kv = e.kv.as_ref().unwrap();
         let (key, value) = (String::from_utf8_lossy(&kv.key), String::from_utf8_lossy(&kv.value));
@@ -114,7 +114,7 @@ async fn watchers_see_what_they_asked_for() {
     let past = w.create(WatchCreateRequest { start_revision: 2, prev_kv: true, ..one("a") }).await;
     assert_eq!((everything, only_b, past), (0, 1, 2));
     let r = w.next().await;
-    assert_eq!((r.watch_id, told(&r.events)), (past, vec!["a=0@2".to_owned()]));
+    assert_eq!((r.watch_id, describe(&r.events)), (past, vec!["a=0@2".to_owned()]));
     w.silent().await;
 
     kv.put(put("a", "1")).await.unwrap();
@@ -124,7 +124,7 @@ async fn watchers_see_what_they_asked_for() {
         assert_eq!(r.header.as_ref().unwrap().revision, 3);
         seen.insert(r.watch_id, r);
     }
-    assert_eq!(told(&seen[&everything].events), ["a=1@3"]);
+    assert_eq!(describe(&seen[&everything].events), ["a=1@3"]);
     assert_eq!(seen[&everything].events[0].prev_kv, None);
     assert_eq!(seen[&past].events[0].prev_kv.as_ref().unwrap().value, "0");
 
@@ -139,7 +139,7 @@ async fn watchers_see_what_they_asked_for() {
     let mut seen = BTreeMap::new();
     for _ in 0..3 {
         let r = w.next().await;
-        seen.insert(r.watch_id, told(&r.events));
+        seen.insert(r.watch_id, describe(&r.events));
     }
     assert_eq!(seen[&everything], ["b=1@4", "c=1@4", "-a@4"]);
     assert_eq!(seen[&only_b], ["b=1@4"]);
@@ -166,7 +166,7 @@ async fn filters_ids_and_refusals() {
     let mut seen: BTreeMap<i64, Vec<String>> = BTreeMap::new();
     while seen.values().map(Vec::len).sum::<usize>() < 2 {
         let r = w.next().await;
-        seen.entry(r.watch_id).or_default().extend(told(&r.events));
+        seen.entry(r.watch_id).or_default().extend(describe(&r.events));
     }
     assert_eq!((&seen[&7][..], &seen[&puts][..]), (&["-a@3".to_owned()][..], &["a=1@2".to_owned()][..]));
 
@@ -206,18 +206,18 @@ async fn the_number_of_watchers_has_bounds_and_a_refusal_ends_no_stream() {
     assert!(first.next().await.canceled);
     assert_eq!(second.create(one("a")).await, 2);
     kv(&server).await.put(put("a", "1")).await.unwrap();
-    assert_eq!(told(&first.next().await.events), ["a=1@2"]);
+    assert_eq!(describe(&first.next().await.events), ["a=1@2"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ten_thousand_watchers_of_one_stream_all_hear() {
+async fn ten_thousand_watchers_of_one_stream_all_get_their_events() {
     let server = Running::start().await;
     let mut streams = support::watch_many(&server.channel().await, 1, 10_000).await;
     kv(&server).await.put(put(support::WATCHED, "1")).await.unwrap();
     let mut heard = std::collections::BTreeSet::new();
     while heard.len() < 10_000 {
         let r = streams[0].message().await.unwrap().unwrap();
-        assert_eq!(told(&r.events), ["watched=1@2"]);
+        assert_eq!(describe(&r.events), ["watched=1@2"]);
         assert!(heard.insert(r.watch_id));
     }
 }
@@ -236,7 +236,10 @@ async fn a_compacted_start_is_refused_before_any_event() {
     assert_eq!((r.watch_id, r.canceled, r.compact_revision, r.events.len()), (id, true, 8, 0));
     let id = w.create(WatchCreateRequest { start_revision: 8, prev_kv: true, ..all() }).await;
     let r = w.next().await;
-    assert_eq!((r.watch_id, told(&r.events)), (id, (8..=11).map(|n| format!("a={}@{n}", n - 2)).collect()));
+    assert_eq!(
+        (r.watch_id, describe(&r.events)),
+        (id, (8..=11).map(|n| format!("a={}@{n}", n - 2)).collect())
+    );
     // Compacted versions are not returned, even as an event's previous value.
     assert_eq!(r.events[0].prev_kv, None);
     assert_eq!(r.events[1].prev_kv.as_ref().unwrap().mod_revision, 8);
@@ -245,7 +248,7 @@ async fn a_compacted_start_is_refused_before_any_event() {
 /// As in etcd since 3.5.16, a watch from the compacted revision gets that revision's deletions. A client that
 /// listed just before it still holds the deleted key.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_deletion_at_the_compacted_revision_is_told_to_a_watch_from_there() {
+async fn a_watch_from_the_compacted_revision_gets_its_deletions() {
     let server = Running::start().await;
     let mut kv = kv(&server).await;
     kv.put(put("a", "0")).await.unwrap();
@@ -255,7 +258,7 @@ async fn a_deletion_at_the_compacted_revision_is_told_to_a_watch_from_there() {
         kv.compact(CompactionRequest { revision: 3, physical: true }).await.ok();
         w.create(WatchCreateRequest { start_revision: 3, prev_kv: true, ..all() }).await;
         let r = w.next().await;
-        assert_eq!((told(&r.events), r.canceled), (vec!["-a@3".to_owned()], false));
+        assert_eq!((describe(&r.events), r.canceled), (vec!["-a@3".to_owned()], false));
         assert_eq!(r.events[0].prev_kv, None);
     }
     kv.put(put("b", "0")).await.unwrap();
@@ -264,7 +267,7 @@ async fn a_deletion_at_the_compacted_revision_is_told_to_a_watch_from_there() {
     }
     kv.compact(CompactionRequest { revision: 4, physical: true }).await.unwrap();
     w.create(WatchCreateRequest { start_revision: 4, ..all() }).await;
-    assert_eq!(told(&w.next().await.events), ["b=0@4"]);
+    assert_eq!(describe(&w.next().await.events), ["b=0@4"]);
 }
 
 /// As in etcd since 3.5.24: a negative start revision is ambiguous, and could mean all history or none.

@@ -50,8 +50,8 @@ const PREPARED_ENTRIES_MAX: usize = 64;
 /// if no fast state machine has applied anything for this long.
 const LIGHT_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-static STOPPED: LogDigest = LogDigest::new("further replicas stop: their state machines failed");
-static UNSYNCED: LogDigest = LogDigest::new("further states cannot be synced now");
+static STOPPED: LogDigest = LogDigest::new("more replicas stopped because their state machines failed");
+static UNSYNCED: LogDigest = LogDigest::new("more state machines failed to sync");
 
 /// The worker's state for one group.
 pub(crate) struct Applier {
@@ -249,8 +249,9 @@ fn end(applier: Box<Applier>) -> Result<(), MachineError> {
 
 /// Calls a state machine. A panic stops its replica, but not the worker or its other groups.
 fn call<T>(f: impl FnOnce() -> Result<T, MachineError>) -> Result<T, MachineError> {
-    catch_unwind(AssertUnwindSafe(f))
-        .unwrap_or_else(|_| Err(MachineError::new("it panicked; see standard error for the message")))
+    catch_unwind(AssertUnwindSafe(f)).unwrap_or_else(|_| {
+        Err(MachineError::new("the state machine panicked; see standard error for the message"))
+    })
 }
 
 impl Worker {
@@ -306,7 +307,7 @@ impl Worker {
                     // A failed sync is not fatal, because the log is kept. A broken state machine reports its
                     // failure at the next `apply`.
                     if UNSYNCED.tells() {
-                        tracing::warn!(%group, error = &error as &dyn std::error::Error, "a state cannot be synced now");
+                        tracing::warn!(%group, error = &error as &dyn std::error::Error, "cannot sync the state machine; keeping its log");
                     }
                     LogIndex::ZERO
                 });

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_budget_refuses_what_does_not_fit_and_forgets_the_refused() {
+    fn a_rejected_request_does_not_use_up_the_budget() {
         let budget = Budget::new(2, 100);
         let first = budget.take(60).expect("room");
         assert!(budget.take(60).is_none(), "bytes");

@@ -63,7 +63,7 @@ impl Doubts {
             Ok(()) => {
                 doubts.doubt.store(false, Ordering::Release);
                 tracing::info!(
-                    "all groups are up to date again: the doubt about the log's last record is settled"
+                    "all groups are up to date again: this store has recovered from the possible loss of its last log record"
                 );
             }
             // The log store has failed. Logging suffices here, because each shard detects the failure at its

@@ -41,7 +41,7 @@ impl Features {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Lacking {
     /// The store runs a release without the feature.
-    #[error("the store {name} is of an earlier version that does not know this; upgrade it, and ask again")]
+    #[error("the store {name} runs an earlier version that does not support this; upgrade it, and retry")]
     Earlier {
         /// The store's name.
         name: String,

@@ -27,7 +27,7 @@ use crate::digest::LogDigest;
 use crate::state_machine::Admitted;
 
 static REFUSED: LogDigest =
-    LogDigest::new("no other store takes over further groups that this store should not lead");
+    LogDigest::new("more groups that this store should not lead found no other leader");
 
 /// If no voter takes over from a leader whose disk is full, the leader tries again after this many election
 /// timeouts, because a voter may have space by then.

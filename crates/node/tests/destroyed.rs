@@ -9,7 +9,7 @@ use support::{Applied, Cluster, GROUP};
 /// A stale registry may ask a store to open a destroyed replica again. That must not fail the log store,
 /// because the failure would recur at every start.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_destroyed_replica_is_refused_and_costs_the_store_nothing() {
+async fn reopening_a_destroyed_replica_fails_without_failing_the_store() {
     let cluster = Cluster::start(1).await;
     let store = &cluster.stores[0];
     store.node.destroy_group(GROUP).await.expect("destroyed");

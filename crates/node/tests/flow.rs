@@ -213,7 +213,7 @@ async fn elastic_work_waits_for_the_slowest_and_regular_work_does_not() {
 /// The limit on unapplied entries applies to the leader too. Otherwise its backlog would grow without bound
 /// while other stores reply to the clients.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_state_machine_is_stuck_takes_no_more_than_a_follower_would() {
+async fn the_apply_backlog_limit_applies_to_the_leader_too() {
     let mut deposed = 0;
     let mut modes = vec![Mode::Off, Mode::All];
     while let Some(mode) = modes.pop() {

@@ -25,7 +25,7 @@ use tokio::sync::mpsc;
 const CLUSTER: u64 = 1;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Longer than the interval after which a store retries a forwarded command.
-const LONG_ENOUGH_TO_TRY_AGAIN: Duration = Duration::from_millis(300);
+const LONGER_THAN_RETRY: Duration = Duration::from_millis(300);
 
 fn replica(store: u64) -> ReplicaId {
     ReplicaId { store: StoreId(store), number: 1 }
@@ -139,7 +139,7 @@ impl Scripted {
     }
 
     /// Returns the next received item that `wanted` accepts, and discards the others.
-    async fn hear<T>(&mut self, what: &str, wanted: impl Fn(Heard) -> Option<T>) -> T {
+    async fn next_received<T>(&mut self, what: &str, wanted: impl Fn(Heard) -> Option<T>) -> T {
         let hearing = async {
             loop {
                 let heard = self.heard.recv().await.expect("the transport runs");
@@ -154,17 +154,17 @@ impl Scripted {
 
     async fn hear_proposal(&mut self) -> RelayedProposal {
         let wanted = |heard| if let Heard::Proposal(p) = heard { Some(p).filter(|p| !p.asks) } else { None };
-        self.hear("a relayed command", wanted).await
+        self.next_received("a relayed command", wanted).await
     }
 
     async fn hear_question(&mut self) -> RelayedProposal {
         let wanted = |heard| if let Heard::Proposal(p) = heard { Some(p).filter(|p| p.asks) } else { None };
-        self.hear("a question about a relayed command", wanted).await
+        self.next_received("a question about a relayed command", wanted).await
     }
 
     async fn hear_reply(&mut self) -> ProposalReply {
         let wanted = |heard| if let Heard::Reply(r) = heard { Some(r) } else { None };
-        self.hear("an answer", wanted).await
+        self.next_received("an answer", wanted).await
     }
 
     fn answer(&self, p: &RelayedProposal, outcome: ProposalOutcome) {
@@ -187,7 +187,7 @@ impl Scripted {
     }
 
     /// Grants all vote requests received so far.
-    fn vote_for_anybody(&mut self) {
+    fn grant_all_votes(&mut self) {
         while let Ok(heard) = self.heard.try_recv() {
             match heard {
                 Heard::Message(Message { term, body: Body::PreVote(_), .. }) => {
@@ -211,14 +211,14 @@ impl Scripted {
     }
 }
 
-struct Scene {
+struct Fixture {
     node: Node,
     server: tokio::task::JoinHandle<()>,
     two: Scripted,
     three: Scripted,
 }
 
-impl Scene {
+impl Fixture {
     /// The election timeout is so long that only the test starts elections.
     async fn start(propose_timeout: Duration) -> Self {
         Self::with_timer(propose_timeout, 600_000).await
@@ -283,80 +283,80 @@ impl Scene {
 
 /// The first leader responds only after the second has the command. Its late rejection must be ignored.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_late_answer_to_an_earlier_attempt_starts_no_further_one() {
-    let mut scene = Scene::start(TIMEOUT).await;
-    scene.two.lead(&scene.node, 5).await;
-    let answer = scene.propose("command");
-    let first = scene.two.hear_proposal().await;
+async fn a_late_response_to_an_earlier_attempt_causes_no_retry() {
+    let mut fixture = Fixture::start(TIMEOUT).await;
+    fixture.two.lead(&fixture.node, 5).await;
+    let answer = fixture.propose("command");
+    let first = fixture.two.hear_proposal().await;
     assert_eq!((first.term, &first.data[..]), (Term(5), &b"command"[..]));
 
     // Once an entry of a later term is applied, no further entry of term 5 can commit, so the command is safe
     // to retry.
-    scene.three.lead(&scene.node, 6).await;
-    scene.three.append(6, EntryId::NONE, Payload::Noop);
-    let second = scene.three.hear_proposal().await;
+    fixture.three.lead(&fixture.node, 6).await;
+    fixture.three.append(6, EntryId::NONE, Payload::Noop);
+    let second = fixture.three.hear_proposal().await;
     assert_eq!((second.term, second.id, &second.data), (Term(6), first.id, &first.data));
 
-    scene.two.answer(&first, ProposalOutcome::NotLeader { leader: Some(replica(3)) });
-    tokio::time::sleep(LONG_ENOUGH_TO_TRY_AGAIN).await;
-    scene.three.append(6, second.id, Payload::Command(second.data));
+    fixture.two.answer(&first, ProposalOutcome::NotLeader { leader: Some(replica(3)) });
+    tokio::time::sleep(LONGER_THAN_RETRY).await;
+    fixture.three.append(6, second.id, Payload::Command(second.data));
     assert_eq!(answer.await, Ok(Bytes::from("2")), "executed at index 2");
-    while let Ok(heard) = scene.three.heard.try_recv() {
+    while let Ok(heard) = fixture.three.heard.try_recv() {
         assert!(!matches!(heard, Heard::Proposal(_)), "relayed once more: {heard:?}");
     }
-    scene.stop().await;
+    fixture.stop().await;
 }
 
 /// `NotLeader` for the current attempt means that nothing was appended, so the command is retried.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_refusal_of_the_attempt_itself_is_followed_by_another() {
-    let mut scene = Scene::start(TIMEOUT).await;
-    scene.two.lead(&scene.node, 5).await;
-    let answer = scene.propose("command");
-    let first = scene.two.hear_proposal().await;
-    scene.two.answer(&first, ProposalOutcome::NotLeader { leader: None });
-    let again = scene.two.hear_proposal().await;
+async fn a_rejection_of_the_current_attempt_causes_a_retry() {
+    let mut fixture = Fixture::start(TIMEOUT).await;
+    fixture.two.lead(&fixture.node, 5).await;
+    let answer = fixture.propose("command");
+    let first = fixture.two.hear_proposal().await;
+    fixture.two.answer(&first, ProposalOutcome::NotLeader { leader: None });
+    let again = fixture.two.hear_proposal().await;
     assert_eq!((again.term, again.id), (first.term, first.id));
     // A duplicate response refers to the first attempt, while the second is in flight.
-    scene.two.answer(&first, ProposalOutcome::NotLeader { leader: None });
-    tokio::time::sleep(LONG_ENOUGH_TO_TRY_AGAIN).await;
-    while let Ok(heard) = scene.two.heard.try_recv() {
+    fixture.two.answer(&first, ProposalOutcome::NotLeader { leader: None });
+    tokio::time::sleep(LONGER_THAN_RETRY).await;
+    while let Ok(heard) = fixture.two.heard.try_recv() {
         assert!(!matches!(heard, Heard::Proposal(_)), "relayed once more: {heard:?}");
     }
-    scene.two.append(5, again.id, Payload::Command(again.data));
+    fixture.two.append(5, again.id, Payload::Command(again.data));
     assert_eq!(answer.await, Ok(Bytes::from("1")));
-    scene.stop().await;
+    fixture.stop().await;
 }
 
 /// A command that was in flight at its timeout may still be applied. One that was never sent will not be.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_caller_learns_whether_the_command_may_still_be_executed() {
-    let mut scene = Scene::start(Duration::from_millis(700)).await;
-    assert_eq!(scene.propose("nobody leads").await, Err(ProposeError::NoLeader));
-    scene.two.lead(&scene.node, 5).await;
-    let answer = scene.propose("a silent leader");
-    scene.two.hear_proposal().await;
+    let mut fixture = Fixture::start(Duration::from_millis(700)).await;
+    assert_eq!(fixture.propose("nobody leads").await, Err(ProposeError::NoLeader));
+    fixture.two.lead(&fixture.node, 5).await;
+    let answer = fixture.propose("a silent leader");
+    fixture.two.hear_proposal().await;
     assert_eq!(answer.await, Err(ProposeError::TimedOut));
-    scene.stop().await;
+    fixture.stop().await;
 }
 
 /// A leader accepts a forwarded command only if it carries the current term.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_for_an_earlier_leadership_is_refused() {
-    let mut scene = Scene::start(TIMEOUT).await;
-    scene.two.lead(&scene.node, 5).await;
-    let term = elect_one(&mut scene).await;
+    let mut fixture = Fixture::start(TIMEOUT).await;
+    fixture.two.lead(&fixture.node, 5).await;
+    let term = elect_one(&mut fixture).await;
     for (number, wrong) in [(1, 5), (2, term - 1), (3, term + 1)] {
         let command = relayed(Term(wrong), EntryId(99), number, false);
         until("room in the queue", || async {
-            scene.two.transport.send_proposal(StoreId(1), command.clone()).ok()
+            fixture.two.transport.send_proposal(StoreId(1), command.clone()).ok()
         })
         .await;
-        let reply = scene.two.hear_reply().await;
+        let reply = fixture.two.hear_reply().await;
         assert_eq!((reply.id, reply.term), (EntryId(99), Term(wrong)));
         assert!(matches!(reply.outcome, ProposalOutcome::NotLeader { .. }), "{reply:?}");
     }
-    scene.stop().await;
+    fixture.stop().await;
 }
 
 fn relayed(term: Term, id: EntryId, number: u64, asks: bool) -> RelayedProposal {
@@ -373,15 +373,15 @@ fn relayed(term: Term, id: EntryId, number: u64, asks: bool) -> RelayedProposal 
 }
 
 /// Elects store 1 with the scripted stores' votes, retrying while links come up. Returns its term.
-async fn elect_one(scene: &mut Scene) -> u64 {
-    let node = scene.node.clone();
+async fn elect_one(fixture: &mut Fixture) -> u64 {
+    let node = fixture.node.clone();
     let electing = async {
         loop {
             node.take_leadership(GROUP).await.expect("a replica is here");
             let asked = tokio::time::Instant::now();
-            while asked.elapsed() < LONG_ENOUGH_TO_TRY_AGAIN {
-                scene.two.vote_for_anybody();
-                scene.three.vote_for_anybody();
+            while asked.elapsed() < LONGER_THAN_RETRY {
+                fixture.two.grant_all_votes();
+                fixture.three.grant_all_votes();
                 if node.leadership(GROUP).is_some_and(|(_, leader)| leader == Some(StoreId(1))) {
                     return;
                 }
@@ -396,54 +396,54 @@ async fn elect_one(scene: &mut Scene) -> u64 {
 /// A command is lost in transit. A status query shows that the leader never saw it, so it is sent again.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_lost_in_transit_is_detected_and_resent() {
-    let mut scene = Scene::with_timer(TIMEOUT, 500).await;
-    scene.two.lead(&scene.node, 5).await;
-    let beating = scene.two.beat(5);
-    let answer = scene.propose("command");
-    let lost = scene.two.hear_proposal().await;
-    let question = scene.two.hear_question().await;
+    let mut fixture = Fixture::with_timer(TIMEOUT, 500).await;
+    fixture.two.lead(&fixture.node, 5).await;
+    let beating = fixture.two.beat(5);
+    let answer = fixture.propose("command");
+    let lost = fixture.two.hear_proposal().await;
+    let question = fixture.two.hear_question().await;
     assert_eq!((question.id, question.term, question.at.number), (lost.id, lost.term, lost.at.number));
     assert!(question.data.is_empty());
-    scene.two.answer(&question, ProposalOutcome::NotLeader { leader: Some(replica(2)) });
-    let again = scene.two.hear_proposal().await;
+    fixture.two.answer(&question, ProposalOutcome::NotLeader { leader: Some(replica(2)) });
+    let again = fixture.two.hear_proposal().await;
     assert_eq!((again.id, again.term, &again.data), (lost.id, lost.term, &lost.data));
     assert!(again.at.number > lost.at.number && again.at.floor > lost.at.number, "{:?}", again.at);
-    scene.two.append(5, again.id, Payload::Command(again.data));
+    fixture.two.append(5, again.id, Payload::Command(again.data));
     assert_eq!(answer.await, Ok(Bytes::from("1")));
     beating.abort();
-    scene.stop().await;
+    fixture.stop().await;
 }
 
 /// The caller keeps waiting for as long as the leader reports the command as in progress.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_in_progress_does_not_time_out() {
     let timeout = Duration::from_millis(700);
-    let mut scene = Scene::with_timer(timeout, 400).await;
-    scene.two.lead(&scene.node, 5).await;
-    let beating = scene.two.beat(5);
+    let mut fixture = Fixture::with_timer(timeout, 400).await;
+    fixture.two.lead(&fixture.node, 5).await;
+    let beating = fixture.two.beat(5);
     let began = tokio::time::Instant::now();
-    let answer = scene.propose("command");
-    let command = scene.two.hear_proposal().await;
+    let answer = fixture.propose("command");
+    let command = fixture.two.hear_proposal().await;
     while began.elapsed() < 3 * timeout {
-        let question = scene.two.hear_question().await;
-        scene.two.answer(&question, ProposalOutcome::InProgress);
+        let question = fixture.two.hear_question().await;
+        fixture.two.answer(&question, ProposalOutcome::InProgress);
     }
-    scene.two.append(5, command.id, Payload::Command(command.data));
+    fixture.two.append(5, command.id, Payload::Command(command.data));
     assert_eq!(answer.await, Ok(Bytes::from("1")));
     beating.abort();
-    scene.stop().await;
+    fixture.stop().await;
 }
 
 /// If a live leader reports nothing about a command, it times out after two election timeouts, before
 /// `propose_timeout`.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unanswered_command_times_out_after_two_election_timeouts() {
-    let mut scene = Scene::with_timer(TIMEOUT, 400).await;
-    scene.two.lead(&scene.node, 5).await;
-    let beating = scene.two.beat(5);
+    let mut fixture = Fixture::with_timer(TIMEOUT, 400).await;
+    fixture.two.lead(&fixture.node, 5).await;
+    let beating = fixture.two.beat(5);
     let began = tokio::time::Instant::now();
-    let answer = scene.propose("command");
-    scene.two.hear_question().await;
+    let answer = fixture.propose("command");
+    fixture.two.hear_question().await;
     assert_eq!(answer.await, Err(ProposeError::TimedOut));
     assert!(
         began.elapsed() >= Duration::from_millis(800) && began.elapsed() < TIMEOUT,
@@ -451,32 +451,33 @@ async fn an_unanswered_command_times_out_after_two_election_timeouts() {
         began.elapsed()
     );
     beating.abort();
-    scene.stop().await;
+    fixture.stop().await;
 }
 
 /// A leader reports a forwarded command that it accepted as in progress. Once it has said that it never
 /// received an attempt, it rejects that attempt if it arrives late.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_answers_status_queries_and_never_accepts_a_denied_attempt() {
-    let mut scene = Scene::start(TIMEOUT).await;
-    let term = Term(elect_one(&mut scene).await);
-    let ask = |scene: &Scene, number, asks| {
+    let mut fixture = Fixture::start(TIMEOUT).await;
+    let term = Term(elect_one(&mut fixture).await);
+    let ask = |fixture: &Fixture, number, asks| {
         let command = relayed(term, EntryId(90 + u128::from(number)), number, asks);
-        scene.two.transport.send_proposal(StoreId(1), command).expect("room in the queue");
+        fixture.two.transport.send_proposal(StoreId(1), command).expect("room in the queue");
     };
-    ask(&scene, 1, false);
-    ask(&scene, 1, true);
-    assert_eq!(scene.two.hear_reply().await.outcome, ProposalOutcome::InProgress);
+    ask(&fixture, 1, false);
+    ask(&fixture, 1, true);
+    assert_eq!(fixture.two.hear_reply().await.outcome, ProposalOutcome::InProgress);
     for asks in [true, true, false] {
-        ask(&scene, 2, asks);
-        let reply = scene.two.hear_reply().await;
+        ask(&fixture, 2, asks);
+        let reply = fixture.two.hear_reply().await;
         assert_eq!((reply.number, reply.id), (2, EntryId(92)));
         assert!(matches!(reply.outcome, ProposalOutcome::NotLeader { .. }), "{reply:?}");
     }
     // Only the first command is in the log, after the term's no-op entry.
-    let log = scene.node.log().group(GROUP).expect("open").last_index;
-    let entries = scene.node.log().entries(GROUP, LogIndex(1)..log.next(), 1 << 20).expect("it is in memory");
+    let log = fixture.node.log().group(GROUP).expect("open").last_index;
+    let entries =
+        fixture.node.log().entries(GROUP, LogIndex(1)..log.next(), 1 << 20).expect("it is in memory");
     let ids: Vec<_> = entries.iter().map(|entry| entry.id).collect();
     assert_eq!(ids, [EntryId::NONE, EntryId(91)]);
-    scene.stop().await;
+    fixture.stop().await;
 }

@@ -43,7 +43,7 @@ const ROUNDS: u64 = 200;
 /// No group reaches its own compaction threshold, but together they fill the journal many times. Copying every entry
 /// to sled would cost several times as much as writing it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_groups_that_write_a_little_each_do_not_outlive_the_journal() {
+async fn many_small_groups_compact_before_the_journal_is_recycled() {
     let me = ReplicaId { store: StoreId(1), number: 1 };
     let (log, _) = LogStore::open_on(Arc::new(MemoryDisk::new()), support::options()).expect("an empty disk");
     let links = TransportConfig::new(1, me.store, "n1");

@@ -23,7 +23,7 @@ async fn open_all(node: &Node) {
 }
 
 /// Waits until every replica is quiesced and knows a leader.
-async fn all_are_silent(cluster: &Cluster) {
+async fn until_all_quiesced(cluster: &Cluster) {
     for store in &cluster.stores {
         for group in SILENT {
             until("silence", || async {
@@ -36,7 +36,7 @@ async fn all_are_silent(cluster: &Cluster) {
 }
 
 /// Starts a cluster whose first store leads all groups, with the idle ones quiesced on every store.
-async fn silent_cluster() -> Cluster {
+async fn quiesced_cluster() -> Cluster {
     let cluster = Cluster::start_with(3, configure).await;
     for store in &cluster.stores {
         open_all(&store.node).await;
@@ -52,7 +52,7 @@ async fn silent_cluster() -> Cluster {
         })
         .await;
     }
-    all_are_silent(&cluster).await;
+    until_all_quiesced(&cluster).await;
     cluster
 }
 
@@ -73,7 +73,7 @@ async fn others_lead_all(cluster: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn quiesced_groups_get_new_leaders_while_the_leaders_disk_hangs() {
-    let cluster = silent_cluster().await;
+    let cluster = quiesced_cluster().await;
     cluster.stores[0].disk.hang(true);
     // This write makes the store sync, and so detect that its disk hangs.
     let node = cluster.stores[0].node.clone();
@@ -89,7 +89,7 @@ async fn quiesced_groups_get_new_leaders_while_the_leaders_disk_hangs() {
 /// writes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_quiesced_leader_without_a_quorum_steps_down() {
-    let mut cluster = silent_cluster().await;
+    let mut cluster = quiesced_cluster().await;
     cluster.kill(2).await;
     cluster.kill(1).await;
     for group in SILENT {
@@ -103,11 +103,11 @@ async fn a_quiesced_leader_without_a_quorum_steps_down() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn quiesced_groups_wake_when_the_leaders_store_is_lost_and_when_it_returns() {
-    let mut cluster = silent_cluster().await;
+    let mut cluster = quiesced_cluster().await;
     let disk = cluster.kill(0).await;
     others_lead_all(&cluster).await;
     cluster.restart(0, disk).await;
     open_all(&cluster.stores[0].node).await;
-    all_are_silent(&cluster).await;
+    until_all_quiesced(&cluster).await;
     cluster.stop().await;
 }

@@ -277,7 +277,7 @@ fn collector(text: &str) -> Result<String, String> {
     match bare.parse::<HostPort>() {
         Ok(address) => Ok(format!("http://{address}")),
         Err(_) => {
-            Err("a collector is http://HOST:PORT; for others, run one on this machine that passes traces on"
+            Err("the collector's URL must be http://HOST:PORT; to reach any other, run a local collector that forwards the traces"
                 .into())
         }
     }
@@ -413,7 +413,7 @@ impl Config {
             )));
         }
         self.name.clone().ok_or_else(|| {
-            UsageError::new("--join needs --name; a store that joins has a name of its own; give one")
+            UsageError::new("--join needs --name; a joining store needs a unique name; give one")
         })
     }
 
@@ -450,7 +450,7 @@ impl Config {
         };
         if own.address != self.advertise_peer {
             return Err(UsageError::new(format!(
-                "--initial-cluster has {own}, but --advertise-peer is {}; peers are told one address; \
+                "--initial-cluster has {own}, but --advertise-peer is {}; a store advertises one peer address; \
                  make them the same",
                 self.advertise_peer
             )));
@@ -508,8 +508,8 @@ fn retention(mode: CompactionMode, keep: Retained) -> Result<Option<Retention>, 
         (CompactionMode::Periodic, Retained::Period(period)) => Ok(Some(Retention::Period(period))),
         (CompactionMode::Revision, Retained::Number(n)) => Ok(Some(Retention::Revisions(i64::from(n)))),
         (CompactionMode::Revision, Retained::Period(_)) => Err(UsageError::new(
-            "--auto-compaction-retention is a time, but --auto-compaction-mode is revision, which counts revisions; give a \
-             number, or the mode periodic",
+            "--auto-compaction-retention is a duration, but --auto-compaction-mode is revision, which counts \
+             revisions; give a number, or the mode periodic",
         )),
     }
 }
@@ -534,14 +534,14 @@ fn joined(args: &ServeArgs, own: &HostPort) -> Result<Vec<HostPort>, UsageError>
         join.extend(args.initial_cluster.iter().map(|entry| entry.address.clone()).filter(|a| a != own));
         if join.is_empty() {
             return Err(UsageError::new(
-                "--initial-cluster-state existing needs the address of another store in --initial-cluster or --join; a \
-                 store joins a cluster by one of its members; name one",
+                "--initial-cluster-state existing needs the address of another store in --initial-cluster or \
+                 --join; a store joins a cluster through one of its members; name one",
             ));
         }
     }
     if join.contains(own) {
         return Err(UsageError::new(format!(
-            "--join has {own}, which is this store's own peer address; a store joins by another one; name one of those"
+            "--join has {own}, which is this store's own peer address; a store joins through another store; name one of those"
         )));
     }
     Ok(join)
@@ -573,7 +573,7 @@ mod tests {
     }
 
     #[test]
-    fn clap_finds_no_fault_with_the_command_line() {
+    fn the_clap_definition_is_valid() {
         pontoon_cli::Cli::<ServeArgs, pontoon_bench::BenchCommand>::command().debug_assert();
     }
 
@@ -592,7 +592,7 @@ mod tests {
     }
 
     #[test]
-    fn what_keyspaces_may_hold_and_keep() {
+    fn quota_and_retention_flags_are_parsed() {
         let default = config("").expect("valid");
         assert_eq!((default.limits, default.retention), (Limits::default(), None));
         let keeps = |flags: &str| config(flags).expect("valid").retention;
@@ -626,7 +626,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_that_do_not_fit_are_both_named() {
+    fn an_error_names_both_conflicting_flags() {
         for (flags, parts) in [
             (format!("{THREE} --name n4"), vec!["--name is n4", "n1, n2, n3"]),
             (THREE.to_owned(), vec!["no --name", "n1, n2, n3"]),
@@ -675,7 +675,7 @@ mod tests {
     }
 
     #[test]
-    fn a_used_data_directory_is_not_held_against_initial_cluster() {
+    fn an_initialised_directory_is_not_checked_against_initial_cluster() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         std::fs::write(dir.path().join("something"), "").expect("a written file");
         let dir = dir.path().to_str().expect("a printable path");

@@ -17,7 +17,7 @@ use crate::config::{Config, ServeArgs};
 const ORPHAN_GRACE: Duration = Duration::from_secs(5);
 
 /// The timeout for the runtime's remaining tasks after the store has stopped.
-const END_MAX: Duration = Duration::from_secs(10);
+const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs a store until shutdown.
 pub(crate) fn run(args: ServeArgs, failure_test: Option<Injection>) -> anyhow::Result<ExitCode> {
@@ -25,25 +25,25 @@ pub(crate) fn run(args: ServeArgs, failure_test: Option<Injection>) -> anyhow::R
         exit_with_parent()?;
     }
     let config = Config::from_args(args)?;
-    if let Some(wished) = failure_test {
+    if let Some(injection) = failure_test {
         config
             .failures
-            .arm(Some(wished))
-            .map_err(|e| UsageError::new(format!("--failure-test {wished}: {e}")))?;
+            .arm(Some(injection))
+            .map_err(|e| UsageError::new(format!("--failure-test {injection}: {e}")))?;
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(worker_threads())
         .enable_all()
         .thread_name("pontoon")
         .build()?;
-    runtime.spawn(give_memory_back());
+    runtime.spawn(release_free_memory());
     vitals::count_panics();
     let began = Instant::now();
     let served = runtime.block_on(async {
-        // Run `give_memory_back` on this thread too: it reads the log at start-up, and the allocator's pages are per thread.
+        // Run `release_free_memory` on this thread too: it reads the log at start-up, and the allocator's pages are per thread.
         let served = tokio::select! {
             served = compose::serve(config) => served,
-            never = give_memory_back() => match never {},
+            never = release_free_memory() => match never {},
         };
         match served {
             Ok(()) => Ok(()),
@@ -51,7 +51,7 @@ pub(crate) fn run(args: ServeArgs, failure_test: Option<Injection>) -> anyhow::R
         }
     });
     // A task that hangs on a failed disk must not keep the process from exiting.
-    runtime.shutdown_timeout(END_MAX);
+    runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
     served?;
     Ok(ExitCode::SUCCESS)
 }
@@ -59,7 +59,7 @@ pub(crate) fn run(args: ServeArgs, failure_test: Option<Injection>) -> anyhow::R
 /// Periodically prompts the allocator to return free memory to the system. mimalloc collects only while it is in use: it scans a
 /// thread's empty pages after 10,000 slow-path allocations, and purges pages when it frees another one. An idle store would
 /// otherwise keep its peak memory. (Requesting a collection directly needs `unsafe`.)
-async fn give_memory_back() -> Infallible {
+async fn release_free_memory() -> Infallible {
     // These allocations are never written to, so they commit no memory.
     let allocate = |bytes| drop(std::hint::black_box(Vec::<u8>::with_capacity(bytes)));
     loop {

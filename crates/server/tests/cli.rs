@@ -30,7 +30,7 @@ fn refused(args: &[&str], env: &[(&str, &str)], code: i32, parts: &[&str]) {
 }
 
 #[test]
-fn help_and_version_are_answers() {
+fn help_and_version_succeed() {
     for (args, part) in [
         (&["--help"][..], "keyspace"),
         (&["help", "serve"], "--initial-cluster"),

@@ -124,7 +124,7 @@ fn all_end(pids: &[Pid]) {
 }
 
 #[test]
-fn it_comes_up_and_stops_without_a_trace() {
+fn dev_starts_and_stops_without_leftovers() {
     let mut dev = Dev::start(&["--keyspaces", "2"]);
     let pids = dev.pids();
     assert_eq!(pids.len(), 3);
@@ -139,7 +139,7 @@ fn it_comes_up_and_stops_without_a_trace() {
 }
 
 #[test]
-fn a_death_is_reported_and_the_others_go_on() {
+fn a_crashed_store_is_reported_and_the_others_continue() {
     let mut dev = Dev::start(&[]);
     kill_process(dev.pid(1), Signal::KILL).expect("it runs");
     let line = dev.hear("died");
@@ -192,7 +192,7 @@ fn with_restart_a_dead_store_comes_back() {
 }
 
 #[test]
-fn no_store_outlives_it_even_if_it_is_killed() {
+fn no_store_outlives_dev_even_if_dev_is_killed() {
     let data = tempfile::tempdir().expect("a temporary directory");
     let keep = |dir: &Path| dir.to_str().expect("UTF-8").to_owned();
     let mut dev = Dev::start(&["--data-dir", &keep(data.path())]);

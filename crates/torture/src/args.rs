@@ -62,7 +62,7 @@ impl Fault {
         [Self::Files, Self::Places, Self::Threads, Self::Reader, Self::Directory, Self::Damage];
 
     /// Whether the fault exhausts or removes a resource.
-    pub(crate) fn is_loss(self) -> bool {
+    pub(crate) fn is_resource_fault(self) -> bool {
         !matches!(self, Self::Kill | Self::Stop | Self::None)
     }
 }

@@ -131,7 +131,7 @@ impl Connection {
         match tokio::time::timeout(timeout, call).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(classify(&status)),
-            Err(_) => Err(CallError::Unknown(format!("no answer within {timeout:?}"))),
+            Err(_) => Err(CallError::Unknown(format!("no response within {timeout:?}"))),
         }
     }
 

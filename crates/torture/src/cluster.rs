@@ -22,7 +22,7 @@ use super::verify::Address;
 pub(crate) const STORES: usize = 3;
 
 /// The time limit for a store to start serving, and to exit.
-const START_MAX: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug)]
 enum Software {
@@ -340,12 +340,12 @@ impl Cluster {
         let name = self.stores[index].name.clone();
         let mut process =
             self.stores[index].process.take().with_context(|| format!("{name} has no process"))?;
-        let status = tokio::time::timeout(START_MAX, process.wait())
+        let status = tokio::time::timeout(START_TIMEOUT, process.wait())
             .await
-            .with_context(|| format!("{name} does not end after SIGTERM"))??;
+            .with_context(|| format!("{name} did not exit after SIGTERM"))??;
         if !status.success() {
             self.keep();
-            bail!("{name} ended with {status} after SIGTERM; {}", tail(&self.log(index)));
+            bail!("{name} exited with {status} after SIGTERM; {}", tail(&self.log(index)));
         }
         Ok(())
     }
@@ -381,7 +381,7 @@ impl Cluster {
     }
 
     /// Resumes a suspended store with SIGCONT.
-    pub(crate) fn go_on(&mut self, index: usize) -> anyhow::Result<()> {
+    pub(crate) fn resume(&mut self, index: usize) -> anyhow::Result<()> {
         self.signal(index, Signal::CONT)?;
         self.stores[index].stopped = false;
         Ok(())
@@ -407,7 +407,7 @@ impl Cluster {
             if self.stores[index].process.is_none() {
                 self.spawn(index)?;
             } else if self.stores[index].stopped {
-                self.go_on(index)?;
+                self.resume(index)?;
             }
         }
         self.wait_serving().await
@@ -423,7 +423,7 @@ impl Cluster {
 
     /// Waits until a store has printed its `ready` line and serves a linearizable read.
     pub(crate) async fn wait_store(&mut self, index: usize) -> anyhow::Result<()> {
-        let until = Instant::now() + START_MAX;
+        let until = Instant::now() + START_TIMEOUT;
         loop {
             let says = matches!(self.software, Software::Etcd(_)) || *self.stores[index].ready.borrow();
             if says && serves(&self.stores[index].client).await {
@@ -433,12 +433,12 @@ impl Cluster {
             let log = self.log(index);
             if let Some((_, status)) = death {
                 self.keep();
-                bail!("{} ended at its start: {status}; {}", self.stores[index].name, tail(&log));
+                bail!("{} exited during start-up: {status}; {}", self.stores[index].name, tail(&log));
             }
             if Instant::now() > until {
                 self.keep();
-                let what = if says { "answers no read" } else { "has not said that it is ready" };
-                bail!("{} {what} after {START_MAX:?}; {}", self.stores[index].name, tail(&log));
+                let what = if says { "serves no read" } else { "has not printed its ready line" };
+                bail!("{} {what} after {START_TIMEOUT:?}; {}", self.stores[index].name, tail(&log));
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }

@@ -18,9 +18,9 @@ use super::verify::{Address, check_history, verify};
 use super::workload::{Load, Plan};
 
 /// The time limit for the cluster to reach an expected state.
-const PATIENCE: Duration = Duration::from_secs(90);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
-struct Scene {
+struct ContainerTest {
     engine: Engine,
     pontoon: PathBuf,
     origin: Instant,
@@ -39,7 +39,7 @@ pub(crate) async fn run(arguments: &ContainerArguments) -> anyhow::Result<bool> 
     let origin = Instant::now();
     let away = Duration::from_secs(arguments.away_seconds);
     let engine = Engine::new(&arguments.image).await?;
-    let mut scene = Scene { engine, pontoon, origin, away, events: Vec::new() };
+    let mut scene = ContainerTest { engine, pontoon, origin, away, events: Vec::new() };
     let outcome = scene.play(arguments).await;
     if !matches!(outcome, Ok(true)) {
         for number in 1..=5 {
@@ -50,7 +50,7 @@ pub(crate) async fn run(arguments: &ContainerArguments) -> anyhow::Result<bool> 
     outcome
 }
 
-impl Scene {
+impl ContainerTest {
     async fn play(&mut self, arguments: &ContainerArguments) -> anyhow::Result<bool> {
         for number in 1..=3 {
             self.start_first(number).await?;
@@ -69,12 +69,12 @@ impl Scene {
             seed: arguments.seed,
         });
         let load = Load::start(&plan, 0);
-        self.begin("all is well");
+        self.begin("no faults");
         tokio::time::sleep(self.away).await;
         self.faults().await?;
         self.replace().await?;
         self.grow_and_shrink().await?;
-        self.begin("all is well again");
+        self.begin("no faults again");
         tokio::time::sleep(self.away).await;
         let end = Instant::now();
 
@@ -118,20 +118,20 @@ impl Scene {
                 let role = if leads { "the leader" } else { "a follower" };
                 match verbs {
                     ("network", _) => {
-                        self.begin(&format!("{role} (n{number}) is cut off the network"));
-                        self.engine.cut_off(number).await?;
+                        self.begin(&format!("{role} (n{number}) is disconnected from the network"));
+                        self.engine.disconnect(number).await?;
                         tokio::time::sleep(self.away).await;
                         self.engine.connect(number).await?;
                     }
                     ("restart", _) => {
-                        self.begin(&format!("{role} (n{number}) is restarted in order"));
-                        self.engine.tell("restart", number).await?;
+                        self.begin(&format!("{role} (n{number}) is restarted gracefully"));
+                        self.engine.control("restart", number).await?;
                     }
                     (verb, back) => {
                         self.begin(&format!("{role} (n{number}): {verb}, later {back}"));
-                        self.engine.tell(verb, number).await?;
+                        self.engine.control(verb, number).await?;
                         tokio::time::sleep(self.away).await;
-                        self.engine.tell(back, number).await?;
+                        self.engine.control(back, number).await?;
                     }
                 }
                 self.all_serve(&[1, 2, 3]).await?;
@@ -143,7 +143,7 @@ impl Scene {
     /// Deletes a follower's volume, and replaces the store.
     async fn replace(&mut self) -> anyhow::Result<()> {
         let number = self.pick(false).await?;
-        self.begin(&format!("n{number} loses its volume; it is kicked and joins anew"));
+        self.begin(&format!("n{number} loses its volume; it is kicked and joins again"));
         self.engine.remove(number).await?;
         // The cluster must reject the store when it restarts with its old flags on an empty volume.
         self.start_first(number).await?;
@@ -254,10 +254,10 @@ impl Scene {
             if matches!(held, Ok(true)) {
                 return Ok(());
             }
-            if began.elapsed() > PATIENCE {
+            if began.elapsed() > WAIT_TIMEOUT {
                 let last =
-                    held.err().map_or_else(String::new, |error| format!("; the last answer: {error:#}"));
-                bail!("waited {PATIENCE:?} until {what}{last}");
+                    held.err().map_or_else(String::new, |error| format!("; the last error: {error:#}"));
+                bail!("waited {WAIT_TIMEOUT:?} until {what}{last}");
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -301,7 +301,7 @@ impl Scene {
 
     /// Waits for the first result of the container image's health check.
     async fn healthy(&self, number: usize) -> anyhow::Result<String> {
-        self.until("the image's health check is made", async |scene: &Self| {
+        self.until("the image's health check has run", async |scene: &Self| {
             Ok(scene.engine.health(number).await? != "starting")
         })
         .await?;

@@ -15,14 +15,14 @@ use tokio::task::JoinSet;
 
 use super::cluster::STORES;
 
-const LOOK_AGAIN: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// `[from][to]`: whether data from one store to another is held back, as if TCP kept retransmitting it.
 type Lost = [[AtomicBool; STORES]; STORES];
 
 /// One proxy for each store.
 #[derive(Debug)]
-pub(crate) struct Doors {
+pub(crate) struct ClientProxies {
     /// The addresses that the stores advertise to clients.
     pub(crate) addresses: Vec<SocketAddr>,
     lost: Arc<Lost>,
@@ -30,7 +30,7 @@ pub(crate) struct Doors {
     _open: JoinSet<()>,
 }
 
-impl Doors {
+impl ClientProxies {
     /// Starts a proxy for each client address.
     pub(crate) async fn to(clients: &[String]) -> anyhow::Result<Self> {
         let (mut addresses, mut open, lost) = (Vec::new(), JoinSet::new(), Arc::<Lost>::default());
@@ -86,7 +86,7 @@ async fn carry(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, lost: &AtomicBoo
     let mut buffer = vec![0; 16 << 10];
     while let Ok(n @ 1..) = from.read(&mut buffer).await {
         while lost.load(Ordering::Relaxed) {
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         if to.write_all(&buffer[..n]).await.is_err() {
             return;
@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_connection_is_known_by_the_process_that_has_it_open() {
+    async fn a_connection_is_attributed_to_the_process_that_opened_it() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let near = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let local = near.local_addr().unwrap();

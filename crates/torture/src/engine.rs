@@ -79,12 +79,12 @@ impl Engine {
     }
 
     /// `docker VERB`, for one container: `kill`, `start`, `restart`, `pause`, `unpause`.
-    pub(crate) async fn tell(&self, verb: &str, number: usize) -> anyhow::Result<()> {
+    pub(crate) async fn control(&self, verb: &str, number: usize) -> anyhow::Result<()> {
         docker(&[verb, &self.named(number)]).await.map(drop)
     }
 
     /// Disconnects a container from the network.
-    pub(crate) async fn cut_off(&self, number: usize) -> anyhow::Result<()> {
+    pub(crate) async fn disconnect(&self, number: usize) -> anyhow::Result<()> {
         docker(&["network", "disconnect", &self.prefix, &self.named(number)]).await.map(drop)
     }
 

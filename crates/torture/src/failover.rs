@@ -83,7 +83,7 @@ pub(crate) async fn leader_of(addresses: &[String]) -> anyhow::Result<usize> {
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    bail!("no store says that it leads");
+    bail!("no store reports itself as the leader");
 }
 
 /// Kills the leader while probing. Returns the times until the first survivor, and until both, acknowledged a write.

@@ -7,7 +7,7 @@ use anyhow::Context as _;
 use super::args::Fault;
 use super::cluster::{Cluster, STORES, tail};
 use super::random::SplitMix64;
-use super::scarce::Scarcity;
+use super::scarce::ResourceFaults;
 
 /// The faults that were injected.
 #[derive(Debug, Default)]
@@ -31,7 +31,7 @@ impl FaultLog {
 /// Injects a fault into a random store at intervals of `every`, until `length` has passed.
 pub(crate) async fn inject(
     cluster: &mut Cluster,
-    mut scarcity: Option<&mut Scarcity>,
+    mut scarcity: Option<&mut ResourceFaults>,
     faults: &[Fault],
     every: Duration,
     length: Duration,
@@ -51,7 +51,7 @@ pub(crate) async fn inject(
         tokio::time::sleep_until((start + due).into()).await;
         for (dead, status) in cluster.deaths() {
             let text = format!(
-                "{} ended by itself: {status}; {}",
+                "{} exited unexpectedly: {status}; {}",
                 cluster.stores[dead].name,
                 tail(&cluster.log(dead))
             );
@@ -75,11 +75,12 @@ pub(crate) async fn inject(
                 cluster.stop(index)?;
                 tokio::time::sleep(stop_pause).await;
                 log.note(origin, &format!("SIGCONT {name}"));
-                cluster.go_on(index)?;
+                cluster.resume(index)?;
             }
             Fault::None => {}
             loss => {
-                let scarcity = scarcity.as_deref_mut().context("the stores are not prepared for losses")?;
+                let scarcity =
+                    scarcity.as_deref_mut().context("the stores are not prepared for resource exhaustion")?;
                 // The fault gets a clone of the random generator, so that its own choices do not shift the
                 // schedule.
                 let what = scarcity.begin(cluster, index, loss, random.clone()).await?;

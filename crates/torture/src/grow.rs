@@ -20,11 +20,11 @@ use super::weather::field::{admin, make_keyspaces};
 use super::weather::load::{Figures, Load, Plan};
 
 /// The polling interval for replica moves.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Rebalancing is complete once nothing has moved for this long.
-const CALM: Duration = Duration::from_secs(3);
+const SETTLE_PERIOD: Duration = Duration::from_secs(3);
 /// The bound on the clients' p99, as a multiple of the baseline.
-const P99_MAX: f64 = 2.0;
+const P99_RATIO_MAX: f64 = 2.0;
 /// The number of keys per keyspace, written round-robin.
 const KEYS: u64 = 1000;
 
@@ -44,7 +44,7 @@ pub(crate) async fn run(arguments: &GrowArguments) -> anyhow::Result<bool> {
     let length = Duration::from_secs(arguments.seconds);
     let _ = load.watch(length).await;
     let stay: Vec<String> = cluster.clients().split_off(1);
-    let mut scene = Scene { watched: admin(&stay[0]).await?, least: u64::MAX, calls: stay };
+    let mut scene = Observer { watched: admin(&stay[0]).await?, least: u64::MAX, calls: stay };
 
     let bytes = scene.bytes_on_links().await?;
     let before = load.watch(length).await;
@@ -58,13 +58,13 @@ pub(crate) async fn run(arguments: &GrowArguments) -> anyhow::Result<bool> {
     cluster.wait_store(index).await?;
     scene.calls.push(cluster.stores[index].client.clone());
     let joined = scene.measure("a fourth store joins", &mut load, per_second, patience, STORES + 1).await?;
-    verdict.at_most("p99 while it joins / before", ratio(&joined, &before), P99_MAX);
+    verdict.at_most("p99 while it joins / before", ratio(&joined, &before), P99_RATIO_MAX);
 
     let calm = load.watch(length / 4).await;
     println!("between: {calm}");
     scene.watched.kick_store(KickStoreRequest { store: cluster.stores[0].name.clone() }).await?;
     let kicked = scene.measure("the first store is kicked", &mut load, per_second, patience, STORES).await?;
-    verdict.at_most("p99 while it is kicked / before", ratio(&kicked, &before), P99_MAX);
+    verdict.at_most("p99 while it is kicked / before", ratio(&kicked, &before), P99_RATIO_MAX);
     verdict.at_least("live voters of each group", scene.least as f64, STORES as f64);
     verdict.at_most(
         "failed writes",
@@ -80,7 +80,7 @@ fn ratio(now: &Figures, before: &Figures) -> f64 {
 }
 
 /// Observes the cluster while replicas move.
-struct Scene {
+struct Observer {
     /// A client of a store that stays in the cluster.
     watched: AdminClient<Channel>,
     /// The lowest number of live voters that any group has had.
@@ -89,7 +89,7 @@ struct Scene {
     calls: Vec<String>,
 }
 
-impl Scene {
+impl Observer {
     /// Waits until no replica moves and the cluster has `stores` stores, and prints the cost.
     async fn measure(
         &mut self,
@@ -103,12 +103,12 @@ impl Scene {
         let (start, bytes) = (Instant::now(), self.bytes_on_links().await?);
         let (mut last, mut under_way, mut most) = (Instant::now(), 0, 0);
         let mut end = Instant::now();
-        while last.elapsed() < CALM {
+        while last.elapsed() < SETTLE_PERIOD {
             if start.elapsed() > patience {
                 bail!("{what}: replicas still move after {patience:?}");
             }
             let there = self.watched.list_stores(ListStoresRequest {}).await?.into_inner().stores;
-            let moves = self.look(&there).await?;
+            let moves = self.poll(&there).await?;
             if moves > 0 || there.len() != stores {
                 last = Instant::now();
                 end = last;
@@ -118,12 +118,12 @@ impl Scene {
                 last = Instant::now();
                 end = last;
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         let figures = load.take();
         let moved = self.bytes_on_links().await? - bytes - per_second * start.elapsed().as_secs_f64();
         println!(
-            "{what}: {:.1} s, at most {most} replicas on their way at a time, {:.1} MB more on the links; {figures}",
+            "{what}: {:.1} s, at most {most} replica moves at a time, {:.1} MB more on the links; {figures}",
             (end - start).as_secs_f64(),
             moved.max(0.0) / 1e6
         );
@@ -131,7 +131,7 @@ impl Scene {
     }
 
     /// Counts each group's live voters, and returns the number of moves in flight.
-    async fn look(&mut self, there: &[StoreSummary]) -> anyhow::Result<usize> {
+    async fn poll(&mut self, there: &[StoreSummary]) -> anyhow::Result<usize> {
         let is_dead = |store: &u64| there.iter().all(|s| s.store != *store || !s.alive);
         let before = self.moves().await?;
         let list = self.watched.list_keyspaces(ListKeyspacesRequest {}).await?.into_inner().keyspaces;

@@ -22,23 +22,23 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::args::{LeasesArguments, Loss};
 use super::cluster::{Cluster, STORES};
-use super::doors::Doors;
+use super::doors::ClientProxies;
 use super::failover::leader_of;
 use super::random::SplitMix64;
 use super::weather::Verdict;
-use super::weather::field::Field;
+use super::weather::field::ProxiedCluster;
 
 /// The back-off of etcd's clients after a stream fails.
 const STREAM_PAUSE: Duration = Duration::from_millis(500);
 /// The pause after a failed connection. It is short, because etcd's clients skip stores that they are not connected to.
 const CONNECT_PAUSE: Duration = Duration::from_millis(10);
 /// The time after which a client's pings detect a stopped store.
-const PINGS_MAX: Duration = Duration::from_millis(1500);
+const PING_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The value of `stopped` while no store is stopped.
-const NONE: usize = usize::MAX;
+const NO_STORE: usize = usize::MAX;
 /// The longest time that an abandoned lease may outlive its TTL. It lives longer because a new leader
 /// restarts the TTL.
-const END_MAX: Duration = Duration::from_secs(10);
+const EXPIRY_DELAY_MAX: Duration = Duration::from_secs(10);
 
 /// The holders' observations during one leader failure.
 #[derive(Debug, Default)]
@@ -52,20 +52,20 @@ struct Seen {
 /// Fails the leader repeatedly, and returns whether all renewed leases survived.
 pub(crate) async fn run(arguments: &LeasesArguments) -> anyhow::Result<bool> {
     let mut cluster = Cluster::prepare(&arguments.cluster)?;
-    let doors = Doors::to(&cluster.clients()).await.context("a proxy")?;
+    let doors = ClientProxies::to(&cluster.clients()).await.context("a proxy")?;
     for (store, address) in cluster.stores.iter_mut().zip(&doors.addresses) {
         store.flags = vec!["--advertise-client".to_owned(), address.to_string()];
     }
-    let mut field = Field::start_prepared(cluster, &[], 0).await?;
+    let mut field = ProxiedCluster::start_prepared(cluster, &[], 0).await?;
     let (seen, stop) = (Arc::new(Mutex::new(Seen::default())), Arc::new(AtomicBool::new(false)));
-    let stopped = Arc::new(AtomicUsize::new(NONE));
+    let stopped = Arc::new(AtomicUsize::new(NO_STORE));
     let ttl = Duration::from_secs(u64::try_from(arguments.ttl).context("a TTL is positive")?);
     let mut owners = JoinSet::new();
     let mut ids = Vec::new();
     for number in 0..arguments.owners * STORES as u32 {
         let id = i64::from(number) + 1;
         grant(&field.cluster.stores[0].client, id, arguments.ttl).await?;
-        let owner = Owner {
+        let owner = LeaseHolder {
             addresses: field.cluster.clients(),
             store: number as usize % STORES,
             id,
@@ -89,21 +89,21 @@ pub(crate) async fn run(arguments: &LeasesArguments) -> anyhow::Result<bool> {
             let abandoned = i64::from(u32::MAX);
             grant(&field.cluster.stores[(leader + 1) % STORES].client, abandoned, arguments.ttl).await?;
             *seen.lock().unwrap_or_else(PoisonError::into_inner) = Seen::default();
-            stopped.store(if loss == Loss::Stopped { leader } else { NONE }, Ordering::Relaxed);
+            stopped.store(if loss == Loss::Stopped { leader } else { NO_STORE }, Ordering::Relaxed);
             lose(&mut field, &doors, leader, loss, true).await?;
             tokio::time::sleep(ttl + Duration::from_secs(2)).await;
             lose(&mut field, &doors, leader, loss, false).await?;
-            stopped.store(NONE, Ordering::Relaxed);
+            stopped.store(NO_STORE, Ordering::Relaxed);
             field.cluster.all_up().await?;
             let mut now = std::mem::take(&mut *seen.lock().unwrap_or_else(PoisonError::into_inner));
             let there = keys(&field.cluster.stores[leader].client).await?;
             now.ended.extend(ids.iter().filter(|id| !there.contains(id)));
             ended += now.ended.len();
             longest.push(now.longest.0);
-            let until = Instant::now() + END_MAX;
+            let until = Instant::now() + EXPIRY_DELAY_MAX;
             while keys(&field.cluster.stores[leader].client).await?.contains(&abandoned) {
                 if Instant::now() > until {
-                    bail!("a lease that nobody keeps alive does not end");
+                    bail!("an abandoned lease did not expire");
                 }
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
@@ -115,11 +115,11 @@ pub(crate) async fn run(arguments: &LeasesArguments) -> anyhow::Result<bool> {
         longest.sort_unstable();
         let name = loss.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default();
         let (middle, worst) = (longest[longest.len() / 2], longest.last().copied().unwrap_or_default());
-        println!("{name}: from answer to answer {middle:.2?} (median), {worst:.2?} (worst)");
-        verdict.at_most(&format!("{name}: leases that ended"), ended as f64, 0.0);
+        println!("{name}: time between responses {middle:.2?} (median), {worst:.2?} (worst)");
+        verdict.at_most(&format!("{name}: leases that expired"), ended as f64, 0.0);
         // A holder considers its lease lost after one TTL without a response.
         verdict.at_most(
-            &format!("{name}: longest without an answer, s"),
+            &format!("{name}: longest time without a response, s"),
             worst.as_secs_f64(),
             ttl.as_secs_f64(),
         );
@@ -131,8 +131,8 @@ pub(crate) async fn run(arguments: &LeasesArguments) -> anyhow::Result<bool> {
 
 /// Starts or ends a leader failure.
 async fn lose(
-    field: &mut Field,
-    doors: &Doors,
+    field: &mut ProxiedCluster,
+    doors: &ClientProxies,
     leader: usize,
     loss: Loss,
     begins: bool,
@@ -142,7 +142,7 @@ async fn lose(
         Loss::Killed if begins => field.cluster.kill(leader).await?,
         Loss::Killed => field.cluster.spawn(leader)?,
         Loss::Stopped if begins => field.cluster.stop(leader)?,
-        Loss::Stopped => field.cluster.go_on(leader)?,
+        Loss::Stopped => field.cluster.resume(leader)?,
         Loss::CutOff | Loss::Unheard | Loss::Deaf => {
             for other in others {
                 if loss != Loss::Deaf {
@@ -191,17 +191,17 @@ async fn keys(address: &str) -> anyhow::Result<BTreeSet<i64>> {
 }
 
 /// Keeps one lease alive.
-struct Owner {
+struct LeaseHolder {
     addresses: Vec<String>,
     store: usize,
     id: i64,
     ttl: Duration,
     seen: Arc<Mutex<Seen>>,
-    /// The index of the stopped store, or [`NONE`].
+    /// The index of the stopped store, or [`NO_STORE`].
     stopped: Arc<AtomicUsize>,
 }
 
-impl Owner {
+impl LeaseHolder {
     async fn run(mut self, stop: Arc<AtomicBool>) {
         let mut last = Instant::now();
         while !stop.load(Ordering::Relaxed) {
@@ -209,7 +209,7 @@ impl Owner {
             // When either branch ends, the holder fails over to the next store.
             tokio::select! {
                 _ = self.keep_alive(&mut last, &mut opened) => {}
-                () = self.stands_still() => {}
+                () = self.until_store_unresponsive() => {}
             }
             self.store = (self.store + 1) % self.addresses.len();
             tokio::time::sleep(if opened { STREAM_PAUSE } else { CONNECT_PAUSE }).await;
@@ -217,10 +217,10 @@ impl Owner {
     }
 
     /// Resolves when the owner's store has not answered pings for a while.
-    async fn stands_still(&self) {
+    async fn until_store_unresponsive(&self) {
         let mut answered = Instant::now();
-        while answered.elapsed() < PINGS_MAX {
-            tokio::time::sleep(PINGS_MAX / 30).await;
+        while answered.elapsed() < PING_TIMEOUT {
+            tokio::time::sleep(PING_TIMEOUT / 30).await;
             if self.stopped.load(Ordering::Relaxed) != self.store {
                 answered = Instant::now();
             }

@@ -71,7 +71,7 @@ pub(crate) async fn run(arguments: &MemoryArguments) -> anyhow::Result<bool> {
     let baseline = measure(&cluster, "baseline", &puts, |time| time >= length.min(BASELINE_MAX)).await?;
     cluster.stop(stopped)?;
     let outage = measure(&cluster, "stopped", &puts, |time| time >= length).await?;
-    cluster.go_on(stopped)?;
+    cluster.resume(stopped)?;
 
     let (start, limit) = (Instant::now(), Duration::from_secs(arguments.catch_up_seconds));
     let probe =
@@ -162,7 +162,7 @@ async fn measure(
 fn mib(cluster: &Cluster, index: usize, name: &str) -> anyhow::Result<f64> {
     let pid = cluster.pid(index).context("every store has a process")?;
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))
-        .with_context(|| format!("{} ended by itself", cluster.stores[index].name))?;
+        .with_context(|| format!("{} exited unexpectedly", cluster.stores[index].name))?;
     let line = status.lines().find_map(|line| line.strip_prefix(name));
     let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<f64>().ok());
     Ok(kib.unwrap_or(0.0) / 1024.0)

@@ -10,7 +10,7 @@ use super::cluster::{Cluster, STORES};
 use super::faults::{FaultLog, inject};
 use super::random::SplitMix64;
 use super::record::write_file;
-use super::scarce::Scarcity;
+use super::scarce::ResourceFaults;
 use super::verify::{Findings, check_history, verify};
 use super::workload::{Load, Plan, Recorded, Results};
 
@@ -30,12 +30,12 @@ pub(crate) async fn run(arguments: &RunArguments) -> anyhow::Result<bool> {
     if arguments.scarce {
         faults.extend(Fault::SCARCE);
     }
-    let is_scarce = faults.iter().any(|fault| fault.is_loss());
+    let is_scarce = faults.iter().any(|fault| fault.is_resource_fault());
     if is_scarce && arguments.cluster.etcd.is_some() {
         bail!("with etcd the faults are kill and stop");
     }
     let mut cluster = Cluster::prepare(&arguments.cluster)?;
-    let mut scarcity = if is_scarce { Some(Scarcity::prepare(&mut cluster, &faults)?) } else { None };
+    let mut scarcity = if is_scarce { Some(ResourceFaults::prepare(&mut cluster, &faults)?) } else { None };
     cluster.launch().await?;
     println!("{} stores of {} serve in {}; seed {seed}", STORES, cluster.software(), cluster.dir().display());
     let keyspaces = create_keyspaces(&cluster, arguments.keyspaces).await?;
@@ -51,7 +51,7 @@ pub(crate) async fn run(arguments: &RunArguments) -> anyhow::Result<bool> {
         seed,
     });
     let mut records = Vec::new();
-    let outcome = torment(&mut cluster, scarcity.as_mut(), &faults, &plan, arguments, &mut records).await;
+    let outcome = run_phases(&mut cluster, scarcity.as_mut(), &faults, &plan, arguments, &mut records).await;
     if !matches!(outcome, Ok(true)) || arguments.cluster.keep {
         cluster.keep();
         let path = cluster.dir().join(HISTORY);
@@ -64,14 +64,14 @@ pub(crate) async fn run(arguments: &RunArguments) -> anyhow::Result<bool> {
         Ok(false) => "FAILED",
         Err(_) => "BROKEN OFF",
     };
-    println!("\n{verdict}; the same schedule again: --seed {seed}");
+    println!("\n{verdict}; to repeat this schedule: --seed {seed}");
     outcome
 }
 
 /// Runs the phase with single faults, then the phase that kills all stores. Returns whether all checks passed.
-async fn torment(
+async fn run_phases(
     cluster: &mut Cluster,
-    scarcity: Option<&mut Scarcity>,
+    scarcity: Option<&mut ResourceFaults>,
     kinds: &[Fault],
     plan: &Arc<Plan>,
     arguments: &RunArguments,
@@ -113,7 +113,7 @@ pub(super) async fn phase(
     title: &str,
 ) -> anyhow::Result<bool> {
     for (dead, status) in cluster.deaths() {
-        faults.deaths.push(format!("{} ended by itself: {status}", cluster.stores[dead].name));
+        faults.deaths.push(format!("{} exited unexpectedly: {status}", cluster.stores[dead].name));
     }
     cluster.all_up().await?;
     println!("\n== {title}");
@@ -127,7 +127,7 @@ pub(super) async fn phase(
     findings.violations.extend(results.nonsense);
     // No injected fault may make a store return the gRPC status DATA_LOSS.
     let lost = results.errors.iter().filter(|(text, _)| text.starts_with("DataLoss"));
-    findings.violations.extend(lost.map(|(text, count)| format!("{count} calls were told: {text}")));
+    findings.violations.extend(lost.map(|(text, count)| format!("{count} calls failed with: {text}")));
     print_findings(cluster, &findings, &faults)?;
     Ok(findings.violations.is_empty())
 }
@@ -147,7 +147,7 @@ fn summary(results: &Results, faults: &FaultLog, plan: &Plan) {
         "  {} writes with unknown outcome, {} calls refused, {} reads lost, {} calls without a connection",
         results.unknown, results.refused, results.lost_reads, results.unreachable
     );
-    println!("  {} kills, {} stops, {} losses", faults.kills, faults.stops, faults.losses);
+    println!("  {} kills, {} stops, {} resource faults", faults.kills, faults.stops, faults.losses);
     println!("  longest wait of a client: {:.0} ms", results.longest_wait.as_secs_f64() * 1e3);
     let (gap, at) = longest_gap(times);
     println!("  longest time without an acknowledged write: {:.0} ms (at {:.1} s)", gap / 1e6, at / 1e9);
@@ -158,7 +158,7 @@ fn summary(results: &Results, faults: &FaultLog, plan: &Plan) {
                 longest_gap(times.filter_map(|r| Some(r.operation.completion.as_ref()?.at)).collect()).0
             })
             .fold(0.0, f64::max);
-        println!("  and without an answer in one keyspace: {:.0} ms", worst / 1e6);
+        println!("  and without a response in one keyspace: {:.0} ms", worst / 1e6);
     }
     let mut errors: Vec<_> = results.errors.iter().collect();
     errors.sort_by_key(|&(_, count)| std::cmp::Reverse(*count));

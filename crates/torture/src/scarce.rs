@@ -22,12 +22,12 @@ use super::weather::disk::Disk;
 
 /// The stores' limit of open files. It is low enough for this program to take all of a store's connection
 /// slots, which are about half of the limit.
-const FILES: &str = "512";
+const OPEN_FILES_MAX: &str = "512";
 /// The free space that the full-disk fault leaves: less than a store's reserve, and more than the store
 /// writes before it notices.
-const ROOM: u64 = 40 << 20;
+const FULL_DISK_FREE_BYTES: u64 = 40 << 20;
 /// More connections than a store with this file limit has slots for.
-const IDLE: usize = 300;
+const IDLE_CONNECTIONS: usize = 300;
 /// An arbitrary user and group id for stores that root starts.
 const USER: u32 = 65_531;
 
@@ -60,7 +60,7 @@ enum End {
 
 /// Injects resource exhaustion into one store at a time.
 #[derive(Debug)]
-pub(crate) struct Scarcity {
+pub(crate) struct ResourceFaults {
     readers: Vec<watch::Sender<Reader>>,
     /// A disk for each store, if full disks are among the faults.
     disks: Vec<Disk>,
@@ -74,11 +74,11 @@ fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 
-impl Scarcity {
+impl ResourceFaults {
     /// Configures the stores to run as an ordinary user, with a low file limit, a pipe for their logs, and separate disks
     /// if needed. Call it before they start.
     pub(crate) fn prepare(cluster: &mut Cluster, faults: &[Fault]) -> anyhow::Result<Self> {
-        cluster.through = ["prlimit", &format!("--nofile={FILES}")].map(str::to_owned).to_vec();
+        cluster.through = ["prlimit", &format!("--nofile={OPEN_FILES_MAX}")].map(str::to_owned).to_vec();
         if is_root() {
             // Changing the user clears the parent-death signal, so it is set again.
             let become_user =
@@ -143,8 +143,8 @@ impl Scarcity {
                 format!("no more threads for {name}")
             }
             Fault::Places => {
-                self.connect(&client, IDLE).await;
-                format!("{IDLE} idle clients of {name}")
+                self.connect(&client, IDLE_CONNECTIONS).await;
+                format!("{IDLE_CONNECTIONS} idle clients of {name}")
             }
             Fault::Reader => {
                 let reader = if random.below(2) == 0 { Reader::Stopped } else { Reader::Gone };
@@ -163,8 +163,8 @@ impl Scarcity {
             }
             Fault::Room => {
                 let disk = self.disks.get(index).context("the store has no disk of its own")?;
-                self.ends.push(End::Ballast(disk.fill(ROOM)?));
-                format!("no room on the disk of {name}")
+                self.ends.push(End::Ballast(disk.fill(FULL_DISK_FREE_BYTES)?));
+                format!("no space on the disk of {name}")
             }
             Fault::Damage => {
                 let index = *self.damaged.get_or_insert(index);
@@ -177,7 +177,7 @@ impl Scarcity {
                     path.display()
                 )
             }
-            Fault::Kill | Fault::Stop | Fault::None => bail!("{loss:?} is no loss"),
+            Fault::Kill | Fault::Stop | Fault::None => bail!("{loss:?} is not a resource fault"),
         })
     }
 

@@ -76,9 +76,7 @@ pub(crate) async fn verify(
         let name = plan.keyspaces[number as usize].as_deref();
         let label = name.unwrap_or("default");
         let Some(at) = settled(&mut connections, name).await? else {
-            findings
-                .violations
-                .push(format!("keyspace {label}: the stores have not come to the same revision"));
+            findings.violations.push(format!("keyspace {label}: the stores did not reach the same revision"));
             continue;
         };
         let mut contents = Vec::new();
@@ -218,7 +216,7 @@ fn lost_writes(
         findings.violate(&format!("acknowledged writes are missing on {}", stores[store].name), lines);
     }
     findings.notes.push(format!(
-        "keyspace {}: {once} acknowledged writes to keys written once, each looked for on every store",
+        "keyspace {}: {once} acknowledged writes to keys written once, each checked on every store",
         plan.keyspaces[keyspace as usize].as_deref().unwrap_or("default")
     ));
     let foreign = contents.iter().flat_map(|content| content.iter()).filter_map(|(key, pair)| {
@@ -272,7 +270,7 @@ pub(crate) fn check_history(records: &[Recorded], findings: &mut Findings) {
         Verdict::NotLinearizable(_) => {
             let values = check(&KvModel::VALUES, &history, &limits);
             let alone = if values.verdict.is_linearizable() {
-                "\n\nThe values alone are linearizable: it is the revisions that do not fit."
+                "\n\nThe values alone are linearizable: only the revisions are inconsistent."
             } else {
                 ""
             };

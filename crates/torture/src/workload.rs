@@ -306,7 +306,7 @@ impl Client {
                 Some(Completion { at, output })
             }
             Ok(None) => {
-                let text = format!("an answer that is none, to {action:?} of {key} from {}", self.store);
+                let text = format!("an invalid response to {action:?} of {key} from {}", self.store);
                 self.results.nonsense.push(text);
                 None
             }

@@ -14,7 +14,7 @@ use crate::log::LogState;
 pub const LOG_MAGIC: &[u8; 5] = b"PNLG\x01";
 
 /// The size of one read.
-const PIECE_BYTES: usize = 256 * 1024;
+const CHUNK_BYTES: usize = 256 * 1024;
 
 /// A reader of a range of log entries, in the backup format.
 #[derive(Debug)]
@@ -75,7 +75,7 @@ impl LogShipment<'_> {
             bytes.put_slice(LOG_MAGIC);
         }
         if self.next <= self.last {
-            let mut entries = self.log.read(self.next, usize::MAX, PIECE_BYTES)?;
+            let mut entries = self.log.read(self.next, usize::MAX, CHUNK_BYTES)?;
             entries.retain(|entry| entry.index <= self.last);
             self.next = entries.last().map_or(self.last, |entry| entry.index);
             self.next.0 += 1;

@@ -12,7 +12,7 @@ use crate::error::{EtcdError, Fault, StoreError};
 type KeysOf<'a> = &'a mut dyn FnMut(i64) -> Result<Vec<Bytes>, StoreError>;
 
 /// Authorizes a command at apply time.
-pub(crate) fn judge_command(
+pub(crate) fn authorize_command(
     auth: &AuthStore,
     caller: &Caller,
     command: &Command,
@@ -24,7 +24,7 @@ pub(crate) fn judge_command(
     match command {
         Command::Put(r) => put(auth, caller, r, keys_of),
         Command::DeleteRange(r) => Ok(delete_range(auth, caller, r)?),
-        Command::Txn(r) => judge_txn(auth, caller, r, keys_of),
+        Command::Txn(r) => authorize_txn(auth, caller, r, keys_of),
         Command::LeaseRevoke(r) => lease_keys(auth, caller, r.id, keys_of),
         Command::Auth(_) => Ok(auth.permit_admin(caller)?),
         // At apply time these commands need an authenticated user, but no permission, as in etcd. The KV
@@ -68,7 +68,7 @@ fn lease_keys(auth: &AuthStore, caller: &Caller, lease: i64, keys_of: KeysOf<'_>
 }
 
 /// Authorizes a transaction: all its comparisons, and both branches.
-pub(crate) fn judge_txn(
+pub(crate) fn authorize_txn(
     auth: &AuthStore,
     caller: &Caller,
     r: &TxnRequest,
@@ -85,7 +85,7 @@ pub(crate) fn judge_txn(
             Some(Request::RequestRange(r)) => auth.permit(caller, Access::Read, &r.key, &r.range_end)?,
             Some(Request::RequestPut(r)) => put(auth, caller, r, keys_of)?,
             Some(Request::RequestDeleteRange(r)) => delete_range(auth, caller, r)?,
-            Some(Request::RequestTxn(r)) => judge_txn(auth, caller, r, keys_of)?,
+            Some(Request::RequestTxn(r)) => authorize_txn(auth, caller, r, keys_of)?,
             None => {}
         }
     }

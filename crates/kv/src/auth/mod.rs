@@ -20,7 +20,7 @@ mod store;
 mod token;
 
 pub(crate) use change::{AuthChange, SECRET_BYTES};
-pub(crate) use judge::{judge_command, judge_txn};
+pub(crate) use judge::{authorize_command, authorize_txn};
 pub(crate) use store::{Access, AuthRecord, AuthStore};
 
 use std::sync::Arc;

@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_right_password_fits() {
+    fn only_the_right_password_verifies() {
         let hashed = hash("secret", [3; 16]).unwrap();
         assert!(hashed.starts_with("$2b$10$") && is_usable(&hashed), "{hashed}");
         assert!(verify("secret", Some(&hashed)));
@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn hashes_that_would_take_for_ever_are_refused() {
+    fn hashes_with_an_excessive_cost_are_rejected() {
         let hashed = hash("secret", [3; 16]).unwrap();
         assert!(!is_usable(&hashed.replace("$10$", "$31$")));
         for bad in ["", "secret", "$2b$10$short"] {

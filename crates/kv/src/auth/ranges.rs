@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_that_touch_are_one() {
+    fn adjacent_ranges_merge() {
         let set = set(&[("a", "c"), ("c", "e"), ("k", ""), ("x", "\0")]);
         for (key, end, inside) in [
             ("a", "", true),
@@ -137,7 +137,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn as_a_naive_set(ranges in prop::collection::vec((bound(), bound()), 0..5), ask in (bound(), bound())) {
+        fn matches_a_naive_set(ranges in prop::collection::vec((bound(), bound()), 0..5), ask in (bound(), bound())) {
             let set = KeySet::union(ranges.iter().map(|(k, e)| (&k[..], &e[..])));
             let (key, end) = ask;
             let mut asked: Vec<_> = keys().into_iter().filter(|k| covers(&key, &end, k)).collect();

@@ -219,7 +219,7 @@ impl AuthStore {
                     return Err(EtcdError::RoleNotFound);
                 }
                 let Err(at) = user.roles.binary_search(&r.role) else { return Ok(touched) };
-                self.check_room(r.role.len())?;
+                self.check_size_limit(r.role.len())?;
                 if let Some(user) = self.users.get_mut(&r.user) {
                     Arc::make_mut(user).roles.insert(at, r.role.clone());
                 }
@@ -242,7 +242,7 @@ impl AuthStore {
                 if self.roles.contains_key(&r.name) {
                     return Err(EtcdError::RoleAlreadyExists);
                 }
-                self.check_room(r.name.len())?;
+                self.check_size_limit(r.name.len())?;
                 let role = Role { name: r.name.clone().into(), key_permission: Vec::new() };
                 self.roles.insert(r.name.clone(), Arc::new(role));
                 touched.push(AuthRecord::Role(r.name.clone()));
@@ -277,7 +277,7 @@ impl AuthStore {
         if self.users.contains_key(&r.name) {
             return Err(EtcdError::UserAlreadyExists);
         }
-        self.check_room(r.name.len() + r.hashed_password.len())?;
+        self.check_size_limit(r.name.len() + r.hashed_password.len())?;
         let no_password = r.options.is_some_and(|o| o.no_password);
         let user = User {
             name: r.name.clone().into(),
@@ -307,7 +307,7 @@ impl AuthStore {
         let same = |p: &Permission| p.key == wanted.key && p.range_end == wanted.range_end;
         let at = role.key_permission.iter().position(same);
         if at.is_none() {
-            self.check_room(wanted.encoded_len())?;
+            self.check_size_limit(wanted.encoded_len())?;
         }
         if let Some(role) = self.roles.get_mut(&r.name) {
             let granted = &mut Arc::make_mut(role).key_permission;
@@ -331,7 +331,7 @@ impl AuthStore {
     }
 
     /// Rejects a change that would exceed [`BYTES_MAX`].
-    fn check_room(&self, more: usize) -> Result<(), EtcdError> {
+    fn check_size_limit(&self, more: usize) -> Result<(), EtcdError> {
         let users: usize = self.users.values().map(|u| u.encoded_len() + u.name.len() + 128).sum();
         let roles: usize = self.roles.values().map(|r| r.encoded_len() + r.name.len() + 128).sum();
         if users + roles + more > BYTES_MAX { Err(EtcdError::AuthTooLarge) } else { Ok(()) }

@@ -47,7 +47,7 @@ fn user(store: &AuthStore, name: &str) -> Caller {
 }
 
 #[test]
-fn root_must_be_there_and_stay() {
+fn root_is_required_and_cannot_be_removed() {
     let mut store = AuthStore::default();
     assert_eq!(enable(&mut store), Err(EtcdError::RootUserNotExist));
     add_user(&mut store, "root").unwrap();
@@ -71,7 +71,7 @@ fn root_must_be_there_and_stay() {
 }
 
 #[test]
-fn the_revision_moves_with_changes_and_with_nothing_else() {
+fn only_changes_advance_the_auth_revision() {
     let mut store = with_root();
     let before = store.revision();
     assert_eq!(before, 4);
@@ -89,7 +89,7 @@ fn the_revision_moves_with_changes_and_with_nothing_else() {
 }
 
 #[test]
-fn rights_come_from_all_roles_of_a_user_and_go_with_them() {
+fn permissions_are_the_union_of_a_users_current_roles() {
     let mut store = with_root();
     add_user(&mut store, "u").unwrap();
     for role in ["r1", "r2"] {
@@ -155,7 +155,7 @@ fn a_token_holds_for_its_user_its_time_and_its_password() {
 }
 
 #[test]
-fn a_user_without_a_password_has_no_way_in_by_one() {
+fn a_user_without_a_password_cannot_log_in_with_one() {
     let mut store = with_root();
     let options = Some(UserAddOptions { no_password: true });
     let add = AuthUserAddRequest { name: "cert".into(), options, ..Default::default() };

@@ -27,7 +27,10 @@ impl Health {
     /// Rejects all further commits, until the store restarts. The first reason is kept.
     pub(crate) fn fail(&self, reason: &str) {
         if !self.has_failed.swap(true, Ordering::AcqRel) {
-            tracing::error!(reason, "the key-value engine has failed: no keyspace of this store can go on");
+            tracing::error!(
+                reason,
+                "the key-value engine has failed: all keyspaces on this store have stopped"
+            );
             self.failed.send_replace(Some(reason.into()));
         }
     }

@@ -16,7 +16,7 @@ const BALLAST_BYTES: u64 = 8 << 20;
 const RESERVE_BYTES: u64 = 64 << 20;
 
 /// With less free space than this, followers stop accepting entries.
-const ALMOST_NONE_BYTES: u64 = 32 << 20;
+const CRITICAL_FREE_BYTES: u64 = 32 << 20;
 
 /// Writes resume only with this much more than the reserve, so that a store at the limit does not flap.
 const HYSTERESIS_BYTES: u64 = 16 << 20;
@@ -103,7 +103,7 @@ impl FreeSpace {
 }
 
 fn level(was: Space, free: u64, reserve: u64) -> Space {
-    if free < ALMOST_NONE_BYTES {
+    if free < CRITICAL_FREE_BYTES {
         Space::AlmostNone
     } else if free < reserve + if was == Space::Enough { 0 } else { HYSTERESIS_BYTES } {
         Space::Low
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ballast_is_given_up_on_a_full_disk_and_taken_back_later() {
+    fn the_ballast_is_deleted_on_a_full_disk_and_recreated_later() {
         let dir = tempfile::tempdir().unwrap();
         let mut space = FreeSpace::new(dir.path(), 0);
         for is_full in [false, true, false] {

@@ -297,7 +297,7 @@ fn a_flipped_bit_or_a_missing_file_is_damage_and_never_wrong_data() {
 
 /// `MANIFEST.new` is a link to `/dev/full` for a while, so that writing it fails as on a full disk.
 #[test]
-fn a_checkpoint_that_meets_a_full_disk_is_retried_and_commits_go_on() {
+fn a_checkpoint_is_retried_on_a_full_disk_and_commits_continue() {
     let dir = tempfile::tempdir().unwrap();
     let (mut random, mut model, mut appended) = (Random(5), Model::new(), 0);
     let db = Database::create(dir.path(), Options { write_buffer_bytes: 64 << 20, ..SMALL }).unwrap();

@@ -29,7 +29,7 @@ const NICE: i32 = 3;
 const CHECKPOINT_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// A checkpoint also starts when there has been no commit for this long, so that an idle store has nothing to replay.
-const QUIET: Duration = Duration::from_millis(400);
+const IDLE_CHECKPOINT_DELAY: Duration = Duration::from_millis(400);
 
 /// The minimum interval between checkpoints that are requested to compact a Raft log, so that many groups
 /// share one.
@@ -227,7 +227,7 @@ impl Worker {
             || self.wants_checkpoint
             || (has_syncs && since_last >= SYNC_INTERVAL)
             || changed.elapsed() >= CHECKPOINT_AGE_MAX
-            || self.latest.1.elapsed() >= QUIET
+            || self.latest.1.elapsed() >= IDLE_CHECKPOINT_DELAY
             || self.shared.latest().dirty_bytes() >= self.shared.checkpoint_bytes.load(Ordering::Relaxed)
             || self.shared.write_lock().bytes >= RELEASED_BYTES_MAX
     }

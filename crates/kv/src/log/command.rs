@@ -75,19 +75,22 @@ pub struct Appended {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AppendRefused {
     /// The prerequisite is not the log's last entry.
-    #[error("bad prerequisite: the log's last entry is {last}; read on from there and decide anew")]
+    #[error(
+        "bad prerequisite: the log's last entry is {last}; read the log up to that entry, and retry if the \
+             append still applies"
+    )]
     BadPrerequisite {
         /// The id of the last entry; [`EntryId::NONE`] if there is none.
         last: EntryId,
     },
     /// An entry with this id has another payload.
-    #[error("the id names another entry, at index {index}: an id is for one entry; choose another")]
+    #[error("the id names another entry, at index {index}; use a new id for each entry")]
     IdTaken {
         /// That entry's index.
         index: LogIndex,
     },
     /// A command that this version does not know.
-    #[error("a command of a newer version; upgrade this store")]
+    #[error("the command needs a newer version; upgrade this store")]
     Unknown,
 }
 

@@ -55,7 +55,7 @@ impl Records for LogRecords {
 
     fn add(&mut self, staged: &mut Staged, frame: &Frame) -> io::Result<()> {
         if frame.tag != TAG_LOG_ENTRY {
-            return Err(bad(format_args!("a record of kind {} in the image of a log", frame.tag)));
+            return Err(bad(format_args!("a record of kind {} in the snapshot of a log", frame.tag)));
         }
         let Staged { slot, meta, batch } = staged;
         let index = LogIndex(frame.key().try_into().map(u64::from_be_bytes).map_err(bad)?);

@@ -181,11 +181,11 @@ impl LogMachine {
     }
 
     /// Replaces the state with an empty one. It is not published: readers wait for the state that is fetched next.
-    fn begin_anew(&mut self) -> Result<(), StoreError> {
+    fn reset_to_empty(&mut self) -> Result<(), StoreError> {
         if let Some(staging) = self.staging.take() {
             staging.cancel();
         }
-        (self.slot, self.meta) = slots::begin_anew(&self.engine, self.slot, &self.meta)?;
+        (self.slot, self.meta) = slots::reset_to_empty(&self.engine, self.slot, &self.meta)?;
         self.last = EntryId::NONE;
         self.fresh.clear();
         self.shared.applied(self.meta.applied);
@@ -259,7 +259,7 @@ impl StateMachine for LogMachine {
     }
 
     fn give_up(&mut self) -> Result<(), MachineError> {
-        self.begin_anew().map_err(|e| self.fail(e))?;
+        self.reset_to_empty().map_err(|e| self.fail(e))?;
         self.broken = false;
         Ok(())
     }

@@ -64,7 +64,7 @@ pub(super) fn prepare(dir: &Path) -> io::Result<Option<u64>> {
         let bytes = file.metadata()?.len() - end;
         tracing::warn!(
             file = %path.display(), position = end, bytes,
-            "cut off the end of the engine's journal, which was not whole; it is applied again from the log"
+            "truncated the incomplete end of the engine's journal; it is applied again from the Raft log"
         );
         file.set_len(end)?;
         file.sync_all()?;

@@ -180,7 +180,7 @@ impl KeyspaceMachine {
             self.shared.reset_recent(self.writer.meta.revision);
         }
         self.show();
-        if let Some(forgotten) = self.writer.once.take_forgotten() {
+        if let Some(forgotten) = self.writer.once.take_expired() {
             self.engine.submit(forgotten);
         }
         if std::mem::take(&mut self.compacted) {
@@ -332,7 +332,7 @@ impl KeyspaceMachine {
             return Err(EtcdError::Restoring.into());
         }
         let writer = &mut self.writer;
-        auth::judge_command(&control.auth, caller, command, &mut |lease| writer.attached_now(lease))?;
+        auth::authorize_command(&control.auth, caller, command, &mut |lease| writer.attached_now(lease))?;
         let needs_space = match command {
             Command::Put(_) | Command::LeaseGrant(_) => true,
             Command::Txn(r) => txn::puts(r),
@@ -415,11 +415,11 @@ impl KeyspaceMachine {
     }
 
     /// Replaces the state with an empty one. It is not published: readers wait for the state that is fetched next.
-    fn begin_anew(&mut self) -> Result<(), StoreError> {
+    fn reset_to_empty(&mut self) -> Result<(), StoreError> {
         if let Some(staging) = self.staging.take() {
             staging.cancel();
         }
-        let (slot, meta) = slots::begin_anew(&self.engine, self.writer.slot, &self.writer.meta)?;
+        let (slot, meta) = slots::reset_to_empty(&self.engine, self.writer.slot, &self.writer.meta)?;
         self.shared.forget_applied();
         self.shared.physical.moved(slot, meta.compact_revision, 0);
         self.writer = Writer::open(self.engine.tables().clone(), slot, meta)?;
@@ -452,7 +452,9 @@ fn settle<T>(result: Result<T, Fault>) -> Result<Result<T, EtcdError>, StoreErro
         Ok(done) => Ok(Ok(done)),
         Err(Fault::Request(e)) => Ok(Err(e)),
         // Cannot happen: a response that exceeds its memory budget is omitted instead (`Writer::replying`).
-        Err(Fault::Answer(fault)) => Err(StoreError::damaged(format!("a command was cut short: {fault:?}"))),
+        Err(Fault::Answer(fault)) => {
+            Err(StoreError::damaged(format!("a command exceeded its response memory: {fault:?}")))
+        }
         Err(Fault::Store(e)) => Err(e),
     }
 }
@@ -472,7 +474,7 @@ impl StateMachine for KeyspaceMachine {
     fn prepare(&mut self, batch: &[Entry]) -> Result<Option<Vec<Bytes>>, MachineError> {
         self.usable()?;
         let replies = self.execute_batch(batch).map_err(|e| self.fail(e))?;
-        self.writer.hand_in();
+        self.writer.join_shared_batch();
         Ok(Some(replies))
     }
 
@@ -527,7 +529,7 @@ impl StateMachine for KeyspaceMachine {
     }
 
     fn give_up(&mut self) -> Result<(), MachineError> {
-        self.begin_anew().map_err(|e| self.fail(e))?;
+        self.reset_to_empty().map_err(|e| self.fail(e))?;
         self.broken = false;
         Ok(())
     }

@@ -29,9 +29,9 @@ pub enum StateHash {
 }
 
 /// Cancels the hashing when it is dropped.
-struct GiveUp(Arc<AtomicBool>);
+struct CancelOnDrop(Arc<AtomicBool>);
 
-impl Drop for GiveUp {
+impl Drop for CancelOnDrop {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -39,7 +39,7 @@ impl Drop for GiveUp {
 
 /// Hashes a snapshot on a blocking thread, throttled. Dropping the future cancels the work.
 pub(crate) async fn hash_slowly(frozen: Frozen) -> Result<StateHash, StoreError> {
-    let given_up = GiveUp(Arc::default());
+    let given_up = CancelOnDrop(Arc::default());
     let theirs = Arc::clone(&given_up.0);
     let hashed = tokio::task::spawn_blocking(move || {
         let Frozen { tables, snapshot, slot, meta } = frozen;
@@ -48,7 +48,7 @@ pub(crate) async fn hash_slowly(frozen: Frozen) -> Result<StateHash, StoreError>
     });
     match hashed.await {
         Ok(hash) => hash.map(StateHash::At),
-        Err(_) => Err(StoreError::damaged("a state whose hash cannot be made: it panicked")),
+        Err(_) => Err(StoreError::damaged("hashing the state panicked")),
     }
 }
 

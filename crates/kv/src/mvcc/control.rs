@@ -157,7 +157,7 @@ impl Control {
     }
 
     /// Whether there is no alarm and no unfinished restore.
-    pub(crate) fn is_calm(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.alarms.is_empty() && self.restore().is_none()
     }
 
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn alarms_are_raised_once_and_taken_back() {
+    fn alarms_are_raised_once_and_can_be_disarmed() {
         let mut control = Control::default();
         let raise = request(AlarmAction::Activate, AlarmType::Nospace, 7);
         let member = Some(AlarmMember { member_id: 7, alarm: AlarmType::Nospace.into() });
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn the_quotas_alarm_goes_with_its_reason() {
+    fn the_quota_alarm_clears_automatically() {
         let mut control = Control::default();
         let writes = control.change_quota(true, 8);
         assert_eq!(writes, vec![(alarm_key((1, 8)), Some(vec![1]))]);

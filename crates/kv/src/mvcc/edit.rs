@@ -15,7 +15,7 @@ pub(crate) fn header(revision: i64) -> Option<ResponseHeader> {
 }
 
 /// Checks the preconditions of a put, before any part of its command is applied.
-pub(crate) fn judge_put(w: &Writer, r: &PutRequest) -> Result<(), Fault> {
+pub(crate) fn validate_put(w: &Writer, r: &PutRequest) -> Result<(), Fault> {
     if r.key.is_empty() {
         return Err(EtcdError::EmptyKey.into());
     }
@@ -31,17 +31,17 @@ pub(crate) fn judge_put(w: &Writer, r: &PutRequest) -> Result<(), Fault> {
 
 pub(crate) fn put(w: &mut Writer, r: &PutRequest) -> Result<PutResponse, Fault> {
     if r.lease != 0 || r.ignore_value || r.ignore_lease {
-        judge_put(w, r)?;
+        validate_put(w, r)?;
     } else if r.key.is_empty() {
         return Err(EtcdError::EmptyKey.into());
     } else {
         check_key_len(&r.key)?;
     }
-    put_judged(w, r)
+    put_validated(w, r)
 }
 
-/// Writes a put that has passed [`judge_put`].
-pub(crate) fn put_judged(w: &mut Writer, r: &PutRequest) -> Result<PutResponse, Fault> {
+/// Writes a put that has passed [`validate_put`].
+pub(crate) fn put_validated(w: &mut Writer, r: &PutRequest) -> Result<PutResponse, Fault> {
     let old = w.find(&r.key)?;
     let mut prev_kv = None;
     let mut value = r.value.clone();

@@ -137,7 +137,7 @@ pub(crate) async fn follow(keyspace: Arc<Keyspace>) {
             tokio::select! {
                 changed = revision.changed() => if changed.is_err() { return },
                 () = async { drop(ended.wait_for(|ended| *ended).await) } => return,
-                () = keyspace.hub.deserted.notified() => {}
+                () = keyspace.hub.emptied.notified() => {}
             }
             continue;
         }
@@ -145,13 +145,13 @@ pub(crate) async fn follow(keyspace: Arc<Keyspace>) {
         // Distributing a page to thousands of watchers takes milliseconds, too long for a runtime thread.
         keyspace.run_long_read(move || {
             if let Ok(page) = reads.events(from, PAGE_BYTES, with_prev) {
-                reads.hub.hand_out(from, with_prev, &page);
+                reads.hub.distribute(from, with_prev, &page);
                 let _ = done.send(());
             }
         });
         if handed_out.await.is_err() {
             // The watchers' streams will hit the same error, and report it to their clients.
-            keyspace.hub.send_all_off(from);
+            keyspace.hub.drop_all_watchers(from);
         }
     }
 }

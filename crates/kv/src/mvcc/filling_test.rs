@@ -143,7 +143,7 @@ fn assert_same(restored: &KeyspaceMachine, saved: &KeyspaceMachine) {
 }
 
 #[test]
-fn a_restored_keyspace_is_as_the_saved_one_with_its_past() {
+fn a_restored_keyspace_equals_the_saved_one_including_history() {
     let (_dir, _engine, mut machine) = saved();
     let image = image(&mut machine);
     for records in [1, 7, 10_000] {
@@ -316,7 +316,7 @@ fn a_keyspaces_leases_are_bounded() {
 }
 
 #[test]
-fn a_keyspace_that_goes_on_takes_each_change_of_its_source_once() {
+fn an_import_applies_each_live_change_of_its_source_once() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let ((_engine, mut source), (engine, mut copy)) = (open(dirs[0].path()), open(dirs[1].path()));
     for id in [7, 8] {

@@ -188,7 +188,7 @@ pub(crate) trait Records: Default + Send {
 
 /// Creates the error for a corrupt stream.
 pub(crate) fn bad(what: impl std::fmt::Display) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("the image of a keyspace is damaged: {what}"))
+    io::Error::new(io::ErrorKind::InvalidData, format!("the snapshot of a keyspace is damaged: {what}"))
 }
 
 /// One record.
@@ -218,7 +218,7 @@ pub(crate) fn take_frame(buffer: &mut BytesMut) -> io::Result<Option<Frame>> {
     let mut rest = &buffer[1..];
     let (Some(key_len), Some(value_len)) = (take_varint(&mut rest), take_varint(&mut rest)) else {
         // Two varints take 20 bytes at most.
-        return if buffer.len() > 21 { Err(bad("a length is endless")) } else { Ok(None) };
+        return if buffer.len() > 21 { Err(bad("a record length is malformed")) } else { Ok(None) };
     };
     if key_len > FRAME_BYTES_MAX || value_len > FRAME_BYTES_MAX {
         return Err(bad("a record is too large"));
@@ -272,7 +272,7 @@ impl Parser {
             let bytes = self.buffer.split_to(HEADER_LEN);
             self.crc = crc32c::crc32c(&bytes);
             if !bytes.starts_with(MAGIC) {
-                return Err(bad("it is none"));
+                return Err(bad("it is not in Pontoon's snapshot format"));
             }
             if bytes[4] != FORMAT {
                 return Err(bad(format_args!("version {}, this store reads {FORMAT}", bytes[4])));

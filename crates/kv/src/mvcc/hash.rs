@@ -53,7 +53,7 @@ impl<'a> Throttle<'a> {
         }
         self.steps = 0;
         if self.given_up.is_some_and(|given_up| given_up.load(Ordering::Relaxed)) {
-            return Err(StoreError::damaged("nothing: nobody waits for this hash any more"));
+            return Err(StoreError::damaged("the hash was cancelled"));
         }
         let worked = self.began.elapsed();
         if worked >= WORK_SLICE {
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn the_hash_tells_small_differences_apart() {
+    fn the_hash_detects_small_differences() {
         let r = Revision { main: 1, sub: 0 };
         let mut seen = std::collections::HashSet::new();
         for bytes in [&b""[..], &[0], &[0, 0], &[0; 8], &[0; 9], b"abcdefgh", b"abcdefghi", b"abcdefgi"] {

@@ -78,7 +78,7 @@ impl Interest {
 
 /// A watcher that is caught up and served by the hub.
 #[derive(Debug)]
-pub(crate) struct Follower {
+pub(crate) struct SyncedWatcher {
     /// Identifies the watcher within its stream. Never reused there.
     pub(crate) serial: u64,
     pub(crate) interest: Interest,
@@ -92,7 +92,7 @@ pub(crate) struct Follower {
 pub(crate) struct Mailbox {
     held: Mutex<Held>,
     /// Notified when the mailbox has new content.
-    pub(crate) news: Notify,
+    pub(crate) notify: Notify,
     /// The stream's memory budget.
     pub(crate) memory: StreamMemory,
 }
@@ -124,7 +124,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Mailbox {
     pub(crate) fn new(memory: StreamMemory) -> Self {
-        Self { held: Mutex::default(), news: Notify::new(), memory }
+        Self { held: Mutex::default(), notify: Notify::new(), memory }
     }
 
     /// Removes and returns the content.
@@ -138,7 +138,7 @@ impl Mailbox {
 pub(crate) struct Hub {
     state: Mutex<State>,
     /// Notified when the hub's last watcher leaves.
-    pub(super) deserted: Notify,
+    pub(super) emptied: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -147,7 +147,7 @@ struct State {
     runs: bool,
     /// The first revision that has not been distributed. Valid only while the task runs.
     next: i64,
-    interests: Interests<Arc<Follower>>,
+    interests: Interests<Arc<SyncedWatcher>>,
     followers: usize,
     /// The number of the hub's watchers that asked for previous versions (`prev_kv`).
     with_prev: usize,
@@ -170,7 +170,7 @@ pub(crate) enum Followed {
 impl Hub {
     /// Adds a watcher to the hub, if it has been sent everything that the hub has distributed so far.
     /// `current` is a revision of this keyspace that the caller read earlier.
-    pub(crate) fn follow(&self, follower: &Arc<Follower>, current: i64) -> Followed {
+    pub(crate) fn follow(&self, follower: &Arc<SyncedWatcher>, current: i64) -> Followed {
         let mut state = lock(&self.state);
         let next = if state.runs { state.next } else { current + 1 };
         if follower.from < next {
@@ -185,11 +185,11 @@ impl Hub {
     }
 
     /// Removes a watcher from the hub, if the hub serves it.
-    pub(crate) fn leave(&self, follower: &Arc<Follower>) {
+    pub(crate) fn leave(&self, follower: &Arc<SyncedWatcher>) {
         let mut state = lock(&self.state);
         state.remove(follower);
         if state.followers == 0 {
-            self.deserted.notify_one();
+            self.emptied.notify_one();
         }
     }
 
@@ -219,11 +219,11 @@ impl Hub {
     }
 
     /// Distributes a page that begins at `from`.
-    pub(super) fn hand_out(&self, from: i64, with_prev: bool, page: &Page) {
+    pub(super) fn distribute(&self, from: i64, with_prev: bool, page: &Page) {
         let mut state = lock(&self.state);
         if page.compact_revision > from && from <= page.revision {
             // Compaction may have removed events. Each stream determines which of its watchers are affected.
-            state.send_off(from);
+            state.drop_watchers(from);
             return;
         }
         let mut shares: BTreeMap<(usize, u64), Share> = BTreeMap::new();
@@ -250,34 +250,34 @@ impl Hub {
             let complete = share.is_whole && (with_prev || !share.follower.interest.prev_kv);
             if !complete || !share.deliver(page.next - 1) {
                 state.remove(&share.follower);
-                share.follower.mailbox.leave_behind(share.follower.serial, from);
+                share.follower.mailbox.mark_lagging(share.follower.serial, from);
             }
         }
         state.next = page.next;
         state.waiting.retain(|(wanted, mailbox)| {
             let waits = page.next <= *wanted;
             if !waits {
-                mailbox.news.notify_one();
+                mailbox.notify.notify_one();
             }
             waits
         });
     }
 
     /// Drops all watchers from the hub. They read the history themselves, from this revision on.
-    pub(super) fn send_all_off(&self, from: i64) {
-        lock(&self.state).send_off(from);
+    pub(super) fn drop_all_watchers(&self, from: i64) {
+        lock(&self.state).drop_watchers(from);
     }
 }
 
 struct Share {
-    follower: Arc<Follower>,
+    follower: Arc<SyncedWatcher>,
     events: Vec<Event>,
     /// False if the memory limit dropped some events.
     is_whole: bool,
 }
 
 impl Share {
-    fn of(follower: &Arc<Follower>) -> Self {
+    fn of(follower: &Arc<SyncedWatcher>) -> Self {
         Self { follower: Arc::clone(follower), events: Vec::new(), is_whole: true }
     }
 
@@ -295,20 +295,20 @@ impl Share {
         let events = mem::take(&mut self.events);
         held.deliveries.push(Delivery { serial: self.follower.serial, events, revision, charge });
         drop(held);
-        self.follower.mailbox.news.notify_one();
+        self.follower.mailbox.notify.notify_one();
         true
     }
 }
 
 impl Mailbox {
-    fn leave_behind(&self, serial: u64, next: i64) {
+    fn mark_lagging(&self, serial: u64, next: i64) {
         lock(&self.held).lagging.push((serial, next));
-        self.news.notify_one();
+        self.notify.notify_one();
     }
 }
 
 impl State {
-    fn remove(&mut self, follower: &Arc<Follower>) {
+    fn remove(&mut self, follower: &Arc<SyncedWatcher>) {
         let interest = &follower.interest;
         if self.interests.remove(&interest.key, &interest.range_end, |other| Arc::ptr_eq(other, follower)) {
             self.followers -= 1;
@@ -316,10 +316,10 @@ impl State {
         }
     }
 
-    fn send_off(&mut self, from: i64) {
+    fn drop_watchers(&mut self, from: i64) {
         for follower in self.interests.drain() {
             // A watcher that starts at a later revision has nothing to read before it.
-            follower.mailbox.leave_behind(follower.serial, follower.from.max(from));
+            follower.mailbox.mark_lagging(follower.serial, follower.from.max(from));
         }
         (self.followers, self.with_prev) = (0, 0);
         self.waiting.clear();
@@ -335,7 +335,7 @@ mod tests {
         Arc::new(Mailbox::new(Answers::new(MAILBOX_BYTES_MAX as u64).stream()))
     }
 
-    fn follower(mailbox: &Arc<Mailbox>, serial: u64, key: &'static str, from: i64) -> Arc<Follower> {
+    fn follower(mailbox: &Arc<Mailbox>, serial: u64, key: &'static str, from: i64) -> Arc<SyncedWatcher> {
         let interest = Interest {
             key: Bytes::from_static(key.as_bytes()),
             range_end: Bytes::new(),
@@ -343,7 +343,7 @@ mod tests {
             deletions: true,
             prev_kv: false,
         };
-        Arc::new(Follower { serial, interest, from, mailbox: Arc::clone(mailbox) })
+        Arc::new(SyncedWatcher { serial, interest, from, mailbox: Arc::clone(mailbox) })
     }
 
     fn put(key: &'static str, revision: i64, value_bytes: usize) -> Event {
@@ -373,7 +373,7 @@ mod tests {
         assert_eq!(hub.wanted(), Some((6, false)));
         assert_eq!(hub.settled(&mailbox, 5), Some(5));
         assert_eq!(hub.settled(&mailbox, 8), None, "not read yet");
-        hub.hand_out(6, false, &page(vec![put("a", 6, 1), put("b", 7, 1), put("b", 8, 1)], 9));
+        hub.distribute(6, false, &page(vec![put("a", 6, 1), put("b", 7, 1), put("b", 8, 1)], 9));
         assert_eq!(hub.settled(&mailbox, 0), None, "something waits");
         assert_eq!(told(&mailbox.take()), [(0, vec![6]), (1, vec![8])]);
         assert_eq!(hub.settled(&mailbox, 0), Some(8));
@@ -388,7 +388,7 @@ mod tests {
         hub.follow(&follower(&quick, 0, "a", 1), 0);
         let large = MAILBOX_BYTES_MAX / 2;
         for revision in 1..=3 {
-            hub.hand_out(revision, false, &page(vec![put("a", revision, large)], revision + 1));
+            hub.distribute(revision, false, &page(vec![put("a", revision, large)], revision + 1));
             assert_eq!(told(&quick.take()), [(0, vec![revision])]);
         }
         let held = slow.take();
@@ -406,8 +406,8 @@ mod tests {
         let (stuck, other) = (answers.stream(), Arc::new(Mailbox::new(answers.stream())));
         let _all: Vec<_> = std::iter::from_fn(|| stuck.take(100_000)).collect();
         hub.follow(&follower(&other, 0, "a", 1), 0);
-        hub.hand_out(1, false, &page(vec![put("a", 1, 1000)], 2));
-        hub.hand_out(2, false, &page(vec![put("a", 2, 100_000)], 3));
+        hub.distribute(1, false, &page(vec![put("a", 1, 1000)], 2));
+        hub.distribute(2, false, &page(vec![put("a", 2, 100_000)], 3));
         let held = other.take();
         assert_eq!((told(&held), held.lagging), (vec![(0, vec![1])], vec![(0, 2)]));
     }
@@ -419,7 +419,7 @@ mod tests {
         for mailbox in &mailboxes {
             hub.follow(&follower(mailbox, 0, "a", 1), 0);
         }
-        hub.hand_out(1, false, &page(vec![put("a", 1, 1_000_000)], 2));
+        hub.distribute(1, false, &page(vec![put("a", 1, 1_000_000)], 2));
         let held: Vec<_> = mailboxes.iter().map(|mailbox| mailbox.take()).collect();
         let delivered = held.iter().filter(|held| told(held) == [(0, vec![1])]).count();
         let left_behind = held.iter().filter(|held| held.lagging == [(0, 1)]).count();
@@ -441,7 +441,7 @@ mod tests {
         let waiting =
             |hub: &Hub| lock(&hub.state).waiting.iter().map(|(wanted, _)| *wanted).collect::<Vec<_>>();
         assert_eq!(waiting(&hub), [99, 6]);
-        hub.hand_out(6, false, &page(vec![], 7));
+        hub.distribute(6, false, &page(vec![], 7));
         assert_eq!(waiting(&hub), [99]);
     }
 
@@ -451,7 +451,7 @@ mod tests {
         let mailbox = mailbox();
         hub.follow(&follower(&mailbox, 0, "a", 1), 0);
         hub.follow(&follower(&mailbox, 1, "a", 90), 0);
-        hub.hand_out(1, false, &Page { compact_revision: 5, ..page(vec![put("a", 7, 1)], 8) });
+        hub.distribute(1, false, &Page { compact_revision: 5, ..page(vec![put("a", 7, 1)], 8) });
         let held = mailbox.take();
         assert!(held.deliveries.is_empty());
         assert_eq!(held.lagging, [(0, 1), (1, 90)]);

@@ -12,7 +12,7 @@ use crate::mvcc::frames::{
     bad, check_version,
 };
 use crate::mvcc::keys;
-use crate::mvcc::once::{self, Remembered};
+use crate::mvcc::once::{self, RetainedRecords};
 use crate::mvcc::picture::Picture;
 use crate::mvcc::records::{Current, HISTORY_KEY_BYTES, Revision, is_milestone};
 use crate::mvcc::slot::{self, Cursor};
@@ -21,7 +21,7 @@ use crate::mvcc::slot::{self, Cursor};
 pub(crate) struct KeyspaceSource {
     versions: Option<Iter>,
     leases: Option<Iter>,
-    once: Remembered,
+    once: RetainedRecords,
     control: Option<Iter>,
 }
 

@@ -25,7 +25,7 @@ pub(crate) struct Interests<T> {
 struct Range<T> {
     start: Bytes,
     end: End,
-    who: Vec<T>,
+    watchers: Vec<T>,
 }
 
 /// The exclusive end of a range. `Never` sorts last.
@@ -52,10 +52,10 @@ impl<T> Default for Interests<T> {
 
 impl<T> Interests<T> {
     /// Adds a watcher of `key` and `range_end`, interpreted as in etcd.
-    pub(crate) fn insert(&mut self, key: &Bytes, range_end: &Bytes, who: T) {
+    pub(crate) fn insert(&mut self, key: &Bytes, range_end: &Bytes, watcher: T) {
         let end = match KeyRange::new(key, range_end) {
             KeyRange::One(_) => {
-                self.ones.entry(key.clone()).or_default().push(who);
+                self.ones.entry(key.clone()).or_default().push(watcher);
                 return;
             }
             KeyRange::From(_) => End::Never,
@@ -64,30 +64,30 @@ impl<T> Interests<T> {
         if self.settled
             && let Ok(at) = self.position(key, &end)
         {
-            if self.ranges[at].who.is_empty() {
+            if self.ranges[at].watchers.is_empty() {
                 self.empty -= 1;
             }
-            self.ranges[at].who.push(who);
+            self.ranges[at].watchers.push(watcher);
             return;
         }
-        self.ranges.push(Range { start: key.clone(), end, who: vec![who] });
+        self.ranges.push(Range { start: key.clone(), end, watchers: vec![watcher] });
         self.settled = false;
     }
 
     /// Removes the watcher that matches `is_meant`. Returns false if there is none.
     pub(crate) fn remove(&mut self, key: &Bytes, range_end: &Bytes, is_meant: impl Fn(&T) -> bool) -> bool {
-        let take = |who: &mut Vec<T>| match who.iter().position(&is_meant) {
+        let take = |watchers: &mut Vec<T>| match watchers.iter().position(&is_meant) {
             Some(at) => {
-                who.swap_remove(at);
+                watchers.swap_remove(at);
                 true
             }
             None => false,
         };
         let end = match KeyRange::new(key, range_end) {
             KeyRange::One(_) => {
-                let Some(who) = self.ones.get_mut(key) else { return false };
-                let taken = take(who);
-                if who.is_empty() {
+                let Some(watchers) = self.ones.get_mut(key) else { return false };
+                let taken = take(watchers);
+                if watchers.is_empty() {
                     self.ones.remove(key);
                 }
                 return taken;
@@ -97,8 +97,8 @@ impl<T> Interests<T> {
         };
         self.settle();
         let Ok(at) = self.position(key, &end) else { return false };
-        let taken = take(&mut self.ranges[at].who);
-        if taken && self.ranges[at].who.is_empty() {
+        let taken = take(&mut self.ranges[at].watchers);
+        if taken && self.ranges[at].watchers.is_empty() {
             self.empty += 1;
             // Empty ranges slow lookups only slightly, so they stay until they are the majority.
             self.settled = self.empty * 2 <= self.ranges.len();
@@ -106,9 +106,9 @@ impl<T> Interests<T> {
         taken
     }
 
-    /// Calls `tell` for each watcher of this key.
-    pub(crate) fn of_key(&mut self, key: &[u8], mut tell: impl FnMut(&T)) {
-        self.ones.get(key).into_iter().flatten().for_each(&mut tell);
+    /// Calls `visit` for each watcher of this key.
+    pub(crate) fn of_key(&mut self, key: &[u8], mut visit: impl FnMut(&T)) {
+        self.ones.get(key).into_iter().flatten().for_each(&mut visit);
         self.settle();
         let mut parts = vec![(0, self.ranges.len())];
         while let Some((first, behind)) = parts.pop() {
@@ -120,7 +120,7 @@ impl<T> Interests<T> {
             let range = &self.ranges[root];
             if range.start[..] <= *key {
                 if range.end.is_behind(key) {
-                    range.who.iter().for_each(&mut tell);
+                    range.watchers.iter().for_each(&mut visit);
                 }
                 parts.push((root + 1, behind));
             }
@@ -130,7 +130,7 @@ impl<T> Interests<T> {
     /// Removes all watchers.
     pub(crate) fn drain(&mut self) -> impl Iterator<Item = T> {
         let taken = std::mem::take(self);
-        taken.ones.into_values().flatten().chain(taken.ranges.into_iter().flat_map(|range| range.who))
+        taken.ones.into_values().flatten().chain(taken.ranges.into_iter().flat_map(|range| range.watchers))
     }
 
     fn position(&self, start: &Bytes, end: &End) -> Result<usize, usize> {
@@ -142,12 +142,12 @@ impl<T> Interests<T> {
         if self.settled {
             return;
         }
-        self.ranges.retain(|range| !range.who.is_empty());
+        self.ranges.retain(|range| !range.watchers.is_empty());
         self.ranges.sort_by(|a, b| a.start.cmp(&b.start).then_with(|| a.end.cmp(&b.end)));
         self.ranges.dedup_by(|later, earlier| {
             let same = later.start == earlier.start && later.end == earlier.end;
             if same {
-                earlier.who.append(&mut later.who);
+                earlier.watchers.append(&mut later.watchers);
             }
             same
         });
@@ -213,17 +213,17 @@ mod tests {
                         naive.push((n, key, end));
                     }
                     Step::Remove(index) if !naive.is_empty() => {
-                        let (who, key, end) = naive.swap_remove(index.index(naive.len()));
-                        prop_assert!(interests.remove(&key, &end, |w| *w == who));
-                        prop_assert!(!interests.remove(&key, &end, |w| *w == who));
+                        let (watcher, key, end) = naive.swap_remove(index.index(naive.len()));
+                        prop_assert!(interests.remove(&key, &end, |w| *w == watcher));
+                        prop_assert!(!interests.remove(&key, &end, |w| *w == watcher));
                     }
                     Step::Remove(_) => {}
                     Step::Ask(key) => {
                         let mut found = Vec::new();
-                        interests.of_key(&key, |who| found.push(*who));
+                        interests.of_key(&key, |watcher| found.push(*watcher));
                         found.sort_unstable();
                         let wants = |(_, start, end): &&(u32, Bytes, Bytes)| KeyRange::new(start, end).contains(&key);
-                        let mut expected: Vec<_> = naive.iter().filter(wants).map(|(who, ..)| *who).collect();
+                        let mut expected: Vec<_> = naive.iter().filter(wants).map(|(watcher, ..)| *watcher).collect();
                         expected.sort_unstable();
                         prop_assert_eq!(found, expected);
                     }
@@ -231,7 +231,7 @@ mod tests {
             }
             let mut all: Vec<_> = interests.drain().collect();
             all.sort_unstable();
-            let mut expected: Vec<_> = naive.iter().map(|(who, ..)| *who).collect();
+            let mut expected: Vec<_> = naive.iter().map(|(watcher, ..)| *watcher).collect();
             expected.sort_unstable();
             prop_assert_eq!(all, expected);
         }

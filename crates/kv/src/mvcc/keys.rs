@@ -53,7 +53,7 @@ pub(crate) fn slot_of(key: &[u8]) -> Result<u64, StoreError> {
     let number = key.split_first().and_then(|(&len, rest)| rest.get(..usize::from(len)));
     let slot = number.map(|bytes| bytes.iter().fold(0, |slot, byte| slot << 8 | u64::from(*byte)));
     slot.filter(|slot| key.starts_with(&slot_prefix(*slot)))
-        .ok_or_else(|| StoreError::damaged("a key names no slot"))
+        .ok_or_else(|| StoreError::damaged("a key has no slot prefix"))
 }
 
 /// Returns a key without its slot prefix.
@@ -147,7 +147,7 @@ pub(crate) fn key_part_of_index(index_key: &[u8]) -> &[u8] {
 /// Extracts the unescaped user key from an `index` key.
 pub(crate) fn key_of_index(out: &mut Vec<u8>, index_key: &[u8]) -> Result<(), StoreError> {
     out.clear();
-    let damaged = || StoreError::damaged("index: a key without its end mark");
+    let damaged = || StoreError::damaged("index: a key has no terminator");
     let escaped = after_slot(key_part_of_index(index_key));
     let mut rest = escaped.strip_suffix(&END_OF_KEY).ok_or_else(damaged)?;
     while let Some(at) = rest.iter().position(|&b| b == 0) {

@@ -17,7 +17,7 @@ use prost::encoding::encoded_len_varint;
 use crate::answers::Meter;
 use crate::db::{Snapshot, Table};
 use crate::error::{Fault, StoreError};
-use crate::low_priority::make_way;
+use crate::low_priority::yield_cpu;
 use crate::mvcc::counts::Counts;
 use crate::mvcc::keys;
 use crate::mvcc::picture::Picture;
@@ -26,20 +26,20 @@ use crate::mvcc::view::{Committed, Found, Now, Past, View as _};
 use crate::varint::put_varint;
 
 /// The size of a chunk: a few HTTP/2 frames, so that sent data frees its memory soon.
-const PIECE_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// A low-priority read yields after this many keys or records.
-const KEYS_AT_A_TIME: i64 = 256;
-const RECORDS_AT_A_TIME: u32 = 64;
+const KEYS_PER_YIELD: i64 = 256;
+const RECORDS_PER_YIELD: u32 = 64;
 
 /// For fewer records, point lookups are cheaper than starting a scan.
-const WALK_MIN: usize = 8;
+const SCAN_RECORDS_MIN: usize = 8;
 
-/// A scan of the history may skip `PASSED_EACH` unneeded records for each needed one, and may save up at most
-/// `PASSED_MAX` such skips. When none is left, the remaining records are fetched by point lookups, each of
+/// A scan of the history may skip `SKIPS_PER_RECORD` unneeded records for each needed one, and may save up at most
+/// `SKIPS_MAX` such skips. When none is left, the remaining records are fetched by point lookups, each of
 /// which costs about as much as skipping ten records.
-const PASSED_EACH: u32 = 4;
-const PASSED_MAX: u32 = 64;
+const SKIPS_PER_RECORD: u32 = 4;
+const SKIPS_MAX: u32 = 64;
 
 /// A shorter record is copied when it is buffered, so that it does not keep a whole page in memory.
 const HELD_BYTES_MIN: usize = 2 << 10;
@@ -75,20 +75,20 @@ pub(crate) trait Sink {
 }
 
 /// Splits a byte stream into chunks.
-struct Pieces<'s> {
+struct Chunks<'s> {
     last: Vec<u8>,
     sink: &'s mut dyn Sink,
     is_wanted: bool,
 }
 
-impl Pieces<'_> {
+impl Chunks<'_> {
     fn put(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
-            let fits = bytes.len().min(PIECE_BYTES - self.last.len());
+            let fits = bytes.len().min(CHUNK_BYTES - self.last.len());
             self.last.extend_from_slice(&bytes[..fits]);
             bytes = &bytes[fits..];
-            if self.last.len() == PIECE_BYTES {
-                let next = Vec::with_capacity(PIECE_BYTES);
+            if self.last.len() == CHUNK_BYTES {
+                let next = Vec::with_capacity(CHUNK_BYTES);
                 self.give(next);
             }
         }
@@ -135,8 +135,8 @@ pub(crate) fn find(
     let mut kvs_len = Some(0);
     let visit = &mut |key: &[u8], found: Found| {
         count += 1;
-        if count % KEYS_AT_A_TIME == 0 {
-            make_way();
+        if count % KEYS_PER_YIELD == 0 {
+            yield_cpu();
         }
         if limit.is_some_and(|limit| wanted.len() == limit) {
             return Ok(known.is_none());
@@ -176,8 +176,8 @@ impl List {
         if !wanted.is_sorted() {
             order.sort_unstable_by_key(|&place| wanted[place as usize]);
         }
-        let first = Vec::with_capacity(self.kvs_len.unwrap_or(0).min(PIECE_BYTES));
-        let mut pieces = Pieces { last: first, sink, is_wanted: true };
+        let first = Vec::with_capacity(self.kvs_len.unwrap_or(0).min(CHUNK_BYTES));
+        let mut pieces = Chunks { last: first, sink, is_wanted: true };
         let mut head = Vec::new();
         // Records that were fetched ahead of their position in the response, indexed by that position.
         let mut waiting: Vec<Bytes> = Vec::new();
@@ -186,8 +186,8 @@ impl List {
         let mut read = 0;
         fetch(committed, wanted, &order, &mut |place, record| {
             read += 1;
-            if read % RECORDS_AT_A_TIME == 0 {
-                make_way();
+            if read % RECORDS_PER_YIELD == 0 {
+                yield_cpu();
             }
             pieces.sink.charge(record.len())?;
             if place != turn {
@@ -220,10 +220,10 @@ fn fetch(
     give: &mut dyn FnMut(usize, Bytes) -> Result<bool, Fault>,
 ) -> Result<(), Fault> {
     let mut order = order.iter().map(|&place| place as usize).peekable();
-    if let (true, Some(&first)) = (wanted.len() >= WALK_MIN, order.peek()) {
+    if let (true, Some(&first)) = (wanted.len() >= SCAN_RECORDS_MIN, order.peek()) {
         let [from, to] = [wanted[first], Revision { main: i64::MAX, sub: u32::MAX }]
             .map(|revision| keys::history_key(committed.slot, revision));
-        let mut may_pass = PASSED_MAX;
+        let mut may_pass = SKIPS_MAX;
         let mut records = committed.snapshot.range(Table::History, from..to);
         while let Some(&place) = order.peek() {
             let Some(item) = records.next() else { break };
@@ -234,7 +234,7 @@ fn fetch(
                     return Ok(());
                 }
                 order.next();
-                may_pass = (may_pass + PASSED_EACH).min(PASSED_MAX);
+                may_pass = (may_pass + SKIPS_PER_RECORD).min(SKIPS_MAX);
             } else if revision > wanted[place] || may_pass == 0 {
                 // The scan has ended early. If a record is missing, the point lookups below report that.
                 break;
@@ -267,7 +267,7 @@ fn element_len(key: &[u8], current: &Current) -> Option<usize> {
 
 /// Appends a record as one element of `kvs`.
 fn put_kv(
-    pieces: &mut Pieces<'_>,
+    pieces: &mut Chunks<'_>,
     head: &mut Vec<u8>,
     revision: Revision,
     record: &[u8],

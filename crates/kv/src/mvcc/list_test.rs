@@ -35,7 +35,7 @@ impl Sink for Whole<'_> {
     }
 
     fn take(&mut self, piece: Bytes) -> bool {
-        assert!(!piece.is_empty() && piece.len() <= PIECE_BYTES);
+        assert!(!piece.is_empty() && piece.len() <= CHUNK_BYTES);
         self.0.push(piece);
         true
     }
@@ -57,7 +57,7 @@ fn read(keyspace: &Keyspace, r: &RangeRequest, meter: &mut Meter) -> Result<(Ran
 }
 
 #[test]
-fn lists_are_what_a_range_answers() {
+fn streamed_lists_equal_range_responses() {
     let dir = tempfile::tempdir().unwrap();
     let engine = Engine::open(dir.path(), &EngineOptions::default()).unwrap();
     let mut machine = engine.open_keyspace(GroupId(3)).unwrap();
@@ -78,7 +78,7 @@ fn lists_are_what_a_range_answers() {
     };
     let delete = DeleteRangeRequest { key: "k100".into(), range_end: "k110".into(), prev_kv: false };
     apply(&mut machine, &Command::DeleteRange(delete));
-    put(&mut machine, "large", vec![9; 3 * PIECE_BYTES], 0);
+    put(&mut machine, "large", vec![9; 3 * CHUNK_BYTES], 0);
     let now = machine.keyspace().revision();
     apply(&mut machine, &Command::Compact(CompactionRequest { revision: 300, physical: false }));
     for (key, end) in [("k", "l"), ("\0", "\0"), ("k050", "k100"), ("k150", "\0"), ("x", "y"), ("l", "k")] {
@@ -101,7 +101,7 @@ fn lists_are_what_a_range_answers() {
 }
 
 #[test]
-fn each_page_counts_what_is_left_though_the_keyspace_changes() {
+fn each_page_counts_the_remaining_keys_despite_concurrent_writes() {
     let dir = tempfile::tempdir().unwrap();
     let engine = Engine::open(dir.path(), &EngineOptions::default()).unwrap();
     let mut machine = engine.open_keyspace(GroupId(3)).unwrap();
@@ -128,7 +128,7 @@ fn each_page_counts_what_is_left_though_the_keyspace_changes() {
 }
 
 #[test]
-fn a_list_that_finds_no_memory_gives_back_what_it_had() {
+fn a_list_without_enough_memory_releases_its_charge() {
     let dir = tempfile::tempdir().unwrap();
     let engine = Engine::open(dir.path(), &EngineOptions::default()).unwrap();
     let mut machine = engine.open_keyspace(GroupId(3)).unwrap();

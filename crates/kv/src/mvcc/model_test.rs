@@ -150,7 +150,7 @@ impl Model {
         PutResponse { header: header(self.here()), prev_kv: if r.prev_kv { old } else { None } }
     }
 
-    fn judge_put(&self, r: &PutRequest) -> Result<(), EtcdError> {
+    fn validate_put(&self, r: &PutRequest) -> Result<(), EtcdError> {
         if r.ignore_value && !self.now().contains_key(&r.key) {
             return Err(EtcdError::KeyNotFound);
         }
@@ -205,7 +205,7 @@ impl Model {
     fn judge(&self, state: &State, r: &TxnRequest, puts: bool) -> Result<(), EtcdError> {
         for op in Self::taken(state, r).1 {
             match op.request.as_ref().unwrap() {
-                Request::RequestPut(r) if puts => self.judge_put(r)?,
+                Request::RequestPut(r) if puts => self.validate_put(r)?,
                 Request::RequestRange(r) if !puts && r.revision != 0 => {
                     if r.revision > self.revision {
                         return Err(EtcdError::FutureRevision);
@@ -251,7 +251,7 @@ impl Model {
     fn execute(&mut self, command: &Command) -> String {
         let said = match command {
             Command::Put(r) => {
-                let judged = self.judge_put(r);
+                let judged = self.validate_put(r);
                 format!("{:?}", judged.map(|()| self.put_in(r)))
             }
             Command::DeleteRange(r) => format!("{:?}", Ok::<_, EtcdError>(self.delete_in(r))),
@@ -533,7 +533,7 @@ proptest! {
 /// The last transaction of a compaction has more changes than one background step scans. Removal must resume inside it, or
 /// versions stay behind and the replicas' hashes differ.
 #[tokio::test]
-async fn a_compaction_that_rests_within_its_last_transaction_goes_on() {
+async fn a_compaction_resumes_inside_its_last_transaction() {
     let key = |n: u8| Bytes::from(vec![b'a', n]);
     let puts = (0..5).map(|n| {
         let put = PutRequest { key: key(n), value: vec![n; 9].into(), ..PutRequest::default() };

@@ -13,7 +13,7 @@
 //! | key in the table `once` | value |
 //! |---|---|
 //! | slot | [`Window`] |
-//! | slot, generation, idempotency key | the response; empty if it was larger than [`ANSWER_BYTES_MAX`] |
+//! | slot, generation, idempotency key | the response; empty if it was larger than [`RESPONSE_BYTES_MAX`] |
 //!
 //! Records of dropped generations are removed in the background. No reader uses them.
 
@@ -41,7 +41,7 @@ const GENERATION_BYTES_MAX: u64 = 16 << 20;
 
 /// The largest response that is stored. A typical one has ten bytes; larger ones carry previous values. All replicas
 /// must use the same value.
-const ANSWER_BYTES_MAX: usize = 4096;
+const RESPONSE_BYTES_MAX: usize = 4096;
 
 /// The bytes of responses after which a batch is committed early.
 const ADDED_BYTES_MAX: usize = 4 << 20;
@@ -191,7 +191,7 @@ impl Once {
             let before = self.forgotten.as_ref().map_or(just_now, |before| before.start);
             self.forgotten = (w.oldest() > 0).then_some(before..w.oldest());
         }
-        let kept = if answer.len() <= ANSWER_BYTES_MAX { answer.clone() } else { Bytes::new() };
+        let kept = if answer.len() <= RESPONSE_BYTES_MAX { answer.clone() } else { Bytes::new() };
         w.writes += 1;
         w.bytes += (SUFFIX_BYTES + kept.len()) as u64;
         batch.insert(Table::Once, record_key(self.slot, w.generation, id), &kept[..]);
@@ -219,8 +219,8 @@ impl Once {
     }
 
     /// Returns the job that removes dropped generations, if there are any.
-    pub(crate) fn take_forgotten(&mut self) -> Option<Forgotten> {
-        self.forgotten.take().map(|generations| Forgotten::new(self.slot, generations))
+    pub(crate) fn take_expired(&mut self) -> Option<ExpiredRecords> {
+        self.forgotten.take().map(|generations| ExpiredRecords::new(self.slot, generations))
     }
 }
 
@@ -236,21 +236,21 @@ fn window(reader: &Snapshot, slot: u64) -> Result<Window, StoreError> {
 }
 
 /// Iterates over all retained records, in the same order on every store, for snapshots and hashes.
-pub(crate) struct Remembered {
+pub(crate) struct RetainedRecords {
     window: Option<Window>,
     records: Iter,
 }
 
-pub(crate) fn remembered(reader: &Snapshot, slot: u64) -> Result<Remembered, StoreError> {
+pub(crate) fn remembered(reader: &Snapshot, slot: u64) -> Result<RetainedRecords, StoreError> {
     let window = window(reader, slot)?;
     let from = Bound::Included(generation_key(slot, window.oldest()));
     // No generation has the number `u64::MAX`, so this bound includes all of them.
     let end = Bound::Excluded(generation_key(slot, u64::MAX));
     let records = reader.range(Table::Once, (from, end));
-    Ok(Remembered { window: (window != Window::default()).then_some(window), records })
+    Ok(RetainedRecords { window: (window != Window::default()).then_some(window), records })
 }
 
-impl Iterator for Remembered {
+impl Iterator for RetainedRecords {
     /// Each item is a record's key without the slot prefix, and its value.
     type Item = Result<(Bytes, Bytes), StoreError>;
 
@@ -269,8 +269,8 @@ impl Iterator for Remembered {
 pub(crate) fn restore(batch: &mut Batch, slot: u64, suffix: &[u8], value: &[u8]) -> Result<(), StoreError> {
     match suffix.len() {
         0 => drop(Window::decode(value)?),
-        len if len == SUFFIX_BYTES && value.len() <= ANSWER_BYTES_MAX => {}
-        _ => return Err(StoreError::damaged("once: a record of an image has a wrong length")),
+        len if len == SUFFIX_BYTES && value.len() <= RESPONSE_BYTES_MAX => {}
+        _ => return Err(StoreError::damaged("once: a record of a snapshot has a wrong length")),
     }
     let mut key = keys::slot_prefix(slot).to_vec();
     key.extend_from_slice(suffix);
@@ -280,19 +280,19 @@ pub(crate) fn restore(batch: &mut Batch, slot: u64, suffix: &[u8], value: &[u8])
 
 /// Removes the records of expired generations.
 #[derive(Debug)]
-pub(crate) struct Forgotten {
+pub(crate) struct ExpiredRecords {
     from: Vec<u8>,
     /// The first key to keep.
     end: Vec<u8>,
 }
 
-impl Forgotten {
+impl ExpiredRecords {
     fn new(slot: u64, generations: Range<u64>) -> Self {
         Self { from: generation_key(slot, generations.start), end: generation_key(slot, generations.end) }
     }
 }
 
-impl Job for Forgotten {
+impl Job for ExpiredRecords {
     fn step(&mut self, tables: &Tables, records_max: usize) -> Result<bool, StoreError> {
         remove_first(tables, Table::Once, &self.from, &self.end, records_max)
     }

@@ -51,7 +51,7 @@ fn read(
 }
 
 #[test]
-fn the_parts_merged_are_what_a_range_answers() {
+fn the_merged_parts_equal_the_range_response() {
     let dir = tempfile::tempdir().unwrap();
     let engine = Engine::open(dir.path(), &EngineOptions::default()).unwrap();
     let mut machine = engine.open_keyspace(GroupId(3)).unwrap();

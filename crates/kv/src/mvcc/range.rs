@@ -7,7 +7,7 @@ use pontoon_proto::mvccpb::KeyValue;
 use prost::Message as _;
 
 use crate::answers::{KEY_OVERHEAD_BYTES, Meter};
-use crate::error::{AnswerFault, Fault, StoreError};
+use crate::error::{Fault, ResponseError, StoreError};
 use crate::mvcc::records::{self, Current, KeyRange};
 use crate::mvcc::view::{Found, View};
 
@@ -89,7 +89,7 @@ pub(crate) fn cost(kv: &KeyValue) -> usize {
 }
 
 /// Charges one key of a response to the meter.
-pub(crate) fn charged(kv: KeyValue, meter: &mut Meter) -> Result<KeyValue, AnswerFault> {
+pub(crate) fn charged(kv: KeyValue, meter: &mut Meter) -> Result<KeyValue, ResponseError> {
     meter.add(cost(&kv)).map(|()| kv)
 }
 

@@ -79,7 +79,7 @@ impl Current {
                 if input.is_empty() { None } else { Some(u32::try_from(take_varint(&mut input)?).ok()?) };
             Some(Self { revision: Revision { main, sub }, create, version, lease, value_len })
         };
-        fields().ok_or_else(|| StoreError::damaged("current: a record is cut short"))
+        fields().ok_or_else(|| StoreError::damaged("current: a record is truncated"))
     }
 }
 
@@ -172,7 +172,7 @@ impl<'a> Version<'a> {
                 value,
             })
         };
-        fields().ok_or_else(|| StoreError::damaged("history: a record is cut short"))
+        fields().ok_or_else(|| StoreError::damaged("history: a record is truncated"))
     }
 }
 

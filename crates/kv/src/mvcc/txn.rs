@@ -16,7 +16,7 @@ use pontoon_proto::mvccpb::KeyValue;
 
 use crate::answers::Meter;
 use crate::error::{EtcdError, Fault, StoreError};
-use crate::mvcc::edit::{delete_range, header, judge_put, put_judged};
+use crate::mvcc::edit::{delete_range, header, put_validated, validate_put};
 use crate::mvcc::picture::Picture;
 use crate::mvcc::range::{self, Ranged};
 use crate::mvcc::records::KeyRange;
@@ -51,7 +51,7 @@ fn plan<'a>(view: &impl View, r: &'a TxnRequest) -> Result<Plan<'a>, StoreError>
 }
 
 /// Calls `judge` for every operation that will be executed, and stops at the first error.
-fn judge_all<E>(plan: &Plan<'_>, judge: &mut impl FnMut(&Request) -> Result<(), E>) -> Result<(), E>
+fn validate_all<E>(plan: &Plan<'_>, judge: &mut impl FnMut(&Request) -> Result<(), E>) -> Result<(), E>
 where
     E: From<EtcdError>,
 {
@@ -60,7 +60,7 @@ where
         match &op.request {
             Some(Request::RequestTxn(_)) => {
                 if let Some(plan) = nested.next() {
-                    judge_all(plan, judge)?;
+                    validate_all(plan, judge)?;
                 }
             }
             Some(request) => judge(request)?,
@@ -70,7 +70,7 @@ where
     Ok(())
 }
 
-fn judge_range(meta: &SlotMeta, request: &Request) -> Result<(), EtcdError> {
+fn validate_range(meta: &SlotMeta, request: &Request) -> Result<(), EtcdError> {
     match request {
         Request::RequestRange(r) if r.revision == 0 => Ok(()),
         Request::RequestRange(r) if r.revision > meta.revision => Err(EtcdError::FutureRevision),
@@ -104,15 +104,15 @@ pub(crate) fn is_serializable(r: &TxnRequest) -> bool {
 
 pub(crate) fn execute(w: &mut Writer, r: &TxnRequest) -> Result<TxnResponse, Fault> {
     let plan = plan(&w.working(), r)?;
-    judge_all(&plan, &mut |request| match request {
-        Request::RequestPut(r) => judge_put(w, r),
+    validate_all(&plan, &mut |request| match request {
+        Request::RequestPut(r) => validate_put(w, r),
         Request::RequestDeleteRange(r) if r.key.is_empty() => Err(EtcdError::EmptyKey.into()),
         _ => Ok(()),
     })?;
     let mut past = false;
-    judge_all(&plan, &mut |request| {
+    validate_all(&plan, &mut |request| {
         past |= matches!(request, Request::RequestRange(r) if r.revision > 0);
-        judge_range(&w.meta, request)
+        validate_range(&w.meta, request)
     })?;
     if past {
         // Commit the batch first: a read at a given revision uses the committed state, which must include all
@@ -140,7 +140,7 @@ fn run(w: &mut Writer, plan: &Plan<'_>) -> Result<Vec<ResponseOp>, Fault> {
             }
             // No client waits for the reply, so the read is skipped.
             Some(Request::RequestRange(_)) | None => None,
-            Some(Request::RequestPut(r)) => Some(Response::ResponsePut(put_judged(w, r)?)),
+            Some(Request::RequestPut(r)) => Some(Response::ResponsePut(put_validated(w, r)?)),
             Some(Request::RequestDeleteRange(r)) => Some(Response::ResponseDeleteRange(delete_range(w, r)?)),
             Some(Request::RequestTxn(_)) => match nested.next() {
                 Some(plan) => Some(Response::ResponseTxn(nested_response(plan, run(w, plan)?))),
@@ -168,7 +168,7 @@ pub(crate) fn read_only(
     meter: &mut Meter,
 ) -> Result<TxnResponse, Fault> {
     let plan = plan(&Now(picture.committed()), r)?;
-    judge_all(&plan, &mut |request| judge_range(&picture.meta, request))?;
+    validate_all(&plan, &mut |request| validate_range(&picture.meta, request))?;
     let mut responses = Vec::with_capacity(plan.ops.len());
     for op in plan.ops {
         if let Some(Request::RequestRange(r)) = &op.request {

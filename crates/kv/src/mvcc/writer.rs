@@ -37,7 +37,7 @@ pub(crate) struct Writer {
     /// The number of leases, including the changes of the current command.
     lease_count: u64,
     /// The write batch, shared with other keyspaces, that holds this writer's latest changes.
-    handed_in: Option<Ticket>,
+    shared_batch: Option<Ticket>,
     /// The number of changes that the current command has made.
     changes: u32,
     /// The encoded author of the current command, stored in each version that it writes. Empty if it has none.
@@ -71,7 +71,7 @@ struct Pending {
 pub(crate) const LEASES_MAX: u64 = 256 * 1024;
 
 /// A command yields the CPU after this many changes. The kernel alone would preempt it only every few milliseconds.
-const CHANGES_AT_A_TIME: u32 = 16;
+const CHANGES_PER_YIELD: u32 = 16;
 
 const LEASE: u8 = 0;
 const ATTACHED: u8 = 1;
@@ -132,7 +132,7 @@ impl Writer {
             slot,
             meta,
             pending: None,
-            handed_in: None,
+            shared_batch: None,
             changes: 0,
             author: Bytes::new(),
             wants_reply: false,
@@ -231,7 +231,7 @@ impl Writer {
     fn next_revision(&mut self) -> Revision {
         let revision = Revision { main: self.meta.revision + 1, sub: self.changes };
         self.changes += 1;
-        if self.changes.is_multiple_of(CHANGES_AT_A_TIME) {
+        if self.changes.is_multiple_of(CHANGES_PER_YIELD) {
             std::thread::yield_now();
         }
         revision
@@ -442,15 +442,15 @@ impl Writer {
 
     /// The first half of a commit in a batch shared with other keyspaces. The next call must be
     /// [`settle`](Self::settle).
-    pub(crate) fn hand_in(&mut self) {
+    pub(crate) fn join_shared_batch(&mut self) {
         let changes = self.take_changes();
-        self.handed_in = Some(self.tables.common.hand_in(changes));
+        self.shared_batch = Some(self.tables.common.join_shared_batch(changes));
     }
 
-    /// The second half of a shared commit: waits until the batch that [`hand_in`](Self::hand_in) joined is
+    /// The second half of a shared commit: waits until the batch that [`join_shared_batch`](Self::join_shared_batch) joined is
     /// committed.
     pub(crate) fn settle(&mut self) -> Result<(), StoreError> {
-        if let Some(ticket) = self.handed_in.take() {
+        if let Some(ticket) = self.shared_batch.take() {
             self.last_commit = self.tables.common.settle(ticket, |changes| self.tables.db.commit(changes))?;
         }
         self.written();

@@ -28,8 +28,9 @@ use crate::keyspace::OtherLogins;
 
 pub(super) fn random<const N: usize>() -> Result<[u8; N], Status> {
     let mut bytes = [0; N];
-    rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
-        .map_err(|e| Status::internal(format!("pontoon: no random numbers from the system: {e}")))?;
+    rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty()).map_err(|e| {
+        Status::internal(format!("pontoon: the system's random number generator failed: {e}"))
+    })?;
     Ok(bytes)
 }
 

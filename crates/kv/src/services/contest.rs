@@ -130,7 +130,7 @@ impl<C: Consensus> EtcdServices<C> {
         lease: i64,
         value: Bytes,
     ) -> Result<(QueueEntry, Waiting<C>), Status> {
-        self.make_room(keyspace, None, name.len() + value.len() + LEASE_COST_BYTES).await?;
+        self.check_quota(keyspace, None, name.len() + value.len() + LEASE_COST_BYTES).await?;
         let lease = match lease {
             0 => {
                 let grant = LeaseGrantRequest { ttl: LEASE_TTL_SECONDS, id: lease::random_id()? };

@@ -83,8 +83,8 @@ impl SmallCall {
 
     /// Whether these bytes are one message with its prefix.
     #[must_use]
-    pub fn is_one_message(come: &[u8]) -> bool {
-        end(come) == Some(come.len())
+    pub fn is_one_message(received: &[u8]) -> bool {
+        end(received) == Some(received.len())
     }
 
     /// Reads a body to its end, and returns its first message with the prefix, or fewer bytes if it is truncated.
@@ -144,15 +144,15 @@ impl<C: Consensus> Direct<C> {
         Box::pin(async move {
             let (head, body) = request.into_parts();
             let answered = async {
-                let come = SmallCall::read(body).await?;
+                let received = SmallCall::read(body).await?;
                 let keyspace = this.services.find(&head.headers, &head.extensions)?;
-                this.answer_small(call, keyspace, &http::Request::from_parts(head, ()), come).await
+                this.answer_small(call, keyspace, &http::Request::from_parts(head, ()), received).await
             };
             Ok(answered.await.map_or_else(Status::into_http, Answered::into_http))
         })
     }
 
-    /// Serves a fast-path call to a keyspace. `come` is the request body as [`SmallCall::read`] returned it.
+    /// Serves a fast-path call to a keyspace. `received` is the request body as [`SmallCall::read`] returned it.
     /// `head` holds the request's headers, which several calls may share.
     ///
     /// # Errors
@@ -162,88 +162,92 @@ impl<C: Consensus> Direct<C> {
         call: SmallCall,
         keyspace: Arc<Keyspace>,
         head: &http::Request<()>,
-        come: Bytes,
+        received: Bytes,
     ) -> Result<Answered, Status> {
         let services = &self.services;
         let asked = match call {
-            SmallCall::Put => message(&come).map(Asked::Put),
-            SmallCall::Range => message(&come).filter(|range| !list::suits(range)).map(Asked::Range),
-            SmallCall::Txn => match payload(&come).map(nesting::decode_request) {
+            SmallCall::Put => message(&received).map(SmallRequest::Put),
+            SmallCall::Range => {
+                message(&received).filter(|range| !list::suits(range)).map(SmallRequest::Range)
+            }
+            SmallCall::Txn => match payload(&received).map(nesting::decode_request) {
                 Some(Err(Undecodable::TooDeep)) => return Err(EtcdError::TooManyOps.status()),
-                decoded => decoded.and_then(Result::ok).map(Asked::Txn),
+                decoded => decoded.and_then(Result::ok).map(SmallRequest::Txn),
             },
         };
         let Some(asked) = asked else {
-            let Ok(response) = self.by_library(keyspace, head, come).await;
+            let Ok(response) = self.serve_with_tonic(keyspace, head, received).await;
             return Ok(Answered::Response(Box::new(response)));
         };
-        drop(come);
+        drop(received);
         let session = services.session_in(keyspace, head.headers(), head.extensions()).await?;
         match asked {
-            Asked::Put(r) => answer(services.put_in(&session, write_id(head.headers())?, r).await?),
-            Asked::Range(r) => answer(services.range_in(&session, r).await?),
-            Asked::Txn(r) => answer(services.txn_in(&session, write_id(head.headers())?, r).await?),
+            SmallRequest::Put(r) => answer(services.put_in(&session, write_id(head.headers())?, r).await?),
+            SmallRequest::Range(r) => answer(services.range_in(&session, r).await?),
+            SmallRequest::Txn(r) => answer(services.txn_in(&session, write_id(head.headers())?, r).await?),
         }
     }
 
-    fn by_library(
+    fn serve_with_tonic(
         &self,
         keyspace: Arc<Keyspace>,
         head: &http::Request<()>,
-        come: Bytes,
+        received: Bytes,
     ) -> <Self as Service<http::Request<Body>>>::Future {
-        let mut request = head.clone().map(|()| Body::new(Once(Some(come))));
+        let mut request = head.clone().map(|()| Body::new(Once(Some(received))));
         request.extensions_mut().insert(FoundKeyspace(keyspace));
         Box::pin(self.rest.clone().call(request))
     }
 }
 
 /// The message of a [`SmallCall`].
-enum Asked {
+enum SmallRequest {
     Put(PutRequest),
     Range(RangeRequest),
     Txn(TxnRequest),
 }
 
 async fn read(mut body: Body) -> Result<Bytes, Status> {
-    let mut come = Bytes::new();
+    let mut received = Bytes::new();
     while !body.is_end_stream() {
         let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await else { break };
         let Ok(data) = frame?.into_data() else { continue };
-        if come.is_empty() {
+        if received.is_empty() {
             // The first frame nearly always holds the whole message.
-            come = data;
-        } else if end(&come).is_none_or(|end| come.len() < end) {
-            let mut longer = come.try_into_mut().unwrap_or_else(|come| BytesMut::from(&come[..]));
+            received = data;
+        } else if end(&received).is_none_or(|end| received.len() < end) {
+            let mut longer = received.try_into_mut().unwrap_or_else(|received| BytesMut::from(&received[..]));
             longer.extend_from_slice(&data);
-            come = longer.freeze();
+            received = longer.freeze();
         }
     }
-    Ok(come)
+    Ok(received)
 }
 
 /// The end offset of the first message, if its prefix has arrived.
-fn end(come: &[u8]) -> Option<usize> {
-    let [_, length @ ..] = come.first_chunk::<PREFIX_BYTES>()?;
+fn end(received: &[u8]) -> Option<usize> {
+    let [_, length @ ..] = received.first_chunk::<PREFIX_BYTES>()?;
     Some(PREFIX_BYTES + u32::from_be_bytes(*length) as usize)
 }
 
 /// Decodes the message, if it is complete and uncompressed.
-fn message<M: Message + Default>(come: &Bytes) -> Option<M> {
-    M::decode(payload(come)?).ok()
+fn message<M: Message + Default>(received: &Bytes) -> Option<M> {
+    M::decode(payload(received)?).ok()
 }
 
 /// Returns the encoded message, if it is complete and not compressed.
-fn payload(come: &Bytes) -> Option<Bytes> {
-    let end = end(come).filter(|end| come[0] == 0 && *end <= come.len())?;
-    Some(come.slice(PREFIX_BYTES..end))
+fn payload(received: &Bytes) -> Option<Bytes> {
+    let end = end(received).filter(|end| received[0] == 0 && *end <= received.len())?;
+    Some(received.slice(PREFIX_BYTES..end))
 }
 
 fn answer<M: Message>(answered: Response<M>) -> Result<Answered, Status> {
     let (metadata, message, extensions) = answered.into_parts();
     let length = message.encoded_len();
     let prefix = u32::try_from(length).map_err(|_| {
-        Status::resource_exhausted("pontoon: no answer can have 4 GiB; ask for less at a time")
+        Status::resource_exhausted(
+            "pontoon: a response must be smaller than 4 GiB; request less data at a time",
+        )
     })?;
     let mut data = Vec::with_capacity(PREFIX_BYTES + length);
     data.put_u8(0);
@@ -315,9 +319,9 @@ mod tests {
 
     use super::*;
 
-    struct Pieces(VecDeque<Bytes>);
+    struct Chunks(VecDeque<Bytes>);
 
-    impl http_body::Body for Pieces {
+    impl http_body::Body for Chunks {
         type Data = Bytes;
         type Error = Status;
         fn poll_frame(
@@ -337,15 +341,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_message_is_found_however_it_is_cut_and_what_follows_it_is_thrown_away() {
+    async fn a_message_is_read_across_any_frames_and_trailing_data_is_discarded() {
         for value in [0, 10, 100_000] {
             let (put, bytes) = put(value);
             for (times, size) in [(1, 3), (1, 4_096), (1, 1 << 20), (5, 1_000), (5, 1 << 20)] {
                 let all = bytes.repeat(times);
                 let pieces = all.chunks(size).map(Bytes::copy_from_slice).collect();
-                let come = read(Body::new(Pieces(pieces))).await.expect("whole");
-                assert_eq!(message::<PutRequest>(&come).as_ref(), Some(&put), "{value} bytes by {size}");
-                assert!(come.len() < bytes.len() + size);
+                let received = read(Body::new(Chunks(pieces))).await.expect("whole");
+                assert_eq!(message::<PutRequest>(&received).as_ref(), Some(&put), "{value} bytes by {size}");
+                assert!(received.len() < bytes.len() + size);
             }
         }
     }
@@ -357,9 +361,9 @@ mod tests {
         let broken = [&[0, 0, 0, 0, 1][..], &[255]].concat();
         for bad in [&[][..], &bytes[..4], &bytes[..9], &compressed, &broken] {
             let pieces = VecDeque::from([Bytes::copy_from_slice(bad)]);
-            let come = read(Body::new(Pieces(pieces))).await.expect("what there is");
-            assert_eq!(&come[..], bad);
-            assert_eq!(message::<PutRequest>(&come), None);
+            let received = read(Body::new(Chunks(pieces))).await.expect("what there is");
+            assert_eq!(&received[..], bad);
+            assert_eq!(message::<PutRequest>(&received), None);
         }
     }
 }

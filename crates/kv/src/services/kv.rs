@@ -15,7 +15,7 @@ use super::range_stream::RangeStream;
 use super::session::Session;
 use super::{EtcdServices, gather, list_limit, put_position, write_id};
 use crate::answers::Meter;
-use crate::auth::{Access, judge_txn};
+use crate::auth::{Access, authorize_txn};
 use crate::check;
 use crate::command::Command;
 use crate::consensus::Consensus;
@@ -26,8 +26,8 @@ use crate::nesting::{self, PROST_DEPTH_MAX, TxnReply};
 use crate::write_id::WriteId;
 
 /// Authorizes a read-only transaction. It attaches no key to a lease, so no lease is looked up.
-fn judge_read_only(session: &Session, r: &TxnRequest) -> Result<(), Status> {
-    let judged = judge_txn(&session.control().auth, &session.caller, r, &mut |_| Ok(Vec::new()));
+fn authorize_read_only(session: &Session, r: &TxnRequest) -> Result<(), Status> {
+    let judged = authorize_txn(&session.control().auth, &session.caller, r, &mut |_| Ok(Vec::new()));
     judged.map_err(|fault| fault.status())
 }
 
@@ -58,7 +58,7 @@ impl<C: Consensus> EtcdServices<C> {
         r: PutRequest,
     ) -> Result<Response<PutResponse>, Status> {
         check::check_put(&r).map_err(EtcdError::status)?;
-        self.make_room(keyspace, id, r.key.len() + r.value.len()).await?;
+        self.check_quota(keyspace, id, r.key.len() + r.value.len()).await?;
         let command = Command::encode_put(&r);
         // Free the request now: its key and value keep their whole receive buffer alive, and the proposal may
         // wait a long time.
@@ -79,7 +79,7 @@ impl<C: Consensus> EtcdServices<C> {
             if !txn::is_serializable(&r) {
                 self.read_barrier(keyspace).await?;
             }
-            judge_read_only(keyspace, &r)?;
+            authorize_read_only(keyspace, &r)?;
             let read = move |reader: &Arc<Keyspace>, meter: &mut Meter| reader.read_only_txn(&r, meter);
             let (mut response, meter) = gather(&keyspace.keyspace, false, read).await?;
             keyspace.check_unchanged()?;
@@ -98,9 +98,9 @@ impl<C: Consensus> EtcdServices<C> {
             })?;
         }
         if txn::puts(&r) {
-            self.make_room(keyspace, id, r.encoded_len()).await?;
+            self.check_quota(keyspace, id, r.encoded_len()).await?;
         }
-        list_limit::judge_written(keyspace, &r).await?;
+        list_limit::check_txn_response_size(keyspace, &r).await?;
         // Encoded in its own statement, so that the request is freed before the proposal waits.
         let command = Command::Txn(r).encode();
         let TxnReply(mut response) = self.propose(keyspace, id, command).await?;
@@ -142,7 +142,7 @@ impl<C: Consensus> Kv for EtcdServices<C> {
         let id = write_id(request.metadata().as_ref())?;
         let r = request.into_inner();
         check::check_delete_range(&r).map_err(EtcdError::status)?;
-        list_limit::judge_deletion(&keyspace, &r).await?;
+        list_limit::check_delete_response_size(&keyspace, &r).await?;
         let command = Command::DeleteRange(r).encode();
         let mut response: DeleteRangeResponse = self.propose(&keyspace, id, command).await?;
         self.complete(&keyspace, &mut response.header);

@@ -33,7 +33,7 @@ fn no_leader() -> Status {
 }
 
 /// Whether an error may go away on a retry: the store is not the leader, or the connection to it broke.
-fn may_ask_again(status: &Status) -> bool {
+fn is_retryable(status: &Status) -> bool {
     matches!(
         status.code(),
         Code::Unavailable | Code::Unknown | Code::Internal | Code::Cancelled | Code::DeadlineExceeded
@@ -41,7 +41,7 @@ fn may_ask_again(status: &Status) -> bool {
 }
 
 /// The retry state of a call that only the leader can serve.
-pub(super) struct Question {
+pub(super) struct LeaderCall {
     relays: bool,
     timer: Duration,
     until: Instant,
@@ -59,14 +59,14 @@ impl<C: Consensus> EtcdServices<C> {
     /// Waits for a leader, and returns its store.
     ///
     /// # Errors
-    /// There is none within `patience`.
-    async fn leader_within(&self, keyspace: &Keyspace, patience: Duration) -> Result<StoreId, Status> {
+    /// There is none within `timeout`.
+    async fn leader_within(&self, keyspace: &Keyspace, timeout: Duration) -> Result<StoreId, Status> {
         let began = Instant::now();
         loop {
             match self.leader(keyspace) {
                 Some(leader) => return Ok(leader),
-                None if began.elapsed() >= patience => return Err(no_leader()),
-                None => tokio::time::sleep(POLL_INTERVAL.min(patience)).await,
+                None if began.elapsed() >= timeout => return Err(no_leader()),
+                None => tokio::time::sleep(POLL_INTERVAL.min(timeout)).await,
             }
         }
     }
@@ -76,16 +76,16 @@ impl<C: Consensus> EtcdServices<C> {
     /// # Errors
     /// There is none within [`leaderless_max`].
     pub(super) async fn has_leader(&self, keyspace: &Keyspace) -> Result<(), Status> {
-        let patience = leaderless_max(self.consensus().election_timeout());
-        self.leader_within(keyspace, patience).await.map(|_| ())
+        let timeout = leaderless_max(self.consensus().election_timeout());
+        self.leader_within(keyspace, timeout).await.map(|_| ())
     }
 
     /// Resolves once no leader has been known for [`leaderless_max`], after which clients should try another store.
     pub(super) async fn leader_lost(&self, keyspace: &Keyspace) {
-        let patience = leaderless_max(self.consensus().election_timeout());
+        let timeout = leaderless_max(self.consensus().election_timeout());
         let mut seen = Instant::now();
-        while seen.elapsed() < patience {
-            tokio::time::sleep(IDLE_POLL_INTERVAL.min(patience)).await;
+        while seen.elapsed() < timeout {
+            tokio::time::sleep(IDLE_POLL_INTERVAL.min(timeout)).await;
             if !self.knows_no_leader(keyspace) {
                 seen = Instant::now();
             }
@@ -93,10 +93,10 @@ impl<C: Consensus> EtcdServices<C> {
     }
 
     /// Starts an idempotent call to the leader. `relays` says whether this store can forward the call to a
-    /// remote leader, and `patience` is the caller's timeout.
-    pub(super) fn question(&self, relays: bool, patience: Duration) -> Question {
+    /// remote leader, and `timeout` is the caller's timeout.
+    pub(super) fn leader_call(&self, relays: bool, timeout: Duration) -> LeaderCall {
         let timer = self.consensus().election_timeout();
-        Question { relays, timer, until: Instant::now() + patience.min(REQUEST_TIMEOUT + 2 * timer) }
+        LeaderCall { relays, timer, until: Instant::now() + timeout.min(REQUEST_TIMEOUT + 2 * timer) }
     }
 
     /// Returns the store to send the next attempt to.
@@ -105,17 +105,17 @@ impl<C: Consensus> EtcdServices<C> {
     /// - No leader is known for one election timeout. A successful election takes less, so this store is
     ///   partitioned, and the client should renew its lease through another store before it expires.
     /// - The leader is remote, and this call cannot be forwarded.
-    pub(super) async fn whom_to_ask(
+    pub(super) async fn next_target(
         &self,
         keyspace: &Keyspace,
-        question: &Question,
+        leader_call: &LeaderCall,
     ) -> Result<StoreId, Status> {
         // A call that another store forwarded here does not wait for a leader. That store looks for the next
         // leader itself.
-        let left = question.until.saturating_duration_since(Instant::now());
-        let patience = if question.relays { question.timer.min(left) } else { Duration::ZERO };
-        let leader = self.leader_within(keyspace, patience).await?;
-        if question.relays || leader == self.consensus().store_id() {
+        let left = leader_call.until.saturating_duration_since(Instant::now());
+        let timeout = if leader_call.relays { leader_call.timer.min(left) } else { Duration::ZERO };
+        let leader = self.leader_within(keyspace, timeout).await?;
+        if leader_call.relays || leader == self.consensus().store_id() {
             Ok(leader)
         } else {
             Err(Status::unavailable("etcdserver: leader changed"))
@@ -127,7 +127,7 @@ impl<C: Consensus> EtcdServices<C> {
     pub(super) async fn answer_of<T>(
         &self,
         keyspace: &Keyspace,
-        question: &Question,
+        leader_call: &LeaderCall,
         leader: StoreId,
         answer: impl Future<Output = Result<T, Status>>,
     ) -> Option<Result<T, Status>> {
@@ -140,12 +140,14 @@ impl<C: Consensus> EtcdServices<C> {
             biased;
             answer = answer => answer,
             () = changed => return None,
-            () = tokio::time::sleep_until(question.until) => {
+            () = tokio::time::sleep_until(leader_call.until) => {
                 return Some(Err(Status::unavailable("etcdserver: request timed out")));
             }
         };
         match answer {
-            Err(status) if question.relays && may_ask_again(&status) && Instant::now() < question.until => {
+            Err(status)
+                if leader_call.relays && is_retryable(&status) && Instant::now() < leader_call.until =>
+            {
                 // Pause before the retry: the store that was asked may not know yet that it has won or lost
                 // the leadership.
                 tokio::time::sleep(POLL_INTERVAL).await;

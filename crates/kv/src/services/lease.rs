@@ -23,7 +23,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::renewals::Renewals;
-use super::session::{Session, Shown, needs_leader};
+use super::session::{Credentials, Session, needs_leader};
 use super::{EtcdServices, LEASE_COST_BYTES, gather};
 use crate::answers::Meter;
 use crate::auth::Access;
@@ -60,8 +60,9 @@ fn renewal_max(ttl_seconds: i64, election_timeout: Duration) -> Duration {
 
 pub(super) fn random_id() -> Result<i64, Status> {
     let mut bytes = [0; 8];
-    rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
-        .map_err(|e| Status::internal(format!("pontoon: no random numbers from the system: {e}")))?;
+    rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty()).map_err(|e| {
+        Status::internal(format!("pontoon: the system's random number generator failed: {e}"))
+    })?;
     Ok((i64::from_le_bytes(bytes) & i64::MAX).max(1))
 }
 
@@ -134,7 +135,7 @@ impl<C: Consensus> EtcdServices<C> {
     async fn renew(
         &self,
         keyspace: &Arc<Keyspace>,
-        shown: &Shown,
+        shown: &Credentials,
         id: i64,
         elsewhere: &mut Option<Renewals>,
     ) -> Result<LeaseKeepAliveResponse, Status> {
@@ -144,19 +145,19 @@ impl<C: Consensus> EtcdServices<C> {
             self.permit_leases(&session, Access::Write, [id]).await?;
         }
         let granted = keyspace.leases().time_to_live(id, Instant::now());
-        let patience = granted
+        let timeout = granted
             .filter(|_| elsewhere.is_some())
             .map_or(Duration::MAX, |(ttl, _)| renewal_max(ttl, self.consensus().election_timeout()));
-        let question = self.question(elsewhere.is_some(), patience);
+        let leader_call = self.leader_call(elsewhere.is_some(), timeout);
         let ttl = loop {
-            let leader = self.whom_to_ask(keyspace, &question).await?;
+            let leader = self.next_target(keyspace, &leader_call).await?;
             let answer = async {
                 match elsewhere.as_mut().filter(|_| leader != self.consensus().store_id()) {
                     Some(renewals) => renewals.renew(leader, id).await,
                     None => self.renew_here(keyspace, id).await,
                 }
             };
-            if let Some(answer) = self.answer_of(keyspace, &question, leader, answer).await {
+            if let Some(answer) = self.answer_of(keyspace, &leader_call, leader, answer).await {
                 break answer?;
             }
         };
@@ -178,11 +179,11 @@ impl<C: Consensus> EtcdServices<C> {
         elsewhere: &dyn LeasesElsewhere,
         leader: StoreId,
         keyspace: &Keyspace,
-        shown: &Shown,
+        shown: &Credentials,
         id: i64,
     ) -> Result<Option<(i64, i64)>, Status> {
-        let question = shown.with(LeaseTimeToLiveRequest { id, keys: false });
-        let answer = elsewhere.time_to_live(leader, keyspace.group(), question).await?;
+        let leader_call = shown.with(LeaseTimeToLiveRequest { id, keys: false });
+        let answer = elsewhere.time_to_live(leader, keyspace.group(), leader_call).await?;
         self.read_barrier(keyspace).await?;
         Ok((answer.ttl >= 0).then_some((answer.granted_ttl, answer.ttl)))
     }
@@ -207,7 +208,7 @@ impl<C: Consensus> Lease for EtcdServices<C> {
         }
         request.ttl = request.ttl.max(ttl_seconds_min(self.consensus().election_timeout()));
         keyspace.admit_lease()?;
-        self.make_room(&keyspace, None, LEASE_COST_BYTES).await?;
+        self.check_quota(&keyspace, None, LEASE_COST_BYTES).await?;
         let chosen_here = request.id == 0;
         let mut choices = ID_RETRIES_MAX;
         loop {
@@ -248,7 +249,7 @@ impl<C: Consensus> Lease for EtcdServices<C> {
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         // Keep the credentials to authorize each keep-alive, because users may change while the stream is
         // open.
-        let shown = Shown::by(request.metadata().as_ref(), request.extensions());
+        let shown = Credentials::by(request.metadata().as_ref(), request.extensions());
         let keyspace = self.session(request.metadata(), request.extensions()).await?;
         // Serve one request at a time, which applies backpressure to a client that does not read. The first
         // error ends the stream, and the client reconnects.
@@ -282,19 +283,19 @@ impl<C: Consensus> Lease for EtcdServices<C> {
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
         let keyspace = self.session(request.metadata(), request.extensions()).await?;
         keyspace.permit_user()?;
-        let shown = Shown::by(request.metadata().as_ref(), request.extensions());
+        let shown = Credentials::by(request.metadata().as_ref(), request.extensions());
         let LeaseTimeToLiveRequest { id, keys } = *request.get_ref();
         let elsewhere = self.leases_elsewhere(request.metadata());
-        let question = self.question(elsewhere.is_some(), Duration::MAX);
+        let leader_call = self.leader_call(elsewhere.is_some(), Duration::MAX);
         let left = loop {
-            let leader = self.whom_to_ask(&keyspace, &question).await?;
+            let leader = self.next_target(&keyspace, &leader_call).await?;
             let answer = async {
                 match elsewhere.as_ref().filter(|_| leader != self.consensus().store_id()) {
                     Some(elsewhere) => self.time_left_at(&**elsewhere, leader, &keyspace, &shown, id).await,
                     None => self.time_left_here(&keyspace, id).await,
                 }
             };
-            if let Some(answer) = self.answer_of(&keyspace, &question, leader, answer).await {
+            if let Some(answer) = self.answer_of(&keyspace, &leader_call, leader, answer).await {
                 break answer?;
             }
         };
@@ -349,7 +350,7 @@ mod tests {
 
     /// A client renews after a third of the TTL, and etcd's clients wait half a second before they try another store.
     #[test]
-    fn an_owner_whose_store_is_cut_off_has_time_to_ask_another() {
+    fn a_client_of_a_partitioned_store_has_time_to_renew_at_another() {
         for seconds in [4, 10, 60, 600] {
             let (whole, ttl) = (Duration::from_secs(seconds), i64::try_from(seconds).unwrap());
             let asked_elsewhere =

@@ -14,8 +14,8 @@ use tonic::{Code, Status};
 use super::gather;
 use super::session::Session;
 use crate::answers::Meter;
-use crate::auth::judge_txn;
-use crate::error::AnswerFault;
+use crate::auth::authorize_txn;
+use crate::error::ResponseError;
 use crate::mvcc::range::cost;
 use crate::mvcc::state::Keyspace;
 
@@ -50,7 +50,7 @@ fn reads_of(r: &TxnRequest, reads: &mut Vec<TxnRequest>) {
 }
 
 /// Rejects a writing transaction whose response would exceed the keyspace's limit.
-pub(super) async fn judge_written(session: &Session, r: &TxnRequest) -> Result<(), Status> {
+pub(super) async fn check_txn_response_size(session: &Session, r: &TxnRequest) -> Result<(), Status> {
     let mut reads = Vec::new();
     if session.list_bytes_max().is_some() {
         reads_of(r, &mut reads);
@@ -59,7 +59,10 @@ pub(super) async fn judge_written(session: &Session, r: &TxnRequest) -> Result<(
 }
 
 /// Rejects a deletion whose response would exceed the keyspace's limit.
-pub(super) async fn judge_deletion(session: &Session, r: &DeleteRangeRequest) -> Result<(), Status> {
+pub(super) async fn check_delete_response_size(
+    session: &Session,
+    r: &DeleteRangeRequest,
+) -> Result<(), Status> {
     let read = deleted(r).filter(|_| session.list_bytes_max().is_some());
     let read = read.map(|read| TxnRequest {
         success: vec![RequestOp { request: Some(Request::RequestRange(read)) }],
@@ -72,7 +75,7 @@ async fn judge(session: &Session, reads: Vec<TxnRequest>) -> Result<(), Status> 
     // Skip the size check for a caller without read permission. It gets the permission error when the command
     // is applied.
     let may = |r: &TxnRequest| {
-        judge_txn(&session.control().auth, &session.caller, r, &mut |_| Ok(Vec::new())).is_ok()
+        authorize_txn(&session.control().auth, &session.caller, r, &mut |_| Ok(Vec::new())).is_ok()
     };
     if reads.is_empty() || !reads.iter().all(may) {
         return Ok(());
@@ -103,7 +106,7 @@ impl Left {
     pub(super) fn take(&mut self, part: &[KeyValue]) -> Result<(), Status> {
         self.sent += part.iter().map(cost).sum::<usize>();
         match self.bytes_max {
-            Some(bytes_max) if self.sent > bytes_max => Err(AnswerFault::OverLimit { bytes_max }.status()),
+            Some(bytes_max) if self.sent > bytes_max => Err(ResponseError::OverLimit { bytes_max }.status()),
             _ => Ok(()),
         }
     }

@@ -21,7 +21,7 @@ use tower::Service;
 
 use super::session::Session;
 use super::{EtcdServices, gather, success};
-use crate::answers::{BrokenOff, Meter, Rest};
+use crate::answers::{Meter, ResponseAborted, Rest};
 use crate::auth::Access;
 use crate::check;
 use crate::consensus::Consensus;
@@ -101,8 +101,8 @@ impl http_body::Body for EncodedBody {
                 self.has_ended = true;
                 Ok(success())
             }
-            Err(why @ BrokenOff::NotTaken) => Err(Status::cancelled(why.to_string())),
-            Err(why @ BrokenOff::NotRead) => Err(Status::unavailable(why.to_string())),
+            Err(why @ ResponseAborted::NotTaken) => Err(Status::cancelled(why.to_string())),
+            Err(why @ ResponseAborted::NotRead) => Err(Status::unavailable(why.to_string())),
         }))
     }
 
@@ -112,10 +112,10 @@ impl http_body::Body for EncodedBody {
 }
 
 /// A larger list is sent while it is read. For a smaller one, waking another thread costs more than it saves.
-const AT_ONCE_BYTES: usize = 128 << 10;
+const STREAMING_BYTES_MIN: usize = 128 << 10;
 
 /// The number of chunks handed over at once, so that the connection is not woken for each.
-const PIECES_AT_A_TIME: usize = 4;
+const CHUNKS_PER_WAKE: usize = 4;
 
 /// Buffers a whole list.
 struct Buffering<'m> {
@@ -162,7 +162,7 @@ impl Sink for Streamer {
     fn take(&mut self, piece: Bytes) -> bool {
         self.left = self.left.and_then(|left| left.checked_sub(piece.len()));
         self.pieces.push(piece);
-        let waits = std::mem::replace(&mut self.has_begun, true) && self.pieces.len() < PIECES_AT_A_TIME;
+        let waits = std::mem::replace(&mut self.has_begun, true) && self.pieces.len() < CHUNKS_PER_WAKE;
         self.left.is_some() && (waits || self.rest.add(self.pieces.drain(..)))
     }
 }
@@ -176,7 +176,7 @@ impl Drop for Streamer {
             self.rest.add(self.pieces.drain(..));
             self.rest.end(Ok(()));
         } else {
-            self.rest.end(Err(BrokenOff::NotRead));
+            self.rest.end(Err(ResponseAborted::NotRead));
         }
     }
 }
@@ -197,7 +197,7 @@ async fn begin(session: &Session, r: RangeRequest) -> Result<(Begun, Meter), Sta
         let revision = list.revision;
         let end = RangeResponse { more: list.more, count: list.count, ..RangeResponse::default() };
         let end = Bytes::from(end.encode_to_vec());
-        let (rest, len) = match list.kvs_len.filter(|len| *len > AT_ONCE_BYTES) {
+        let (rest, len) = match list.kvs_len.filter(|len| *len > STREAMING_BYTES_MIN) {
             Some(kvs_len) => {
                 meter.add_rest(kvs_len)?;
                 let (rest, len) = (Arc::new(Rest::default()), kvs_len + end.len());
@@ -226,7 +226,7 @@ async fn begin(session: &Session, r: RangeRequest) -> Result<(Begun, Meter), Sta
 fn beginning(header: Option<ResponseHeader>, len: usize) -> Result<Bytes, Status> {
     let begin = RangeResponse { header, ..RangeResponse::default() };
     let length = u32::try_from(begin.encoded_len() + len).map_err(|_| {
-        Status::resource_exhausted("pontoon: no answer can have 4 GiB; ask for a part with limit")
+        Status::resource_exhausted("pontoon: a response must be smaller than 4 GiB; paginate with a limit")
     })?;
     let mut bytes = BytesMut::with_capacity(5 + begin.encoded_len());
     bytes.put_u8(0);
@@ -272,7 +272,7 @@ mod tests {
     }
 
     /// The bytes that a client receives.
-    fn taken(rest: &Rest) -> Result<Vec<u8>, BrokenOff> {
+    fn taken(rest: &Rest) -> Result<Vec<u8>, ResponseAborted> {
         let mut taken = Vec::new();
         loop {
             match rest.poll_next(&Context::from_waker(Waker::noop())) {
@@ -285,14 +285,14 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_as_long_as_was_promised_or_breaks_off() {
+    fn a_list_has_its_announced_length_or_fails() {
         for (promised, expected) in [(12, Ok(b"abcabcabcabcend".to_vec())), (11, Err(())), (13, Err(()))] {
             let rest = Arc::new(Rest::default());
             let mut streamer = streamer(&rest, promised);
             let whole = (0..4).all(|_| streamer.take(Bytes::from_static(b"abc")));
             assert_eq!(whole, promised >= 12);
             drop(streamer);
-            assert_eq!(taken(&rest).map_err(|why| assert_eq!(why, BrokenOff::NotRead)), expected);
+            assert_eq!(taken(&rest).map_err(|why| assert_eq!(why, ResponseAborted::NotRead)), expected);
         }
     }
 
@@ -304,6 +304,6 @@ mod tests {
         assert!(streamer.take(Bytes::from_static(b"abc")));
         drop(answer);
         let more = (0..1000).take_while(|_| streamer.take(Bytes::from_static(b"abc"))).count();
-        assert!(more < PIECES_AT_A_TIME, "{more}");
+        assert!(more < CHUNKS_PER_WAKE, "{more}");
     }
 }

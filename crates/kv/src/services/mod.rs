@@ -52,7 +52,7 @@ use crate::answers::Meter;
 use crate::check::Limits;
 use crate::command::{Command, decode_reply};
 use crate::consensus::{Consensus, LeasesElsewhere, propose_status, read_status};
-use crate::error::{AnswerFault, EtcdError, Fault, outcome};
+use crate::error::{EtcdError, Fault, ResponseError, outcome};
 use crate::keyspace::Directory;
 use crate::mvcc::state::Keyspace;
 use crate::write_id::WriteId;
@@ -224,10 +224,10 @@ impl<C: Consensus> EtcdServices<C> {
         self.find(request.metadata().as_ref(), request.extensions())
     }
 
-    fn take_snapshot_place(&self) -> Result<OwnedSemaphorePermit, Status> {
+    fn take_snapshot_permit(&self) -> Result<OwnedSemaphorePermit, Status> {
         Arc::clone(&self.0.snapshots).try_acquire_owned().map_err(|_| {
             Status::resource_exhausted(format!(
-                "pontoon: this store saves or restores {} keyspaces already, which is the most at a time; try again later",
+                "pontoon: this store is already saving or restoring {} keyspaces, which is its limit; try again later",
                 snapshot::SNAPSHOTS_MAX
             ))
         })
@@ -269,7 +269,7 @@ impl<C: Consensus> EtcdServices<C> {
         };
         let refusal = match reply {
             Ok(Ok(response)) => return Ok(response),
-            Ok(Err(e)) => e.status_of_named(),
+            Ok(Err(e)) => e.status_with_outcome(),
             Err(status) => status,
         };
         Err(with_position(keyspace, refusal))
@@ -279,10 +279,10 @@ impl<C: Consensus> EtcdServices<C> {
     ///
     /// A write with an idempotency key still goes to the log, where the alarm stops it. An earlier attempt may have
     /// been executed while there was space, and only the state machine knows that.
-    async fn make_room(&self, session: &Session, id: Option<WriteId>, bytes: usize) -> Result<(), Status> {
+    async fn check_quota(&self, session: &Session, id: Option<WriteId>, bytes: usize) -> Result<(), Status> {
         let limits = session.within(self.limits());
         let size = session.size_bytes();
-        if limits.has_room(size, bytes as u64) {
+        if limits.fits_quota(size, bytes as u64) {
             return Ok(());
         }
         if limits.is_full(size) && !session.control().has_alarm(AlarmType::Nospace) {
@@ -355,8 +355,8 @@ fn write_id(metadata: &HeaderMap) -> Result<Option<WriteId>, Status> {
     match WriteId::parse(value.as_bytes()) {
         Some(id) if values.next().is_none() => Ok(Some(id)),
         _ => Err(Status::invalid_argument(
-            "pontoon: the metadata pontoon-eid must be 32 hexadecimal digits, once: 16 of a position and 16 of the \
-             client's choice",
+            "pontoon: the metadata pontoon-eid must appear once and be 32 hexadecimal digits: 16 for the \
+             position, and 16 that the client chooses",
         )),
     }
 }
@@ -366,15 +366,15 @@ async fn blocking<T: Send + 'static>(
     keyspace: &Arc<Keyspace>,
     work: impl FnOnce(&Arc<Keyspace>) -> Result<T, Fault> + Send + 'static,
 ) -> Result<T, Status> {
-    let (tell, told) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     let reader = Arc::clone(keyspace);
     keyspace.run_long_read(move || {
         // The client may have disconnected while this waited in the queue.
-        if !tell.is_closed() {
-            let _ = tell.send(work(&reader));
+        if !sender.is_closed() {
+            let _ = sender.send(work(&reader));
         }
     });
-    let done = told.await.map_err(|_| Status::internal("pontoon: a read was cut short"))?;
+    let done = receiver.await.map_err(|_| Status::internal("pontoon: the read was aborted"))?;
     done.map_err(|fault| fault.status())
 }
 
@@ -400,8 +400,8 @@ async fn gather<T: Send + 'static>(
         match gathered {
             Ok(done) => return Ok(done),
             // The partial response has been dropped and its charge released, so no task waits while holding memory.
-            Err(Fault::Answer(AnswerFault::Full { wanted })) => {
-                let waited = answers.meter_with(wanted).await.map_err(AnswerFault::status)?;
+            Err(Fault::Answer(ResponseError::Full { wanted })) => {
+                let waited = answers.meter_with(wanted).await.map_err(ResponseError::status)?;
                 meter = waited.within(bytes_max);
             }
             Err(fault) => return Err(fault.status()),

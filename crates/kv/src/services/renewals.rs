@@ -8,7 +8,7 @@ use pontoon_raft_core::types::{GroupId, StoreId};
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 
-use super::session::Shown;
+use super::session::Credentials;
 use crate::consensus::LeasesElsewhere;
 
 /// A stream to the store of a leader.
@@ -23,13 +23,13 @@ pub(super) struct Renewals {
     group: GroupId,
     elsewhere: Arc<dyn LeasesElsewhere>,
     /// The client's credentials, which the leader checks too.
-    shown: Shown,
+    shown: Credentials,
     /// The stream, if it has no request in flight.
     open: Option<Open>,
 }
 
 impl Renewals {
-    pub(super) fn new(group: GroupId, elsewhere: Arc<dyn LeasesElsewhere>, shown: Shown) -> Self {
+    pub(super) fn new(group: GroupId, elsewhere: Arc<dyn LeasesElsewhere>, shown: Credentials) -> Self {
         Self { group, elsewhere, shown, open: None }
     }
 

@@ -25,7 +25,7 @@ use crate::mvcc::records::Version;
 use crate::mvcc::state::Keyspace;
 
 /// Records are batched into log entries of up to this size.
-const PIECE_BYTES: usize = 512 * 1024;
+const CHUNK_BYTES: usize = 512 * 1024;
 
 /// No valid record is larger than the request size limit plus its framing.
 const RECORD_BYTES_MAX: usize = 64 << 20;
@@ -110,9 +110,8 @@ impl<C: Consensus> Filling<'_, C> {
         if self.revision.is_none() {
             let Some(header) = self.parser.header().map_err(damaged)? else { return Ok(()) };
             let bumped = i64::try_from(self.bump_revision).ok().and_then(|n| header.revision.checked_add(n));
-            let revision = bumped.ok_or_else(|| {
-                Status::invalid_argument("the revision would be larger than any can be; bump it by less")
-            })?;
+            let revision = bumped
+                .ok_or_else(|| Status::invalid_argument("the revision would overflow; bump it by less"))?;
             let compact_revision = if self.mark_compacted { revision } else { header.compact_revision };
             let attempt = self.attempt;
             self.step(RestoreStep::Begin { revision, compact_revision, attempt }).await?;
@@ -140,7 +139,7 @@ impl<C: Consensus> Filling<'_, C> {
                 })?;
                 self.has_authors = true;
             }
-            if !self.piece.is_empty() && self.piece.len() + frame.bytes.len() > PIECE_BYTES {
+            if !self.piece.is_empty() && self.piece.len() + frame.bytes.len() > CHUNK_BYTES {
                 self.flush().await?;
             }
             self.piece.extend_from_slice(&frame.bytes);
@@ -148,7 +147,7 @@ impl<C: Consensus> Filling<'_, C> {
         let waits = self.parser.rest().len();
         let padding = self.parser.ended();
         if padding && (waits as u64 >= BLOCK_BYTES || self.parser.rest().iter().any(|byte| *byte != 0)) {
-            return Err(damaged("the saved state goes on after its end"));
+            return Err(damaged("the saved state has trailing data"));
         }
         if waits > RECORD_BYTES_MAX {
             return Err(damaged("a record of the saved state is too large"));
@@ -185,7 +184,7 @@ impl<C: Consensus> Filling<'_, C> {
 impl<C: Consensus> Restore for EtcdServices<C> {
     async fn fill(&self, request: Request<Streaming<FillRequest>>) -> Result<Response<FillResponse>, Status> {
         let keyspace = self.keyspace(&request)?;
-        let _place = self.take_snapshot_place()?;
+        let _place = self.take_snapshot_permit()?;
         let mut filling = Filling {
             services: self,
             keyspace: &keyspace,

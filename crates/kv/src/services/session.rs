@@ -33,13 +33,13 @@ pub struct CertificateUser(pub Arc<str>);
 
 /// The credentials that a caller has presented.
 #[derive(Clone, Debug)]
-pub(super) enum Shown {
+pub(super) enum Credentials {
     Nothing,
     Token(String),
     Certificate(CertificateUser),
 }
 
-impl Shown {
+impl Credentials {
     pub(super) fn by(metadata: &HeaderMap, extensions: &Extensions) -> Self {
         let certificate = || extensions.get::<CertificateUser>().cloned();
         match token_of(metadata) {
@@ -213,7 +213,7 @@ impl<C: Consensus> EtcdServices<C> {
         if needs_leader(metadata) {
             self.has_leader(keyspace).await?;
         }
-        let shown = Shown::by(metadata, extensions);
+        let shown = Credentials::by(metadata, extensions);
         let caller = match self.caller(keyspace, &shown) {
             // The token may come from a login through another store, whose state is ahead of this replica's.
             // Catch up, and check it again.
@@ -237,17 +237,17 @@ impl<C: Consensus> EtcdServices<C> {
     /// # Errors
     /// [`EtcdError::InvalidAuthToken`]; or [`EtcdError::AuthNotEnabled`] for a token that cannot be checked because
     /// authentication is disabled.
-    pub(super) fn caller(&self, keyspace: &Keyspace, shown: &Shown) -> Result<Caller, EtcdError> {
+    pub(super) fn caller(&self, keyspace: &Keyspace, shown: &Credentials) -> Result<Caller, EtcdError> {
         let control = keyspace.control();
         let name = match shown {
-            Shown::Nothing => return Ok(Caller::Nobody),
-            Shown::Token(_) if !control.auth.is_enabled() => return Err(EtcdError::AuthNotEnabled),
-            Shown::Token(token) => {
+            Credentials::Nothing => return Ok(Caller::Nobody),
+            Credentials::Token(_) if !control.auth.is_enabled() => return Err(EtcdError::AuthNotEnabled),
+            Credentials::Token(token) => {
                 let name = control.auth.check_token(token, now_seconds());
                 name.ok_or(EtcdError::InvalidAuthToken)?.into()
             }
             // The permission checks find out whether this user exists.
-            Shown::Certificate(CertificateUser(name)) => Arc::clone(name),
+            Credentials::Certificate(CertificateUser(name)) => Arc::clone(name),
         };
         Ok(Caller::User { name, revision: control.auth.revision() })
     }

@@ -31,7 +31,7 @@ use crate::etcd;
 pub(super) const SNAPSHOTS_MAX: usize = 4;
 
 /// The most chunks queued for the connection.
-const PIECES_MAX: usize = 4;
+const QUEUED_CHUNKS_MAX: usize = 4;
 
 /// A client that reads nothing for this long is disconnected.
 const STALL_MAX: Duration = Duration::from_secs(60);
@@ -60,7 +60,7 @@ impl Format {
             Some(format) if format == SNAPSHOT_FORMAT_ETCD => Ok(Self::Etcd),
             Some(format) if format == SNAPSHOT_FORMAT_PONTOON => Ok(Self::Pontoon),
             Some(_) => Err(Status::invalid_argument(format!(
-                "pontoon: the metadata {SNAPSHOT_FORMAT} is {SNAPSHOT_FORMAT_ETCD} or {SNAPSHOT_FORMAT_PONTOON}"
+                "pontoon: the metadata {SNAPSHOT_FORMAT} must be {SNAPSHOT_FORMAT_ETCD} or {SNAPSHOT_FORMAT_PONTOON}"
             ))),
         }
     }
@@ -181,7 +181,7 @@ pub(super) fn stream(
     format: Format,
     place: OwnedSemaphorePermit,
 ) -> ReceiverStream<Piece> {
-    let (pieces, stream) = mpsc::channel(PIECES_MAX);
+    let (pieces, stream) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let sender = Sender {
         pieces,
         runtime: Handle::current(),

@@ -26,7 +26,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::leaders::leaderless_max;
-use super::session::{Shown, needs_leader};
+use super::session::{Credentials, needs_leader};
 use super::{EtcdServices, blocking};
 use crate::answers::AnswerCharge;
 use crate::auth::Access;
@@ -34,7 +34,7 @@ use crate::check::check_key_len;
 use crate::consensus::Consensus;
 use crate::error::EtcdError;
 use crate::mvcc::events;
-use crate::mvcc::hub::{Followed, Follower, Interest, Mailbox, Page};
+use crate::mvcc::hub::{Followed, Interest, Mailbox, Page, SyncedWatcher};
 use crate::mvcc::records::KeyRange;
 use crate::mvcc::state::{Keyspace, Taken};
 use crate::shares::{WatcherPermit, WatcherShare};
@@ -58,10 +58,11 @@ const LEADER_POLL: Duration = Duration::from_millis(500);
 /// The watch id of responses that concern no single watcher.
 const NO_WATCHER: i64 = -1;
 
-const OVER_SHARE: &str = "pontoon: the connection or its keyspace holds its share of this store's watchers; cancel some, or watch at another store";
+const OVER_SHARE: &str = "pontoon: the connection or its keyspace has used up its share of this store's \
+                          watchers; cancel some, or watch at another store";
 
 struct Watcher {
-    follower: Arc<Follower>,
+    follower: Arc<SyncedWatcher>,
     fragment: bool,
     progress_notify: bool,
     /// Whether the watcher has received events since the last progress notification.
@@ -71,7 +72,7 @@ struct Watcher {
     /// The revision that the client requested; 0 for new events only.
     start_revision: i64,
     /// The watcher's permits under the store's and the keyspace's limits on watchers.
-    _place: (OwnedSemaphorePermit, Option<WatcherPermit>, Taken),
+    _permits: (OwnedSemaphorePermit, Option<WatcherPermit>, Taken),
 }
 
 /// A response, with the memory charge that is held until the client has received it.
@@ -86,7 +87,7 @@ struct Stream<C> {
     responses: mpsc::Sender<Charged>,
     mailbox: Arc<Mailbox>,
     /// A single permit, held while a page of history for lagging watchers is in flight to the client.
-    page_turn: Arc<Semaphore>,
+    page_permit: Arc<Semaphore>,
     watchers: BTreeMap<i64, Watcher>,
     /// Maps a watcher's serial number, which deliveries carry, to its watch id. Clients may reuse ids, but
     /// serial numbers are unique.
@@ -97,7 +98,7 @@ struct Stream<C> {
     lagging: BTreeSet<i64>,
     next_id: i64,
     /// The credentials with which the stream was opened. They are checked for each new watcher.
-    shown: Shown,
+    shown: Credentials,
     share: Option<WatcherShare>,
     /// The keyspace's revision at the time of an unanswered progress request.
     progress_requested: Option<i64>,
@@ -118,7 +119,7 @@ impl<C: Consensus> Stream<C> {
         loop {
             let behind = !self.lagging.is_empty();
             let (responses, mailbox) = (self.responses.clone(), Arc::clone(&self.mailbox));
-            let page_turn = Arc::clone(&self.page_turn);
+            let page_permit = Arc::clone(&self.page_permit);
             let step = tokio::select! {
                 // Handle the client's requests first, so that it can cancel a watcher that is catching up.
                 biased;
@@ -132,13 +133,13 @@ impl<C: Consensus> Stream<C> {
                 },
                 () = responses.closed() => break,
                 () = async { drop(ended.wait_for(|ended| *ended).await) } => {
-                    self.end(Status::unavailable("pontoon: this store does not serve the keyspace any more; watch at another"))
+                    self.end(Status::unavailable("pontoon: this store no longer serves the keyspace; watch at another store"))
                         .await
                 }
                 _ = leader.tick(), if self.needs_leader => self.check_leader().await,
-                _ = progress.tick() => self.tell_progress().await,
-                () = mailbox.news.notified() => self.hand_out().await,
-                () = async { drop(page_turn.acquire().await) }, if behind => self.catch_up().await,
+                _ = progress.tick() => self.notify_progress().await,
+                () = mailbox.notify.notified() => self.distribute().await,
+                () = async { drop(page_permit.acquire().await) }, if behind => self.catch_up().await,
             };
             if step.is_err() {
                 break;
@@ -241,7 +242,7 @@ impl<C: Consensus> Stream<C> {
             busy: false,
             next,
             start_revision: r.start_revision,
-            _place: place,
+            _permits: place,
         };
         self.watchers.insert(watch_id, watcher);
         // The confirmation must precede all events.
@@ -277,7 +278,7 @@ impl<C: Consensus> Stream<C> {
         let limits = self.services.limits();
         if self.watchers.len() >= limits.stream_watchers_max {
             return Err(format!(
-                "pontoon: the stream has {} watchers, which is the most; open another stream",
+                "pontoon: the stream has {} watchers, which is the limit; open another stream",
                 limits.stream_watchers_max
             ));
         }
@@ -287,7 +288,7 @@ impl<C: Consensus> Stream<C> {
         let places = u32::try_from(places).unwrap_or(u32::MAX);
         let place = Arc::clone(&self.services.0.watchers).try_acquire_many_owned(places).map_err(|_| {
             format!(
-                "pontoon: this store has as many watchers as it may ({}); watch at another",
+                "pontoon: this store has reached its limit of {} watchers; watch at another store",
                 limits.watchers_max
             )
         })?;
@@ -305,10 +306,10 @@ impl<C: Consensus> Stream<C> {
     }
 
     /// Creates a watcher's registration for the hub, with a new serial number.
-    fn follower(&mut self, interest: Interest, from: i64) -> Arc<Follower> {
+    fn follower(&mut self, interest: Interest, from: i64) -> Arc<SyncedWatcher> {
         let serial = self.next_serial;
         self.next_serial += 1;
-        Arc::new(Follower { serial, interest, from, mailbox: Arc::clone(&self.mailbox) })
+        Arc::new(SyncedWatcher { serial, interest, from, mailbox: Arc::clone(&self.mailbox) })
     }
 
     /// Registers a watcher with the hub if it is caught up, and otherwise marks it as lagging.
@@ -330,7 +331,7 @@ impl<C: Consensus> Stream<C> {
     }
 
     /// Sends the events that the hub has put into the mailbox.
-    async fn hand_out(&mut self) -> Result<(), Gone> {
+    async fn distribute(&mut self) -> Result<(), Gone> {
         let held = self.mailbox.take();
         for delivery in held.deliveries {
             let Some(&id) = self.serials.get(&delivery.serial) else { continue };
@@ -369,7 +370,7 @@ impl<C: Consensus> Stream<C> {
         for &id in &ids {
             // Send one watcher's events at a time. Preparing all responses at once could take a page of
             // memory per watcher.
-            let turn = Arc::clone(&self.page_turn).acquire_owned().await;
+            let turn = Arc::clone(&self.page_permit).acquire_owned().await;
             let Some(watcher) = self.watchers.get_mut(&id) else { continue };
             let interest = &watcher.follower.interest;
             let range = KeyRange::new(&interest.key, &interest.range_end);
@@ -468,7 +469,7 @@ impl<C: Consensus> Stream<C> {
         self.send(revision, WatchResponse { watch_id: NO_WATCHER, ..Default::default() }).await
     }
 
-    async fn tell_progress(&mut self) -> Result<(), Gone> {
+    async fn notify_progress(&mut self) -> Result<(), Gone> {
         let idle: Vec<_> = self
             .watchers
             .iter_mut()
@@ -508,7 +509,7 @@ impl<C: Consensus> Watch for EtcdServices<C> {
         let keyspace = self.keyspace(&request)?;
         let _ = self.enter(&keyspace, request.metadata().as_ref(), request.extensions()).await?;
         let needs_leader = needs_leader(request.metadata().as_ref());
-        let shown = Shown::by(request.metadata().as_ref(), request.extensions());
+        let shown = Credentials::by(request.metadata().as_ref(), request.extensions());
         let (responses, taken) = mpsc::channel(RESPONSES_MAX);
         let mailbox = Arc::new(Mailbox::new(keyspace.answers().stream()));
         let task = Stream {
@@ -516,7 +517,7 @@ impl<C: Consensus> Watch for EtcdServices<C> {
             keyspace,
             responses,
             mailbox,
-            page_turn: Arc::new(Semaphore::new(1)),
+            page_permit: Arc::new(Semaphore::new(1)),
             watchers: BTreeMap::new(),
             serials: HashMap::new(),
             next_serial: 0,

@@ -113,7 +113,7 @@ fn a_wiped_directory_is_rejected_permanently() {
 }
 
 #[test]
-fn an_older_copy_is_refused_by_its_start_or_by_its_reach() {
+fn an_older_copy_is_rejected_by_its_start_counter_or_log_position() {
     let disk = MemoryDisk::new();
     let peer = begin(&disk);
     assert_eq!(peer.admit(X, claim(5, 3, 0xa, 10, 12)), Ok(()));
@@ -136,7 +136,7 @@ fn an_older_copy_is_refused_by_its_start_or_by_its_reach() {
 }
 
 #[tokio::test]
-async fn the_reach_outlasts_a_restart_after_the_connection_is_lost() {
+async fn a_peers_log_position_is_persisted_when_its_connection_is_lost() {
     let disk = MemoryDisk::new();
     let log = open(&disk);
     let peer = Arc::new(Lineages::begin(&log, 1).expect("starts"));

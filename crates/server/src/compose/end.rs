@@ -37,8 +37,8 @@ pub(super) fn fenced(config: &Config, header: &Header, why: &Fenced) -> anyhow::
     let reason = &why.reason;
     if why.removed {
         return UsageError::new(format!(
-            "--data-dir {} cannot run as store {} ({}): {reason}; a store that is gone never comes back; to run one here \
-             again, give a new directory and --join",
+            "--data-dir {} cannot run as store {} ({}): {reason}; a removed store never comes back; to run a \
+             new store here, give a new directory and --join",
             config.data_dir.display(),
             header.name,
             header.store,
@@ -50,9 +50,10 @@ pub(super) fn fenced(config: &Config, header: &Header, why: &Fenced) -> anyhow::
         None => String::new(),
     };
     UsageError::new(format!(
-        "--data-dir {} must not run as store {} ({}): {by}{reason}; a store that has forgotten its votes or acknowledged \
-         writes must not vote again; start it with the directory that it ran on last, and if that is lost, leave this \
-         store stopped: the others go on without it (see \"Replacing a dead store\" in the documentation)",
+        "--data-dir {} must not run as store {} ({}): {by}{reason}; a store that has lost votes or acknowledged \
+         writes must not vote again; start it with the directory that it ran on last, and if that is lost, \
+         leave this store stopped: the others continue without it (see \"Replacing a dead store\" in the \
+         documentation)",
         config.data_dir.display(),
         header.name,
         header.store,

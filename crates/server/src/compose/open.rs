@@ -76,8 +76,8 @@ async fn bind_local(path: &Path, patience: Patience) -> anyhow::Result<UnixListe
     let bound = patience.wait(attempt, may_be_bound_later).await;
     bound.map_err(|error| {
         let message = format!(
-            "--listen-admin unix:{} cannot be bound: {error}; it is a new name in a directory that is there, of at most 107 \
-             bytes; give another",
+            "--listen-admin unix:{} cannot be bound: {error}; the path must not exist yet, be in an existing \
+             directory, and have at most 107 bytes; give another",
             path.display()
         );
         not_bound(&error, message)
@@ -278,8 +278,8 @@ impl Opened {
     fn check_known(config: &Config, header: &Header, registry: &Registry) -> anyhow::Result<()> {
         if let Some(name) = config.name.as_ref().filter(|name| **name != header.name) {
             return Err(UsageError::new(format!(
-                "--name is {name}, but {} belongs to the store {}; a directory has one store for ever; give its name \
-                 or another directory",
+                "--name is {name}, but {} belongs to the store {}; a data directory always belongs to one \
+                 store; give its name or another directory",
                 config.data_dir.display(),
                 header.name
             ))
@@ -301,7 +301,8 @@ impl Opened {
                 .into());
             }
             tracing::info!(
-                "the data directory is initialised already: --initial-cluster only says where stores may be that are not found"
+                "the data directory is initialised already: --initial-cluster only supplies fallback addresses \
+                 for unreachable stores"
             );
         }
         Ok(())
@@ -323,13 +324,13 @@ fn lost_registry(config: &Config, header: &Header) -> anyhow::Result<Registry> {
     let named = Config { name: Some(header.name.clone()), ..config.clone() };
     if config.initial_cluster.is_empty() {
         return Err(UsageError::new(format!(
-            "the registry in {} is gone or damaged, and with it where the other stores are; start this store with \
-             --initial-cluster as the cluster was founded, and it fetches the registry from them",
+            "the registry in {} is missing or damaged, so the other stores' addresses are unknown; start this \
+             store with the cluster's original --initial-cluster, and it fetches the registry from them",
             config.data_dir.join("meta").display()
         ))
         .into());
     }
-    tracing::error!("the registry of this store is lost: it is fetched from the others");
+    tracing::error!("this store has lost its registry: fetching it from the other stores");
     Ok(founding_registry(&named.bootstrap()?, config.election_timeout))
 }
 

@@ -52,7 +52,7 @@ pub(crate) fn tls_config(args: TlsArgs) -> Result<TlsConfig, UsageError> {
     )?;
     if args.tls_client_auth && clients.is_none() {
         return Err(UsageError::new(
-            "--tls-client-auth is given without --tls-cert; certificates are shown over TLS only; give --tls-cert, \
+            "--tls-client-auth is given without --tls-cert; client certificates need TLS; give --tls-cert, \
              --tls-key and --tls-ca too",
         ));
     }
@@ -74,7 +74,7 @@ fn side(flags: [&str; 3], files: [Option<PathBuf>; 3]) -> Result<Option<Side>, U
                 named.collect::<Vec<_>>().join(" and ")
             };
             Err(UsageError::new(format!(
-                "{} without {}; TLS needs a certificate, its key and the authority of the others' certificates; give all three",
+                "{} without {}; TLS needs a certificate, its key and the CA that signs the other side's certificates; give all three",
                 of(true),
                 of(false)
             )))

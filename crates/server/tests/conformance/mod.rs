@@ -113,7 +113,7 @@ async fn answers_are_those_of_etcd() {
 
 /// Plain KV calls take the gateway's fast path unless requests are logged. This test covers the full layer stack.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn they_are_the_same_through_all_layers() {
+async fn responses_match_etcd_without_the_fast_path() {
     if Mode::from_environment() == Mode::Check {
         answers_of_store(Mode::Check, &["--log", "info,tower_http=debug"]).await;
     }

@@ -21,7 +21,7 @@ fn shown(output: &Output) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_that_change_something_are_told_at_every_store_and_to_collectors() {
+async fn changes_are_audited_at_every_store_and_in_the_audit_file() {
     let mut cluster = Cluster::new(3, &[]);
     let file = cluster.beside("audit.jsonl");
     let path = file.to_str().expect("a printable path").to_owned();

@@ -40,7 +40,7 @@ async fn has_users_of_its_own(cluster: &Cluster, keyspace: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn users_of_one_keyspace_log_in_anywhere_and_are_nobody_elsewhere() {
+async fn users_log_in_at_any_store_but_only_to_their_keyspace() {
     if !etcdctl::available() {
         return;
     }

@@ -25,7 +25,7 @@ async fn compact_revision(cluster: &Cluster, store: usize, keyspace: &str) -> i6
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_older_than_the_period_is_forgotten_also_after_a_change_of_leaders() {
+async fn old_history_is_compacted_also_after_a_leader_change() {
     let mut cluster = Cluster::start(3, &["--auto-compaction-retention", "2s"]);
     let leader = cluster.leader(&[0, 1, 2]).await;
     let (code, out, err) = pontoon(&cluster, &["keyspace", "create", "idle"]);

@@ -70,7 +70,7 @@ fn revision(cluster: &Cluster, keyspace: &str) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_is_saved_and_another_one_made_of_it_whoever_dies_on_the_way() {
+async fn backup_and_restore_survive_a_crash_at_each_step() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.leader(&[0, 1, 2]).await;
     for keyspace in ["tenant", "empty", "zz-guarded"] {

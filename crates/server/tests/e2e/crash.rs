@@ -174,7 +174,7 @@ async fn a_paused_leader_is_replaced_and_finds_out_before_it_answers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_stops_in_good_order_and_comes_back() {
+async fn a_store_stops_gracefully_and_restarts() {
     let mut cluster = Cluster::start(3, &[]);
     let leader = cluster.leader(&[0, 1, 2]).await;
     let load = Load::start(&cluster, 3).await;

@@ -42,7 +42,7 @@ fn deleted(cluster: &Cluster) -> Vec<Value> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_deleted_serves_nobody_and_comes_back_as_it_was() {
+async fn a_deleted_keyspace_serves_no_client_and_is_undeleted_unchanged() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.leader(&[0, 1, 2]).await;
     done(&cluster, &["keyspace", "create", "prod"]);

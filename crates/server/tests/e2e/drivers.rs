@@ -313,22 +313,22 @@ async fn rounds_of_membership(share: usize, of: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_drives_a_join_or_a_leave_dies_at_each_step_first_third() {
+async fn joins_and_leaves_survive_a_crash_at_each_step_first_third() {
     rounds_of_membership(0, 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_drives_a_join_or_a_leave_dies_at_each_step_second_third() {
+async fn joins_and_leaves_survive_a_crash_at_each_step_second_third() {
     rounds_of_membership(1, 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_drives_a_join_or_a_leave_dies_at_each_step_last_third() {
+async fn joins_and_leaves_survive_a_crash_at_each_step_last_third() {
     rounds_of_membership(2, 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_makes_or_deletes_a_group_dies_at_each_step() {
+async fn group_creation_and_deletion_survive_a_crash_at_each_step() {
     let mut stage = Stage::new(3);
     for (n, point) in points(Play::Create).into_iter().chain(points(Play::Delete)).enumerate() {
         let creates = play_of(point.step) == Some(Play::Create);
@@ -387,7 +387,7 @@ async fn who_makes_or_deletes_a_group_dies_at_each_step() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_deletes_a_keyspace_and_brings_it_back_dies_at_each_step() {
+async fn delete_and_undelete_survive_a_crash_at_each_step() {
     let mut stage = Stage::new(3);
     stage.until("it is made", |stage| stage.try_any(&["keyspace", "create", "a"]).is_ok()).await;
     for point in points(Play::Undelete) {
@@ -416,7 +416,7 @@ async fn who_deletes_a_keyspace_and_brings_it_back_dies_at_each_step() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_makes_a_place_by_the_calls_of_etcd_dies_at_each_step() {
+async fn etcd_member_calls_survive_a_crash_at_each_step() {
     let mut stage = Stage::new(3);
     for point in points(Play::Reserve) {
         let i = stage.cluster.stores.len();
@@ -500,7 +500,7 @@ impl Stage {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_that_dies_while_it_tells_its_new_address_is_found_there() {
+async fn an_address_change_survives_a_crash_during_its_announcement() {
     let mut stage = Stage::new(3);
     for point in points(Play::Move) {
         stage.cluster.kill(2);

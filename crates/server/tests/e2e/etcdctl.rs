@@ -51,7 +51,7 @@ pub(crate) fn attempt(endpoint: &str, args: &[&str], input: Option<&str>) -> (bo
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_command_of_a_first_day_works_against_each_store() {
+async fn common_etcdctl_commands_work_against_each_store() {
     if !available() {
         return;
     }
@@ -173,7 +173,7 @@ fn page(endpoint: &str, path: &str) -> String {
 
 /// Covers the etcdctl commands that no other test runs, except `check perf`, which takes a minute, and offline commands.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_commands_of_later_days_work_too() {
+async fn less_common_etcdctl_commands_work() {
     if !available() {
         return;
     }

@@ -103,7 +103,7 @@ async fn the_cause_is_found_whatever_happens() {
 
 /// Two stores are suspended. Their connections stay open, but they do not acknowledge their latest messages.
 #[tokio::test(flavor = "multi_thread")]
-async fn stores_that_stand_still_are_named() {
+async fn suspended_stores_are_named() {
     let cluster = Cluster::start(3, &[]);
     cluster.leader(&[0, 1, 2]).await;
     cluster.signal(1, "STOP");

@@ -109,7 +109,7 @@ async fn a_follower_that_dies_around_its_requests_and_what_it_receives_loses_not
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_that_dies_with_a_received_snapshot_half_taken_over_has_it_when_it_comes_back() {
+async fn a_store_that_dies_before_activating_a_snapshot_activates_it_at_restart() {
     const TEST: &str = "crash-before-sending-install-snapshot-reply";
     let mut cluster = Cluster::start(2, ALLOWED);
     cluster.leader(&[0, 1]).await;
@@ -140,7 +140,7 @@ async fn a_store_that_dies_with_a_received_snapshot_half_taken_over_has_it_when_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_stops_its_rpc_is_replaced_and_is_a_follower_when_it_is_heard_again() {
+async fn a_leader_that_stops_its_rpc_is_replaced_and_returns_as_a_follower() {
     let mut cluster = Cluster::start(3, ALLOWED);
     let leader = cluster.leader(&[0, 1, 2]).await;
     let others: Vec<_> = (0..3).filter(|i| *i != leader).collect();
@@ -220,7 +220,7 @@ async fn a_delayed_election_comes_one_timer_later() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_that_was_not_told_to_allow_it_makes_no_failure() {
+async fn failure_injection_needs_its_flag() {
     let mut cluster = Cluster::start(1, &[]);
     let (code, error) = failure_test(&cluster, 0, "crash-before-sending-append-request");
     assert_eq!(code, Some(1));

@@ -78,14 +78,14 @@ async fn a_flood_queues_visibly_and_leaves_nothing_behind(flags: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flood_on_the_fast_path_queues() {
+async fn overload_on_the_fast_path_queues() {
     a_flood_queues_visibly_and_leaves_nothing_behind(&[]).await;
 }
 
 /// A keyspace with a fair-queueing class or a limit does not take the fast path, so this covers the full
 /// layer stack.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flood_through_the_layers_queues() {
+async fn overload_on_the_layer_stack_queues() {
     a_flood_queues_visibly_and_leaves_nothing_behind(&["--class", "gold"]).await;
 }
 

@@ -218,7 +218,7 @@ async fn an_original_that_wakes_up_behind_its_clone_stops() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_cluster_serves_when_all_have_met_and_a_majority_is_enough_from_then_on() {
+async fn a_new_cluster_needs_all_stores_once_and_then_a_majority() {
     let mut cluster = Cluster::new(3, &[]);
     cluster.spawn(0);
     cluster.spawn(1);
@@ -271,7 +271,7 @@ async fn restarts_are_never_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_first_start_that_is_killed_again_and_again_ends_well() {
+async fn a_first_start_survives_repeated_kills() {
     let mut cluster = Cluster::new(3, &[]);
     for round in 0..12 {
         for i in 0..3 {

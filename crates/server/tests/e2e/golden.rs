@@ -39,7 +39,7 @@ fn complete(golden: &Path, data: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_registry_of_the_second_version_opens_whole() {
+async fn a_registry_of_version_2_opens_with_all_its_data() {
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/registry-2");
     let mut cluster = Cluster::new(1, &[]);
     let data = cluster.data_dir(0).to_owned();

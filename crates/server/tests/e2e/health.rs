@@ -54,7 +54,7 @@ async fn a_keyspace_without_space_is_not_healthy_unless_that_alarm_is_excluded()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_without_the_others_is_healthy_for_who_asks_for_it_alone() {
+async fn a_store_without_a_quorum_passes_the_serializable_health_check() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.put(2, "a", "b").await;
     let probe = |path: &str| page(&format!("127.0.0.1:{}", cluster.stores[2].client), path).expect("answers");

@@ -108,7 +108,7 @@ async fn keyspaces_are_named_by_host_by_metadata_and_kept_apart() {
 /// A forwarding store may not know yet that a replica has moved. The store that has just lost the replica forwards the call
 /// once more, but the call is not forwarded a third time.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_call_is_passed_on_twice_and_no_further() {
+async fn a_call_is_forwarded_at_most_twice() {
     let cluster = Cluster::start(3, &[]);
     let (code, out, err) =
         pontoon(&cluster, &["keyspace", "create", "far", "--replicas", "1", "--output", "json"]);
@@ -197,7 +197,7 @@ pub(crate) fn addressed<T>(message: T, keyspace: &str) -> tonic::Request<T> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_created_is_found_through_every_store_at_once() {
+async fn a_new_keyspace_is_found_through_every_store_at_once() {
     let cluster = Cluster::start(3, &[]);
     cluster.leader(&[0, 1, 2]).await;
     let mut admin = AdminClient::new(cluster.channel(0).await);
@@ -255,7 +255,7 @@ async fn what_is_created_is_found_through_every_store_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn names_of_nothing_are_denied_however_many_come() {
+async fn many_requests_for_unknown_keyspaces_are_rejected() {
     const ASKED: usize = 3_000;
     let cluster = Cluster::start(3, &[]);
     cluster.leader(&[0, 1, 2]).await;
@@ -291,7 +291,7 @@ async fn names_of_nothing_are_denied_however_many_come() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn keyspaces_of_a_file_are_made_described_and_deleted_and_nothing_is_done_twice() {
+async fn bulk_commands_create_describe_and_delete_keyspaces_idempotently() {
     const KEYSPACES: usize = 60;
     let cluster = Cluster::start(3, &[]);
     cluster.leader(&[0, 1, 2]).await;

@@ -27,7 +27,7 @@ async fn messages_of_reads(cluster: &Cluster) -> f64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn reads_ask_nobody_while_all_stores_promise() {
+async fn reads_need_no_round_trip_while_all_stores_enable_leases() {
     let mut cluster = Cluster::start(3, &["--lease-reads"]);
     cluster.leader(&ALL).await;
     cluster.put(0, "k", "v").await;

@@ -425,7 +425,7 @@ fn due(answered: Instant, faults: &[(Instant, Instant)]) -> Instant {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leases_and_locks_keep_their_word_while_stores_are_killed_stopped_and_cut_off() {
+async fn lease_and_lock_guarantees_hold_under_kills_stops_and_partitions() {
     let mut cluster = Cluster::start(3, ALLOWED);
     cluster.leader(&[0, 1, 2]).await;
     let endpoints = (0..3).map(|i| cluster.endpoint(i)).collect();

@@ -55,7 +55,7 @@ fn put(key: &str) -> PutRequest {
 
 /// A store must not report that it is ready while it still returns `no leader`.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_that_says_it_is_ready_serves_and_who_comes_before_waits() {
+async fn a_ready_store_serves_and_earlier_clients_wait() {
     let mut cluster = Cluster::start(3, &[]);
     for i in [0, 1, 2, 0] {
         cluster.signal(i, "TERM");
@@ -125,7 +125,7 @@ async fn new_watches_wait_for_the_next_leader() {
 /// The leader is frozen, which looks like a partition to its peers. Lease calls that a follower has forwarded to it must go to
 /// the new leader, and not hang for as long as the old connection seems alive.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_leads_next_answers_for_leases_that_a_lost_leader_was_asked_about() {
+async fn lease_calls_to_a_lost_leader_go_to_the_next_one() {
     // Use a long TTL. With a shorter one, the store would end the stream so that the client tries another
     // store.
     const TTL: i64 = 60;
@@ -227,7 +227,7 @@ async fn carry(
 
 /// An asymmetric partition: one direction between the leader and a follower is dead, and both reach the third store. The
 /// follower's clients must still be served.
-async fn half_a_link_is_dead(towards_follower: bool) {
+async fn asymmetric_partition(towards_follower: bool) {
     let mut cluster = Cluster::new(3, &[]);
     // `links[i][j]` carries the connections that store i opens to store j.
     let mut links = Vec::new();
@@ -270,10 +270,10 @@ async fn half_a_link_is_dead(towards_follower: bool) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_of_a_follower_that_does_not_hear_the_leader_are_served() {
-    half_a_link_is_dead(true).await;
+    asymmetric_partition(true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_of_a_follower_that_the_leader_does_not_hear_are_served() {
-    half_a_link_is_dead(false).await;
+    asymmetric_partition(false).await;
 }

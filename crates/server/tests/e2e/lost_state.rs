@@ -82,7 +82,7 @@ const DAMAGES: [(&str, Damage); 5] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_damaged_beside_the_log_is_fetched_from_the_others() {
+async fn damaged_state_is_fetched_from_the_other_stores() {
     let mut cluster = Cluster::start(3, &[]);
     for (round, (what, damage)) in DAMAGES.into_iter().enumerate() {
         fill(&cluster, round).await;
@@ -113,7 +113,7 @@ fn in_other<T>(message: T) -> Request<T> {
 
 /// The corrupt blocks are not read at startup, so the store detects them only later.
 #[tokio::test(flavor = "multi_thread")]
-async fn damage_that_shows_while_a_store_runs_is_mended_and_other_keyspaces_go_on() {
+async fn damage_found_at_run_time_is_repaired_and_other_keyspaces_continue() {
     let cluster = Cluster::start(3, &[]);
     cluster.leader(&[0, 1, 2]).await;
     let (code, out, err) = pontoon(&cluster, &["keyspace", "create", "other"]);

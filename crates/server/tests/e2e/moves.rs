@@ -165,7 +165,7 @@ async fn seconds_left(mut leases: LeaseClient<Channel>, keyspace: &str) -> i64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leases_keep_their_rest_and_etcds_may_ask_who_comes() {
+async fn an_import_keeps_lease_ttls_and_authenticates_to_etcd() {
     let directory = tempfile::tempdir().expect("a directory");
     let at = |name: &str| {
         let at = directory.path().join(name);

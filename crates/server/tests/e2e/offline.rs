@@ -128,7 +128,7 @@ fn says_that_it_leads(dir: &Path, term: Term) {
 
 /// An unreadable directory is rejected with the reason, and no file is created or changed.
 #[test]
-fn what_is_no_good_directory_is_refused() {
+fn an_invalid_directory_is_rejected() {
     let dir = tempfile::tempdir().expect("a directory");
     let missing = dir.path().join("nowhere");
     for command in ["inspect", "check-cluster"] {

@@ -49,7 +49,7 @@ fn file(cluster: &Cluster, name: &str, content: &str, mode: u32) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn from_the_first_admin_on_everybody_logs_in() {
+async fn every_caller_must_log_in_once_an_admin_exists() {
     let mut cluster = Cluster::start(3, &[]);
     let at: Vec<_> = (0..3).map(|i| cluster.endpoint(i)).collect();
     let run = |i: usize, token: &str, args: &[&str]| pontoon(&at[i], &[("PONTOON_TOKEN", token)], args);

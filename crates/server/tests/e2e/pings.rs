@@ -31,7 +31,7 @@ fn heard(cluster: &Cluster, pings: usize) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_pings_too_often_is_told_and_cut_off() {
+async fn a_client_that_pings_too_often_is_disconnected() {
     let cluster = Cluster::start(1, &[]);
     let says_why = |heard: &[u8]| heard.windows(14).any(|w| w == b"too_many_pings");
     assert!(!says_why(&heard(&cluster, 3)), "three are borne");

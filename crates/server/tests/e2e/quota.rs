@@ -56,7 +56,7 @@ async fn alarms(cluster: &Cluster, store: usize, tenant: bool) -> Vec<i32> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_keyspace_stops_alone_and_goes_on_when_there_is_room() {
+async fn only_a_full_keyspace_rejects_writes_until_space_is_freed() {
     let cluster = Cluster::start(3, &["--quota-backend-bytes", "4MiB"]);
     cluster.leader(&[0, 1, 2]).await;
     let (code, out, err) = pontoon(&cluster, &["keyspace", "create", "tenant"]);

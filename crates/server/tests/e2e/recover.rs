@@ -43,7 +43,7 @@ async fn voters(cluster: &Cluster, asked: usize, name: &str, wanted: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_last_store_goes_on_the_dead_stay_dead_and_new_ones_join() {
+async fn the_last_store_is_recovered_lost_stores_stay_out_and_new_ones_join() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.leader(&[0, 1, 2]).await;
     let endpoint = cluster.endpoint(2);

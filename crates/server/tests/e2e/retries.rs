@@ -121,7 +121,7 @@ async fn lose_one(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_whose_answer_is_lost_is_executed_once() {
+async fn a_write_whose_response_is_lost_is_executed_once() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.put(0, "warm", "up").await;
     let proxy = Proxy::start(cluster.endpoint(0)).await;

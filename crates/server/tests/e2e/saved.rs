@@ -40,7 +40,7 @@ async fn at_revision(cluster: &Cluster, keyspace: &str, revision: i64) -> Vec<(S
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_saved_can_be_restored_into_a_new_keyspace() {
+async fn a_saved_keyspace_can_be_restored_into_a_new_one() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.leader(&[0, 1, 2]).await;
     for n in 0..60 {
@@ -230,7 +230,7 @@ async fn next_of_a_watch(cluster: &Cluster, keyspace: &str, revision: i64) -> Wa
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_has_seen_more_than_the_saved_copy_hears_of_it() {
+async fn a_watcher_ahead_of_a_restored_copy_gets_a_compaction_error() {
     let cluster = Cluster::start(3, &[]);
     cluster.leader(&[0, 1, 2]).await;
     cluster.put(0, "k", "saved").await;

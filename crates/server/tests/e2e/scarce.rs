@@ -212,7 +212,7 @@ async fn clients_cannot_take_the_files_that_the_log_needs() {
 }
 
 #[test]
-fn a_limit_that_is_too_low_for_any_store_is_said_at_once() {
+fn a_file_limit_that_is_too_low_is_reported_at_start() {
     let home = tempfile::tempdir().expect("a directory");
     let mut store =
         Alone::start("ulimit -n 100", &home.path().join("data"), ports(), Stdio::null(), Stdio::piped(), &[]);
@@ -321,7 +321,7 @@ fn modes(path: &Path) -> Vec<(PathBuf, u32)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_written_is_its_users_alone_whatever_the_umask() {
+async fn files_are_private_whatever_the_umask() {
     let home = tempfile::tempdir().expect("a directory");
     let data = home.path().join("data");
     // An existing directory, as an earlier build or an administrator may have left it.
@@ -359,7 +359,7 @@ async fn what_is_written_is_its_users_alone_whatever_the_umask() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stores_that_all_have_moved_meet_by_the_new_initial_cluster() {
+async fn stores_that_all_moved_find_each_other_through_the_new_initial_cluster() {
     let mut cluster = Cluster::start(3, &["--election-timeout", "500ms"]);
     cluster.put(0, "w/a", "1").await;
     let id = pontoon(&cluster, &["cid"]).1;

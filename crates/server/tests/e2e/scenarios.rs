@@ -296,7 +296,7 @@ async fn disruptive_server_that_slept() {
 /// The store that is asked to lead may lack the last entries and lose its first election. It must then
 /// campaign again.
 #[tokio::test(flavor = "multi_thread")]
-async fn whoever_is_told_to_take_the_leadership_gets_it_though_clients_write() {
+async fn take_leadership_succeeds_under_write_load() {
     let cluster = Cluster::start(3, &[]);
     let mut writers = tokio::task::JoinSet::new();
     for writer in 0..8 {

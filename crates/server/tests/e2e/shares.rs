@@ -153,7 +153,7 @@ impl Drop for SmallStore {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn connections_of_one_address_or_keyspace_leave_places_for_others_and_for_operators() {
+async fn connections_of_one_address_or_keyspace_leave_slots_for_others_and_for_operators() {
     let store = SmallStore::start();
     store.run("keyspace create other");
     let established = KvClient::connect(format!("http://{}", store.address)).await.expect("connects");

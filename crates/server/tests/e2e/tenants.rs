@@ -79,7 +79,7 @@ fn told(status: &Status, name: &str) -> (Code, String) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_closed_keyspace_is_there_for_its_own_alone() {
+async fn a_closed_keyspace_serves_only_its_own_tenant() {
     let cluster = Cluster::start(3, &[]);
     let admin = pontoon(&cluster, "", &["operator", "add", "ann", "--role=admin"]);
     let run = |args: &[&str]| pontoon(&cluster, &admin, args);
@@ -179,7 +179,7 @@ async fn a_closed_keyspace_is_there_for_its_own_alone() {
 
 /// On every store, a watch ends when its client loses access.
 #[tokio::test(flavor = "multi_thread")]
-async fn streams_end_with_the_right_to_them() {
+async fn streams_end_when_their_client_loses_access() {
     let cluster = Cluster::start(3, &[]);
     let admin = pontoon(&cluster, "", &["operator", "add", "ann", "--role=admin"]);
     let run = |args: &[&str]| pontoon(&cluster, &admin, args);
@@ -210,7 +210,7 @@ async fn streams_end_with_the_right_to_them() {
 /// A store that was down while a keyspace was made private, or while the first admin API user was added,
 /// rejects unauthorized clients as soon as it is back.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_that_was_away_lets_no_stranger_in() {
+async fn a_store_that_was_down_rejects_unauthorized_clients() {
     let mut cluster = Cluster::start(3, &[]);
     pontoon(&cluster, "", &["keyspace", "create", "tenant-a"]);
     let put = PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() };

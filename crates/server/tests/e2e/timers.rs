@@ -31,7 +31,7 @@ async fn wait_for_timer(cluster: &Cluster, millis: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_election_timer_changes_at_most_to_its_double_and_stays() {
+async fn the_election_timeout_at_most_doubles_per_change_and_persists() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.leader(&[0, 1, 2]).await;
     let change = |cluster: &Cluster, to: &str| pontoon(cluster, &["change-election-timer", "default", to]);

@@ -316,7 +316,7 @@ async fn users_of_a_tenant_come_by_any_store(
 
 /// A scenario of `drivers.rs`. Only stores that require client certificates create the secret that signs forwarded identities.
 #[tokio::test(flavor = "multi_thread")]
-async fn stores_that_die_while_they_make_their_secret_have_one_after_all() {
+async fn the_forwarding_secret_is_created_despite_crashes() {
     let authority = Authority::new("ours");
     let files = Files::new(&authority);
     let of = |name| authority.issue(files.directory.path(), name, &[]);
@@ -355,7 +355,7 @@ async fn stores_that_die_while_they_make_their_secret_have_one_after_all() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn certificates_are_renewed_while_stores_run_and_a_stranger_joins_no_link() {
+async fn certificates_are_renewed_at_run_time_and_an_unknown_peer_cannot_connect() {
     let first = Authority::new("first");
     let files = Files::new(&first);
     let mut cluster = files.start();

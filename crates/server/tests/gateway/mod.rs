@@ -223,7 +223,7 @@ async fn a_keyspace_is_named_as_over_grpc() {
 
 /// Without a quorum a store still serves some requests, so that clients can find a working server.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_has_no_quorum_says_so_and_serves_what_it_can() {
+async fn a_store_without_a_quorum_reports_that_and_serves_local_requests() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.put(0, "foo", "bar").await;
     cluster.range(0, "foo", false).await;

@@ -121,7 +121,7 @@ fn ask_for_users(port: u16, more: &[(&str, &str)]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_may_make_which_call() {
+async fn each_call_needs_the_permission_that_etcd_requires() {
     let listed: BTreeSet<_> = CALLS.iter().map(|(path, ..)| (*path).to_owned()).collect();
     assert_eq!(listed, paths(), "each path has its line");
     let store = Cluster::start(1, &[]);
@@ -170,7 +170,7 @@ async fn who_may_make_which_call() {
 /// A follower forwards lease calls to the leader on behalf of its caller. A client that claims to be such a store gains no
 /// rights.
 #[tokio::test(flavor = "multi_thread")]
-async fn leases_are_their_owners_on_every_store() {
+async fn lease_permissions_apply_on_every_store() {
     let cluster = Cluster::start(3, &[]);
     cluster.leader(&[0, 1, 2]).await;
     let port = cluster.stores[0].client;

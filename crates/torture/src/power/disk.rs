@@ -98,7 +98,7 @@ pub(super) struct Disk {
 
 /// The statistics of a power cut.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Taken {
+pub(crate) struct CutStats {
     /// The number of unsynced changes.
     pub(crate) waiting: usize,
     /// The number of unsynced changes of directory entries.
@@ -330,7 +330,7 @@ impl Disk {
 
     /// Simulates a power cut: `cut` selects the unsynced changes that survive, and the durable state then
     /// replaces the visible one.
-    pub(super) fn cut(&mut self, cut: Cut, random: &mut SplitMix64) -> Taken {
+    pub(super) fn cut(&mut self, cut: Cut, random: &mut SplitMix64) -> CutStats {
         let mut changes: Vec<(u64, Change)> =
             self.names_waiting.drain(..).map(|(at, naming)| (at, Change::Naming(naming))).collect();
         let names = changes.len();
@@ -358,7 +358,7 @@ impl Disk {
             }
         };
         self.start_again();
-        Taken { waiting, names, survived }
+        CutStats { waiting, names, survived }
     }
 
     fn keep_first(&mut self, changes: &[(u64, Change)], is_torn: bool, random: &mut SplitMix64) {
@@ -504,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_lasts_when_its_directory_was_synced_and_on_ext4_with_its_file() {
+    fn an_entry_is_durable_after_a_directory_sync_or_an_ext4_file_sync() {
         let mut expected = vec![0; 5_006];
         expected[5_000..].copy_from_slice(b"synced");
         let cases = [
@@ -539,7 +539,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_the_cut_what_was_synced_is_there_and_a_renaming_is_whole() {
+    fn synced_data_survives_every_cut_and_a_rename_is_atomic() {
         for (seed, cut) in (0..200).flat_map(|seed| Cut::value_variants().iter().map(move |cut| (seed, *cut)))
         {
             for rules in [Rules::Posix, Rules::Ext4] {
@@ -563,7 +563,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_off_does_not_come_back() {
+    fn truncated_data_does_not_reappear() {
         let mut disk = Disk::new(Rules::Posix);
         let file = disk.make(ROOT, "f".as_ref(), false).unwrap();
         disk.write(file, 0, &[7; 9_000]).unwrap();

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use rustix::io::Errno;
 
 use super::content::PAGE_BYTES;
-use super::disk::{Cut, Disk, Node, ROOT, Rules, Taken};
+use super::disk::{Cut, CutStats, Disk, Node, ROOT, Rules};
 use super::requests::{self as ask, Answer, Request};
 use crate::random::SplitMix64;
 
@@ -324,7 +324,7 @@ impl Mount {
     }
 
     /// Discards unsynced data as `cut` says, and restores power. No file may be open.
-    pub(crate) fn cut(&self, cut: Cut, random: &mut SplitMix64) -> Taken {
+    pub(crate) fn cut(&self, cut: Cut, random: &mut SplitMix64) -> CutStats {
         let taken = {
             let mut state = lock(&self.state);
             state.modes.clear();

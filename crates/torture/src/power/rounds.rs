@@ -47,7 +47,7 @@ pub(crate) async fn run(arguments: &PowerArguments) -> anyhow::Result<bool> {
                 let held = play(arguments, round).await;
                 if !matches!(held, Ok(true)) {
                     if let Err(error) = &held {
-                        println!("BROKEN OFF: {error:#}");
+                        println!("ABORTED: {error:#}");
                     }
                     failed.push(round);
                 }
@@ -58,7 +58,10 @@ pub(crate) async fn run(arguments: &PowerArguments) -> anyhow::Result<bool> {
     for round in &failed {
         println!("  {round:?}");
     }
-    println!("{}; the same rounds again: --seed {seed}", if failed.is_empty() { "PASSED" } else { "FAILED" });
+    println!(
+        "{}; to repeat these rounds: --seed {seed}",
+        if failed.is_empty() { "PASSED" } else { "FAILED" }
+    );
     Ok(failed.is_empty())
 }
 
@@ -135,7 +138,7 @@ async fn cuts(
         for store in victims {
             let taken = disks[*store].cut(round.cut, &mut random);
             println!(
-                "  {}: {} changes were not synced, {} of them of names; {} survived",
+                "  {}: {} changes were not synced, {} of them directory entries; {} survived",
                 cluster.stores[*store].name, taken.waiting, taken.names, taken.survived
             );
         }

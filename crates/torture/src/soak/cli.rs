@@ -103,7 +103,7 @@ impl Cli {
     }
 
     /// Repeats a command until it succeeds.
-    pub(super) async fn insist(&self, line: &str) -> anyhow::Result<Value> {
+    pub(super) async fn run_until_success(&self, line: &str) -> anyhow::Result<Value> {
         retry(async || self.run(line).await).await
     }
 

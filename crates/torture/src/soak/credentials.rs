@@ -185,7 +185,7 @@ pub(super) async fn rotate(context: &Context, tenant: &Tenant, generation: u64) 
         Login::Certificate => {
             let common_name = format!("{name}.{generation}");
             let tls = issue(context, &common_name)?;
-            let list = context.cli.insist("operator list").await?;
+            let list = context.cli.run_until_success("operator list").await?;
             let owner = items(&list["operators"])
                 .iter()
                 .find(|row| row["name"] == **name)

@@ -100,7 +100,7 @@ async fn create(context: &Context, tenant: &Tenant) -> anyhow::Result<()> {
     }
     let put = TxnRequest { success: vec![tenant.put(PREFIX, 0, 0)], ..TxnRequest::default() };
     retry(async || Ok(session.txn(put.clone()).await?)).await?;
-    if cli.insist(&format!("keyspace describe {NAME}")).await?["closed"] != true {
+    if cli.run_until_success(&format!("keyspace describe {NAME}")).await?["closed"] != true {
         context.recorder.violate(Check::Isolation, "a new keyspace is public");
     }
     // Reads that are in flight while the replicas are destroyed must do no harm.

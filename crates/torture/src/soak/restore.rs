@@ -22,7 +22,7 @@ const RECENT_REVISIONS: usize = 100;
 /// Takes a one-off backup of the cluster, verifies it, and restores one tenant from it.
 pub(super) async fn from_one_off_backup(context: &Context, tenant: &Tenant) -> anyhow::Result<()> {
     let (acknowledged, limits) = (tenant.acknowledged(), current_limits(tenant));
-    context.cli.insist("backup one-off").await?;
+    context.cli.run_until_success("backup one-off").await?;
     context.cli.run("backup verify one-off").await.context(Check::Restores)?;
     let revision = restore(context, tenant, "one-off", &limits).await.context(Check::Restores)?;
     if revision < acknowledged {
@@ -96,7 +96,7 @@ async fn from_revision(
 /// Restores, checks and deletes a copy, which must have one of `limits`. Returns the revision that `restore` reported.
 async fn restore(context: &Context, tenant: &Tenant, source: &str, limits: &[Limits]) -> anyhow::Result<i64> {
     let (cli, name) = (&context.cli, &tenant.name);
-    let done = cli.insist(&format!("restore {source} --keyspace {name} --rename {COPY}")).await?;
+    let done = cli.run_until_success(&format!("restore {source} --keyspace {name} --rename {COPY}")).await?;
     let revision = done["groups"][0]["revision"].as_i64().context("`restore` reported no revision")?;
 
     // Login tokens are specific to a keyspace, so log in to the copy again. That also shows that the user
@@ -116,7 +116,7 @@ async fn restore(context: &Context, tenant: &Tenant, source: &str, limits: &[Lim
         lock(&tenant.history).snapshots.push(Snapshot { check: Check::Restores, source, revision, state });
     }
 
-    let description = cli.insist(&format!("keyspace describe {COPY}")).await?;
+    let description = cli.run_until_success(&format!("keyspace describe {COPY}")).await?;
     if !limits.iter().any(|limits| limits.describes(&description)) {
         context
             .recorder

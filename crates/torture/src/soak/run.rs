@@ -238,7 +238,7 @@ async fn exercise(
         .run(&format!("backup verify {}", context.bucket.url(BACKUP_PREFIX)))
         .await
         .context(Check::Restores)?;
-    let records = context.cli.insist("audit").await.context(Check::Audit)?;
+    let records = context.cli.run_until_success("audit").await.context(Check::Audit)?;
     let changes = lock(&context.cli.changes);
     lock(&context.recorder.outcomes).count(Check::Audit, changes.len());
     for change in audit::missing(&changes, items(&records)) {

@@ -179,7 +179,11 @@ impl Stores {
         for store in 0..STORES {
             let status = self.store(store).process.as_mut().and_then(|process| process.try_wait().ok()?);
             if let Some(status) = status {
-                anyhow::bail!("{} ended by itself with {status}; {}", name(store), tail(&self.log(store)));
+                anyhow::bail!(
+                    "{} exited unexpectedly with {status}; {}",
+                    name(store),
+                    tail(&self.log(store))
+                );
             }
         }
         Ok(())

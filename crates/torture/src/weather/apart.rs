@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::super::cluster::STORES;
-use super::field::{Field, elections};
+use super::field::{ProxiedCluster, elections};
 use super::load::Plan;
 use super::{LoadArguments, Verdict};
 
@@ -11,7 +11,8 @@ use super::{LoadArguments, Verdict};
 const SETTLE: Duration = Duration::from_secs(10);
 
 pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
-    let field = Field::start(&arguments.cluster, &["--flow-control", "all"], arguments.groups).await?;
+    let field =
+        ProxiedCluster::start(&arguments.cluster, &["--flow-control", "all"], arguments.groups).await?;
     let leaders = field.settled().await?;
     let keyspaces = field.led_by(&leaders, &(0..STORES).collect::<Vec<_>>())?;
     // Clients use the store that reaches both sides of the partition.
@@ -22,9 +23,9 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
     let before = load.watch(length).await;
     println!("before: {before}");
     let at_first = field.leaders_at(STORES - 1).await?;
-    field.set_apart(0, 1, true);
+    field.set_partitioned(0, 1, true);
     let at_once = load.watch(SETTLE).await;
-    println!("the first {} s apart: {at_once}", SETTLE.as_secs());
+    println!("the first {} s of the partition: {at_once}", SETTLE.as_secs());
     let apart = load.watch(length).await;
     println!("apart: {apart}");
     let after = field.leaders_at(STORES - 1).await?;
@@ -38,12 +39,16 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
         elections(&at_first, &after, &plan.keyspaces),
         plan.keyspaces.len()
     );
-    field.set_apart(0, 1, false);
+    field.set_partitioned(0, 1, false);
     let healed = load.watch(length).await;
     println!("healed: {healed}");
     let mut verdict = Verdict::default();
     verdict.at_most("elections of one group", most as f64, 1.0);
-    verdict.at_least("throughput apart, after 10 s / before", apart.per_second() / before.per_second(), 0.95);
+    verdict.at_least(
+        "throughput when partitioned, after 10 s / before",
+        apart.per_second() / before.per_second(),
+        0.95,
+    );
     verdict.at_least("throughput healed / before", healed.per_second() / before.per_second(), 0.95);
     verdict.at_most("writes that failed after 10 s", (apart.failed + healed.failed) as f64, 0.0);
     load.end().await;

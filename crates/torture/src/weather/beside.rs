@@ -7,7 +7,7 @@ use super::load::{Figures, Load, Plan};
 use super::{LoadArguments, median};
 
 /// The impact of the competing load on the steady one.
-pub(crate) struct Beside {
+pub(crate) struct Interference {
     /// The steady load's figures without the competing load, summed over all rounds.
     pub(crate) alone: Figures,
     pub(crate) beside: Figures,
@@ -16,7 +16,7 @@ pub(crate) struct Beside {
     pub(crate) p99: f64,
 }
 
-impl Beside {
+impl Interference {
     /// Measures `rounds` rounds within the duration from the arguments, and prints the results.
     pub(crate) async fn measure(
         arguments: &LoadArguments,
@@ -44,10 +44,10 @@ impl Beside {
         let throughput =
             median(ratios(&alone, &beside, |beside, alone| beside.per_second() / alone.per_second()));
         let p99s: Vec<f64> = ratios(&alone, &beside, |beside, alone| beside.ratio(0.99, alone)).collect();
-        println!("the flood: {}", Figures::of(floods));
-        println!("p99 beside it / alone, by round: {p99s:.2?}");
+        println!("the competing load: {}", Figures::of(floods));
+        println!("p99 under the competing load / alone, by round: {p99s:.2?}");
         let (alone, beside) = (Figures::of(alone), Figures::of(beside));
-        println!("alone: {alone}\nbeside it: {beside}");
+        println!("alone: {alone}\nunder the competing load: {beside}");
         Ok(Self { alone, beside, throughput, p99: median(p99s.into_iter()) })
     }
 }

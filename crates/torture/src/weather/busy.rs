@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use super::field::Field;
+use super::field::ProxiedCluster;
 
 /// The cumulative CPU time of each kind of thread of each store, in milliseconds.
 #[derive(Clone, Debug)]
 pub(crate) struct Busy(BTreeMap<String, u64>);
 
 impl Busy {
-    pub(crate) fn of(field: &Field) -> anyhow::Result<Self> {
+    pub(crate) fn of(field: &ProxiedCluster) -> anyhow::Result<Self> {
         let mut all = BTreeMap::new();
         for store in 0..field.cluster.stores.len() {
             let Some(pid) = field.cluster.pid(store) else { continue };
@@ -26,8 +26,8 @@ impl Busy {
     }
 
     /// Formats the CPU use since the sample `earlier`, taken `seconds` ago.
-    pub(crate) fn told(&self, earlier: &Self, seconds: f64) -> String {
-        format!("percent of a processor: {}", self.since(earlier, (seconds * 10.0) as u64, usize::MAX))
+    pub(crate) fn describe(&self, earlier: &Self, seconds: f64) -> String {
+        format!("CPU, in percent of a core: {}", self.since(earlier, (seconds * 10.0) as u64, usize::MAX))
     }
 
     /// Formats the busiest threads since the sample `earlier`, with their milliseconds divided by `by`.
@@ -37,7 +37,8 @@ impl Busy {
         };
         let mut most: Vec<_> = self.0.iter().map(since).filter(|(ms, _)| *ms > 0).collect();
         most.sort_unstable_by(|a, b| b.cmp(a));
-        let told: Vec<_> = most.iter().take(threads).map(|(ms, thread)| format!("{thread} {ms}")).collect();
-        told.join(", ")
+        let describe: Vec<_> =
+            most.iter().take(threads).map(|(ms, thread)| format!("{thread} {ms}")).collect();
+        describe.join(", ")
     }
 }

@@ -6,19 +6,19 @@ use std::time::Duration;
 use super::super::cluster::STORES;
 use super::LoadArguments;
 use super::busy::Busy;
-use super::field::Field;
+use super::field::ProxiedCluster;
 use super::load::{Figures, Plan};
 
 /// The sampling interval.
-const STEP: Duration = Duration::from_millis(100);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// A sampling interval is printed if one of its writes took longer than this.
-const LONG: Duration = Duration::from_millis(50);
+const SLOW_WRITE: Duration = Duration::from_millis(50);
 /// The number of threads that are printed.
-const BUSIEST: usize = 6;
+const THREADS_PRINTED: usize = 6;
 
 pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
     let flags = ["--flow-control", arguments.mode.as_str()];
-    let field = Field::start(&arguments.cluster, &flags, arguments.groups).await?;
+    let field = ProxiedCluster::start(&arguments.cluster, &flags, arguments.groups).await?;
     let leaders = field.settled().await?;
     let keyspaces = field.led_by(&leaders, &(0..STORES).collect::<Vec<_>>())?;
     let mut plan = Plan { addresses: field.cluster.clients(), keyspaces, ..arguments.plan() };
@@ -26,16 +26,20 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
     let (mut parts, first) = (Vec::new(), Busy::of(&field)?);
     let mut busy = first.clone();
     for step in 0..arguments.seconds * 10 {
-        let part = load.watch(STEP).await;
+        let part = load.watch(SAMPLE_INTERVAL).await;
         let now = Busy::of(&field)?;
-        if part.quantile(1.0) > LONG {
-            println!("{:>5.1} s: {part}; busy for ms: {}", step as f64 / 10.0, now.since(&busy, 1, BUSIEST));
+        if part.quantile(1.0) > SLOW_WRITE {
+            println!(
+                "{:>5.1} s: {part}; busy for ms: {}",
+                step as f64 / 10.0,
+                now.since(&busy, 1, THREADS_PRINTED)
+            );
         }
         busy = now;
         parts.push(part);
     }
     load.end().await;
-    println!("all of it: {}", Figures::of(parts));
-    println!("{}", busy.told(&first, arguments.seconds as f64));
+    println!("total: {}", Figures::of(parts));
+    println!("{}", busy.describe(&first, arguments.seconds as f64));
     Ok(true)
 }

@@ -5,30 +5,30 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::busy::Busy;
-use super::field::Field;
+use super::field::ProxiedCluster;
 use super::load::{Figures, Load};
 
 /// The total lag in entries at which a store counts as caught up. Some entries are always in flight.
-const CAUGHT_UP: u64 = 200;
+const CAUGHT_UP_LAG_ENTRIES: u64 = 200;
 /// The interval between progress lines, in seconds.
-const TOLD_SECONDS: usize = 15;
+const PRINT_INTERVAL_SECONDS: usize = 15;
 /// The number of threads that are printed.
-const BUSIEST: usize = 8;
+const THREADS_PRINTED: usize = 8;
 
 /// Returns the figures of each second, and the duration in seconds, which is infinite if it exceeded `most`.
 pub(crate) async fn watch(
     load: &mut Load,
-    field: &Field,
+    field: &ProxiedCluster,
     store: usize,
     most: Duration,
 ) -> anyhow::Result<(Vec<Figures>, f64)> {
     let (start, mut busy) = (Instant::now(), Busy::of(field)?);
-    let (mut seconds, mut told) = (Vec::new(), 0);
+    let (mut seconds, mut describe) = (Vec::new(), 0);
     loop {
         seconds.extend(load.watch_seconds(Duration::from_secs(1)).await);
         // The lag is unknown while the store is starting and does not respond.
         let lag = field.lag(store).await.ok();
-        if lag.is_some_and(|lag| lag <= CAUGHT_UP) {
+        if lag.is_some_and(|lag| lag <= CAUGHT_UP_LAG_ENTRIES) {
             return Ok((seconds, start.elapsed().as_secs_f64()));
         }
         let behind = || lag.map_or_else(|| "an unknown number of".into(), |lag| lag.to_string());
@@ -36,11 +36,11 @@ pub(crate) async fn watch(
             println!("it still lacks {} entries", behind());
             return Ok((seconds, f64::INFINITY));
         }
-        if seconds.len() >= told + TOLD_SECONDS {
-            let (now, part) = (Busy::of(field)?, Figures::of(seconds[told..].to_vec()));
+        if seconds.len() >= describe + PRINT_INTERVAL_SECONDS {
+            let (now, part) = (Busy::of(field)?, Figures::of(seconds[describe..].to_vec()));
             let share = (part.seconds * 10.0) as u64;
-            println!("  {} entries to go: {part}; {}", behind(), now.since(&busy, share, BUSIEST));
-            (busy, told) = (now, seconds.len());
+            println!("  {} entries to go: {part}; {}", behind(), now.since(&busy, share, THREADS_PRINTED));
+            (busy, describe) = (now, seconds.len());
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Measures regular writes while elastic (low-priority) writes saturate the cluster.
 
 use super::super::cluster::STORES;
-use super::beside::Beside;
-use super::field::Field;
+use super::beside::Interference;
+use super::field::ProxiedCluster;
 use super::load::Plan;
 use super::{LoadArguments, Verdict};
 
@@ -11,13 +11,14 @@ use super::{LoadArguments, Verdict};
 const ROUNDS: u32 = 5;
 
 pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
-    let field = Field::start(&arguments.cluster, &["--flow-control", "all"], arguments.groups).await?;
+    let field =
+        ProxiedCluster::start(&arguments.cluster, &["--flow-control", "all"], arguments.groups).await?;
     let leaders = field.settled().await?;
     let keyspaces = field.led_by(&leaders, &(0..STORES).collect::<Vec<_>>())?;
     let mut plan = Plan { addresses: field.cluster.clients(), keyspaces, ..arguments.plan() };
     plan.rate = Some(arguments.offered(&plan).await?);
     let flood = Plan { elastic: true, rate: None, ..plan.clone() };
-    let regular = Beside::measure(arguments, &plan, &flood, ROUNDS).await?;
+    let regular = Interference::measure(arguments, &plan, &flood, ROUNDS).await?;
     let mut verdict = Verdict::default();
     verdict.at_least("throughput of regular work / alone", regular.throughput, 0.95);
     verdict.at_most("p99 of regular work / alone", regular.p99, 1.5);

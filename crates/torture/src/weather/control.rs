@@ -22,11 +22,11 @@ use super::{ControlArguments, Verdict};
 const A: StoreId = StoreId(0xa);
 const B: StoreId = StoreId(0xb);
 /// The heartbeat interval.
-const EVERY: Duration = Duration::from_millis(10);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(10);
 /// The bound on a heartbeat's delay, in addition to the round trip.
 const DELAY_MAX: Duration = Duration::from_millis(25);
 /// A group with small entries, which shares the connection for log entries with the groups that saturate it.
-const SMALL: GroupId = GroupId(100);
+const SMALL_GROUP: GroupId = GroupId(100);
 /// The bound on a small entry's delay, as a fraction of an oversized entry's transfer time. It waits for the data in
 /// flight, and for its round-robin slot.
 const SMALL_PART_MAX: f64 = 0.2;
@@ -35,16 +35,16 @@ const SMALL_PART_MAX: f64 = 0.2;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Entries {
     /// 64 KiB each.
-    Usual,
+    Normal,
     /// 64 MiB each, which takes seconds to transfer.
-    Giant,
+    Oversized,
 }
 
 impl Entries {
     fn bytes(self) -> usize {
         match self {
-            Self::Usual => 64 << 10,
-            Self::Giant => 64 << 20,
+            Self::Normal => 64 << 10,
+            Self::Oversized => 64 << 20,
         }
     }
 }
@@ -75,7 +75,7 @@ impl Inbound for Host {
         for (group, message) in messages {
             match message.body {
                 Body::Heartbeat(heartbeat) => self.note(heartbeat.round, &self.delays),
-                Body::AppendEntries(append) if group == SMALL => {
+                Body::AppendEntries(append) if group == SMALL_GROUP => {
                     self.note(append.prev_log_index.0, &self.small_delays);
                 }
                 Body::AppendEntries(AppendEntries { entries: Carried::Inline(entries), .. }) => {
@@ -108,7 +108,7 @@ impl EntrySource for Host {
     ) -> Option<Vec<Entry>> {
         // Return one entry at a time, as a real log would for entries of this size.
         let index = prev.next();
-        let command = if group == SMALL { self.command.slice(..100) } else { self.command.clone() };
+        let command = if group == SMALL_GROUP { self.command.slice(..100) } else { self.command.clone() };
         let payload = Payload::Command(command);
         (index <= last).then(|| vec![Entry { index, term, id: EntryId(u128::from(index.0)), payload }])
     }
@@ -129,7 +129,7 @@ async fn end(store: StoreId, entries: Entries) -> anyhow::Result<End> {
         log_bytes: AtomicU64::new(0),
     });
     let mut config = TransportConfig::new(1, store, "weather");
-    if entries == Entries::Giant {
+    if entries == Entries::Oversized {
         config.limits.message_bytes_max = entries.bytes() + (1 << 20);
         config.limits.receive_bytes_max = 4 * entries.bytes() as u64;
     }
@@ -164,7 +164,7 @@ async fn beat(a: &End, b: &End, length: Duration, full: bool) -> anyhow::Result<
     let log = |link: &LinkStatus| link.lane == Lane::Log && link.direction == Direction::Outbound;
     let mut next = 0;
     let start = Instant::now();
-    let mut ticks = tokio::time::interval(EVERY);
+    let mut ticks = tokio::time::interval(HEARTBEAT_INTERVAL);
     let first = b.host.sent.lock().unwrap_or_else(PoisonError::into_inner).len();
     b.host.delays.lock().unwrap_or_else(PoisonError::into_inner).clear();
     b.host.small_delays.lock().unwrap_or_else(PoisonError::into_inner).clear();
@@ -186,7 +186,7 @@ async fn beat(a: &End, b: &End, length: Duration, full: bool) -> anyhow::Result<
         let heartbeat = Heartbeat { leader_commit: LogIndex(1), round, quiesce: false };
         a.transport.send(B, GroupId(9), message(Body::Heartbeat(heartbeat)));
         if round % 10 == 0 {
-            a.transport.send(B, SMALL, append(round));
+            a.transport.send(B, SMALL_GROUP, append(round));
         }
     }
     let sent = b.host.sent.lock().unwrap_or_else(PoisonError::into_inner).len() - first;
@@ -199,7 +199,7 @@ async fn beat(a: &End, b: &End, length: Duration, full: bool) -> anyhow::Result<
         if Instant::now() > patience {
             bail!("{} of {sent} heartbeats did not arrive", sent - delays);
         }
-        tokio::time::sleep(EVERY).await;
+        tokio::time::sleep(HEARTBEAT_INTERVAL).await;
     }
     let mut delays = b.host.delays.lock().unwrap_or_else(PoisonError::into_inner).clone();
     delays.sort_unstable();
@@ -214,9 +214,9 @@ async fn linked(entries: Entries) -> anyhow::Result<(End, End)> {
     let patience = Instant::now() + Duration::from_secs(10);
     while [&a, &b].iter().any(|end| end.transport.links().iter().any(|link| !link.connected)) {
         if Instant::now() > patience {
-            bail!("the two ends do not find each other");
+            bail!("the two ends did not connect");
         }
-        tokio::time::sleep(EVERY).await;
+        tokio::time::sleep(HEARTBEAT_INTERVAL).await;
     }
     Ok((a, b))
 }
@@ -245,7 +245,7 @@ pub(crate) async fn run(arguments: &ControlArguments, entries: Entries) -> anyho
     small.sort_unstable();
     if !small.is_empty() {
         println!(
-            "small entries beside them: p50 {:.2} ms, p99 {:.2} ms; {} arrived",
+            "concurrent small entries: p50 {:.2} ms, p99 {:.2} ms; {} arrived",
             ms(at(&small, 0.5)),
             ms(at(&small, 0.99)),
             small.len()
@@ -253,13 +253,17 @@ pub(crate) async fn run(arguments: &ControlArguments, entries: Entries) -> anyho
     }
     let mut verdict = Verdict::default();
     let round_trip = at(&idle, 0.5) * 2;
-    verdict.at_least("part of the link in use", used, 0.5);
+    verdict.at_least("link utilization", used, 0.5);
     verdict.at_most("p99 of a heartbeat's delay, ms", ms(at(&full, 0.99)), ms(round_trip + DELAY_MAX));
-    if entries == Entries::Giant {
+    if entries == Entries::Oversized {
         let p99 = if small.is_empty() { length } else { at(&small, 0.99) };
         let giant = entries.bytes() as f64 / arguments.rate as f64;
         let part = p99.as_secs_f64() / giant;
-        verdict.at_most("p99 of a small entry's delay, as a part of a giant's time", part, SMALL_PART_MAX);
+        verdict.at_most(
+            "p99 of a small entry's delay, as a fraction of an oversized entry's transfer time",
+            part,
+            SMALL_PART_MAX,
+        );
     }
     let links = a.transport.links().into_iter().chain(b.transport.links());
     let lost: u64 = links.map(|link| link.disconnections).sum();
@@ -279,7 +283,7 @@ mod tests {
     /// busy.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn heartbeats_cross_a_full_link() {
-        let (a, b) = linked(Entries::Usual).await.unwrap();
+        let (a, b) = linked(Entries::Normal).await.unwrap();
         b.proxy.set_rate(20_000_000);
         let idle = beat(&a, &b, Duration::from_millis(200), false).await.unwrap();
         let carried = b.proxy.carried();

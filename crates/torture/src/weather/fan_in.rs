@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::super::cluster::Cluster;
 use super::disk::Disk;
-use super::field::Field;
+use super::field::ProxiedCluster;
 use super::load::{Figures, Load, Plan};
 use super::{LoadArguments, MIB, Verdict};
 
@@ -17,10 +17,10 @@ const SENDERS: usize = 8;
 /// The store with the slow disk.
 const SLOW: usize = SENDERS;
 /// The duration of each disk hang: long enough for the senders to exceed the store's receive budget.
-const HANGS: Duration = Duration::from_millis(4500);
-const WORKS: Duration = Duration::from_millis(500);
+const HANG_DURATION: Duration = Duration::from_millis(4500);
+const PAUSE_BETWEEN_HANGS: Duration = Duration::from_millis(500);
 /// The sampling interval of the unprocessed bytes.
-const LOOK: Duration = Duration::from_millis(50);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 /// Each group has nine replicas, so more groups would overload this machine.
 const GROUPS_MAX: u64 = 90;
 /// Small values would not fill the budget.
@@ -32,7 +32,8 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
     let cluster = Cluster::prepare_of(&arguments.cluster, SENDERS + 1)?;
     let disk = Disk::under(&cluster, SLOW)?;
     let field =
-        Field::start_prepared(cluster, &["--flow-control", "all"], arguments.groups.min(GROUPS_MAX)).await?;
+        ProxiedCluster::start_prepared(cluster, &["--flow-control", "all"], arguments.groups.min(GROUPS_MAX))
+            .await?;
     let leaders = field.settled().await?;
     let keyspaces = field.led_by(&leaders, &(0..SENDERS).collect::<Vec<_>>())?;
     let addresses = field.cluster.stores[..SENDERS].iter().map(|store| store.client.clone()).collect();
@@ -56,7 +57,7 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
         );
         let least = phase.shares.values().copied().min().unwrap_or(0) as f64;
         let mean = phase.shares.values().sum::<u64>() as f64 / SENDERS as f64;
-        verdict.at_least(&format!("flow control {mode}: the least share / a fair one"), least / mean, 0.5);
+        verdict.at_least(&format!("flow control {mode}: smallest share / fair share"), least / mean, 0.5);
     }
     load.end().await;
     drop(field);
@@ -73,7 +74,12 @@ struct Phase {
     shares: BTreeMap<u64, u64>,
 }
 
-async fn phase(field: &Field, disk: &Disk, load: &mut Load, length: Duration) -> anyhow::Result<Phase> {
+async fn phase(
+    field: &ProxiedCluster,
+    disk: &Disk,
+    load: &mut Load,
+    length: Duration,
+) -> anyhow::Result<Phase> {
     let applied = async || -> anyhow::Result<BTreeMap<u64, (Option<u64>, u64)>> {
         let groups = field.status(SLOW).await?.groups;
         Ok(groups.into_iter().map(|g| (g.group_id, (g.leader, g.applied.unwrap_or(0)))).collect())
@@ -83,14 +89,14 @@ async fn phase(field: &Field, disk: &Disk, load: &mut Load, length: Duration) ->
     let mut most_waiting = 0;
     while start.elapsed() < length {
         disk.freeze()?;
-        let until = Instant::now() + HANGS;
+        let until = Instant::now() + HANG_DURATION;
         while Instant::now() < until {
-            let waiting = field.books(SLOW).await?.get("peer_received_waiting_bytes").copied();
+            let waiting = field.memory_by_purpose(SLOW).await?.get("peer_received_waiting_bytes").copied();
             most_waiting = most_waiting.max(waiting.unwrap_or(u64::MAX));
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
         disk.thaw()?;
-        tokio::time::sleep(WORKS).await;
+        tokio::time::sleep(PAUSE_BETWEEN_HANGS).await;
     }
     let figures = load.take();
     let mut shares = BTreeMap::new();

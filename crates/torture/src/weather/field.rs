@@ -28,7 +28,7 @@ const SETTLED: Duration = Duration::from_secs(6);
 const SETTLE_MAX: Duration = Duration::from_secs(300);
 
 /// A test cluster whose stores reach each other through rate-limited proxies.
-pub(crate) struct Field {
+pub(crate) struct ProxiedCluster {
     pub(crate) cluster: Cluster,
     /// All traffic to store `i` shares the rate limit `wires[i]`.
     pub(crate) wires: Vec<Wire>,
@@ -62,7 +62,7 @@ pub(crate) async fn make_keyspaces(address: &str, keyspaces: u64, replicas: usiz
         });
     }
     while let Some(made) = tasks.join_next().await {
-        made?.context("making the keyspaces")?;
+        made?.context("creating the keyspaces")?;
     }
     Ok(())
 }
@@ -74,7 +74,7 @@ pub(crate) async fn admin(address: &str) -> anyhow::Result<AdminClient<Channel>>
     Ok(AdminClient::new(Endpoint::from_shared(format!("http://{address}"))?.connect().await?))
 }
 
-impl Field {
+impl ProxiedCluster {
     /// Starts the stores with these flags, and creates keyspaces with a replica on every store.
     pub(crate) async fn start(
         arguments: &ClusterArguments,
@@ -173,7 +173,7 @@ impl Field {
     }
 
     /// Starts or ends a partition between two stores. Both still reach the others.
-    pub(crate) fn set_apart(&self, one: usize, other: usize, apart: bool) {
+    pub(crate) fn set_partitioned(&self, one: usize, other: usize, apart: bool) {
         self.proxies[one][other].set_cut(apart);
         self.proxies[other][one].set_cut(apart);
     }
@@ -242,7 +242,7 @@ impl Field {
     }
 
     /// A store's own accounting of its memory, in bytes by purpose.
-    pub(crate) async fn books(&self, store: usize) -> anyhow::Result<BTreeMap<String, u64>> {
+    pub(crate) async fn memory_by_purpose(&self, store: usize) -> anyhow::Result<BTreeMap<String, u64>> {
         let mut client = admin(&self.cluster.stores[store].client).await?;
         let figures = client.memory(MemoryRequest {}).await?.into_inner().figures;
         Ok(figures.into_iter().map(|figure| (figure.name, figure.value)).collect())

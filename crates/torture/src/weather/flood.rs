@@ -36,7 +36,7 @@ const OPS: usize = 128;
 const LISTED: usize = 10_000;
 const WATCHERS: usize = 10_000;
 /// Watchers on one stream.
-const WATCHERS_OF_A_STREAM: usize = 100;
+const WATCHERS_PER_STREAM: usize = 100;
 /// The back-off after a refused request.
 const PAUSE: Duration = Duration::from_millis(10);
 /// The nice value of the clients' threads.
@@ -132,25 +132,31 @@ impl Client {
         addressed(message, &self.keyspace)
     }
 
-    async fn puts(&mut self, prefix: &str, turn: usize, bytes: usize) -> Result<(), Status> {
-        let puts = (0..OPS).map(|n| put(format!("{prefix}{}", turn * OPS + n), bytes));
+    async fn puts(&mut self, prefix: &str, iteration: usize, bytes: usize) -> Result<(), Status> {
+        let puts = (0..OPS).map(|n| put(format!("{prefix}{}", iteration * OPS + n), bytes));
         let success = puts.map(|put| RequestOp { request: Some(Op::RequestPut(put)) }).collect();
         self.kv.txn(self.to(TxnRequest { success, ..TxnRequest::default() })).await.map(drop)
     }
 
     /// One iteration of a client.
-    async fn turn(&mut self, kind: Kind, turn: usize) -> Result<(), Status> {
+    async fn iteration(&mut self, kind: Kind, iteration: usize) -> Result<(), Status> {
         let own = format!("{}/", self.number);
         match kind {
-            Kind::SmallPuts => self.kv.put(self.to(put(format!("{own}{}", turn % 100), 256))).await.map(drop),
+            Kind::SmallPuts => {
+                self.kv.put(self.to(put(format!("{own}{}", iteration % 100), 256))).await.map(drop)
+            }
             Kind::Gets => {
                 let get = RangeRequest { key: "read".into(), ..RangeRequest::default() };
                 self.kv.range(self.to(get)).await.map(drop)
             }
-            Kind::Puts => self.kv.put(self.to(put(format!("{own}{}", turn % 100), 4096))).await.map(drop),
-            Kind::Large => self.kv.put(self.to(put(format!("{own}{}", turn % 2), 1 << 20))).await.map(drop),
+            Kind::Puts => {
+                self.kv.put(self.to(put(format!("{own}{}", iteration % 100), 4096))).await.map(drop)
+            }
+            Kind::Large => {
+                self.kv.put(self.to(put(format!("{own}{}", iteration % 2), 1 << 20))).await.map(drop)
+            }
             Kind::Watches => self.kv.put(self.to(put("watched".to_owned(), 100))).await.map(drop),
-            Kind::Txns => self.puts(&own, turn % 10, 100).await,
+            Kind::Txns => self.puts(&own, iteration % 10, 100).await,
             Kind::Lists => {
                 let all = RangeRequest { key: "l".into(), range_end: "m".into(), ..RangeRequest::default() };
                 self.kv.range(self.to(all)).await.map(drop)
@@ -187,7 +193,7 @@ impl Client {
     async fn watch(&mut self) -> Result<(), Status> {
         let create = WatchCreateRequest { key: "watched".into(), ..WatchCreateRequest::default() };
         let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        let requests = tokio_stream::iter(vec![create; WATCHERS_OF_A_STREAM]);
+        let requests = tokio_stream::iter(vec![create; WATCHERS_PER_STREAM]);
         let requests = tokio_stream::StreamExt::chain(requests, tokio_stream::pending());
         let mut events = self.watch.watch(self.to(requests)).await?.into_inner();
         while events.message().await?.is_some() {}
@@ -262,12 +268,12 @@ impl Flood {
         };
         match kind {
             Kind::Lists => {
-                for turn in 0..LISTED.div_ceil(OPS) {
-                    clients[0].puts("l", turn, 1024).await.context("filling what is to be listed")?;
+                for iteration in 0..LISTED.div_ceil(OPS) {
+                    clients[0].puts("l", iteration, 1024).await.context("writing the keys to be listed")?;
                 }
             }
             Kind::Watches => {
-                for n in 0..WATCHERS / WATCHERS_OF_A_STREAM {
+                for n in 0..WATCHERS / WATCHERS_PER_STREAM {
                     let mut client = clients[n % CLIENTS].clone();
                     flood.tasks.spawn(async move { drop(client.watch().await) });
                 }
@@ -283,11 +289,11 @@ impl Flood {
                 (Arc::clone(&flood.stop), Arc::clone(&flood.done), Arc::clone(&flood.refused));
             let why = Arc::clone(&flood.why);
             flood.tasks.spawn(async move {
-                for turn in 0.. {
+                for iteration in 0.. {
                     if stop.load(Ordering::Relaxed) {
                         return;
                     }
-                    match client.turn(kind, turn).await {
+                    match client.iteration(kind, iteration).await {
                         Ok(()) => _ = done.fetch_add(1, Ordering::Relaxed),
                         Err(status) => {
                             why.get_or_init(|| format!("{:?}: {}", status.code(), status.message()));

@@ -6,30 +6,30 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::super::cluster::STORES;
-use super::field::{Field, Leaders};
+use super::field::{Leaders, ProxiedCluster};
 use super::load::{Figures, Load, Plan};
 use super::{LoadArguments, MIB, Verdict};
 
 /// The time limit for detecting a dead link, in seconds: an election timeout plus one second until the link
 /// is probed, the same again until the probe times out, and half a second of polling.
-const FOUND_MAX: f64 = 4.5;
+const DETECTION_SECONDS_MAX: f64 = 4.5;
 /// The polling interval of the links.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The bound on the time until other stores lead.
-const FAILOVER_MAX: f64 = 5.0;
+const FAILOVER_SECONDS_MAX: f64 = 5.0;
 /// The default limit of queued and in-flight bytes on one connection to a peer.
 const LANE_BYTES_MAX: f64 = (8 << 20) as f64;
 
 #[derive(Clone, Copy)]
-enum Ill {
+enum LinkFault {
     Dumb,
     Deaf,
     /// The peers stop reading. Unlike with lost messages, the sender sees its socket buffers fill.
     Unread,
 }
 
-impl Ill {
-    fn set(self, field: &Field, store: usize, ill: bool) {
+impl LinkFault {
+    fn set(self, field: &ProxiedCluster, store: usize, ill: bool) {
         for other in (0..STORES).filter(|other| *other != store) {
             match self {
                 Self::Dumb => field.set_lost(store, other, ill),
@@ -41,16 +41,19 @@ impl Ill {
 }
 
 pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
-    let field = Field::start(&arguments.cluster, &["--flow-control", "all"], arguments.groups).await?;
+    let field =
+        ProxiedCluster::start(&arguments.cluster, &["--flow-control", "all"], arguments.groups).await?;
     let leaders = field.settled().await?;
     let mut verdict = Verdict::default();
     let length = Duration::from_secs(arguments.seconds);
     let keyspaces = field.led_by(&leaders, &(0..STORES).collect::<Vec<_>>())?;
     let mut plan = Plan { addresses: field.cluster.clients(), keyspaces, ..arguments.plan() };
     plan.rate = Some(arguments.offered(&plan).await?);
-    for (what, ill) in
-        [("nobody hears it", Ill::Dumb), ("it hears nobody", Ill::Deaf), ("nobody reads it", Ill::Unread)]
-    {
+    for (what, ill) in [
+        ("outgoing messages lost", LinkFault::Dumb),
+        ("incoming messages lost", LinkFault::Deaf),
+        ("peers stop reading", LinkFault::Unread),
+    ] {
         let at_first = field.settled().await?;
         let led = |store: &usize| field.led_by(&at_first, &[*store]).map_or(0, |led| led.len());
         let store = (0..STORES).max_by_key(led).unwrap_or(0);
@@ -71,12 +74,16 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
             println!("its links were found dead after {:.2} s", found.as_secs_f64());
         }
         let found = seen.found.map_or(f64::INFINITY, |found| found.as_secs_f64());
-        verdict.at_most(&format!("{what}: seconds until a link was found dead"), found, FOUND_MAX);
+        verdict.at_most(
+            &format!("{what}: seconds until a link was found dead"),
+            found,
+            DETECTION_SECONDS_MAX,
+        );
         let worst = seen.figures.quantile(1.0).as_secs_f64();
-        verdict.at_most(&format!("{what}: the longest wait of a write, s"), worst, FAILOVER_MAX);
+        verdict.at_most(&format!("{what}: the longest wait of a write, s"), worst, FAILOVER_SECONDS_MAX);
         verdict.at_most(&format!("{what}: groups with more than one election"), again as f64, 0.0);
         verdict.at_most(
-            &format!("{what}: held for one lane, MiB"),
+            &format!("{what}: queued on one connection, MiB"),
             seen.held as f64 / MIB,
             LANE_BYTES_MAX / MIB,
         );
@@ -109,10 +116,10 @@ struct Seen {
 }
 
 async fn watch(
-    field: &Field,
+    field: &ProxiedCluster,
     load: &mut Load,
     length: Duration,
-    ill: Ill,
+    ill: LinkFault,
     store: usize,
 ) -> anyhow::Result<Seen> {
     let mut losses = Vec::new();
@@ -131,14 +138,14 @@ async fn watch(
                 found = Some(start.elapsed());
             }
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(Seen { figures: load.take(), found, held })
 }
 
 /// Returns the number of peer connections that a store has lost, and the most bytes that one of its
 /// connections has queued or in flight.
-async fn lost(field: &Field, store: usize) -> anyhow::Result<(u64, u64)> {
+async fn lost(field: &ProxiedCluster, store: usize) -> anyhow::Result<(u64, u64)> {
     let connections = field.status(store).await?.connections;
     let held = connections.iter().map(|link| link.queued_bytes + link.in_flight_bytes).max();
     Ok((connections.iter().map(|link| link.disconnections).sum(), held.unwrap_or(0)))

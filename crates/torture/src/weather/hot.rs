@@ -2,8 +2,8 @@
 //! it, so that the other groups keep their throughput and latency, and no message is dropped.
 
 use super::super::cluster::STORES;
-use super::beside::Beside;
-use super::field::Field;
+use super::beside::Interference;
+use super::field::ProxiedCluster;
 use super::load::Plan;
 use super::{LoadArguments, Verdict};
 
@@ -16,7 +16,8 @@ const HOT_WRITES: f64 = 10.0;
 const ROUNDS: u32 = 60;
 
 pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
-    let field = Field::start(&arguments.cluster, &["--flow-control", "all"], arguments.groups).await?;
+    let field =
+        ProxiedCluster::start(&arguments.cluster, &["--flow-control", "all"], arguments.groups).await?;
     let leaders = field.settled().await?;
     let all = field.led_by(&leaders, &(0..STORES).collect::<Vec<_>>())?;
     let (hot, others) = all.split_first().expect("the list is not empty");
@@ -30,7 +31,7 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
         rate: Some(HOT_WRITES * offered / others.len().max(1) as f64),
         ..plan.clone()
     };
-    let them = Beside::measure(arguments, &plan, &flood, ROUNDS).await?;
+    let them = Interference::measure(arguments, &plan, &flood, ROUNDS).await?;
     let mut verdict = Verdict::default();
     verdict.at_least("throughput of the others / alone", them.throughput, 0.95);
     verdict.at_most("p99 of the others / alone", them.p99, 1.2);
@@ -40,7 +41,7 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
 }
 
 /// Messages that any store has dropped.
-async fn dropped(field: &Field) -> anyhow::Result<f64> {
+async fn dropped(field: &ProxiedCluster) -> anyhow::Result<f64> {
     let mut all = 0.0;
     for store in 0..STORES {
         all += field.counter(store, "peer_dropped_messages_total").await?;

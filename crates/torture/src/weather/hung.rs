@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use super::super::cluster::{Cluster, STORES};
 use super::disk::Disk;
-use super::field::{Field, elections};
+use super::field::{ProxiedCluster, elections};
 use super::load::{Figures, Plan};
 use super::{LoadArguments, Verdict};
 
@@ -17,7 +17,7 @@ const HICCUP: Duration = Duration::from_millis(500);
 pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
     let cluster = Cluster::prepare(&arguments.cluster)?;
     let disk = Disk::under(&cluster, HUNG)?;
-    let field = Field::start_prepared(cluster, &["--flow-control", "all"], arguments.groups).await?;
+    let field = ProxiedCluster::start_prepared(cluster, &["--flow-control", "all"], arguments.groups).await?;
     let leaders = field.settled().await?;
     let keyspaces = field.led_by(&leaders, &(0..STORES).collect::<Vec<_>>())?;
     let led = field.led_by(&leaders, &[HUNG])?.len();

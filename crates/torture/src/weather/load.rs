@@ -14,9 +14,9 @@ use tonic::Request;
 use tonic::transport::{Channel, Endpoint};
 
 /// The timeout of a write.
-const PATIENCE: Duration = Duration::from_secs(10);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of clients of a closed loop.
-const CLIENTS_OF_A_LOOP: usize = 64;
+const CLOSED_LOOP_CLIENTS: usize = 64;
 
 /// The parameters of a load.
 #[derive(Clone, Debug)]
@@ -85,7 +85,7 @@ impl Figures {
     /// The latency quantile `share`.
     pub(crate) fn quantile(&self, share: f64) -> Duration {
         let last = self.latencies.len().saturating_sub(1);
-        self.latencies.get((last as f64 * share).ceil() as usize).copied().unwrap_or(PATIENCE)
+        self.latencies.get((last as f64 * share).ceil() as usize).copied().unwrap_or(WRITE_TIMEOUT)
     }
 }
 
@@ -137,14 +137,14 @@ impl Load {
         let mut tasks = JoinSet::new();
         match plan.rate {
             None => {
-                for n in 0..CLIENTS_OF_A_LOOP {
+                for n in 0..CLOSED_LOOP_CLIENTS {
                     let (plan, seen, stop) = (plan.clone(), Arc::clone(&seen), Arc::clone(&stop));
                     let client = clients[n % clients.len()].clone();
                     tasks.spawn(async move {
                         let mut number = n as u64;
                         while !stop.load(Ordering::Relaxed) {
                             write(client.clone(), &plan, number, Instant::now(), &seen).await;
-                            number += CLIENTS_OF_A_LOOP as u64;
+                            number += CLOSED_LOOP_CLIENTS as u64;
                         }
                     });
                 }
@@ -226,12 +226,12 @@ async fn write(mut client: KvClient<Channel>, plan: &Plan, number: u64, due: Ins
             request.metadata_mut().insert(name, value);
         }
     }
-    match tokio::time::timeout(PATIENCE, client.put(request)).await {
+    match tokio::time::timeout(WRITE_TIMEOUT, client.put(request)).await {
         Ok(Ok(_)) => {
             seen.answers.lock().unwrap_or_else(PoisonError::into_inner).push((at, due.elapsed()));
         }
         Ok(Err(status)) => seen.fail(&format!("{:?}: {}", status.code(), status.message())),
-        Err(_) => seen.fail(&format!("no answer within {PATIENCE:?}")),
+        Err(_) => seen.fail(&format!("no response within {WRITE_TIMEOUT:?}")),
     }
 }
 

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use super::MIB;
-use super::field::Field;
+use super::field::ProxiedCluster;
 
 /// The memory of one store.
 #[derive(Debug)]
-struct Books {
+struct StoreMemory {
     store: usize,
     /// The process's anonymous memory at the first sample, in bytes.
     first: u64,
@@ -20,52 +20,57 @@ struct Books {
 
 /// The initial and peak memory of some stores.
 #[derive(Debug)]
-pub(crate) struct Memory(Vec<Books>);
+pub(crate) struct Memory(Vec<StoreMemory>);
 
 impl Memory {
-    pub(crate) async fn of(field: &Field, stores: &[usize]) -> anyhow::Result<Self> {
+    pub(crate) async fn of(field: &ProxiedCluster, stores: &[usize]) -> anyhow::Result<Self> {
         let mut all = Vec::new();
         for store in stores {
-            let (first, books) = (field.memory_bytes(*store)?, field.books(*store).await?);
-            all.push(Books {
+            let (first, memory_by_purpose) =
+                (field.memory_bytes(*store)?, field.memory_by_purpose(*store).await?);
+            all.push(StoreMemory {
                 store: *store,
                 first,
                 most: first,
                 last: first,
-                purposes: [books.clone(), books],
+                purposes: [memory_by_purpose.clone(), memory_by_purpose],
             });
         }
         Ok(Self(all))
     }
 
     /// Takes another sample.
-    pub(crate) async fn look(&mut self, field: &Field) -> anyhow::Result<()> {
-        for books in &mut self.0 {
-            books.last = field.memory_bytes(books.store)?;
-            books.most = books.most.max(books.last);
-            books.purposes[1] = field.books(books.store).await?;
+    pub(crate) async fn look(&mut self, field: &ProxiedCluster) -> anyhow::Result<()> {
+        for memory_by_purpose in &mut self.0 {
+            memory_by_purpose.last = field.memory_bytes(memory_by_purpose.store)?;
+            memory_by_purpose.most = memory_by_purpose.most.max(memory_by_purpose.last);
+            memory_by_purpose.purposes[1] = field.memory_by_purpose(memory_by_purpose.store).await?;
         }
         Ok(())
     }
 
     /// The largest growth of any store over its first sample, in bytes.
     pub(crate) fn growth(&self) -> f64 {
-        self.0.iter().map(|books| (books.most - books.first) as f64).fold(0.0, f64::max)
+        self.0
+            .iter()
+            .map(|memory_by_purpose| (memory_by_purpose.most - memory_by_purpose.first) as f64)
+            .fold(0.0, f64::max)
     }
 }
 
 impl fmt::Display for Memory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (n, books) in self.0.iter().enumerate() {
+        for (n, memory_by_purpose) in self.0.iter().enumerate() {
             let mib = |bytes: u64| bytes as f64 / MIB;
-            let (first, most, last) = (mib(books.first), mib(books.most), mib(books.last));
+            let (first, most, last) =
+                (mib(memory_by_purpose.first), mib(memory_by_purpose.most), mib(memory_by_purpose.last));
             let end = if n == 0 { "" } else { "\n" };
             write!(
                 f,
                 "{end}memory of store {}: {first:.0} MiB, at most {most:.0}, {last:.0} now",
-                books.store + 1
+                memory_by_purpose.store + 1
             )?;
-            let [first, last] = &books.purposes;
+            let [first, last] = &memory_by_purpose.purposes;
             for (purpose, bytes) in last.iter().filter(|(purpose, _)| purpose.ends_with("_bytes")) {
                 let (before, now) = (mib(first.get(purpose).copied().unwrap_or(0)), mib(*bytes));
                 if (now - before).abs() >= 1.0 || now >= 8.0 {

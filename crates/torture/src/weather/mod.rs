@@ -140,7 +140,7 @@ impl LoadArguments {
         let _ = load.watch(warm_up).await;
         let most = load.watch(warm_up).await;
         load.end().await;
-        println!("the most: {most}");
+        println!("maximum throughput: {most}");
         Ok((most.per_second() * self.share).max(1.0))
     }
 
@@ -210,8 +210,8 @@ pub(crate) async fn run(arguments: &WeatherArguments) -> anyhow::Result<bool> {
         Test::Calm(arguments) => calm::run(arguments).await,
         Test::SlowFollower(arguments) => slow::run(arguments).await,
         Test::StoppedFollower(arguments) => stopped::run(arguments).await,
-        Test::Control(arguments) => control::run(arguments, control::Entries::Usual).await,
-        Test::GiantEntries(arguments) => control::run(arguments, control::Entries::Giant).await,
+        Test::Control(arguments) => control::run(arguments, control::Entries::Normal).await,
+        Test::GiantEntries(arguments) => control::run(arguments, control::Entries::Oversized).await,
         Test::Restart(arguments) => restart::run(arguments).await,
         Test::SlowQuorum(arguments) => quorum::run(arguments).await,
         Test::FanIn(arguments) => fan_in::run(arguments).await,

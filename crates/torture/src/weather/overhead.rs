@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::super::cluster::STORES;
-use super::field::Field;
+use super::field::ProxiedCluster;
 use super::load::{Figures, Load, Plan};
 use super::{LoadArguments, Verdict, median};
 
@@ -12,12 +12,13 @@ use super::{LoadArguments, Verdict, median};
 const MODES: [&str; 3] = ["off", "elastic", "all"];
 /// The length of one measurement. A shared machine's speed changes every few seconds, so many short intervals beat a few
 /// long ones.
-const STRETCH: Duration = Duration::from_secs(1);
+const SAMPLE_DURATION: Duration = Duration::from_secs(1);
 /// The pause between a switch and the measurement.
 const SETTLE: Duration = Duration::from_millis(500);
 
 pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
-    let field = Field::start(&arguments.cluster, &["--flow-control", "off"], arguments.groups).await?;
+    let field =
+        ProxiedCluster::start(&arguments.cluster, &["--flow-control", "off"], arguments.groups).await?;
     let leaders = field.settled().await?;
     let plan = Plan {
         addresses: field.cluster.clients(),
@@ -38,7 +39,7 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
         for at in order {
             field.set_flow_control(MODES[at]).await?;
             let _ = load.watch(SETTLE).await;
-            seen[at] = load.watch(STRETCH).await;
+            seen[at] = load.watch(SAMPLE_DURATION).await;
             println!("round {}, {}: {}", round + 1, MODES[at], seen[at]);
         }
         for at in 1..MODES.len() {

@@ -16,11 +16,11 @@ use tokio::time::Instant;
 /// No rate limit.
 pub(crate) const UNLIMITED: u64 = u64::MAX;
 /// Connections are interleaved in chunks of this size, like packets on a wire.
-const PIECE_BYTES: usize = 16 << 10;
+const CHUNK_BYTES: usize = 16 << 10;
 /// The burst that the rate limit allows.
 const BURST: Duration = Duration::from_millis(2);
 /// The polling interval while a link is blocked or has rate 0.
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// One direction of a link.
 #[derive(Debug)]
@@ -51,7 +51,7 @@ impl Direction {
             let mut free_at = self.free_at.lock().await;
             if rate == 0 {
                 drop(free_at);
-                tokio::time::sleep(LOOK_AGAIN).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             }
             let now = Instant::now();
@@ -176,10 +176,10 @@ async fn dial(target: SocketAddr) -> io::Result<TcpStream> {
 }
 
 async fn carry(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, direction: &Direction, cut: &AtomicBool) {
-    let mut buffer = vec![0; PIECE_BYTES];
+    let mut buffer = vec![0; CHUNK_BYTES];
     while let Ok(n @ 1..) = from.read(&mut buffer).await {
         while cut.load(Ordering::Relaxed) {
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         direction.pass(n).await;
         if to.write_all(&buffer[..n]).await.is_err() {

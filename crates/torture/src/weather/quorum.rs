@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use super::super::cluster::STORES;
-use super::field::Field;
+use super::field::ProxiedCluster;
 use super::load::{Figures, Load, Plan};
 use super::memory::Memory;
 use super::proxy::UNLIMITED;
@@ -14,10 +14,11 @@ use super::{LoadArguments, MIB, Verdict};
 /// The store that leads.
 const LEADER: usize = 0;
 /// The offered load, as a multiple of the followers' capacity.
-const TOO_MUCH: f64 = 4.0;
+const OVERLOAD_FACTOR: f64 = 4.0;
 
 pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
-    let field = Field::start(&arguments.cluster, &["--flow-control", "all"], arguments.groups).await?;
+    let field =
+        ProxiedCluster::start(&arguments.cluster, &["--flow-control", "all"], arguments.groups).await?;
     let leaders = field.settled().await?;
     let keyspaces = field.led_by(&leaders, &[LEADER])?;
     let addresses = vec![field.cluster.stores[LEADER].client.clone()];
@@ -25,7 +26,7 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
     println!("{} groups, {} of them led by store 1 and written to", leaders.len(), plan.keyspaces.len());
     let most = arguments.offered(&plan).await? / arguments.share;
     // The followers' capacity, chosen so that this machine can still generate the offered load.
-    let (rate, length) = (most / TOO_MUCH / 1.2, Duration::from_secs(arguments.seconds));
+    let (rate, length) = (most / OVERLOAD_FACTOR / 1.2, Duration::from_secs(arguments.seconds));
     plan.rate = Some(rate);
     let mut load = Load::start(&plan).await?;
     let _ = load.watch(Duration::from_secs(arguments.warm_up)).await;
@@ -34,7 +35,7 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
     let at_first: Vec<f64> = slow.iter().map(|store| carried(*store)).collect();
     let calm = load.watch(length).await;
     load.end().await;
-    println!("with nobody slow, at the rate that they will be able to take: {calm}");
+    println!("baseline without slow links, at the slow followers' capacity: {calm}");
     // The bytes that one write takes on a link, to convert the capacity into a byte rate.
     let bytes: f64 = slow.iter().zip(&at_first).map(|(store, first)| carried(*store) - first).sum();
     let each = bytes / slow.len() as f64 / calm.latencies.len().max(1) as f64;
@@ -42,10 +43,10 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
         field.wires[*store].set_rate((rate * each) as u64);
     }
     println!(
-        "each follower gets {:.2} MiB/s, {each:.0} bytes a write; {TOO_MUCH} times that is offered",
+        "each follower gets {:.2} MiB/s, {each:.0} bytes a write; {OVERLOAD_FACTOR} times that is offered",
         rate * each / MIB
     );
-    plan.rate = Some(rate * TOO_MUCH);
+    plan.rate = Some(rate * OVERLOAD_FACTOR);
     let mut load = Load::start(&plan).await?;
     let _ = load.watch(Duration::from_secs(arguments.warm_up)).await;
     let mut memory = Memory::of(&field, &[LEADER]).await?;
@@ -58,8 +59,8 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
     println!("slow: {slowed}");
     println!("{memory}");
     let mut verdict = Verdict::default();
-    verdict.at_least("commits / what they can take", slowed.per_second() / rate, 0.85);
-    verdict.at_most("commits / what they can take", slowed.per_second() / rate, 1.15);
+    verdict.at_least("commits / the followers' capacity", slowed.per_second() / rate, 0.85);
+    verdict.at_most("commits / the followers' capacity", slowed.per_second() / rate, 1.15);
     verdict.at_least("fairness among groups (Jain)", slowed.fairness(), 0.9);
     verdict.at_most("leader memory growth, MiB", memory.growth() / MIB, 32.0);
     load.end().await;

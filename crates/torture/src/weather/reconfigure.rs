@@ -7,7 +7,7 @@ use std::time::Duration;
 use pontoon_proto::v1::{FlowPools, KickStoreRequest, ListStoresRequest, TransferLeadershipRequest};
 use tokio::time::Instant;
 
-use super::field::{Field, admin};
+use super::field::{ProxiedCluster, admin};
 use super::load::{Figures, Plan};
 use super::{LoadArguments, MIB, Verdict};
 
@@ -23,7 +23,8 @@ const MOVES_MAX: u32 = 10;
 const STALL_MAX: f64 = 1.0;
 
 pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
-    let mut field = Field::start(&arguments.cluster, &["--flow-control", "all"], arguments.groups).await?;
+    let mut field =
+        ProxiedCluster::start(&arguments.cluster, &["--flow-control", "all"], arguments.groups).await?;
     let leaders = field.settled().await?;
     let keyspaces = field.led_by(&leaders, &[FROM, TO])?;
     let addresses = [FROM, TO].map(|store| field.cluster.stores[store].client.clone()).to_vec();
@@ -71,7 +72,7 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
         anyhow::ensure!(start.elapsed() < MOVES_MAX * length, "the kicked store still has replicas");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    println!("a new store has taken its place after {:.1} s", start.elapsed().as_secs_f64());
+    println!("a new store has replaced it after {:.1} s", start.elapsed().as_secs_f64());
     let gone = Instant::now();
     while held(&field).await? > 0 && gone.elapsed() < length {
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -95,7 +96,7 @@ fn stall(verdict: &mut Verdict, what: &str, figures: &Figures) {
 }
 
 /// Returns the flow control token pools that the remaining stores keep for the slow store.
-async fn pools(field: &Field) -> anyhow::Result<Vec<FlowPools>> {
+async fn pools(field: &ProxiedCluster) -> anyhow::Result<Vec<FlowPools>> {
     let mut all = Vec::new();
     for store in [FROM, TO] {
         all.extend(field.status(store).await?.flow.unwrap_or_default().stores);
@@ -105,7 +106,7 @@ async fn pools(field: &Field) -> anyhow::Result<Vec<FlowPools>> {
 }
 
 /// The slow store's outstanding tokens, plus the work that still waits for tokens, in bytes.
-async fn held(field: &Field) -> anyhow::Result<i64> {
+async fn held(field: &ProxiedCluster) -> anyhow::Result<i64> {
     let limits = field.status(FROM).await?.flow.unwrap_or_default();
     let of = |limit: u64, left: i64| limit as i64 - left;
     let held = |pools: &FlowPools| {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::super::cluster::STORES;
 use super::busy::Busy;
 use super::catch_up;
-use super::field::Field;
+use super::field::ProxiedCluster;
 use super::load::{Figures, Load, Plan};
 use super::{LoadArguments, MIB, Verdict};
 
@@ -15,7 +15,8 @@ const AWAY: usize = STORES - 1;
 const FILL_BYTES: usize = 16 << 10;
 
 pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
-    let mut field = Field::start(&arguments.cluster, &["--flow-control", "all"], arguments.groups).await?;
+    let mut field =
+        ProxiedCluster::start(&arguments.cluster, &["--flow-control", "all"], arguments.groups).await?;
     let leaders = field.settled().await?;
     let here: Vec<usize> = (0..AWAY).collect();
     let keyspaces = field.led_by(&leaders, &here)?;
@@ -28,7 +29,7 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
     let mut load = Load::start(&plan).await?;
     let _ = load.watch(Duration::from_secs(arguments.warm_up)).await;
     let before = load.watch(length).await;
-    println!("while all are there: {before}");
+    println!("with all stores up: {before}");
     load.end().await;
     field.cluster.kill(AWAY).await?;
 
@@ -44,15 +45,15 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
         written += figures.latencies.len() as f64 * FILL_BYTES as f64;
     }
     filling.end().await;
-    println!("{:.0} MiB were written to {} groups while it is away", written / MIB, all.len());
+    println!("{:.0} MiB were written to {} groups while the store is down", written / MIB, all.len());
 
     plan.keyspaces = all;
     let mut load = Load::start(&plan).await?;
     let _ = load.watch(Duration::from_secs(arguments.warm_up)).await;
     let busy = Busy::of(&field)?;
     let away = load.watch(length).await;
-    println!("while it is away: {away}");
-    println!("{}", Busy::of(&field)?.told(&busy, away.seconds));
+    println!("while the store is down: {away}");
+    println!("{}", Busy::of(&field)?.describe(&busy, away.seconds));
     field.cluster.spawn(AWAY)?;
     let busy = Busy::of(&field)?;
     let (seconds, took) = catch_up::watch(&mut load, &field, AWAY, 8 * length).await?;
@@ -60,14 +61,14 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
     let mut rates: Vec<f64> = seconds.iter().map(|second| second.per_second() / expected).collect();
     rates.sort_by(f64::total_cmp);
     let after = Figures::of(seconds);
-    println!("while it comes back, for {took:.0} s: {after}");
-    println!("{}", Busy::of(&field)?.told(&busy, after.seconds));
+    println!("while it catches up, for {took:.0} s: {after}");
+    println!("{}", Busy::of(&field)?.describe(&busy, after.seconds));
     let mut verdict = Verdict::default();
     verdict.at_most("seconds until it has caught up", took, (8 * length).as_secs_f64());
     verdict.at_least("throughput in 95 % of the seconds / before", rates[rates.len() / 20], 0.9);
     verdict.at_least("throughput in the worst second / before", rates[0], 0.7);
     verdict.at_most("p99 / before", after.ratio(0.99, &before), 1.5);
-    verdict.at_most("p99 / while it was away", after.ratio(0.99, &away), 1.5);
+    verdict.at_most("p99 / while the store was down", after.ratio(0.99, &away), 1.5);
     load.end().await;
     Ok(verdict.holds())
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::super::cluster::STORES;
 use super::catch_up;
-use super::field::Field;
+use super::field::ProxiedCluster;
 use super::load::{Figures, Load, Plan};
 use super::memory::Memory;
 use super::proxy::UNLIMITED;
@@ -17,7 +17,8 @@ const SLOW: usize = STORES - 1;
 const CATCH_UP_MAX: u32 = 6;
 
 pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
-    let mut field = Field::start(&arguments.cluster, &["--flow-control", "all"], arguments.groups).await?;
+    let mut field =
+        ProxiedCluster::start(&arguments.cluster, &["--flow-control", "all"], arguments.groups).await?;
     let leaders = field.settled().await?;
     let healthy: Vec<usize> = (0..SLOW).collect();
     let keyspaces = field.led_by(&leaders, &healthy)?;
@@ -62,7 +63,7 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
     );
 
     field.wires[SLOW].set_rate(UNLIMITED);
-    field.cluster.go_on(SLOW)?;
+    field.cluster.resume(SLOW)?;
     let (parts, took) = catch_up::watch(&mut load, &field, SLOW, CATCH_UP_MAX * length).await?;
     let catching_up = Figures::of(parts);
     println!("it catches up: {catching_up}");
@@ -82,7 +83,7 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
 
 async fn watch(
     load: &mut Load,
-    field: &Field,
+    field: &ProxiedCluster,
     length: Duration,
     memory: &mut Memory,
 ) -> anyhow::Result<Figures> {

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::super::cluster::STORES;
-use super::field::{Field, elections};
+use super::field::{ProxiedCluster, elections};
 use super::load::{Figures, Load, Plan};
 use super::{LoadArguments, Verdict};
 
@@ -12,11 +12,11 @@ use super::{LoadArguments, Verdict};
 const STOPPED: usize = STORES - 1;
 /// The seconds allowed for the stopped store's leaderships to move, which takes election timeouts and CPU
 /// time.
-const ELECTIONS: usize = 6;
+const ELECTION_SECONDS: usize = 6;
 
 pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
     let flags = ["--flow-control", arguments.mode.as_str()];
-    let mut field = Field::start(&arguments.cluster, &flags, arguments.groups).await?;
+    let mut field = ProxiedCluster::start(&arguments.cluster, &flags, arguments.groups).await?;
     let leaders = field.settled().await?;
     let healthy: Vec<usize> = (0..STOPPED).collect();
     let keyspaces = field.led_by(&leaders, &healthy)?;
@@ -31,21 +31,22 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
     let mut load = Load::start(&plan).await?;
     let length = Duration::from_secs(arguments.seconds);
     let _ = load.watch(Duration::from_secs(arguments.warm_up)).await;
-    let before = tell("all answer", load.watch_seconds(length).await);
+    let before = print_seconds("all answer", load.watch_seconds(length).await);
     let at_first = field.leaders().await?;
     field.cluster.stop(STOPPED)?;
     let mut seconds = load.watch_seconds(length).await;
     let after = field.leaders().await?;
-    let settled = seconds.split_off(seconds.len().min(ELECTIONS));
-    let _ = tell("stopped, elections", seconds);
-    let stopped = tell("stopped", settled);
-    field.cluster.go_on(STOPPED)?;
-    let back = tell("it is back", load.watch_seconds(length).await);
+    let settled = seconds.split_off(seconds.len().min(ELECTION_SECONDS));
+    let _ = print_seconds("stopped, elections", seconds);
+    let stopped = print_seconds("stopped", settled);
+    field.cluster.resume(STOPPED)?;
+    let back = print_seconds("it is back", load.watch_seconds(length).await);
     load.end().await;
     // The stopped store's leaderships have moved, and are rebalanced from there.
     let moved = elections(&at_first, &after, &plan.keyspaces);
     println!(
-        "{moved} of the groups that are written to have another leader\nall answer: {before}\nstopped: {stopped}\nit is back: {back}"
+        "{moved} of the groups that are written to have another leader\nall healthy: {before}\nstopped: \
+         {stopped}\nit is back: {back}"
     );
     let mut verdict = Verdict::default();
     verdict.at_least(
@@ -59,7 +60,7 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
 }
 
 /// Prints the figures of each second, and returns their sum.
-fn tell(what: &str, seconds: Vec<Figures>) -> Figures {
+fn print_seconds(what: &str, seconds: Vec<Figures>) -> Figures {
     for (n, second) in seconds.iter().enumerate() {
         let slow = second.latencies.iter().filter(|latency| **latency >= Duration::from_millis(500)).count();
         let tail = second.quantile(0.999).as_secs_f64() * 1e3;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::field::Field;
+use super::field::ProxiedCluster;
 use super::load::Plan;
 use super::memory::Memory;
 use super::{LoadArguments, MIB, Verdict};
@@ -16,7 +16,8 @@ const GONE: usize = 1;
 const LAGS: usize = 2;
 
 pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
-    let mut field = Field::start(&arguments.cluster, &["--flow-control", "all"], arguments.groups).await?;
+    let mut field =
+        ProxiedCluster::start(&arguments.cluster, &["--flow-control", "all"], arguments.groups).await?;
     let leaders = field.settled().await?;
     let keyspaces = field.led_by(&leaders, &[LEADER])?;
     let addresses = vec![field.cluster.stores[LEADER].client.clone()];
@@ -55,19 +56,19 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
     }
     println!("{memory}");
     println!(
-        "{:.1} MiB were lacking; {:.2} MiB were under way by force at most",
+        "{:.1} MiB were lacking; {:.2} MiB were force-flushed at most",
         backlog / MIB,
         forced as f64 / MIB
     );
     let _ = load.watch(length / 2).await;
     let after = load.watch(length).await;
-    println!("with the other one gone: {after}");
+    println!("with the other follower down: {after}");
     let mut verdict = Verdict::default();
     verdict.at_most("seconds until each group has committed again", took, bound);
-    verdict.at_most("under way by force, MiB", forced as f64 / MIB, 33.0);
+    verdict.at_most("force-flushed in flight, MiB", forced as f64 / MIB, 33.0);
     verdict.at_most("leader memory growth, MiB", memory.growth() / MIB, 64.0);
     verdict.at_least(
-        "throughput with the other one gone / before",
+        "throughput with the other follower down / before",
         after.per_second() / before.per_second(),
         0.95,
     );

@@ -12,7 +12,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
 use super::Keyspace;
-use super::bucket::{Bucket, lock};
+use super::bucket::{TokenBucket, lock};
 use super::elsewhere::{Demand, Elsewhere};
 use super::pace::{self, Pace, Served, Service, Turn};
 use crate::check::Limits;
@@ -82,8 +82,8 @@ fn refusal(message: String, after: Duration) -> Status {
 #[derive(Debug)]
 pub struct Limited {
     limits: KeyspaceLimits,
-    requests: Option<Arc<Mutex<Bucket>>>,
-    bytes: Option<Arc<Mutex<Bucket>>>,
+    requests: Option<Arc<Mutex<TokenBucket>>>,
+    bytes: Option<Arc<Mutex<TokenBucket>>>,
     refused: Arc<AtomicU64>,
     pace: Option<Arc<Pace>>,
     elsewhere: Arc<Elsewhere>,
@@ -93,7 +93,7 @@ impl Limited {
     fn new(limits: KeyspaceLimits, now: Instant) -> Self {
         let bucket = |rate: Option<u64>, burst: Option<u64>| {
             let (rate, burst) = (rate? as f64, burst.or(rate)? as f64);
-            Some(Arc::new(Mutex::new(Bucket::new(rate, burst, now))))
+            Some(Arc::new(Mutex::new(TokenBucket::new(rate, burst, now))))
         };
         Self {
             limits,
@@ -199,11 +199,11 @@ impl Limited {
         Ok(())
     }
 
-    /// Checks that one more watcher, lease or connection fits under `limit`, given that `there_are` exist.
-    fn admit_one(&self, what: &str, there_are: u64, limit: Option<u64>) -> Result<(), Status> {
+    /// Checks that one more watcher, lease or connection fits under `limit`, given that `count` exist.
+    fn admit_one(&self, what: &str, count: u64, limit: Option<u64>) -> Result<(), Status> {
         match limit {
-            Some(limit) if there_are >= limit => Err(self.refuse(
-                format!("pontoon: the keyspace has {there_are} {what}, and its limit is {limit}"),
+            Some(limit) if count >= limit => Err(self.refuse(
+                format!("pontoon: the keyspace has {count} {what}, and its limit is {limit}"),
                 RELEASE_RETRY_DELAY,
             )),
             _ => Ok(()),
@@ -426,9 +426,9 @@ impl Keyspace {
     /// The keyspace is at its limit.
     pub(crate) fn take_watch(self: &Arc<Self>) -> Result<Taken, Status> {
         if let Some(limited) = self.limited() {
-            let there_are = self.allowance.watches.load(Ordering::Relaxed) as u64
+            let count = self.allowance.watches.load(Ordering::Relaxed) as u64
                 + limited.elsewhere.watches.load(Ordering::Relaxed);
-            limited.admit_one("watchers", there_are, limited.limits.watches)?;
+            limited.admit_one("watchers", count, limited.limits.watches)?;
         }
         Ok(self.take(Counted::Watch))
     }
@@ -438,9 +438,9 @@ impl Keyspace {
     /// # Errors
     /// The keyspace is at its limit.
     pub fn take_connection(self: &Arc<Self>, limited: &Limited) -> Result<Taken, Status> {
-        let there_are = self.allowance.connections.load(Ordering::Relaxed) as u64
+        let count = self.allowance.connections.load(Ordering::Relaxed) as u64
             + limited.elsewhere.connections.load(Ordering::Relaxed);
-        limited.admit_one("connections", there_are, limited.limits.connections)?;
+        limited.admit_one("connections", count, limited.limits.connections)?;
         Ok(self.take(Counted::Connection))
     }
 
@@ -502,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_lets_its_burst_in_and_then_one_after_the_other() {
+    fn a_rate_limit_admits_its_burst_and_then_its_rate() {
         let t = Instant::now();
         let limits = KeyspaceLimits {
             requests_per_second: Some(100),
@@ -552,7 +552,7 @@ mod tests {
     }
 
     #[test]
-    fn programs_read_the_time_to_come_back_from_the_details() {
+    fn the_retry_delay_is_in_the_error_details() {
         let status = refusal("m".to_owned(), Duration::from_micros(1_500_100));
         let details = Details::decode(status.details()).expect("google.rpc.Status");
         assert_eq!((details.code, &details.message[..]), (8, "m"));

@@ -4,18 +4,18 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 #[derive(Debug)]
-pub(super) struct Bucket {
+pub(super) struct TokenBucket {
     per_second: f64,
     burst: f64,
     pub(super) level: f64,
     at: Instant,
 }
 
-pub(super) fn lock(bucket: &Mutex<Bucket>) -> MutexGuard<'_, Bucket> {
+pub(super) fn lock(bucket: &Mutex<TokenBucket>) -> MutexGuard<'_, TokenBucket> {
     bucket.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Bucket {
+impl TokenBucket {
     /// Creates a full bucket.
     pub(super) fn new(per_second: f64, burst: f64, now: Instant) -> Self {
         let burst = burst.max(1.0);
@@ -49,7 +49,7 @@ impl Bucket {
     }
 
     /// Caps the debt at the tokens that accrue within `longest`.
-    pub(super) fn owes_at_most(&mut self, longest: Duration) {
+    pub(super) fn cap_debt(&mut self, longest: Duration) {
         self.level = self.level.max(-self.per_second * longest.as_secs_f64());
     }
 }

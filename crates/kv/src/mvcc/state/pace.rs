@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use super::bucket::{Bucket, lock};
+use super::bucket::{TokenBucket, lock};
 
 /// The idle time for which a throttled keyspace can accumulate tokens.
 const BURST: Duration = Duration::from_millis(5);
@@ -88,13 +88,13 @@ pub(super) fn sent_micros(bytes: usize) -> u64 {
 #[derive(Debug)]
 pub(super) struct Pace {
     /// Tokens are microseconds of service time.
-    bucket: Mutex<Bucket>,
+    bucket: Mutex<TokenBucket>,
     /// The FIFO queue of waiting requests.
-    line: tokio::sync::Mutex<()>,
+    queue: tokio::sync::Mutex<()>,
     /// The current cap on a pause, in microseconds.
     pause_max: AtomicU64,
     /// The moving average of request latency, in microseconds.
-    usual: AtomicU64,
+    mean_micros: AtomicU64,
 }
 
 fn rates(at_a_time: f64) -> (f64, f64) {
@@ -112,16 +112,16 @@ fn pause_max(waiting: usize) -> u64 {
 impl Pace {
     pub(super) fn new(at_a_time: f64) -> Self {
         let (per_second, burst) = rates(at_a_time);
-        let bucket = Mutex::new(Bucket::new(per_second, burst, Instant::now()));
-        let (line, pause_max) = (tokio::sync::Mutex::default(), AtomicU64::new(pause_max(1)));
-        Self { bucket, line, pause_max, usual: AtomicU64::new(1000) }
+        let bucket = Mutex::new(TokenBucket::new(per_second, burst, Instant::now()));
+        let (queue, pause_max) = (tokio::sync::Mutex::default(), AtomicU64::new(pause_max(1)));
+        Self { bucket, queue, pause_max, mean_micros: AtomicU64::new(1000) }
     }
 
     pub(super) fn set(&self, at_a_time: f64) {
         let (per_second, burst) = rates(at_a_time);
         let mut bucket = lock(&self.bucket);
         bucket.set(per_second, burst, Instant::now());
-        bucket.owes_at_most(self.pause_max());
+        bucket.cap_debt(self.pause_max());
     }
 
     /// Charges service time, with or without a permit.
@@ -132,7 +132,7 @@ impl Pace {
     fn take(&self, micros: f64) {
         let mut bucket = lock(&self.bucket);
         bucket.take(micros);
-        bucket.owes_at_most(self.pause_max());
+        bucket.cap_debt(self.pause_max());
     }
 
     fn pause_max(&self) -> Duration {
@@ -146,16 +146,16 @@ impl Pace {
 
     /// Waits until one more request may be served.
     pub(super) async fn turn(self: Arc<Self>) -> Turn {
-        let line = self.line.lock().await;
+        let queue = self.queue.lock().await;
         while let Some(pause) = self.pause() {
             tokio::time::sleep(pause).await;
         }
         // The reference count gives the number of requests: the keyspace holds one reference, and each
         // request another.
         self.pause_max.store(pause_max(Arc::strong_count(&self) - 1), Ordering::Relaxed);
-        let charged = self.usual.load(Ordering::Relaxed);
+        let charged = self.mean_micros.load(Ordering::Relaxed);
         self.charge(charged);
-        drop(line);
+        drop(queue);
         Turn { pace: self, charged, since: Instant::now() }
     }
 }
@@ -173,8 +173,8 @@ impl Drop for Turn {
     fn drop(&mut self) {
         let took = u64::try_from(self.since.elapsed().as_micros()).unwrap_or(u64::MAX);
         self.pace.take(took as f64 - self.charged as f64);
-        let usual = self.pace.usual.load(Ordering::Relaxed);
-        self.pace.usual.store(usual - usual / 8 + took / 8, Ordering::Relaxed);
+        let mean_micros = self.pace.mean_micros.load(Ordering::Relaxed);
+        self.pace.mean_micros.store(mean_micros - mean_micros / 8 + took / 8, Ordering::Relaxed);
     }
 }
 
@@ -210,7 +210,7 @@ mod tests {
     /// Without shorter pauses, 64 clients at the lowest limit would get eight permits per second, and time
     /// out.
     #[tokio::test]
-    async fn pauses_are_shorter_for_a_long_line_and_not_without_end() {
+    async fn pauses_shrink_for_a_long_queue_down_to_a_minimum() {
         for clients in [64, 10_000] {
             let pace = Arc::new(Pace::new(1e-6));
             let _line: Vec<_> = (1..clients).map(|_| Arc::clone(&pace).turn()).collect();
