@@ -38,7 +38,7 @@ fn open_or_set_aside(kv: &Path, options: &EngineOptions, log: &LogStore) -> anyh
     let only_here = only_here(log).with_context(cannot)?;
     if !only_here.is_empty() {
         // Prefer a partly readable engine to losing the only copy.
-        if Engine::forgive(kv).with_context(cannot)? {
+        if Engine::clear_suspect_marker(kv).with_context(cannot)? {
             tracing::error!(error = %damage, "the key-value engine is damaged, and nobody else has what is in it: it is used as it is");
             return open_or_set_aside(kv, options, log);
         }
@@ -57,7 +57,7 @@ fn open_or_set_aside(kv: &Path, options: &EngineOptions, log: &LogStore) -> anyh
         error = %damage,
         "the key-value engine is damaged: its files are set aside, and the states of all groups are fetched from the other stores"
     );
-    Engine::set_aside(kv)
+    Engine::quarantine(kv)
         .with_context(|| format!("cannot set the damaged files in {} aside", kv.display()))?;
     Engine::open(kv, options).with_context(cannot)
 }
@@ -103,19 +103,19 @@ pub async fn fetch_registry(node: &Node) {
 /// again.
 pub async fn look_after(engine: Engine, node: Node) {
     // Files are quarantined only at start-up, so once they are deleted this stays false.
-    let mut keeps_damaged = true;
+    let mut has_quarantined_files = true;
     loop {
         tokio::time::sleep(LOOK).await;
-        if !keeps_damaged && !engine.is_suspect() {
+        if !has_quarantined_files && !engine.is_suspect() {
             continue;
         }
         let (engine_, node_) = (engine.clone(), node.clone());
         let looked = tokio::task::spawn_blocking(move || {
             if engine_.is_suspect() && only_here(node_.log()).is_ok_and(|only_here| only_here.is_empty()) {
-                engine_.renew("its data may be damaged: they are checked, and fetched from the other stores if they are");
+                engine_.fail("its data may be damaged: they are checked, and fetched from the other stores if they are");
             }
-            if engine_.keeps_damaged() && is_complete(&engine_, &node_) {
-                match engine_.forget_damaged() {
+            if engine_.has_quarantined_files() && is_complete(&engine_, &node_) {
+                match engine_.delete_quarantined_files() {
                     Ok(()) => {
                         tracing::info!("all groups have their states again: the damaged files are removed");
                     }
@@ -124,10 +124,10 @@ pub async fn look_after(engine: Engine, node: Node) {
                     }
                 }
             }
-            engine_.keeps_damaged()
+            engine_.has_quarantined_files()
         });
         // The task fails only while the runtime shuts down.
-        keeps_damaged = looked.await.unwrap_or(true);
+        has_quarantined_files = looked.await.unwrap_or(true);
     }
 }
 

@@ -91,13 +91,13 @@ impl Charge {
 
 /// A response extension that holds the response's memory charge. The sender keeps it until the last byte is written.
 #[derive(Clone)]
-pub struct AnswerCharge {
+pub struct ResponseCharge {
     #[allow(dead_code, reason = "held only to be released on drop")]
     charge: Arc<dyn Send + Sync>,
     rest: Option<Arc<Rest>>,
 }
 
-impl AnswerCharge {
+impl ResponseCharge {
     /// Wraps a guard that releases the charge when it is dropped.
     #[must_use]
     pub fn new(charge: impl Send + Sync + 'static) -> Self {
@@ -119,9 +119,9 @@ impl AnswerCharge {
     }
 }
 
-impl fmt::Debug for AnswerCharge {
+impl fmt::Debug for ResponseCharge {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("AnswerCharge").finish_non_exhaustive()
+        f.debug_tuple("ResponseCharge").finish_non_exhaustive()
     }
 }
 
@@ -301,14 +301,14 @@ pub(crate) struct StreamMemory {
 
 impl StreamMemory {
     /// Takes `bytes` until the charge is dropped. Returns `None` if they are not available now.
-    pub(crate) fn take(&self, bytes: usize) -> Option<AnswerCharge> {
+    pub(crate) fn take(&self, bytes: usize) -> Option<ResponseCharge> {
         let units = u32::try_from(bytes.div_ceil(STREAM_UNIT_BYTES)).unwrap_or(u32::MAX);
         if let Ok(own) = Arc::clone(&self.own).try_acquire_many_owned(units) {
-            return Some(AnswerCharge::new(own));
+            return Some(ResponseCharge::new(own));
         }
         let mut shared = None;
         self.shared.try_grow(self.holder, &mut shared, units);
-        shared.map(AnswerCharge::new)
+        shared.map(ResponseCharge::new)
     }
 }
 
@@ -391,7 +391,7 @@ impl Meter {
     pub(crate) fn respond<M>(self, message: M) -> Response<M> {
         let mut response = Response::new(message);
         if let Some(charge) = self.charge {
-            response.extensions_mut().insert(AnswerCharge::new(charge));
+            response.extensions_mut().insert(ResponseCharge::new(charge));
         }
         response
     }
@@ -399,7 +399,7 @@ impl Meter {
     /// As [`respond`](Self::respond), for a response whose encoded bytes are in `rest`.
     pub(crate) fn respond_with<M>(self, message: M, rest: &Arc<Rest>) -> Response<M> {
         let mut response = self.respond(message);
-        if let Some(charge) = response.extensions_mut().get_mut::<AnswerCharge>() {
+        if let Some(charge) = response.extensions_mut().get_mut::<ResponseCharge>() {
             charge.rest = Some(Arc::clone(rest));
         }
         response
@@ -551,7 +551,7 @@ mod tests {
         meter.add(3 * MIB).expect("there is room");
         let rest = Arc::new(Rest::whole(vec![Bytes::from(vec![1; MIB]), Bytes::from(vec![2; MIB])]));
         let response = meter.respond_with((), &rest);
-        let charge = response.extensions().get::<AnswerCharge>().expect("it is large").clone();
+        let charge = response.extensions().get::<ResponseCharge>().expect("it is large").clone();
         assert_eq!(charge.left(), 2 * MIB);
         assert_eq!(next(&rest), Poll::Ready(Ok(Some(MIB))));
         assert_eq!(charge.left(), MIB);

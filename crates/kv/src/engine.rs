@@ -59,7 +59,7 @@ impl Engine {
     ///
     /// # Errors
     /// The directory is unusable, locked by another process, or damaged. A damaged one can be
-    /// [quarantined](Self::set_aside).
+    /// [quarantined](Self::quarantine).
     pub fn open(dir: &Path, options: &EngineOptions) -> Result<Self, StoreError> {
         let tables = Arc::new(Tables::open(dir, options)?);
         let background = Background::start(Arc::clone(&tables), options);
@@ -103,11 +103,11 @@ impl Engine {
 
     /// Quarantines the files of a damaged engine ([`StoreError::is_damage`]), so that the next [`open`](Self::open)
     /// creates an empty one. Its groups must fetch their states from other replicas. The files are kept until
-    /// [`forget_damaged`](Self::forget_damaged).
+    /// [`delete_quarantined_files`](Self::delete_quarantined_files).
     ///
     /// # Errors
     /// An I/O error. The call may be retried.
-    pub fn set_aside(dir: &Path) -> Result<(), StoreError> {
+    pub fn quarantine(dir: &Path) -> Result<(), StoreError> {
         Ok(set_aside::set_aside(dir)?)
     }
 
@@ -117,7 +117,7 @@ impl Engine {
     ///
     /// # Errors
     /// An I/O error.
-    pub fn forgive(dir: &Path) -> Result<bool, StoreError> {
+    pub fn clear_suspect_marker(dir: &Path) -> Result<bool, StoreError> {
         Ok(set_aside::forgive(dir)?)
     }
 
@@ -130,13 +130,13 @@ impl Engine {
 
     /// Fails the engine as a database error would ([`failed`](Self::failed)), so that it accepts no more writes. The
     /// store's next start reopens it, and verifies it if it [is suspect](Self::is_suspect).
-    pub fn renew(&self, reason: &str) {
+    pub fn fail(&self, reason: &str) {
         self.tables().db.health().fail(reason);
     }
 
     /// Whether quarantined files of a damaged engine exist.
     #[must_use]
-    pub fn keeps_damaged(&self) -> bool {
+    pub fn has_quarantined_files(&self) -> bool {
         set_aside::is_kept(&self.tables().dir)
     }
 
@@ -144,7 +144,7 @@ impl Engine {
     ///
     /// # Errors
     /// An I/O error.
-    pub fn forget_damaged(&self) -> Result<(), StoreError> {
+    pub fn delete_quarantined_files(&self) -> Result<(), StoreError> {
         Ok(set_aside::forget(&self.tables().dir)?)
     }
 

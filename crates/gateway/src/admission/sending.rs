@@ -1,6 +1,6 @@
 //! Sends large responses, and drops those that the client does not read.
 //!
-//! A response's memory is charged until it is sent (`pontoon_kv`, `AnswerCharge`), and the client controls how fast that
+//! A response's memory is charged until it is sent (`pontoon_kv`, `ResponseCharge`), and the client controls how fast that
 //! happens. So a large response is passed to its connection in chunks as the client reads, and is dropped if the client
 //! reads too slowly. Otherwise a few clients that never read could hold the memory that all clients share.
 //!
@@ -19,7 +19,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body::{Body, Frame, SizeHint};
-use pontoon_kv::AnswerCharge;
+use pontoon_kv::ResponseCharge;
 use tower::{Layer, Service};
 
 use crate::admission::{Account, Charge, RESPONSE_BYTES, SMALL_BYTES};
@@ -81,7 +81,7 @@ where
 
 /// Wraps a response's body for chunked sending and memory accounting.
 pub(crate) fn send<B>(mut response: Response<B>) -> Response<Sent<B>> {
-    let large = response.extensions_mut().remove::<AnswerCharge>().map(LargeResponse::new);
+    let large = response.extensions_mut().remove::<ResponseCharge>().map(LargeResponse::new);
     let account = large.is_none().then(Account::current);
     response.map(|body| Sent { body, large, account, first_frame: None })
 }
@@ -98,14 +98,14 @@ struct Unsent {
     /// The rest of the body's latest frame.
     bytes: Bytes,
     /// Released when the response has been sent completely.
-    charge: Option<AnswerCharge>,
+    charge: Option<ResponseCharge>,
     read_bytes: usize,
     is_dropped: bool,
 }
 
 impl Unsent {
     fn left(&self) -> usize {
-        self.bytes.len() + self.charge.as_ref().map_or(0, AnswerCharge::left)
+        self.bytes.len() + self.charge.as_ref().map_or(0, ResponseCharge::left)
     }
 
     fn throw_away(&mut self) {
@@ -121,7 +121,7 @@ fn lock(unsent: &Mutex<Unsent>) -> MutexGuard<'_, Unsent> {
 }
 
 impl LargeResponse {
-    fn new(charge: AnswerCharge) -> Self {
+    fn new(charge: ResponseCharge) -> Self {
         let unsent = Unsent { bytes: Bytes::new(), charge: Some(charge), read_bytes: 0, is_dropped: false };
         Self { shared: Arc::new(Mutex::new(unsent)), is_watched: false }
     }
@@ -292,7 +292,7 @@ mod tests {
         let charge = Arc::new(());
         let weak = Arc::downgrade(&charge);
         let mut response = Response::new(Once(Some(Bytes::from(vec![7; bytes]))));
-        response.extensions_mut().insert(AnswerCharge::new(charge));
+        response.extensions_mut().insert(ResponseCharge::new(charge));
         let mut response = Some(response);
         let mut service = SendingLayer.layer(tower::service_fn(move |_: Request<()>| {
             std::future::ready(Ok::<_, Infallible>(response.take().expect("one call")))

@@ -284,7 +284,7 @@ impl ClientServer {
             guard: self.guard.clone(),
             forward: self.forward.clone(),
             receiving: self.receiving.clone(),
-            keys: etcd.kv_direct(),
+            keys: etcd.kv_fast_path(),
         };
         let service = ServiceBuilder::new()
             .layer(SendingLayer)
@@ -303,7 +303,7 @@ impl ClientServer {
             .layer(self.forward)
             .layer(self.receiving)
             .service(InnerRouter {
-                keys: etcd.kv_direct(),
+                keys: etcd.kv_fast_path(),
                 others: routes.prepare(),
                 watchers: self.watchers,
                 metrics: Arc::new(metrics),

@@ -19,7 +19,7 @@ use pontoon_proto::mvccpb::{Event, KeyValue};
 use tokio::sync::Notify;
 
 use super::interest::Interests;
-use crate::answers::{AnswerCharge, StreamMemory};
+use crate::answers::{ResponseCharge, StreamMemory};
 
 /// The maximum bytes of events queued for one stream, or one page if that is larger. A watcher that exceeds
 /// it is dropped from the hub, and catches up from the history.
@@ -115,7 +115,7 @@ pub(crate) struct Delivery {
     /// The revision up to which the delivery is complete.
     pub(crate) revision: i64,
     /// The memory charge, held until the client has received the events.
-    pub(crate) charge: AnswerCharge,
+    pub(crate) charge: ResponseCharge,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -20,7 +20,7 @@ mod session;
 mod snapshot;
 mod watch;
 
-pub use direct::{Answered, Direct, SmallCall};
+pub use direct::{Answered, FastPath, SmallCall};
 pub use lists::Lists;
 pub use session::CertificateUser;
 
@@ -149,8 +149,8 @@ impl<C: Consensus> EtcdServices<C> {
 
     /// As [`kv_with_lists`](Self::kv_with_lists), with a fast path for small calls.
     #[must_use]
-    pub fn kv_direct(&self) -> Direct<C> {
-        Direct::new(self)
+    pub fn kv_fast_path(&self) -> FastPath<C> {
+        FastPath::new(self)
     }
 
     /// `etcdserverpb.Watch`.

@@ -8,7 +8,7 @@ use tonic::{Request, Response, Status};
 use super::list_limit::Left;
 use super::session::Session;
 use super::{EtcdServices, blocking};
-use crate::answers::AnswerCharge;
+use crate::answers::ResponseCharge;
 use crate::auth::Access;
 use crate::check;
 use crate::consensus::Consensus;
@@ -71,7 +71,7 @@ impl<C: Consensus> EtcdServices<C> {
         let mut response = Response::new(parts.boxed());
         // Attach a memory charge even if it is empty. It marks the response as large, so that the listener
         // discards it if the client stops reading.
-        response.extensions_mut().insert(charge.unwrap_or_else(|| AnswerCharge::new(())));
+        response.extensions_mut().insert(charge.unwrap_or_else(|| ResponseCharge::new(())));
         Ok(response)
     }
 

@@ -28,7 +28,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use super::leaders::leaderless_max;
 use super::session::{Credentials, needs_leader};
 use super::{EtcdServices, blocking};
-use crate::answers::AnswerCharge;
+use crate::answers::ResponseCharge;
 use crate::auth::Access;
 use crate::check::check_key_len;
 use crate::consensus::Consensus;
@@ -76,7 +76,7 @@ struct Watcher {
 }
 
 /// A response, with the memory charge that is held until the client has received it.
-type Charged = (Result<WatchResponse, Status>, Option<AnswerCharge>);
+type Charged = (Result<WatchResponse, Status>, Option<ResponseCharge>);
 
 /// The client has disconnected, or has been sent the error that ends the stream.
 struct Gone;
@@ -158,7 +158,7 @@ impl<C: Consensus> Stream<C> {
         &self,
         revision: i64,
         mut response: WatchResponse,
-        charge: Option<AnswerCharge>,
+        charge: Option<ResponseCharge>,
     ) -> Result<(), Gone> {
         response.header = self.services.header(&self.keyspace, revision);
         self.responses.send((Ok(response), charge)).await.map_err(|_| Gone)
@@ -382,7 +382,7 @@ impl<C: Consensus> Stream<C> {
             if !events.is_empty() {
                 watcher.busy = true;
                 let fragment = watcher.fragment;
-                let charge = AnswerCharge::new((turn, Arc::clone(&charge)));
+                let charge = ResponseCharge::new((turn, Arc::clone(&charge)));
                 self.send_events(id, fragment, page.next - 1, events, &charge).await?;
             }
         }
@@ -409,7 +409,7 @@ impl<C: Consensus> Stream<C> {
         fragment: bool,
         revision: i64,
         events: Vec<Event>,
-        charge: &AnswerCharge,
+        charge: &ResponseCharge,
     ) -> Result<(), Gone> {
         let send = |response| self.send_charged(revision, response, Some(charge.clone()));
         if !fragment {
@@ -533,7 +533,7 @@ impl<C: Consensus> Watch for EtcdServices<C> {
         // Release a response's memory charge when the connection polls for the next one. It polls only when
         // it has capacity, so the previous response has been sent.
         let responses = stream::unfold((taken, None), |(mut taken, charge)| async move {
-            drop::<Option<AnswerCharge>>(charge);
+            drop::<Option<ResponseCharge>>(charge);
             let (response, charge): Charged = taken.recv().await?;
             Some((response, (taken, charge)))
         });

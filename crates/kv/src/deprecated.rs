@@ -1,0 +1,65 @@
+//! Former names of public items, kept so that existing programs still compile.
+
+use std::path::Path;
+
+use crate::consensus::Consensus;
+use crate::{Engine, EtcdServices, FastPath, ResponseCharge, StoreError};
+
+impl Engine {
+    /// Former name of [`Self::delete_quarantined_files`].
+    ///
+    /// # Errors
+    /// As for the new name.
+    #[deprecated(note = "renamed to `delete_quarantined_files`")]
+    pub fn forget_damaged(&self) -> Result<(), StoreError> {
+        self.delete_quarantined_files()
+    }
+
+    /// Former name of [`Self::has_quarantined_files`].
+    #[deprecated(note = "renamed to `has_quarantined_files`")]
+    #[must_use]
+    pub fn keeps_damaged(&self) -> bool {
+        self.has_quarantined_files()
+    }
+
+    /// Former name of [`Self::fail`].
+    #[deprecated(note = "renamed to `fail`")]
+    pub fn renew(&self, reason: &str) {
+        self.fail(reason);
+    }
+
+    /// Former name of [`Self::clear_suspect_marker`].
+    ///
+    /// # Errors
+    /// As for the new name.
+    #[deprecated(note = "renamed to `clear_suspect_marker`")]
+    pub fn forgive(dir: &Path) -> Result<bool, StoreError> {
+        Self::clear_suspect_marker(dir)
+    }
+
+    /// Former name of [`Self::quarantine`].
+    ///
+    /// # Errors
+    /// As for the new name.
+    #[deprecated(note = "renamed to `quarantine`")]
+    pub fn set_aside(dir: &Path) -> Result<(), StoreError> {
+        Self::quarantine(dir)
+    }
+}
+
+impl<C: Consensus> EtcdServices<C> {
+    /// Former name of [`Self::kv_fast_path`].
+    #[deprecated(note = "renamed to `kv_fast_path`")]
+    #[must_use]
+    pub fn kv_direct(&self) -> FastPath<C> {
+        self.kv_fast_path()
+    }
+}
+
+/// Former name of [`FastPath`].
+#[deprecated(note = "renamed to `FastPath`")]
+pub type Direct<C> = FastPath<C>;
+
+/// Former name of [`ResponseCharge`].
+#[deprecated(note = "renamed to `ResponseCharge`")]
+pub type AnswerCharge = ResponseCharge;
