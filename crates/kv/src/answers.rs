@@ -12,7 +12,7 @@
 //! Streams have a third pool, for data that waits for their clients to read. Some clients never do, so no task waits
 //! for this pool: a stream that finds it empty continues with smaller batches ([`StreamMemory`]).
 //!
-//! Connections and keyspaces each get a share of these pools; see `shares.rs`.
+//! Connections and keyspaces each get a share of these pools; see `limits/shares.rs`.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -26,7 +26,7 @@ use tokio::sync::Semaphore;
 use tonic::{Response, Status};
 
 use crate::error::{EtcdError, ResponseError};
-use crate::shares::{Holder, Permit, SharedPool};
+use crate::limits::shares::{Holder, Permit, SharedPool};
 
 /// The first bytes of each response, which are not charged to a memory pool. At the store's limit of 50,000
 /// concurrent requests that could be 3 GiB, but a typical response has a few hundred bytes.

@@ -63,7 +63,7 @@ pub(crate) use self::snapshot::{Iter, Measure, Snapshot, prefix_range};
 pub use self::space::DiskUsage;
 pub(crate) use self::table::Table;
 use self::worker::Worker;
-use crate::creation::sync;
+use crate::engine::creation::sync;
 use crate::error::StoreError;
 
 /// The limits of one database.

@@ -3,6 +3,23 @@
 //! Keyspaces have no tables of their own. Each record's key begins with the number of a *slot*, so thousands of
 //! keyspaces need no files or write buffers. A group has one live slot. A snapshot from another store is written to a
 //! fresh slot, which one small record then makes live. The old slot is cleared in the background.
+//!
+//! | topic | modules |
+//! |---|---|
+//! | writing | `group_commit` (shared write batches), `background` (removals in small steps) |
+//! | a group's state | `slots` (its lifecycle), `staging` (received snapshots), `dormant` (lazy loading), `usage` (sizes) |
+//! | the directory | `creation`, `format`, `migration` (from earlier releases), `quarantine` (of damaged files) |
+
+pub(crate) mod background;
+pub(crate) mod creation;
+mod dormant;
+pub(crate) mod format;
+pub(crate) mod group_commit;
+pub(crate) mod migration;
+pub(crate) mod quarantine;
+pub(crate) mod slots;
+pub(crate) mod staging;
+pub(crate) mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -14,12 +31,11 @@ use pontoon_node::state_machine::{MachineError, SyncDone};
 use pontoon_raft_core::types::GroupId;
 use pontoon_storage::SpaceReport;
 
-use crate::background::{Background, Clear, Job};
+use self::background::{Background, Clear, Job};
 use crate::db::{Batch, DiskUsage, Table};
 use crate::error::StoreError;
 use crate::mvcc::slot::{self, SlotMeta, SlotState};
 use crate::mvcc::state::Keyspace;
-use crate::set_aside;
 use crate::tables::{EngineOptions, Tables};
 
 /// Wraps an error of the engine for the node.
@@ -108,7 +124,7 @@ impl Engine {
     /// # Errors
     /// An I/O error. The call may be retried.
     pub fn quarantine(dir: &Path) -> Result<(), StoreError> {
-        Ok(set_aside::set_aside(dir)?)
+        Ok(quarantine::move_files(dir)?)
     }
 
     /// Clears the marker that the engine in `dir` failed in its last run, so that the next [`open`](Self::open) skips
@@ -118,7 +134,7 @@ impl Engine {
     /// # Errors
     /// An I/O error.
     pub fn clear_suspect_marker(dir: &Path) -> Result<bool, StoreError> {
-        Ok(set_aside::forgive(dir)?)
+        Ok(quarantine::clear_marker(dir)?)
     }
 
     /// Whether the engine has failed since it was opened, in a way that damage could explain. Only the next start
@@ -137,7 +153,7 @@ impl Engine {
     /// Whether quarantined files of a damaged engine exist.
     #[must_use]
     pub fn has_quarantined_files(&self) -> bool {
-        set_aside::is_kept(&self.tables().dir)
+        quarantine::is_kept(&self.tables().dir)
     }
 
     /// Deletes the quarantined files. Call it once all groups have their states again.
@@ -145,7 +161,7 @@ impl Engine {
     /// # Errors
     /// An I/O error.
     pub fn delete_quarantined_files(&self) -> Result<(), StoreError> {
-        Ok(set_aside::forget(&self.tables().dir)?)
+        Ok(quarantine::delete(&self.tables().dir)?)
     }
 
     /// Deletes the state of a keyspace or a log. Its state machine must be closed.

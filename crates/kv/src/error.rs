@@ -468,7 +468,7 @@ impl StoreError {
                 is_wrong || e.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())
             }
             fjall::Error::Locked | fjall::Error::Poisoned | fjall::Error::KeyspaceDeleted => false,
-            // All other errors indicate damage. That includes version errors, because `format.rs` has already
+            // All other errors indicate damage. That includes version errors, because `engine/format.rs` has already
             // rejected newer formats.
             _ => true,
         }

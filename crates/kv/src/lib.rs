@@ -46,11 +46,11 @@
 //! | gRPC services | `services` (one file per service), `keyspace` (selecting one), `check` (validation), `auth` |
 //! | commands and replies | `command`; `write_id` and `mvcc::once` (idempotent writes) |
 //! | the state machine | `mvcc`, which lists its own modules; `log` for plain logs |
-//! | the storage engine | `db`, `engine`, `slots`, `changes` (shared write batches), `background`, `dormant` |
-//! | formats and damage | `format`, `migration`, `set_aside` (quarantine) |
-//! | leases | `leases` (deadlines), `expiry` (the task that revokes them) |
-//! | automatic compaction and quotas | `autocompact` (the policy), `upkeep` (the task) |
-//! | sizes and key history | `usage` (totals), `inspect` (by prefix and by key) |
+//! | the storage engine | `db` (B+trees and their files); `engine` (keyspaces on top of them), which lists its modules |
+//! | memory budgets and rate limits | `limits` |
+//! | leases | `leases` (deadlines) |
+//! | lease expiry, automatic compaction, quota alarms | `maintenance` |
+//! | sizes by prefix, and key history | `inspect` |
 //! | backups and etcd's files | `archive`, `etcd` |
 //!
 //! # Differences from etcd
@@ -59,50 +59,40 @@
 mod answers;
 pub mod archive;
 mod auth;
-mod autocompact;
-mod background;
-mod changes;
 mod check;
 mod command;
 pub mod consensus;
-mod creation;
 mod db;
 mod deprecated;
-mod dormant;
 mod engine;
 mod error;
 mod etcd;
-mod expiry;
-mod format;
 mod inspect;
 pub mod keyspace;
 mod leases;
+mod limits;
 pub mod log;
-mod low_priority;
-mod migration;
+mod maintenance;
 mod mvcc;
 mod nesting;
 mod services;
-mod set_aside;
-mod shares;
-mod slots;
-mod staging;
 mod tables;
-mod upkeep;
-mod usage;
 mod varint;
 mod write_id;
 
 pub use answers::ResponseCharge;
-pub use autocompact::Retention;
 pub use check::Limits;
 pub use command::{BadReply, Command, decode_reply};
 pub use db::DiskUsage;
 pub use deprecated::*;
 pub use engine::Engine;
+pub use engine::usage::KeyspaceUsage;
 pub use error::{EtcdError, StoreError, outcome};
 pub use etcd::{FromEtcdError, saved_from_etcd, saved_from_etcd_prefix};
-pub use expiry::expire_leases;
+pub use limits::shares::{WatcherShare, on_connection};
+pub use maintenance::autocompact::Retention;
+pub use maintenance::lease_expiry::expire_leases;
+pub use maintenance::task::{UpkeepStats, look_after};
 pub use mvcc::apply::KeyspaceMachine;
 pub use mvcc::author::ClientIdentity;
 pub use mvcc::compare::StateHash;
@@ -111,8 +101,5 @@ pub use mvcc::hash::VERSION as STATE_HASH_VERSION;
 pub use mvcc::state::{Demand, Keyspace, KvHash, Limited, ReadFailure, Served, Taken, Turn};
 pub use pontoon_proto::metadata::{ENTRY_ID as ENTRY_ID_METADATA, POSITION as POSITION_METADATA};
 pub use services::{Answered, CertificateUser, ETCD_VERSION, EtcdServices, FastPath, Lists, SmallCall};
-pub use shares::{WatcherShare, on_connection};
 pub use tables::{EngineOptions, table_files_max};
-pub use upkeep::{UpkeepStats, look_after};
-pub use usage::KeyspaceUsage;
 pub use write_id::WriteId;

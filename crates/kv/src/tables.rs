@@ -11,15 +11,16 @@ use pontoon_measure::works::Works;
 use pontoon_raft_core::types::GroupId;
 
 use crate::answers::Answers;
-use crate::changes::SharedBatch;
 use crate::check::Limits;
-use crate::creation::Creation;
 use crate::db::{self, Batch, Database, Snapshot, Table};
+use crate::engine::creation::Creation;
+use crate::engine::format::{self, Format};
+use crate::engine::group_commit::SharedBatch;
+use crate::engine::migration;
+use crate::engine::quarantine;
 use crate::error::StoreError;
-use crate::format::{self, Format};
-use crate::low_priority::LowPriority;
+use crate::limits::low_priority::LowPriority;
 use crate::mvcc::slot::{self, SlotMeta};
-use crate::{migration, set_aside};
 
 /// Limits of the embedded database. They hold for the store, not for each keyspace.
 #[derive(Clone, Debug)]
@@ -172,7 +173,7 @@ impl Tables {
 }
 
 fn open_existing(dir: &Path, limits: db::Options) -> Result<(File, Database), StoreError> {
-    let is_suspect = set_aside::marked(dir)?;
+    let is_suspect = quarantine::marked(dir)?;
     if let Format::Fjall(list) = format::read(dir)? {
         migration::migrate(dir, list.as_deref(), limits)?;
     }
@@ -183,7 +184,7 @@ fn open_existing(dir: &Path, limits: db::Options) -> Result<(File, Database), St
     if is_suspect {
         tracing::info!("the key-value engine failed when it last ran; verifying all its pages");
         db.snapshot().verify()?;
-        set_aside::forgive(dir)?;
+        quarantine::clear_marker(dir)?;
     }
     Ok((lock, db))
 }

@@ -9,18 +9,18 @@
 //! |---|---|
 //! | `store.rs`, `change.rs` | users and roles, and the commands that change them |
 //! | `ranges.rs` | sets of keys |
-//! | `judge.rs` | the permissions that a command needs |
+//! | `authorize.rs` | the permissions that a command needs |
 //! | `token.rs`, `password.rs` | login tokens and password hashes |
 
+mod authorize;
 mod change;
-mod judge;
 pub(crate) mod password;
 mod ranges;
 mod store;
 mod token;
 
+pub(crate) use authorize::{authorize_command, authorize_txn};
 pub(crate) use change::{AuthChange, SECRET_BYTES};
-pub(crate) use judge::{authorize_command, authorize_txn};
 pub(crate) use store::{Access, AuthRecord, AuthStore};
 
 use std::sync::Arc;

@@ -13,7 +13,7 @@ use super::page::{Address, Child, Link, Page, Totals};
 use super::segments::SegmentWriter;
 use super::snapshot::State;
 use super::table::Table;
-use crate::creation::sync;
+use crate::engine::creation::sync;
 
 /// A checkpoint with at least this many dirty bytes writes the pages of values to separate segments. They
 /// outlive the other pages, so mixed segments would all have to be cleaned. A smaller checkpoint uses one

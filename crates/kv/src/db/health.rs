@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::watch;
 
+use crate::engine::quarantine;
 use crate::error::StoreError;
-use crate::set_aside;
 
 #[derive(Debug)]
 pub(crate) struct Health {
@@ -46,7 +46,7 @@ impl Health {
     /// If `error` indicates damaged files, leaves a marker that makes the next start check them.
     pub(crate) fn suspect(&self, error: &StoreError) {
         if error.is_damage() && !self.is_suspect.swap(true, Ordering::Relaxed) {
-            set_aside::suspect(&self.dir, error);
+            quarantine::suspect(&self.dir, error);
         }
     }
 

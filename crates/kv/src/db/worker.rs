@@ -19,7 +19,7 @@ use super::segments::{Pin, Pins};
 use super::shared::{Callback, Shared, lock};
 use super::snapshot::State;
 use super::space::FreeSpace;
-use crate::creation::sync;
+use crate::engine::creation::sync;
 use crate::error::StoreError;
 
 /// The thread's nice value: clients go first, but it gets enough CPU that commits rarely wait for it.

@@ -15,11 +15,11 @@ use super::image::LogRecords;
 use super::records::{encode_entry, entry_key, id_key, last_id, last_of, split_record};
 use super::state::LogState;
 use crate::db::{Batch, Table};
+use crate::engine::slots;
+use crate::engine::staging::{ImageSink, StagingFlag};
 use crate::engine::{Engine, machine_error};
 use crate::error::StoreError;
 use crate::mvcc::slot::{self, SlotMeta};
-use crate::slots;
-use crate::staging::{ImageSink, StagingFlag};
 
 /// A plain log as a state machine. The apply worker owns it; all other tasks read through [`LogState`].
 pub struct LogMachine {

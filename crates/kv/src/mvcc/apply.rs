@@ -16,17 +16,18 @@ use pontoon_raft_core::types::{GroupId, LogIndex, Term};
 
 use crate::auth::{self, Caller};
 use crate::command::{Command, decode_wrapped, encode_reply};
+use crate::engine::slots;
+use crate::engine::staging::{ImageSink, StagingFlag};
 use crate::engine::{Engine, machine_error};
 use crate::error::{EtcdError, Fault, StoreError};
 use crate::mvcc::compaction::{self, Removal};
 use crate::mvcc::edit::{delete_range, header, put};
 use crate::mvcc::image::{KeyspaceRecords, KeyspaceSource};
 use crate::mvcc::once::Verdict;
+use crate::mvcc::restore;
 use crate::mvcc::state::Keyspace;
+use crate::mvcc::txn;
 use crate::mvcc::writer::{LEASES_MAX, Writer};
-use crate::mvcc::{filling, txn};
-use crate::slots;
-use crate::staging::{ImageSink, StagingFlag};
 use crate::write_id::WriteId;
 
 /// An etcd keyspace as a state machine. The apply worker owns it; all other tasks read through [`Keyspace`].
@@ -310,7 +311,7 @@ impl KeyspaceMachine {
                 });
                 self.reply(wants_reply, &result)
             }
-            Command::Restore(step) => match settle(filling::execute(&mut self.writer, &step))? {
+            Command::Restore(step) => match settle(restore::execute(&mut self.writer, &step))? {
                 Ok(complete) => {
                     if complete {
                         self.restored = Some(entry.term);

@@ -10,8 +10,8 @@ use std::ops::Bound;
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crate::background::Job;
 use crate::db::{Batch, Snapshot, Table};
+use crate::engine::background::Job;
 use crate::error::StoreError;
 use crate::mvcc::keys::{self, ShortKey};
 use crate::mvcc::records::{HISTORY_KEY_BYTES, Revision, Version, is_milestone};

@@ -17,7 +17,7 @@ use prost::encoding::encoded_len_varint;
 use crate::answers::Meter;
 use crate::db::{Snapshot, Table};
 use crate::error::{Fault, StoreError};
-use crate::low_priority::yield_cpu;
+use crate::limits::low_priority::yield_cpu;
 use crate::mvcc::counts::Counts;
 use crate::mvcc::keys;
 use crate::mvcc::picture::Picture;

@@ -6,7 +6,7 @@
 //! | applying commands | `apply`, `edit`, `txn`, `writer`, `overlay`, `once` (idempotent writes) |
 //! | reads | `state` (the handle, and per-keyspace limits), `picture`, `view`, `range`, `list`, `parts`, `counts` |
 //! | watches | `hub`, `interest`, `events`, `next_change` |
-//! | snapshots and restores | `frames`, `image`, `filling`, `follow` |
+//! | snapshots and restores | `frames`, `image`, `restore`, `follow` |
 //! | compaction | `compaction` |
 //! | comparing replicas | `hash`, `compare`, `mark` |
 
@@ -18,7 +18,6 @@ pub(crate) mod control;
 pub(crate) mod counts;
 pub(crate) mod edit;
 pub(crate) mod events;
-pub(crate) mod filling;
 mod follow;
 pub(crate) mod frames;
 pub(crate) mod hash;
@@ -35,6 +34,7 @@ pub(crate) mod parts;
 pub(crate) mod picture;
 pub(crate) mod range;
 pub(crate) mod records;
+pub(crate) mod restore;
 pub(crate) mod slot;
 pub(crate) mod state;
 mod told;

@@ -23,8 +23,8 @@ use std::ops::{Bound, Range};
 use bytes::Bytes;
 use pontoon_raft_core::types::LogIndex;
 
-use crate::background::{Job, remove_first};
 use crate::db::{Batch, Iter, Snapshot, Table};
+use crate::engine::background::{Job, remove_first};
 use crate::error::{EtcdError, StoreError};
 use crate::mvcc::keys;
 use crate::tables::Tables;

@@ -9,8 +9,8 @@ use pontoon_proto::mvccpb::KeyValue;
 use pontoon_raft_core::types::LogIndex;
 
 use crate::answers::{Meter, Reply};
-use crate::changes::Ticket;
 use crate::db::{Batch, Snapshot, Table};
+use crate::engine::group_commit::Ticket;
 use crate::error::{Fault, StoreError};
 use crate::mvcc::control::{Control, Restore, Write};
 use crate::mvcc::keys;

@@ -13,8 +13,8 @@ use pontoon_proto::v3electionpb::{
 };
 use tonic::{Request, Response, Status};
 
-use super::contest::{check_name, if_made_at, nearest, permit_queue};
 use super::session::Session;
+use super::wait_queue::{check_name, if_made_at, nearest, permit_queue};
 use super::{EtcdServices, blocking};
 use crate::consensus::Consensus;
 

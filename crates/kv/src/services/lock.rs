@@ -5,7 +5,7 @@ use pontoon_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockRe
 use tonic::{Request, Response, Status};
 
 use super::EtcdServices;
-use super::contest::{check_name, permit_queue};
+use super::wait_queue::{check_name, permit_queue};
 use crate::consensus::Consensus;
 
 #[tonic::async_trait]

@@ -2,9 +2,8 @@
 
 mod auth;
 mod cluster;
-mod contest;
-mod direct;
 mod election;
+mod fast_path;
 mod inspect;
 mod kv;
 mod leaders;
@@ -18,9 +17,10 @@ mod renewals;
 mod restore;
 mod session;
 mod snapshot;
+mod wait_queue;
 mod watch;
 
-pub use direct::{Answered, FastPath, SmallCall};
+pub use fast_path::{Answered, FastPath, SmallCall};
 pub use lists::Lists;
 pub use session::CertificateUser;
 

@@ -33,11 +33,11 @@ use crate::auth::Access;
 use crate::check::check_key_len;
 use crate::consensus::Consensus;
 use crate::error::EtcdError;
+use crate::limits::shares::{WatcherPermit, WatcherShare};
 use crate::mvcc::events;
 use crate::mvcc::hub::{Followed, Interest, Mailbox, Page, SyncedWatcher};
 use crate::mvcc::records::KeyRange;
 use crate::mvcc::state::{Keyspace, Taken};
-use crate::shares::{WatcherPermit, WatcherShare};
 
 /// The size of a page that a lagging stream reads, or one revision if that is larger. It is small because each stream
 /// may hold one page, and keeps a buffer as large as its largest response.

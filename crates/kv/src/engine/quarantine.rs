@@ -14,7 +14,7 @@ use std::path::Path;
 
 use pontoon_storage::disk::make_directory;
 
-use crate::creation::{DAMAGED, sync};
+use crate::engine::creation::{DAMAGED, sync};
 use crate::error::StoreError;
 
 /// The marker file that makes the next start verify all pages.
@@ -28,7 +28,7 @@ const FIRST: &str = "version";
 ///
 /// # Errors
 /// An I/O error. The call may be retried.
-pub(crate) fn set_aside(dir: &Path) -> io::Result<()> {
+pub(crate) fn move_files(dir: &Path) -> io::Result<()> {
     let aside = dir.join(DAMAGED);
     make_directory(&aside)?;
     let mut names = Vec::new();
@@ -62,7 +62,7 @@ pub(crate) fn is_kept(dir: &Path) -> bool {
 ///
 /// # Errors
 /// An I/O error.
-pub(crate) fn forget(dir: &Path) -> io::Result<()> {
+pub(crate) fn delete(dir: &Path) -> io::Result<()> {
     fs::remove_dir_all(dir.join(DAMAGED))?;
     sync(dir)
 }
@@ -104,7 +104,7 @@ pub(crate) fn marked(dir: &Path) -> Result<bool, StoreError> {
 ///
 /// # Errors
 /// An I/O error.
-pub(crate) fn forgive(dir: &Path) -> io::Result<bool> {
+pub(crate) fn clear_marker(dir: &Path) -> io::Result<bool> {
     match fs::remove_file(dir.join(SUSPECT)) {
         Ok(()) => sync(dir).map(|()| true),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -128,15 +128,15 @@ mod tests {
         // Simulate a crash after the first file was moved to the quarantine.
         write("damaged/version", "one");
         write("segments/1.seg", "one");
-        set_aside(dir.path()).unwrap();
+        move_files(dir.path()).unwrap();
         assert_eq!((read("version"), read("segments/1.seg")), ("one".into(), "one".into()));
         write("version", "two");
         write("segments/1.seg", "two");
-        set_aside(dir.path()).unwrap();
+        move_files(dir.path()).unwrap();
         assert_eq!((read("version"), read("segments/1.seg")), ("one".into(), "one".into()));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
         assert!(is_kept(dir.path()));
-        forget(dir.path()).unwrap();
+        delete(dir.path()).unwrap();
         assert!(!is_kept(dir.path()));
     }
 
@@ -148,7 +148,7 @@ mod tests {
         assert!(marked(dir.path()).unwrap());
         suspect(dir.path(), &StoreError::damaged("a record"));
         assert!(marked(dir.path()).unwrap_err().to_string().contains("a record"));
-        assert!(forgive(dir.path()).unwrap());
-        assert!(!forgive(dir.path()).unwrap() && !marked(dir.path()).unwrap());
+        assert!(clear_marker(dir.path()).unwrap());
+        assert!(!clear_marker(dir.path()).unwrap() && !marked(dir.path()).unwrap());
     }
 }

@@ -4,9 +4,9 @@
 
 use pontoon_raft_core::types::{GroupId, LogIndex};
 
-use crate::background::Clear;
 use crate::db::{Batch, Table};
 use crate::engine::Engine;
+use crate::engine::background::Clear;
 use crate::error::StoreError;
 use crate::mvcc::slot::{self, SlotMeta, SlotState};
 

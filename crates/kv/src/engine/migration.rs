@@ -20,10 +20,10 @@ use std::time::{Duration, Instant};
 
 use fjall::{AbstractTree as _, Readable as _};
 
-use crate::creation::sync;
 use crate::db::{self, Batch, Database, Table};
+use crate::engine::creation::sync;
+use crate::engine::format;
 use crate::error::StoreError;
-use crate::format;
 use crate::mvcc::keys;
 use crate::mvcc::slot::{self, SlotMeta, SlotState};
 

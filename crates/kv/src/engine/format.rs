@@ -9,7 +9,7 @@ use std::fs::{self, File, TryLockError};
 use std::io::{self, Write as _};
 use std::path::Path;
 
-use crate::creation::sync;
+use crate::engine::creation::sync;
 use crate::error::StoreError;
 
 const MARKER: &str = "TABLES";

@@ -128,5 +128,5 @@ fn fill(w: &mut Writer, frames: &Bytes, now: &mut Restore) -> Result<(), Fault> 
 }
 
 #[cfg(test)]
-#[path = "filling_test.rs"]
+#[path = "restore_test.rs"]
 mod tests;

@@ -9,13 +9,13 @@ use bytes::Bytes;
 use pontoon_node::state_machine::{SNAPSHOT_CHUNK_BYTES_MAX, SnapshotSink};
 use pontoon_raft_core::types::LogIndex;
 
-use crate::background::Clear;
 use crate::db::{Batch, Table};
 use crate::engine::Engine;
+use crate::engine::background::Clear;
+use crate::engine::slots;
 use crate::error::StoreError;
 use crate::mvcc::frames::{Header, Parser, Records, Staged, bad};
 use crate::mvcc::slot::{self, SlotMeta, SlotState};
-use crate::slots;
 
 /// Cancels the reception of a snapshot when a newer one replaces it.
 #[derive(Clone, Default)]

@@ -17,7 +17,7 @@ const MARK: &str = "CREATING";
 pub(crate) const DAMAGED: &str = "damaged";
 
 /// Directory entries that are never removed: `lost+found`, and the quarantined files of a damaged engine
-/// (`set_aside.rs`).
+/// (`engine/quarantine.rs`).
 const PRESERVED_ENTRIES: [&str; 2] = ["lost+found", DAMAGED];
 
 /// A creation in progress. [`Creation::done`] removes the marker.

@@ -10,11 +10,11 @@ use futures_util::{StreamExt as _, stream};
 use pontoon_raft_core::types::GroupId;
 use tokio::time::MissedTickBehavior;
 
-use crate::autocompact::{AutoCompact, Retention};
 use crate::check::Limits;
 use crate::command::Command;
 use crate::consensus::Consensus;
 use crate::engine::Engine;
+use crate::maintenance::autocompact::{AutoCompact, Retention};
 use crate::mvcc::state::Keyspace;
 
 /// The interval between checks.

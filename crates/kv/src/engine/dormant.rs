@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use pontoon_raft_core::types::{GroupId, LogIndex};
 
-use crate::autocompact::Retention;
 use crate::db::{Snapshot, Table};
 use crate::engine::Engine;
 use crate::error::StoreError;
+use crate::maintenance::autocompact::Retention;
 use crate::mvcc::compare::{StateHash, hash_slowly};
 use crate::mvcc::control::Control;
 use crate::mvcc::mark::Frozen;
