@@ -61,11 +61,11 @@ const WAIT_MAX: Duration = Duration::from_secs(5);
 pub(crate) struct Answers(Arc<Pools>, GroupId);
 
 struct Pools {
-    /// For responses to reads, and for all responses while they are sent.
+    /// The memory pool for responses to reads, and for all responses while they are sent.
     reads: Arc<SharedPool>,
-    /// For responses to commands, until they are sent.
+    /// The memory pool for responses to commands, until they are sent.
     applied: Arc<SharedPool>,
-    /// For data queued on streams.
+    /// The memory pool for data queued on streams.
     streams: Arc<SharedPool>,
     bytes_max: usize,
     wait_max: Duration,
@@ -142,7 +142,7 @@ struct Queue {
 /// The reason why a response ends early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ResponseAborted {
-    /// It was discarded because the client did not read it.
+    /// The response was discarded because the client did not read it.
     #[error("the client did not read the response")]
     NotTaken,
     /// The engine failed.

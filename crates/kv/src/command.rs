@@ -300,7 +300,7 @@ fn split_caller(command: &Bytes) -> Result<(Caller, Bytes), EtcdError> {
     Ok((caller, command.slice(2 + 10 + name.len()..)))
 }
 
-/// Prepends an encoded author to a command.
+/// Prepends the encoded identity and time of a write (its author) to a command.
 pub(crate) fn with_author(author: &[u8], command: &[u8]) -> Bytes {
     let mut out = Vec::with_capacity(4 + author.len() + command.len());
     out.extend_from_slice(&[FORMAT, KIND_AUTHORED]);

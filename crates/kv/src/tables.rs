@@ -140,7 +140,7 @@ impl Tables {
         self.snapshot().get(table, key)
     }
 
-    /// Commits a slot's metadata record in a batch of its own.
+    /// Commits the metadata record of the state with the key prefix `slot`, in a batch of its own.
     pub(crate) fn put_slot(&self, slot: u64, meta: &SlotMeta) -> Result<(), StoreError> {
         let mut batch = Batch::default();
         batch.insert(Table::Meta, slot::meta_key(slot), meta.encode());

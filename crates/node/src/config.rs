@@ -64,7 +64,8 @@ pub struct NodeConfig {
     pub failures: Arc<Failures>,
 }
 
-/// Above this many active groups in a shard, their heartbeats cost more than waking a quiesced group does.
+/// Above this many active groups in a shard, idle groups suspend their heartbeats sooner. The heartbeats then
+/// cost more than resuming a suspended group does.
 const ACTIVE_GROUPS_THRESHOLD: u64 = 256;
 
 impl NodeConfig {

@@ -21,7 +21,7 @@ const KEPT_OF_GROUP_MAX: usize = 8;
 /// The urgency of opening a dormant replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Need {
-    /// It has entries to catch up on.
+    /// The replica has entries to catch up on, but no client waits for it.
     Soon,
     /// A client waits for it, on this store or another.
     Now,

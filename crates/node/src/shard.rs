@@ -540,7 +540,8 @@ impl Shard {
     }
 }
 
-/// Marks a group dirty, so that the end of the round processes it.
+/// Marks a group as having pending work, so that the shard processes it at the end of this event-loop
+/// iteration.
 pub(crate) fn mark(dirty: &mut Vec<GroupId>, host: &mut GroupHost) {
     if !std::mem::replace(&mut host.dirty, true) {
         dirty.push(host.shared.id);

@@ -66,7 +66,7 @@ async fn a_corrupt_last_record_is_recovered_before_the_store_counts() {
     until("the doubt is settled", || async { (!node.in_doubt()).then_some(()) }).await;
     assert!(!node.log().in_doubt());
     assert!(!node.group_status(GROUP).await.expect("it is open").core.in_doubt);
-    // The victim counts again: it forms a quorum without the other follower.
+    // The recovered store counts again: it forms a quorum without the other follower.
     cluster.kill(other).await;
     cluster.propose(victim, "after").await;
     let applied = cluster.applied(victim);

@@ -64,7 +64,7 @@ pub(super) fn routine_victims(
     BTreeSet::new()
 }
 
-/// Picks the segments for the next pass of a thorough cleaning; none if it is complete.
+/// Picks the segments for the next pass of a full cleaning, as `Defragment` requests; none if it is complete.
 pub(super) fn thorough_victims(
     segments: &BTreeMap<u64, Usage>,
     is_eligible: impl Fn(u64) -> bool,
@@ -74,7 +74,8 @@ pub(super) fn thorough_victims(
     emptiest(segments, |id, usage| is_eligible(id) && has_garbage(usage), copy_bytes_max, u64::MAX)
 }
 
-/// Greedy choice by the share of garbage, until the victims hold `copy_bytes_max` live bytes or `enough` garbage.
+/// Picks the segments with the highest share of garbage, until they hold `copy_bytes_max` live bytes or
+/// `enough` garbage.
 fn emptiest(
     segments: &BTreeMap<u64, Usage>,
     is_candidate: impl Fn(u64, Usage) -> bool,

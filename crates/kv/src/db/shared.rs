@@ -16,7 +16,8 @@ use super::space::DiskUsage;
 use super::table::Table;
 use crate::error::StoreError;
 
-/// Commits wait while the dirty pages take this many write buffers: one is being written while the next fills.
+/// Commits wait while the dirty pages fill this many write buffers. More than one is needed, because a
+/// checkpoint writes one while commits fill the next.
 const WRITE_BUFFERS_MAX: u64 = 3;
 
 /// A waiting commit checks at this interval whether the database has failed.

@@ -10,7 +10,8 @@ use crate::engine::background::Clear;
 use crate::error::StoreError;
 use crate::mvcc::slot::{self, SlotMeta, SlotState};
 
-/// Returns a group's live slot, creating an empty one if it has none on this store.
+/// Returns the slot (key prefix) of a group's live state, creating an empty state if it has none on this
+/// store.
 pub(crate) fn live_or_new(engine: &Engine, group: GroupId) -> Result<(u64, SlotMeta), StoreError> {
     let tables = engine.tables();
     engine.dormant().remove(&group);
@@ -40,7 +41,7 @@ pub(crate) fn is_next(meta: &SlotMeta, index: LogIndex) -> Result<bool, StoreErr
     Ok(index == next)
 }
 
-/// Durably replaces the group's live state with an empty one. The old slot is cleared in the background.
+/// Durably replaces the group's live state with an empty one. The old state is deleted in the background.
 pub(crate) fn reset_to_empty(
     engine: &Engine,
     old: u64,

@@ -59,12 +59,13 @@ impl Physical {
         self.wanted.store(wanted, Ordering::Release);
     }
 
-    /// Bytes of the versions that were removed from the live slot.
+    /// The bytes of the compacted versions that have been removed from the live state.
     pub(crate) fn freed_bytes(&self) -> u64 {
         self.freed.lock().unwrap_or_else(PoisonError::into_inner).1
     }
 
-    /// Records the bytes freed in a slot. Ignored if that slot is no longer live.
+    /// Records the bytes freed in the state with the key prefix `slot`. Ignored if that state has been
+    /// replaced.
     fn note_freed(&self, slot: u64, bytes: u64) {
         let mut freed = self.freed.lock().unwrap_or_else(PoisonError::into_inner);
         if freed.0 == slot {

@@ -163,7 +163,8 @@ pub(crate) enum Followed {
     /// The watcher has joined as the hub's first, so the caller must start the reading task,
     /// [`follow`](super::events::follow).
     First,
-    /// The hub is ahead of the watcher, which has to read the history first.
+    /// The watcher has not joined: the hub has already distributed events that it must first read from the
+    /// history.
     Behind,
 }
 

@@ -84,7 +84,7 @@ impl Source for KeyspaceSource {
 pub(crate) struct KeyspaceRecords {
     cursor: Cursor,
     last: Revision,
-    /// Only used to validate the records of `control` as they arrive.
+    /// The alarms, users and roles received so far. Only used to validate their records as they arrive.
     control: Control,
     /// Each key's last record in this batch for the table `current`. A key may have several versions in one
     /// batch.

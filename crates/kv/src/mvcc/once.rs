@@ -46,7 +46,7 @@ const RESPONSE_BYTES_MAX: usize = 4096;
 /// The bytes of responses after which a batch is committed early.
 const ADDED_BYTES_MAX: usize = 4 << 20;
 
-/// The length of a record's key without the slot prefix.
+/// The length of a record's database key without the keyspace's prefix.
 const SUFFIX_BYTES: usize = 8 + WRITE_ID_BYTES;
 const FORMAT: u8 = 1;
 const WINDOW_BYTES: usize = 1 + 5 * 8;
@@ -251,7 +251,7 @@ pub(crate) fn remembered(reader: &Snapshot, slot: u64) -> Result<RetainedRecords
 }
 
 impl Iterator for RetainedRecords {
-    /// Each item is a record's key without the slot prefix, and its value.
+    /// Each item is a record's key without the keyspace's prefix, and its value.
     type Item = Result<(Bytes, Bytes), StoreError>;
 
     fn next(&mut self) -> Option<Self::Item> {

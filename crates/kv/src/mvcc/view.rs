@@ -135,7 +135,8 @@ impl Committed<'_> {
     }
 }
 
-/// Iterates over `current` in order. Keys include the slot prefix.
+/// Iterates in key order over the table `current`, which has each key's latest version. Keys include the
+/// keyspace's prefix.
 pub(crate) struct CurrentKeys(Iter);
 
 impl Iterator for CurrentKeys {

@@ -40,7 +40,8 @@ pub(crate) struct Writer {
     shared_batch: Option<Ticket>,
     /// The number of changes that the current command has made.
     changes: u32,
-    /// The encoded author of the current command, stored in each version that it writes. Empty if it has none.
+    /// The encoded identity and time of the current command, stored in each version that it writes. Empty if
+    /// none is recorded.
     pub(crate) author: Bytes,
     /// Whether a client waits for the reply. If not, data that only the reply needs is not read.
     pub(crate) wants_reply: bool,
@@ -76,7 +77,7 @@ const CHANGES_PER_YIELD: u32 = 16;
 const LEASE: u8 = 0;
 const ATTACHED: u8 = 1;
 
-/// Returns whether a record of the lease table is valid. `suffix` is its key without the slot prefix.
+/// Returns whether a record of the lease table is valid. `suffix` is its key without the keyspace's prefix.
 pub(crate) fn is_lease_record(suffix: &[u8], value: &[u8]) -> bool {
     match suffix.split_first() {
         Some((&LEASE, id)) => id.len() == 8 && value.len() == 8,
@@ -85,7 +86,7 @@ pub(crate) fn is_lease_record(suffix: &[u8], value: &[u8]) -> bool {
     }
 }
 
-/// Returns the key, without the slot prefix, and the value of a lease's record.
+/// Returns the key, without the keyspace's prefix, and the value of a lease's record.
 pub(crate) fn lease_record(id: i64, ttl_seconds: i64) -> ([u8; 9], [u8; 8]) {
     let mut suffix = [LEASE; 9];
     suffix[1..].copy_from_slice(&id.to_be_bytes());
@@ -98,7 +99,7 @@ pub(crate) fn lease_of_record(suffix: &[u8], value: &[u8]) -> Option<(i64, i64)>
     Some((i64::from_be_bytes(id), i64::from_be_bytes(value.try_into().ok()?)))
 }
 
-/// The key, without the slot, of the record that attaches a key to a lease.
+/// The database key, without the keyspace's prefix, of the record that attaches a key to a lease.
 pub(crate) fn attached_record(id: i64, key: &[u8]) -> Vec<u8> {
     let mut suffix = Vec::with_capacity(9 + key.len());
     suffix.push(ATTACHED);

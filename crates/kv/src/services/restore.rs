@@ -64,7 +64,7 @@ struct Filling<'a, C> {
     bump_revision: u64,
     mark_compacted: bool,
     goes_on: bool,
-    /// Set once the file has contained a version that records its author, and all stores were found to
+    /// Set once the file has contained a version that records who wrote it, and all stores were found to
     /// support that.
     has_authors: bool,
     revision: Option<i64>,

@@ -107,7 +107,8 @@ impl Deref for Session {
 }
 
 impl Session {
-    /// Adds the caller to a command, and the author with the current time if the keyspace records authors.
+    /// Prepends the authenticated user to a command. If the keyspace records who writes each version, also
+    /// prepends the client's identity and the current time.
     pub(super) fn wrap(&self, command: Bytes) -> Bytes {
         let command = of_caller(&self.caller, command);
         match &self.origin {

@@ -305,14 +305,16 @@ impl<C: Consensus> Stream<C> {
         control.auth.permit(&caller, Access::Read, key, range_end)
     }
 
-    /// Creates a watcher's registration for the hub, with a new serial number.
+    /// Creates a watcher's registration for the hub, which distributes new events. It gets a new serial
+    /// number.
     fn follower(&mut self, interest: Interest, from: i64) -> Arc<SyncedWatcher> {
         let serial = self.next_serial;
         self.next_serial += 1;
         Arc::new(SyncedWatcher { serial, interest, from, mailbox: Arc::clone(&self.mailbox) })
     }
 
-    /// Registers a watcher with the hub if it is caught up, and otherwise marks it as lagging.
+    /// Subscribes a watcher to new events (`mvcc/hub.rs`) if it is caught up, and otherwise marks it as
+    /// lagging.
     fn follow(&mut self, id: i64, current: i64) {
         let Some(watcher) = self.watchers.get(&id) else { return };
         let follower = &watcher.follower;
@@ -330,7 +332,7 @@ impl<C: Consensus> Stream<C> {
         self.lagging.remove(&id);
     }
 
-    /// Sends the events that the hub has put into the mailbox.
+    /// Sends the new events that are queued in this stream's mailbox.
     async fn distribute(&mut self) -> Result<(), Gone> {
         let held = self.mailbox.take();
         for delivery in held.deliveries {
@@ -351,7 +353,7 @@ impl<C: Consensus> Stream<C> {
     }
 
     /// Sends one page of history to the lagging watchers, starting at their lowest revision. Those that catch
-    /// up rejoin the hub.
+    /// up are subscribed to new events again.
     async fn catch_up(&mut self) -> Result<(), Gone> {
         let lagging = || self.lagging.iter().filter_map(|id| self.watchers.get(id));
         let Some(from) = lagging().map(|w| w.next).min() else { return Ok(()) };
@@ -392,7 +394,7 @@ impl<C: Consensus> Stream<C> {
         self.answer_progress().await
     }
 
-    /// Registers a lagging watcher with the hub if it has nothing left to read.
+    /// Subscribes a lagging watcher to new events again if it has no history left to read.
     fn follow_again(&mut self, id: i64, current: i64) {
         let Some(watcher) = self.watchers.get_mut(&id).filter(|w| w.next > current) else { return };
         let (interest, next) = (watcher.follower.interest.clone(), watcher.next);
