@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use crate::consensus::Consensus;
-use crate::{Engine, EtcdServices, FastPath, ResponseCharge, StoreError};
+use crate::{Engine, EtcdServices, FastPathKv, ResponseCharge, StoreError};
 
 impl Engine {
     /// Former name of [`Self::delete_quarantined_files`].
@@ -51,14 +51,14 @@ impl<C: Consensus> EtcdServices<C> {
     /// Former name of [`Self::kv_fast_path`].
     #[deprecated(note = "renamed to `kv_fast_path`")]
     #[must_use]
-    pub fn kv_direct(&self) -> FastPath<C> {
+    pub fn kv_direct(&self) -> FastPathKv<C> {
         self.kv_fast_path()
     }
 }
 
-/// Former name of [`FastPath`].
-#[deprecated(note = "renamed to `FastPath`")]
-pub type Direct<C> = FastPath<C>;
+/// Former name of [`FastPathKv`].
+#[deprecated(note = "renamed to `FastPathKv`")]
+pub type Direct<C> = FastPathKv<C>;
 
 /// Former name of [`ResponseCharge`].
 #[deprecated(note = "renamed to `ResponseCharge`")]

@@ -100,6 +100,6 @@ pub use mvcc::frames::saved_revision;
 pub use mvcc::hash::VERSION as STATE_HASH_VERSION;
 pub use mvcc::state::{Demand, Keyspace, KvHash, Limited, ReadFailure, Served, Taken, Turn};
 pub use pontoon_proto::metadata::{ENTRY_ID as ENTRY_ID_METADATA, POSITION as POSITION_METADATA};
-pub use services::{Answered, CertificateUser, ETCD_VERSION, EtcdServices, FastPath, Lists, SmallCall};
+pub use services::{Answered, CertificateUser, ETCD_VERSION, EtcdServices, FastPathKv, Lists, SmallCall};
 pub use tables::{EngineOptions, table_files_max};
 pub use write_id::WriteId;

@@ -14,7 +14,7 @@ use http::{Method, Request};
 use pontoon_cluster::NodeConsensus;
 use pontoon_http2::Answer;
 use pontoon_kv::keyspace::{BoundKeyspace, note_authority};
-use pontoon_kv::{Answered, FastPath, Keyspace, SmallCall, outcome};
+use pontoon_kv::{Answered, FastPathKv, Keyspace, SmallCall, outcome};
 use pontoon_proto::metadata::KEYSPACE;
 use tonic::body::Body;
 use tracing::Level;
@@ -45,7 +45,7 @@ pub(crate) struct FastPath {
     pub(crate) guard: GuardLayer,
     pub(crate) forward: ForwardLayer,
     pub(crate) receiving: ReceivingLayer,
-    pub(crate) keys: FastPath<NodeConsensus>,
+    pub(crate) keys: FastPathKv<NodeConsensus>,
 }
 
 /// The parsed headers that identical calls on one connection share.

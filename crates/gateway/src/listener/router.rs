@@ -10,7 +10,7 @@ use futures_util::future::{BoxFuture, Either};
 use http::{Request, Response};
 use pontoon_cluster::NodeConsensus;
 use pontoon_kv::keyspace::FoundKeyspace;
-use pontoon_kv::{FastPath, SmallCall, WatcherShare};
+use pontoon_kv::{FastPathKv, SmallCall, WatcherShare};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::service::Routes;
@@ -24,7 +24,7 @@ use crate::tenancy::{Call, FairQueue};
 /// The services of a listener: KV, and all others.
 #[derive(Clone, Debug)]
 pub(crate) struct InnerRouter {
-    pub(crate) keys: FastPath<NodeConsensus>,
+    pub(crate) keys: FastPathKv<NodeConsensus>,
     pub(crate) others: Routes,
     pub(crate) watchers: Arc<Pool>,
     pub(crate) metrics: Arc<KeyspaceEndpoint>,

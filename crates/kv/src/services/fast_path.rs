@@ -35,26 +35,26 @@ use crate::nesting::{self, Undecodable};
 const PREFIX_BYTES: usize = 5;
 
 /// `etcdserverpb.KV` with a fast path for small calls.
-pub struct FastPath<C> {
+pub struct FastPathKv<C> {
     services: EtcdServices<C>,
     rest: Lists<KvServer<EtcdServices<C>>>,
 }
 
-impl<C: Consensus> FastPath<C> {
+impl<C: Consensus> FastPathKv<C> {
     pub(super) fn new(services: &EtcdServices<C>) -> Self {
         Self { services: services.clone(), rest: services.kv_with_lists() }
     }
 }
 
-impl<C> Clone for FastPath<C> {
+impl<C> Clone for FastPathKv<C> {
     fn clone(&self) -> Self {
         Self { services: self.services.clone(), rest: self.rest.clone() }
     }
 }
 
-impl<C> fmt::Debug for FastPath<C> {
+impl<C> fmt::Debug for FastPathKv<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("FastPath").field(&self.services).finish()
+        f.debug_tuple("FastPathKv").field(&self.services).finish()
     }
 }
 
@@ -122,7 +122,7 @@ impl Answered {
     }
 }
 
-impl<C: Consensus> Service<http::Request<Body>> for FastPath<C> {
+impl<C: Consensus> Service<http::Request<Body>> for FastPathKv<C> {
     type Response = http::Response<Body>;
     type Error = Infallible;
     type Future = BoxFuture<'static, Result<http::Response<Body>, Infallible>>;
@@ -136,7 +136,7 @@ impl<C: Consensus> Service<http::Request<Body>> for FastPath<C> {
     }
 }
 
-impl<C: Consensus> FastPath<C> {
+impl<C: Consensus> FastPathKv<C> {
     /// Serves a request. The service is always ready, so `poll_ready` is not needed.
     pub fn answer(&self, request: http::Request<Body>) -> <Self as Service<http::Request<Body>>>::Future {
         let Some(call) = SmallCall::of(&request) else { return Box::pin(self.rest.clone().call(request)) };

@@ -20,7 +20,7 @@ mod snapshot;
 mod wait_queue;
 mod watch;
 
-pub use fast_path::{Answered, FastPath, SmallCall};
+pub use fast_path::{Answered, FastPathKv, SmallCall};
 pub use lists::Lists;
 pub use session::CertificateUser;
 
@@ -149,8 +149,8 @@ impl<C: Consensus> EtcdServices<C> {
 
     /// As [`kv_with_lists`](Self::kv_with_lists), with a fast path for small calls.
     #[must_use]
-    pub fn kv_fast_path(&self) -> FastPath<C> {
-        FastPath::new(self)
+    pub fn kv_fast_path(&self) -> FastPathKv<C> {
+        FastPathKv::new(self)
     }
 
     /// `etcdserverpb.Watch`.
