@@ -23,7 +23,7 @@ pub(crate) async fn watch(
     most: Duration,
 ) -> anyhow::Result<(Vec<Figures>, f64)> {
     let (start, mut busy) = (Instant::now(), Busy::of(field)?);
-    let (mut seconds, mut describe) = (Vec::new(), 0);
+    let (mut seconds, mut printed) = (Vec::new(), 0);
     loop {
         seconds.extend(load.watch_seconds(Duration::from_secs(1)).await);
         // The lag is unknown while the store is starting and does not respond.
@@ -36,11 +36,11 @@ pub(crate) async fn watch(
             println!("it still lacks {} entries", behind());
             return Ok((seconds, f64::INFINITY));
         }
-        if seconds.len() >= describe + PRINT_INTERVAL_SECONDS {
-            let (now, part) = (Busy::of(field)?, Figures::of(seconds[describe..].to_vec()));
+        if seconds.len() >= printed + PRINT_INTERVAL_SECONDS {
+            let (now, part) = (Busy::of(field)?, Figures::of(seconds[printed..].to_vec()));
             let share = (part.seconds * 10.0) as u64;
             println!("  {} entries to go: {part}; {}", behind(), now.since(&busy, share, THREADS_PRINTED));
-            (busy, describe) = (now, seconds.len());
+            (busy, printed) = (now, seconds.len());
         }
     }
 }
