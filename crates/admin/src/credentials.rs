@@ -3,7 +3,7 @@
 use pontoon_cluster::now_ms;
 use pontoon_gateway::Caller;
 use pontoon_node::meta::meta_command::{AddToken, Change};
-use pontoon_node::meta::{CertificateRecord, GroupKind, PutCertificates};
+use pontoon_node::meta::{CertificateRecord, GroupKind, KEYSPACE_CERTIFICATES_MAX, PutCertificates};
 use pontoon_proto::v1 as api;
 use pontoon_proto::v1::credentials_server::Credentials;
 use pontoon_tls::Summary;
@@ -14,8 +14,6 @@ use super::AdminService;
 
 /// A CA with an RSA key of 4096 bits takes about 1.5 KiB.
 const CA_BYTES_MAX: usize = 8 << 10;
-/// The most certificates that a keyspace can list.
-const CERTIFICATES_MAX: usize = 1024;
 
 impl AdminService {
     /// Validates certificates before they are proposed: the registry does not parse X.509.
@@ -23,9 +21,9 @@ impl AdminService {
         &self,
         certificates: &[api::KeyspaceCertificate],
     ) -> Result<Vec<CertificateRecord>, Status> {
-        if certificates.len() > CERTIFICATES_MAX {
+        if certificates.len() > KEYSPACE_CERTIFICATES_MAX {
             return Err(Status::invalid_argument(format!(
-                "a keyspace lists at most {CERTIFICATES_MAX} certificates"
+                "a keyspace lists at most {KEYSPACE_CERTIFICATES_MAX} certificates"
             )));
         }
         if !certificates.is_empty() {

@@ -8,10 +8,12 @@ use super::credentials::{CertificateRecord, Credentials, JoinTokenRecord};
 use super::operators::TokenRecord;
 use super::records::{GroupKind, Registry};
 
-/// Limits for one keyspace: accepted client certificates, accepted CAs, and all records including revocations.
+/// The most client certificates that one keyspace accepts.
 const CLIENTS_MAX: usize = 64;
+/// The most CAs that one keyspace accepts.
 const CAS_MAX: usize = 4;
-const RECORDS_MAX: usize = 1024;
+/// The most certificates that one keyspace lists, including CAs and revoked certificates.
+pub const KEYSPACE_CERTIFICATES_MAX: usize = 1024;
 const COMMON_NAME_BYTES_MAX: usize = 256;
 /// The group id under which revocations of deleted keyspaces are kept. They still apply to a new keyspace with the same name, and
 /// to a restored backup.
@@ -88,9 +90,9 @@ impl Credentials {
                 "a keyspace accepts at most {CLIENTS_MAX} client certificates and {CAS_MAX} CAs; revoke one first"
             )));
         }
-        if all.len() > RECORDS_MAX {
+        if all.len() > KEYSPACE_CERTIFICATES_MAX {
             return Err(MetaReply::refused(format!(
-                "a keyspace lists at most {RECORDS_MAX} certificates, including revoked ones until they expire; issue them with a \
+                "a keyspace lists at most {KEYSPACE_CERTIFICATES_MAX} certificates, including revoked ones until they expire; issue them with a \
                  shorter lifetime, or revoke their CA"
             )));
         }
