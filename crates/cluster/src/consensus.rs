@@ -14,6 +14,7 @@ use pontoon_node::meta::{
 use pontoon_node::{Lacking, Node, ProposeError, ReadError, StopReason};
 use pontoon_raft_core::types::{GroupId, LogIndex, StoreId, Term};
 use pontoon_storage::Header;
+use pontoon_tls::ServerTls;
 use pontoon_transport::{FEATURE_AUTHORS, FEATURE_DEEP_TXNS, FEATURE_FOLLOWS};
 use tokio::sync::watch;
 
@@ -33,6 +34,8 @@ pub struct NodeConsensus {
     cluster: u64,
     election_timeout: Duration,
     schemes: Schemes,
+    /// The TLS configuration of the client listeners.
+    client_tls: Option<ServerTls>,
 }
 
 /// Selects `http` or `https` for member URLs. All stores of a cluster are assumed to use the same schemes.
@@ -53,7 +56,13 @@ impl NodeConsensus {
         election_timeout: Duration,
         schemes: Schemes,
     ) -> Self {
-        Self { node, registry, cluster: header.cluster, election_timeout, schemes }
+        Self { node, registry, cluster: header.cluster, election_timeout, schemes, client_tls: None }
+    }
+
+    /// Restricts the host names that member lists derive to those that the client listeners' certificate covers.
+    #[must_use]
+    pub fn with_client_tls(self, client_tls: Option<ServerTls>) -> Self {
+        Self { client_tls, ..self }
     }
 }
 
@@ -112,6 +121,16 @@ impl Consensus for NodeConsensus {
             registry.stores.get(&store.0)?,
             dialled,
         )
+    }
+
+    async fn own_host(&self, group: GroupId, dialled: &str) -> Option<String> {
+        let registry = Arc::clone(&self.registry.borrow());
+        let (group, own) = (registry.groups.get(&group.0)?, registry.stores.get(&self.node.store().0)?);
+        let is_certified = |host: &str| match &self.client_tls {
+            Some(tls) => tls.is_valid_for(host),
+            None => !self.schemes.clients_encrypted,
+        };
+        hosts::own_host(&registry, group, own, dialled, is_certified, hosts::resolve).await
     }
 
     fn retention(&self, group: GroupId, default: Option<Retention>) -> Option<Retention> {

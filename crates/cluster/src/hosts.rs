@@ -1,14 +1,24 @@
 //! Resolves the host names that clients dial against the registry, and picks the member addresses that lead to the same keyspace.
 
 use std::collections::BTreeSet;
+use std::net::{IpAddr, ToSocketAddrs as _};
+use std::time::Duration;
 
 use pontoon_kv::keyspace::{HostMeaning, keyspace_of_host};
+use pontoon_node::LogDigest;
 use pontoon_node::meta::{GroupRecord, Registry, StoreRecord, canonical_host};
+use tokio::sync::Semaphore;
 
 use crate::address::HostPort;
 
 /// The usual names of a Kubernetes Service in front of all stores.
 const SERVICE_NAMES: [&str; 2] = ["etcd", "pontoon"];
+/// The time limit of one DNS lookup, including its wait for a permit.
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Bounds the threads that clients can block in DNS lookups.
+static LOOKUPS: Semaphore = Semaphore::const_new(4);
+static REPEATED: LogDigest = LogDigest::new("more member lists repeat one address");
 
 /// Returns the meaning of a host name, or `None` if the usual rule applies: its first label names the keyspace.
 #[must_use]
@@ -54,7 +64,7 @@ fn sibling(registry: &Registry, keyspace: &str, host: &str, store: &StoreRecord)
     let hosts: BTreeSet<_> = advertised().map(|address| canonical_host(address.host())).collect();
     if hosts.contains(rest) {
         let own = client_address(store)?;
-        return own.host().parse::<std::net::IpAddr>().is_err().then(|| format!("{keyspace}.{}", own.host()));
+        return own.host().parse::<IpAddr>().is_err().then(|| format!("{keyspace}.{}", own.host()));
     }
     let (label, domain) = rest.split_once('.')?;
     let is_store = registry.stores.values().any(|other| other.name.eq_ignore_ascii_case(label));
@@ -89,6 +99,73 @@ pub(crate) fn member_address(
         Some(host) => Some(format!("{host}:{}", client_address(store)?.port())),
         None => listener().filter(|_| is_ambiguous(registry, &group.name, &host)),
     }
+}
+
+/// Resolves a host name with the system's resolver. Returns no addresses on failure or timeout.
+pub(crate) async fn resolve(host: String) -> BTreeSet<IpAddr> {
+    let lookup = async {
+        let permit = LOOKUPS.acquire().await.ok()?;
+        // The thread holds the permit, because a timeout cannot cancel the blocking call.
+        let lookup = tokio::task::spawn_blocking(move || (permit, (host, 0).to_socket_addrs()).1);
+        Some(lookup.await.ok()?.ok()?.map(|address| address.ip()).collect())
+    };
+    tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await.ok().flatten().unwrap_or_default()
+}
+
+/// For a client that dialled a name which all stores share, finds a name of the keyspace at the store `own`:
+/// `KEYSPACE.STORE.DOMAIN` or `KEYSPACE.ADVERTISED-HOST`. Returns `None` if the stores' addresses are distinct anyway.
+///
+/// Clients replace their endpoints with the member list, so a wrong guess would cut them off. A name is therefore used only if the
+/// store's certificate covers it, and it resolves to an address of this store or of the dialled name.
+pub(crate) async fn own_host<F: Future<Output = BTreeSet<IpAddr>>>(
+    registry: &Registry,
+    group: &GroupRecord,
+    own: &StoreRecord,
+    dialled: &str,
+    is_certified: impl Fn(&str) -> bool,
+    resolve: impl Fn(String) -> F,
+) -> Option<String> {
+    let hosts = || group.replicas.iter().filter_map(|replica| registry.stores.get(&replica.store));
+    let are_all_listed = |host: &str| hosts().all(|it| member_address(registry, group, it, host).is_some());
+    let is_listener = dialled.parse::<HostPort>().is_ok();
+    if is_listener
+        || hosts().count() < 2
+        || !is_ambiguous(registry, &group.name, dialled)
+        || are_all_listed(dialled)
+    {
+        return None;
+    }
+    let (dialled, advertised) = (canonical_host(dialled), canonical_host(client_address(own)?.host()));
+    let domain = dialled.strip_prefix(&format!("{}.", group.name));
+    let in_domain = domain.map(|domain| canonical_host(&format!("{}.{}.{domain}", group.name, own.name)));
+    for candidate in in_domain.into_iter().chain([format!("{}.{advertised}", group.name)]) {
+        if !is_certified(&candidate) || !are_all_listed(&candidate) {
+            continue;
+        }
+        let addresses = resolve(candidate.clone()).await;
+        if addresses.is_empty() {
+            continue;
+        }
+        let leads_here = addresses.is_subset(&resolve(advertised.trim_matches(['[', ']']).to_owned()).await);
+        // Under one wildcard record each name leads to any store, so one certificate must cover the names of all stores.
+        let covers_all = || {
+            hosts()
+                .filter_map(|it| sibling(registry, &group.name, &candidate, it))
+                .all(|it| is_certified(&it))
+        };
+        if leads_here || (covers_all() && !resolve(dialled.clone()).await.is_disjoint(&addresses)) {
+            return Some(candidate);
+        }
+    }
+    if REPEATED.tells() {
+        tracing::warn!(
+            keyspace = group.name,
+            dialled,
+            "the member list repeats the dialled host for every store; add a DNS record and a certificate name *.STORE.DOMAIN \
+             for each store, or give the client a certificate from `pontoon keyspace credentials`"
+        );
+    }
+    None
 }
 
 #[cfg(test)]
@@ -172,5 +249,68 @@ mod tests {
             (expected.to_owned(), false)
         );
         assert_eq!(addresses(by_ip, "t.db.example"), (String::new(), true));
+    }
+
+    /// Returns the name that store `n1` picks for a client of the keyspace `t`. `records` maps host names to the last byte of their
+    /// address.
+    async fn picked(
+        hosts: [&str; 3],
+        dialled: &str,
+        records: &[(&str, u8)],
+        certified: &str,
+    ) -> Option<String> {
+        let mut registry = cluster(hosts);
+        let group = create(&mut registry, "t");
+        let resolve = |host: String| {
+            let found = records.iter().filter(|(name, _)| *name == host);
+            let found = found.map(|(_, last)| IpAddr::from([10, 0, 0, *last]));
+            std::future::ready(found.chain(host.parse::<IpAddr>()).collect())
+        };
+        own_host(
+            &registry,
+            &registry.groups[&group],
+            &registry.stores[&1],
+            dialled,
+            |host| host.ends_with(certified),
+            resolve,
+        )
+        .await
+    }
+
+    #[tokio::test]
+    async fn a_shared_name_is_replaced_only_by_a_name_that_leads_to_the_cluster() {
+        let (by_ip, shared, own) = (["10.0.0.1", "10.0.0.2", "10.0.0.3"], "t.db.example", "t.n1.db.example");
+        let found = Some(own.to_owned());
+        assert_eq!(picked(by_ip, shared, &[(own, 1)], ".example").await, found, "a record for each store");
+        assert_eq!(
+            picked(by_ip, shared, &[(own, 9), (shared, 9)], ".example").await,
+            found,
+            "one wildcard record"
+        );
+        assert_eq!(picked(by_ip, shared, &[(shared, 1)], ".example").await, None, "no wildcard record");
+        assert_eq!(
+            picked(by_ip, shared, &[(own, 8), (shared, 9)], ".example").await,
+            None,
+            "a foreign wildcard record"
+        );
+        assert_eq!(picked(by_ip, shared, &[(own, 1)], ".other").await, None, "TLS would fail");
+        assert_eq!(picked(by_ip, shared, &[(own, 1)], own).await, found, "a certificate for each store");
+        assert_eq!(
+            picked(by_ip, shared, &[(own, 9), (shared, 9)], own).await,
+            None,
+            "TLS would fail at other stores"
+        );
+        assert_eq!(
+            picked(by_ip, "t.n2.db.example", &[(own, 1)], ".example").await,
+            None,
+            "already one store's name"
+        );
+
+        let (by_name, records) =
+            (["a.example", "b.example", "c.example"], [("t.a.example", 1), ("a.example", 1)]);
+        assert_eq!(
+            picked(by_name, "alias.other.example", &records, ".example").await.as_deref(),
+            Some("t.a.example")
+        );
     }
 }

@@ -142,6 +142,13 @@ pub trait Consensus: Send + Sync + 'static {
         None
     }
 
+    /// If `dialled` is a host name that all stores share, returns a name that reaches the group at this store in particular. The
+    /// member list then derives each store's address from that name.
+    fn own_host(&self, group: GroupId, dialled: &str) -> impl Future<Output = Option<String>> + Send {
+        let _ = (group, dialled);
+        std::future::ready(None)
+    }
+
     /// Returns the history that automatic compaction retains in a keyspace, given the store's default. `None` turns it off.
     fn retention(&self, group: GroupId, default: Option<crate::Retention>) -> Option<crate::Retention> {
         let _ = group;

@@ -279,7 +279,8 @@ impl Store {
             &self.header,
             config.election_timeout,
             Schemes { clients_encrypted: tls.clients.is_some(), peers_encrypted: tls.peers.is_some() },
-        );
+        )
+        .with_client_tls(tls.clients.clone());
         self.background(pontoon_kv::expire_leases(engine.clone(), Arc::new(consensus.clone())));
         self.background(pontoon_kv::look_after(
             engine.clone(),

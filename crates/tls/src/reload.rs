@@ -7,7 +7,8 @@ use std::time::{Duration, SystemTime};
 
 use arc_swap::ArcSwap;
 use rustls::ServerConfig;
-use rustls::server::WebPkiClientVerifier;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::sign::SingleCertAndKey;
 use tokio_rustls::TlsAcceptor;
 
@@ -36,6 +37,8 @@ struct Server {
 struct Loaded {
     config: Arc<ServerConfig>,
     verifier: Option<Arc<Verifier>>,
+    /// The listener's own certificate, without its chain.
+    leaf: Option<CertificateDer<'static>>,
     valid: Range<i64>,
     /// The public keys of the CAs in `client_authority`.
     authority_keys: Vec<Vec<u8>>,
@@ -107,6 +110,14 @@ impl ServerTls {
         self.server.now.load().valid.clone()
     }
 
+    /// Returns whether the current certificate is valid for a host name.
+    #[must_use]
+    pub fn is_valid_for(&self, host: &str) -> bool {
+        let now = self.server.now.load();
+        let Some(Ok(leaf)) = now.leaf.as_ref().map(ParsedCertificate::try_from) else { return false };
+        ServerName::try_from(host).is_ok_and(|name| rustls::client::verify_server_name(&leaf, &name).is_ok())
+    }
+
     /// An acceptor with the current certificates, and its verifier if it asks clients for certificates.
     pub(crate) fn acceptor(&self) -> (TlsAcceptor, Option<Arc<Verifier>>) {
         let now = self.server.now.load();
@@ -139,6 +150,7 @@ fn server_config(
     let own = certificate.read()?;
     // A certificate that cannot be parsed has no known expiry.
     let valid = validity(&own.cert).unwrap_or(i64::MIN..i64::MAX);
+    let leaf = own.cert.first().cloned();
     let builder = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .expect("the crypto provider supports the default TLS versions");
@@ -162,7 +174,7 @@ fn server_config(
     let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
     // HTTP/1.1 has the lower preference. It is for requests other than gRPC, on listeners that serve them.
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok(Loaded { config: Arc::new(config), verifier, valid, authority_keys, authority_valid })
+    Ok(Loaded { config: Arc::new(config), verifier, leaf, valid, authority_keys, authority_valid })
 }
 
 /// Reloads a set of files when they change.

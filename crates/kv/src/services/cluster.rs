@@ -40,7 +40,7 @@ impl<C: Consensus> Cluster for EtcdServices<C> {
             // quorum they should see the changes that another store has acknowledged.
             let _ = tokio::time::timeout(UP_TO_DATE_MAX, up_to_date).await;
         }
-        let members = self.member_infos(&keyspace, dialled.as_deref());
+        let members = self.member_infos(&keyspace, dialled.as_deref()).await;
         // etcd leaves the revision out of this header.
         Ok(Response::new(MemberListResponse { header: self.header(&keyspace, 0), members }))
     }
@@ -62,7 +62,7 @@ impl<C: Consensus> Cluster for EtcdServices<C> {
             is_learner: request.is_learner,
             ..Member::default()
         };
-        let members = self.member_infos(&keyspace, dialled.as_deref());
+        let members = self.member_infos(&keyspace, dialled.as_deref()).await;
         let header = self.header(&keyspace, 0);
         Ok(Response::new(MemberAddResponse { header, member: Some(member), members }))
     }
@@ -82,7 +82,7 @@ impl<C: Consensus> Cluster for EtcdServices<C> {
             }
         }
         self.change(MemberChange::Remove(store)).await?;
-        let members = self.member_infos(&keyspace, dialled.as_deref());
+        let members = self.member_infos(&keyspace, dialled.as_deref()).await;
         Ok(Response::new(MemberRemoveResponse { header: self.header(&keyspace, 0), members }))
     }
 
@@ -96,7 +96,7 @@ impl<C: Consensus> Cluster for EtcdServices<C> {
         let request = request.into_inner();
         let address = peer_address(&request.peer_ur_ls)?;
         self.change(MemberChange::Readdress(StoreId(request.id), address)).await?;
-        let members = self.member_infos(&keyspace, dialled.as_deref());
+        let members = self.member_infos(&keyspace, dialled.as_deref()).await;
         Ok(Response::new(MemberUpdateResponse { header: self.header(&keyspace, 0), members }))
     }
 
@@ -108,13 +108,18 @@ impl<C: Consensus> Cluster for EtcdServices<C> {
         keyspace.permit_admin()?;
         let dialled = dialled(&request);
         self.change(MemberChange::Promote(StoreId(request.get_ref().id))).await?;
-        let members = self.member_infos(&keyspace, dialled.as_deref());
+        let members = self.member_infos(&keyspace, dialled.as_deref()).await;
         Ok(Response::new(MemberPromoteResponse { header: self.header(&keyspace, 0), members }))
     }
 }
 
 impl<C: Consensus> EtcdServices<C> {
-    fn member_infos(&self, keyspace: &Keyspace, dialled: Option<&str>) -> Vec<Member> {
+    async fn member_infos(&self, keyspace: &Keyspace, dialled: Option<&str>) -> Vec<Member> {
+        let own_host = match dialled {
+            Some(dialled) => self.consensus().own_host(keyspace.group(), dialled).await,
+            None => None,
+        };
+        let dialled = own_host.as_deref().or(dialled);
         let for_client = |store: StoreId, url: String| {
             let own =
                 dialled.and_then(|dialled| self.consensus().member_address(keyspace.group(), store, dialled));
