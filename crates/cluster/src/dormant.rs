@@ -5,6 +5,7 @@
 //! replicas are dormant, there is no leader to notice that one of them lacks entries. A store that has started
 //! therefore sends the log positions of its dormant replicas to the other stores.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,6 +30,8 @@ use crate::peers;
 const TOLD_AT_ONCE: usize = 512;
 /// Retry interval for a store that cannot be notified.
 const RETRY: Duration = Duration::from_secs(2);
+/// The time that the readiness check gives another store to compare all positions.
+const COMPARE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Delay between waking two replicas whose positions differ.
 const WOKEN_EVERY: Duration = Duration::from_millis(2);
 /// Maximum time that a status query waits for a woken keyspace to open and have a leader. The query then proceeds
@@ -120,6 +123,19 @@ impl Positions {
         .boxed()
     }
 
+    /// Returns the local dormant replicas that lack entries which a reachable store has. A store that does not respond within
+    /// [`COMPARE_TIMEOUT`] is skipped.
+    pub(crate) async fn behind(&self) -> BTreeSet<GroupId> {
+        if self.node.dormant_count() == 0 {
+            return BTreeSet::new();
+        }
+        let others =
+            observed(&self.node).alive.into_iter().map(StoreId).filter(|it| *it != self.node.store());
+        let replies =
+            join_all(others.map(|store| tokio::time::timeout(COMPARE_TIMEOUT, self.tell_once(store))));
+        replies.await.into_iter().flatten().flatten().flatten().collect()
+    }
+
     async fn tell(&self, store: StoreId) {
         while self.node.dormant_count() > 0 && self.registry.borrow().stores.contains_key(&store.0) {
             if observed(&self.node).alive.contains(&store.0) {
@@ -135,17 +151,19 @@ impl Positions {
         }
     }
 
-    async fn tell_once(&self, store: StoreId) -> Result<(), Status> {
+    /// Sends the positions to one store. Returns the groups in which that store is ahead.
+    async fn tell_once(&self, store: StoreId) -> Result<Vec<GroupId>, Status> {
         let address = self.node.transport().peer_address(store);
         let channel = address.and_then(|address| peers::channel(&address, self.links.clone()));
         let mut client = DormantClient::new(channel.ok_or_else(|| Status::unavailable("it has no address"))?);
-        let mut from = GroupId(0);
+        let (mut from, mut behind) = (GroupId(0), Vec::new());
         loop {
             let some = self.node.dormant_groups(from, TOLD_AT_ONCE);
-            let Some((last, _)) = some.last() else { return Ok(()) };
+            let Some((last, _)) = some.last() else { return Ok(behind) };
             from = GroupId(last.0 + 1);
             let (groups, indexes) = some.into_iter().map(|(group, index)| (group.0, index.0)).unzip();
-            client.positions(PositionsRequest { cluster: self.cluster, groups, indexes }).await?;
+            let reply = client.positions(PositionsRequest { cluster: self.cluster, groups, indexes }).await?;
+            behind.extend(reply.into_inner().behind.into_iter().map(GroupId));
         }
     }
 }
@@ -158,13 +176,20 @@ impl Dormant for Positions {
     ) -> Result<Response<PositionsReply>, Status> {
         let PositionsRequest { cluster, groups, indexes } = request.into_inner();
         peers::check_cluster(self.cluster, cluster)?;
+        let mut behind = Vec::new();
         for (group, index) in groups.into_iter().map(GroupId).zip(indexes) {
+            // Read the dormant index first: a replica that is opened meanwhile then shows in `progress`.
+            let dormant = self.node.dormant_groups(group, 1).pop().filter(|(found, _)| *found == group);
+            let own = dormant.map(|(_, last)| last).or_else(|| Some(self.node.progress(group)?.0));
+            if own.is_some_and(|own| own.0 > index) {
+                behind.push(group.0);
+            }
             // A dormant replica has applied its entire log, so equal indexes imply equal entries.
             if self.node.dormant_at(group).is_some_and(|own| own.0 != index) {
                 self.node.wake(group, Need::Soon);
                 tokio::time::sleep(WOKEN_EVERY).await;
             }
         }
-        Ok(Response::new(PositionsReply {}))
+        Ok(Response::new(PositionsReply { behind }))
     }
 }

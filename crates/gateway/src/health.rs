@@ -11,6 +11,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _};
+use pontoon_cluster::dormant::Positions;
 use pontoon_cluster::placement::CatchUp;
 use pontoon_kv::{ETCD_VERSION, Engine, UpkeepStats};
 use pontoon_node::Node;
@@ -64,8 +65,10 @@ pub fn routes(
     metrics.register_collector(Box::new(process::ProcessUsage));
     metrics.register_collector(Box::new(calls::CallMetrics(Arc::clone(&measured.requests.calls))));
     let registry = measured.registry.clone();
+    let cluster = node.log().header().map_or(0, |header| header.cluster);
+    let positions = Positions::new(node.clone(), registry.clone(), cluster, measured.tls.links.clone());
     let probes = probes::Probes {
-        catch_up: CatchUp::new(node.clone(), exposure.registry()),
+        catch_up: CatchUp::new(node.clone(), exposure.registry()).with_dormant(positions),
         node: node.clone(),
         engine: engine.clone(),
         registry,

@@ -1490,8 +1490,12 @@ pub struct PositionsRequest {
     #[prost(uint64, repeated, tag = "3")]
     pub indexes: ::prost::alloc::vec::Vec<u64>,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PositionsReply {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PositionsReply {
+    /// The groups of the request for which the receiver has entries that the caller lacks.
+    #[prost(uint64, repeated, tag = "1")]
+    pub behind: ::prost::alloc::vec::Vec<u64>,
+}
 /// The result of a hash request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]

@@ -1,21 +1,26 @@
 //! Checks whether this store's replicas have caught up since it started, so that a rolling update does not stop the next store
 //! too early.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use pontoon_node::Node;
 use pontoon_node::meta::{DEFAULT_GROUP, META_GROUP, Registry};
+use pontoon_node::{Need, Node};
 use pontoon_raft_core::types::GroupId;
 use tokio::sync::watch;
 
+use crate::dormant::Positions;
 use crate::members::observed;
 
 /// The number of read barriers in flight.
 const BARRIERS_MAX: usize = 64;
 /// The time that a probe waits for the result: less than the kubelet's default timeout.
 const PROBE_WAIT: Duration = Duration::from_millis(800);
+/// The longest wait for a dormant replica to open. A replica that cannot be opened must not keep the store unready.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+const OPEN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The delay before a barrier is retried.
 const RETRY: Duration = Duration::from_millis(100);
 
@@ -25,7 +30,7 @@ pub fn probed_group(node: &Node) -> GroupId {
     if node.leadership(DEFAULT_GROUP).is_some() { DEFAULT_GROUP } else { META_GROUP }
 }
 
-/// A latch that opens once every open replica has applied what its leader had committed.
+/// A latch that opens once every local replica has applied what its leader had committed.
 ///
 /// The check starts with the first probe, because it wakes quiescent groups. A group without a leader, or with a failed replica here,
 /// is skipped: one broken keyspace must not take a store out of service.
@@ -33,6 +38,8 @@ pub fn probed_group(node: &Node) -> GroupId {
 pub struct CatchUp {
     node: Node,
     registry: watch::Receiver<Arc<Registry>>,
+    /// Finds the dormant replicas that are behind. Without it only open replicas are checked.
+    positions: Option<Positions>,
     /// The number of replicas that are not known to be current.
     pending: OnceLock<watch::Receiver<usize>>,
 }
@@ -41,7 +48,13 @@ impl CatchUp {
     /// Creates the latch of a store.
     #[must_use]
     pub fn new(node: Node, registry: watch::Receiver<Arc<Registry>>) -> Self {
-        Self { node, registry, pending: OnceLock::new() }
+        Self { node, registry, positions: None, pending: OnceLock::new() }
+    }
+
+    /// Also waits for the dormant replicas that missed writes while this store was down.
+    #[must_use]
+    pub fn with_dormant(self, positions: Positions) -> Self {
+        Self { positions: Some(positions), ..self }
     }
 
     /// Waits briefly for the latch. Call it only after the store has opened its replicas.
@@ -56,17 +69,25 @@ impl CatchUp {
     }
 
     fn start(&self) -> watch::Receiver<usize> {
-        let (node, mut groups) = (self.node.clone(), self.node.groups());
-        // Each group without a quorum would cost a whole read timeout.
-        let (registry, alive) = (Arc::clone(&self.registry.borrow()), observed(&node).alive);
-        groups.retain(|group| registry.group(*group).is_none_or(|record| record.has_quorum(&alive)));
-        let (sender, receiver) = watch::channel(groups.len());
+        let (node, registry, positions) = (self.node.clone(), self.registry.clone(), self.positions.clone());
+        let (sender, receiver) = watch::channel(node.groups().len().max(1));
         tokio::spawn(async move {
             let (node, pending) = (&node, &sender);
-            let all = stream::iter(groups).for_each_concurrent(BARRIERS_MAX, |group| async move {
-                catch_up(node, group).await;
-                pending.send_modify(|pending| *pending -= 1);
-            });
+            let all = async {
+                let mut groups = match &positions {
+                    Some(positions) => positions.behind().await,
+                    None => BTreeSet::new(),
+                };
+                // List the open replicas second, so that none is missed because it was opened during the comparison.
+                groups.extend(node.groups());
+                retain_with_quorum(&mut groups, &registry.borrow(), &observed(node).alive);
+                pending.send_replace(groups.len());
+                let each = stream::iter(groups).for_each_concurrent(BARRIERS_MAX, |group| async move {
+                    catch_up(node, group).await;
+                    pending.send_modify(|pending| *pending -= 1);
+                });
+                each.await;
+            };
             tokio::select! {
                 () = all => {}
                 () = sender.closed() => {}
@@ -76,12 +97,50 @@ impl CatchUp {
     }
 }
 
+/// Drops the groups that have no quorum on the `alive` stores. Each would delay readiness by a whole read timeout.
+fn retain_with_quorum(groups: &mut BTreeSet<GroupId>, registry: &Registry, alive: &BTreeSet<u64>) {
+    groups.retain(|group| registry.group(*group).is_none_or(|record| record.has_quorum(alive)));
+}
+
+/// Opens the local replica if it is dormant, and waits until it has applied what its leader has committed.
 async fn catch_up(node: &Node, group: GroupId) {
+    let opened = async {
+        while node.wake(group, Need::Soon) {
+            tokio::time::sleep(OPEN_POLL_INTERVAL).await;
+        }
+    };
+    let _ = tokio::time::timeout(OPEN_TIMEOUT, opened).await;
     while node.read_barrier(group).await.is_err() {
         let has_leader = node.leadership(group).is_some_and(|(_, leader)| leader.is_some());
         if !has_leader || node.stopped_replicas().borrow().contains(&group) {
             return;
         }
         tokio::time::sleep(RETRY).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pontoon_node::meta::{GroupKind, MetaCommand, StoreRecord, meta_command};
+
+    use super::*;
+
+    #[test]
+    fn readiness_does_not_wait_for_groups_without_a_quorum() {
+        let mut registry =
+            Registry::bootstrap((1..=3).map(|store| StoreRecord { store, ..StoreRecord::default() }));
+        let create = meta_command::CreateGroup {
+            name: "pair".into(),
+            kind: GroupKind::Kv as i32,
+            replicas: 2,
+            wished: 0,
+        };
+        let change = Some(meta_command::Change::CreateGroup(create));
+        let pair = GroupId(registry.apply(&MetaCommand { change }.to_bytes()).group);
+        let mut groups = [META_GROUP, DEFAULT_GROUP, pair].into();
+        retain_with_quorum(&mut groups, &registry, &[1, 2].into());
+        assert_eq!(groups.len(), 3);
+        retain_with_quorum(&mut groups, &registry, &[1, 3].into());
+        assert_eq!(groups, [META_GROUP, DEFAULT_GROUP].into());
     }
 }

@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use crate::cluster::{Cluster, retry};
 use crate::healing::metric;
+use crate::health::page;
 use crate::keyspaces::{addressed, pontoon_at};
 use crate::placement::{json, put};
 
@@ -148,6 +149,27 @@ async fn a_replica_that_has_missed_something_catches_up_though_all_are_dormant()
     })
     .await;
     cluster.kill_and_check();
+}
+
+/// A rolling update stops the next store as soon as this one is ready.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_store_is_ready_only_when_its_dormant_replicas_have_caught_up() {
+    let mut cluster = filled().await;
+    kill(&mut cluster, &[2]).await;
+    let missed = "x".repeat(1 << 20);
+    for _ in 0..8 {
+        put(&cluster, 0, "t0", &missed).await;
+    }
+    put(&cluster, 0, "t0", "last").await;
+    cluster.spawn(2);
+    retry("readiness", || async {
+        page(&cluster.endpoint(2), "/readyz")
+            .and_then(|(code, body)| if code == 200 { Ok(()) } else { Err(body) })
+    })
+    .await;
+    (0..2).for_each(|i| cluster.kill(i));
+    let value = get(&cluster, 2, "t0", true).await.expect("the key");
+    assert!(value == "last", "a stale value of {} bytes", value.len());
 }
 
 #[tokio::test(flavor = "multi_thread")]
