@@ -113,13 +113,10 @@ impl AdminService {
     }
 
     pub(super) fn replicas_wanted(&self, record: &GroupRecord) -> u32 {
-        match record.wished {
-            0 => {
-                let takes = self.registry().stores.values().filter(|s| s.stays() && !s.learner).count();
-                u32::try_from(record.voters_wished(takes)).unwrap_or(u32::MAX)
-            }
-            wished => wished,
+        if !record.is_cluster_wide() {
+            return record.wished;
         }
+        u32::try_from(self.registry().target_voters(record)).unwrap_or(u32::MAX)
     }
 
     /// Waits until the local registry has every change that was committed before this call. The wait has a timeout, because

@@ -98,9 +98,20 @@ impl From<Log> for Placed {
 impl Placed {
     /// Prints the confirmation that the group was created.
     pub(super) fn print_ready(&self, kind: &str, global: &Global) -> anyhow::Result<()> {
-        global.output.print(self, |new| {
-            format!("{kind} {} with id {} on {} stores is ready", new.name, new.id, new.replicas.len())
-        })
+        global.output.print(self, |new| format!("{kind} {} with id {} {}", new.name, new.id, new.readiness()))
+    }
+
+    /// Describes where a new group runs, and any of its replicas that wait for a store that is down.
+    fn readiness(&self) -> String {
+        let placed = self.replicas.len();
+        match self.replicas_live.map(|live| live as usize).filter(|live| *live < placed) {
+            None if placed == 1 => "on 1 store is ready".to_owned(),
+            None => format!("on {placed} stores is ready"),
+            Some(live) => format!(
+                "is ready on {live} of its {placed} stores. It is under-replicated until the stores that are down return; see \
+                 `pontoon status`"
+            ),
+        }
     }
 
     fn row(&self, names: &Names) -> [String; 5] {
@@ -138,10 +149,12 @@ impl Placed {
         more: impl IntoIterator<Item = (&'static str, String)>,
     ) -> String {
         let replicas: Vec<_> = self.replicas.iter().map(|id| names.name(*id)).collect();
+        let live = self.replicas_live.filter(|live| (*live as usize) < replicas.len());
+        let live = live.map(|live| format!(", live {live}")).unwrap_or_default();
         let rows = [
             ("name", self.name.clone()),
             ("id", self.id.to_string()),
-            ("replicas", format!("{} (wanted {})", replicas.join(" "), self.replicas_wanted)),
+            ("replicas", format!("{} (wanted {}{live})", replicas.join(" "), self.replicas_wanted)),
             ("leader", or_dash(self.leader.map(|id| names.name(id)))),
             ("term", self.term.to_string()),
         ];
@@ -165,6 +178,16 @@ pub(super) fn print_deleted(name: String, global: &Global) -> anyhow::Result<()>
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_confirmation_counts_only_stores_that_are_up() {
+        let readiness = |replicas_live| {
+            Placed::from(Keyspace { replicas: vec![1, 2, 3], replicas_live, ..Keyspace::default() })
+                .readiness()
+        };
+        assert_eq!([readiness(None), readiness(Some(3))], ["on 3 stores is ready"; 2]);
+        assert!(readiness(Some(2)).starts_with("is ready on 2 of its 3 stores"));
+    }
 
     #[test]
     fn an_id_may_be_typed_as_any_command_prints_it() {

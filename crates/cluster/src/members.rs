@@ -174,6 +174,9 @@ impl Members {
             if !(is_unsettled || goes || has_more_members(&self.node, group)) || !self.leads(group) {
                 continue;
             }
+            if group.id() == META_GROUP && is_unsettled && !self.is_current_meta(group).await {
+                continue;
+            }
             let Some(status) = self.node.group_status(group.id()).await else { continue };
             if status.core.role != Role::Leader {
                 continue;
@@ -193,6 +196,13 @@ impl Members {
                 self.remove(group, stranger, pace).await;
             }
         }
+    }
+
+    /// Returns whether `meta` is the latest record of the meta group. Its replicas are both promoted and demoted under the same
+    /// number, so a step from a stale record could undo a later one.
+    async fn is_current_meta(&self, meta: &GroupRecord) -> bool {
+        let barrier = tokio::time::timeout(CONFIRM_MAX, self.node.read_barrier(META_GROUP));
+        matches!(barrier.await, Ok(Ok(_))) && self.registry.borrow().meta.as_ref() == Some(meta)
     }
 
     /// Picks the voter to which this departing store transfers the group's leadership.
@@ -228,11 +238,21 @@ impl Members {
         let settled = core.configuration_index <= core.commit_index && !configuration.is_joint();
         let done = match replica.state() {
             ReplicaState::Joining if configuration.voters.contains(&id) => settled.then_some(Step::Placed),
-            ReplicaState::JoiningLearner if configuration.members().contains(&id) => {
+            ReplicaState::JoiningLearner if configuration.learners.contains(&id) => {
                 settled.then_some(Step::Placed)
             }
             ReplicaState::Joining | ReplicaState::JoiningLearner if waits => None,
             ReplicaState::Joining => self.add(group, self.node.add_server(group.id(), id), pace).await,
+            ReplicaState::JoiningLearner if id == core.id => {
+                // The next leader performs the demotion.
+                if core.transferring_to.is_none() {
+                    let _ = self.node.transfer_leadership(group.id(), None).await;
+                }
+                None
+            }
+            ReplicaState::JoiningLearner if configuration.voters.contains(&id) => {
+                self.ask(DriverStep::AskToRemove, group, self.node.demote_voter(group.id(), id), pace).await
+            }
             ReplicaState::JoiningLearner => {
                 self.add(group, self.node.add_learner(group.id(), id), pace).await
             }
@@ -251,6 +271,9 @@ impl Members {
             ReplicaState::Voter | ReplicaState::Learner => None,
         };
         if let Some(step) = done {
+            if replica.state() == ReplicaState::JoiningLearner {
+                tracing::info!(store = %id.store, "the store's replica of the registry is now a learner");
+            }
             self.wish(MoveReplica {
                 group: group.group,
                 store: replica.store,

@@ -169,7 +169,7 @@ impl DriverStep {
 
     fn of_replica(change: MoveReplica) -> Option<Self> {
         match change.step() {
-            Step::Unknown => None,
+            Step::Unknown | Step::Demote => None,
             Step::Place => Some(Self::PlaceReplica),
             Step::Placed => Some(Self::ReplicaPlaced),
             Step::Remove => Some(Self::RemoveReplica),

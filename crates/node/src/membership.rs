@@ -2,7 +2,7 @@
 //! the results. The rules are in `server_change.rs` of `pontoon_raft_core`.
 
 use pontoon_raft_core::types::{GroupId, ReplicaId};
-use pontoon_raft_core::{ServerChangeDone, ServerPhase};
+use pontoon_raft_core::{ServerChangeDone, ServerChangeError, ServerPhase};
 use tokio::sync::{broadcast, oneshot};
 
 use crate::error::{ChangeMembersError, OpenGroupError};
@@ -54,6 +54,19 @@ impl Node {
         self.change_members(group, MemberRequest::AddLearner(replica)).await
     }
 
+    /// Turns a voter of a group that this store leads into a learner. No event reports the result; check the group's
+    /// committed configuration.
+    ///
+    /// # Errors
+    /// As [`Node::add_learner`]. The replica must be a voter, and the other voters must have a reachable quorum.
+    pub async fn demote_voter(
+        &self,
+        group: GroupId,
+        replica: ReplicaId,
+    ) -> Result<ServerPhase, ChangeMembersError> {
+        self.send_change(group, |answer| Input::Demote { group, replica, answer }).await
+    }
+
     /// Removes a replica from a group that this store leads. A leader that removes itself steps down. Cancels an
     /// addition of that replica that is not in the log yet.
     ///
@@ -79,8 +92,17 @@ impl Node {
         group: GroupId,
         request: MemberRequest,
     ) -> Result<ServerPhase, ChangeMembersError> {
+        self.send_change(group, |answer| Input::ChangeMembers { group, request, answer }).await
+    }
+
+    /// Sends a membership change to the group's shard, and waits until it has started or is refused.
+    async fn send_change(
+        &self,
+        group: GroupId,
+        input: impl FnOnce(oneshot::Sender<Result<ServerPhase, ServerChangeError>>) -> Input,
+    ) -> Result<ServerPhase, ChangeMembersError> {
         let (answer, result) = oneshot::channel();
-        if !self.send_to_shard(group, Input::ChangeMembers { group, request, answer }) {
+        if !self.send_to_shard(group, input(answer)) {
             return Err(ChangeMembersError::NoReplica { group });
         }
         Ok(result.await.map_err(|_| ChangeMembersError::NoReplica { group })??)

@@ -15,6 +15,7 @@ use std::sync::atomic::AtomicU64;
 use std::task::Poll;
 use std::time::Duration;
 
+use pontoon_raft_core::confchange::{ConfigurationChange, MemberChange};
 use pontoon_raft_core::message::{Body, Message};
 use pontoon_raft_core::types::{EntryId, GroupId, LogIndex, ReplicaId, SnapshotMeta, StoreId, Term, Ticket};
 use pontoon_raft_core::{GroupMap, ServerChangeDone, ServerChangeError, ServerPhase};
@@ -174,6 +175,12 @@ pub(crate) enum Input {
     ChangeMembers {
         group: GroupId,
         request: MemberRequest,
+        answer: oneshot::Sender<Result<ServerPhase, ServerChangeError>>,
+    },
+    /// Turn a voter into a learner.
+    Demote {
+        group: GroupId,
+        replica: ReplicaId,
         answer: oneshot::Sender<Result<ServerPhase, ServerChangeError>>,
     },
     /// Transfer all leaderships, because the store is about to stop.
@@ -430,6 +437,17 @@ impl Shard {
                 self.on(group, |host| {
                     failures.asked_to_change(host);
                     let _ = answer.send(request.ask(host, now));
+                });
+            }
+            Input::Demote { group, replica, answer } => {
+                let change = ConfigurationChange::Change(vec![MemberChange::AddLearner(replica)]);
+                self.on(group, |host| {
+                    let result = if host.core.configuration().is_voter(replica) {
+                        host.core.propose_configuration(now, EntryId::NONE, &change).map_err(Into::into)
+                    } else {
+                        Err(ServerChangeError::AlreadyGone)
+                    };
+                    let _ = answer.send(result.map(|_| ServerPhase::Committing));
                 });
             }
             Input::GiveUp => self.fail(StopReason::MachineFailed),

@@ -130,10 +130,13 @@ pub const FEATURE_CREDENTIALS: u64 = 1 << 13;
 pub const FEATURE_AUTHORS: u64 = 1 << 14;
 /// Bit of [`Inbound::features`]: the store applies transactions that are nested more than 49 levels deep.
 pub const FEATURE_DEEP_TXNS: u64 = 1 << 20;
+/// Bit of [`Inbound::features`]: the store's registry can demote its own voters to learners.
+pub const FEATURE_DEMOTION: u64 = 1 << 21;
 /// The features that this version always supports.
 pub const FEATURES: u64 = FEATURE_REPORTS
     | FEATURE_PLACEMENT
     | FEATURE_DEEP_TXNS
+    | FEATURE_DEMOTION
     | FEATURE_AUTHORS
     | FEATURE_COALESCED_HEARTBEATS
     | FEATURE_CREDITS

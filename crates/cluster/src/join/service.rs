@@ -18,6 +18,7 @@ use pontoon_node::meta::{
 use pontoon_proto::peer::v1::membership_server::Membership;
 use pontoon_proto::peer::v1::{JoinOutcome, JoinReply, JoinRequest, KnownStore};
 use pontoon_tls::{ConnectionInfo, ServerTls};
+use pontoon_transport::FEATURE_DEMOTION;
 use pontoon_transport::FEATURE_PLACEMENT;
 use tokio::sync::{Semaphore, watch};
 use tonic::{Request, Response, Status};
@@ -180,7 +181,11 @@ impl MembershipService {
             return unauthorized();
         }
         // A store of an earlier release would skip the commands that it does not know, and its registry would diverge.
-        if features & FEATURE_PLACEMENT == 0 && self.registry.borrow().needs_format_3() {
+        let is_too_old = |registry: &Registry| {
+            (features & FEATURE_PLACEMENT == 0 && registry.needs_format_3())
+                || (features & FEATURE_DEMOTION == 0 && registry.sites.demotes)
+        };
+        if is_too_old(&self.registry.borrow()) {
             let reason =
                 "this cluster uses features of a later release; join with the release that its stores run";
             return answer(JoinOutcome::Refused, reason.to_owned());

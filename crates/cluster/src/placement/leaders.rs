@@ -47,16 +47,22 @@ impl Steering {
         let misplaced = misplaced(node, registry);
         self.paused_until = Some(Instant::now() + now.elapsed() * PAUSE_FACTOR);
         self.is_pending = !misplaced.is_empty();
+        for group in self.take_due(&misplaced, now) {
+            offer(node, group, &misplaced[&group]).await;
+        }
+    }
+
+    /// Returns the `misplaced` groups whose back-off has ended, and doubles their back-off. Forgets all other groups.
+    fn take_due(&mut self, misplaced: &BTreeMap<GroupId, Vec<u64>>, now: Instant) -> Vec<GroupId> {
         self.retries.retain(|group, _| misplaced.contains_key(group));
         let is_due = |group: &GroupId| self.retries.get(group).is_none_or(|(at, _)| *at <= now);
-        let due: Vec<_> =
-            misplaced.into_iter().filter(|(group, _)| is_due(group)).take(ATTEMPTS_MAX).collect();
-        for (group, heirs) in due {
+        let due: Vec<_> = misplaced.keys().copied().filter(is_due).take(ATTEMPTS_MAX).collect();
+        for group in &due {
             let backoff =
-                self.retries.get(&group).map_or(BACKOFF_MIN, |(_, last)| (*last * 2).min(BACKOFF_MAX));
-            self.retries.insert(group, (now + backoff, backoff));
-            offer(node, group, &heirs).await;
+                self.retries.get(group).map_or(BACKOFF_MIN, |(_, last)| (*last * 2).min(BACKOFF_MAX));
+            self.retries.insert(*group, (now + backoff, backoff));
         }
+        due
     }
 }
 
@@ -103,5 +109,45 @@ async fn offer(node: &Node, group: GroupId, heirs: &[u64]) {
         && let Err(error) = node.offer_leadership(group, *heir).await
     {
         tracing::debug!(%group, error, "cannot hand over the leadership yet");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pontoon_node::meta::{DEFAULT_GROUP, Site, StoreRecord};
+
+    use super::*;
+
+    fn groups(count: u64) -> BTreeMap<GroupId, Vec<u64>> {
+        (0..count).map(|group| (GroupId(group), vec![2])).collect()
+    }
+
+    #[test]
+    fn a_failing_handover_backs_off_and_starts_over_after_a_success() {
+        let (mut steering, start) = (Steering::default(), Instant::now());
+        let at = |second| start + Duration::from_secs(second);
+        let attempts: Vec<_> =
+            (0..200).filter(|second| !steering.take_due(&groups(1), at(*second)).is_empty()).collect();
+        assert_eq!(attempts, [0, 1, 3, 7, 15, 31, 63, 123, 183]);
+        assert!(steering.take_due(&groups(0), at(200)).is_empty());
+        assert_eq!(steering.take_due(&groups(1), at(201)), [GroupId(0)]);
+        assert_eq!(steering.take_due(&groups(1), at(202)), [GroupId(0)]);
+    }
+
+    #[test]
+    fn groups_in_back_off_do_not_starve_the_others() {
+        let (mut steering, now) = (Steering::default(), Instant::now());
+        let all = groups(ATTEMPTS_MAX as u64 + 1);
+        assert_eq!(steering.take_due(&all, now).len(), ATTEMPTS_MAX);
+        assert_eq!(steering.take_due(&all, now), [GroupId(ATTEMPTS_MAX as u64)]);
+    }
+
+    #[test]
+    fn a_store_that_is_full_or_down_is_not_offered_a_leadership() {
+        let mut registry =
+            Registry::bootstrap((1..=4).map(|store| StoreRecord { store, ..StoreRecord::default() }));
+        registry.sites.stores.insert(1, Site { draining: true, ..Site::default() });
+        registry.sites.stores.insert(2, Site { low_space: true, ..Site::default() });
+        assert_eq!(heirs(&registry, &registry.groups[&DEFAULT_GROUP.0], 1, &[2, 3].into()), [3]);
     }
 }

@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use pontoon_kv::Engine;
 use pontoon_node::Node;
 use pontoon_node::meta::meta_command::{Change, ReportSite};
-use pontoon_node::meta::{Registry, Site};
+use pontoon_node::meta::{GroupRecord, Registry, Site};
 use pontoon_transport::FEATURE_PLACEMENT;
 use tokio::sync::watch;
 
@@ -19,12 +19,14 @@ use crate::registry::change_registry;
 
 /// The interval of the free space check.
 const SPACE_INTERVAL: Duration = Duration::from_secs(10);
-/// The interval over which write rates are measured. Weights are reported at most this often.
+/// The interval over which read and write rates are measured. Weights are reported at most this often.
 const WEIGHT_INTERVAL: Duration = Duration::from_secs(60);
 /// The delay after a report, or after a failed attempt.
 const PAUSE: Duration = Duration::from_millis(200);
 /// Lighter groups are balanced by count alone.
 const WEIGHT_MIN: u64 = 64;
+/// This many reads weigh as much as one write: a read is served by one replica, and needs no log entry or disk sync.
+const READS_PER_WRITE: u64 = 4;
 /// The most groups in a report.
 const WEIGHTS_MAX: usize = 32;
 /// A file system is nearly full when its free space is below its size divided by this, capped at [`NEARLY_FULL_BYTES_MAX`].
@@ -63,7 +65,7 @@ impl SiteReporter {
         let own = self.node.store().0;
         let mut ticks = tokio::time::interval(SPACE_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let (mut weighed_at, mut applied) = (Instant::now(), BTreeMap::new());
+        let (mut weighed_at, mut counters) = (Instant::now(), BTreeMap::new());
         // Until they are measured again, the weights from before the restart hold.
         if let Some(known) = self.registry.borrow().sites.stores.get(&own) {
             self.site.weights.clone_from(&known.weights);
@@ -93,7 +95,7 @@ impl SiteReporter {
                     // With one store there is nowhere else to place anything.
                     self.site.low_space = registry.stores.len() > 1 && self.is_nearly_full().await;
                     if weighed_at.elapsed() >= WEIGHT_INTERVAL {
-                        self.site.weights = self.weigh(&registry, &mut applied, weighed_at.elapsed());
+                        self.site.weights = self.weigh(&registry, &mut counters, weighed_at.elapsed());
                         weighed_at = Instant::now();
                     }
                 }
@@ -115,35 +117,76 @@ impl SiteReporter {
         tokio::task::spawn_blocking(check).await.unwrap_or(was_full)
     }
 
-    /// Returns the weights of the heaviest open keyspaces that could move. `applied` holds their applied indexes from `elapsed` ago.
+    /// Returns the weights of the heaviest open keyspaces that could move. `counters` holds their counters from `elapsed` ago, and
+    /// is updated.
     fn weigh(
         &self,
         registry: &Registry,
-        applied: &mut BTreeMap<u64, u64>,
+        counters: &mut BTreeMap<u64, Counters>,
         elapsed: Duration,
     ) -> BTreeMap<u64, u64> {
-        let before = std::mem::take(applied);
+        let before = std::mem::take(counters);
         let mut weights = Vec::new();
         for keyspace in self.engine.keyspaces() {
             let group = keyspace.group().0;
-            if registry
-                .groups
-                .get(&group)
-                .is_none_or(|record| record.voters_wished(registry.stores.len()) >= registry.stores.len())
-            {
+            let can_move = |record: &GroupRecord| registry.target_voters(record) < registry.stores.len();
+            if !registry.groups.get(&group).is_some_and(can_move) {
                 continue;
             }
-            let index = keyspace.applied().0;
-            applied.insert(group, index);
-            let writes = before.get(&group).map_or(0, |before| index.saturating_sub(*before));
-            let weight = (keyspace.size_bytes() >> 20) + writes / elapsed.as_secs().max(1);
-            if weight >= WEIGHT_MIN {
-                // Three significant bits, so that a steady load causes no reports.
-                let shift = weight.ilog2() - 2;
-                weights.push((group, weight >> shift << shift));
-            }
+            let now = Counters { writes: keyspace.applied().0, reads: keyspace.reads() };
+            counters.insert(group, now);
+            let before = before.get(&group).copied().unwrap_or(now);
+            weights.extend(weight(keyspace.size_bytes(), before, now, elapsed).map(|weight| (group, weight)));
         }
         weights.sort_unstable_by_key(|(group, weight)| (Reverse(*weight), *group));
         weights.into_iter().take(WEIGHTS_MAX).collect()
+    }
+}
+
+/// A keyspace's cumulative load on this store.
+#[derive(Clone, Copy, Debug, Default)]
+struct Counters {
+    /// Applied log entries.
+    writes: u64,
+    reads: u64,
+}
+
+/// Returns a keyspace's weight for balancing, or `None` if it is below [`WEIGHT_MIN`].
+fn weight(size_bytes: u64, before: Counters, now: Counters, elapsed: Duration) -> Option<u64> {
+    let load =
+        now.writes.saturating_sub(before.writes) + now.reads.saturating_sub(before.reads) / READS_PER_WRITE;
+    let weight = (size_bytes >> 20) + load / elapsed.as_secs().max(1);
+    (weight >= WEIGHT_MIN).then(|| {
+        // Round down to three significant bits, so that a steady load causes no new reports.
+        let shift = weight.ilog2() - 2;
+        weight >> shift << shift
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn weight_of(mebibytes: u64, writes_per_second: u64, reads_per_second: u64) -> Option<u64> {
+        let now = Counters { writes: 60 * writes_per_second, reads: 60 * reads_per_second };
+        weight(mebibytes << 20, Counters::default(), now, WEIGHT_INTERVAL)
+    }
+
+    #[test]
+    fn size_writes_and_reads_all_add_to_the_weight() {
+        assert_eq!(weight_of(10, 10, 10), None);
+        assert_eq!([weight_of(256, 0, 0), weight_of(0, 256, 0), weight_of(0, 0, 1024)], [Some(256); 3]);
+        assert_eq!(weight_of(256, 256, 1024), Some(768));
+    }
+
+    #[test]
+    fn a_steady_load_keeps_its_weight() {
+        assert_eq!(weight_of(0, 1030, 0), weight_of(0, 1200, 0));
+    }
+
+    #[test]
+    fn counters_that_restart_with_a_reopened_replica_count_as_idle() {
+        let before = Counters { writes: 1 << 20, reads: 1 << 20 };
+        assert_eq!(weight(0, before, Counters::default(), WEIGHT_INTERVAL), None);
     }
 }

@@ -59,6 +59,8 @@ pub struct Keyspace {
     floor: AtomicU64,
     /// The bytes of all versions ever written to the live state.
     written_bytes: AtomicU64,
+    /// The ranges and read-only transactions that this store has served since it opened the keyspace.
+    reads: AtomicU64,
     revision: Told<i64>,
     recent: Mutex<Recent>,
     leases: Mutex<Leases>,
@@ -98,6 +100,7 @@ impl Keyspace {
             term: AtomicU64::new(meta.term.0),
             floor: AtomicU64::new(floor.0),
             written_bytes: AtomicU64::new(meta.written_bytes),
+            reads: AtomicU64::new(0),
             revision: Told::new(meta.revision),
             recent: Mutex::new(Recent::new(meta.revision, Instant::now())),
             leases: Mutex::default(),
@@ -310,6 +313,7 @@ impl Keyspace {
     }
 
     pub(crate) fn read_range(&self, r: &RangeRequest, meter: &mut Meter) -> Result<RangeResponse, Fault> {
+        self.reads.fetch_add(1, Ordering::Relaxed);
         self.noted(self.read_range_of_picture(r, meter))
     }
 
@@ -326,6 +330,7 @@ impl Keyspace {
 
     /// Finds the versions for a request that is [eligible](list::suits) for streaming.
     pub(crate) fn find_list(&self, r: &RangeRequest, meter: &mut Meter) -> Result<List, Fault> {
+        self.reads.fetch_add(1, Ordering::Relaxed);
         let mut found = || {
             let picture = self.picture()?;
             let past = judge_revision(&picture.meta, r.revision)?;
@@ -341,7 +346,14 @@ impl Keyspace {
 
     /// Executes a transaction that only reads.
     pub(crate) fn read_only_txn(&self, r: &TxnRequest, meter: &mut Meter) -> Result<TxnResponse, Fault> {
+        self.reads.fetch_add(1, Ordering::Relaxed);
         self.noted(self.picture().map_err(Fault::from).and_then(|picture| txn::read_only(&picture, r, meter)))
+    }
+
+    /// Returns the number of ranges and read-only transactions that this store has served since it opened the keyspace.
+    #[must_use]
+    pub fn reads(&self) -> u64 {
+        self.reads.load(Ordering::Relaxed)
     }
 
     /// The compacted revision, or -1 if the keyspace was never compacted.

@@ -416,6 +416,8 @@ pub mod meta_command {
         Removed = 4,
         /// Requests the promotion of a learner to voter.
         Promote = 5,
+        /// Requests the demotion of a voter of the meta group to learner. Needs [`pontoon_transport::FEATURE_DEMOTION`].
+        Demote = 6,
     }
 }
 

@@ -54,7 +54,7 @@ pub enum ReplicaState {
     Removing = 2,
     /// A learner that stays a learner.
     Learner = 3,
-    /// Being added as a learner that stays a learner.
+    /// Being added as a permanent learner, or demoted to one.
     JoiningLearner = 4,
 }
 

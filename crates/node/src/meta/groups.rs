@@ -13,6 +13,7 @@ use super::pages::Pages;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Placement {
     is_retired: bool,
+    /// The target number of voters; 0 for a cluster-wide group.
     wished: u32,
     leader_zone: Option<String>,
     replicas: Vec<(u64, ReplicaState)>,
@@ -22,7 +23,7 @@ impl Placement {
     fn of(record: &GroupRecord) -> Self {
         Self {
             is_retired: record.retired.is_some(),
-            wished: record.wished,
+            wished: if record.is_cluster_wide() { 0 } else { record.wished },
             leader_zone: record.leader_zone().map(str::to_owned),
             replicas: record.replicas.iter().map(|r| (r.store, r.state())).collect(),
         }

@@ -30,6 +30,8 @@ const WITH_OPERATORS: u8 = 2;
 /// The format version with placement inputs, keyspace settings or certificates. A build that dropped them would place new groups
 /// differently from the other stores, and would accept revoked certificates.
 const WITH_SETTINGS: u8 = 3;
+/// The format version once a voter of the registry has been demoted. A build that skipped that step in the log would diverge.
+const WITH_DEMOTIONS: u8 = 4;
 /// The checkpoint and its copy.
 const FILES: [&str; 2] = ["registry", "registry.copy"];
 /// Magic, checksum, applied index.
@@ -118,6 +120,7 @@ impl StateMachine for RegistryMachine {
             // The new format version is written at once too, so that an earlier release refuses the directory.
             if (&before.operators, &before.closed) != (&self.registry.operators, &self.registry.closed)
                 || before.sites.in_use != self.registry.sites.in_use
+                || before.sites.demotes != self.registry.sites.demotes
                 || before.credentials != self.registry.credentials
             {
                 self.sync()?;
@@ -172,7 +175,9 @@ impl StateMachine for RegistryMachine {
 fn encode(applied: LogIndex, registry: &Registry) -> Bytes {
     let mut out = Vec::with_capacity(HEADER_BYTES);
     out.put_slice(MAGIC);
-    out.put_u8(if registry.needs_format_3() {
+    out.put_u8(if registry.sites.demotes {
+        WITH_DEMOTIONS
+    } else if registry.needs_format_3() {
         WITH_SETTINGS
     } else if registry.operators == Operators::default() && registry.closed.is_empty() {
         PLAIN
@@ -221,8 +226,8 @@ fn load(path: &Path) -> Result<Option<(LogIndex, Registry)>, MachineError> {
         return Err(damaged("not a registry checkpoint"));
     }
     let version = bytes[MAGIC.len()];
-    if !(PLAIN..=WITH_SETTINGS).contains(&version) {
-        let what = format!("format version {version} is not known (this build knows up to {WITH_SETTINGS})");
+    if !(PLAIN..=WITH_DEMOTIONS).contains(&version) {
+        let what = format!("format version {version} is not known (this build knows up to {WITH_DEMOTIONS})");
         let newer = io::Error::new(io::ErrorKind::Unsupported, what);
         return Err(MachineError::with_source(format!("{}: start a newer build", path.display()), newer));
     }

@@ -21,10 +21,11 @@ mod settings;
 mod site_changes;
 mod sites;
 mod stores;
+mod voter_count;
 mod wire;
 
 pub use commands::{MetaCommand, MetaReply, meta_command};
-pub use credential_changes::{PutCertificates, UseJoinToken};
+pub use credential_changes::{KEYSPACE_CERTIFICATES_MAX, PutCertificates, UseJoinToken};
 pub use credentials::{CertificateRecord, Credentials, JoinTokenRecord};
 pub use group_record::{GroupKind, GroupRecord, ReplicaRecord, ReplicaState, Retirement, VOTERS_MAX};
 pub use groups::{Alike, GroupChange, Groups};

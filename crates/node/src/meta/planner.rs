@@ -13,15 +13,16 @@
 //! Groups with the same placement need the same steps. The planner examines one of them, and the next only if the last needed a
 //! step, so a plan costs the same for a hundred groups and for a hundred thousand.
 //!
-//! The meta group has a replica on every store, and normally votes on up to [`VOTERS_MAX`](super::VOTERS_MAX). A departing store loses
-//! that replica last, because it learns the other steps through it.
+//! The meta group has a replica on every store, and up to [`VOTERS_MAX`](super::VOTERS_MAX) of them vote (`planner/voters.rs`). A
+//! departing store loses that replica last, because it learns the other steps through it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::commands::meta_command::{Change, DeleteGroup, ForgetStore, MoveReplica, Step};
-use super::records::{GroupRecord, Registry, ReplicaRecord, ReplicaState, StoreRecord, StoreState};
+use super::records::{GroupRecord, Registry, ReplicaRecord, ReplicaState, StoreState};
 
 mod moves;
+mod voters;
 
 /// The most new replicas that catch up concurrently, over all groups. Most are small and cost little but latency; a store sends
 /// only two large snapshots at a time.
@@ -51,7 +52,7 @@ pub fn movable_replicas(registry: &Registry, observed: &Observed, store: u64) ->
     let planner = Planner::new(registry, observed, &none);
     let is_movable = |group: &GroupRecord| {
         let is_moving = group.voters().count() != group.replicas.len()
-            || group.replicas.len() > group.voters_wished(planner.load.len());
+            || group.replicas.len() > registry.target_voters(group);
         group.on(store).is_some() && (is_moving || planner.drain_target(group, store).is_some())
     };
     registry.groups.sorts().filter(|(first, _)| is_movable(first)).map(|(_, alike)| alike.count()).sum()
@@ -209,7 +210,7 @@ impl<'a> Planner<'a> {
     }
 
     fn group(&mut self, group: &GroupRecord) {
-        let wished = group.voters_wished(self.load.len());
+        let wished = self.registry.target_voters(group);
         let good = group.voters().filter(|r| self.takes(r.store)).count();
         // Decremented as steps are planned, so that no plan removes the last voter.
         let mut voters = group.voters().count();
@@ -255,47 +256,6 @@ impl<'a> Planner<'a> {
             self.busy = true;
             if self.moves < MOVES_MAX {
                 self.relocate(group, from, to);
-            }
-        }
-    }
-
-    fn meta(&mut self) {
-        let registry = self.registry;
-        let Some(meta) = &registry.meta else { return };
-        let host = |r: &ReplicaRecord| registry.stores.get(&r.store);
-        let stays = |r: &&ReplicaRecord| {
-            let state = host(r).map(StoreRecord::state);
-            matches!(state, Some(StoreState::Member | StoreState::Joining))
-        };
-        let votes = |r: &&ReplicaRecord| is(r, &[ReplicaState::Voter, ReplicaState::Joining]);
-        let wished = meta.voters_wished(self.load.len());
-        let voters = meta.replicas.iter().filter(stays).filter(votes).map(|r| r.store);
-        let voters: Vec<u64> = voters.filter(|store| !self.lost.contains(store)).collect();
-        let in_zone = |store: u64| registry.sites.in_zone_of(store, voters.iter().copied());
-        let learners = meta.replicas.iter().filter(|r| {
-            is(r, &[ReplicaState::Learner]) && self.takes(r.store) && self.observed.alive.contains(&r.store)
-        });
-        // Voters are never demoted. If one zone holds half of them, learners in other zones are promoted to outvote it, even
-        // beyond the usual count.
-        let largest = voters.iter().map(|store| in_zone(*store)).max().unwrap_or(0);
-        let outvotes = |store: u64| {
-            registry.sites.stores.contains_key(&store)
-                && 2 * largest >= voters.len()
-                && in_zone(store) + 1 < largest
-        };
-        if let Some(heir) = learners.min_by_key(|r| in_zone(r.store))
-            && (voters.len() < wished || outvotes(heir.store))
-        {
-            self.step(meta, heir.store, heir.number, Step::Promote);
-        }
-        let good = meta.voters().filter(stays).count();
-        for replica in meta.replicas.iter().filter(|r| !stays(r) && !is(r, &[ReplicaState::Removing])) {
-            let (store, kicked) =
-                (replica.store, host(replica).is_none_or(|s| s.state() == StoreState::Kicked));
-            let idle = registry.replicas_on(store) == 0;
-            let away = kicked && !self.observed.alive.contains(&store);
-            if good > 0 && (idle || away) {
-                self.step(meta, store, replica.number, Step::Remove);
             }
         }
     }

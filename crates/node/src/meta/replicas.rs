@@ -4,7 +4,7 @@
 //!   Place -> Joining -> Placed -> Voter -> Remove -> Removing -> Removed -> (no record)
 //!                  \------------- Remove -----------^
 //! ```
-//! The planner requests a change (`Place`, `Remove`, `Promote`); the group's leader applies and confirms it (`Placed`, `Removed`).
+//! The planner requests a change (`Place`, `Remove`, `Promote`, `Demote`); the group's leader applies and confirms it (`Placed`, `Removed`).
 //! Each step names the store and the replica number, so a repeated or late step has no effect.
 
 use pontoon_raft_core::types::GroupId;
@@ -33,7 +33,7 @@ impl Registry {
             return MetaReply::missing(format!("there is no group {group}"));
         };
         let done = MetaReply { group, store, number, ..MetaReply::default() };
-        let is_wish = matches!(kind, Step::Place | Step::Remove | Step::Promote);
+        let is_wish = matches!(kind, Step::Place | Step::Remove | Step::Promote | Step::Demote);
         if is_wish && step.version != record.version {
             return MetaReply::exists(format!("group {group} has changed since this was wished"));
         }
@@ -102,6 +102,17 @@ impl Registry {
                 for other in record.replicas.iter_mut().filter(|r| r.replaces == store) {
                     other.replaces = 0;
                 }
+            }
+            (Step::Demote, Some(at)) => {
+                let replica = &mut record.replicas[at];
+                if group != META_GROUP.0 || replica.state() != ReplicaState::Voter || !others {
+                    return MetaReply::refused(format!(
+                        "cannot demote the replica of group {group} on store {store:016x}: it is not one of several voters \
+                         of the registry"
+                    ));
+                }
+                replica.state = ReplicaState::JoiningLearner as i32;
+                (self.sites.in_use, self.sites.demotes) = (true, true);
             }
             (Step::Promote, Some(at)) => {
                 let replica = &mut record.replicas[at];

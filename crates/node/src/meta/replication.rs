@@ -4,12 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pontoon_proto::v1::{GroupSample, Replication};
 
-use super::records::{GroupRecord, Registry, ReplicaState, VOTERS_MAX};
+use super::records::{GroupRecord, Registry, ReplicaState};
+use super::voter_count::FAULT_TOLERANT_VOTERS_MIN;
 
 /// The number of group names in a [`GroupSample`].
 const NAMES_MAX: usize = 5;
-/// A group that is on every store counts as fully replicated with this many live voters.
-const EVERYWHERE_VOTERS_MIN: usize = 3;
 
 impl Registry {
     /// Counts the keyspaces and logs for which `applies` holds. `applies` may depend only on a group's placement.
@@ -42,16 +41,11 @@ impl Registry {
         // A cluster that has never had three stores is not short of replicas; one that has lost its third store is.
         let former = self.stores.values().filter(|store| store.goes() && store.lineage != 0).count()
             + self.removed.values().filter(|store| store.lineage != 0).count();
-        let wanted = |group: &GroupRecord| {
-            // `default` and the audit log ask for a replica on every store, up to the maximum.
-            let is_everywhere =
-                group.wished == 0 || (group.wished as usize == VOTERS_MAX && members < VOTERS_MAX);
-            match is_everywhere {
-                // Their counts cannot be lowered, so a cluster that was shrunk to one store could never be healthy otherwise.
-                true if members == 1 => 1,
-                true => EVERYWHERE_VOTERS_MIN.min(members + former),
-                false => (group.wished as usize).min(members + former),
-            }
+        let wanted = |group: &GroupRecord| match group.is_cluster_wide() {
+            // Their counts cannot be lowered, so a cluster that was shrunk to one store could never be healthy otherwise.
+            true if members == 1 => 1,
+            true => FAULT_TOLERANT_VOTERS_MIN.min(members + former),
+            false => (group.wished as usize).min(members + former),
         };
         let zones: BTreeSet<_> = self.sites.stores.values().map(|site| &site.zone).collect();
         let critical_zone =

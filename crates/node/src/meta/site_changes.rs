@@ -86,7 +86,9 @@ impl Registry {
         let voters = change.creates()?.voters();
         let members = || self.stores.values().filter(|store| store.stays() && !store.learner);
         let unreachable: Vec<_> = members().map(|store| store.store).filter(|store| !alive(*store)).collect();
-        if voters >= members().count() || (unreachable.is_empty() && self.sites.stores.is_empty()) {
+        // A group that needs every store is placed on those that are down too: their replicas open as soon as they return.
+        let needs_all = voters >= members().count() && 2 * unreachable.len() < members().count();
+        if needs_all || (unreachable.is_empty() && self.sites.stores.is_empty()) {
             return None;
         }
         let command = MetaCommand { change: Some(change.clone()) }.encode_to_vec();

@@ -17,6 +17,10 @@ pub struct Sites {
     /// A command of registry format 3 has been applied, so earlier releases can neither replay the log nor read the checkpoint.
     #[prost(bool, tag = "2")]
     pub in_use: bool,
+    /// A voter of the registry has been demoted, which needs registry format 4. Earlier releases would skip that step when they
+    /// replay the log.
+    #[prost(bool, tag = "3")]
+    pub demotes: bool,
 }
 
 /// The placement inputs of one store.
@@ -31,7 +35,8 @@ pub struct Site {
     /// The store's disk is nearly full.
     #[prost(bool, tag = "3")]
     pub low_space: bool,
-    /// The weights of the store's heaviest groups, by group id. A weight is the size in MiB plus the writes per second.
+    /// The weights of the store's heaviest groups, by group id. A weight is the size in MiB, plus the writes per
+    /// second, plus a quarter of the reads per second that this store serves.
     #[prost(btree_map = "uint64, uint64", tag = "4")]
     pub weights: BTreeMap<u64, u64>,
     /// The addresses of the store's listeners that are bound to a keyspace, by keyspace name.

@@ -11,6 +11,7 @@ use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::cluster::{Cluster, free_ports, retry};
+use crate::health::page;
 use crate::keyspaces::{pontoon, pontoon_at};
 use crate::placement::{json, put};
 
@@ -127,11 +128,9 @@ async fn a_store_is_drained_and_settings_move_replicas_and_leaders() {
     for name in create(&cluster, 6) {
         put(&cluster, 0, &name, "v").await;
     }
-    let (_, out, _) = pontoon(&cluster, &["status", "--problems"]);
-    assert!(out.contains("the registry would lose its quorum if the zone \"a\" failed"), "{out}");
 
     let drained = json(&cluster, &["store", "drain", "n2"]);
-    assert_eq!(drained, object!({"name": "n2", "state": "drained", "replicas_left": 1}));
+    assert_eq!(drained, object!({"name": "n2", "state": "drained", "replicas_left": 0}));
     assert_eq!(json(&cluster, &["store", "can-stop", "n2"])["safe"], true);
     let (code, _, err) = pontoon(&cluster, &["keyspace", "move", "t0", "--to", "n2"]);
     assert!(code == Some(1) && err.contains("draining"), "{err}");
@@ -154,6 +153,72 @@ async fn a_store_is_drained_and_settings_move_replicas_and_leaders() {
     let (code, out, _) = pontoon(&cluster, &["store", "can-stop", "n4"]);
     assert!(code == Some(1) && out.contains("t0"), "{out}");
     assert_eq!(pontoon(&cluster, &["get", "k", "--keyspace", "t0"]).1.trim(), "v");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn four_stores_in_three_zones_outlive_the_zone_that_has_two() {
+    let mut cluster = in_zones("aabc", &[]);
+    until("three voters of `default`", &cluster, &["keyspace", "describe", "default"], |found| {
+        items(&found["replicas"]).count() == 3 && found["replicas_wanted"] == 3
+    })
+    .await;
+    retry("a learner of the registry", || async {
+        let (_, out, err) = pontoon(&cluster, &["status", "--problems"]);
+        let is_demoted = (0..4).any(|i| cluster.log(i).contains("replica of the registry is now a learner"));
+        if is_demoted && !out.contains("zone") { Ok(()) } else { Err(out + &err) }
+    })
+    .await;
+
+    cluster.kill(0);
+    cluster.kill(1);
+    retry("a new keyspace without zone a", || async {
+        let (code, out, err) = pontoon_at(&cluster, 2, &["keyspace", "create", "late"]);
+        if code == Some(0) || err.contains("exists already") { Ok(()) } else { Err(out + &err) }
+    })
+    .await;
+    for name in ["default", "late"] {
+        put(&cluster, 3, name, "without zone a").await;
+    }
+    retry("readiness", || async {
+        page(&cluster.endpoint(2), "/readyz")
+            .and_then(|(code, body)| if code == 200 { Ok(()) } else { Err(body) })
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_keyspace_created_while_one_of_three_stores_is_down_gets_its_third_replica_later() {
+    let mut cluster = Cluster::start(3, &[]);
+    cluster.leader(&[0, 1, 2]).await;
+    cluster.kill(2);
+    until("a store down", &cluster, &["store", "list"], |all| all["stores"][2]["alive"] == false).await;
+    cluster.put(0, "k", "v").await;
+    let (code, out, err) = pontoon(&cluster, &["keyspace", "create", "t0"]);
+    assert!(code == Some(0) && out.contains("is ready on 2 of its 3 stores"), "{out}{err}");
+    assert!(!pontoon(&cluster, &["keyspace", "list"]).1.contains("3/3"));
+    cluster.restart(2);
+    until("3 of 3", &cluster, &["keyspace", "describe", "t0"], |found| found["replicas_live"] == 3).await;
+    cluster.kill(1);
+    put(&cluster, 2, "t0", "v").await;
+}
+
+#[test]
+fn the_audit_log_wants_as_many_replicas_as_there_are_stores() {
+    let cluster = Cluster::start(1, &[]);
+    let (_, out, _) = pontoon(&cluster, &["operator", "add", "ann", "--role=admin"]);
+    let token = out.lines().last().expect("a token");
+    let mut describe = std::process::Command::new(env!("CARGO_BIN_EXE_pontoon"));
+    describe.args([
+        "keyspace",
+        "describe",
+        "pontoon-audit",
+        "--output=json",
+        "--endpoints",
+        &cluster.endpoint(0),
+    ]);
+    let output = describe.env("PONTOON_TOKEN", token).output().expect("runs");
+    let found: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
+    assert_eq!(found["replicas_wanted"], 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -341,4 +406,17 @@ fn a_registry_of_the_third_version_opens_whole() {
         tenant.settings.as_ref().and_then(|it| it.auto_compaction).map(|it| it.period_ms),
         Some(300_000)
     );
+}
+
+/// `tests/golden/registry-4` is the `meta/` of one of four stores in three zones.
+#[test]
+fn a_registry_of_the_fourth_version_keeps_its_demoted_voter() {
+    use pontoon_node::meta::{Registry, RegistryMachine};
+    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/registry-4");
+    assert_eq!(std::fs::read(golden.join("registry")).expect("reads")[..8], *b"PNTNREG\x04");
+    let registry = RegistryMachine::open(&golden, Registry::default()).expect("opens").1.borrow().clone();
+    let meta = registry.meta.as_ref().expect("founded");
+    let zones: BTreeSet<_> = meta.voters().map(|voter| registry.sites.zone(voter.store)).collect();
+    assert_eq!((meta.replicas.len(), meta.voters().count(), zones), (4, 3, ["a", "b", "c"].into()));
+    assert!(registry.sites.demotes);
 }

@@ -2,7 +2,7 @@ use std::collections::BTreeSet;
 
 use super::super::commands::meta_command::{CreateGroup, PromoteStore, RemoveStore, RetireGroup};
 use super::super::commands::{MetaCommand, MetaReply};
-use super::super::records::{GroupKind, Retirement, VOTERS_MAX};
+use super::super::records::{GroupKind, Retirement, StoreRecord, VOTERS_MAX};
 use super::*;
 
 mod zones;
@@ -13,6 +13,7 @@ fn store(id: u64) -> StoreRecord {
         name: format!("n{id}"),
         peer_address: format!("h:{id}"),
         lineage: id,
+        features: pontoon_transport::FEATURES,
         ..StoreRecord::default()
     }
 }

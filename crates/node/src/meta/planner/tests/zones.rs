@@ -228,7 +228,60 @@ fn heavy_groups_are_balanced_by_weight_and_the_rest_by_count() {
 }
 
 #[test]
-fn learners_of_the_registry_outvote_a_zone_that_has_half_of_the_voters() {
+fn stale_or_indivisible_weights_move_nothing_back_and_forth() {
+    let mut world = World::new(4);
+    let groups = world.place_many(8, 1);
+    let heavy: Vec<_> = groups.iter().copied().filter(|group| world.on(*group) == [1]).collect();
+    world.report(1, |site| site.weights = [(heavy[0], 4096)].into());
+    world.settle_safely();
+    assert_eq!(world.on(heavy[0]), [1], "moving the only heavy group would only reverse the gap");
+
+    world.report(1, |site| site.weights = heavy.iter().map(|group| (*group, 4096)).collect());
+    world.settle_safely();
+    let hosts = |world: &World| [world.on(heavy[0])[0], world.on(heavy[1])[0]];
+    let placed = hosts(&world);
+    assert_ne!(placed[0], placed[1]);
+    // The new host reports a moved group while the old host's report still lists it.
+    for (group, store) in heavy.iter().zip(placed).filter(|(_, store)| *store != 1) {
+        world.report(store, |site| site.weights = [(*group, 5120)].into());
+    }
+    assert_eq!((world.settle_safely(), hosts(&world)), (0, placed));
+}
+
+impl World {
+    /// The zones of the registry's live voters, sorted.
+    fn registry_zones(&self) -> String {
+        let live = self.meta().into_iter().filter(|store| self.alive.contains(store));
+        let mut zones: Vec<_> = live.map(|store| self.registry.sites.zone(store)).collect();
+        zones.sort_unstable();
+        zones.concat()
+    }
+}
+
+#[test]
+fn cluster_wide_groups_have_the_most_voters_that_survive_a_zone() {
+    for (zones, voters, demotes) in [
+        ("abc", "abc", false),
+        ("aabc", "abc", true),
+        ("aaabc", "abc", true),
+        ("aabbc", "aabbc", false),
+        ("aaabbc", "aabbc", true),
+        ("aabbcc", "aabbcc", false),
+        ("aaaabbbc", "aaabbbc", true),
+        ("aaab", "aaab", false),
+    ] {
+        let mut world = World::in_zones(zones);
+        let audit_log = world.create("pontoon-audit", 7);
+        world.settle();
+        assert_eq!([world.registry_zones(), world.zones(1), world.zones(audit_log)], [voters; 3], "{zones}");
+        assert_eq!(world.registry.sites.demotes, demotes, "{zones}");
+        let meta = world.registry.meta.as_ref().expect("founded");
+        assert_eq!(meta.replicas.len(), zones.len(), "every store keeps its replica of the registry");
+    }
+}
+
+#[test]
+fn learners_in_a_new_zone_take_over_votes_of_the_registry() {
     let mut world = World::in_zones("aaaabbb");
     for store in [8, 9] {
         world.join(store);
@@ -237,8 +290,61 @@ fn learners_of_the_registry_outvote_a_zone_that_has_half_of_the_voters() {
     }
     assert_eq!(world.registry.replication(&world.alive).registry_zone.as_deref(), Some("a"));
     world.settle();
-    assert_eq!(world.meta().len(), 9);
+    assert_eq!((world.registry_zones().len(), world.registry_zones().matches('c').count()), (7, 2));
     assert_eq!(world.registry.replication(&world.alive).registry_zone, None);
+}
+
+#[test]
+fn the_registry_replaces_a_lost_voter_and_restores_its_spread_afterwards() {
+    let mut world = World::in_zones("aabc");
+    world.alive.remove(&4);
+    assert_eq!(world.plan(), vec![], "it is not lost yet");
+    world.lose(4);
+    world.settle();
+    assert_eq!(world.meta(), [1, 2, 3]);
+    world.lost.clear();
+    world.alive.insert(4);
+    world.settle();
+    assert_eq!([world.registry_zones(), world.zones(1)], ["abc"; 2]);
+}
+
+#[test]
+fn no_voter_is_demoted_while_a_store_is_down_old_or_without_a_zone() {
+    let demotes = |prepare: fn(&mut World)| {
+        let mut world = World::new(4);
+        for (store, zone) in (1..).zip("aabc".chars()) {
+            world.report(store, |site| site.zone = zone.to_string());
+        }
+        prepare(&mut world);
+        world.settle();
+        world.registry.sites.demotes
+    };
+    assert!(demotes(|_| {}));
+    assert!(!demotes(|world| assert!(world.alive.remove(&4))));
+    assert!(!demotes(|world| world.registry.stores.get_mut(&3).expect("a member").features = 1));
+    assert!(!demotes(|world| world.report(4, |site| site.zone.clear())));
+    assert!(!demotes(|world| assert!(world.registry.sites.stores.remove(&4).is_some())));
+}
+
+#[test]
+fn a_tenant_with_seven_replicas_is_not_mistaken_for_the_audit_log() {
+    let mut world = World::new(7);
+    world.create("pontoon-audit", 7);
+    world.create("tenant", 7);
+    world.remove(7, true);
+    world.settle();
+    let under_replicated = world.registry.replication(&world.alive).under_replicated.expect("a sample");
+    assert_eq!(under_replicated.names, ["tenant"]);
+    assert_eq!(under_replicated.count, 1);
+}
+
+#[test]
+fn a_group_on_every_store_is_refused_only_without_a_quorum() {
+    let mut world = World::in_zones("aaabc");
+    world.alive = [1, 4, 5].into();
+    assert!(world.try_place("three-up", 5).is_done());
+    world.alive = [4, 5].into();
+    assert!(world.try_place("two-up", 5).error.contains("only 2 of the 5"));
 }
 
 #[test]

@@ -1,0 +1,86 @@
+//! Chooses the voters of the meta group. Every store has a replica of it, so replicas never move: the planner promotes a learner and
+//! then demotes a voter.
+
+use super::super::commands::meta_command::Step;
+use super::super::records::{GroupRecord, ReplicaRecord, ReplicaState, StoreRecord, StoreState};
+use super::{Planner, is};
+
+impl Planner<'_> {
+    /// Plans the meta group's steps: at most one change of its voters, and the removal of the replicas of departing stores.
+    pub(super) fn meta(&mut self) {
+        let registry = self.registry;
+        let Some(meta) = &registry.meta else { return };
+        if let Some(learner) = self.learner_to_promote(meta) {
+            self.step(meta, learner.store, learner.number, Step::Promote);
+        } else if let Some(voter) = self.voter_to_demote(meta) {
+            self.step(meta, voter.store, voter.number, Step::Demote);
+        }
+        let has_other_voter = meta.voters().any(|voter| self.is_on_member(voter));
+        for replica in &meta.replicas {
+            if self.is_on_member(replica) || is(replica, &[ReplicaState::Removing]) {
+                continue;
+            }
+            let store = replica.store;
+            let is_kicked = registry.stores.get(&store).is_none_or(|it| it.state() == StoreState::Kicked);
+            let is_gone = is_kicked && !self.observed.alive.contains(&store);
+            if has_other_voter && (registry.replicas_on(store) == 0 || is_gone) {
+                self.step(meta, store, replica.number, Step::Remove);
+            }
+        }
+    }
+
+    /// Returns whether the replica's store is a member or is joining.
+    fn is_on_member(&self, replica: &ReplicaRecord) -> bool {
+        let state = self.registry.stores.get(&replica.store).map(StoreRecord::state);
+        matches!(state, Some(StoreState::Member | StoreState::Joining))
+    }
+
+    /// Returns the stores whose replicas vote or are about to, except those that are lost or departing.
+    fn meta_voters(&self, meta: &GroupRecord) -> Vec<u64> {
+        let votes = |replica: &&ReplicaRecord| {
+            is(replica, &[ReplicaState::Voter, ReplicaState::Joining])
+                && self.is_on_member(replica)
+                && !self.lost.contains(&replica.store)
+        };
+        meta.replicas.iter().filter(votes).map(|replica| replica.store).collect()
+    }
+
+    /// Picks a learner if voters are missing, or if it can take the vote of a store in a more crowded zone.
+    fn learner_to_promote<'r>(&self, meta: &'r GroupRecord) -> Option<&'r ReplicaRecord> {
+        let (sites, voters) = (&self.registry.sites, self.meta_voters(meta));
+        let crowding = |store: u64| sites.in_zone_of(store, voters.iter().copied());
+        let learners = meta.replicas.iter().filter(|replica| {
+            is(replica, &[ReplicaState::Learner])
+                && self.takes(replica.store)
+                && self.observed.alive.contains(&replica.store)
+        });
+        let learner = learners.min_by_key(|it| (crowding(it.store), sites.is_draining(it.store)))?;
+        let target = self.registry.target_voters(meta);
+        let improves_spread = voters.len() == target
+            && self.registry.may_demote()
+            && sites.stores.contains_key(&learner.store)
+            && voters.iter().any(|voter| crowding(*voter) > crowding(learner.store) + 1);
+        (voters.len() < target || improves_spread).then_some(learner)
+    }
+
+    /// Picks a surplus voter: one on a lost store, or else one in the most crowded zone.
+    fn voter_to_demote<'r>(&self, meta: &'r GroupRecord) -> Option<&'r ReplicaRecord> {
+        let is_changing = |replica: &ReplicaRecord| {
+            !self.is_on_member(replica) || is(replica, &[ReplicaState::JoiningLearner])
+        };
+        if !self.registry.may_demote()
+            || meta.replicas.iter().any(is_changing)
+            || meta.voters().count() <= self.registry.target_voters(meta)
+        {
+            return None;
+        }
+        let (sites, voters) = (&self.registry.sites, self.meta_voters(meta));
+        let is_down = |voter: &ReplicaRecord| !self.observed.alive.contains(&voter.store);
+        let surplus = meta.voters().max_by_key(|voter| {
+            let crowding = sites.in_zone_of(voter.store, voters.iter().copied());
+            (self.lost.contains(&voter.store), crowding, is_down(voter), sites.is_draining(voter.store))
+        })?;
+        // While another voter is down, the quorum may need this one.
+        (is_down(surplus) || !meta.voters().any(is_down)).then_some(surplus)
+    }
+}

@@ -1,0 +1,70 @@
+//! Decides how many voters a group should have.
+//!
+//! A tenant's keyspace has the count that it was given. The *cluster-wide* groups (the registry, `default` and the audit log) follow
+//! the cluster's size instead: they vote on every store, unless fewer voters let them survive the loss of a zone.
+
+use std::collections::BTreeMap;
+
+use pontoon_transport::FEATURE_DEMOTION;
+
+use super::AUDIT_NAME;
+use super::records::{GroupRecord, Registry, StoreRecord, VOTERS_MAX};
+
+/// The fewest voters that tolerate a failure.
+pub(super) const FAULT_TOLERANT_VOTERS_MIN: usize = 3;
+
+impl GroupRecord {
+    /// Returns whether the group's voter count follows the size of the cluster.
+    #[must_use]
+    pub fn is_cluster_wide(&self) -> bool {
+        // The command that creates a group cannot express "on every store", so the audit log asks for the maximum.
+        self.wished == 0 || (self.name == AUDIT_NAME && self.wished as usize == VOTERS_MAX)
+    }
+}
+
+impl Registry {
+    /// Returns the stores that can host voters.
+    fn voting_stores(&self) -> impl Iterator<Item = &StoreRecord> {
+        self.stores.values().filter(|store| store.stays() && !store.learner)
+    }
+
+    /// Returns whether the planner may demote voters of the registry: the cluster has zones, and every store can apply that step.
+    pub(super) fn may_demote(&self) -> bool {
+        // A reserved store has no data directory yet, and one that is down or leaving may still replay the log.
+        let mut started = self.stores.values().filter(|store| store.lineage != 0);
+        self.sites.demotes
+            || (self.sites.has_zones() && started.all(|store| store.features & FEATURE_DEMOTION != 0))
+    }
+
+    /// Returns the target number of voters of the cluster-wide groups, or `None` while a store has yet to report its zone.
+    fn cluster_wide_voters(&self) -> Option<usize> {
+        let most = self.voting_stores().count().min(VOTERS_MAX);
+        if !self.may_demote() {
+            return Some(most);
+        }
+        let mut zone_sizes = BTreeMap::<&str, usize>::new();
+        for store in self.voting_stores() {
+            *zone_sizes.entry(&self.sites.stores.get(&store.store)?.zone).or_default() += 1;
+        }
+        // Zones are being added by a rolling restart. Shrinking now would only be undone.
+        if zone_sizes.contains_key("") {
+            return Some(most);
+        }
+        let survives_a_zone = |voters: &usize| {
+            let minority = (voters - 1) / 2;
+            zone_sizes.values().map(|size| minority.min(*size)).sum::<usize>() >= *voters
+        };
+        Some((FAULT_TOLERANT_VOTERS_MIN..=most).rev().find(survives_a_zone).unwrap_or(most))
+    }
+
+    /// Returns the number of voters that the planner aims at for this group, with the present stores.
+    #[must_use]
+    pub fn target_voters(&self, group: &GroupRecord) -> usize {
+        let most = group.voters_wished(self.voting_stores().count());
+        if !group.is_cluster_wide() {
+            return most;
+        }
+        let present = || group.voters().count().max(FAULT_TOLERANT_VOTERS_MIN).min(most);
+        self.cluster_wide_voters().unwrap_or_else(present)
+    }
+}
