@@ -17,6 +17,7 @@
 //! | `failover` | write unavailability after the leader is killed |
 //! | `leases`, `doors` | short leases under leader failures; proxies for forwarded requests |
 //! | `grow`, `scale` | rebalancing of many groups; the cost of thousands of keyspaces |
+//! | `zones` | recovery from the loss of a zone or a store |
 //! | `memory` | the stores' memory while one follower is stopped |
 //! | `weather` | benchmarks with slow links, slow stores and overload |
 //! | `metrics`, `random` | a store's metrics and readiness; the seeded generator |
@@ -46,6 +47,7 @@ mod upgrade;
 mod verify;
 mod weather;
 mod workload;
+mod zones;
 
 use std::process::ExitCode;
 
@@ -58,6 +60,7 @@ use args::{
 use cluster::become_child;
 use soak::SoakArguments;
 use weather::WeatherArguments;
+use zones::ZonesArguments;
 
 /// Tests a cluster on this machine under load and faults, and checks the results that its clients got.
 #[derive(Debug, Parser)]
@@ -85,6 +88,8 @@ enum Command {
     Grow(GrowArguments),
     /// The cost of thousands of keyspaces, and their recovery time after kills. Prints a table.
     Scale(ScaleArguments),
+    /// Six stores in three zones under load: the time to recover from the loss of a zone or a store.
+    Zones(ZonesArguments),
     /// Benchmarks with slow links, slow stores and overload; measures the impact on other clients.
     Weather(WeatherArguments),
     /// Power cuts: each store is on a disk that keeps only what was synced.
@@ -140,6 +145,7 @@ async fn torture(arguments: Arguments) -> anyhow::Result<bool> {
             Some(Command::Leases(leases)) => leases::run(&leases).await,
             Some(Command::Grow(grow)) => grow::run(&grow).await,
             Some(Command::Scale(scale)) => scale::run(&scale).await,
+            Some(Command::Zones(zones)) => zones::run(&zones).await,
             Some(Command::Power(power)) => power::run(&power).await,
             Some(Command::Soak(soak)) => soak::run(&soak).await,
             Some(Command::Check(check)) => record::check_file(&check.file),

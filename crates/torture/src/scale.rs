@@ -159,7 +159,7 @@ async fn measure(arguments: &ScaleArguments, keyspaces: u64, table: &mut Table) 
 }
 
 /// Creates the keyspaces in batches.
-async fn make_all(address: &str, keyspaces: u64) -> anyhow::Result<()> {
+pub(crate) async fn make_all(address: &str, keyspaces: u64) -> anyhow::Result<()> {
     let channel = Endpoint::from_shared(format!("http://{address}"))?.connect().await?;
     let new = |n: &u64| NewKeyspace { name: format!("w{n}"), ..NewKeyspace::default() };
     let all: Vec<u64> = (0..keyspaces).collect();
