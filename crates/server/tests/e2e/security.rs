@@ -16,6 +16,7 @@ mod certificates;
 pub(crate) mod init;
 mod inspect;
 mod joins;
+mod kamaji;
 mod revocation;
 mod rotation;
 mod settings;

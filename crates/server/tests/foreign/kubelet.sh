@@ -1,0 +1,254 @@
+#!/usr/bin/env bash
+# Installs the Helm chart in a real single-node Kubernetes cluster, then restarts, scales and wipes its pods.
+#     kubelet.sh PONTOON
+# Needs Docker on cgroup v1, gcc, openssl, helm, coredns, containerd, runc, the Kubernetes binaries in one directory, and the CNI
+# plugins in CNI_PATH (default: /usr/lib/cni). The images are built from PONTOON, and the cluster's own etcd is a Pontoon store too.
+# The node is a container without a network, which sees this machine's programs read-only. KEEP=1 keeps the logs.
+set -euo pipefail
+script=$(realpath "$0")
+repository=$(realpath "${script%/*}/../../../..")
+chart=$repository/deploy/helm/pontoon
+
+if [[ ${1-} != --inside ]]; then
+  pontoon=$(realpath "${1:?give the path of the pontoon binary}")
+  work=$(mktemp -d)
+  name=pontoon-kubelet-$$
+  clean_up() {
+    docker rm --force "$name" >/dev/null 2>&1 || true
+    docker rmi "$name" >/dev/null || true
+    if [[ -n ${KEEP-} ]]; then echo "logs: $work"; else rm -rf "$work"; fi
+  }
+  trap clean_up EXIT
+  mkdir -p "$work"/image/{etc,tmp,run,opt,var/{lib,log}}
+  for directory in bin sbin lib lib64; do ln -s "usr/$directory" "$work/image/$directory"; done
+  ln -s /run "$work/image/var/run"
+  cp /etc/{passwd,group,ld.so.cache,nsswitch.conf,os-release} "$work/image/etc"
+  tar -C "$work/image" -c . | docker import - "$name" >/dev/null
+  volumes=(--volume "$work:$work")
+  for path in /usr /etc/alternatives "$repository" "$pontoon" "${CNI_PATH:-/usr/lib/cni}" "$(dirname "$(command -v kubelet)")/.."; do
+    volumes+=(--volume "$(realpath "$path"):$(realpath "$path"):ro")
+  done
+  # What containerd and the kubelet need to create namespaces, mounts and cgroups inside the container.
+  rights=(--cap-add={SYS_ADMIN,NET_ADMIN,SYS_PTRACE,DAC_READ_SEARCH} --security-opt={seccomp,systempaths}=unconfined)
+  docker run --name "$name" --hostname node "${rights[@]}" --network none --cgroupns private "${volumes[@]}" \
+    --env PATH --env CNI_PATH "$name" timeout 900 "$script" --inside "$pontoon" "$work"
+  exit
+fi
+pontoon=$2
+cd "$3"
+export HOME=$PWD KUBECONFIG=$PWD/kubeconfig
+
+fail() {
+  echo "FAILED: $*" >&2
+  tail -n 5 last.log >&2
+  kubectl get pods --all-namespaces --output wide >&2 || true
+  kubectl get events --all-namespaces --field-selector type=Warning | tail -n 10 >&2 || true
+  exit 1
+}
+
+# Retries a command for up to four minutes.
+eventually() {
+  local deadline=$((SECONDS + 240))
+  until "$@" >last.log 2>&1; do
+    ((SECONDS < deadline)) || fail "$*"
+    sleep 2
+  done
+}
+
+# Prepares the node's mounts and network, and hides the host's kernel settings from the kubelet.
+prepare_node() {
+  # Overlay mounts do not nest, so containerd needs the host's file system.
+  for directory in /run /var/log /var/lib; do
+    mkdir -p "root$directory"
+    mount --bind "root$directory" "$directory"
+  done
+  # The kubelet insists on these values, and they are not namespaced.
+  for setting in vm/overcommit_memory=1 vm/panic_on_oom=0 kernel/panic=10 kernel/panic_on_oops=1 \
+    kernel/keys/root_maxkeys=1000000 kernel/keys/root_maxbytes=25000000; do
+    echo "${setting#*=}" >"root/${setting//\//.}"
+    mount --bind "root/${setting//\//.}" "/proc/sys/${setting%=*}"
+  done
+  # New mounts show the container's cgroup as the root.
+  umount --recursive /sys
+  mount -t sysfs sysfs /sys
+  mount -t tmpfs tmpfs /sys/fs/cgroup
+  while IFS=: read -r _ controllers _; do
+    [[ -n $controllers ]] || continue
+    mkdir "/sys/fs/cgroup/${controllers#name=}"
+    mount -t cgroup -o "${controllers/name=/none,name=}" cgroup "/sys/fs/cgroup/${controllers#name=}"
+  done </proc/self/cgroup
+  mount --make-rshared /
+  # The kubelet watches the kernel log for OOM kills.
+  touch /dev/kmsg
+  ip link set lo up
+  ip link add node0 type bridge
+  ip address add 10.99.0.1/24 dev node0
+  ip link set node0 up
+  ip route add default dev node0
+  echo "nameserver 10.99.0.1" >resolv.conf
+  mount --bind resolv.conf /etc/resolv.conf
+}
+
+# Imports the directory $1 as the image $2, with the container configuration $3.
+import_image() {
+  mkdir "$1.image"
+  tar -C "$1" -cf "$1.image/layer.tar" .
+  local digest
+  digest=$(sha256sum "$1.image/layer.tar" | cut -d' ' -f1)
+  printf '{"architecture": "%s", "os": "linux", "config": %s, "rootfs": {"type": "layers", "diff_ids": ["sha256:%s"]}}' \
+    "$(dpkg --print-architecture)" "$3" "$digest" >"$1.image/config.json"
+  printf '[{"Config": "config.json", "RepoTags": ["%s"], "Layers": ["layer.tar"]}]' "$2" >"$1.image/manifest.json"
+  tar -C "$1.image" -c config.json manifest.json layer.tar | ctr --namespace k8s.io images import - >/dev/null
+}
+
+start_containerd() {
+  mkdir cni pause pontoon
+  cat >cni/10-pods.conflist <<END
+{"cniVersion": "0.4.0", "name": "pods", "plugins": [{"type": "bridge", "bridge": "pods0", "isDefaultGateway": true,
+  "hairpinMode": true, "ipam": {"type": "host-local", "subnet": "10.98.0.0/24"}}]}
+END
+  cat >containerd.toml <<END
+version = 2
+[plugins."io.containerd.grpc.v1.cri"]
+sandbox_image = "pause:local"
+# Lowering a process's OOM score needs CAP_SYS_RESOURCE, which a sandboxed machine may lack.
+restrict_oom_score_adj = true
+disable_apparmor = true
+cni = { bin_dir = "${CNI_PATH:-/usr/lib/cni}", conf_dir = "$PWD/cni" }
+END
+  containerd --config containerd.toml >containerd.log 2>&1 &
+  eventually ctr version
+  echo 'int pause(void); int main(void) { pause(); }' | gcc -static -x c -o pause/pause -
+  import_image pause pause:local '{"Entrypoint": ["/pause"]}'
+  strip -o pontoon/pontoon "$pontoon"
+  # A dynamically linked binary needs its libraries.
+  for library in $(ldd "$pontoon" | grep -o '/[^ ]*' || true); do install -D "$library" "pontoon$library"; done
+  # The settings of deploy/Dockerfile.
+  import_image pontoon pontoon:local '{"User": "65532:65532", "Entrypoint": ["/pontoon"], "Env": ["PONTOON_DATA_DIR=/data",
+    "PONTOON_LISTEN_CLIENT=0.0.0.0:2379", "PONTOON_LISTEN_PEER=0.0.0.0:2380", "PONTOON_METRICS_LISTEN=0.0.0.0:2381"]}'
+}
+
+start_kubernetes() {
+  "$pontoon" serve --data-dir etcd --listen-client 127.0.0.1:2379 --listen-peer 127.0.0.1:2380 >etcd.log 2>&1 &
+  openssl genrsa -out accounts.key 2048 2>/dev/null
+  echo 'test-token,admin,admin,system:masters' >tokens.csv
+  kube-apiserver --etcd-servers http://127.0.0.1:2379 --cert-dir pki --advertise-address 10.99.0.1 --token-auth-file tokens.csv \
+    --service-cluster-ip-range 10.97.0.0/24 --service-account-issuer https://kubernetes.default.svc \
+    --service-account-key-file accounts.key --service-account-signing-key-file accounts.key \
+    --kubelet-preferred-address-types InternalIP --feature-gates PodTopologyLabelsAdmission=true >apiserver.log 2>&1 &
+  {
+    kubectl config set-cluster test --server https://127.0.0.1:6443 --insecure-skip-tls-verify
+    kubectl config set-credentials admin --token test-token
+    kubectl config set-context test --cluster test --user admin --namespace db
+    kubectl config use-context test
+  } >/dev/null
+  eventually kubectl get --raw /readyz
+  kube-controller-manager --kubeconfig kubeconfig --leader-elect=false --service-account-private-key-file accounts.key \
+    >controller-manager.log 2>&1 &
+  kube-scheduler --kubeconfig kubeconfig --leader-elect=false >scheduler.log 2>&1 &
+  # The connection tracking settings are not namespaced; zero leaves them alone.
+  kube-proxy --kubeconfig kubeconfig --proxy-mode nftables --conntrack-max-per-core 0 --conntrack-tcp-timeout-established 0 \
+    --conntrack-tcp-timeout-close-wait 0 --oom-score-adj 0 >proxy.log 2>&1 &
+  printf '. {\n bind 10.99.0.1\n kubernetes cluster.local {\n kubeconfig %s test\n }\n}\n' "$KUBECONFIG" >Corefile
+  coredns >coredns.log 2>&1 &
+  cat >kubelet.yaml <<END
+apiVersion: kubelet.config.k8s.io/v1beta1
+kind: KubeletConfiguration
+authentication: {anonymous: {enabled: true}, webhook: {enabled: false}}
+authorization: {mode: AlwaysAllow}
+clusterDNS: [10.99.0.1]
+clusterDomain: cluster.local
+cgroupDriver: cgroupfs
+failSwapOn: false
+oomScoreAdj: 0
+imageGCHighThresholdPercent: 100
+evictionHard: {memory.available: 100Mi}
+END
+  kubelet --config kubelet.yaml --kubeconfig kubeconfig --node-ip 10.99.0.1 --node-labels topology.kubernetes.io/zone=zone-a \
+    >kubelet.log 2>&1 &
+  eventually kubectl wait --for condition=Ready node/node
+  kubectl get nodes --output wide
+}
+
+add_volume() {
+  mkdir -p "/var/lib/volumes/$1"
+  kubectl apply --filename - >/dev/null <<END
+apiVersion: v1
+kind: PersistentVolume
+metadata: {name: volume-$1}
+spec:
+  capacity: {storage: 20Gi}
+  accessModes: [ReadWriteOnce]
+  local: {path: /var/lib/volumes/$1}
+  nodeAffinity: {required: {nodeSelectorTerms: [{matchExpressions: [{key: kubernetes.io/hostname, operator: Exists}]}]}}
+END
+}
+
+install_chart() {
+  helm upgrade --install pontoon "$chart" --namespace db --create-namespace --set image.tag=local,resources.requests.cpu=10m "$@" >/dev/null
+}
+
+in_pod() {
+  kubectl exec "pontoon-$1" -- /pontoon "${@:2}"
+}
+
+# Succeeds if $1 stores are up, all pods are ready, and `status --check` finds no problem.
+is_healthy() {
+  kubectl rollout status statefulset/pontoon --timeout 5s &&
+    [[ $(in_pod 0 store list --output json | grep -c '"alive": *true') == "$1" ]] && in_pod 0 status --check
+}
+
+# Runs a command outside the pods, through the Service's cluster IP, with the admin's Secret.
+through_service() {
+  "$pontoon" "$@" --endpoints pontoon.db.svc:2379 --cacert admin/ca.crt --cert admin/tls.crt --key admin/tls.key
+}
+
+step() {
+  echo "[${SECONDS}s] $*"
+}
+
+prepare_node
+start_containerd
+start_kubernetes
+for volume in 1 2 3 4 5; do add_volume $volume; done
+
+step "helm install"
+install_chart
+eventually is_healthy 3
+in_pod 0 store list
+in_pod 0 keyspace create tenant
+mkdir admin
+for file in ca.crt tls.crt tls.key; do
+  kubectl get secret pontoon-admin --output "go-template={{index .data \"$file\" | base64decode}}" >admin/$file
+done
+echo "$(kubectl get service pontoon --output 'jsonpath={.spec.clusterIP}') pontoon.db.svc" >hosts
+mount --bind hosts /etc/hosts
+eventually through_service put kept yes --keyspace tenant
+
+step "rolling restart"
+kubectl rollout restart statefulset/pontoon
+kubectl rollout status statefulset/pontoon --timeout 240s >last.log &
+rollout=$! written=0 failed=0
+while kill -0 $rollout 2>/dev/null; do
+  if through_service put k v --keyspace tenant >>writes.log 2>&1; then written=$((written + 1)); else failed=$((failed + 1)); fi
+  sleep 0.2
+done
+wait $rollout || fail "the rolling restart"
+echo "$written writes through the Service succeeded during the restart, and $failed failed"
+((failed == 0)) || fail "$(grep -v OK writes.log | head -n 3)"
+
+step "scale out to four stores"
+install_chart --set replicas=4
+eventually is_healthy 4
+
+step "lose the volume of pontoon-1"
+old_store=$(in_pod 0 store list | awk '/pontoon-1 / { print }' | grep -o '[0-9a-f]\{16\}')
+kubectl delete pvc data-pontoon-1 --wait=false
+kubectl delete pod pontoon-1
+is_replaced() {
+  is_healthy 4 && ! in_pod 0 store list | grep "$old_store"
+}
+eventually is_replaced
+in_pod 0 store list
+[[ $(through_service get kept --keyspace tenant) == yes ]] || fail "the key is lost"
+step "passed"
