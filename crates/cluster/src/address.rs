@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_may_be_asked_by_a_socket() {
+    fn an_endpoint_may_be_a_unix_socket() {
         let endpoint = |text: &str| text.parse::<Endpoint>().map(|endpoint| endpoint.to_string());
         assert_eq!(endpoint("unix:///run/pontoon.sock").as_deref(), Ok("unix:/run/pontoon.sock"));
         assert_eq!(endpoint("unix:admin.sock").as_deref(), Ok("unix:admin.sock"));

@@ -43,39 +43,39 @@ mod verdict;
 pub use service::ReplicasService;
 
 /// Interval between checks for groups that are due.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Groups checked before the task yields.
-const LOOKED_AT_ONCE: usize = 256;
+const GROUPS_PER_YIELD: usize = 256;
 /// Interval between comparisons of a state that has changed.
-const EVERY: Duration = Duration::from_secs(3600);
+const COMPARE_INTERVAL: Duration = Duration::from_secs(3600);
 /// Retry interval while some replicas are unreachable. It can be long, because a store's restart triggers a comparison
 /// anyway.
-const UNKNOWN: Duration = Duration::from_secs(600);
+const UNREACHABLE_RETRY_INTERVAL: Duration = Duration::from_secs(600);
 /// Retry interval while replicas differ, or change too fast to be compared.
-const UNSETTLED: Duration = Duration::from_secs(10);
-/// Maximum concurrent comparisons. `PAUSE` is the delay between their starts.
-const AT_A_TIME: usize = 4;
-const PAUSE: Duration = Duration::from_millis(20);
+const UNSETTLED_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum concurrent comparisons. `START_DELAY` is the delay between their starts.
+const CONCURRENCY_MAX: usize = 4;
+const START_DELAY: Duration = Duration::from_millis(20);
 /// Timeout for a replica to reach the requested log index.
-const REACHED_MAX: Duration = Duration::from_secs(2);
+const INDEX_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum attempts to find an index that no replica has passed and all can reach. Under heavy load it must lie ahead
 /// of the commit index.
-const TRIES: usize = 8;
+const ATTEMPTS_MAX: usize = 8;
 /// Timeout of a hash request, so that a hung store cannot block a comparison forever.
-const HASHED_MAX: Duration = Duration::from_secs(6 * 3600);
+const HASH_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
-/// The member id of the alarm. It names no store, because the faulty replica is unknown.
-const NAMELESS: u64 = 0;
+/// The member id of the `CORRUPT` alarm. It names no store, because the faulty replica is unknown.
+const ALARM_MEMBER_ID: u64 = 0;
 
-/// The inputs of a comparison. While they are unchanged, no new comparison is needed.
+/// The replica set and log position at a comparison. While they are unchanged, no new comparison is needed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct About {
+struct Inputs {
     /// The stores that have a replica, each with its start count.
     stores: Vec<(StoreId, u64)>,
     applied: LogIndex,
 }
 
-impl About {
+impl Inputs {
     fn of(registry: &Registry, record: &GroupRecord, applied: LogIndex) -> Self {
         let start = |store| registry.stores.get(&store).map_or(0, |store| store.start);
         let stores = record.replicas.iter().map(|r| (StoreId(r.store), start(r.store))).collect();
@@ -91,7 +91,7 @@ impl About {
     /// Returns when the next comparison is due if nothing else changes, or `None` if none is needed.
     fn due_at(&self, last: &Compared) -> Option<Instant> {
         let is_settled = last.outcome == Outcome::Same && last.about.applied == self.applied;
-        (!is_settled).then(|| last.at + last.outcome.rest())
+        (!is_settled).then(|| last.at + last.outcome.retry_interval())
     }
 }
 
@@ -106,18 +106,18 @@ enum Outcome {
 }
 
 impl Outcome {
-    fn rest(self) -> Duration {
+    fn retry_interval(self) -> Duration {
         match self {
-            Self::Same => EVERY,
-            Self::Unknown => UNKNOWN,
-            Self::Unsettled => UNSETTLED,
+            Self::Same => COMPARE_INTERVAL,
+            Self::Unknown => UNREACHABLE_RETRY_INTERVAL,
+            Self::Unsettled => UNSETTLED_RETRY_INTERVAL,
         }
     }
 }
 
 #[derive(Debug)]
 struct Compared {
-    about: About,
+    about: Inputs,
     outcome: Outcome,
     at: Instant,
 }
@@ -162,25 +162,27 @@ impl Comparer {
     /// Runs comparisons until `stop` is cancelled.
     pub fn run(self, stop: CancellationToken) -> BoxFuture<'static, ()> {
         let Self { node, engine, registry, cluster, links } = self;
-        Rounds { node, engine, registry, cluster, links, lines: Arc::default() }.compare_all(stop).boxed()
+        ComparerState { node, engine, registry, cluster, links, lines: Arc::default() }
+            .compare_all(stop)
+            .boxed()
     }
 }
 
-type Lines = BTreeMap<StoreId, (String, ReplicasClient<Channel>)>;
+type PeerClients = BTreeMap<StoreId, (String, ReplicasClient<Channel>)>;
 
 /// The state of a running [`Comparer`].
 #[derive(Clone, Debug)]
-struct Rounds {
+struct ComparerState {
     node: Node,
     engine: Engine,
     registry: watch::Receiver<Arc<Registry>>,
     cluster: u64,
     links: Option<ClientTls>,
     /// Cached peer clients with their addresses, kept while comparisons are running.
-    lines: Arc<Mutex<Lines>>,
+    lines: Arc<Mutex<PeerClients>>,
 }
 
-impl Rounds {
+impl ComparerState {
     async fn compare_all(self, stop: CancellationToken) {
         let mut compared = BTreeMap::new();
         let mut running = JoinSet::new();
@@ -190,7 +192,7 @@ impl Rounds {
         let mut before = Arc::clone(&self.registry.borrow());
         let mut changes = self.registry.clone();
         changes.mark_changed();
-        let mut next = tokio::time::Instant::now() + LOOK;
+        let mut next = tokio::time::Instant::now() + POLL_INTERVAL;
         loop {
             // Record store starts immediately, so that groups created afterwards can skip their first comparison.
             tokio::select! {
@@ -217,7 +219,7 @@ impl Rounds {
                 self.node.note_differing(group, None);
             }
             for (n, group) in (1_usize..).zip(agenda.take(Instant::now())) {
-                if n.is_multiple_of(LOOKED_AT_ONCE) {
+                if n.is_multiple_of(GROUPS_PER_YIELD) {
                     tokio::task::yield_now().await;
                 }
                 let is_kept = |record: &&GroupRecord| {
@@ -232,7 +234,7 @@ impl Rounds {
                 }
                 // Use the commit index: the applied index follows shortly, but triggers no change notification.
                 let applied = self.node.progress(group).map_or(LogIndex::ZERO, |(commit, _)| commit);
-                let about = About::of(&registry, record, applied);
+                let about = Inputs::of(&registry, record, applied);
                 let (last, now) = (compared.get(&group), Instant::now());
                 if !about.is_due(last, now) {
                     if let Some(at) = last.and_then(|last| about.due_at(last)) {
@@ -247,7 +249,7 @@ impl Rounds {
                     compared.insert(group, Compared { about, outcome: Outcome::Same, at: now });
                     continue;
                 }
-                while running.len() >= AT_A_TIME {
+                while running.len() >= CONCURRENCY_MAX {
                     tokio::select! {
                         () = stop.cancelled() => return,
                         done = running.join_next() => agenda.add(note(done, &mut compared, &mut busy)),
@@ -255,8 +257,8 @@ impl Rounds {
                 }
                 busy.insert(group);
                 let (this, record) = (self.clone(), record.clone());
-                running.spawn(async move { (record.id(), about, this.look_after(&record).await) });
-                tokio::time::sleep(PAUSE).await;
+                running.spawn(async move { (record.id(), about, this.compare_and_repair(&record).await) });
+                tokio::time::sleep(START_DELAY).await;
             }
             while let Some(done) = running.try_join_next() {
                 agenda.add(note(Some(done), &mut compared, &mut busy));
@@ -264,11 +266,11 @@ impl Rounds {
             if running.is_empty() {
                 self.lines().clear();
             }
-            next = tokio::time::Instant::now() + LOOK;
+            next = tokio::time::Instant::now() + POLL_INTERVAL;
         }
     }
 
-    fn lines(&self) -> MutexGuard<'_, Lines> {
+    fn lines(&self) -> MutexGuard<'_, PeerClients> {
         self.lines.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -277,14 +279,14 @@ impl Rounds {
     }
 
     /// Compares the replicas of a group, and repairs a replica or changes the alarm as needed.
-    async fn look_after(&self, record: &GroupRecord) -> Outcome {
+    async fn compare_and_repair(&self, record: &GroupRecord) -> Outcome {
         let group = record.id();
         let Some(keyspace) = self.engine.keyspace(group) else { return Outcome::Unsettled };
         let Some((verdict, _)) = self.compare(record, &keyspace).await else { return Outcome::Unsettled };
         match verdict {
             Verdict::Same => {
                 self.node.note_differing(group, None);
-                self.take_alarm_back(&keyspace).await;
+                self.clear_alarm(&keyspace).await;
                 return Outcome::Same;
             }
             // A replica that is fetching a new state cannot be compared yet.
@@ -360,17 +362,17 @@ impl Rounds {
         let group = record.id();
         let voters = record.voters().map(|r| StoreId(r.store)).collect();
         let mut ahead = 0;
-        for _ in 0..TRIES {
+        for _ in 0..ATTEMPTS_MAX {
             let commit = self.node.progress(group)?.0;
             let index = LogIndex(commit.0 + ahead);
             match self.hashes(record, keyspace, index).await {
                 Ok(hashes) if self.leads(group) => return Some((judge(&voters, &hashes), index)),
                 Ok(_) => return None,
-                Err(Missed::Passed) => {
+                Err(HashMiss::Passed) => {
                     let since = self.node.progress(group)?.0.0.saturating_sub(commit.0);
                     ahead = (2 * ahead).max(4 * since).max(16);
                 }
-                Err(Missed::Behind) => ahead /= 4,
+                Err(HashMiss::Behind) => ahead /= 4,
             }
         }
         None
@@ -381,7 +383,7 @@ impl Rounds {
         record: &GroupRecord,
         keyspace: &Arc<Keyspace>,
         index: LogIndex,
-    ) -> Result<BTreeMap<StoreId, u64>, Missed> {
+    ) -> Result<BTreeMap<StoreId, u64>, HashMiss> {
         let asked = record.replicas.iter().map(|replica| StoreId(replica.store));
         let mut answers: FuturesUnordered<_> =
             asked.map(|store| self.hash_on(store, keyspace, index)).collect();
@@ -400,7 +402,7 @@ impl Rounds {
         store: StoreId,
         keyspace: &Arc<Keyspace>,
         index: LogIndex,
-    ) -> (StoreId, Result<Option<u64>, Missed>) {
+    ) -> (StoreId, Result<Option<u64>, HashMiss>) {
         let hash = if store == self.node.store() {
             own_hash(keyspace, index).await
         } else {
@@ -410,7 +412,7 @@ impl Rounds {
     }
 
     /// Requests a peer's hash. Returns `None` if the peer is unavailable or does not support this hash version.
-    async fn ask(&self, store: StoreId, group: GroupId, index: LogIndex) -> Result<Option<u64>, Missed> {
+    async fn ask(&self, store: StoreId, group: GroupId, index: LogIndex) -> Result<Option<u64>, HashMiss> {
         let request = StateHashRequest {
             cluster: self.cluster,
             group: group.0,
@@ -418,15 +420,15 @@ impl Rounds {
             hash_version: STATE_HASH_VERSION,
         };
         let Some(mut client) = self.client(store) else { return Ok(None) };
-        let Ok(answer) = tokio::time::timeout(HASHED_MAX, client.state_hash(request)).await else {
+        let Ok(answer) = tokio::time::timeout(HASH_TIMEOUT, client.state_hash(request)).await else {
             return Ok(None);
         };
         match answer {
             Ok(reply) if reply.get_ref().hash_version != STATE_HASH_VERSION => Ok(None),
             Ok(reply) => match reply.get_ref().outcome() {
                 StateHashOutcome::Done => Ok(Some(reply.get_ref().hash)),
-                StateHashOutcome::Passed => Err(Missed::Passed),
-                StateHashOutcome::Behind => Err(Missed::Behind),
+                StateHashOutcome::Passed => Err(HashMiss::Passed),
+                StateHashOutcome::Behind => Err(HashMiss::Behind),
                 StateHashOutcome::None | StateHashOutcome::Unspecified => Ok(None),
             },
             Err(status) => {
@@ -454,7 +456,7 @@ impl Rounds {
     }
 
     /// Clears the `CORRUPT` alarm, if an earlier comparison raised it.
-    async fn take_alarm_back(&self, keyspace: &Keyspace) {
+    async fn clear_alarm(&self, keyspace: &Keyspace) {
         if is_alarmed(keyspace) {
             tracing::warn!(group = %keyspace.group(), "the replicas are the same again: the alarm CORRUPT is taken back");
             self.change_alarm(keyspace.group(), AlarmAction::Deactivate).await;
@@ -462,8 +464,11 @@ impl Rounds {
     }
 
     async fn change_alarm(&self, group: GroupId, action: AlarmAction) {
-        let request =
-            AlarmRequest { action: action.into(), member_id: NAMELESS, alarm: AlarmType::Corrupt.into() };
+        let request = AlarmRequest {
+            action: action.into(),
+            member_id: ALARM_MEMBER_ID,
+            alarm: AlarmType::Corrupt.into(),
+        };
         if let Err(error) = self.node.propose(group, Command::Alarm(request).encode()).await {
             tracing::warn!(%group, %error, ?action, "cannot change the alarm CORRUPT");
         }
@@ -472,7 +477,7 @@ impl Rounds {
 
 /// The reason why a replica cannot hash at the requested index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Missed {
+enum HashMiss {
     Passed,
     Behind,
 }
@@ -480,22 +485,22 @@ enum Missed {
 /// Returns whether a comparison has raised the `CORRUPT` alarm on this keyspace.
 fn is_alarmed(keyspace: &Keyspace) -> bool {
     let corrupt = i32::from(AlarmType::Corrupt);
-    keyspace.alarms().iter().any(|alarm| alarm.alarm == corrupt && alarm.member_id == NAMELESS)
+    keyspace.alarms().iter().any(|alarm| alarm.alarm == corrupt && alarm.member_id == ALARM_MEMBER_ID)
 }
 
-async fn own_hash(keyspace: &Arc<Keyspace>, index: LogIndex) -> Result<Option<u64>, Missed> {
-    match keyspace.hash_at(index, REACHED_MAX).await {
+async fn own_hash(keyspace: &Arc<Keyspace>, index: LogIndex) -> Result<Option<u64>, HashMiss> {
+    match keyspace.hash_at(index, INDEX_TIMEOUT).await {
         // The state is being fetched from another store.
         Err(_) if keyspace.is_withheld() => Ok(None),
         hash => hashed(keyspace.group(), hash),
     }
 }
 
-fn hashed(group: GroupId, hash: Result<StateHash, StoreError>) -> Result<Option<u64>, Missed> {
+fn hashed(group: GroupId, hash: Result<StateHash, StoreError>) -> Result<Option<u64>, HashMiss> {
     match hash {
         Ok(StateHash::At(hash)) => Ok(Some(hash)),
-        Ok(StateHash::Passed) => Err(Missed::Passed),
-        Ok(StateHash::Behind) => Err(Missed::Behind),
+        Ok(StateHash::Passed) => Err(HashMiss::Passed),
+        Ok(StateHash::Behind) => Err(HashMiss::Behind),
         Err(error) => {
             tracing::warn!(%group, %error, "cannot hash a state");
             Ok(None)
@@ -506,7 +511,7 @@ fn hashed(group: GroupId, hash: Result<StateHash, StoreError>) -> Result<Option<
 /// Records a finished comparison and returns its group. A group whose comparison panicked stays marked as busy, so it
 /// is not retried.
 fn note(
-    done: Option<Result<(GroupId, About, Outcome), JoinError>>,
+    done: Option<Result<(GroupId, Inputs, Outcome), JoinError>>,
     compared: &mut BTreeMap<GroupId, Compared>,
     busy: &mut BTreeSet<GroupId>,
 ) -> Option<GroupId> {
@@ -523,7 +528,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_was_read_back_by_no_store_that_has_not_started_since_it_was_made() {
+    fn a_group_created_after_its_stores_started_was_never_reloaded() {
         let mut registry = Registry { next_group: 5, ..Registry::default() };
         for store in [1, 2] {
             registry.stores.insert(store, StoreRecord { store, start: 1, ..StoreRecord::default() });
@@ -542,13 +547,13 @@ mod tests {
     }
 
     #[test]
-    fn a_group_is_compared_when_a_store_has_started_and_else_while_it_changes() {
-        let about = |starts: [u64; 2], applied| About {
+    fn a_group_is_compared_after_a_restart_and_while_it_changes() {
+        let about = |starts: [u64; 2], applied| Inputs {
             stores: vec![(StoreId(1), starts[0]), (StoreId(2), starts[1])],
             applied: LogIndex(applied),
         };
-        let (at, soon) = (Instant::now(), Instant::now() + UNSETTLED);
-        let later = at + EVERY;
+        let (at, soon) = (Instant::now(), Instant::now() + UNSETTLED_RETRY_INTERVAL);
+        let later = at + COMPARE_INTERVAL;
         let last = |outcome| Compared { about: about([1, 1], 7), outcome, at };
         let same = last(Outcome::Same);
         assert!(about([1, 1], 7).is_due(None, at));

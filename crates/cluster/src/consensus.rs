@@ -24,7 +24,7 @@ use crate::random::random_id;
 use crate::registry::change_registry;
 
 /// Timeout for a requested leadership transfer.
-const MOVE_MAX: Duration = Duration::from_secs(5);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Adapts a `Node` to the `Consensus` trait of the etcd services. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -208,7 +208,7 @@ impl Consensus for NodeConsensus {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(MOVE_MAX, moved).await.map_err(|_| MoveLeaderError::TimedOut)
+        tokio::time::timeout(TRANSFER_TIMEOUT, moved).await.map_err(|_| MoveLeaderError::TimedOut)
     }
 
     fn election_timeout(&self) -> Duration {

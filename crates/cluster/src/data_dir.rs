@@ -170,7 +170,7 @@ mod tests {
 
     /// A transient I/O error on the registry must not stop the store permanently.
     #[test]
-    fn what_a_restart_may_cure_is_no_wrong_state() {
+    fn a_transient_error_is_not_a_usage_error() {
         let dir = tempfile::tempdir().expect("a directory");
         let code = || {
             let opened = RegistryMachine::open(dir.path(), Registry::default());

@@ -96,10 +96,10 @@ const TENANT_PROBLEMS: [&str; 3] = ["alarm-raised", "keyspace-full", "restore-un
 pub fn problems(health: &HealthResponse) -> Vec<Problem> {
     let facts = Facts::new(health);
     let mut problems = Vec::new();
-    quorum::look(&facts, &mut problems);
-    replication::look(&facts, &mut problems);
-    groups::look(&facts, &mut problems);
-    stores::look(&facts, &mut problems);
+    quorum::diagnose(&facts, &mut problems);
+    replication::diagnose(&facts, &mut problems);
+    groups::diagnose(&facts, &mut problems);
+    stores::diagnose(&facts, &mut problems);
     // The sort is stable: a problem found earlier is more often the cause of a later one than its effect.
     problems.sort_by_key(|problem| {
         (problem.severity == Severity::Note, TENANT_PROBLEMS.contains(&problem.name), problem.severity)

@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn others_are_never_told_to_dial_an_unspecified_address() {
+    fn a_wildcard_address_is_never_advertised() {
         let address = |text: &str| text.parse::<HostPort>().expect(text);
         let told =
             |told: &str, other: &str| dialable("--f", &address(told), Some(&address(other))).to_string();

@@ -104,7 +104,7 @@ impl KeyspaceDirectory {
         self.leftovers().swept
     }
 
-    /// See [`Self::is_swept`].
+    /// Records whether all orphaned states (those without a log) have been found.
     pub(crate) fn set_swept(&self, swept: bool) {
         self.leftovers().swept = swept;
     }
@@ -208,7 +208,7 @@ impl KeyspaceDirectory {
     }
 
     /// Returns whether the group was just soft-deleted, and its open local replica must stop serving.
-    pub(crate) fn is_to_rest(&self, record: &GroupRecord) -> bool {
+    pub(crate) fn is_newly_deleted(&self, record: &GroupRecord) -> bool {
         let entries = self.read();
         let entry = entries.by_group.get(&record.id());
         record.retired.is_some() && entry.is_some_and(|entry| entry.here.is_some() && !entry.retired)

@@ -27,16 +27,16 @@ use crate::members::{is_settled, observed};
 use crate::peers;
 
 /// Maximum groups per request, which keeps it below the peer listener's size limit for any values.
-const TOLD_AT_ONCE: usize = 512;
+const GROUPS_PER_REQUEST_MAX: usize = 512;
 /// Retry interval for a store that cannot be notified.
 const RETRY: Duration = Duration::from_secs(2);
 /// The time that the readiness check gives another store to compare all positions.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Delay between waking two replicas whose positions differ.
-const WOKEN_EVERY: Duration = Duration::from_millis(2);
+const WAKE_INTERVAL: Duration = Duration::from_millis(2);
 /// Maximum time that a status query waits for a woken keyspace to open and have a leader. The query then proceeds
 /// anyway.
-const AWAKE_MAX: Duration = Duration::from_secs(1);
+const WAKE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Leaves idle keyspaces dormant if the store has more than `open_max` replicas. It reads the disk, and must be called
 /// before the store serves peers.
@@ -70,7 +70,7 @@ pub async fn awake(node: &Node, directory: &KeyspaceDirectory, group: GroupId) {
         while !directory.is_open(group) && changes.changed().await.is_ok() {}
         node.read_barrier(group).await
     };
-    let _ = tokio::time::timeout(AWAKE_MAX, led).await;
+    let _ = tokio::time::timeout(WAKE_TIMEOUT, led).await;
 }
 
 /// Returns the sorted dormant groups that have no live quorum.
@@ -118,7 +118,7 @@ impl Positions {
             }
             let stores: Vec<_> = self.registry.borrow().stores.values().map(|store| store.id()).collect();
             let others = stores.into_iter().filter(|store| *store != self.node.store());
-            join_all(others.map(|store| self.tell(store))).await;
+            join_all(others.map(|store| self.send_with_retries(store))).await;
         }
         .boxed()
     }
@@ -132,14 +132,14 @@ impl Positions {
         let others =
             observed(&self.node).alive.into_iter().map(StoreId).filter(|it| *it != self.node.store());
         let replies =
-            join_all(others.map(|store| tokio::time::timeout(COMPARE_TIMEOUT, self.tell_once(store))));
+            join_all(others.map(|store| tokio::time::timeout(COMPARE_TIMEOUT, self.send_positions(store))));
         replies.await.into_iter().flatten().flatten().flatten().collect()
     }
 
-    async fn tell(&self, store: StoreId) {
+    async fn send_with_retries(&self, store: StoreId) {
         while self.node.dormant_count() > 0 && self.registry.borrow().stores.contains_key(&store.0) {
             if observed(&self.node).alive.contains(&store.0) {
-                match self.tell_once(store).await {
+                match self.send_positions(store).await {
                     // `Unimplemented` needs no retry: a version without this service keeps all its replicas open.
                     Err(status) if status.code() != Code::Unimplemented => {
                         tracing::debug!(%store, %status, "cannot tell of the dormant replicas yet");
@@ -152,13 +152,13 @@ impl Positions {
     }
 
     /// Sends the positions to one store. Returns the groups in which that store is ahead.
-    async fn tell_once(&self, store: StoreId) -> Result<Vec<GroupId>, Status> {
+    async fn send_positions(&self, store: StoreId) -> Result<Vec<GroupId>, Status> {
         let address = self.node.transport().peer_address(store);
         let channel = address.and_then(|address| peers::channel(&address, self.links.clone()));
         let mut client = DormantClient::new(channel.ok_or_else(|| Status::unavailable("it has no address"))?);
         let (mut from, mut behind) = (GroupId(0), Vec::new());
         loop {
-            let some = self.node.dormant_groups(from, TOLD_AT_ONCE);
+            let some = self.node.dormant_groups(from, GROUPS_PER_REQUEST_MAX);
             let Some((last, _)) = some.last() else { return Ok(behind) };
             from = GroupId(last.0 + 1);
             let (groups, indexes) = some.into_iter().map(|(group, index)| (group.0, index.0)).unzip();
@@ -187,7 +187,7 @@ impl Dormant for Positions {
             // A dormant replica has applied its entire log, so equal indexes imply equal entries.
             if self.node.dormant_at(group).is_some_and(|own| own.0 != index) {
                 self.node.wake(group, Need::Soon);
-                tokio::time::sleep(WOKEN_EVERY).await;
+                tokio::time::sleep(WAKE_INTERVAL).await;
             }
         }
         Ok(Response::new(PositionsReply { behind }))

@@ -42,7 +42,8 @@ pub fn meaning(registry: &Registry, host: &str) -> Option<HostMeaning> {
         own.contains('.')
             && host.strip_prefix(&own.to_ascii_lowercase()).is_some_and(|rest| rest.starts_with('.'))
     };
-    // Once such names select tenants, an unknown one must not fall through to the shared keyspace `default`.
+    // `etcd.NAMESPACE.svc` means `default` only while no tenant uses such a name. Otherwise a mistyped or deleted tenant's clients
+    // would reach the shared keyspace.
     let is_service = || {
         SERVICE_NAMES.contains(&label)
             && host.split('.').nth(2) == Some("svc")
@@ -71,7 +72,8 @@ fn sibling(registry: &Registry, keyspace: &str, host: &str, store: &StoreRecord)
     is_store.then(|| format!("{keyspace}.{}.{domain}", store.name))
 }
 
-/// Returns whether the member list would repeat one address if it kept the dialled host for every store.
+/// Returns whether `host` is shared by all stores and two of them have the same port, so that a member list which kept `host` would
+/// repeat an address.
 #[must_use]
 pub fn is_ambiguous(registry: &Registry, keyspace: &str, host: &str) -> bool {
     let host = canonical_host(host);

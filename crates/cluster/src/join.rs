@@ -32,11 +32,11 @@ use service::{FEATURES_METADATA, PROTOCOL_VERSION, TOKEN_METADATA};
 pub use service::{JoinAttempt, JoinAudit, MembershipService};
 
 /// The interval between join requests to each known store.
-const ASK_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout of a join request. The other store may have to wait for its cluster's disks.
-const ANSWER_MAX: Duration = Duration::from_secs(6);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
 /// An unchanged reason for waiting is logged again after this many rounds.
-const SAY_AGAIN_ROUNDS: u64 = 10;
+const LOG_EVERY_ATTEMPTS: u64 = 10;
 /// The most peer addresses to collect from responses. A join never needs more.
 const REMOTES_MAX: usize = 64;
 
@@ -110,12 +110,12 @@ async fn ask_all(
             }
         }
         let why = why.join("; ");
-        if why != last_said || rounds % SAY_AGAIN_ROUNDS == 0 {
+        if why != last_said || rounds % LOG_EVERY_ATTEMPTS == 0 {
             tracing::warn!(why, "not let into the cluster yet: asking again each second");
             last_said = why;
         }
         rounds += 1;
-        tokio::time::sleep(ASK_INTERVAL).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -142,12 +142,14 @@ async fn ask(
     }
     let asked = async {
         let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|e| e.to_string())?;
-        let channel = pontoon_tls::channel(endpoint.connect_timeout(ANSWER_MAX), tls.cloned()).await;
+        let channel = pontoon_tls::channel(endpoint.connect_timeout(REQUEST_TIMEOUT), tls.cloned()).await;
         let channel = channel.map_err(|e| one_line(&e.into()))?;
         let mut membership = MembershipClient::new(channel);
         membership.join(request).await.map(tonic::Response::into_inner).map_err(|s| s.message().to_owned())
     };
-    tokio::time::timeout(ANSWER_MAX, asked).await.map_err(|_| format!("no answer within {ANSWER_MAX:?}"))?
+    tokio::time::timeout(REQUEST_TIMEOUT, asked)
+        .await
+        .map_err(|_| format!("no answer within {REQUEST_TIMEOUT:?}"))?
 }
 
 /// Adds the peer addresses in `reply` to `note`, and returns whether any was new.

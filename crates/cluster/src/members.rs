@@ -30,35 +30,35 @@ use crate::registry::change_registry;
 use crate::spread::Spread;
 use crate::survey::{Survey, has_more_members};
 
-/// The polling interval while changes are in flight. Polling is needed because leaders change without notification.
+/// The polling interval while membership changes are in flight. Polling is needed because leaders change without notification.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 /// The polling interval while the cluster is idle.
-const REST_INTERVAL: Duration = Duration::from_secs(2);
+const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 /// The interval between batches of handovers while leaders are on the wrong store.
 const STEER_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The delay between this store learning that a replica is to be removed, and removing it. Meanwhile the replica's store forwards
 /// new requests and finishes those in flight, because a removed replica learns of no later commits.
-const DRAIN: Duration = Duration::from_secs(1);
+const DRAIN_DELAY: Duration = Duration::from_secs(1);
 
 static CHANGES: LogDigest = LogDigest::new("further changes of the registry");
 
 /// `MovePace` combined with a real clock.
-struct Paced {
+struct StepThrottle {
     origin: Instant,
     pace: MovePace,
     /// The time at which each replica was first seen to be marked for removal.
     draining: BTreeMap<(GroupId, ReplicaId), Instant>,
 }
 
-impl Paced {
+impl StepThrottle {
     fn new() -> Self {
         Self { origin: Instant::now(), pace: MovePace::default(), draining: BTreeMap::new() }
     }
 
-    /// Returns whether a replica that is to be removed has had time to drain; see [`DRAIN`].
+    /// Returns whether a replica that is to be removed has had time to drain; see [`DRAIN_DELAY`].
     fn is_drained(&mut self, group: GroupId, replica: ReplicaId) -> bool {
-        self.draining.entry((group, replica)).or_insert_with(Instant::now).elapsed() >= DRAIN
+        self.draining.entry((group, replica)).or_insert_with(Instant::now).elapsed() >= DRAIN_DELAY
     }
 
     /// Drops the drain timers of replicas that no longer exist.
@@ -95,7 +95,7 @@ impl Paced {
 }
 
 /// The timeout for a group to confirm its leader. It is short because the other groups wait meanwhile, and the next poll retries.
-const CONFIRM_MAX: Duration = Duration::from_millis(500);
+const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The task that makes each group's membership match the registry.
 #[derive(Debug)]
@@ -121,7 +121,7 @@ impl Members {
         let mut steering = Steering::default();
         let mut ends = self.node.server_changes();
         let mut spread = Spread::default();
-        let mut pace = Paced::new();
+        let mut pace = StepThrottle::new();
         let mut survey = Survey::new(&self.node);
         loop {
             let registry = Arc::clone(&self.registry.borrow_and_update());
@@ -129,7 +129,7 @@ impl Members {
             pace.pass(&self.node, is_busy);
             pace.forget_removed(&registry);
             let has_news = survey.look(&self.node, &registry);
-            self.lead(&registry, survey.strange(), &mut pace).await;
+            self.lead(&registry, survey.with_extra_members(), &mut pace).await;
             downtime.observe(&registry, &observed(&self.node).alive, Instant::now());
             self.plan(&downtime).await;
             if has_news || steering.is_pending() {
@@ -137,13 +137,13 @@ impl Members {
             }
             if is_busy {
                 spread.wait();
-            } else if has_news || spread.goes_on() {
+            } else if has_news || spread.is_pending() {
                 spread.step(&self.node, &registry).await;
             }
             let pause = match (is_busy, steering.is_pending()) {
                 (true, _) => pace.wait().min(BUSY_INTERVAL),
                 (false, true) => STEER_INTERVAL,
-                (false, false) => REST_INTERVAL,
+                (false, false) => IDLE_INTERVAL,
             };
             tokio::select! {
                 () = stop.cancelled() => return,
@@ -162,13 +162,21 @@ impl Members {
     ///
     /// The local registry may be stale. Replica numbers are never reused, so a removal that it requests remains valid, but a
     /// replica that it wants added may have been removed since. That replica is added as a learner that never responds, which
-    /// costs the group nothing, and is removed again once the local registry has caught up ([`strangers`]). In the other
+    /// costs the group nothing, and is removed again once the local registry has caught up ([`readded_members`]). In the other
     /// direction, a removal is confirmed with the group before it is reported to the registry ([`Members::is_gone`]).
-    async fn lead(&self, registry: &Registry, strange: &BTreeSet<GroupId>, pace: &mut Paced) {
+    async fn lead(
+        &self,
+        registry: &Registry,
+        with_extra_members: &BTreeSet<GroupId>,
+        pace: &mut StepThrottle,
+    ) {
         let goes = registry.stores.get(&self.node.store().0).is_some_and(|own| own.goes());
-        let strange = strange.iter().filter_map(|id| registry.group(*id));
-        let groups: Vec<_> =
-            if goes { registry.all_groups().collect() } else { unsettled(registry).chain(strange).collect() };
+        let with_extra_members = with_extra_members.iter().filter_map(|id| registry.group(*id));
+        let groups: Vec<_> = if goes {
+            registry.all_groups().collect()
+        } else {
+            unsettled(registry).chain(with_extra_members).collect()
+        };
         for group in groups {
             let is_unsettled = group.replicas.iter().any(|r| !is_settled(r));
             if !(is_unsettled || goes || has_more_members(&self.node, group)) || !self.leads(group) {
@@ -181,9 +189,9 @@ impl Members {
             if status.core.role != Role::Leader {
                 continue;
             }
-            if goes && let Some(heir) = self.heir(registry, group, &status.core) {
+            if goes && let Some(successor) = self.successor(registry, group, &status.core) {
                 if status.core.transferring_to.is_none() && pace.may_step() {
-                    self.hand_over(group, heir).await;
+                    self.hand_over(group, successor).await;
                     pace.stepped();
                 }
                 continue;
@@ -191,9 +199,9 @@ impl Members {
             for replica in group.replicas.iter().filter(|r| !is_settled(r)) {
                 self.step(group, replica, &status.core, pace).await;
             }
-            for stranger in strangers(group, &status.core.configuration) {
-                tracing::info!(group = group.name, replica = %stranger, "removes a replica that came back after its removal");
-                self.remove(group, stranger, pace).await;
+            for readded in readded_members(group, &status.core.configuration) {
+                tracing::info!(group = group.name, replica = %readded, "removes a replica that came back after its removal");
+                self.remove(group, readded, pace).await;
             }
         }
     }
@@ -201,12 +209,12 @@ impl Members {
     /// Returns whether `meta` is the latest record of the meta group. Its replicas are both promoted and demoted under the same
     /// number, so a step from a stale record could undo a later one.
     async fn is_current_meta(&self, meta: &GroupRecord) -> bool {
-        let barrier = tokio::time::timeout(CONFIRM_MAX, self.node.read_barrier(META_GROUP));
+        let barrier = tokio::time::timeout(CONFIRM_TIMEOUT, self.node.read_barrier(META_GROUP));
         matches!(barrier.await, Ok(Ok(_))) && self.registry.borrow().meta.as_ref() == Some(meta)
     }
 
     /// Picks the voter to which this departing store transfers the group's leadership.
-    fn heir(&self, registry: &Registry, group: &GroupRecord, core: &Status) -> Option<StoreId> {
+    fn successor(&self, registry: &Registry, group: &GroupRecord, core: &Status) -> Option<StoreId> {
         let own = self.node.store().0;
         let stays = |r: &&ReplicaRecord| {
             r.store != own
@@ -214,23 +222,29 @@ impl Members {
                 && registry.stores.get(&r.store).is_some_and(|s| !s.goes())
         };
         // Commands wait during a leadership transfer, so skip followers that may be down.
-        let heir = group.voters().filter(stays).filter(|r| is_heard(core, r.id()));
-        let heir = heir.min_by_key(|r| silent_ms(core, r.id()))?;
-        Some(StoreId(heir.store))
+        let successor = group.voters().filter(stays).filter(|r| is_responsive(core, r.id()));
+        let successor = successor.min_by_key(|r| silent_ms(core, r.id()))?;
+        Some(StoreId(successor.store))
     }
 
-    async fn hand_over(&self, group: &GroupRecord, heir: StoreId) {
-        let asked = self.node.transfer_leadership(group.id(), Some(heir));
+    async fn hand_over(&self, group: &GroupRecord, successor: StoreId) {
+        let asked = self.node.transfer_leadership(group.id(), Some(successor));
         if let Err(error) = self.node.failures().around_async(DriverStep::HandOver, asked).await {
             tracing::debug!(group = group.name, error, "leadership stays for now");
         }
     }
 
-    async fn step(&self, group: &GroupRecord, replica: &ReplicaRecord, core: &Status, pace: &mut Paced) {
+    async fn step(
+        &self,
+        group: &GroupRecord,
+        replica: &ReplicaRecord,
+        core: &Status,
+        pace: &mut StepThrottle,
+    ) {
         let id = replica.id();
         let drains = replica.state() == ReplicaState::Removing
             && !pace.is_drained(group.id(), id)
-            && (id == core.id || is_heard(core, id));
+            && (id == core.id || is_responsive(core, id));
         // A change in progress completes by itself. A new one starts only when the throttle allows it.
         let waits =
             drains || core.server_changes.iter().any(|(changing, _)| *changing == id) || !pace.may_step();
@@ -274,7 +288,7 @@ impl Members {
             if replica.state() == ReplicaState::JoiningLearner {
                 tracing::info!(store = %id.store, "the store's replica of the registry is now a learner");
             }
-            self.wish(MoveReplica {
+            self.report_step(MoveReplica {
                 group: group.group,
                 store: replica.store,
                 number: replica.number,
@@ -291,7 +305,7 @@ impl Members {
     /// removal.
     async fn is_gone(&self, group: &GroupRecord, replica: ReplicaId) -> bool {
         let barrier = self.node.read_barrier(group.id());
-        if !matches!(tokio::time::timeout(CONFIRM_MAX, barrier).await, Ok(Ok(_))) {
+        if !matches!(tokio::time::timeout(CONFIRM_TIMEOUT, barrier).await, Ok(Ok(_))) {
             return false;
         }
         let Some(Status { role, configuration, configuration_index, commit_index, .. }) =
@@ -308,12 +322,12 @@ impl Members {
         &self,
         group: &GroupRecord,
         work: impl Future<Output = Result<T, ChangeMembersError>>,
-        pace: &mut Paced,
+        pace: &mut StepThrottle,
     ) -> Option<Step> {
         self.ask(DriverStep::AskToAdd, group, work, pace).await
     }
 
-    async fn remove(&self, group: &GroupRecord, replica: ReplicaId, pace: &mut Paced) -> Option<Step> {
+    async fn remove(&self, group: &GroupRecord, replica: ReplicaId, pace: &mut StepThrottle) -> Option<Step> {
         self.ask(DriverStep::AskToRemove, group, self.node.remove_server(group.id(), replica), pace).await
     }
 
@@ -323,7 +337,7 @@ impl Members {
         step: DriverStep,
         group: &GroupRecord,
         work: impl Future<Output = Result<T, ChangeMembersError>>,
-        pace: &mut Paced,
+        pace: &mut StepThrottle,
     ) -> Option<Step> {
         match self.node.failures().around_async(step, work).await {
             Ok(_) => pace.stepped(),
@@ -333,11 +347,11 @@ impl Members {
         None
     }
 
-    async fn wish(&self, change: MoveReplica) {
-        self.tell(Change::MoveReplica(change)).await;
+    async fn report_step(&self, change: MoveReplica) {
+        self.propose(Change::MoveReplica(change)).await;
     }
 
-    async fn tell(&self, change: Change) {
+    async fn propose(&self, change: Change) {
         match change_registry(&self.node, change.clone()).await {
             Ok(reply) if reply.is_done() => {
                 if CHANGES.tells() {
@@ -366,7 +380,7 @@ impl Members {
         let steps = next(&self.registry.borrow());
         // Propose the steps concurrently, so that they share a commit. A step that arrives out of order is refused and planned
         // again.
-        join_all(steps.into_iter().map(|step| self.tell(step))).await;
+        join_all(steps.into_iter().map(|step| self.propose(step))).await;
     }
 }
 
@@ -391,12 +405,12 @@ fn silent_ms(core: &Status, replica: ReplicaId) -> u64 {
 }
 
 /// Returns whether a follower has responded within the election timeout.
-fn is_heard(core: &Status, replica: ReplicaId) -> bool {
+fn is_responsive(core: &Status, replica: ReplicaId) -> bool {
     silent_ms(core, replica) < core.election_timer_ms
 }
 
 /// Returns the members that the registry has removed, but that a leader with a stale registry added again.
-fn strangers(group: &GroupRecord, configuration: &Configuration) -> Vec<ReplicaId> {
+fn readded_members(group: &GroupRecord, configuration: &Configuration) -> Vec<ReplicaId> {
     configuration.members().into_iter().filter(|member| group.has_removed(*member)).collect()
 }
 
@@ -407,8 +421,8 @@ pub fn is_settled(replica: &ReplicaRecord) -> bool {
 
 /// Returns whether any replica or store is joining or leaving.
 fn is_busy(registry: &Registry) -> bool {
-    let on_its_way = |state| matches!(state, StoreState::Joining | StoreState::Leaving | StoreState::Kicked);
-    registry.stores.values().any(|s| on_its_way(s.state())) || unsettled(registry).next().is_some()
+    let is_changing = |state| matches!(state, StoreState::Joining | StoreState::Leaving | StoreState::Kicked);
+    registry.stores.values().any(|s| is_changing(s.state())) || unsettled(registry).next().is_some()
 }
 
 /// Returns the groups that have joining or leaving replicas.
@@ -427,7 +441,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_those_that_the_registry_has_removed_are_strangers() {
+    fn only_members_that_the_registry_has_removed_count_as_readded() {
         let replica = |store, number| ReplicaId { store: StoreId(store), number };
         let group = GroupRecord {
             group: 7,
@@ -444,6 +458,6 @@ mod tests {
             learners: [replica(3, 3), replica(4, 4)].into(),
             ..Configuration::default()
         };
-        assert_eq!(strangers(&group, &configuration), [replica(3, 3)]);
+        assert_eq!(readded_members(&group, &configuration), [replica(3, 3)]);
     }
 }

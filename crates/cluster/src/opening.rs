@@ -17,7 +17,7 @@ use crate::dormant;
 use crate::reconcile::Reconciler;
 
 /// Replicas opened or destroyed per batch: enough to amortise a sync, and few enough that the first does not wait long.
-const AT_A_TIME: usize = 256;
+const BATCH_SIZE: usize = 256;
 
 static FORGOTTEN: LogDigest = LogDigest::new("forgets further groups that were deleted");
 static DESTROYED: LogDigest = LogDigest::new("destroys further replicas that were removed");
@@ -33,7 +33,7 @@ struct Wanted {
 }
 
 /// The result of checking one group against the registry.
-enum Look {
+enum Action {
     /// The local state matches the registry.
     Done,
     /// An action failed and must be retried.
@@ -53,13 +53,13 @@ impl Reconciler {
         let mut by_stores = Vec::new();
         while groups.peek().is_some() {
             by_stores.extend(self.node.take_asked());
-            let some = by_stores.len().min(AT_A_TIME);
+            let some = by_stores.len().min(BATCH_SIZE);
             let mut asked = self.directory.take_asked();
             asked.extend(by_stores.drain(..some));
             let asked = asked.into_iter().map(|group| group.0).filter(|id| registry.groups.contains_key(id));
             again.extend(self.follow_each(registry, asked.collect()).await);
             again.extend(self.open_woken(registry).await);
-            again.extend(self.follow_each(registry, groups.by_ref().take(AT_A_TIME).collect()).await);
+            again.extend(self.follow_each(registry, groups.by_ref().take(BATCH_SIZE).collect()).await);
         }
         again
     }
@@ -67,7 +67,7 @@ impl Reconciler {
     /// Opens a batch of woken dormant replicas, and returns the groups to retry. A group that is not in the local
     /// registry yet is opened once it appears there.
     pub(crate) async fn open_woken(&self, registry: &Registry) -> BTreeSet<u64> {
-        let woken = self.node.take_woken(AT_A_TIME).into_iter().map(|group| group.0);
+        let woken = self.node.take_woken(BATCH_SIZE).into_iter().map(|group| group.0);
         self.follow_each(registry, woken.collect()).await
     }
 
@@ -83,18 +83,18 @@ impl Reconciler {
                     }
                 }
                 Some(record) if matches!(record.kind(), GroupKind::Kv | GroupKind::Log) => {
-                    match self.look(record).await {
-                        Look::Done => {}
-                        Look::Again => _ = again.insert(id),
-                        Look::Opens(one) => wanted.push(*one),
+                    match self.check(record).await {
+                        Action::Done => {}
+                        Action::Again => _ = again.insert(id),
+                        Action::Opens(one) => wanted.push(*one),
                     }
                 }
                 Some(_) => {}
             }
-            if wanted.len() >= AT_A_TIME {
+            if wanted.len() >= BATCH_SIZE {
                 again.extend(self.open_all(std::mem::take(&mut wanted)).await);
             }
-            if deleted.len() >= AT_A_TIME {
+            if deleted.len() >= BATCH_SIZE {
                 again.extend(self.forget(std::mem::take(&mut deleted)).await);
             }
         }
@@ -146,7 +146,7 @@ impl Reconciler {
     }
 
     /// Reconciles one group, except for opening its replica, which the caller does in a batch.
-    async fn look(&self, record: &GroupRecord) -> Look {
+    async fn check(&self, record: &GroupRecord) -> Action {
         let (group, store) = (record.id(), self.node.store());
         let own = record.on(store.0).map(|r| r.id());
         let mut here = self.node.log().replica(group);
@@ -157,20 +157,20 @@ impl Reconciler {
             self.directory.closing(group);
             self.directory.follow(record, store);
             if !self.destroy(vec![group]).await.is_empty() {
-                return Look::Again;
+                return Action::Again;
             }
             here = None;
         }
         let Some(own) = own else {
             self.directory.follow(record, store);
-            return Look::Done;
+            return Action::Done;
         };
         if dormant::stays(&self.node, record) && !self.directory.is_open(group) {
             // Drop the directory entry, which an older registry may have pointed at another store.
             self.directory.remove(group);
-            return Look::Done;
+            return Action::Done;
         }
-        if self.directory.is_to_rest(record) {
+        if self.directory.is_newly_deleted(record) {
             // The keyspace was just deleted. Reopening it ends all client streams, so their clients learn that it is
             // gone.
             self.directory.closing(group);
@@ -178,17 +178,17 @@ impl Reconciler {
         }
         if self.directory.is_open(group) {
             self.directory.follow(record, store);
-            return Look::Done;
+            return Action::Done;
         }
         let destroyed = self.node.log().tombstone(group);
         if destroyed.is_some_and(|destroyed| own.number <= destroyed.number) {
             // After a restart, the local registry can be older than the actions already taken on its behalf.
             tracing::debug!(%group, name = record.name, "was destroyed, as the registry is about to hear");
             self.directory.follow(record, store);
-            return Look::Done;
+            return Action::Done;
         }
         let has_leftover = here.is_none() && destroyed.is_some();
-        Look::Opens(Box::new(Wanted { record: record.clone(), own, has_leftover }))
+        Action::Opens(Box::new(Wanted { record: record.clone(), own, has_leftover }))
     }
 
     /// Opens replicas, and returns the groups to retry.
@@ -202,7 +202,7 @@ impl Reconciler {
             let opened = tokio::task::spawn_blocking(move || open_replicas(&engine, &node, &wanted_));
             let opened = match opened.await {
                 Ok(opened) => opened,
-                Err(panicked) => return self.open_after(&panicked, wanted).await,
+                Err(panicked) => return self.open_after_panic(&panicked, wanted).await,
             };
             self.node.failures().reach(DriverStep::OpenReplica.after());
             let mut again = Vec::new();
@@ -228,7 +228,7 @@ impl Reconciler {
     }
 
     /// Opens the replicas one by one after a batch panicked, so that one bad replica does not block the others.
-    async fn open_after(&self, panicked: &tokio::task::JoinError, wanted: Vec<Wanted>) -> Vec<u64> {
+    async fn open_after_panic(&self, panicked: &tokio::task::JoinError, wanted: Vec<Wanted>) -> Vec<u64> {
         if let [Wanted { record, .. }] = &wanted[..] {
             tracing::error!(group = %record.id(), name = record.name, %panicked, "cannot open a replica");
             return vec![record.group];

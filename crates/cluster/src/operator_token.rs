@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_read_as_it_was_drawn_and_shown_to_nobody() {
+    fn a_token_round_trips_and_its_secret_is_not_printed() {
         let token = OperatorToken::draw().expect("random numbers");
         assert_eq!(OperatorToken::parse(token.text()).as_ref(), Some(&token));
         assert!(!format!("{token:?}").contains(&token.text()[21..]));

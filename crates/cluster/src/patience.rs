@@ -9,8 +9,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Total timeout of all waits during one start. After that, the supervisor retries.
-const WAIT_MAX: Duration = Duration::from_secs(10);
-const PAUSE: Duration = Duration::from_millis(100);
+const TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The deadline that all waits of one start share.
 #[derive(Clone, Copy, Debug)]
@@ -22,7 +22,7 @@ impl Patience {
     /// Starts the timeout now.
     #[expect(clippy::new_without_default, reason = "it depends on when it is made")]
     pub fn new() -> Self {
-        Self { until: Instant::now() + WAIT_MAX }
+        Self { until: Instant::now() + TIMEOUT }
     }
 
     /// Retries `attempt` until it succeeds, `passes` says that its error is not transient, or the deadline expires.
@@ -39,10 +39,10 @@ impl Patience {
             match attempt().await {
                 Err(error) if passes(&error) && Instant::now() < self.until => {
                     if !is_told {
-                        tracing::warn!(%error, "not yet; it is tried again for {WAIT_MAX:?}");
+                        tracing::warn!(%error, "not yet; it is tried again for {TIMEOUT:?}");
                         is_told = true;
                     }
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 end => return end,
             }
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn what_comes_in_time_is_waited_for() {
+    async fn a_transient_error_is_retried() {
         let mut tries = 0;
         let comes = async || {
             tries += 1;
@@ -79,12 +79,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_does_not_come_is_given_up_and_what_cannot_pass_at_once() {
+    async fn retries_end_at_the_timeout_or_at_a_permanent_error() {
         let begin = Instant::now();
         let never = async || Err::<(), _>("not there");
         assert_eq!(Patience::new().wait(never, |_| false).await, Err("not there"));
         assert_eq!(begin.elapsed(), Duration::ZERO);
         assert_eq!(Patience::new().wait(never, |_| true).await, Err("not there"));
-        assert!((WAIT_MAX..2 * WAIT_MAX).contains(&begin.elapsed()));
+        assert!((TIMEOUT..2 * TIMEOUT).contains(&begin.elapsed()));
     }
 }

@@ -6,14 +6,14 @@ use pontoon_tls::ClientTls;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-const CONNECTED_MAX: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
 /// Returns a channel that connects on first use; `None` if `address` is invalid.
 pub(crate) fn channel(address: &str, tls: Option<ClientTls>) -> Option<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).ok()?;
     let endpoint = endpoint
-        .connect_timeout(CONNECTED_MAX)
+        .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE);
     Some(pontoon_tls::lazy_channel(&endpoint, tls))

@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_is_taken_from_others_once() {
+    fn a_directory_is_made_private_once() {
         let home = tempfile::tempdir().expect("a directory");
         let dir = home.path().join("data");
         fs::create_dir_all(dir.join("log")).expect("a directory");

@@ -70,7 +70,7 @@ mod tests {
 
     /// The third store is suspended, and the connections that it dialled stay open.
     #[test]
-    fn who_only_has_a_connection_to_here_does_not_answer() {
+    fn a_store_with_only_an_inbound_connection_is_unreachable() {
         let links = [
             link(2, Direction::Outbound, Lane::Control, true),
             link(2, Direction::Inbound, Lane::Control, true),
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn who_answers_and_cannot_write_is_not_counted_on() {
+    fn a_store_whose_disk_hangs_is_unreachable() {
         let mut links = [
             link(2, Direction::Outbound, Lane::Control, true),
             link(2, Direction::Inbound, Lane::Control, true),

@@ -128,7 +128,7 @@ impl Reconciler {
     }
 
     /// Awaits `work`, which may take seconds, and meanwhile opens the replicas that are woken.
-    async fn beside_woken<T>(&mut self, registry: &Registry, work: impl Future<Output = T>) -> T {
+    async fn while_opening_woken<T>(&mut self, registry: &Registry, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         loop {
             tokio::select! {
@@ -247,7 +247,7 @@ impl Reconciler {
                 .groups()
                 .map(|all| all.into_iter().filter(|group| log.replica(*group).is_none()).collect::<Vec<_>>())
         };
-        let listed = self.beside_woken(registry, tokio::task::spawn_blocking(without_log)).await;
+        let listed = self.while_opening_woken(registry, tokio::task::spawn_blocking(without_log)).await;
         let states = match listed {
             Ok(Ok(groups)) => groups,
             Ok(Err(error)) => {
@@ -352,7 +352,7 @@ impl Reconciler {
             return true;
         }
         let (node, change) = (self.node.clone(), meta_command::Change::AnnounceStore(self.own.clone()));
-        match self.beside_woken(registry, change_registry(&node, change)).await {
+        match self.while_opening_woken(registry, change_registry(&node, change)).await {
             Ok(reply) if reply.error.is_empty() => true,
             Ok(reply) if reply.removed => {
                 self.node.mark_removed(reply.error);

@@ -26,10 +26,10 @@ use crate::shutdown;
 /// The environment variable that passes the restart history to the next process. It does not collide with any flag.
 const VARIABLE: &str = "PONTOON_STARTED_ANEW";
 
-const REST_MIN: Duration = Duration::from_secs(1);
-const REST_MAX: Duration = Duration::from_secs(60);
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// The back-off is reset after the store has run for this long.
-const RAN_WELL: Duration = Duration::from_secs(600);
+const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(600);
 
 /// A fatal error from which a restart may recover, with its reason.
 #[derive(Debug)]
@@ -79,13 +79,13 @@ impl Past {
         if !is_ours {
             return None;
         }
-        let in_a_row = if ran >= RAN_WELL { 0 } else { self.in_a_row };
-        let rest = REST_MIN.saturating_mul(2_u32.saturating_pow(in_a_row)).min(REST_MAX);
+        let in_a_row = if ran >= BACKOFF_RESET_AFTER { 0 } else { self.in_a_row };
+        let rest = BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(in_a_row)).min(BACKOFF_MAX);
         let next = Self {
             restarts: self.restarts + 1,
             in_a_row: in_a_row.saturating_add(1),
             announced,
-            // Keep the reason: after an engine failure, the next process may only be able to report that opening
+            // Pass the reason on: after an engine failure, the next process may only be able to report that opening
             // failed.
             reason: one_line(error),
         };
@@ -143,7 +143,7 @@ mod tests {
     use crate::UsageError;
 
     #[test]
-    fn a_process_hears_of_the_one_before() {
+    fn a_process_inherits_the_restart_history() {
         let past =
             Past { restarts: 7, in_a_row: 2, announced: true, reason: "no space left: /a b".to_owned() };
         assert_eq!(Past::decode(&past.encode()), Some(past));
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn restarts_in_a_row_come_ever_later_until_one_goes_well() {
+    fn the_back_off_grows_until_a_run_succeeds() {
         let failed = || anyhow::Error::new(CannotGoOn("full".to_owned()));
         let (mut past, mut rests) = (Past::default(), Vec::new());
         for _ in 0..8 {
@@ -160,12 +160,12 @@ mod tests {
             past = next;
         }
         assert_eq!(rests, [1, 2, 4, 8, 16, 32, 60, 60]);
-        assert_eq!(past.next(&failed(), RAN_WELL, true).unwrap().1, REST_MIN);
+        assert_eq!(past.next(&failed(), BACKOFF_RESET_AFTER, true).unwrap().1, BACKOFF_MIN);
         assert_eq!(past.restarts, 8);
     }
 
     #[test]
-    fn what_a_new_process_cannot_mend_ends_the_store() {
+    fn an_error_that_a_restart_cannot_fix_ends_the_store() {
         let started_by_hand = Past::default();
         assert_eq!(started_by_hand.next(&anyhow!("cannot open"), Duration::ZERO, false), None);
         let anew = Past { restarts: 1, ..Past::default() };

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use pontoon_raft_core::types::GroupId;
 
-const REST_MIN: Duration = Duration::from_secs(1);
-const REST_MAX: Duration = Duration::from_secs(60);
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 /// For each failed replica, the time it was last reopened and its current back-off.
 #[derive(Debug, Default)]
@@ -17,19 +17,19 @@ impl Revivals {
     /// Returns whether a failed replica should be reopened now, and records the attempt if so.
     pub(crate) fn is_due(&mut self, group: GroupId, now: Instant) -> bool {
         // Forget replicas that have not failed again for a while.
-        self.0.retain(|_, (at, rest)| now.duration_since(*at) < 2 * *rest + REST_MAX);
-        let rest = match self.0.get(&group) {
-            Some((at, rest)) if now.duration_since(*at) < *rest => return false,
-            Some((_, rest)) => (2 * *rest).min(REST_MAX),
-            None => REST_MIN,
+        self.0.retain(|_, (at, backoff)| now.duration_since(*at) < 2 * *backoff + BACKOFF_MAX);
+        let backoff = match self.0.get(&group) {
+            Some((at, backoff)) if now.duration_since(*at) < *backoff => return false,
+            Some((_, backoff)) => (2 * *backoff).min(BACKOFF_MAX),
+            None => BACKOFF_MIN,
         };
-        self.0.insert(group, (now, rest));
+        self.0.insert(group, (now, backoff));
         true
     }
 
     /// Returns whether the replica has failed repeatedly, which points to a bad state and not to a transient fault.
     pub(crate) fn has_failed_again(&self, group: GroupId) -> bool {
-        self.0.get(&group).is_some_and(|(_, rest)| *rest > REST_MIN)
+        self.0.get(&group).is_some_and(|(_, backoff)| *backoff > BACKOFF_MIN)
     }
 }
 
@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_fails_again_and_again_is_opened_ever_more_rarely() {
+    fn a_replica_that_keeps_failing_backs_off() {
         let (mut revivals, group, begin) = (Revivals::default(), GroupId(7), Instant::now());
         let mut opened = Vec::new();
         for second in 0..300 {
@@ -52,6 +52,9 @@ mod tests {
         assert!(revivals.is_due(GroupId(8), begin + Duration::from_secs(300)), "each for itself");
         assert!(!revivals.has_failed_again(GroupId(8)));
         let later = begin + Duration::from_secs(3_000);
-        assert!(revivals.is_due(group, later) && revivals.is_due(group, later + REST_MIN), "a new beginning");
+        assert!(
+            revivals.is_due(group, later) && revivals.is_due(group, later + BACKOFF_MIN),
+            "a new beginning"
+        );
     }
 }

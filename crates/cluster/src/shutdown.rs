@@ -7,7 +7,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 /// Timeout for the leadership transfers. Most take one round trip, and the remaining groups hold ordinary elections.
-const HAND_OVER_MAX: Duration = Duration::from_secs(1);
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Cancels the token at the first SIGTERM or SIGINT and ends the process at the second.
 ///
@@ -43,7 +43,7 @@ pub async fn hand_over(node: &Node) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    if tokio::time::timeout(HAND_OVER_MAX, moved).await.is_err() {
+    if tokio::time::timeout(HAND_OVER_TIMEOUT, moved).await.is_err() {
         tracing::warn!(
             groups = node.groups_led(),
             "stops while it still leads groups: no other replica could take them"

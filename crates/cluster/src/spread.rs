@@ -13,21 +13,21 @@ use crate::reach::{leads, reached};
 /// A difference of up to this many leaderships is always tolerated.
 const DIFFERENCE_MIN: usize = 8;
 /// A difference of up to the store's leader count divided by this is also tolerated.
-const DIFFERENCE_PART: usize = 4;
+const DIFFERENCE_DIVISOR: usize = 4;
 /// The minimum batch size of leadership transfers. It is small because each transfer briefly stalls its group.
-const STEP_MIN: usize = 4;
+const BATCH_MIN: usize = 4;
 /// The batch size grows to the store's leader count divided by this, because scanning many groups costs more than the transfers.
-const STEP_PART: usize = 256;
+const BATCH_DIVISOR: usize = 256;
 /// The number of consecutive checks that must find an imbalance, because leaders move by themselves after a restart.
-const LOOKS: u32 = 3;
+const IMBALANCED_CHECKS_MIN: u32 = 3;
 /// A scan of all groups is followed by a cool-down of this many times its duration.
-const REST: u32 = 20;
+const COOL_DOWN_FACTOR: u32 = 20;
 
 /// The balancer's state between checks.
 #[derive(Debug, Default)]
 pub(crate) struct Spread {
-    looks: u32,
-    rests_until: Option<Instant>,
+    imbalanced_checks: u32,
+    cool_down_until: Option<Instant>,
     /// Whether a check was skipped because of the cool-down.
     is_due: bool,
 }
@@ -35,18 +35,18 @@ pub(crate) struct Spread {
 impl Spread {
     /// Postpones balancing in favour of more urgent work.
     pub(crate) fn wait(&mut self) {
-        self.looks = 0;
+        self.imbalanced_checks = 0;
     }
 
     /// Returns whether the last check found an imbalance or was skipped.
-    pub(crate) fn goes_on(&self) -> bool {
-        self.looks > 0 || self.is_due
+    pub(crate) fn is_pending(&self) -> bool {
+        self.imbalanced_checks > 0 || self.is_due
     }
 
     /// Checks the balance, and transfers some leaderships if that improves it.
     pub(crate) async fn step(&mut self, node: &Node, registry: &Registry) {
         let began = Instant::now();
-        self.is_due = self.rests_until.is_some_and(|until| began < until);
+        self.is_due = self.cool_down_until.is_some_and(|until| began < until);
         if self.is_due {
             return;
         }
@@ -60,10 +60,10 @@ impl Spread {
                 && (s.store == node.store().0 || reached.contains(&s.store))
         };
         let stores: Vec<_> = registry.stores.values().filter(takes).map(|s| s.store).collect();
-        let (known, said) = (node.leaders(), leads(&links));
-        let led_by = |store: &u64| known.get(&StoreId(*store)).max(said.get(store)).copied().unwrap_or(0);
+        let (known, reported) = (node.leaders(), leads(&links));
+        let led_by = |store: &u64| known.get(&StoreId(*store)).max(reported.get(store)).copied().unwrap_or(0);
         if !stores.iter().any(|store| is_uneven(node.groups_led(), led_by(store))) {
-            self.looks = 0;
+            self.imbalanced_checks = 0;
             return;
         }
         let leader = |group: GroupId| node.leadership(group).and_then(|(_, leader)| leader).map(|s| s.0);
@@ -77,10 +77,10 @@ impl Spread {
                 (g.id(), leader(g.id()), g.voters().map(|r| r.store).filter(may_lead).collect())
             })
             .collect();
-        let moves = choose(node.store().0, &stores, &groups, &said);
-        self.rests_until = Some(Instant::now() + began.elapsed() * REST);
-        self.looks = if moves.is_empty() { 0 } else { self.looks + 1 };
-        if self.looks < LOOKS {
+        let moves = choose(node.store().0, &stores, &groups, &reported);
+        self.cool_down_until = Some(Instant::now() + began.elapsed() * COOL_DOWN_FACTOR);
+        self.imbalanced_checks = if moves.is_empty() { 0 } else { self.imbalanced_checks + 1 };
+        if self.imbalanced_checks < IMBALANCED_CHECKS_MIN {
             return;
         }
         for (group, to) in moves {
@@ -93,16 +93,16 @@ impl Spread {
 
 /// Returns whether a store that leads `mine` groups leads too many compared with one that leads `theirs`.
 fn is_uneven(mine: usize, theirs: usize) -> bool {
-    mine.saturating_sub(theirs) > DIFFERENCE_MIN.max(mine / DIFFERENCE_PART)
+    mine.saturating_sub(theirs) > DIFFERENCE_MIN.max(mine / DIFFERENCE_DIVISOR)
 }
 
 /// Chooses which of `own`'s leaderships to transfer, and to which stores. `groups` has each group's leader, if known locally, and
-/// its voters. `said` has the total leader counts that the other stores reported.
+/// its voters. `reported` has the total leader counts that the other stores reported.
 fn choose(
     own: u64,
     stores: &[u64],
     groups: &[(GroupId, Option<u64>, Vec<u64>)],
-    said: &BTreeMap<u64, usize>,
+    reported: &BTreeMap<u64, usize>,
 ) -> Vec<(GroupId, u64)> {
     let mut led: BTreeMap<u64, usize> = stores.iter().map(|s| (*s, 0)).collect();
     for (_, leader, _) in groups {
@@ -111,12 +111,12 @@ fn choose(
         }
     }
     // The local count misses groups without a local replica, but is fresher than the reported count. Use the larger one.
-    for (store, said) in said {
+    for (store, reported) in reported {
         if let Some(n) = led.get_mut(store).filter(|_| *store != own) {
-            *n = (*n).max(*said);
+            *n = (*n).max(*reported);
         }
     }
-    let step_max = STEP_MIN.max(led.get(&own).map_or(0, |mine| mine / STEP_PART));
+    let step_max = BATCH_MIN.max(led.get(&own).map_or(0, |mine| mine / BATCH_DIVISOR));
     let mut moves = Vec::new();
     for (group, leader, voters) in groups {
         if *leader != Some(own) || moves.len() >= step_max {
@@ -166,7 +166,7 @@ mod tests {
                 return count(stores, groups);
             }
         }
-        panic!("it goes on for ever");
+        panic!("the transfers do not converge");
     }
 
     #[test]
@@ -179,7 +179,7 @@ mod tests {
     /// Two stores that share one group must not pass its leadership back and forth because neither sees the other's remaining
     /// groups.
     #[test]
-    fn leaderships_come_to_rest_where_stores_share_few_groups() {
+    fn leaderships_converge_where_stores_share_few_groups() {
         let stores: Vec<_> = (1..=9).collect();
         let mut groups: Vec<_> = (0..108)
             .map(|i| {
@@ -199,13 +199,13 @@ mod tests {
     }
 
     #[test]
-    fn only_own_leaderships_go_and_only_to_voters_that_are_there() {
+    fn only_own_leaderships_move_and_only_to_reachable_voters() {
         let mut groups: Vec<_> = (0..100).map(|i| (GroupId(i), Some(1), vec![1, 2])).collect();
         groups.push((GroupId(500), Some(2), vec![1, 2, 3]));
         let moves = choose(1, &[1, 3], &groups, &BTreeMap::new());
         assert_eq!(moves, vec![], "store 2 is away, store 3 has no replica");
         let moves = choose(1, &[1, 2, 3], &groups, &BTreeMap::new());
-        assert!(moves.len() == STEP_MIN && moves.iter().all(|(g, to)| *to == 2 && g.0 < 100), "{moves:?}");
+        assert!(moves.len() == BATCH_MIN && moves.iter().all(|(g, to)| *to == 2 && g.0 < 100), "{moves:?}");
         assert_eq!(choose(2, &[1, 2, 3], &groups, &BTreeMap::new()), vec![]);
     }
 }

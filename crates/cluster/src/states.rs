@@ -14,9 +14,9 @@ use pontoon_storage::LogStore;
 use crate::error::UsageError;
 
 /// Polling interval of the background maintenance.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Polling interval while the store waits for its registry, without which it cannot start.
-const LOOK_SOON: Duration = Duration::from_millis(20);
+const REGISTRY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum bytes of log entries per read.
 const PAGE_BYTES: u64 = 1 << 20;
 
@@ -26,10 +26,10 @@ const PAGE_BYTES: u64 = 1 << 20;
 /// # Errors
 /// The engine cannot be opened, or it is damaged and holds the only copy of some state.
 pub fn open(kv: &Path, options: &EngineOptions, log: &LogStore) -> anyhow::Result<Engine> {
-    open_or_set_aside(kv, options, log).inspect(|engine| engine.report_space_to(log.space_report()))
+    open_or_quarantine(kv, options, log).inspect(|engine| engine.report_space_to(log.space_report()))
 }
 
-fn open_or_set_aside(kv: &Path, options: &EngineOptions, log: &LogStore) -> anyhow::Result<Engine> {
+fn open_or_quarantine(kv: &Path, options: &EngineOptions, log: &LogStore) -> anyhow::Result<Engine> {
     let cannot = || format!("cannot open {}", kv.display());
     let damage = match Engine::open(kv, options) {
         Err(error) if error.is_damage() => error,
@@ -40,7 +40,7 @@ fn open_or_set_aside(kv: &Path, options: &EngineOptions, log: &LogStore) -> anyh
         // Prefer a partly readable engine to losing the only copy.
         if Engine::clear_suspect_marker(kv).with_context(cannot)? {
             tracing::error!(error = %damage, "the key-value engine is damaged, and nobody else has what is in it: it is used as it is");
-            return open_or_set_aside(kv, options, log);
+            return open_or_quarantine(kv, options, log);
         }
         let groups: Vec<_> = only_here.iter().map(ToString::to_string).collect();
         return Err(UsageError::new(format!(
@@ -94,7 +94,7 @@ pub async fn fetch_registry(node: &Node) {
         return;
     }
     while node.lost_states().contains(&META_GROUP) {
-        tokio::time::sleep(LOOK_SOON).await;
+        tokio::time::sleep(REGISTRY_POLL_INTERVAL).await;
     }
 }
 
@@ -105,7 +105,7 @@ pub async fn look_after(engine: Engine, node: Node) {
     // Files are quarantined only at start-up, so once they are deleted this stays false.
     let mut has_quarantined_files = true;
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         if !has_quarantined_files && !engine.is_suspect() {
             continue;
         }

@@ -10,12 +10,12 @@ use pontoon_raft_core::types::GroupId;
 
 use crate::reach::{leads, reached};
 
-/// The results and inputs of the last check.
+/// Detects changes of leaders, members and stores by comparing them with the previous check.
 #[derive(Debug)]
 pub(crate) struct Survey {
     last: Option<Seen>,
     changed: ChangedGroups,
-    strange: BTreeSet<GroupId>,
+    with_extra_members: BTreeSet<GroupId>,
 }
 
 /// The inputs of a check.
@@ -46,7 +46,7 @@ impl Seen {
 
 impl Survey {
     pub(crate) fn new(node: &Node) -> Self {
-        Self { last: None, changed: node.changed_groups(), strange: BTreeSet::new() }
+        Self { last: None, changed: node.changed_groups(), with_extra_members: BTreeSet::new() }
     }
 
     /// Checks the groups that have changed. Returns whether any leaders, members or stores have changed.
@@ -60,9 +60,9 @@ impl Survey {
         for group in groups {
             if node.leads(group) && registry.group(group).is_some_and(|record| has_more_members(node, record))
             {
-                self.strange.insert(group);
+                self.with_extra_members.insert(group);
             } else {
-                self.strange.remove(&group);
+                self.with_extra_members.remove(&group);
             }
         }
         node.say_leads(node.groups_led() as u64);
@@ -72,8 +72,8 @@ impl Survey {
     }
 
     /// Returns the groups that this store leads and that have more members than the registry lists.
-    pub(crate) fn strange(&self) -> &BTreeSet<GroupId> {
-        &self.strange
+    pub(crate) fn with_extra_members(&self) -> &BTreeSet<GroupId> {
+        &self.with_extra_members
     }
 }
 

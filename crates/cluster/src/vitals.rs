@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 /// Timeout for the leadership transfers after a fatal error. Ordinary elections handle the remaining groups.
-const LEAVE_MAX: Duration = Duration::from_secs(1);
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 static PANICS: AtomicU64 = AtomicU64::new(0);
 
@@ -111,7 +111,7 @@ pub async fn leave(node: &Node, reason: &str) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    let _ = tokio::time::timeout(LEAVE_MAX, left).await;
+    let _ = tokio::time::timeout(HAND_OVER_TIMEOUT, left).await;
 }
 
 #[cfg(test)]

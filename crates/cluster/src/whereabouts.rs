@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use crate::address::{HostPort, NamedAddress};
 
 /// Time spent on one address before trying the other. It covers several connection attempts with back-off.
-const TURN: Duration = Duration::from_secs(3);
+const SWITCH_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Peer addresses from sources other than the registry, by store name.
 #[derive(Debug)]
@@ -43,26 +43,26 @@ impl Whereabouts {
         }
     }
 
-    /// Returns the address at which to dial `store`. `said` is the address that its running process advertises. That
+    /// Returns the address at which to dial `store`. `advertised` is the address that its running process advertises. That
     /// overrides the registry, which a moved store can update only once its peers reach it.
-    pub fn of(&self, store: &StoreRecord, said: Option<&String>) -> String {
-        let said = said.filter(|a| a.parse::<HostPort>().is_ok_and(|a| !a.is_unspecified()));
+    pub fn of(&self, store: &StoreRecord, advertised: Option<&String>) -> String {
+        let advertised = advertised.filter(|a| a.parse::<HostPort>().is_ok_and(|a| !a.is_unspecified()));
         let elsewhere = || {
             let turns = self.elsewhere.lock().unwrap_or_else(PoisonError::into_inner);
             self.given.get(&store.name).filter(|_| turns.contains(&store.store))
         };
-        let known = self.fixed.get(&store.name).or(said).or_else(elsewhere);
+        let known = self.fixed.get(&store.name).or(advertised).or_else(elsewhere);
         known.unwrap_or(&store.peer_address).clone()
     }
 
     /// Returns whether the store has two candidate addresses.
-    fn is_torn(&self, store: &StoreRecord) -> bool {
+    fn has_two_addresses(&self, store: &StoreRecord) -> bool {
         let given = self.given.get(&store.name);
         !self.fixed.contains_key(&store.name) && given.is_some_and(|given| *given != store.peer_address)
     }
 
     /// Switches the store to its other candidate address.
-    fn turn(&self, store: u64) {
+    fn switch_address(&self, store: u64) {
         let mut turns = self.elsewhere.lock().unwrap_or_else(PoisonError::into_inner);
         if !turns.remove(&store) {
             turns.insert(store);
@@ -78,7 +78,7 @@ pub async fn seek(
     whereabouts: Arc<Whereabouts>,
 ) {
     loop {
-        tokio::time::sleep(TURN).await;
+        tokio::time::sleep(SWITCH_INTERVAL).await;
         let known = Arc::clone(&registry.borrow());
         let links = node.transport().links();
         let is_reached = |store: &StoreRecord| {
@@ -90,9 +90,9 @@ pub async fn seek(
             let is_peer = store.store != node.store().0
                 && store.state() != StoreState::Reserved
                 && !node.is_removed(store.id());
-            let said = advertised.borrow().get(&store.id()).cloned();
-            if is_peer && said.is_none() && whereabouts.is_torn(store) && !is_reached(store) {
-                whereabouts.turn(store.store);
+            let advertised = advertised.borrow().get(&store.id()).cloned();
+            if is_peer && advertised.is_none() && whereabouts.has_two_addresses(store) && !is_reached(store) {
+                whereabouts.switch_address(store.store);
                 let address = whereabouts.of(store, None);
                 tracing::info!(
                     name = store.name,
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_registry_and_the_flags_take_turns_until_the_store_speaks() {
+    fn the_registered_and_configured_addresses_alternate_until_a_handshake() {
         let map = |name: &str, address: &str| BTreeMap::from([(name.to_owned(), address.to_owned())]);
         let known = Whereabouts {
             fixed: map("n2", "fixed:1"),
@@ -124,13 +124,13 @@ mod tests {
             ..StoreRecord::default()
         };
         let (n1, n2, n3) = (store(1, "n1"), store(2, "n2"), store(3, "n3"));
-        assert_eq!([&n1, &n2, &n3].map(|s| known.is_torn(s)), [true, false, false]);
+        assert_eq!([&n1, &n2, &n3].map(|s| known.has_two_addresses(s)), [true, false, false]);
         assert_eq!([&n1, &n2, &n3].map(|s| known.of(s, None)), ["old:1", "fixed:1", "old:1"]);
-        known.turn(1);
+        known.switch_address(1);
         assert_eq!(known.of(&n1, None), "new:1");
-        known.turn(1);
+        known.switch_address(1);
         assert_eq!(known.of(&n1, None), "old:1");
-        known.turn(1);
+        known.switch_address(1);
         assert_eq!(known.of(&n1, Some(&"said:1".to_owned())), "said:1");
         assert_eq!(known.of(&n1, Some(&"0.0.0.0:1".to_owned())), "new:1", "nobody can dial that");
         assert_eq!(known.of(&n2, Some(&"said:1".to_owned())), "fixed:1");

@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_comes_once_and_not_before_its_time() {
+    fn a_group_is_returned_once_and_only_when_due() {
         let (mut agenda, now) = (Agenda::default(), Instant::now());
         let later = now + Duration::from_secs(10);
         agenda.add([GroupId(1)]);

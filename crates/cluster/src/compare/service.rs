@@ -17,7 +17,7 @@ use super::{Missed, hashed, own_hash};
 use crate::peers::check_cluster;
 
 /// Maximum concurrent hash requests. Each holds a read snapshot and uses part of a core.
-const HASHED_MAX: usize = 16;
+const HASH_REQUESTS_MAX: usize = 16;
 
 /// The `Replicas` gRPC service of the peer listener.
 #[derive(Debug)]
@@ -31,7 +31,7 @@ pub struct ReplicasService {
 impl ReplicasService {
     /// Creates the service. It rejects requests from clusters other than `cluster`.
     pub fn new(node: Node, engine: Engine, cluster: u64) -> Self {
-        Self { node, engine, cluster, hashing: Arc::new(Semaphore::new(HASHED_MAX)) }
+        Self { node, engine, cluster, hashing: Arc::new(Semaphore::new(HASH_REQUESTS_MAX)) }
     }
 }
 

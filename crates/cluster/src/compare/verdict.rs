@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_majority_nobody_is_wrong() {
+    fn without_a_majority_no_replica_is_blamed() {
         assert_eq!(judged(2, &[(1, 7), (2, 8)]), Verdict::Undecided { for_good: true });
         assert_eq!(judged(4, &[(1, 7), (2, 7), (3, 8), (4, 8)]), Verdict::Undecided { for_good: true });
         assert_eq!(judged(5, &[(1, 7), (2, 7), (3, 8)]), Verdict::Undecided { for_good: false });
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn a_learner_can_be_wrong_and_makes_nobody_wrong() {
+    fn learners_are_checked_but_do_not_vote() {
         assert_eq!(judged(3, &[(1, 7), (2, 7), (3, 7), (9, 8)]), wrong(&[9]));
         assert_eq!(judged(1, &[(1, 7), (8, 8), (9, 8)]), wrong(&[8, 9]));
         assert_eq!(judged(3, &[(1, 7), (9, 7)]), Verdict::Unknown);

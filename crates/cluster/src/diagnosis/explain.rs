@@ -10,12 +10,12 @@ use pontoon_proto::v1::{
 use serde::Serialize;
 
 use super::facts::{Facts, counted, entries, listed, time};
-use super::quorum::{disks_to_mend, silence, stuck_stores, titled};
+use super::quorum::{hung_disks_advice, silence, stuck_stores, titled};
 use super::stores::{hangs, latency, pending};
 use super::{Problem, Severity, groups, problems};
 
 /// A follower that has not responded for this long counts as unresponsive rather than slow.
-const SILENT_MS: u64 = 2000;
+const UNRESPONSIVE_MS: u64 = 2000;
 /// The smallest apply backlog that is reported. Fewer entries are applied almost at once.
 const UNAPPLIED_MIN: u64 = 2000;
 /// The fair queue is reported as the cause if the p99 wait is at least this long and at least `QUEUED_REQUESTS_MIN` requests
@@ -152,7 +152,8 @@ fn no_disks(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
     };
     let missing = facts.missing().into_iter().filter(|id| group.stores.contains(id));
     let evidence: Vec<_> = stuck.iter().filter_map(|id| pending(facts, *id)).collect();
-    let problem = Problem::new("disk-hangs", Severity::Down, what, disks_to_mend(&names)).because(evidence);
+    let problem =
+        Problem::new("disk-hangs", Severity::Down, what, hung_disks_advice(&names)).because(evidence);
     Some(problem.because(missing.map(|id| silence(facts, id))).at(names).of([&group.group]))
 }
 
@@ -246,7 +247,7 @@ fn unacknowledged(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
     let stuck = |follower: &&FollowerHealth| {
         let hangs = disk_of(facts, follower.store).is_some_and(hangs);
         follower.match_index <= leader.commit
-            && (hangs || follower.silent_ms.is_none_or(|ms| ms >= SILENT_MS))
+            && (hangs || follower.silent_ms.is_none_or(|ms| ms >= UNRESPONSIVE_MS))
     };
     let silent: Vec<_> = voters().filter(stuck).collect();
     let all = voters().count() + 1;

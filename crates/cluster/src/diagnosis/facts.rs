@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn people_read_few_digits() {
+    fn sizes_and_durations_are_rounded() {
         let sizes = [0, 1023, 1024, 1536, 20 << 10, 5 << 20, 3 << 30, 900 << 30, 2 << 40].map(size);
         let expected = [
             "0 bytes",

@@ -6,14 +6,14 @@ use super::facts::{Facts, counted, size};
 use super::quorum::{some_of, titled};
 use super::{Problem, Severity};
 
-pub(super) fn look(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
+pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
     let groups = &facts.health.unwell;
     let of = |judge: fn(&Facts<'_>, &GroupHealth) -> Option<Problem>| -> Vec<Problem> {
         groups.iter().filter_map(|group| judge(facts, group)).collect()
     };
     // The response lists a limited number of groups.
     let more = facts.health.unwell_total > groups.len() as u64;
-    let mut add = |problems_of, many| problems.extend(together(problems_of, many, more));
+    let mut add = |problems_of, many| problems.extend(merge(problems_of, many, more));
     add(of(full), "keyspaces are full, and take no puts");
     add(of(alarmed), "keyspaces take no puts, because a client has raised an alarm");
     add(of(differs), "groups have replicas that differ");
@@ -22,7 +22,7 @@ pub(super) fn look(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
 }
 
 /// Merges problems of the same kind into one, so that they do not fill the screen.
-fn together(mut problems: Vec<Problem>, many: &str, more: bool) -> Option<Problem> {
+fn merge(mut problems: Vec<Problem>, many: &str, more: bool) -> Option<Problem> {
     if problems.len() < 2 {
         return problems.pop();
     }
@@ -40,7 +40,7 @@ fn together(mut problems: Vec<Problem>, many: &str, more: bool) -> Option<Proble
 }
 
 /// Returns the replica that represents a group: the leader, or else the one with the highest applied index.
-pub(super) fn speaker(group: &GroupHealth) -> Option<&ReplicaHealth> {
+pub(super) fn representative(group: &GroupHealth) -> Option<&ReplicaHealth> {
     let leads = |replica: &&ReplicaHealth| Some(replica.store) == group.leader;
     group.replicas.iter().find(leads).or_else(|| group.replicas.iter().max_by_key(|replica| replica.applied))
 }
@@ -50,7 +50,7 @@ fn has_alarm(replica: &ReplicaHealth, name: &str) -> bool {
 }
 
 pub(super) fn full(_: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
-    let replica = speaker(group).filter(|r| has_alarm(r, "NOSPACE") && r.alarm_of_quota)?;
+    let replica = representative(group).filter(|r| has_alarm(r, "NOSPACE") && r.alarm_of_quota)?;
     let name = &group.group;
     let what = format!(
         "the keyspace {name} is full: it has {} of its quota of {}, and takes no puts",
@@ -164,7 +164,7 @@ pub(super) fn failed(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> 
 }
 
 pub(super) fn restored(_: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
-    let restore = speaker(group)?.restore.as_ref()?;
+    let restore = representative(group)?.restore.as_ref()?;
     let name = &group.group;
     let what = format!("the keyspace {name} is being restored, and serves nobody until that is finished");
     let evidence = match restore.given_up {

@@ -6,7 +6,7 @@ use super::facts::{Facts, counted, listed};
 use super::stores::pending;
 use super::{Problem, Severity};
 
-pub(super) fn look(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
+pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
     let missing = facts.missing();
     let members = facts.members().count();
     let led = facts.health.groups_without_leader == 0;
@@ -86,7 +86,9 @@ fn without_leader(facts: &Facts<'_>, missing: &[u64]) -> Problem {
     let problem = if gone.is_empty() && !stuck.is_empty() {
         let stores = facts.names(stuck.iter().copied());
         let evidence = stuck.iter().filter_map(|id| pending(facts, *id));
-        Problem::new("no-leader", Severity::Down, what, disks_to_mend(&stores)).because(evidence).at(stores)
+        Problem::new("no-leader", Severity::Down, what, hung_disks_advice(&stores))
+            .because(evidence)
+            .at(stores)
     } else if gone.is_empty() {
         let next = "wait some seconds: an election may be under way; if it stays so, `pontoon explain NAME` says what \
                     keeps them from electing";
@@ -116,7 +118,7 @@ pub(super) fn stuck_stores(facts: &Facts<'_>, group: &GroupHealth) -> Vec<u64> {
 }
 
 /// Returns the recommended action when the disks of these stores prevent an election.
-pub(super) fn disks_to_mend(stores: &[String]) -> String {
+pub(super) fn hung_disks_advice(stores: &[String]) -> String {
     format!(
         "look at the disks and the kernel's logs of {}: a leader is elected when most can write",
         listed(stores)

@@ -12,7 +12,7 @@ fn described(sample: &GroupSample, singular: &str, plural: &str) -> String {
 }
 
 /// Must run after the check for stores that are down, whose problems it extends.
-pub(super) fn look(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
+pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
     let Some(replication) = &facts.health.replication else { return };
     let present = |sample: &Option<GroupSample>| sample.clone().filter(|sample| sample.count > 0);
     let short = present(&replication.under_replicated);

@@ -14,7 +14,7 @@ pub const CLUSTER_CA: &str = "the cluster's CA";
 /// Begins a line about the expiry of a keyspace's client certificate or CA.
 pub const KEYSPACE_CERTIFICATE: &str = "keyspace certificate";
 
-pub(super) fn look(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
+pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
     let (mut admin_api, mut peer_port, mut token) = (Vec::new(), Vec::new(), Vec::new());
     let (mut cas, mut certificates) = (Vec::new(), Vec::new());
     for report in &facts.health.reports {

@@ -15,20 +15,20 @@ const SYNC_SLOW_US: u64 = 100_000;
 /// The minimum number of syncs in the last minute for the latency to be meaningful.
 const SYNCS_MIN: u64 = 20;
 /// The clock skew that is reported. Logins, certificate validation and log timestamps depend on the clocks.
-const CLOCKS_APART_MS: u64 = 2000;
+const CLOCK_SKEW_MS: u64 = 2000;
 /// A restart is reported for this long.
-const RESTART_TOLD_MS: u64 = 3_600_000;
-/// A certificate is due for renewal when its remaining validity is less than both its lifetime divided by `CERTIFICATE_PART` and
+const RESTART_REPORTED_MS: u64 = 3_600_000;
+/// A certificate is due for renewal when its remaining validity is less than both its lifetime divided by `CERTIFICATE_LIFETIME_DIVISOR` and
 /// `CERTIFICATE_DAYS` days.
-const CERTIFICATE_PART: u64 = 5;
+const CERTIFICATE_LIFETIME_DIVISOR: u64 = 5;
 const CERTIFICATE_DAYS: u64 = 30;
 const DAY_MS: u64 = 86_400_000;
 /// The usage of a limit, in percent, above which it is reported.
-const NEARLY: u64 = 90;
+const NEAR_LIMIT_PERCENT: u64 = 90;
 /// The lag of a continuous backup that is reported. A healthy backup lags by about a second.
 const BACKUP_BEHIND_MS: u64 = 30_000;
 
-pub(super) fn look(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
+pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
     let reports = &facts.health.reports;
     let all = |holds: fn(&DiskHealth) -> bool| reports.iter().all(|r| r.disk.as_ref().is_some_and(holds));
     // While any store can write, it takes over leadership, so the cluster is only at risk.
@@ -39,7 +39,7 @@ pub(super) fn look(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
         problems.extend(report.certificates.iter().filter_map(|c| certificate(report, c)));
         problems.extend(report.usages.iter().filter_map(|usage| limit(report, usage)));
         problems.extend(report.backups.iter().filter_map(|backup| behind(report, backup)));
-        if report.restarts > 0 && report.up_ms < RESTART_TOLD_MS && report.failure.is_empty() {
+        if report.restarts > 0 && report.up_ms < RESTART_REPORTED_MS && report.failure.is_empty() {
             let what = format!(
                 "{} could not go on and started itself anew, {} ago",
                 report.name,
@@ -54,7 +54,7 @@ pub(super) fn look(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
     lags(facts, problems);
     clocks(facts, problems);
     versions(facts, problems);
-    security::look(facts, problems);
+    security::diagnose(facts, problems);
 }
 
 /// Returns whether a sync has been pending for longer than a leader may be unresponsive.
@@ -167,7 +167,7 @@ fn certificate(report: &StoreHealth, certificate: &CertificateHealth) -> Option<
         );
     };
     let lifetime = ends_ms.saturating_sub(*begins_ms);
-    if left >= (lifetime / CERTIFICATE_PART).min(CERTIFICATE_DAYS * DAY_MS) {
+    if left >= (lifetime / CERTIFICATE_LIFETIME_DIVISOR).min(CERTIFICATE_DAYS * DAY_MS) {
         return None;
     }
     let what = format!("the certificate of {name} for its {listener} listener ends in {}", time(left));
@@ -177,7 +177,7 @@ fn certificate(report: &StoreHealth, certificate: &CertificateHealth) -> Option<
 fn limit(report: &StoreHealth, usage: &Usage) -> Option<Problem> {
     let Usage { what, used, max, refused, refused_lately } = usage;
     let name = &report.name;
-    let nearly = *max > 0 && u128::from(*used) * 100 >= u128::from(*max) * u128::from(NEARLY);
+    let nearly = *max > 0 && u128::from(*used) * 100 >= u128::from(*max) * u128::from(NEAR_LIMIT_PERCENT);
     if !nearly && !refused_lately {
         return None;
     }
@@ -237,7 +237,7 @@ fn lags(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
 
 fn clocks(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
     let apart = |report: &&StoreHealth| {
-        report.clock_ahead_ms.unsigned_abs().saturating_sub(report.clock_error_ms) > CLOCKS_APART_MS
+        report.clock_ahead_ms.unsigned_abs().saturating_sub(report.clock_error_ms) > CLOCK_SKEW_MS
     };
     let wrong: Vec<_> = facts.health.reports.iter().filter(apart).collect();
     if wrong.is_empty() {

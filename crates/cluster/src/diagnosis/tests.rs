@@ -74,7 +74,7 @@ fn a_cluster_without_problems_is_healthy() {
 }
 
 #[test]
-fn one_of_three_is_a_risk_and_two_are_the_end_of_writes() {
+fn one_of_three_down_is_a_risk_and_two_are_an_outage() {
     let mut health = cluster(3);
     kill(&mut health, &[3]);
     let found = problems(&health);
@@ -181,7 +181,7 @@ fn disks_are_full_slow_hang_or_fail() {
 }
 
 #[test]
-fn certificates_are_told_of_in_time() {
+fn expiring_certificates_are_reported() {
     let ends_in = |lifetime: u64, left: i64| {
         let mut health = cluster(1);
         let ends_ms = NOW_MS.saturating_add_signed(left);

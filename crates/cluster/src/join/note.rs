@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_comes_back_as_it_was_written_and_nonsense_is_refused() {
+    fn the_file_round_trips_and_invalid_content_is_refused() {
         let dir = tempfile::tempdir().expect("a directory");
         assert_eq!(JoinNote::load(dir.path()).expect("reads"), None);
         let mut note = JoinNote::new(7, "n4".into(), "h:1".into(), Some(9), vec!["h:2".into()]);

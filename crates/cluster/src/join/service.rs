@@ -36,12 +36,12 @@ pub(super) const TOKEN_METADATA: &str = "authorization";
 /// The metadata with the joining store's feature bits, in decimal. Earlier releases do not send it.
 pub(super) const FEATURES_METADATA: &str = "pontoon-features";
 /// The most join requests that are handled concurrently.
-const ASKING_MAX: usize = 16;
+const REQUESTS_IN_FLIGHT_MAX: usize = 16;
 /// The timeout of the registry change.
-const DECIDED_MAX: Duration = Duration::from_secs(4);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Timeout of the read barrier that precedes the credential check.
-const BARRIER_MAX: Duration = Duration::from_secs(2);
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A join, as the audit log records it.
 #[derive(Clone, Debug)]
@@ -82,7 +82,7 @@ pub struct MembershipService {
 impl MembershipService {
     /// Creates the service for the cluster with the id `cluster`.
     pub fn new(node: Node, registry: watch::Receiver<Arc<Registry>>, cluster: u64) -> Self {
-        let asking = Semaphore::new(ASKING_MAX);
+        let asking = Semaphore::new(REQUESTS_IN_FLIGHT_MAX);
         Self {
             node,
             registry,
@@ -171,7 +171,10 @@ impl MembershipService {
             return answer(JoinOutcome::Retry, "too many ask at the same time".to_owned());
         };
         // The local registry may lag behind the first admin, or behind a withdrawn announcement.
-        if !matches!(tokio::time::timeout(BARRIER_MAX, self.node.read_barrier(META_GROUP)).await, Ok(Ok(_))) {
+        if !matches!(
+            tokio::time::timeout(BARRIER_TIMEOUT, self.node.read_barrier(META_GROUP)).await,
+            Ok(Ok(_))
+        ) {
             return answer(
                 JoinOutcome::Retry,
                 "the registry cannot be changed now: it has no quorum".to_owned(),
@@ -192,7 +195,7 @@ impl MembershipService {
         }
         let token = token.as_ref().filter(|_| !needs_no_token()).map(OperatorToken::id);
         match self.add_store(&attempt, token).await {
-            Ok(reply) if reply.is_done() => self.let_in(&reply),
+            Ok(reply) if reply.is_done() => self.admitted_reply(&reply),
             Ok(reply) if reply.exists => answer(JoinOutcome::Retry, reply.error),
             Ok(reply) => answer(JoinOutcome::Refused, reply.error),
             Err(status) => answer(JoinOutcome::Retry, status.message().to_owned()),
@@ -243,7 +246,7 @@ impl MembershipService {
                 }
                 change_registry(&node, change).await
             };
-            match tokio::time::timeout(DECIDED_MAX, decided).await {
+            match tokio::time::timeout(CHANGE_TIMEOUT, decided).await {
                 Ok(Ok(reply)) => Ok(reply),
                 Ok(Err(error)) => {
                     Err(Status::unavailable(format!("the registry cannot be changed now: {error}")))
@@ -293,7 +296,7 @@ impl MembershipService {
         }
     }
 
-    fn let_in(&self, reply: &MetaReply) -> JoinReply {
+    fn admitted_reply(&self, reply: &MetaReply) -> JoinReply {
         let registry = self.registry.borrow();
         JoinReply {
             outcome: JoinOutcome::Accepted.into(),

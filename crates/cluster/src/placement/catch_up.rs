@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use crate::dormant::Positions;
 use crate::members::observed;
 
-/// The number of read barriers in flight.
+/// The most read barriers in flight.
 const BARRIERS_MAX: usize = 64;
 /// The time that a probe waits for the result: less than the kubelet's default timeout.
 const PROBE_WAIT: Duration = Duration::from_millis(800);
@@ -24,7 +24,7 @@ const OPEN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The delay before a barrier is retried.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// Returns the group whose quorum stands for this store's health: `default`, or the registry on a store without a replica of it.
+/// Returns the group that health probes read on this store: `default`, or the registry on a store without a replica of it.
 #[must_use]
 pub fn probed_group(node: &Node) -> GroupId {
     if node.leadership(DEFAULT_GROUP).is_some() { DEFAULT_GROUP } else { META_GROUP }

@@ -14,8 +14,8 @@ const REBUILD_AFTER: Duration = Duration::from_secs(5 * 60);
 /// A store is replaced by an empty directory of the same name and address after this downtime, or after `--rebuild-after` if that is
 /// shorter. The delay covers a volume that is mounted late.
 const REPLACE_AFTER: Duration = Duration::from_secs(30);
-/// Rebuilding pauses while several stores are down and they exceed the members divided by this. Such an outage is more likely a zone or
-/// a network than lost disks, and the copies would load the survivors when they can least afford it.
+/// Rebuilding pauses while several stores are down and they are more than `1 / OUTAGE_DIVISOR` of the members. Such an outage is more
+/// likely a zone or network failure than lost disks, and rebuilding would add load to the surviving stores.
 const OUTAGE_DIVISOR: usize = 4;
 
 /// The downtime of the other stores, as this store sees it. Clones share their state.
@@ -32,7 +32,7 @@ impl Default for Downtime {
 }
 
 impl Downtime {
-    /// With `None`, no store is ever rebuilt or replaced automatically.
+    /// Creates the tracker with the value of `--rebuild-after`. With `None`, no store is ever rebuilt or replaced automatically.
     #[must_use]
     pub fn new(rebuild_after: Option<Duration>) -> Self {
         Self { rebuild_after, since: Arc::default() }

@@ -15,16 +15,16 @@ use crate::reach::reached;
 const ATTEMPTS_MAX: usize = 64;
 /// A follower that is further behind, in entries, is not offered the leadership: writes would wait until it had caught up.
 const LAG_MAX: u64 = 256;
-/// The back-off of a group doubles from the first bound to the second, because a failed handover stalls its writes.
+/// A group's back-off doubles from `BACKOFF_MIN` to `BACKOFF_MAX`, because each failed transfer stalls its writes.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// A scan of the groups is followed by a pause of this many times its duration.
 const PAUSE_FACTOR: u32 = 20;
 
-/// The state between two steps.
+/// The state of the task that transfers misplaced leaderships: its cool-down and each group's back-off.
 #[derive(Debug, Default)]
 pub(crate) struct Steering {
-    /// A step was skipped, or the last one found a leadership on the wrong store.
+    /// Set if a step was skipped, or if the last step found a leadership on the wrong store.
     is_pending: bool,
     paused_until: Option<Instant>,
     /// The time of the next attempt and the current back-off, for each group that was tried and is still led here.
@@ -37,7 +37,7 @@ impl Steering {
         self.is_pending
     }
 
-    /// Starts some handovers.
+    /// Starts up to [`ATTEMPTS_MAX`] transfers of misplaced leaderships.
     pub(crate) async fn step(&mut self, node: &Node, registry: &Registry) {
         let now = Instant::now();
         self.is_pending = !registry.sites.stores.is_empty();
@@ -66,8 +66,8 @@ impl Steering {
     }
 }
 
-/// Returns the stores that should lead the group instead of `own`; none if `own` may keep it.
-fn heirs(registry: &Registry, group: &GroupRecord, own: u64, reached: &BTreeSet<u64>) -> Vec<u64> {
+/// Returns the stores that should lead the group instead of `own`. The result is empty if `own` may stay the leader.
+fn successors(registry: &Registry, group: &GroupRecord, own: u64, reached: &BTreeSet<u64>) -> Vec<u64> {
     let sites = &registry.sites;
     let is_preferred = |store: u64| group.leader_zone() == Some(sites.zone(store));
     // A store with a full disk would ignore the offer.
@@ -76,37 +76,37 @@ fn heirs(registry: &Registry, group: &GroupRecord, own: u64, reached: &BTreeSet<
             && sites.accepts(*store)
             && registry.stores.get(store).is_some_and(|record| record.stays())
     };
-    let mut heirs: Vec<u64> = group.voters().map(|voter| voter.store).filter(is_fit).collect();
-    let has_preferred = heirs.iter().any(|store| is_preferred(*store));
+    let mut successors: Vec<u64> = group.voters().map(|voter| voter.store).filter(is_fit).collect();
+    let has_preferred = successors.iter().any(|store| is_preferred(*store));
     let must_go = sites.is_draining(own) || (has_preferred && !is_preferred(own));
-    heirs.retain(|store| must_go && (!has_preferred || is_preferred(*store)));
-    heirs
+    successors.retain(|store| must_go && (!has_preferred || is_preferred(*store)));
+    successors
 }
 
 /// Returns the groups that this store leads and should not, each with its candidates.
 fn misplaced(node: &Node, registry: &Registry) -> BTreeMap<GroupId, Vec<u64>> {
     let (own, reached) = (node.store().0, reached(&node.transport().links()));
-    let heirs = |group: &GroupRecord| heirs(registry, group, own, &reached);
+    let successors = |group: &GroupRecord| successors(registry, group, own, &reached);
     let sorts =
-        registry.groups.sorts().filter(|(first, _)| first.on(own).is_some() && !heirs(first).is_empty());
+        registry.groups.sorts().filter(|(first, _)| first.on(own).is_some() && !successors(first).is_empty());
     let groups = sorts.flat_map(|(_, alike)| alike.each()).chain(&registry.meta);
-    let led = groups.filter(|group| node.leads(group.id())).map(|group| (group.id(), heirs(group)));
-    led.filter(|(_, heirs)| !heirs.is_empty()).collect()
+    let led = groups.filter(|group| node.leads(group.id())).map(|group| (group.id(), successors(group)));
+    led.filter(|(_, successors)| !successors.is_empty()).collect()
 }
 
-/// Offers the leadership to one of the `heirs` that is up to date.
-async fn offer(node: &Node, group: GroupId, heirs: &[u64]) {
+/// Offers the leadership to one of the `successors` that is up to date.
+async fn offer(node: &Node, group: GroupId, successors: &[u64]) {
     let Some(status) = node.group_status(group).await.map(|status| status.core) else { return };
     let followers = status.followers.iter().filter(|follower| {
-        heirs.contains(&follower.id.store.0)
+        successors.contains(&follower.id.store.0)
             && follower.state != FollowerState::Snapshot
             && follower.match_index.0 + LAG_MAX >= status.commit_index.0
     });
     let current: Vec<StoreId> = followers.map(|follower| follower.id.store).collect();
     // The group's id spreads the leaderships over the candidates.
-    let heir = current.get((group.0 % current.len().max(1) as u64) as usize);
-    if let Some(heir) = heir.filter(|_| status.transferring_to.is_none())
-        && let Err(error) = node.offer_leadership(group, *heir).await
+    let successor = current.get((group.0 % current.len().max(1) as u64) as usize);
+    if let Some(successor) = successor.filter(|_| status.transferring_to.is_none())
+        && let Err(error) = node.offer_leadership(group, *successor).await
     {
         tracing::debug!(%group, error, "cannot hand over the leadership yet");
     }
@@ -148,6 +148,6 @@ mod tests {
             Registry::bootstrap((1..=4).map(|store| StoreRecord { store, ..StoreRecord::default() }));
         registry.sites.stores.insert(1, Site { draining: true, ..Site::default() });
         registry.sites.stores.insert(2, Site { low_space: true, ..Site::default() });
-        assert_eq!(heirs(&registry, &registry.groups[&DEFAULT_GROUP.0], 1, &[2, 3].into()), [3]);
+        assert_eq!(successors(&registry, &registry.groups[&DEFAULT_GROUP.0], 1, &[2, 3].into()), [3]);
     }
 }

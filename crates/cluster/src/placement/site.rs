@@ -23,7 +23,7 @@ const SPACE_INTERVAL: Duration = Duration::from_secs(10);
 const WEIGHT_INTERVAL: Duration = Duration::from_secs(60);
 /// The delay after a report, or after a failed attempt.
 const PAUSE: Duration = Duration::from_millis(200);
-/// Lighter groups are balanced by count alone.
+/// Groups below this weight are not reported, and are balanced by replica count alone.
 const WEIGHT_MIN: u64 = 64;
 /// This many reads weigh as much as one write: a read is served by one replica, and needs no log entry or disk sync.
 const READS_PER_WRITE: u64 = 4;

@@ -390,8 +390,8 @@ pub mod meta_command {
         /// The step to perform.
         #[prost(enumeration = "Step", tag = "4")]
         pub step: i32,
-        /// For `Place`, `Remove` and `Promote`: the version of the group's record that the step was planned against. This check
-        /// keeps concurrent or stale plans from together removing more replicas than either would alone.
+        /// For `Place`, `Remove`, `Promote` and `Demote`: the version of the group's record that the step was planned against. This
+        /// check keeps concurrent or stale plans from together removing more replicas than either would alone.
         #[prost(uint64, tag = "5")]
         pub version: u64,
         /// For a new replica: the store whose replica is removed once this one votes; 0 lets the planner choose. Requires

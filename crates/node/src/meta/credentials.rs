@@ -48,9 +48,9 @@ pub struct JoinTokenRecord {
 /// All certificates of keyspaces, and all join tokens. Copies share their certificates.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Credentials {
-    /// By group and public key.
+    /// The certificates, keyed by group id and the SHA-256 of the public key.
     records: Pages<(u64, Sha256), Arc<CertificateRecord>>,
-    /// A digest, a public key and a group, for each digest of each record.
+    /// A secondary index for TLS handshakes, keyed by (public key or issuer digest, public key, group).
     index: Pages<(Sha256, Sha256, u64), ()>,
     pub(super) join_tokens: BTreeMap<u64, JoinTokenRecord>,
 }

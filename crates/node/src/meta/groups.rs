@@ -285,21 +285,21 @@ mod tests {
     use super::*;
 
     /// Rebuilds the indexes from the records.
-    fn anew(groups: &Groups) -> Groups {
-        let mut anew = Groups::default();
+    fn rebuilt(groups: &Groups) -> Groups {
+        let mut rebuilt = Groups::default();
         for record in groups.values() {
-            anew.insert(record.clone());
+            rebuilt.insert(record.clone());
         }
-        anew
+        rebuilt
     }
 
     #[test]
-    fn what_is_noted_beside_the_records_follows_every_change() {
+    fn the_indexes_follow_every_change() {
         let mut groups = Groups::default();
         let check = |groups: &Groups| {
-            let anew = anew(groups);
-            assert_eq!((&groups.placements, &groups.hosted), (&anew.placements, &anew.hosted));
-            assert_eq!(groups.ends, anew.ends);
+            let rebuilt = rebuilt(groups);
+            assert_eq!((&groups.placements, &groups.hosted), (&rebuilt.placements, &rebuilt.hosted));
+            assert_eq!(groups.ends, rebuilt.ends);
         };
         for id in 1..=300 {
             let stores = [1 + id % 3, 4 + id % 2];

@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_leaves_alone_what_it_does_not_name() {
+    fn a_change_keeps_the_limits_that_it_does_not_set() {
         let mut registry = Registry::bootstrap([StoreRecord { store: 1, ..StoreRecord::default() }]);
         let apply = |registry: &mut Registry, change| {
             registry.apply(&MetaCommand { change: Some(change) }.to_bytes())

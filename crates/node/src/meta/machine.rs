@@ -22,7 +22,7 @@ use crate::state_machine::{
 
 /// The first bytes of a checkpoint. The format's version follows.
 const MAGIC: &[u8; 7] = b"PNTNREG";
-/// The format version that every build reads.
+/// The checkpoint format version without operators or settings, which every release reads.
 const PLAIN: u8 = 1;
 /// The format version with operators or closed groups. A build without access control would admit every client, so it must refuse
 /// such a checkpoint.
@@ -78,7 +78,7 @@ impl RegistryMachine {
             Err(error) if error.source.is_some() => return Err(error),
             Err(error) => tracing::error!(%error, "the registry cannot be used"),
         }
-        let put_aside = || {
+        let quarantine = || {
             for name in FILES {
                 if directory.join(name).try_exists()? {
                     fs::rename(directory.join(name), directory.join(format!("{name}.damaged")))?;
@@ -86,7 +86,7 @@ impl RegistryMachine {
             }
             File::open(directory)?.sync_all()
         };
-        put_aside()
+        quarantine()
             .map_err(|e| MachineError::with_source(format!("cannot write {}", directory.display()), e))?;
         Ok(false)
     }
@@ -140,7 +140,7 @@ impl StateMachine for RegistryMachine {
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotReader>, MachineError> {
-        Ok(Box::new(Image { bytes: encode(self.applied, &self.registry) }))
+        Ok(Box::new(Snapshot { bytes: encode(self.applied, &self.registry) }))
     }
 
     fn stage(&mut self, index: LogIndex) -> Result<Box<dyn SnapshotSink>, MachineError> {
@@ -256,11 +256,11 @@ fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
 }
 
 /// A registry snapshot that is being sent to another store.
-struct Image {
+struct Snapshot {
     bytes: Bytes,
 }
 
-impl SnapshotReader for Image {
+impl SnapshotReader for Snapshot {
     fn read(&mut self) -> io::Result<Option<Bytes>> {
         let n = self.bytes.len().min(SNAPSHOT_CHUNK_BYTES_MAX);
         Ok((n > 0).then(|| self.bytes.split_to(n)))
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn comes_back_at_the_last_sync_and_moves_by_snapshot() {
+    fn reopens_at_the_last_sync_and_transfers_by_snapshot() {
         let here = tempfile::tempdir().expect("a directory");
         let there = tempfile::tempdir().expect("a directory");
         let (mut machine, watch) = RegistryMachine::open(here.path(), bootstrap()).expect("opens");

@@ -7,8 +7,8 @@ use super::records::Registry;
 
 /// The most operators in a cluster. They are bounded because every registry change copies them.
 const OPERATORS_MAX: usize = 1000;
-const TOKENS_OF_ONE_MAX: usize = 32;
-const CERTIFICATES_OF_ONE_MAX: usize = 32;
+const TOKENS_PER_OPERATOR_MAX: usize = 32;
+const CERTIFICATES_PER_OPERATOR_MAX: usize = 32;
 const OWNED_MAX: usize = 1000;
 /// The longest common name. X.509 limits it to 64 characters.
 const CERTIFICATE_BYTES_MAX: usize = 256;
@@ -28,7 +28,7 @@ fn check_certificate(common_name: &str) -> Result<(), MetaReply> {
 
 impl Operators {
     /// Returns whether any admin has a certificate or an unexpired token.
-    fn has_way_in(&self, now_ms: u64) -> bool {
+    fn can_admin_log_in(&self, now_ms: u64) -> bool {
         let has_token = |name: &str| self.tokens.values().any(|t| t.operator == name && t.is_good(now_ms));
         let is_admin = |operator: &&OperatorRecord| operator.role() == OperatorRole::Admin;
         self.by_name
@@ -54,9 +54,9 @@ impl Operators {
         new.owns.dedup();
         new.certificates.sort_unstable();
         new.certificates.dedup();
-        if new.owns.len() > OWNED_MAX || new.certificates.len() > CERTIFICATES_OF_ONE_MAX {
+        if new.owns.len() > OWNED_MAX || new.certificates.len() > CERTIFICATES_PER_OPERATOR_MAX {
             return Err(MetaReply::refused(format!(
-                "an operator has at most {OWNED_MAX} keyspaces and logs, and {CERTIFICATES_OF_ONE_MAX} certificates; make \
+                "an operator has at most {OWNED_MAX} keyspaces and logs, and {CERTIFICATES_PER_OPERATOR_MAX} certificates; make \
                  several operators"
             )));
         }
@@ -131,12 +131,12 @@ impl Operators {
         }
         // Expired tokens stay listed until the operator reaches the token limit.
         let of_this = |token: &TokenRecord| token.operator == operator;
-        if self.tokens.values().filter(|t| of_this(t)).count() >= TOKENS_OF_ONE_MAX {
+        if self.tokens.values().filter(|t| of_this(t)).count() >= TOKENS_PER_OPERATOR_MAX {
             self.tokens.retain(|_, token| !of_this(token) || token.is_good(new.at_ms));
         }
-        if self.tokens.values().filter(|t| of_this(t)).count() >= TOKENS_OF_ONE_MAX {
+        if self.tokens.values().filter(|t| of_this(t)).count() >= TOKENS_PER_OPERATOR_MAX {
             return Err(MetaReply::refused(format!(
-                "{operator} has {TOKENS_OF_ONE_MAX} tokens, which is the most; revoke one first"
+                "{operator} has {TOKENS_PER_OPERATOR_MAX} tokens, which is the most; revoke one first"
             )));
         }
         self.tokens.insert(new.id, token);
@@ -156,7 +156,7 @@ impl Registry {
         if let Err(refused) = change(&mut changed) {
             return refused;
         }
-        let keeps_way_in = changed.has_way_in(at_ms) || !self.operators.has_way_in(at_ms);
+        let keeps_way_in = changed.can_admin_log_in(at_ms) || !self.operators.can_admin_log_in(at_ms);
         if !keeps_way_in && !locks_out {
             return MetaReply::refused(
                 "nobody could log in as an admin any more; add another admin first, or say that this is wished (--open-to-all, \
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_login_is_asked_for_from_the_first_admin_on_and_the_last_one_does_not_go_by_mistake() {
+    fn the_first_admin_requires_logins_and_the_last_is_protected() {
         let mut registry = registry();
         let viewer = put("eve", OperatorRole::Viewer, Some(token(1)));
         assert!(apply(&mut registry, Change::PutOperator(viewer)).is_done());
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_are_good_until_their_end_and_certificates_belong_to_one() {
+    fn tokens_expire_and_a_certificate_belongs_to_one_operator() {
         let mut registry = registry();
         let ends = AddToken { ends_ms: NOW + 10, ..token(1) };
         assert!(
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn owners_own_what_there_was_and_not_its_namesake() {
+    fn ownership_does_not_extend_to_a_later_group_of_the_same_name() {
         let mut registry = registry();
         let owner = |owns| {
             let mut put = put("tess", OperatorRole::Owner, Some(token(1)));
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_closed_has_an_admin_who_keeps_it_so() {
+    fn closed_groups_require_an_admin() {
         use super::super::commands::meta_command::{CloseGroup, CreateGroup};
         let mut registry = registry();
         let create = |name: &str| {

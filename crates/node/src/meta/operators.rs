@@ -55,7 +55,7 @@ pub struct OperatorRecord {
 }
 
 impl OperatorRecord {
-    /// Whether it is the owner of a group.
+    /// Returns whether this operator owns `group`.
     #[must_use]
     pub fn owns(&self, group: GroupId) -> bool {
         self.role() == OperatorRole::Owner && self.owns.binary_search(&group.0).is_ok()

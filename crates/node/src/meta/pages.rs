@@ -173,7 +173,7 @@ impl<K: Ord + Clone, V: Clone> Pages<K, V> {
         older: &'a Self,
         is_same: impl Fn(&V, &V) -> bool,
     ) -> Vec<(&'a K, Option<&'a V>, Option<&'a V>)> {
-        let (mut now, mut before) = (Place::default(), Place::default());
+        let (mut now, mut before) = (Cursor::default(), Cursor::default());
         let mut changes = Vec::new();
         loop {
             if let (Some(a), Some(b)) = (now.begins(&self.pages), before.begins(&older.pages))
@@ -210,12 +210,12 @@ impl<K: Ord + Clone, V: Clone> Pages<K, V> {
 
 /// A cursor into a map.
 #[derive(Clone, Copy, Default)]
-struct Place {
+struct Cursor {
     page: usize,
     at: usize,
 }
 
-impl Place {
+impl Cursor {
     /// Returns the current page if the cursor is at its first entry.
     fn begins<'a, K, V>(&self, pages: &'a [Page<K, V>]) -> Option<&'a Page<K, V>> {
         pages.get(self.page).filter(|_| self.at == 0)
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_a_map_and_tells_what_has_changed_since_any_copy() {
+    fn it_behaves_as_a_map_and_diffs_against_any_clone() {
         let mut state = 7;
         for range in [50, 1_000, 100_000] {
             let (mut pages, mut map) = (Pages::default(), BTreeMap::new());

@@ -2,15 +2,15 @@
 //! groups' leaders carry out (`replicas.rs`). It keeps no state, so a new leader of the meta group continues where the last one stopped.
 //!
 //! For each group, in this order:
-//! - A replica on a departing store is removed once enough voters are on stores that stay. If the store was kicked and is down, the
+//! - A replica on a departing store is removed once the remaining stores have enough voters. If the store was kicked and is down, the
 //!   replica goes at once, unless it is the last voter.
 //! - A group with too few replicas gets one in its least used zone, on the store with the fewest replicas.
 //! - A group with too many voters loses one.
 //! - A replica moves off a lost or draining store, or into a better zone (`planner/moves.rs`). The new replica joins first.
 //! - A deleted group is dropped when its grace period ends.
-//! - When no group needs anything, replicas move to balance the stores.
+//! - When no group needs one of these steps, replicas move to balance the stores.
 //!
-//! Groups with the same placement need the same steps. The planner examines one of them, and the next only if the last needed a
+//! Groups with the same placement need the same steps. The planner stops at the first group of such a class that needs no
 //! step, so a plan costs the same for a hundred groups and for a hundred thousand.
 //!
 //! The meta group has a replica on every store, and up to [`VOTERS_MAX`](super::VOTERS_MAX) of them vote (`planner/voters.rs`). A
@@ -80,7 +80,7 @@ struct Planner<'a> {
     load: BTreeMap<u64, usize>,
     /// The number of new replicas that are catching up.
     moves: usize,
-    /// Set if some group has too few or too many replicas, which suspends balancing.
+    /// Set if some group needs repair or a move, which suspends balancing.
     busy: bool,
     steps: Vec<Change>,
 }
@@ -160,11 +160,11 @@ impl<'a> Planner<'a> {
         self.load.contains_key(&store)
     }
 
-    /// Picks the voter that a group with too many loses.
+    /// Picks the voter to remove from a group that has too many.
     fn surplus<'r>(&self, group: &'r GroupRecord) -> Option<&'r ReplicaRecord> {
         let voters = || group.voters().filter(|r| self.takes(r.store));
         let replaced = voters().find(|r| voters().any(|new| new.replaces == r.store));
-        // A voter that is down goes first: without a live one the rest might be no quorum.
+        // Prefer a voter that is down: removing a live voter could leave the group without a quorum.
         let rank = |r: &&ReplicaRecord| {
             let is_down = !self.observed.alive.contains(&r.store);
             let zone =

@@ -35,8 +35,9 @@ pub fn may_go(registry: &Registry, observed: &Observed, store: u64) -> Result<()
     for group in registry.group_sorts().filter(|group| group.voters().any(|voter| voter.store == store)) {
         let left: Vec<_> = group.voters().map(|voter| voter.store).filter(|voter| stays(*voter)).collect();
         // Count the replacement replica, which is added before the old one is removed.
-        let heir = usize::from(has_heir(registry, observed, group, stays));
-        let (voters, in_touch) = (left.len() + heir, left.iter().filter(|voter| alive(voter)).count() + heir);
+        let replacement = usize::from(has_replacement(registry, observed, group, stays));
+        let (voters, in_touch) =
+            (left.len() + replacement, left.iter().filter(|voter| alive(voter)).count() + replacement);
         if voters > 0 && in_touch <= voters / 2 {
             return Err(QuorumLost { group: group.name.clone(), voters, in_touch });
         }
@@ -45,7 +46,7 @@ pub fn may_go(registry: &Registry, observed: &Observed, store: u64) -> Result<()
 }
 
 /// Returns whether a store without a replica of the group could take one now. The meta group is already on every store.
-fn has_heir(
+fn has_replacement(
     registry: &Registry,
     observed: &Observed,
     group: &GroupRecord,
@@ -76,22 +77,22 @@ mod tests {
 
     /// The expected results match etcd's.
     #[test]
-    fn a_store_that_runs_goes_only_if_the_others_are_a_quorum() {
+    fn a_running_store_is_removed_only_if_the_others_are_a_quorum() {
         let three = cluster(3);
         assert_eq!(of(&three, &[1, 2, 3], 3), Ok(()));
         assert_eq!(of(&three, &[1, 2], 2), Err((1, 2)), "the third is down");
-        assert_eq!(of(&three, &[1, 2], 1), Err((1, 2)), "not the one that is asked either");
-        assert_eq!(of(&three, &[1, 2], 3), Ok(()), "who is down is in no quorum");
-        assert_eq!(of(&three, &[1, 2], 9), Ok(()), "who is not there is told otherwise");
+        assert_eq!(of(&three, &[1, 2], 1), Err((1, 2)), "nor may the first store be removed");
+        assert_eq!(of(&three, &[1, 2], 3), Ok(()), "a store that is down contributes to no quorum");
+        assert_eq!(of(&three, &[1, 2], 9), Ok(()), "an unknown store is refused by another check");
         let five = cluster(5);
         assert_eq!(of(&five, &[1, 2, 3, 4], 4), Ok(()));
         assert_eq!(of(&five, &[1, 2, 3], 3), Err((2, 4)));
         assert_eq!(of(&cluster(2), &[1, 2], 2), Ok(()));
-        assert_eq!(of(&cluster(1), &[1], 1), Ok(()), "that it is the last is another rule's concern");
+        assert_eq!(of(&cluster(1), &[1], 1), Ok(()), "another check protects the last store");
     }
 
     #[test]
-    fn those_that_go_already_are_not_counted_on() {
+    fn departing_stores_do_not_count_towards_a_quorum() {
         let mut five = cluster(5);
         for store in [1, 2] {
             five.stores.get_mut(&store).expect("it is there").state = StoreState::Kicked as i32;
@@ -102,7 +103,7 @@ mod tests {
 
     /// `default` has three voters on four stores.
     #[test]
-    fn a_store_that_can_take_the_place_counts() {
+    fn a_possible_replacement_counts_towards_the_quorum() {
         let mut four = cluster(4);
         let mut default = four.groups.get_mut(&1).expect("default");
         default.replicas.retain(|replica| replica.store != 4);

@@ -220,7 +220,7 @@ impl Registry {
         self.sites.in_use || self.credentials != Credentials::default()
     }
 
-    /// Returns whether the registry is bootstrapped. It is not on a store that has yet to receive its cluster's state.
+    /// Returns whether the registry is bootstrapped. Returns `false` on a store that has not yet received its cluster's state.
     #[must_use]
     pub fn is_founded(&self) -> bool {
         self.meta.is_some()

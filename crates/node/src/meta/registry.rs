@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_two_secrets_are_kept_and_not_told() {
+    fn the_last_two_secrets_are_kept_and_never_printed() {
         let mut registry = registry();
         let secret = |byte: u8, len| VouchSecret { secret: vec![byte; len] };
         let replace = |registry: &mut Registry, secret| {
@@ -248,7 +248,7 @@ mod tests {
         assert_eq!(registry.vouch_secrets, kept);
         assert!(!replace(&mut registry, secret(4, VOUCH_SECRET_BYTES - 1)).is_done(), "too short");
         assert_eq!(registry.vouch_secrets, kept);
-        assert!(!format!("{registry:?}").contains("[3, 3"), "it would be in a log one day");
+        assert!(!format!("{registry:?}").contains("[3, 3"), "the secret must not appear in logs");
     }
 
     #[test]
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_keeps_its_directory_and_its_starts_never_fall() {
+    fn a_store_keeps_its_directory_and_its_start_counter_never_decreases() {
         let mut registry = registry();
         let mut announce = |lineage, start, client_address: &str| {
             let (name, client_address) = ("n1".to_owned(), client_address.to_owned());
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_is_let_in_once_and_only_under_a_name_and_an_address_of_its_own() {
+    fn a_store_is_admitted_once_and_only_with_a_unique_name_and_address() {
         use meta_command::Change::AddStore;
         let mut registry =
             Registry::bootstrap((1..=3).map(|i| joiner(i, &format!("n{i}"), &format!("h:{i}"))));
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_changes_nothing() {
+    fn an_invalid_command_changes_nothing() {
         let mut registry = registry();
         let before = registry.clone();
         assert!(!registry.apply(b"\xff\xff\xff").error.is_empty());

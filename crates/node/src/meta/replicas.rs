@@ -33,8 +33,8 @@ impl Registry {
             return MetaReply::missing(format!("there is no group {group}"));
         };
         let done = MetaReply { group, store, number, ..MetaReply::default() };
-        let is_wish = matches!(kind, Step::Place | Step::Remove | Step::Promote | Step::Demote);
-        if is_wish && step.version != record.version {
+        let is_request = matches!(kind, Step::Place | Step::Remove | Step::Promote | Step::Demote);
+        if is_request && step.version != record.version {
             return MetaReply::exists(format!("group {group} has changed since this was wished"));
         }
         let others = record.voters().any(|r| r.store != store);

@@ -7,7 +7,7 @@ use pontoon_proto::v1::{GroupSample, Replication};
 use super::records::{GroupRecord, Registry, ReplicaState};
 use super::voter_count::FAULT_TOLERANT_VOTERS_MIN;
 
-/// The number of group names in a [`GroupSample`].
+/// The most group names in a [`GroupSample`].
 const NAMES_MAX: usize = 5;
 
 impl Registry {
@@ -42,7 +42,7 @@ impl Registry {
         let former = self.stores.values().filter(|store| store.goes() && store.lineage != 0).count()
             + self.removed.values().filter(|store| store.lineage != 0).count();
         let wanted = |group: &GroupRecord| match group.is_cluster_wide() {
-            // Their counts cannot be lowered, so a cluster that was shrunk to one store could never be healthy otherwise.
+            // An operator cannot lower the count of a cluster-wide group, so one store must be enough after a shrink.
             true if members == 1 => 1,
             true => FAULT_TOLERANT_VOTERS_MIN.min(members + former),
             false => (group.wished as usize).min(members + former),
@@ -72,19 +72,20 @@ impl Registry {
 }
 
 impl GroupRecord {
-    /// Counts the voters on these stores.
+    /// Counts the voters on the `alive` stores.
     #[must_use]
     pub fn live_voters(&self, alive: &BTreeSet<u64>) -> usize {
         self.voters().filter(|voter| alive.contains(&voter.store)).count()
     }
 
-    /// Returns whether a majority of the voters is on these stores.
+    /// Returns whether a majority of the voters is on the `alive` stores.
     #[must_use]
     pub fn has_quorum(&self, alive: &BTreeSet<u64>) -> bool {
         2 * self.live_voters(alive) > self.voters().count()
     }
 
-    /// Returns whether the group has a voter on `store` and no quorum of fit voters without it.
+    /// Returns whether the group's quorum depends on `store`: it has a voter there, and the other voters whose stores satisfy
+    /// `is_fit` are no majority.
     #[must_use]
     pub fn needs(&self, store: u64, is_fit: impl Fn(u64) -> bool) -> bool {
         // A replica that is being removed may still be in the Raft configuration.

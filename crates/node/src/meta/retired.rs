@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_deleted_for_good_takes_no_namesake_with_it() {
+    fn a_purge_spares_a_later_group_of_the_same_name() {
         let mut registry = Registry::bootstrap([StoreRecord { store: 1, ..StoreRecord::default() }]);
         let a = create(&mut registry, "a");
         assert!(retire(&mut registry, "a", a, 0, 10).is_done());

@@ -42,7 +42,7 @@ impl Registry {
 
     /// Describes the conflict if a store other than `store` has this name or address. A store that is being kicked has released
     /// both, so that its replacement can join.
-    fn clash(&self, store: u64, name: &str, peer_address: &str) -> Option<String> {
+    fn conflict(&self, store: u64, name: &str, peer_address: &str) -> Option<String> {
         let other = |s: &&StoreRecord| s.store != store && s.state() != StoreState::Kicked;
         if let Some(s) = self.stores.values().filter(other).find(|s| !name.is_empty() && s.name == name) {
             return Some(format!(
@@ -88,8 +88,8 @@ impl Registry {
                 let error = format!("store {id:016x} is being removed from the cluster");
                 return MetaReply { removed: true, ..MetaReply::refused(error) };
             }
-            if let Some(clash) = self.clash(id, &new.name, &new.peer_address) {
-                return MetaReply::exists(clash);
+            if let Some(conflict) = self.conflict(id, &new.name, &new.peer_address) {
+                return MetaReply::exists(conflict);
             }
             if known.state() == StoreState::Joining
                 && let Some(known) = self.stores.get_mut(&id)
@@ -97,7 +97,7 @@ impl Registry {
                 (known.name, known.peer_address) = (new.name, new.peer_address);
                 known.client_address = new.client_address;
             }
-            return self.let_in(id);
+            return self.admitted_reply(id);
         }
         let reserved = self
             .stores
@@ -110,8 +110,8 @@ impl Registry {
             }
             None => new.learner = false,
         }
-        if let Some(clash) = self.clash(new.store, &new.name, &new.peer_address) {
-            return MetaReply::exists(clash);
+        if let Some(conflict) = self.conflict(new.store, &new.name, &new.peer_address) {
+            return MetaReply::exists(conflict);
         }
         new.state = StoreState::Joining as i32;
         let (id, learner) = (new.store, new.learner);
@@ -123,11 +123,11 @@ impl Registry {
         let full = meta.replicas.iter().filter(votes).count() >= VOTERS_MAX;
         let state = if learner || full { ReplicaState::JoiningLearner } else { ReplicaState::Joining };
         meta.add(id, state);
-        self.let_in(id)
+        self.admitted_reply(id)
     }
 
     /// Builds the reply for an admitted store.
-    fn let_in(&self, store: u64) -> MetaReply {
+    fn admitted_reply(&self, store: u64) -> MetaReply {
         let number = self.meta.as_ref().and_then(|meta| meta.on(store)).map_or(0, |r| r.number);
         MetaReply { store, number, ..MetaReply::default() }
     }
@@ -140,8 +140,8 @@ impl Registry {
         if self.removed.contains_key(&new.store) || self.stores.contains_key(&new.store) {
             return MetaReply::exists(format!("the id {:016x} was given before", new.store));
         }
-        if let Some(clash) = self.clash(new.store, "", &new.peer_address) {
-            return MetaReply::exists(clash);
+        if let Some(conflict) = self.conflict(new.store, "", &new.peer_address) {
+            return MetaReply::exists(conflict);
         }
         let store = new.store;
         (new.state, new.name, new.lineage, new.start) = (StoreState::Reserved as i32, String::new(), 0, 0);
@@ -160,7 +160,7 @@ impl Registry {
             return MetaReply::missing(format!("there is no store {store:016x}"));
         };
         if known.state() == StoreState::Reserved {
-            self.bury(store, kick);
+            self.add_tombstone(store, kick);
             return done;
         }
         let stays = |s: &&StoreRecord| s.store != store && s.stays() && !s.learner;
@@ -193,11 +193,11 @@ impl Registry {
             return MetaReply::refused(format!("store {store:016x} still has a replica of {}", group.name));
         }
         let kicked = known.state() == StoreState::Kicked;
-        self.bury(store, kicked);
+        self.add_tombstone(store, kicked);
         done
     }
 
-    fn bury(&mut self, store: u64, kicked: bool) {
+    fn add_tombstone(&mut self, store: u64, kicked: bool) {
         self.sites.stores.remove(&store);
         if let Some(gone) = self.stores.remove(&store) {
             self.removed.insert(store, RemovedStore { name: gone.name, kicked, lineage: gone.lineage });
@@ -222,8 +222,8 @@ impl Registry {
         if peer_address.is_empty() || peer_address.len() > TEXT_BYTES_MAX {
             return MetaReply::refused("a peer address has 1 to 256 bytes");
         }
-        if let Some(clash) = self.clash(store, "", &peer_address) {
-            return MetaReply::exists(clash);
+        if let Some(conflict) = self.conflict(store, "", &peer_address) {
+            return MetaReply::exists(conflict);
         }
         if let Some(known) = self.stores.get_mut(&store) {
             known.peer_address = peer_address;

@@ -171,7 +171,7 @@ fn the_leaders_disk_hangs() {
 
 /// As on real stores, a store that cannot write also appears unreachable to its peers, although the network is healthy.
 #[test]
-fn most_disks_hang_and_nobody_is_elected() {
+fn most_disks_hang_and_no_leader_is_elected() {
     let mut health = orders(3);
     group(&mut health).leader = None;
     disk(&mut health, 2).sync_pending_ms = 3000;

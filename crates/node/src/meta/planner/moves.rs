@@ -8,19 +8,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::super::records::{GroupRecord, ReplicaState};
 use super::{MOVES_MAX, Planner};
 
-/// A heavy group moves only if the two stores' weights differ by more than the heavier one's divided by this.
+/// A heavy group moves only if the two stores' total weights differ by more than `1 / WEIGHT_GAP_DIVISOR` of the larger total.
 const WEIGHT_GAP_DIVISOR: u64 = 4;
 
 impl Planner<'_> {
     /// The stores that could get a replica of the group now.
     pub(super) fn targets<'s>(&'s self, group: &'s GroupRecord) -> impl Iterator<Item = u64> + 's {
-        // Probes read the group that is on every store, so every store gets it.
+        // Health probes read `default`, so even a draining or nearly full store may get a replica of it.
         let accepts = |store: u64| group.wished == 0 || self.registry.sites.accepts(store);
         let is_free = |store: u64| self.observed.alive.contains(&store) && group.on(store).is_none();
         self.load.keys().copied().filter(move |store| is_free(*store) && accepts(*store))
     }
 
-    /// Counts the group's replicas in the zone of `store` that are to stay, not counting the one on `except`.
+    /// Counts the group's replicas in the zone of `store`. Ignores the replica on `except`, and replicas that are lost or leaving.
     pub(super) fn crowding(&self, group: &GroupRecord, store: u64, except: u64) -> usize {
         let staying = group.replicas.iter().filter(|replica| replica.state() != ReplicaState::Removing);
         let staying = staying.map(|replica| replica.store);
@@ -34,20 +34,21 @@ impl Planner<'_> {
             && self.crowding(group, store, except) == 0
     }
 
-    /// The best store for a new replica that replaces the one on `from`, or none if `from` is 0.
+    /// Picks the store for a new replica. `from` is the store whose replica it replaces, or 0 for an additional replica.
     pub(super) fn best_target(&self, group: &GroupRecord, from: u64) -> Option<u64> {
         self.targets(group).min_by_key(|to| {
             (self.crowding(group, *to, from), !self.hosts_leader_zone(group, *to, from), self.load[to], *to)
         })
     }
 
-    /// Ranks the group's placement with the replica of `from` on `to`. Lower is better; `from == to` ranks the present one.
+    /// Ranks the placement that results from moving the group's replica from `from` to `to`, by zone crowding and then by leader
+    /// zone. Lower is better. `from == to` ranks the current placement.
     fn rank(&self, group: &GroupRecord, from: u64, to: u64) -> (usize, bool) {
         (self.crowding(group, to, from), !self.hosts_leader_zone(group, to, from))
     }
 
     /// Returns whether the group is stable enough to move for balance: all of its replicas are voters on stores that are up.
-    fn is_calm(&self, group: &GroupRecord) -> bool {
+    fn is_stable(&self, group: &GroupRecord) -> bool {
         group.live_voters(&self.observed.alive) == group.replicas.len()
     }
 
@@ -76,7 +77,7 @@ impl Planner<'_> {
             return None;
         }
         let drained = voters().find_map(|from| Some((from, self.drain_target(group, from)?)));
-        if drained.is_some() || !self.is_calm(group) {
+        if drained.is_some() || !self.is_stable(group) {
             return drained;
         }
         let improves = |(from, to): &(u64, u64)| {
@@ -87,7 +88,7 @@ impl Planner<'_> {
 
     /// Returns the voters of a stable group that could move to `to` without a worse spread over zones.
     fn sources<'s>(&'s self, group: &'s GroupRecord, to: u64) -> impl Iterator<Item = u64> + 's {
-        let may_move = group.on(to).is_none() && self.is_calm(group);
+        let may_move = group.on(to).is_none() && self.is_stable(group);
         let voters = group.voters().map(|voter| voter.store);
         voters.filter(move |from| may_move && self.rank(group, *from, to) <= self.rank(group, *from, *from))
     }
@@ -126,7 +127,7 @@ impl Planner<'_> {
         }
     }
 
-    /// Returns a group that is not `fixed`, and the fullest store from which moving it to `to` evens out the counts.
+    /// Finds a move to the store `to` that evens out the replica counts, as `(group, source store)`. Skips the groups in `fixed`.
     fn move_by_count(&self, to: u64, fixed: &BTreeSet<u64>) -> Option<(u64, u64)> {
         let threshold = self.load[&to] + 2;
         if self.load.values().all(|load| *load < threshold) {

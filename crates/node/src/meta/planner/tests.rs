@@ -111,7 +111,7 @@ impl World {
                 self.check();
             }
         }
-        panic!("it does not come to rest: {:?}", self.plan());
+        panic!("the plans do not converge: {:?}", self.plan());
     }
 
     /// Checks the invariants.
@@ -123,7 +123,10 @@ impl World {
             assert_eq!(stores.len(), group.replicas.len(), "{} has two replicas on a store", group.name);
             for replica in &group.replicas {
                 assert!(replica.number < group.next_number);
-                assert!(self.registry.stores.contains_key(&replica.store), "nobody goes with a replica");
+                assert!(
+                    self.registry.stores.contains_key(&replica.store),
+                    "a store with a replica is never removed"
+                );
             }
         }
     }
@@ -151,7 +154,7 @@ impl World {
 }
 
 #[test]
-fn a_cluster_at_rest_stays_as_it_is() {
+fn a_balanced_cluster_needs_no_steps() {
     let mut world = World::new(3);
     for i in 0..10 {
         world.create(&format!("g{i}"), 3);
@@ -163,7 +166,7 @@ fn a_cluster_at_rest_stays_as_it_is() {
 fn a_cluster_of_one_grows() {
     let mut world = World::new(1);
     let (kv, one) = (world.create("kv", 3), world.create("one", 1));
-    assert_eq!(world.on(kv), [1], "fewer stores than wished");
+    assert_eq!(world.on(kv), [1], "fewer stores than the target count");
     for id in 2..=5 {
         world.join(id);
         world.settle();
@@ -188,7 +191,7 @@ fn a_store_that_leaves_loses_its_replicas_when_others_have_them() {
         for step in steps {
             let _ = world.change(step);
             for group in &groups {
-                assert!(world.on(*group).len() >= 3, "never below what is wished");
+                assert!(world.on(*group).len() >= 3, "never below the target count");
             }
         }
     }
@@ -367,7 +370,7 @@ impl Random {
 /// hold in every state, no group falls below its target voter count unless a store is lost, and the plans converge once the
 /// faults stop.
 #[test]
-fn whatever_happens_it_comes_to_rest_with_what_is_wished() {
+fn random_changes_converge_to_the_target_counts() {
     for seed in 0..300 {
         let mut random = Random(seed);
         let mut world = World::new(1 + random.below(5) as u64);
@@ -442,7 +445,7 @@ fn whatever_happens_it_comes_to_rest_with_what_is_wished() {
 }
 
 #[test]
-fn what_was_deleted_is_gone_when_its_time_is_over_or_with_the_store_that_has_it() {
+fn a_deleted_group_is_purged_after_its_grace_period_or_with_its_store() {
     let mut world = World::new(3);
     let everywhere = world.create("a", 3);
     let single = world.create("b", 1);
@@ -471,7 +474,7 @@ fn what_was_deleted_is_gone_when_its_time_is_over_or_with_the_store_that_has_it(
 }
 
 #[test]
-fn a_replica_is_moved_to_where_somebody_wants_it() {
+fn a_manual_move_replaces_the_named_replica() {
     let mut world = World::new(4);
     let kv = world.create("kv", 3);
     assert_eq!(world.on(kv), [1, 2, 3]);
