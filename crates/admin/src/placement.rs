@@ -20,7 +20,7 @@ impl AdminService {
     ) -> Result<api::MoveResponse, Status> {
         let api::MoveRequest { name, to, from } = request;
         self.node.all_know(&self.registry(), FEATURE_MOVES).map_err(|lacking| {
-            Status::failed_precondition(format!("replicas cannot be moved by hand now: {lacking}"))
+            Status::failed_precondition(format!("cannot move a replica now: {lacking}"))
         })?;
         let mut refused = String::new();
         for _ in 0..TRIES {
@@ -96,6 +96,6 @@ impl AdminService {
                 *store,
             )
         });
-        fullest.ok_or_else(|| Status::failed_precondition("it has no other replica that could go"))
+        fullest.ok_or_else(|| Status::failed_precondition("the keyspace has no other voter to replace"))
     }
 }

@@ -303,7 +303,7 @@ impl ComparerState {
             Verdict::Wrong(wrong) => self.replace(record, &wrong, index).await,
             Verdict::Undecided { for_good } => {
                 let what = format!(
-                    "the replicas of {} differ after entry {index}, and no majority of them agrees: nobody knows which is right",
+                    "the replicas of {} differ after entry {index}, and no majority of them agrees, so the correct state is unknown",
                     record.name
                 );
                 tracing::error!(%group, name = record.name, %index, for_good, "{what}");
@@ -321,7 +321,7 @@ impl ComparerState {
         let group = record.id();
         let names: Vec<_> = wrong.iter().map(|store| self.name_of(*store)).collect();
         let what = format!(
-            "the replica of {} on {} differs from the majority after entry {index}; its state is fetched anew",
+            "the replica of {} on {} differs from the majority after entry {index}; its state is being replaced",
             record.name,
             names.join(" and ")
         );
@@ -334,7 +334,7 @@ impl ComparerState {
                 Err(error) => Err(error),
             };
             if let Err(error) = replaced {
-                tracing::warn!(%group, error, "the leader's own state is wrong, and it is not replaced yet");
+                tracing::warn!(%group, error, "the leader's own state has diverged, and cannot be replaced yet");
             }
             return;
         }
@@ -348,10 +348,10 @@ impl ComparerState {
             };
             let told = match self.client(store) {
                 Some(mut client) => client.replace(request).await.map(drop).map_err(|e| e.to_string()),
-                None => Err("it is no peer".to_owned()),
+                None => Err("the store is not a known peer".to_owned()),
             };
             if let Err(error) = told {
-                tracing::warn!(%group, store = self.name_of(store), error, "cannot have a state replaced");
+                tracing::warn!(%group, store = self.name_of(store), error, "cannot ask a store to replace its state");
             }
         }
     }
@@ -458,7 +458,7 @@ impl ComparerState {
     /// Clears the `CORRUPT` alarm, if an earlier comparison raised it.
     async fn clear_alarm(&self, keyspace: &Keyspace) {
         if is_alarmed(keyspace) {
-            tracing::warn!(group = %keyspace.group(), "the replicas are the same again: the alarm CORRUPT is taken back");
+            tracing::warn!(group = %keyspace.group(), "the replicas match again: clearing the CORRUPT alarm");
             self.change_alarm(keyspace.group(), AlarmAction::Deactivate).await;
         }
     }

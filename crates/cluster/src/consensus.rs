@@ -186,7 +186,7 @@ impl Consensus for NodeConsensus {
 
     fn may_lose(&self, store: StoreId) -> bool {
         let may_go = may_go(&self.registry.borrow(), &observed(&self.node), store.0);
-        may_go.inspect_err(|why| tracing::info!(%store, %why, "a member is not removed")).is_ok()
+        may_go.inspect_err(|why| tracing::info!(%store, %why, "refusing to remove a member")).is_ok()
     }
 
     fn all_follow(&self) -> Result<(), Lacking> {

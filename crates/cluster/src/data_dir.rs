@@ -95,7 +95,7 @@ pub fn open_parts(dir: &Path) -> Result<LogStore, OpenError> {
         let path = dir.join(part);
         make_directory(&path).map_err(|source| {
             let path = path.display().to_string();
-            OpenError::Io { action: "make the data directory's part", path, source }
+            OpenError::Io { action: "create the data directory's subdirectory", path, source }
         })?;
     }
     privacy::narrow(dir);
@@ -103,8 +103,8 @@ pub fn open_parts(dir: &Path) -> Result<LogStore, OpenError> {
     if let Some(torn) = &report.torn_tail {
         tracing::warn!(
             ?torn,
-            "the last record of the journal is not whole and was cut off: a crash while it was written leaves it so, and \
-             then nobody was told that it is durable; damage of the disk would look the same"
+            "truncated a torn record at the end of the journal. After a crash this is harmless, because the record was \
+             never acknowledged; disk corruption looks the same"
         );
     }
     Ok(log)

@@ -17,7 +17,7 @@ pub fn dialable(flag: &str, told: &HostPort, other: Option<&HostPort>) -> HostPo
         None => HostPort::of_ip(own_address(), told.port()),
     };
     tracing::warn!(
-        "{flag} is {told}, which nobody can dial: others are told {instead}; give {flag} if they reach this store elsewhere"
+        "{flag} is {told}, a wildcard address: advertising {instead} instead; set {flag} if this store is reached at another address"
     );
     instead
 }

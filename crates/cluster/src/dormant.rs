@@ -48,9 +48,9 @@ pub fn leave(node: &Node, engine: &Engine, open_max: usize, keep: Option<Retenti
     // The default keyspace stays open, because health probes use it.
     let mut stays_closed = |group, applied| group != DEFAULT_GROUP && node.leave_dormant(group, applied);
     if let Err(error) = engine.leave_dormant(keep, &mut stays_closed) {
-        tracing::warn!(%error, "cannot tell of all keyspaces whether they have something to do: the rest are opened");
+        tracing::warn!(%error, "cannot determine which keyspaces are idle: opening the remaining ones");
     }
-    tracing::info!(dormant = node.dormant_count(), "idle keyspaces are opened when they are needed");
+    tracing::info!(dormant = node.dormant_count(), "idle keyspaces stay dormant until they are needed");
 }
 
 /// Returns whether the local replica is dormant and has no pending membership change.
@@ -142,7 +142,7 @@ impl Positions {
                 match self.send_positions(store).await {
                     // `Unimplemented` needs no retry: a version without this service keeps all its replicas open.
                     Err(status) if status.code() != Code::Unimplemented => {
-                        tracing::debug!(%store, %status, "cannot tell of the dormant replicas yet");
+                        tracing::debug!(%store, %status, "cannot send the positions of dormant replicas yet");
                     }
                     _ => return,
                 }
@@ -155,7 +155,8 @@ impl Positions {
     async fn send_positions(&self, store: StoreId) -> Result<Vec<GroupId>, Status> {
         let address = self.node.transport().peer_address(store);
         let channel = address.and_then(|address| peers::channel(&address, self.links.clone()));
-        let mut client = DormantClient::new(channel.ok_or_else(|| Status::unavailable("it has no address"))?);
+        let mut client =
+            DormantClient::new(channel.ok_or_else(|| Status::unavailable("the store has no peer address"))?);
         let (mut from, mut behind) = (GroupId(0), Vec::new());
         loop {
             let some = self.node.dormant_groups(from, GROUPS_PER_REQUEST_MAX);

@@ -90,12 +90,12 @@ async fn ask_all(
             match reply.outcome() {
                 JoinOutcome::Accepted => {
                     note.granted = Some(granted(reply));
-                    tracing::info!(at = %address, "the cluster lets this store in");
+                    tracing::info!(at = %address, "the cluster has admitted this store");
                     return Ok(());
                 }
                 JoinOutcome::Refused => {
                     return Err(UsageError::new(format!(
-                        "--data-dir {}: {address} does not let this store in: {}",
+                        "--data-dir {}: {address} refuses to admit this store: {}",
                         dir.display(),
                         reply.reason
                     ))
@@ -111,7 +111,7 @@ async fn ask_all(
         }
         let why = why.join("; ");
         if why != last_said || rounds % LOG_EVERY_ATTEMPTS == 0 {
-            tracing::warn!(why, "not let into the cluster yet: asking again each second");
+            tracing::warn!(why, "not admitted to the cluster yet: asking again each second");
             last_said = why;
         }
         rounds += 1;

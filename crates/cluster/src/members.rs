@@ -41,7 +41,7 @@ const STEER_INTERVAL: Duration = Duration::from_millis(250);
 /// new requests and finishes those in flight, because a removed replica learns of no later commits.
 const DRAIN_DELAY: Duration = Duration::from_secs(1);
 
-static CHANGES: LogDigest = LogDigest::new("further changes of the registry");
+static CHANGES: LogDigest = LogDigest::new("more registry changes were applied");
 
 /// `MovePace` combined with a real clock.
 struct StepThrottle {
@@ -200,7 +200,8 @@ impl Members {
                 self.step(group, replica, &status.core, pace).await;
             }
             for readded in readded_members(group, &status.core.configuration) {
-                tracing::info!(group = group.name, replica = %readded, "removes a replica that came back after its removal");
+                tracing::info!(group = group.name, replica = %readded, "removing a replica that a leader with a stale \
+                    registry added again");
                 self.remove(group, readded, pace).await;
             }
         }
@@ -230,7 +231,7 @@ impl Members {
     async fn hand_over(&self, group: &GroupRecord, successor: StoreId) {
         let asked = self.node.transfer_leadership(group.id(), Some(successor));
         if let Err(error) = self.node.failures().around_async(DriverStep::HandOver, asked).await {
-            tracing::debug!(group = group.name, error, "leadership stays for now");
+            tracing::debug!(group = group.name, error, "cannot transfer the leadership yet");
         }
     }
 
@@ -342,7 +343,7 @@ impl Members {
         match self.node.failures().around_async(step, work).await {
             Ok(_) => pace.stepped(),
             // A refused change costs nothing, so it does not count against the throttle.
-            Err(error) => tracing::debug!(group = group.name, %error, "a change of members waits"),
+            Err(error) => tracing::debug!(group = group.name, %error, "a membership change is postponed"),
         }
         None
     }
@@ -355,11 +356,13 @@ impl Members {
         match change_registry(&self.node, change.clone()).await {
             Ok(reply) if reply.is_done() => {
                 if CHANGES.tells() {
-                    tracing::info!(?change, "the registry changes");
+                    tracing::info!(?change, "applied a registry change");
                 }
             }
             // Another store changed the registry first.
-            Ok(reply) => tracing::debug!(?change, error = reply.error, "the registry has changed meanwhile"),
+            Ok(reply) => {
+                tracing::debug!(?change, error = reply.error, "a registry change was refused as stale")
+            }
             Err(error) => tracing::debug!(?change, %error, "the registry cannot be changed now"),
         }
     }

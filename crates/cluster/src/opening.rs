@@ -19,9 +19,9 @@ use crate::reconcile::Reconciler;
 /// Replicas opened or destroyed per batch: enough to amortise a sync, and few enough that the first does not wait long.
 const BATCH_SIZE: usize = 256;
 
-static FORGOTTEN: LogDigest = LogDigest::new("forgets further groups that were deleted");
-static DESTROYED: LogDigest = LogDigest::new("destroys further replicas that were removed");
-static UNOPENED: LogDigest = LogDigest::new("further replicas cannot be opened");
+static FORGOTTEN: LogDigest = LogDigest::new("destroying more deleted groups");
+static DESTROYED: LogDigest = LogDigest::new("destroying more removed replicas");
+static UNOPENED: LogDigest = LogDigest::new("more replicas cannot be opened");
 
 /// A replica that the registry places on this store and that is not open yet.
 #[derive(Clone)]
@@ -106,7 +106,7 @@ impl Reconciler {
     /// Frees the disk space of deleted groups, and returns the groups to retry.
     async fn forget(&self, groups: Vec<GroupId>) -> Vec<u64> {
         for group in groups.iter().filter(|_| FORGOTTEN.tells()) {
-            tracing::info!(%group, "forgets a group that was deleted");
+            tracing::info!(%group, "destroying a deleted group");
         }
         self.destroy(groups).await
     }
@@ -152,7 +152,7 @@ impl Reconciler {
         let mut here = self.node.log().replica(group);
         if let Some(removed) = here.filter(|replica| record.has_removed(*replica)) {
             if DESTROYED.tells() {
-                tracing::info!(%group, name = record.name, replica = %removed, "destroys a replica that was removed");
+                tracing::info!(%group, name = record.name, replica = %removed, "destroying a removed replica");
             }
             self.directory.closing(group);
             self.directory.follow(record, store);
@@ -183,7 +183,7 @@ impl Reconciler {
         let destroyed = self.node.log().tombstone(group);
         if destroyed.is_some_and(|destroyed| own.number <= destroyed.number) {
             // After a restart, the local registry can be older than the actions already taken on its behalf.
-            tracing::debug!(%group, name = record.name, "was destroyed, as the registry is about to hear");
+            tracing::debug!(%group, name = record.name, "the replica is already destroyed; the local registry is behind");
             self.directory.follow(record, store);
             return Action::Done;
         }

@@ -39,7 +39,7 @@ impl Patience {
             match attempt().await {
                 Err(error) if passes(&error) && Instant::now() < self.until => {
                     if !is_told {
-                        tracing::warn!(%error, "not yet; it is tried again for {TIMEOUT:?}");
+                        tracing::warn!(%error, "a start-up step is not yet possible; retrying for up to {TIMEOUT:?}");
                         is_told = true;
                     }
                     tokio::time::sleep(RETRY_DELAY).await;

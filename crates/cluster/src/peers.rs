@@ -25,6 +25,6 @@ pub(crate) fn check_cluster(own: u64, meant: u64) -> Result<(), Status> {
         return Ok(());
     }
     Err(Status::failed_precondition(format!(
-        "this is cluster {own:016x}, and the question is about {meant:016x}"
+        "this is cluster {own:016x}, but the request is for cluster {meant:016x}"
     )))
 }

@@ -22,7 +22,7 @@ pub fn narrow(dir: &Path) {
         Ok(changed) => tracing::info!(
             dir = %dir.display(),
             changed,
-            "the data directory was open to other users of this machine; now it is its owner's alone"
+            "the data directory was open to other users; restricted it to its owner"
         ),
         // The volume may be owned by another user and only be writable for this one.
         Err(error) => tracing::warn!(

@@ -26,6 +26,6 @@ pub fn random_entry_id() -> anyhow::Result<EntryId> {
 pub fn random_u64() -> anyhow::Result<u64> {
     let mut bytes = [0; 8];
     rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
-        .context("cannot draw random numbers from the system")?;
+        .context("the system's random number generator failed")?;
     Ok(u64::from_le_bytes(bytes))
 }

@@ -31,8 +31,8 @@ use crate::whereabouts::Whereabouts;
 /// How long to wait before a step that failed is tried again.
 const RETRY: Duration = Duration::from_secs(1);
 
-static DESTROYED: LogDigest = LogDigest::new("destroys further states whose replicas are gone");
-static REVIVED: LogDigest = LogDigest::new("opens further replicas again whose state machines have failed");
+static DESTROYED: LogDigest = LogDigest::new("destroying more orphaned states");
+static REVIVED: LogDigest = LogDigest::new("reopening more replicas whose state machines have failed");
 
 /// The task that reconciles this store with the registry.
 #[derive(Debug)]
@@ -153,7 +153,7 @@ impl Reconciler {
                 continue;
             }
             if REVIVED.tells() {
-                tracing::warn!(%group, "opens a replica again whose state machine has failed");
+                tracing::warn!(%group, "reopening a replica whose state machine has failed");
             }
             self.directory.closing(group);
             self.node.reset_group(group).await;
@@ -166,10 +166,8 @@ impl Reconciler {
     /// Replaces a state that fails repeatedly with a copy from another replica.
     async fn replace_bad_states(&self, opened: Vec<GroupId>) {
         for group in opened.into_iter().filter(|group| self.revivals.has_failed_again(*group)) {
-            if let Err(error) =
-                self.node.replace_state(group, "its state machine fails again and again").await
-            {
-                tracing::error!(%group, error, "cannot replace a state that its machine cannot work with");
+            if let Err(error) = self.node.replace_state(group, "its state machine fails repeatedly").await {
+                tracing::error!(%group, error, "cannot replace the state of a replica that fails repeatedly");
             }
         }
     }
@@ -280,7 +278,7 @@ impl Reconciler {
             return swept;
         }
         for group in orphans.iter().filter(|_| DESTROYED.tells()) {
-            tracing::info!(%group, "destroys a state whose replica is gone");
+            tracing::info!(%group, "destroying an orphaned state, which has no replica");
         }
         if let Err(error) = self.destroy_states(orphans.clone()).await {
             tracing::error!(groups = orphans.len(), error = format!("{error:#}"), "cannot destroy states");
@@ -326,7 +324,7 @@ impl Reconciler {
         }
         let remove = || JoinNote::remove(&self.data_dir);
         if let Err(error) = self.node.failures().around(DriverStep::ForgetJoin, remove) {
-            tracing::warn!(%error, "cannot remove the note of how this store joined");
+            tracing::warn!(%error, "cannot remove the JOIN file");
         }
     }
 
@@ -359,7 +357,7 @@ impl Reconciler {
                 true
             }
             Ok(reply) => {
-                tracing::error!(error = reply.error, "the cluster does not take this store's announcement");
+                tracing::error!(error = reply.error, "the registry rejected this store's announcement");
                 true
             }
             Err(error) => {

@@ -114,7 +114,7 @@ pub fn is_first_announcement() -> bool {
 pub async fn after(error: anyhow::Error, began: Instant, flush: impl FnOnce()) -> anyhow::Result<()> {
     let announced = ANNOUNCED.load(Ordering::Relaxed) || past().announced;
     let Some((next, rest)) = past().next(&error, began.elapsed(), announced) else { return Err(error) };
-    tracing::error!(reason = next.reason, seconds = rest.as_secs(), "starts itself anew after a rest");
+    tracing::error!(reason = next.reason, seconds = rest.as_secs(), "restarting after a back-off");
     let stop = CancellationToken::new();
     shutdown::watch_signals(stop.clone())?;
     tokio::select! {

@@ -24,7 +24,7 @@ pub fn watch_signals(stop: CancellationToken) -> std::io::Result<()> {
             }
             if first {
                 tracing::info!(
-                    "stops: hands leaderships over and finishes what is in flight; a second signal ends it at once"
+                    "shutting down: transferring leaderships and finishing requests in flight; a second signal exits at once"
                 );
                 stop.cancel();
             } else {
@@ -46,7 +46,7 @@ pub async fn hand_over(node: &Node) {
     if tokio::time::timeout(HAND_OVER_TIMEOUT, moved).await.is_err() {
         tracing::warn!(
             groups = node.groups_led(),
-            "stops while it still leads groups: no other replica could take them"
+            "shutting down while still leading groups: no other replica could take over"
         );
     }
 }

@@ -85,7 +85,7 @@ impl Spread {
         }
         for (group, to) in moves {
             if let Err(error) = node.offer_leadership(group, StoreId(to)).await {
-                tracing::debug!(%group, error, "leadership stays");
+                tracing::debug!(%group, error, "cannot transfer the leadership");
             }
         }
     }

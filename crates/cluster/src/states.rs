@@ -39,14 +39,14 @@ fn open_or_quarantine(kv: &Path, options: &EngineOptions, log: &LogStore) -> any
     if !only_here.is_empty() {
         // Prefer a partly readable engine to losing the only copy.
         if Engine::clear_suspect_marker(kv).with_context(cannot)? {
-            tracing::error!(error = %damage, "the key-value engine is damaged, and nobody else has what is in it: it is used as it is");
+            tracing::error!(error = %damage, "the key-value engine is damaged, but holds the only copy of some data: \
+                using it as it is");
             return open_or_quarantine(kv, options, log);
         }
         let groups: Vec<_> = only_here.iter().map(ToString::to_string).collect();
         return Err(UsageError::new(format!(
-            "{}: {damage}; the only replica of group {} is in it, so no other store can give that state back; put back \
-             what was in {}, or move it away: the groups that have other replicas are fetched from them then, and the keyspaces of the \
-             others have to be deleted and restored from a backup",
+            "{}: {damage}; the only replica of group {} is in it, so no other store can restore that state; put back the contents of {}, or move it away: groups with other replicas are then fetched from those, and the remaining \
+            keyspaces must be deleted and restored from a backup",
             kv.display(),
             groups.join(", "),
             kv.display(),
@@ -58,7 +58,7 @@ fn open_or_quarantine(kv: &Path, options: &EngineOptions, log: &LogStore) -> any
         "the key-value engine is damaged: its files are set aside, and the states of all groups are fetched from the other stores"
     );
     Engine::quarantine(kv)
-        .with_context(|| format!("cannot set the damaged files in {} aside", kv.display()))?;
+        .with_context(|| format!("cannot quarantine the damaged files in {}", kv.display()))?;
     Engine::open(kv, options).with_context(cannot)
 }
 
@@ -87,10 +87,11 @@ fn only_here(log: &LogStore) -> anyhow::Result<Vec<GroupId>> {
 
 /// Fetches the registry from the other stores after it was lost locally, and waits until it is restored.
 pub async fn fetch_registry(node: &Node) {
-    if let Err(alone) = node.replace_state(META_GROUP, "the registry was gone when this store started").await
+    if let Err(alone) =
+        node.replace_state(META_GROUP, "the registry's checkpoint was missing at start-up").await
     {
         // There is no other replica, so the local log has everything.
-        tracing::warn!(alone, "the registry is made anew from this store's own log");
+        tracing::warn!(alone, "rebuilding the registry from this store's own log");
         return;
     }
     while node.lost_states().contains(&META_GROUP) {

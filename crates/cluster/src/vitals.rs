@@ -104,7 +104,11 @@ fn engine_failed(reason: &str) -> String {
 
 /// Steps down in all groups, and waits briefly for other stores to take over.
 pub async fn leave(node: &Node, reason: &str) {
-    tracing::error!(reason, leads = node.groups_led(), "this store cannot go on, and gives up what it leads");
+    tracing::error!(
+        reason,
+        leads = node.groups_led(),
+        "this store cannot go on, and transfers its leaderships"
+    );
     node.give_up(reason);
     let left = async {
         while node.groups_led() > 0 {

@@ -97,7 +97,7 @@ pub async fn seek(
                 tracing::info!(
                     name = store.name,
                     address,
-                    "a store is not reached and is looked for at another address"
+                    "a store is unreachable: trying its other address"
                 );
                 node.transport().set_peer(store.id(), address);
             }
@@ -132,7 +132,7 @@ mod tests {
         assert_eq!(known.of(&n1, None), "old:1");
         known.switch_address(1);
         assert_eq!(known.of(&n1, Some(&"said:1".to_owned())), "said:1");
-        assert_eq!(known.of(&n1, Some(&"0.0.0.0:1".to_owned())), "new:1", "nobody can dial that");
+        assert_eq!(known.of(&n1, Some(&"0.0.0.0:1".to_owned())), "new:1", "a wildcard address is ignored");
         assert_eq!(known.of(&n2, Some(&"said:1".to_owned())), "fixed:1");
     }
 }

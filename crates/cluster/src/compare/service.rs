@@ -46,7 +46,7 @@ impl Replicas for ReplicasService {
         let _place = self
             .hashing
             .try_acquire()
-            .map_err(|_| Status::resource_exhausted("too many states are hashed"))?;
+            .map_err(|_| Status::resource_exhausted("too many hash requests are in flight"))?;
         let (group, index) = (GroupId(group), LogIndex(index));
         let hash = match self.engine.keyspace(group) {
             _ if hash_version != STATE_HASH_VERSION => Ok(None),
@@ -76,8 +76,8 @@ impl Replicas for ReplicasService {
         if here != Some(replica_number) {
             return Err(Status::not_found(format!("replica {replica_number} of group {group} is not here")));
         }
-        let reason = format!("it differs from that of most other replicas after entry {index}");
-        tracing::error!(%group, index, "the state of a replica here is wrong: {reason}");
+        let reason = format!("it differs from the majority's state after entry {index}");
+        tracing::error!(%group, index, "the state of a local replica has diverged: {reason}");
         if self.node.wake(group, Need::Now) {
             // The leader retries at its next comparison.
             return Err(Status::unavailable("the replica is being opened"));

@@ -114,10 +114,10 @@ fn no_majority(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
     let needed = (group.stores.len() / 2 + 1).saturating_sub(group.stores.len() - lost.len()).max(1);
     let next = match needed < lost.len() {
         true => format!(
-            "start {needed} of them; if they are gone for good, `pontoon recover plan` says what can be saved"
+            "start {needed} of them; if they are permanently lost, `pontoon recover plan` shows what can be recovered"
         ),
         false => format!(
-            "start {}; if it is gone for good, `pontoon recover plan` says what can be saved",
+            "start {}; if it is permanently lost, `pontoon recover plan` shows what can be recovered",
             listed(&names)
         ),
     };
@@ -134,8 +134,7 @@ fn not_open(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
     let what = format!("{} is not open yet on its stores", titled(group));
     let evidence =
         answering.iter().map(|report| format!("{} was started {} ago", report.name, time(report.up_ms)));
-    let next =
-        "wait: a store opens its replicas after it has met the others; if it stays so, the log says why";
+    let next = "wait: a store opens its replicas after its handshake with the other stores; if this persists, check its log";
     Some(Problem::new("not-open", Severity::Down, what, next).because(evidence).of([&group.group]))
 }
 
@@ -163,14 +162,18 @@ fn no_leader(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
     }
     let what = format!("{} has no leader, though a majority of its stores answers", titled(group));
     let mut evidence = Vec::new();
-    let mut next = "ask again in some seconds: an election may be under way; if the term rises and nobody leads, the stores \
-                    are too slow for the election timer: `pontoon change-election-timer`"
-        .to_owned();
+    let mut next =
+        "retry in a few seconds: an election may be in progress; if the term keeps rising without a leader, \
+        raise the election timeout with `pontoon change-election-timer`"
+            .to_owned();
     for replica in &group.replicas {
         let name = facts.name(replica.store);
         let report = facts.report(replica.store);
         if replica.status() == MemberStatus::InDoubt {
-            evidence.push(format!("{name} may have lost the last record of its log, and does not count until another store has told it"));
+            evidence.push(format!(
+                "{name} may have lost the last record of its log, and does not count towards a quorum \
+                until it has caught up"
+            ));
             next =
                 "start all stores of this keyspace: the one that is missing may have that record".to_owned();
         }
@@ -180,7 +183,7 @@ fn no_leader(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
         let unreached = report.into_iter().flat_map(|report| &report.unreached);
         for other in unreached.filter(|id| group.stores.contains(id)).filter(is_there) {
             evidence.push(format!("{name} does not reach {}", facts.name(*other)));
-            next = "mend the connections between these stores: `pontoon status --wide` has the last error of each".to_owned();
+            next = "repair the connections between these stores: `pontoon status --wide` has the last error of each".to_owned();
         }
     }
     let terms =
@@ -207,15 +210,15 @@ fn leader_cannot_write(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem
         let full = |id: &u64| disk_of(facts, *id).is_some_and(|disk| disk.space_low);
         let stores = facts.names(group.stores.iter().copied().filter(full));
         let what = format!(
-            "{} is led by {name}, whose disk is full, and no store with room has taken over",
+            "{} is led by {name}, whose disk is full, and no store with free space has taken over",
             titled(group)
         );
         let next = format!(
-            "make room in {} on one of {}: writes go on by themselves",
+            "free space in {} on one of {}: writes resume automatically",
             disk.directory,
             listed(&stores)
         );
-        let evidence = [format!("the disks of {} have less free than their reserve", listed(&stores))];
+        let evidence = [format!("the disks of {} have less free space than their reserve", listed(&stores))];
         let problem = Problem::new("disk-full", Severity::Down, what, next).because(evidence);
         return Some(problem.at(stores).of([&group.group]));
     }
@@ -226,9 +229,11 @@ fn leader_cannot_write(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem
         let what = format!("{} is led by {name}, whose disk hangs", titled(group));
         // If too many disks hang, no other store could take over.
         let next = match all.len() * 2 >= group.stores.len() && all.len() > 1 {
-            true => format!("look at the disks of {}: writes go on when most of them do", listed(&names)),
+            true => {
+                format!("check the disks of {}: writes resume when a majority of them works", listed(&names))
+            }
             false => format!(
-                "look at the disk of {name}; `pontoon transfer-leadership {}` lets another store lead",
+                "check the disk of {name}; `pontoon transfer-leadership {}` lets another store lead",
                 group.group
             ),
         };
@@ -269,15 +274,15 @@ fn unacknowledged(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
         }
         match follower.silent_ms {
             Some(ms) => format!(
-                "{name} was heard {} ago, and is {} behind",
+                "{name} last responded {} ago, and is {} behind",
                 time(ms),
                 entries(leader.last.saturating_sub(follower.match_index))
             ),
-            None => format!("{name} has not been heard in this term"),
+            None => format!("{name} has not responded in this term"),
         }
     });
     let next = format!(
-        "look at the disks of {} and at the network between them and {}",
+        "check the disks of {} and the network between them and {}",
         listed(&names),
         facts.name(leader.store)
     );
@@ -300,14 +305,14 @@ fn waits_for_room(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
     let behind =
         leader.followers.iter().max_by_key(|follower| leader.last.saturating_sub(follower.match_index));
     let slow = behind.map_or_else(String::new, |follower| facts.name(follower.store));
-    let what = format!("commands of {} wait until {slow} has room for more", titled(group));
+    let what = format!("commands of {} are throttled by flow control until {slow} catches up", titled(group));
     let evidence = behind.map(|follower| {
         format!("{slow} is {} behind", entries(leader.last.saturating_sub(follower.match_index)))
     });
     let syncs = behind.and_then(|follower| latency(facts.report(follower.store)?, "sync"));
-    let disk = syncs.map(|syncs| format!("one of 100 syncs there takes {}", time(syncs.p99_us / 1000)));
+    let disk = syncs.map(|syncs| format!("its p99 sync latency is {}", time(syncs.p99_us / 1000)));
     let next = format!(
-        "look for what slows {slow} down: disk, processors, network; background work (`pontoon-class: elastic`) waits first"
+        "check the disk, CPU and network of {slow}; background work (`pontoon-class: elastic`) is throttled first"
     );
     let problem = Problem::new("waits-for-store", Severity::Risk, what, next).because(evidence).because(disk);
     Some(problem.at([slow]).of([&group.group]))
@@ -320,11 +325,12 @@ fn unapplied(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
     // A lagging replica does not affect the clients of other stores.
     let worst = late.iter().max_by_key(|replica| replica.commit - replica.applied)?;
     let names = facts.names(late.iter().map(|replica| replica.store));
-    let what = format!("{} lag behind with applying what is committed in {}", listed(&names), titled(group));
+    let what = format!("{} lag in applying the committed entries of {}", listed(&names), titled(group));
     let what = if names.len() == 1 { what.replacen(" lag ", " lags ", 1) } else { what };
     let evidence =
         [format!("{} has {} yet to apply", facts.name(worst.store), entries(worst.commit - worst.applied))];
-    let next = "ask the other stores meanwhile; look at processors and disks of these: the state is in `kv` below the data directory";
+    let next = "use the other stores meanwhile; check the CPU and disks of these stores: the state is in `kv` below the \
+        data directory";
     let problem = Problem::new("apply-lags", Severity::Risk, what, next).because(evidence);
     Some(problem.at(names).of([&group.group]))
 }
@@ -341,7 +347,7 @@ fn slow_disks(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
     let what = format!("writes of {} wait for slow disks: {}", titled(group), listed(&names));
     let evidence = all.iter().filter_map(|id| {
         let syncs = latency(facts.report(*id)?, "sync")?;
-        Some(format!("one of 100 syncs on {} takes {}", facts.name(*id), time(syncs.p99_us / 1000)))
+        Some(format!("the p99 sync latency on {} is {}", facts.name(*id), time(syncs.p99_us / 1000)))
     });
     let next = match all.as_slice() {
         [one] if *one == leader => format!(

@@ -14,11 +14,11 @@ pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
     // The response lists a limited number of groups.
     let more = facts.health.unwell_total > groups.len() as u64;
     let mut add = |problems_of, many| problems.extend(merge(problems_of, many, more));
-    add(of(full), "keyspaces are full, and take no puts");
-    add(of(alarmed), "keyspaces take no puts, because a client has raised an alarm");
+    add(of(full), "keyspaces are full, and reject puts");
+    add(of(alarmed), "keyspaces reject puts, because a client has raised an alarm");
     add(of(differs), "groups have replicas that differ");
     add(of(failed), "groups have replicas that do not work");
-    add(of(restored), "keyspaces are being restored, and serve nobody yet");
+    add(of(restored), "keyspaces are being restored, and serve no requests yet");
 }
 
 /// Merges problems of the same kind into one, so that they do not fill the screen.
@@ -53,13 +53,13 @@ pub(super) fn full(_: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
     let replica = representative(group).filter(|r| has_alarm(r, "NOSPACE") && r.alarm_of_quota)?;
     let name = &group.group;
     let what = format!(
-        "the keyspace {name} is full: it has {} of its quota of {}, and takes no puts",
+        "the keyspace {name} is full: it has {} of its quota of {}, and rejects puts",
         size(replica.size_bytes),
         size(replica.quota_bytes)
     );
     let next = format!(
-        "delete what is not needed in {name} and compact it, or give it more room: `pontoon keyspace limit {name} --storage \
-         SIZE`; it ends by itself below 15/16 of the quota"
+        "delete what is not needed in {name} and compact it, or raise its quota: `pontoon keyspace limit {name} --storage \
+         SIZE`; the alarm clears automatically below 15/16 of the quota"
     );
     let evidence = "the quota has raised the alarm NOSPACE".to_owned();
     Some(Problem::new("keyspace-full", Severity::Down, what, next).because([evidence]).of([name]))
@@ -70,8 +70,8 @@ pub(super) fn alarmed(_: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
         speaker(group).filter(|r| r.corrupt_by_client || (has_alarm(r, "NOSPACE") && !r.alarm_of_quota))?;
     let alarm = if replica.corrupt_by_client { "CORRUPT" } else { "NOSPACE" };
     let name = &group.group;
-    let what = format!("the keyspace {name} takes no puts: a client has raised the alarm {alarm}");
-    let next = format!("take it back: `etcdctl alarm disarm` with the endpoint of {name}");
+    let what = format!("the keyspace {name} rejects puts: a client has raised the alarm {alarm}");
+    let next = format!("clear it: `etcdctl alarm disarm` with the endpoint of {name}");
     let evidence = format!("its size is {}", size(replica.size_bytes));
     Some(Problem::new("alarm-raised", Severity::Down, what, next).because([evidence]).of([name]))
 }
@@ -100,20 +100,17 @@ pub(super) fn differs(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem>
         )
     } else if corrupt {
         (
-            format!(
-                "the replicas of {} differ and nobody knows which is right: it takes no writes",
-                titled(group)
-            ),
+            format!("the replicas of {} differ and no majority agrees: it rejects writes", titled(group)),
             Severity::Down,
-            "compare what the stores have, save the right one and remove the store that is wrong: \
+            "compare the replicas, save the correct one and remove the store that has diverged: \
              see \"Replicas that differ\" in the documentation",
         )
     } else {
-        let what = format!("a replica of {} differs from the majority, and is made anew", titled(group));
+        let what = format!("a replica of {} differs from the majority, and is being rebuilt", titled(group));
         (
             what,
             Severity::Risk,
-            "wait: it heals by itself; if it comes again, look at that store's disk and memory",
+            "wait: it is repaired automatically; if this recurs, check that store's disk and memory",
         )
     };
     Some(Problem::new("replicas-differ", severity, what, next).because(found).of([&group.group]))
@@ -157,7 +154,7 @@ pub(super) fn failed(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> 
     let next = match broken.iter().all(|replica| replica.without_state) {
         true if all => "bring back a store that has it, or restore it from a backup",
         true => "wait: the leader sends it",
-        false => "read the log of that store; it is tried again by itself",
+        false => "read the log of that store; the replica is reopened automatically",
     };
     let severity = if all { Severity::Down } else { Severity::Risk };
     Some(Problem::new("replica-failed", severity, what, next).because(evidence).at(stores).of([&group.group]))
@@ -166,11 +163,12 @@ pub(super) fn failed(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> 
 pub(super) fn restored(_: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
     let restore = representative(group)?.restore.as_ref()?;
     let name = &group.group;
-    let what = format!("the keyspace {name} is being restored, and serves nobody until that is finished");
+    let what =
+        format!("the keyspace {name} is being restored, and serves no requests until that is finished");
     let evidence = match restore.given_up {
-        true => "it was given up".to_owned(),
-        false => format!("{} are in", counted(restore.pieces, "piece")),
+        true => "the restore was aborted".to_owned(),
+        false => format!("{} have been loaded", counted(restore.pieces, "piece")),
     };
-    let next = "wait while the number grows; if nobody sends any more, run `pontoon keyspace restore` again";
+    let next = "wait while the number grows; if it has stopped, run `pontoon keyspace restore` again";
     Some(Problem::new("restore-unfinished", Severity::Risk, what, next).because([evidence]).of([name]))
 }

@@ -50,7 +50,7 @@ fn without_quorum(facts: &Facts<'_>, missing: &[u64], members: usize) -> Problem
         listed(&names)
     );
     let next = format!(
-        "start {}{}; if they are gone for good, and only then, `pontoon recover plan` on the directories that are left",
+        "start {}{}; only if they are permanently lost, run `pontoon recover plan` on the remaining data directories",
         if needed == names.len() { "" } else { "at least " },
         if needed == names.len() { listed(&names) } else { format!("{needed} of them") },
     );
@@ -90,8 +90,7 @@ fn without_leader(facts: &Facts<'_>, missing: &[u64]) -> Problem {
             .because(evidence)
             .at(stores)
     } else if gone.is_empty() {
-        let next = "wait some seconds: an election may be under way; if it stays so, `pontoon explain NAME` says what \
-                    keeps them from electing";
+        let next = "wait a few seconds: an election may be in progress; if this persists, `pontoon explain NAME` shows the cause";
         let evidence = "a majority of their stores answers".to_owned();
         Problem::new("no-leader", Severity::Down, what, next).because([evidence])
     } else {
@@ -120,7 +119,7 @@ pub(super) fn stuck_stores(facts: &Facts<'_>, group: &GroupHealth) -> Vec<u64> {
 /// Returns the recommended action when the disks of these stores prevent an election.
 pub(super) fn hung_disks_advice(stores: &[String]) -> String {
     format!(
-        "look at the disks and the kernel's logs of {}: a leader is elected when most can write",
+        "check the disks and the kernel logs of {}: a leader is elected when a majority can write",
         listed(stores)
     )
 }
@@ -148,7 +147,7 @@ pub(super) fn some_of(names: &[String], total: u64) -> String {
 
 fn mute(facts: &Facts<'_>, id: u64) -> Problem {
     let name = facts.name(id);
-    let what = format!("{name} is in touch with the other stores, and does not answer at its client address");
+    let what = format!("{name} is connected to the other stores, but does not answer at its client address");
     let next = format!(
         "check --advertise-client of {name}: the other stores must reach it too; if it hangs, restart it"
     );
@@ -160,10 +159,14 @@ fn down(facts: &Facts<'_>, id: u64, members: usize) -> Problem {
     // Check whether a majority would remain after one more failure.
     let left = members - facts.missing().len();
     let spare = (left.saturating_sub(1)) * 2 > members;
-    let safety = if spare { "the others go on" } else { "the others go on, and must not lose another one" };
+    let safety = if spare {
+        "the others keep serving"
+    } else {
+        "the others keep serving, but cannot tolerate another failure"
+    };
     let what = format!("{name} does not answer; {safety}");
     let next =
-        format!("start {name}; if it is gone for good, `pontoon kick {name}` and let a new store join");
+        format!("start {name}; if it is permanently lost, `pontoon kick {name}` and let a new store join");
     Problem::new("store-down", Severity::Risk, what, next).because([silence(facts, id)]).at([name])
 }
 

@@ -28,7 +28,7 @@ pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
     }
     if let Some((what, sample)) = short {
         let members = facts.members().filter(|store| store.state() == StoreState::Member).count();
-        let next = "wait if `pontoon moves` shows replicas on their way; otherwise add a store that has free space, or lower the \
+        let next = "wait if `pontoon moves` shows replicas being added; otherwise add a store that has free space, or lower the \
                     count with `pontoon keyspace set NAME --replicas N`";
         let evidence = format!("the cluster has {}", counted(members as u64, "store"));
         problems.push(

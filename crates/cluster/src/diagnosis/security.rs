@@ -35,10 +35,8 @@ pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
     };
     if !admin_api.is_empty() {
         let names = names(&admin_api);
-        let what = format!(
-            "whoever reaches {} by the network may delete keyspaces and remove stores",
-            listed(&names)
-        );
+        let what =
+            format!("any client that can reach {} may delete keyspaces and remove stores", listed(&names));
         let next = "add an operator: `pontoon operator add NAME --role admin`; or serve the admin API elsewhere (--listen-admin)";
         let problem = Problem::new("admin-api-open", Severity::Note, what, next);
         problems.push(problem.because(evidence(&admin_api)).at(names));

@@ -40,13 +40,10 @@ pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
         problems.extend(report.usages.iter().filter_map(|usage| limit(report, usage)));
         problems.extend(report.backups.iter().filter_map(|backup| behind(report, backup)));
         if report.restarts > 0 && report.up_ms < RESTART_REPORTED_MS && report.failure.is_empty() {
-            let what = format!(
-                "{} could not go on and started itself anew, {} ago",
-                report.name,
-                time(report.up_ms)
-            );
+            let what =
+                format!("{} restarted itself after a fatal error {} ago", report.name, time(report.up_ms));
             let next =
-                format!("read the log of {} from before that; what it lacked may run out again", report.name);
+                format!("read the log of {} from before the restart; the cause may recur", report.name);
             let problem = Problem::new("store-restarted", Severity::Note, what, next);
             problems.push(problem.because([report.restart_reason.clone()]).at([&report.name]));
         }
@@ -65,9 +62,9 @@ pub(super) fn hangs(disk: &DiskHealth) -> bool {
 fn disk(report: &StoreHealth, if_full: Severity, if_hangs: Severity, problems: &mut Vec<Problem>) {
     let name = &report.name;
     if !report.failure.is_empty() {
-        let what = format!("{name} cannot go on, and is about to start anew");
+        let what = format!("{name} has hit a fatal error, and is about to restart");
         let next =
-            format!("mend what the log of {name} names: it tries again by itself, at least once a minute");
+            format!("fix the cause that the log of {name} reports: the store retries at least once a minute");
         let problem = Problem::new("store-failed", Severity::Risk, what, next);
         problems.push(problem.because([report.failure.clone()]).at([name]));
     }
@@ -81,9 +78,9 @@ fn disk(report: &StoreHealth, if_full: Severity, if_hangs: Severity, problems: &
         )
     });
     if disk.space_low {
-        let what = format!("the disk of {name} is full: it leads nothing and takes no new commands");
+        let what = format!("the disk of {name} is full: it leads no groups and accepts no new commands");
         let next = format!(
-            "make room in {}, or delete keyspaces or compact them: it goes on by itself with {} free",
+            "free space in {}, or delete or compact keyspaces: the store resumes automatically with {} free",
             disk.directory,
             size(disk.reserve_bytes + (16 << 20))
         );
@@ -94,7 +91,7 @@ fn disk(report: &StoreHealth, if_full: Severity, if_hangs: Severity, problems: &
     }) {
         let what = format!("the disk of {name} is nearly full: {} are free", size(volume.free_bytes));
         let next = format!(
-            "make room in {} before less than {} are free: then {name} leads nothing any more",
+            "free space in {}: with less than {} free, {name} gives up its leaderships",
             volume.directory,
             size(disk.reserve_bytes)
         );
@@ -102,20 +99,19 @@ fn disk(report: &StoreHealth, if_full: Severity, if_hangs: Severity, problems: &
     }
     if hangs(disk) {
         let what = format!("the disk of {name} hangs: a sync has lasted for {}", time(disk.sync_pending_ms));
-        let next =
-            format!("look at the disk and the kernel's log of {name}; the other stores lead meanwhile");
+        let next = format!("check the disk and the kernel log of {name}; the other stores lead meanwhile");
         problems.push(Problem::new("disk-hangs", if_hangs, what, next).at([name]));
     } else if let Some(syncs) = latency(report, "sync").filter(|_| is_slow(report)) {
         let what =
-            format!("the disk of {name} is slow: one of 100 syncs takes {}", time(syncs.p99_us / 1000));
+            format!("the disk of {name} is slow: its p99 sync latency is {}", time(syncs.p99_us / 1000));
         let evidence = format!(
-            "half of them take {}; there were {} within {}",
+            "the median is {}, over {} syncs in {}",
             time(syncs.p50_us / 1000),
             syncs.window_count,
             time(syncs.window_ms)
         );
         let next = format!(
-            "give {} a disk of its own, or a faster one; look for what else writes there",
+            "give {} a disk of its own, or a faster one; check for other programs that write there",
             disk.directory
         );
         problems.push(Problem::new("disk-slow", Severity::Risk, what, next).because([evidence]).at([name]));
@@ -145,8 +141,9 @@ fn behind(report: &StoreHealth, backup: &FollowingBackup) -> Option<Problem> {
     if *behind_ms < BACKUP_BEHIND_MS {
         return None;
     }
-    let what = format!("the backup of what {name} leads is {} behind, in {place}", time(*behind_ms));
-    let next = format!("see to it that {name} can write there: it catches up by itself");
+    let what =
+        format!("the backup of the groups that {name} leads is {} behind, in {place}", time(*behind_ms));
+    let next = format!("make sure that {name} can write there: the backup catches up automatically");
     let evidence = Some(trouble.clone()).filter(|trouble| !trouble.is_empty());
     Some(Problem::new("backup-behind", Severity::Risk, what, next).because(evidence).at([name]))
 }
@@ -155,12 +152,12 @@ fn certificate(report: &StoreHealth, certificate: &CertificateHealth) -> Option<
     let CertificateHealth { listener, file, ends_ms, begins_ms } = certificate;
     let name = &report.name;
     let next = format!(
-        "renew it and write the new one there: {name} takes it over within seconds, without a restart"
+        "replace the file with a renewed certificate: {name} reloads it within seconds, without a restart"
     );
     let evidence = [format!("it is in {file} on {name}")];
     let Some(left) = ends_ms.checked_sub(report.clock_ms) else {
         let what = format!(
-            "the certificate of {name} for its {listener} listener has ended: nobody can connect there"
+            "the certificate of {name} for its {listener} listener has expired: new connections fail"
         );
         return Some(
             Problem::new("certificate-ended", Severity::Down, what, next).because(evidence).at([name]),
@@ -170,7 +167,7 @@ fn certificate(report: &StoreHealth, certificate: &CertificateHealth) -> Option<
     if left >= (lifetime / CERTIFICATE_LIFETIME_DIVISOR).min(CERTIFICATE_DAYS * DAY_MS) {
         return None;
     }
-    let what = format!("the certificate of {name} for its {listener} listener ends in {}", time(left));
+    let what = format!("the certificate of {name} for its {listener} listener expires in {}", time(left));
     Some(Problem::new("certificate-ends", Severity::Risk, what, next).because(evidence).at([name]))
 }
 
@@ -185,19 +182,15 @@ fn limit(report: &StoreHealth, usage: &Usage) -> Option<Problem> {
         "open files" | "client connections" | "peer connections" | "metrics connections" => {
             "raise the limit of open files (ulimit -Hn, LimitNOFILE) and restart it, or let clients share connections"
         }
-        "waiting reads" => {
-            "let clients wait for their answers before they ask for more, or spread them over the stores"
-        }
-        _ => {
-            "see whether the disk or a follower is slow; clients are to wait for answers before they send more"
-        }
+        "waiting reads" => "make clients send fewer concurrent requests, or spread them over the stores",
+        _ => "check whether the disk or a follower is slow, and make clients send fewer concurrent writes",
     };
     let (severity, state) = match refused_lately {
-        true => (Severity::Down, "turns some away"),
+        true => (Severity::Down, "is at a limit"),
         false => (Severity::Risk, "is near a limit"),
     };
     let text = format!("{name} {state}: {used} of {max} {what}");
-    let evidence = (*refused > 0).then(|| format!("{refused} found no place since {name} was started"));
+    let evidence = (*refused > 0).then(|| format!("{refused} were rejected since {name} started"));
     Some(Problem::new("limit-reached", severity, text, next).because(evidence).at([name]))
 }
 
@@ -216,20 +209,19 @@ fn lags(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
         let groups: u64 = lags.iter().map(|(_, lag)| lag.groups).sum();
         let snapshots: u64 = lags.iter().map(|(_, lag)| lag.snapshots).sum();
         let what = format!("{name} lags behind in {}, by {}", counted(groups, "group"), entries(behind));
-        let next = format!(
-            "wait if it has just come back; else look for what slows {name} down: disk, processors, network"
-        );
+        let next =
+            format!("wait if it has just restarted; otherwise check the disk, CPU and network of {name}");
         let mut evidence: Vec<_> = lags
             .iter()
             .filter(|(_, lag)| !lag.group.is_empty())
             .map(|(report, lag)| format!("most of it in {}, led by {}", lag.group, report.name))
             .collect();
         if snapshots > 0 {
-            evidence.push(format!("in {snapshots} of them it is sent the whole state"));
+            evidence.push(format!("in {snapshots} of them it is receiving a snapshot"));
         }
         let syncs = facts.report(store).and_then(|report| latency(report, "sync"));
         if let Some(syncs) = syncs.filter(|syncs| syncs.window_count > 0) {
-            evidence.push(format!("one of 100 syncs there takes {}", time(syncs.p99_us / 1000)));
+            evidence.push(format!("its p99 sync latency is {}", time(syncs.p99_us / 1000)));
         }
         problems.push(Problem::new("store-lags", Severity::Risk, what, next).because(evidence).at([name]));
     }
@@ -250,7 +242,7 @@ fn clocks(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
         format!("{} is {} {way} {asked}", report.name, time(report.clock_ahead_ms.unsigned_abs()))
     });
     let what = format!("clocks differ between {asked} and {}", listed(&names));
-    let next = "let all machines take their time from the same source (NTP); logins and certificates are judged by it";
+    let next = "synchronize the clocks (NTP): the validity of logins and certificates depends on them";
     problems
         .push(Problem::new("clocks-differ", Severity::Risk, what, next).because(evidence).at(names.clone()));
 }
@@ -269,7 +261,7 @@ fn versions(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
         return;
     }
     let evidence = versions.iter().map(|(version, names)| format!("{version}: {}", listed(names)));
-    let next = "finish the upgrade: what is new may wait until all stores know it";
+    let next = "finish the upgrade: new features stay off until all stores support them";
     let what = "the stores run different versions";
     problems.push(Problem::new("versions-differ", Severity::Note, what, next).because(evidence));
 }

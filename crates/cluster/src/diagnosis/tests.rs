@@ -79,7 +79,7 @@ fn one_of_three_down_is_a_risk_and_two_are_an_outage() {
     kill(&mut health, &[3]);
     let found = problems(&health);
     assert_eq!((found.len(), found[0].name, found[0].severity), (1, "store-down", Severity::Risk));
-    assert!(found[0].what.contains("must not lose another"), "{found:#?}");
+    assert!(found[0].what.contains("cannot tolerate another"), "{found:#?}");
     assert!(found[0].evidence[0].contains("n3 (10.0.0.3:2379): Connection refused"), "{found:#?}");
     kill(&mut health, &[2]);
     health.groups_without_leader = 12;
@@ -93,9 +93,9 @@ fn one_of_three_down_is_a_risk_and_two_are_an_outage() {
 fn with_five_stores_one_less_is_no_danger_yet() {
     let mut health = cluster(5);
     kill(&mut health, &[3]);
-    assert!(problems(&health)[0].what.ends_with("the others go on"));
+    assert!(problems(&health)[0].what.ends_with("the others keep serving"));
     kill(&mut health, &[4]);
-    assert!(problems(&health).iter().all(|problem| problem.what.contains("must not lose another")));
+    assert!(problems(&health).iter().all(|problem| problem.what.contains("cannot tolerate another")));
 }
 
 /// Two of five stores are down, and they hold a majority of one keyspace's replicas.
@@ -174,7 +174,7 @@ fn disks_are_full_slow_hang_or_fail() {
     let mut health = cluster(3);
     let slow = Latency { what: "sync".into(), window_count: 200, p99_us: 450_000, ..Latency::default() };
     health.reports[0].latencies.push(slow);
-    assert!(problems(&health)[0].what.contains("n1 is slow: one of 100 syncs takes 450 ms"));
+    assert!(problems(&health)[0].what.contains("n1 is slow: its p99 sync latency is 450 ms"));
     let mut health = cluster(3);
     health.reports[0].failure = "the log store has failed: I/O error".into();
     assert_eq!(names(&health), ["store-failed"]);

@@ -94,7 +94,7 @@ impl JoinNote {
         };
         let unusable = |why: String| {
             UsageError::new(format!(
-                "{}: {why}; it says how this store joins its cluster; remove the directory and join with a new one",
+                "{}: {why}; this file records the store's join; remove the directory and join with a new one",
                 path.display()
             ))
         };

@@ -168,7 +168,7 @@ impl MembershipService {
             return unauthorized();
         }
         let Ok(_place) = self.asking.try_acquire() else {
-            return answer(JoinOutcome::Retry, "too many ask at the same time".to_owned());
+            return answer(JoinOutcome::Retry, "too many concurrent join requests".to_owned());
         };
         // The local registry may lag behind the first admin, or behind a withdrawn announcement.
         if !matches!(
@@ -269,12 +269,12 @@ impl MembershipService {
         }
         if request.cluster != 0 && request.cluster != self.cluster {
             return Err(format!(
-                "this is cluster {:016x}, not {:016x}; name stores of the cluster that is meant, or another cluster id",
+                "this is cluster {:016x}, not {:016x}; check --join and the expected cluster id",
                 self.cluster, request.cluster
             ));
         }
         if request.store == 0 || request.lineage == 0 {
-            return Err("a store that joins must say its id and its directory's lineage".to_owned());
+            return Err("a join request must have a store id and a data-directory id".to_owned());
         }
         check_store_name(&request.name)?;
         for (what, address) in [("peer", &request.peer_address), ("client", &request.client_address)] {

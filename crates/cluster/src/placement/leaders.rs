@@ -108,7 +108,7 @@ async fn offer(node: &Node, group: GroupId, successors: &[u64]) {
     if let Some(successor) = successor.filter(|_| status.transferring_to.is_none())
         && let Err(error) = node.offer_leadership(group, *successor).await
     {
-        tracing::debug!(%group, error, "cannot hand over the leadership yet");
+        tracing::debug!(%group, error, "cannot transfer the leadership yet");
     }
 }
 

@@ -172,7 +172,7 @@ impl Registry {
     pub(super) fn add_join_token(&mut self, new: meta_command::AddToken) -> MetaReply {
         let meta_command::AddToken { operator, id, sha256, ends_ms, at_ms } = new;
         if id == 0 || sha256.len() != 32 {
-            return MetaReply::refused("a token has an id that is not 0, and a SHA-256 of 32 bytes");
+            return MetaReply::refused("a token needs a non-zero id and a 32-byte SHA-256 hash");
         }
         if ends_ms <= at_ms || ends_ms - at_ms > JOIN_TOKEN_MS_MAX {
             return MetaReply::refused("a join token must expire within a day from now; check the clocks");

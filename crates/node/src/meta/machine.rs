@@ -151,7 +151,7 @@ impl StateMachine for RegistryMachine {
         let staged = self.staged(index);
         let Some((applied, registry)) = load(&staged)? else {
             return Err(MachineError::new(format!(
-                "the log begins after entry {index}, but there is no finished image {}",
+                "the log begins after entry {index}, but there is no complete snapshot {}",
                 staged.display()
             )));
         };
@@ -280,7 +280,7 @@ struct Staging {
 impl SnapshotSink for Staging {
     fn write(&mut self, chunk: Bytes) -> io::Result<()> {
         if self.bytes.len() + chunk.len() > REGISTRY_BYTES_MAX {
-            return Err(io::Error::other("a registry image of more than 1 GiB is refused"));
+            return Err(io::Error::other("the registry snapshot exceeds the limit of 1 GiB"));
         }
         self.bytes.extend_from_slice(&chunk);
         Ok(())
@@ -290,7 +290,7 @@ impl SnapshotSink for Staging {
         write_atomically(&self.path, &self.bytes)?;
         match load(&self.path) {
             Ok(Some((applied, _))) if applied == self.index => Ok(()),
-            Ok(_) => Err(io::Error::other("the image is not of the index that was announced")),
+            Ok(_) => Err(io::Error::other("the snapshot's index differs from the announced one")),
             Err(error) => Err(io::Error::other(error)),
         }
     }

@@ -41,13 +41,11 @@ impl Operators {
         let mut new = put.operator.clone().unwrap_or_default();
         check_operator_name(&new.name).map_err(MetaReply::refused)?;
         if new.role() == OperatorRole::Unknown {
-            return Err(MetaReply::refused(
-                "an operator has a role: viewer, operator, admin or owner; give one of them",
-            ));
+            return Err(MetaReply::refused("an operator needs a role: viewer, operator, admin or owner"));
         }
         if (new.role() == OperatorRole::Owner) == new.owns.is_empty() {
             return Err(MetaReply::refused(
-                "an owner owns keyspaces or logs, and nobody else does; name them with that role",
+                "the role owner needs keyspaces or logs, and no other role can have them",
             ));
         }
         new.owns.sort_unstable();
@@ -78,14 +76,12 @@ impl Operators {
                 )));
             }
             None if new.certificates.is_empty() && put.token.is_none() => {
-                return Err(MetaReply::refused(
-                    "an operator shows who it is by a certificate or a token; give one of them",
-                ));
+                return Err(MetaReply::refused("an operator needs a certificate or a token to log in"));
             }
             // An identical record is accepted: it is a retry after a lost response.
             Some(known) if !put.replace && *known != new => {
                 return Err(MetaReply::exists(format!(
-                    "there is an operator {name} already; choose another name, or say that it is to be replaced"
+                    "there is an operator {name} already; choose another name, or replace it"
                 )));
             }
             None | Some(_) => {}
@@ -96,7 +92,7 @@ impl Operators {
             Some(token) if is_new || put.replace => self.add_token(&name, token),
             Some(token) if self.tokens.values().any(|known| known.sha256 == token.sha256) => Ok(()),
             Some(_) => Err(MetaReply::exists(format!(
-                "there is an operator {name} already; `operator token new {name}` makes a further token"
+                "there is an operator {name} already; `operator token new {name}` creates another token"
             ))),
             None => Ok(()),
         }
@@ -107,7 +103,7 @@ impl Operators {
             return Err(MetaReply::missing(format!("there is no operator {operator:?}")));
         }
         if new.id == 0 || new.sha256.len() != HASH_BYTES {
-            return Err(MetaReply::refused("a token has an id that is not 0, and a SHA-256 of 32 bytes"));
+            return Err(MetaReply::refused("a token needs a non-zero id and a 32-byte SHA-256 hash"));
         }
         let token = TokenRecord {
             operator: operator.to_owned(),
@@ -116,9 +112,7 @@ impl Operators {
             ends_ms: new.ends_ms,
         };
         if !token.is_good(new.at_ms) {
-            return Err(MetaReply::refused(
-                "this token would have ended before it began; give it a later end",
-            ));
+            return Err(MetaReply::refused("the token would already have expired; give it a later expiry"));
         }
         if let Some(known) = self.tokens.get(&new.id) {
             // An identical token is accepted: it is a retry after a lost response.
@@ -126,7 +120,7 @@ impl Operators {
             return if is_this {
                 Ok(())
             } else {
-                Err(MetaReply::exists("another token has this id; draw a new one"))
+                Err(MetaReply::exists("another token has this id; generate a new one"))
             };
         }
         // Expired tokens stay listed until the operator reaches the token limit.
@@ -136,7 +130,7 @@ impl Operators {
         }
         if self.tokens.values().filter(|t| of_this(t)).count() >= TOKENS_PER_OPERATOR_MAX {
             return Err(MetaReply::refused(format!(
-                "{operator} has {TOKENS_PER_OPERATOR_MAX} tokens, which is the most; revoke one first"
+                "{operator} has {TOKENS_PER_OPERATOR_MAX} tokens, the maximum; revoke one first"
             )));
         }
         self.tokens.insert(new.id, token);
@@ -159,8 +153,7 @@ impl Registry {
         let keeps_way_in = changed.can_admin_log_in(at_ms) || !self.operators.can_admin_log_in(at_ms);
         if !keeps_way_in && !locks_out {
             return MetaReply::refused(
-                "nobody could log in as an admin any more; add another admin first, or say that this is wished (--open-to-all, \
-                 for a token --lock-out)",
+                "nobody could log in as an admin any more; add another admin first, or confirm with --open-to-all (for a token, --lock-out)",
             );
         }
         // Without an admin, any client could open the closed groups.
@@ -170,7 +163,7 @@ impl Registry {
         let closed: Vec<_> = closed.collect();
         if !changed.ask_for_login() && self.operators.ask_for_login() && !closed.is_empty() {
             return MetaReply::refused(format!(
-                "without an admin everybody could open what is closed; open it first: {}",
+                "without an admin any client could open the closed keyspaces; open them first: {}",
                 closed.join(", ")
             ));
         }
@@ -180,8 +173,7 @@ impl Registry {
 
     /// Refuses to close a group unless an admin exists: otherwise any client could open it again.
     fn check_guarded(&self) -> Result<(), MetaReply> {
-        let refused =
-            "there is no admin, so everybody could open it again; add one first (`pontoon operator add`)";
+        let refused = "there is no admin, so any client could reopen the keyspace; add one first (`pontoon operator add`)";
         self.operators.ask_for_login().then_some(()).ok_or_else(|| MetaReply::refused(refused))
     }
 
@@ -203,7 +195,7 @@ impl Registry {
             return MetaReply::missing(format!("there is no keyspace with the id {group:016x}"));
         }
         if open && self.groups.get(&group).is_some_and(|group| group.name == AUDIT_NAME) {
-            return MetaReply::refused("the audit trail stays closed: it says what operators did");
+            return MetaReply::refused("the audit log must stay closed: it records the operators' actions");
         }
         match self.closed.binary_search(&group) {
             Ok(at) if open => _ = self.closed.remove(at),
@@ -388,7 +380,7 @@ mod tests {
         let remove =
             Change::RemoveOperator(RemoveOperator { name: "ann".into(), locks_out: true, at_ms: NOW });
         let refused = apply(&mut registry, remove.clone()).error;
-        assert!(refused.contains("open it first: default, tenant-a"), "{refused}");
+        assert!(refused.contains("open them first: default, tenant-a"), "{refused}");
         for group in [1, made] {
             assert!(apply(&mut registry, close(group, true)).is_done());
             assert!(!registry.is_closed(GroupId(group)));

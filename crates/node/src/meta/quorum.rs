@@ -8,7 +8,8 @@ use super::records::{GroupRecord, Registry};
 /// A group that would lose its quorum.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "without it {in_touch} of {voters} voters of the group {group} would be in touch, which is no quorum; start the stores that \
+    "without this store, only {in_touch} of {voters} voters of the group {group} would be reachable, which is no \
+     quorum; start the stores that \
      are down, or remove those first"
 )]
 pub struct QuorumLost {

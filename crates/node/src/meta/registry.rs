@@ -117,7 +117,7 @@ impl Registry {
     fn replace_vouch_secret(&mut self, secret: VouchSecret) -> MetaReply {
         if secret.secret.len() != VOUCH_SECRET_BYTES {
             return MetaReply::refused(format!(
-                "a secret by which stores vouch has {VOUCH_SECRET_BYTES} bytes, this one has {}",
+                "the secret that signs forwarded identities must have {VOUCH_SECRET_BYTES} bytes, not {}",
                 secret.secret.len()
             ));
         }
@@ -155,7 +155,7 @@ impl Registry {
         let stores = self.least_loaded(if wished == 0 { all } else { wished });
         if stores.is_empty() {
             return MetaReply::refused(
-                "no store of the cluster takes new replicas: all of them join or leave; try again later",
+                "no store accepts new replicas: all are joining or leaving; try again later",
             );
         }
         let wished = if wished == 0 { stores.len() } else { wished };
@@ -178,7 +178,7 @@ impl Registry {
             }
             None => MetaReply::missing(format!("there is no group {:?}", delete.name)),
             Some(&group) if group != delete.group => MetaReply::missing(format!(
-                "the group {:?} has the id {group:016x}, not {:016x}: it is not the one that was meant",
+                "the group {:?} has the id {group:016x}, not {:016x}: it has the same name, but is not the one that was meant",
                 delete.name, delete.group
             )),
             Some(&group) => {
@@ -353,7 +353,11 @@ mod tests {
             })
         };
         assert!(change(&mut registry, step(7, meta_command::Step::Place, 0)).exists);
-        assert!(change(&mut registry, step(2, meta_command::Step::Removed, 0)).error.contains("is to stay"));
+        assert!(
+            change(&mut registry, step(2, meta_command::Step::Removed, 0))
+                .error
+                .contains("is not being removed")
+        );
         assert!(
             change(&mut registry, step(2, meta_command::Step::Remove, 5)).exists,
             "made for another version"

@@ -35,7 +35,7 @@ impl Registry {
         let done = MetaReply { group, store, number, ..MetaReply::default() };
         let is_request = matches!(kind, Step::Place | Step::Remove | Step::Promote | Step::Demote);
         if is_request && step.version != record.version {
-            return MetaReply::exists(format!("group {group} has changed since this was wished"));
+            return MetaReply::exists(format!("group {group} has changed since this step was planned"));
         }
         let others = record.voters().any(|r| r.store != store);
         let at = record.replicas.iter().position(|r| (r.store, r.number) == (store, number));
@@ -46,16 +46,16 @@ impl Registry {
             (Step::Place, _) => {
                 if record.next_number != number || record.on(store).is_some() {
                     return MetaReply::exists(format!(
-                        "group {group}: the wish for a replica comes twice or late"
+                        "group {group}: the request for a new replica is a duplicate or stale"
                     ));
                 }
                 if !takes {
-                    return MetaReply::refused(format!("store {store:016x} takes no replicas"));
+                    return MetaReply::refused(format!("store {store:016x} accepts no replicas"));
                 }
                 let votes = |r: &ReplicaRecord| r.state() == ReplicaState::Voter;
                 if step.replaces != 0 && !record.on(step.replaces).is_some_and(votes) {
                     return MetaReply::refused(format!(
-                        "group {group} has no voter on store {:016x} whose place another one could take",
+                        "group {group} has no voter on store {:016x} to replace",
                         step.replaces
                     ));
                 }
@@ -95,7 +95,7 @@ impl Registry {
             (Step::Removed, Some(at)) => {
                 if record.replicas[at].state() != ReplicaState::Removing {
                     return MetaReply::refused(format!(
-                        "the replica of group {group} on store {store:016x} is to stay"
+                        "the replica of group {group} on store {store:016x} is not being removed"
                     ));
                 }
                 record.replicas.remove(at);

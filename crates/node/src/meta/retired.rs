@@ -26,7 +26,7 @@ impl Registry {
             return match self.names.get(name) {
                 None => MetaReply::missing(format!("there is no group {name:?} with the id {group:016x}")),
                 Some(other) => MetaReply::missing(format!(
-                    "the group {name:?} has the id {other:016x}, not {group:016x}: it is not the one that was meant"
+                    "the group {name:?} has the id {other:016x}, not {group:016x}: it has the same name, but is not the one that was meant"
                 )),
             };
         }
@@ -47,19 +47,18 @@ impl Registry {
             return MetaReply::refused(error);
         }
         if let Some(other) = self.names.get(&name).copied().filter(|other| *other != group) {
-            let error =
-                format!("{name:?} exists (id {other:016x}); bring the deleted one back under another name");
+            let error = format!("{name:?} exists (id {other:016x}); undelete the old one under another name");
             return MetaReply { group: other, ..MetaReply::exists(error) };
         }
         if let Err(refused) = self.check_not_aliased(&name, group) {
             return refused;
         }
         let Some(mut record) = self.groups.get_mut(&group) else {
-            return MetaReply::missing(format!("nothing is left of the group {group:016x}"));
+            return MetaReply::missing(format!("the group {group:016x} is permanently deleted"));
         };
         if record.retired.is_none() && record.name != name {
             return MetaReply::refused(format!(
-                "the group {group:016x} is not deleted, and called {:?}",
+                "the group {group:016x} is not deleted; its name is {:?}",
                 record.name
             ));
         }

@@ -146,7 +146,7 @@ impl Registry {
     fn check_replicas(&self, record: &GroupRecord, replicas: u32) -> Result<(), String> {
         if record.id() == DEFAULT_GROUP {
             return Err(
-                "the keyspace default has a replica on every store, up to seven; its count cannot be set"
+                "the replica count of the keyspace default follows the number of stores, and cannot be set"
                     .into(),
             );
         }

@@ -30,7 +30,7 @@ impl Registry {
             ));
         } else if store.start < known.start {
             return MetaReply::refused(format!(
-                "start {} of store {id:016x} is over: start {} has been announced",
+                "start {} of store {id:016x} is over: its later start {} has been announced",
                 store.start, known.start
             ));
         }
@@ -47,14 +47,14 @@ impl Registry {
         if let Some(s) = self.stores.values().filter(other).find(|s| !name.is_empty() && s.name == name) {
             return Some(format!(
                 "the name {name} belongs to store {:016x} at {}; each store has a name of its own: choose another one, or \
-                 kick that store if it is gone for good",
+                 kick that store if it is permanently lost",
                 s.store, s.peer_address
             ));
         }
         let taken = self.stores.values().filter(other).find(|s| s.peer_address == peer_address)?;
         Some(format!(
             "the peer address {peer_address} belongs to store {:016x} ({}); each store has an address of its own: choose \
-             another one, or kick that store if it is gone for good",
+             another one, or kick that store if it is permanently lost",
             taken.store, taken.name
         ))
     }
@@ -63,9 +63,7 @@ impl Registry {
     /// reply.
     pub(super) fn add_store(&mut self, mut new: StoreRecord) -> MetaReply {
         if new.lineage == 0 || new.store == 0 {
-            return MetaReply::refused(
-                "a store that joins must name its id and its data directory's lineage",
-            );
+            return MetaReply::refused("a joining store must have a store id and a data-directory id");
         }
         let texts = [&new.name, &new.peer_address, &new.client_address];
         if new.name.is_empty()
@@ -78,8 +76,10 @@ impl Registry {
         }
         let gone = |(id, gone): (&u64, &RemovedStore)| *id == new.store || gone.lineage == new.lineage;
         if let Some((id, gone)) = self.removed.iter().find(|(id, r)| gone((id, r))) {
-            let error =
-                format!("store {id:016x}: {}; it never comes back: join with a new directory", gone.reason());
+            let error = format!(
+                "store {id:016x}: {}; it cannot rejoin: join with a new data directory",
+                gone.reason()
+            );
             return MetaReply { removed: true, ..MetaReply::refused(error) };
         }
         if let Some(known) = self.stores.values().find(|s| s.lineage == new.lineage) {
@@ -117,7 +117,7 @@ impl Registry {
         let (id, learner) = (new.store, new.learner);
         self.stores.insert(id, new);
         let Some(meta) = &mut self.meta else {
-            return MetaReply::refused("this registry is not founded");
+            return MetaReply::refused("this registry is not bootstrapped");
         };
         let votes = |r: &&ReplicaRecord| matches!(r.state(), ReplicaState::Voter | ReplicaState::Joining);
         let full = meta.replicas.iter().filter(votes).count() >= VOTERS_MAX;
@@ -135,10 +135,10 @@ impl Registry {
     /// Reserves a membership. A repeated request does not create a second reservation.
     pub(super) fn reserve_store(&mut self, mut new: StoreRecord) -> MetaReply {
         if new.store == 0 || new.peer_address.is_empty() || new.peer_address.len() > TEXT_BYTES_MAX {
-            return MetaReply::refused("a place for a store needs an id and a peer address");
+            return MetaReply::refused("a reservation for a store needs an id and a peer address");
         }
         if self.removed.contains_key(&new.store) || self.stores.contains_key(&new.store) {
-            return MetaReply::exists(format!("the id {:016x} was given before", new.store));
+            return MetaReply::exists(format!("the id {:016x} has been used before", new.store));
         }
         if let Some(conflict) = self.conflict(new.store, "", &new.peer_address) {
             return MetaReply::exists(conflict);
@@ -166,8 +166,8 @@ impl Registry {
         let stays = |s: &&StoreRecord| s.store != store && s.stays() && !s.learner;
         if !known.goes() && !self.stores.values().any(|s| stays(&s)) {
             return MetaReply::refused(format!(
-                "store {} is the last one of its cluster that could stay, and a cluster without a store could never do \
-                 anything again; let another one join first",
+                "store {} is the last one of its cluster that could stay, and a cluster needs at least one store; add \
+                 another store first",
                 known.name
             ));
         }
@@ -187,7 +187,7 @@ impl Registry {
         let done = MetaReply { store, ..MetaReply::default() };
         let Some(known) = self.stores.get(&store) else { return done };
         if !known.goes() {
-            return MetaReply::refused(format!("store {store:016x} is to stay"));
+            return MetaReply::refused(format!("store {store:016x} is not being removed"));
         }
         if let Some(group) = self.group_sorts().find(|g| g.on(store).is_some()) {
             return MetaReply::refused(format!("store {store:016x} still has a replica of {}", group.name));

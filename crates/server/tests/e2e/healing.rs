@@ -46,7 +46,7 @@ async fn a_store_whose_engine_has_failed_starts_itself_anew_until_it_works() {
     }
     retry("the failure", || async {
         let log = cluster.log(failing);
-        if log.contains("starts itself anew") { Ok(()) } else { Err(log) }
+        if log.contains("restarting after a back-off") { Ok(()) } else { Err(log) }
     })
     .await;
     // The restarted process may already have quarantined the damaged files. It then fetches the states from its peers.
@@ -150,5 +150,5 @@ async fn without_a_majority_nothing_is_replaced_and_the_alarm_is_raised() {
         .await;
     }
     assert!((0..2).any(|i| troubles(&cluster, i).contains("no majority of them agrees")));
-    assert!((0..2).all(|i| !cluster.log(i).contains("is fetched anew")));
+    assert!((0..2).all(|i| !cluster.log(i).contains("its state is being replaced")));
 }

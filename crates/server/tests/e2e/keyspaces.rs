@@ -173,7 +173,7 @@ async fn a_keyspace_on_one_store_is_served_by_all_and_can_be_deleted() {
     // The keyspace stays deleted after a full restart. Its store has destroyed the replica, but its on-disk registry may
     // predate the deletion. The store must not treat that as an error.
     retry("the store that had it forgets it", || async {
-        let says = |i| cluster.log(i).contains("forgets a group that was deleted");
+        let says = |i| cluster.log(i).contains("destroying a deleted group");
         if (0..3).any(says) { Ok(()) } else { Err("no log says so".to_owned()) }
     })
     .await;

@@ -132,7 +132,7 @@ async fn damage_found_at_run_time_is_repaired_and_other_keyspaces_continue() {
         })
         .await;
         let began = Instant::now();
-        while !cluster.log(victim).contains("starts itself anew") {
+        while !cluster.log(victim).contains("restarting after a back-off") {
             assert!(began.elapsed() < 3 * PATIENCE, "{met_by} finds nothing wrong");
             if met_by == "a read" {
                 let mut kv = cluster.kv(victim).await;

@@ -356,7 +356,7 @@ async fn leaving_the_cluster_with_some_servers_down() {
     // Three of five stores are up. Removing one of them would leave two of four, below the quorum of three.
     until("the dead are missed", || in_touch(&cluster, 0) == 3 && in_touch(&cluster, 2) == 3).await;
     for refused in [refused(&cluster, 2, &["leave"]), refused(&cluster, 0, &["kick", "n3"])] {
-        assert!(refused.contains("2 of 4 voters of the group meta would be in touch"), "{refused}");
+        assert!(refused.contains("2 of 4 voters of the group meta would be reachable"), "{refused}");
     }
     assert_eq!(states(&cluster, 0).get("n3").map(String::as_str), Some("member"));
     cluster.put(0, "w/refused", "2").await;

@@ -303,7 +303,7 @@ fn clients_are_never_told_to_dial_an_unspecified_address() {
             line.contains(&format!(":{} ", ports[0])) && line.ends_with(&format!(":{}\n", ports[1])),
             "{line}"
         );
-        let mut log = lines_of(&mut store).filter(|line| line.contains("which nobody can dial"));
+        let mut log = lines_of(&mut store).filter(|line| line.contains("a wildcard address"));
         assert!(log.next().is_some_and(|line| line.contains("--advertise-client")));
         assert!(log.next().is_some_and(|line| line.contains("--advertise-peer")));
     }

@@ -165,7 +165,7 @@ fn the_leaders_disk_hangs() {
         &["a sync has lasted for 7 seconds on n1", "transfer-leadership orders"],
     );
     disk(&mut health, 3).sync_pending_ms = 5000;
-    let words = ["5 seconds on n3", "look at the disks of n1 and n3"];
+    let words = ["5 seconds on n3", "check the disks of n1 and n3"];
     caused(&health, "disk-hangs", Severity::Down, &words);
 }
 
@@ -178,13 +178,14 @@ fn most_disks_hang_and_no_leader_is_elected() {
     health.reports[0].unreached = vec![2];
     caused(&health, "no-leader", Severity::Down, &["3 seconds on n2", "change-election-timer"]);
     disk(&mut health, 3).sync_pending_ms = 4000;
-    let words = ["the disks of n2 and n3 hang", "4 seconds on n3", "a leader is elected when most can write"];
+    let words =
+        ["the disks of n2 and n3 hang", "4 seconds on n3", "a leader is elected when a majority can write"];
     caused(&health, "disk-hangs", Severity::Down, &words);
     let orders = group(&mut health).clone();
     (health.groups_without_leader, health.unwell) = (1, vec![orders]);
     let worst = &problems(&health)[0];
     assert_eq!((worst.name, &worst.stores), ("no-leader", &vec!["n2".to_owned(), "n3".to_owned()]));
-    assert!(worst.next.contains("look at the disks"), "{worst:#?}");
+    assert!(worst.next.contains("check the disks"), "{worst:#?}");
 
     kill(&mut health, &[3]);
     group(&mut health).replicas.pop();
@@ -233,7 +234,7 @@ fn the_leaders_disk_is_slow() {
     health.reports[1].latencies.push(slow.clone());
     caused_nothing(&health, "the other two are quick");
     health.reports[0].latencies.push(slow);
-    let words = ["one of 100 syncs on n1 takes 450 ms", "give n1 and n2 faster disks"];
+    let words = ["the p99 sync latency on n1 is 450 ms", "give n1 and n2 faster disks"];
     caused(&health, "disk-slow", Severity::Risk, &words);
 }
 
