@@ -128,16 +128,16 @@ impl Members {
             let is_busy = is_busy(&registry);
             pace.pass(&self.node, is_busy);
             pace.forget_removed(&registry);
-            let has_news = survey.look(&self.node, &registry);
+            let has_changed = survey.refresh(&self.node, &registry);
             self.lead(&registry, survey.with_extra_members(), &mut pace).await;
             downtime.observe(&registry, &observed(&self.node).alive, Instant::now());
             self.plan(&downtime).await;
-            if has_news || steering.is_pending() {
+            if has_changed || steering.is_pending() {
                 steering.step(&self.node, &registry).await;
             }
             if is_busy {
                 spread.wait();
-            } else if has_news || spread.is_pending() {
+            } else if has_changed || spread.is_pending() {
                 spread.step(&self.node, &registry).await;
             }
             let pause = match (is_busy, steering.is_pending()) {

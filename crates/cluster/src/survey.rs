@@ -50,7 +50,7 @@ impl Survey {
     }
 
     /// Checks the groups that have changed. Returns whether any leaders, members or stores have changed.
-    pub(crate) fn look(&mut self, node: &Node, registry: &Arc<Registry>) -> bool {
+    pub(crate) fn refresh(&mut self, node: &Node, registry: &Arc<Registry>) -> bool {
         let now = Seen::now(node, registry);
         let mut groups: Vec<_> = self.changed.take().into_keys().chain([META_GROUP]).collect();
         if let Some(last) = self.last.as_ref().filter(|last| !Arc::ptr_eq(&last.registry, registry)) {

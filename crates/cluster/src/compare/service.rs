@@ -13,7 +13,7 @@ use pontoon_raft_core::types::{GroupId, LogIndex};
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
-use super::{Missed, hashed, own_hash};
+use super::{HashMiss, hashed, own_hash};
 use crate::peers::check_cluster;
 
 /// Maximum concurrent hash requests. Each holds a read snapshot and uses part of a core.
@@ -61,8 +61,8 @@ impl Replicas for ReplicasService {
         let outcome = match hash {
             Ok(Some(_)) => StateHashOutcome::Done,
             Ok(None) => StateHashOutcome::None,
-            Err(Missed::Passed) => StateHashOutcome::Passed,
-            Err(Missed::Behind) => StateHashOutcome::Behind,
+            Err(HashMiss::Passed) => StateHashOutcome::Passed,
+            Err(HashMiss::Behind) => StateHashOutcome::Behind,
         };
         let hash = hash.ok().flatten().unwrap_or_default();
         Ok(Response::new(StateHashReply { outcome: outcome.into(), hash, hash_version: STATE_HASH_VERSION }))

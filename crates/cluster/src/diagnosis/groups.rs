@@ -66,8 +66,8 @@ pub(super) fn full(_: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
 }
 
 pub(super) fn alarmed(_: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
-    let replica =
-        speaker(group).filter(|r| r.corrupt_by_client || (has_alarm(r, "NOSPACE") && !r.alarm_of_quota))?;
+    let replica = representative(group)
+        .filter(|r| r.corrupt_by_client || (has_alarm(r, "NOSPACE") && !r.alarm_of_quota))?;
     let alarm = if replica.corrupt_by_client { "CORRUPT" } else { "NOSPACE" };
     let name = &group.group;
     let what = format!("the keyspace {name} rejects puts: a client has raised the alarm {alarm}");
@@ -77,8 +77,8 @@ pub(super) fn alarmed(_: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
 }
 
 pub(super) fn differs(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
-    let corrupt =
-        speaker(group).is_some_and(|replica| has_alarm(replica, "CORRUPT") && !replica.corrupt_by_client);
+    let corrupt = representative(group)
+        .is_some_and(|replica| has_alarm(replica, "CORRUPT") && !replica.corrupt_by_client);
     // The leader's store reports the result of its replica comparison.
     let found: Vec<_> = group
         .replicas

@@ -202,22 +202,26 @@ async fn a_keyspace_created_while_one_of_three_stores_is_down_gets_its_third_rep
     put(&cluster, 2, "t0", "v").await;
 }
 
-#[test]
-fn the_audit_log_wants_as_many_replicas_as_there_are_stores() {
+#[tokio::test(flavor = "multi_thread")]
+async fn the_audit_log_wants_as_many_replicas_as_there_are_stores() {
     let cluster = Cluster::start(1, &[]);
     let (_, out, _) = pontoon(&cluster, &["operator", "add", "ann", "--role=admin"]);
     let token = out.lines().last().expect("a token");
-    let mut describe = std::process::Command::new(env!("CARGO_BIN_EXE_pontoon"));
-    describe.args([
-        "keyspace",
-        "describe",
-        "pontoon-audit",
-        "--output=json",
-        "--endpoints",
-        &cluster.endpoint(0),
-    ]);
-    let output = describe.env("PONTOON_TOKEN", token).output().expect("runs");
-    let found: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
+    let found = retry("the audit log", || async {
+        let mut describe = std::process::Command::new(env!("CARGO_BIN_EXE_pontoon"));
+        describe.args([
+            "keyspace",
+            "describe",
+            "pontoon-audit",
+            "--output=json",
+            "--endpoints",
+            &cluster.endpoint(0),
+        ]);
+        let output = describe.env("PONTOON_TOKEN", token).output().expect("runs");
+        let found = serde_json::from_slice::<Value>(&output.stdout).ok().filter(|_| output.status.success());
+        found.ok_or_else(|| format!("{output:?}"))
+    })
+    .await;
     assert_eq!(found["replicas_wanted"], 1);
 }
 
