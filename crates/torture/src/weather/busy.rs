@@ -37,8 +37,7 @@ impl Busy {
         };
         let mut most: Vec<_> = self.0.iter().map(since).filter(|(ms, _)| *ms > 0).collect();
         most.sort_unstable_by(|a, b| b.cmp(a));
-        let parts: Vec<_> =
-            most.iter().take(threads).map(|(ms, thread)| format!("{thread} {ms}")).collect();
+        let parts: Vec<_> = most.iter().take(threads).map(|(ms, thread)| format!("{thread} {ms}")).collect();
         parts.join(", ")
     }
 }
