@@ -201,6 +201,23 @@ impl Consensus for NodeConsensus {
         self.node.all_know(&self.registry.borrow(), FEATURE_AUTHORS)
     }
 
+    async fn require_authors(&self, group: GroupId) -> Result<(), tonic::Status> {
+        if self.registry.borrow().sites.in_use {
+            return Ok(());
+        }
+        // An empty settings change has one effect: it raises the registry to format 3, as turning on the recording of authors does.
+        let configure =
+            meta_command::ConfigureGroup { group: group.0, change: Default::default(), restores: true };
+        let why = match change_registry(&self.node, meta_command::Change::ConfigureGroup(configure)).await {
+            Ok(reply) if reply.is_done() => return Ok(()),
+            Ok(reply) => reply.error,
+            Err(error) => error.to_string(),
+        };
+        Err(tonic::Status::unavailable(format!(
+            "pontoon: cannot record in the registry that the keyspace has authors: {why}"
+        )))
+    }
+
     async fn move_leader(&self, group: GroupId, to: StoreId) -> Result<(), MoveLeaderError> {
         self.node.transfer_leadership(group, Some(to)).await.map_err(|_| MoveLeaderError::BadTarget)?;
         let moved = async {

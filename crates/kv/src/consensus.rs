@@ -179,6 +179,12 @@ pub trait Consensus: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Records durably that a keyspace is about to hold versions with authors. From then on, a store of a release that cannot
+    /// read them can neither join the cluster nor open its data directory.
+    fn require_authors(&self, _group: GroupId) -> impl Future<Output = Result<(), Status>> + Send {
+        std::future::ready(Ok(()))
+    }
+
     /// Makes another store the group's leader. Only called on the leader's store.
     fn move_leader(
         &self,

@@ -137,6 +137,7 @@ impl<C: Consensus> Filling<'_, C> {
                         "pontoon: the saved keyspace records authors, and {lacking}"
                     ))
                 })?;
+                self.services.consensus().require_authors(self.keyspace.group()).await?;
                 self.has_authors = true;
             }
             if !self.piece.is_empty() && self.piece.len() + frame.bytes.len() > CHUNK_BYTES {

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use pontoon_node::meta::{Registry, RegistryMachine};
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::{
     CompactionRequest, LeaseGrantRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest,
@@ -118,4 +119,28 @@ async fn an_admin_of_the_new_cluster_restores_the_operators() {
     new_admin.done(&["restore", text(&dir)]);
     assert_eq!(value(&new, &Cli::at(&new, 0).with_token(&owner.token), "shop").await, "v");
     Cli::at(&new, 0).with_token(&old_admin.token).done(&["operator", "list"]);
+}
+
+/// Earlier releases cannot read author records. Registry format 3 keeps them from joining and from opening the data directory.
+#[tokio::test(flavor = "multi_thread")]
+async fn restored_author_records_keep_earlier_releases_out() {
+    let source = Cluster::start(1, &[]);
+    let cli = Cli::at(&source, 0);
+    cli.done(&["keyspace", "create", "with", "--record-authors"]);
+    cli.done(&["keyspace", "create", "without"]);
+    for name in ["with", "without"] {
+        cli.done(&["put", "k", "v", "--keyspace", name]);
+    }
+    // The setting is off in the saved definition, so only the records reveal the need.
+    cli.done(&["keyspace", "limit", "with", "--record-authors=false"]);
+    let dir = source.beside("backup");
+    cli.done(&["backup", text(&dir)]);
+    for name in ["with", "without"] {
+        let mut target = Cluster::start(1, &[]);
+        Cli::at(&target, 0).done(&["restore", text(&dir), "--keyspace", name]);
+        target.kill(0);
+        let (_, registry) =
+            RegistryMachine::open(&target.data_dir(0).join("meta"), Registry::default()).expect("opens");
+        assert_eq!(registry.borrow().needs_format_3(), name == "with", "{name}");
+    }
 }
