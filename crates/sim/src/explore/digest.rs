@@ -183,7 +183,10 @@ mod tests {
         for name in &names {
             let is_time =
                 ["_at", "since", "_until", "_due", "deadline"].iter().any(|end| name.ends_with(end));
-            assert!(!is_time || listed.contains(&name.as_str()), "add {name} to PAST or COMING");
+            assert!(
+                !is_time || listed.contains(&name.as_str()),
+                "add {name} to TIMESTAMP_FIELDS or DEADLINE_FIELDS"
+            );
         }
     }
 
