@@ -157,7 +157,9 @@ impl BackupListing {
         let check =
             async |group| inspect_group(bucket, &inventory, group, live.contains(&group.id), verifies).await;
         let concurrency = if verifies { 4 } else { CONCURRENT_LISTINGS };
-        let mut checked = stream::iter(groups.values()).map(check).buffered(concurrency);
+        let mut by_name: Vec<_> = groups.values().collect();
+        by_name.sort_by_key(|group| (group.is_log, &group.name));
+        let mut checked = stream::iter(by_name).map(check).buffered(concurrency);
         while let Some(checked) = checked.next().await {
             let (row, problems) = checked?;
             self.problems.extend(

@@ -42,7 +42,7 @@ pub(crate) fn check(path: &Path) -> anyhow::Result<u64> {
     let body = length.saturating_sub(sum_bytes);
     if length < sum_bytes + BLOCK_BYTES || !body.is_multiple_of(BLOCK_BYTES) {
         bail!(
-            "{shown} has {length} bytes, which is not the length of a snapshot; it was cut off or truncated, so use another copy"
+            "{shown} has {length} bytes, which is not the length of a snapshot; it is truncated, so use another copy"
         );
     }
     let mut sum = Context::new(&SHA256);

@@ -148,7 +148,7 @@ async fn a_cluster_is_saved_to_a_bucket_and_comes_back() {
     let mut other = stage.cluster(1, &[]);
     other.restart_all();
     let (code, _, error) = stage.run(&other, &["restore", &url]);
-    assert!(code == Some(1) && error.contains("is encrypted with the key"), "{error}");
+    assert!(code == Some(2) && error.contains("is encrypted with the key"), "{error}");
     let (code, _, error) = stage.run(&other, &["restore", &stage.server.url("nothing")]);
     assert!(code == Some(2) && error.contains("there is no backup"), "{error}");
     let (code, _, error) = stage.run(&other, &["restore", &url, "--encryption-key", key, "--at", "5m ago"]);

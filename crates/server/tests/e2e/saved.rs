@@ -110,7 +110,7 @@ async fn a_saved_keyspace_can_be_restored_into_a_new_one() {
     std::fs::write(&damaged, &bytes[..bytes.len() - 100]).expect("written");
     let short = damaged.to_str().expect("a printable path");
     let (code, _, err) = pontoon(&cluster, &["keyspace", "restore", "broken", "--from", short]);
-    assert!(code == Some(1) && err.contains("cut off"), "{err}");
+    assert!(code == Some(1) && err.contains("truncated"), "{err}");
     let (_, out, _) = pontoon(&cluster, &["keyspace", "list"]);
     assert!(out.contains("copy") && !out.contains("broken"), "{out}");
     // An existing keyspace of that name is left unchanged.

@@ -72,7 +72,8 @@ async fn every_command_reads_a_one_off_backup() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn single_keyspaces_come_from_the_backups_of_earlier_releases() {
-    let cluster = Cluster::start(1, &[]);
+    // The id of a cluster follows from its stores' names, and the saved one had a single store.
+    let cluster = Cluster::start(2, &[]);
     let cli = Cli::at(&cluster, 0);
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/backup-2");
     for (name, format) in [("a", "one-off"), ("b", "continuous")] {
