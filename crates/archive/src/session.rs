@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use futures_util::future::{BoxFuture, LocalBoxFuture};
+use futures_util::future::BoxFuture;
 use pontoon_node::Failures;
 use pontoon_proto::etcdserverpb::AuthenticateRequest;
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
@@ -70,8 +70,11 @@ pub trait Connector: Send + Sync {
     /// The number of endpoints.
     fn endpoints(&self) -> usize;
 
+    /// The address of the endpoint with this index, for messages.
+    fn address(&self, endpoint: usize) -> String;
+
     /// Connects to the endpoint with this index. The error names the address and the cause.
-    fn connect(&self, endpoint: usize) -> LocalBoxFuture<'_, Result<Channel, String>>;
+    fn connect(&self, endpoint: usize) -> BoxFuture<'_, Result<Channel, String>>;
 
     /// Formats an error status that this endpoint returned.
     fn explain(&self, endpoint: usize, status: &Status) -> String;
@@ -82,8 +85,12 @@ impl Connector for Channel {
         1
     }
 
-    fn connect(&self, _: usize) -> LocalBoxFuture<'_, Result<Channel, String>> {
-        std::future::ready(Ok(self.clone())).boxed_local()
+    fn address(&self, _: usize) -> String {
+        "the store".to_owned()
+    }
+
+    fn connect(&self, _: usize) -> BoxFuture<'_, Result<Channel, String>> {
+        std::future::ready(Ok(self.clone())).boxed()
     }
 
     fn explain(&self, _: usize, status: &Status) -> String {
@@ -166,7 +173,7 @@ pub(crate) enum Retry {
 /// `spawn_blocking`.
 #[derive(Clone)]
 pub struct Session {
-    connector: Arc<dyn Connector>,
+    pub(crate) connector: Arc<dyn Connector>,
     callback: Callback,
     pub(crate) timeout: Duration,
     pub(crate) has_credentials: bool,

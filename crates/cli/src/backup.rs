@@ -18,7 +18,7 @@ mod session;
 pub(crate) use keyspace::{KeyspaceRestoreArgs, print_restored, restore_one};
 pub(crate) use restore::{RestoreArgs, restore};
 pub(crate) use rewind::{RewindArgs, rewind};
-pub(crate) use session::session;
+pub(crate) use session::{Endpoints, session};
 
 /// Arguments of `backup`.
 #[derive(Args, Debug)]

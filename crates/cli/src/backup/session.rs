@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
 
 use futures_util::FutureExt as _;
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::BoxFuture;
 use pontoon_archive::session::{Channel, Connector};
 use pontoon_archive::{Event, Operation, Session};
 use pontoon_cluster::Endpoint;
@@ -16,10 +16,10 @@ use crate::login::Login;
 use crate::output::note;
 use crate::told::Told;
 
-/// The stores of `--endpoints`.
-struct Endpoints {
-    dialer: Dialer,
-    addresses: Vec<Endpoint>,
+/// The stores of `--endpoints`, or the members of an etcd.
+pub(crate) struct Endpoints {
+    pub(crate) dialer: Dialer,
+    pub(crate) addresses: Vec<Endpoint>,
 }
 
 impl Connector for Endpoints {
@@ -27,9 +27,13 @@ impl Connector for Endpoints {
         self.addresses.len()
     }
 
-    fn connect(&self, endpoint: usize) -> LocalBoxFuture<'_, Result<Channel, String>> {
+    fn address(&self, endpoint: usize) -> String {
+        self.addresses[endpoint].to_string()
+    }
+
+    fn connect(&self, endpoint: usize) -> BoxFuture<'_, Result<Channel, String>> {
         let connecting = self.dialer.channel(&self.addresses[endpoint]);
-        connecting.map(|line| line.map(Channel::new).map_err(|error| error.to_string())).boxed_local()
+        connecting.map(|line| line.map(Channel::new).map_err(|error| error.to_string())).boxed()
     }
 
     fn explain(&self, endpoint: usize, status: &Status) -> String {

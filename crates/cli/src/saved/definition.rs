@@ -3,7 +3,6 @@
 use clap::Args;
 pub(crate) use pontoon_archive::KeyspaceSpec as Wanted;
 use pontoon_archive::Overrides;
-pub(crate) use pontoon_archive::snapshot::describe;
 use pontoon_proto::v1::NewKeyspace;
 
 use crate::limits::LimitArgs;

@@ -15,10 +15,10 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::{BATCH_BYTES, RETRY_DELAY};
-use crate::etcd::Etcd;
-use crate::history::{Compacted, History, place};
-use crate::output::note;
-use crate::scratch::Scratch;
+use crate::migration::client::Etcd;
+use crate::migration::watch::{Compacted, History, place};
+use crate::session::Session;
+use crate::snapshot::Scratch;
 
 /// After this long without a change, the member is probed: a hung one keeps its watch open.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
@@ -49,12 +49,18 @@ impl Drop for Feed {
 
 impl Feed {
     /// Starts at the revision `from`.
-    pub(super) fn start(etcd: &Etcd, from: i64) -> anyhow::Result<Self> {
+    pub(super) fn start(etcd: &Etcd, from: i64, session: &Session) -> anyhow::Result<Self> {
         let spool = Arc::new(Spool { file: Scratch::new()?, unread: AtomicUsize::new(0) });
         // An extent takes 16 bytes; the changes themselves are in the file.
         let (sender, extents) = mpsc::unbounded_channel();
-        let watcher =
-            Watcher { etcd: etcd.clone(), next: from, spool: Arc::clone(&spool), offset: 0, sender };
+        let watcher = Watcher {
+            etcd: etcd.clone(),
+            session: session.clone(),
+            next: from,
+            spool: Arc::clone(&spool),
+            offset: 0,
+            sender,
+        };
         Ok(Self { spool, extents, watcher: tokio::spawn(watcher.run()) })
     }
 
@@ -81,6 +87,7 @@ impl Feed {
 /// The task that copies the source's watch into the spool file.
 struct Watcher {
     etcd: Etcd,
+    session: Session,
     /// The first revision that is not in the file yet.
     next: i64,
     spool: Arc<Spool>,
@@ -100,7 +107,7 @@ impl Watcher {
                 }
                 Err(error) if error.is::<Compacted>() => return error,
                 Err(error) => {
-                    note(&format!("the etcd is unreachable ({error:#}); trying again"));
+                    self.session.note(&format!("the etcd is unreachable ({error:#}); trying again"));
                     history = None;
                     tokio::time::sleep(RETRY_DELAY).await;
                     while self.etcd.reconnect().await.is_err() {

@@ -5,7 +5,6 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use clap::Args;
 use pontoon_proto::etcdserverpb::alarm_request::AlarmAction;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -14,9 +13,7 @@ use pontoon_proto::v1::Change;
 use tokio::time::{Instant, timeout_at};
 
 use super::Follower;
-use crate::history::place;
-use crate::output::note;
-use crate::units;
+use crate::migration::watch::place;
 
 /// The default quiet period. It is longer than the 10 s interval at which kubelets renew their leases.
 const QUIET_DEFAULT: Duration = Duration::from_secs(15);
@@ -25,20 +22,21 @@ const QUIET_FENCED: Duration = Duration::from_secs(1);
 /// The cut-over fails if the source still gets a write this long after it began.
 const WRITERS_STOP_WITHIN: Duration = Duration::from_secs(10);
 
-/// Flags that protect against lost writes during the cut-over.
-#[derive(Args, Clone, Copy, Debug)]
-pub(crate) struct CutOverArgs {
-    /// Make the etcd refuse puts from the cut-over on, by raising its NOSPACE alarm; `etcdctl alarm disarm` undoes that
-    #[arg(long)]
-    fence: bool,
+/// The protection against lost writes during the cut-over.
+#[derive(Clone, Copy, Debug)]
+pub struct CutOverOptions {
+    /// Makes the etcd refuse puts from the cut-over on, by raising its NOSPACE alarm. It stops all tenants of a shared etcd.
+    pub fence: bool,
+    /// The time without writes that the etcd needs before the keyspace opens. `None` means 15 s, or 1 s with the fence.
+    pub quiet_for: Option<Duration>,
+    /// The time for which a write to the etcd still fails the import after the keyspace has opened.
+    pub watch_for: Duration,
+}
 
-    /// Open the keyspace only after the etcd has had no write for this long [default: 15s, or 1s with --fence]
-    #[arg(long, value_name = "D", value_parser = units::duration)]
-    quiet_for: Option<Duration>,
-
-    /// Watch the etcd for this long after the cut-over, and fail if it gets a write
-    #[arg(long, value_name = "D", default_value = "10s", value_parser = units::duration)]
-    watch_for: Duration,
+impl Default for CutOverOptions {
+    fn default() -> Self {
+        Self { fence: false, quiet_for: None, watch_for: Duration::from_secs(10) }
+    }
 }
 
 fn deadline_after(duration: Duration) -> Instant {
@@ -57,7 +55,7 @@ fn describe(change: &Change) -> String {
 
 impl Follower<'_> {
     /// Opens the keyspace. Returns its revision, and the time from the last check of the source until it was open.
-    pub(super) async fn cut_over(&mut self, args: CutOverArgs) -> anyhow::Result<(i64, Duration)> {
+    pub(super) async fn cut_over(&mut self, options: CutOverOptions) -> anyhow::Result<(i64, Duration)> {
         // Catch up before the fence goes up, so that writers are blocked only briefly.
         let revision = self.source_revision().await?;
         while self.revision < revision {
@@ -66,18 +64,19 @@ impl Follower<'_> {
         }
         self.source_revision().await?;
         self.sync_leases(false).await?;
-        let fence = if args.fence { Some(self.etcd.header().await?.member_id) } else { None };
+        let fence = if options.fence { Some(self.etcd.header().await?.member_id) } else { None };
         if let Some(member) = fence {
             self.alarm(AlarmAction::Activate, member).await.context("cannot fence the etcd")?;
-            note("the etcd is fenced: it refuses puts until `etcdctl alarm disarm`");
+            self.session.note("the etcd is fenced: it refuses puts until `etcdctl alarm disarm`");
         }
-        let quiet = args.quiet_for.unwrap_or(if args.fence { QUIET_FENCED } else { QUIET_DEFAULT });
+        let quiet = options.quiet_for.unwrap_or(if options.fence { QUIET_FENCED } else { QUIET_DEFAULT });
         let checked = match (self.wait_until_quiet(quiet).await, fence) {
             (Err(error), Some(member)) => {
                 match self.alarm(AlarmAction::Deactivate, member).await {
-                    Ok(()) => note("the fence is removed"),
+                    Ok(()) => self.session.note("the fence is removed"),
                     Err(error) => {
-                        note(&format!("the etcd stays fenced ({error:#}); run `etcdctl alarm disarm`"));
+                        self.session
+                            .note(&format!("the etcd stays fenced ({error:#}); run `etcdctl alarm disarm`"));
                     }
                 }
                 return Err(error);
@@ -86,11 +85,11 @@ impl Follower<'_> {
         };
         let revision = self.open().await?;
         let took = checked.elapsed();
-        note(&format!(
+        self.session.note(&format!(
             "the keyspace {} is open at revision {revision}; watching the etcd for late writes for {:?}",
-            self.name, args.watch_for
+            self.name, options.watch_for
         ));
-        self.fail_on_late_write(args.watch_for).await?;
+        self.fail_on_late_write(options.watch_for).await?;
         Ok((revision, took))
     }
 
@@ -103,7 +102,7 @@ impl Follower<'_> {
     /// Follows until the source has had no client write for `quiet` and the keyspace has everything. Returns when the last
     /// check began.
     async fn wait_until_quiet(&mut self, quiet: Duration) -> anyhow::Result<Instant> {
-        note(&format!("waiting until the etcd has had no write for {quiet:?}"));
+        self.session.note(&format!("waiting until the etcd has had no write for {quiet:?}"));
         let (deadline, mut quiet_at) = (deadline_after(WRITERS_STOP_WITHIN), deadline_after(quiet));
         loop {
             let changes = if Instant::now() < quiet_at {

@@ -10,8 +10,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use super::connect::root_cause;
-use super::etcd::Etcd;
+use super::client::Etcd;
 
 /// The start revision has been compacted, so the watch cannot resume.
 #[derive(Debug, thiserror::Error)]
@@ -53,8 +52,11 @@ impl History {
     /// Returns the next changes: one or more complete transactions, in order.
     pub(super) async fn next(&mut self) -> anyhow::Result<Vec<Change>> {
         loop {
-            let response =
-                self.responses.message().await.map_err(|status| anyhow!("{}", root_cause(&status)))?;
+            let response = self
+                .responses
+                .message()
+                .await
+                .map_err(|status| anyhow!("{}", anyhow!(status).root_cause()))?;
             let response = response.ok_or_else(|| anyhow!("the watch has ended"))?;
             if response.canceled && response.compact_revision > 0 {
                 return Err(Compacted { from: self.from, compacted: response.compact_revision }.into());

@@ -1,0 +1,312 @@
+//! The etcd API client of imports and exports. It connects to either an etcd or a keyspace.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{anyhow, bail};
+use futures_util::{StreamExt as _, stream};
+use pontoon_proto::etcdserverpb::auth_client::AuthClient;
+use pontoon_proto::etcdserverpb::kv_client::KvClient;
+use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
+use pontoon_proto::etcdserverpb::{
+    AuthenticateRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest, RangeRequest, ResponseHeader,
+};
+use pontoon_proto::metadata::KEYSPACE;
+use tonic::metadata::MetadataValue;
+use tonic::{Code, Request, Response, Status};
+
+use crate::session::{Channel, Connector, Session};
+
+/// The maximum number of concurrent lease queries.
+const CONCURRENT_QUERIES_MAX: usize = 64;
+
+/// The etcd that is the source of an import or the target of an export.
+#[derive(Clone)]
+pub struct EtcdCluster {
+    members: Arc<dyn Connector>,
+    user: Option<String>,
+}
+
+impl EtcdCluster {
+    /// `members` has one endpoint for each member. `user` is `NAME:PASSWORD` of a user with the role `root`, if the etcd has
+    /// authentication enabled.
+    pub fn new(members: impl Connector + 'static, user: Option<String>) -> Self {
+        Self { members: Arc::new(members), user }
+    }
+}
+
+impl fmt::Debug for EtcdCluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("EtcdCluster").finish_non_exhaustive()
+    }
+}
+
+/// A lease's granted and remaining TTL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct LeaseTtl {
+    /// The granted TTL.
+    pub(super) ttl_seconds: i64,
+    /// The remaining TTL, rounded up.
+    pub(super) left_seconds: i64,
+}
+
+/// The server is unresponsive or temporarily unavailable, so another one should be tried.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct Unavailable(String);
+
+/// The members of an etcd or the stores of a keyspace, and the settings for calling them.
+#[derive(Clone)]
+struct Servers {
+    connector: Arc<dyn Connector>,
+    timeout: Duration,
+    user: Option<String>,
+    keyspace: Option<String>,
+    /// Only members of this cluster are used.
+    cluster: Option<u64>,
+}
+
+/// A connection to one of several servers.
+#[derive(Clone)]
+pub(super) struct Etcd {
+    servers: Servers,
+    /// The index of the current server.
+    current: usize,
+    channel: Channel,
+    token: Option<String>,
+}
+
+impl Etcd {
+    /// Connects to the first member that responds.
+    pub(super) async fn connect(etcd: &EtcdCluster, timeout: Duration) -> anyhow::Result<Self> {
+        let EtcdCluster { members: connector, user } = etcd.clone();
+        Self::open(&Servers { connector, timeout, user, keyspace: None, cluster: None }, 0).await
+    }
+
+    /// Connects to a keyspace through the first store that responds.
+    pub(super) async fn keyspace(
+        name: &str,
+        user: Option<String>,
+        session: &Session,
+    ) -> anyhow::Result<Self> {
+        let (connector, keyspace) = (Arc::clone(&session.connector), Some(name.to_owned()));
+        Self::open(&Servers { connector, timeout: session.timeout, user, keyspace, cluster: None }, 0).await
+    }
+
+    /// Tries each server once, beginning with the index `first`.
+    async fn open(servers: &Servers, first: usize) -> anyhow::Result<Self> {
+        let (count, mut failures) = (servers.connector.endpoints(), Vec::new());
+        for current in (first..first + count).map(|index| index % count) {
+            let channel = match servers.connector.connect(current).await {
+                Ok(channel) => channel,
+                Err(refused) => {
+                    failures.push(refused);
+                    continue;
+                }
+            };
+            let mut etcd = Self { servers: servers.clone(), current, channel, token: None };
+            // A hung member still accepts connections.
+            let probed = async {
+                etcd.log_in().await?;
+                etcd.header().await
+            };
+            match probed.await {
+                Ok(header) if servers.cluster.is_none_or(|id| id == header.cluster_id) => return Ok(etcd),
+                Ok(_) => failures.push(format!("{} is a member of another etcd cluster", etcd.address())),
+                Err(error) if error.is::<Unavailable>() => failures.push(error.to_string()),
+                Err(error) => return Err(error),
+            }
+        }
+        bail!("no server responds ({})", failures.join("; "))
+    }
+
+    /// Reconnects, to the next server that responds.
+    pub(super) async fn reconnect(&mut self) -> anyhow::Result<()> {
+        *self = Self::open(&self.servers, self.current + 1).await?;
+        Ok(())
+    }
+
+    /// The number of servers.
+    pub(super) fn server_count(&self) -> usize {
+        self.servers.connector.endpoints()
+    }
+
+    /// Restricts reconnects to members of the current cluster, and returns its id.
+    pub(super) async fn pin_cluster(&mut self) -> anyhow::Result<u64> {
+        let id = self.header().await?.cluster_id;
+        Ok(*self.servers.cluster.insert(id))
+    }
+
+    /// The request timeout.
+    pub(super) fn timeout(&self) -> Duration {
+        self.servers.timeout
+    }
+
+    /// Logs in if a user is configured. Call it again after the token expires or the users change.
+    pub(super) async fn log_in(&mut self) -> anyhow::Result<()> {
+        // A stale token would make the login itself fail.
+        self.token = None;
+        let Some(user) = &self.servers.user else { return Ok(()) };
+        let (name, password) = user.split_once(':').unwrap_or((user, ""));
+        let login = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
+        self.token = match self.authenticate(login).await? {
+            Ok(token) => token,
+            Err(status) => return Err(self.refusal(&status)),
+        };
+        Ok(())
+    }
+
+    /// Returns a token, or `None` if authentication is not enabled.
+    async fn authenticate(
+        &self,
+        login: AuthenticateRequest,
+    ) -> anyhow::Result<Result<Option<String>, Status>> {
+        let mut client = AuthClient::new(self.channel.clone());
+        Ok(match self.in_time(client.authenticate(self.request(login)?)).await? {
+            Ok(response) => Ok(Some(response.into_inner().token)),
+            Err(status) if status.message().ends_with("authentication is not enabled") => Ok(None),
+            Err(status) => Err(status),
+        })
+    }
+
+    /// Whether authentication is enabled. etcd 3.4 has no call for that, so a login without a name finds out.
+    pub(super) async fn is_auth_enabled(&self) -> anyhow::Result<bool> {
+        let anonymous = Self { token: None, ..self.clone() };
+        match anonymous.authenticate(AuthenticateRequest::default()).await? {
+            Ok(token) => Ok(token.is_some()),
+            Err(status) if status.message().contains("authentication failed") => Ok(true),
+            Err(status) => Err(self.refusal(&status)),
+        }
+    }
+
+    /// The channel to the current server, for gRPC clients.
+    pub(super) fn channel(&self) -> Channel {
+        self.channel.clone()
+    }
+
+    /// The address of the current server.
+    pub(super) fn address(&self) -> String {
+        self.servers.connector.address(self.current)
+    }
+
+    /// Builds a request with the keyspace's name and the auth token.
+    pub(super) fn request<T>(&self, message: T) -> anyhow::Result<Request<T>> {
+        let mut request = Request::new(message);
+        let metadata = request.metadata_mut();
+        if let Some(name) = &self.servers.keyspace {
+            metadata.insert(KEYSPACE, MetadataValue::try_from(name.as_str())?);
+        }
+        if let Some(token) = &self.token {
+            metadata.insert("token", MetadataValue::try_from(token.as_str())?);
+        }
+        Ok(request)
+    }
+
+    /// Converts an error status into an error with advice. It is an [`Unavailable`] if another server may succeed.
+    pub(super) fn refusal(&self, status: &Status) -> anyhow::Error {
+        if status.message().ends_with("user name is empty") {
+            let flag = if self.servers.keyspace.is_some() { "--user" } else { "--etcd-user" };
+            return anyhow!("{} has authentication enabled; log in by {flag} root:PASSWORD", self.address());
+        }
+        let refused = self.servers.connector.explain(self.current, status);
+        if status.code() == Code::Unavailable || std::error::Error::source(status).is_some() {
+            return Unavailable(refused).into();
+        }
+        if status.message().ends_with("permission denied") {
+            return anyhow!("{refused}; log in as a user with the role root");
+        }
+        anyhow!(refused)
+    }
+
+    /// Awaits a gRPC response for at most the request timeout.
+    pub(super) async fn answer<T>(
+        &self,
+        call: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> anyhow::Result<T> {
+        self.in_time(call).await?.map(Response::into_inner).map_err(|status| self.refusal(&status))
+    }
+
+    /// Applies the request timeout to any future.
+    pub(super) async fn in_time<T>(&self, call: impl Future<Output = T>) -> Result<T, Unavailable> {
+        let timeout = self.timeout();
+        let late = |_elapsed| Unavailable(format!("{}: no response within {timeout:?}", self.address()));
+        tokio::time::timeout(timeout, call).await.map_err(late)
+    }
+
+    /// The header of a linearizable read.
+    pub(super) async fn header(&self) -> anyhow::Result<ResponseHeader> {
+        let any = RangeRequest { key: "\0".into(), count_only: true, ..RangeRequest::default() };
+        let response = self.answer(KvClient::new(self.channel()).range(self.request(any)?)).await?;
+        Ok(response.header.unwrap_or_default())
+    }
+
+    /// The revision that includes every acknowledged write.
+    pub(super) async fn revision(&self) -> anyhow::Result<i64> {
+        Ok(self.header().await?.revision)
+    }
+
+    /// Returns all leases with their TTLs in seconds. Those in `known` are not queried again.
+    pub(super) async fn leases(&self, known: &BTreeMap<i64, i64>) -> anyhow::Result<BTreeMap<i64, i64>> {
+        self.leases_where(known, |_| true).await
+    }
+
+    /// As [`Self::leases`], for the ids that `is_wanted` selects.
+    pub(super) async fn leases_where(
+        &self,
+        known: &BTreeMap<i64, i64>,
+        is_wanted: impl Fn(i64) -> bool,
+    ) -> anyhow::Result<BTreeMap<i64, i64>> {
+        let mut client = LeaseClient::new(self.channel());
+        let list = self.answer(client.lease_leases(self.request(LeaseLeasesRequest {})?)).await?;
+        let (mut found, mut new) = (BTreeMap::new(), Vec::new());
+        for lease in list.leases.iter().filter(|lease| is_wanted(lease.id)) {
+            match known.get(&lease.id) {
+                Some(ttl) => _ = found.insert(lease.id, *ttl),
+                None => new.push(lease.id),
+            }
+        }
+        let mut responses =
+            stream::iter(new).map(|id| self.lease_ttl(id)).buffer_unordered(CONCURRENT_QUERIES_MAX);
+        while let Some(response) = responses.next().await {
+            // Skip a lease that has ended since it was listed.
+            if let (id, Some(lease_ttl)) = response? {
+                found.insert(id, lease_ttl.ttl_seconds);
+            }
+        }
+        Ok(found)
+    }
+
+    /// Queries the TTLs of as many of these leases as `within` allows. A lease that has ended maps to `None`.
+    pub(super) async fn lease_ttls(
+        &self,
+        leases: Vec<i64>,
+        within: Duration,
+    ) -> anyhow::Result<BTreeMap<i64, Option<LeaseTtl>>> {
+        let mut lease_ttls = BTreeMap::new();
+        let mut responses =
+            stream::iter(leases).map(|id| self.lease_ttl(id)).buffer_unordered(CONCURRENT_QUERIES_MAX);
+        let ends = tokio::time::sleep(within);
+        tokio::pin!(ends);
+        loop {
+            tokio::select! {
+                response = responses.next() => match response {
+                    Some(response) => lease_ttls.extend([response?]),
+                    None => return Ok(lease_ttls),
+                },
+                () = &mut ends => return Ok(lease_ttls),
+            }
+        }
+    }
+
+    /// Queries a lease's TTLs; `None` if the lease no longer exists.
+    pub(super) async fn lease_ttl(&self, id: i64) -> anyhow::Result<(i64, Option<LeaseTtl>)> {
+        let request = self.request(LeaseTimeToLiveRequest { id, keys: false })?;
+        let mut client = LeaseClient::new(self.channel());
+        let response = self.answer(client.lease_time_to_live(request)).await?;
+        // etcd rounds the remaining TTL down to whole seconds, so add one.
+        let lease_ttl = LeaseTtl { ttl_seconds: response.granted_ttl, left_seconds: response.ttl + 1 };
+        Ok((id, (response.ttl >= 0 && response.granted_ttl > 0).then_some(lease_ttl)))
+    }
+}

@@ -1,0 +1,364 @@
+//! Mirrors a keyspace to an etcd.
+//!
+//! Each transaction of the keyspace becomes one transaction in the etcd, so revisions and versions match as long as no other
+//! client writes there. An empty etcd gets the whole history, and one restored from a snapshot of the keyspace gets the later
+//! changes. The etcd's revision is the only record of progress, so the command can be killed and run again at any time.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, anyhow, bail};
+use pontoon_proto::etcdserverpb::auth_client::AuthClient;
+use pontoon_proto::etcdserverpb::kv_client::KvClient;
+use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
+use pontoon_proto::etcdserverpb::request_op::Request;
+use pontoon_proto::etcdserverpb::{
+    AuthUserListRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest,
+    PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
+use pontoon_proto::v1::Change;
+use serde::Serialize;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Code;
+
+use super::client::{Etcd, EtcdCluster};
+use super::watch::{Compacted, History, place};
+use crate::error::Error;
+use crate::session::{Progress, Session};
+
+/// The interval at which the etcd's leases are renewed and reconciled. etcd's minimum TTL is two seconds.
+const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(700);
+
+/// The wait before another attempt to reach either side.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The timeout for the first changes from the watch.
+const FIRST_EVENT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The TTL for a lease that ended in the keyspace before it could be granted in the etcd. Later changes delete its keys.
+const ENDED_TTL_SECONDS: i64 = 60;
+
+/// The options of [`export`].
+#[derive(Clone, Debug, Default)]
+pub struct ExportOptions {
+    /// `NAME:PASSWORD`, if the keyspace has authentication enabled.
+    pub user: Option<String>,
+    /// Exports even if the etcd lacks the keyspace's users or does not require a login.
+    pub without_users: bool,
+    /// Returns once the etcd has caught up.
+    pub once: bool,
+}
+
+/// The result of [`export`].
+#[derive(Clone, Debug, Serialize)]
+#[non_exhaustive]
+pub struct ExportReport {
+    /// The keyspace's name.
+    pub keyspace: String,
+    /// The revision that the etcd has reached.
+    pub revision: i64,
+}
+
+/// The state of an export to an etcd.
+struct Follower {
+    keyspace: Etcd,
+    etcd: Etcd,
+    /// The etcd's revision.
+    revision: i64,
+    /// The leases that exist in the etcd, with their TTLs in seconds.
+    leases: BTreeMap<i64, i64>,
+    /// The time at which those leases were last renewed in the etcd.
+    renewed: Instant,
+    progress: Progress,
+    session: Session,
+}
+
+/// The etcd and the keyspace have diverged.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the etcd has other changes than the keyspace at revision {revision}: another client has written to it, or its leases \
+     expired while no export was running; start a new etcd from `keyspace save --format etcd` and `etcdutl snapshot restore`, and try again"
+)]
+struct Diverged {
+    revision: i64,
+}
+
+/// Mirrors a keyspace to an etcd that no other client writes to. Without [`ExportOptions::once`], it runs until it fails.
+///
+/// # Errors
+/// One side is unreachable at the start, the etcd has diverged or lacks the keyspace's users, or the keyspace has compacted
+/// changes that the etcd needs.
+pub async fn export(
+    session: &Session,
+    name: &str,
+    to: &EtcdCluster,
+    options: &ExportOptions,
+) -> Result<ExportReport, Error> {
+    Ok(mirror(session, name, to, options.clone()).await?)
+}
+
+async fn mirror(
+    session: &Session,
+    name: &str,
+    to: &EtcdCluster,
+    options: ExportOptions,
+) -> anyhow::Result<ExportReport> {
+    let ExportOptions { user, without_users, once } = options;
+    let etcd = Etcd::connect(to, session.timeout).await.context("the etcd")?;
+    let keyspace = Etcd::keyspace(name, user, session).await?;
+    if !without_users {
+        check_users(&keyspace, &etcd).await?;
+    }
+    let progress = session.begin("export", name, &etcd.address());
+    let mut follower = Follower {
+        keyspace,
+        etcd,
+        revision: 0,
+        leases: BTreeMap::new(),
+        renewed: Instant::now(),
+        progress,
+        session: session.clone(),
+    };
+    let mut last_error = String::new();
+    let revision = loop {
+        match follower.run(once).await {
+            Ok(revision) => break revision,
+            Err(error) if error.is::<Diverged>() => return Err(error),
+            Err(error) if error.is::<Compacted>() => {
+                return Err(error.context(
+                    "the etcd is too far behind; start a new one from `keyspace save --format etcd` and `etcdutl snapshot restore`",
+                ));
+            }
+            Err(error) => {
+                let message = format!("{error:#}; trying again");
+                if last_error != message {
+                    session.note(&message);
+                    last_error = message;
+                }
+                tokio::time::sleep(RETRY_DELAY).await;
+                // Ignore reconnect errors: the next attempt reports them.
+                let _ = follower.keyspace.reconnect().await;
+                let _ = follower.etcd.reconnect().await;
+            }
+        }
+    };
+    Ok(ExportReport { keyspace: name.to_owned(), revision })
+}
+
+/// An export copies no users. Refuses an etcd that would serve the data to more clients than the keyspace does.
+async fn check_users(keyspace: &Etcd, etcd: &Etcd) -> anyhow::Result<()> {
+    let users = async |of: &Etcd| {
+        let mut client = AuthClient::new(of.channel());
+        anyhow::Ok(of.answer(client.user_list(of.request(AuthUserListRequest {})?)).await?.users)
+    };
+    let mut missing = users(keyspace).await?;
+    if missing.is_empty() {
+        return Ok(());
+    }
+    let present = users(etcd).await?;
+    missing.retain(|user| !present.contains(user));
+    let why = if !missing.is_empty() {
+        format!("lacks the keyspace's users {}", missing.join(", "))
+    } else if keyspace.is_auth_enabled().await? && !etcd.is_auth_enabled().await? {
+        "does not require a login, and the keyspace does".to_owned()
+    } else {
+        return Ok(());
+    };
+    bail!(
+        "the etcd {why}; an export copies no users, so start the etcd from `keyspace save --format etcd`, which has them, or pass \
+         --without-users"
+    )
+}
+
+impl Follower {
+    /// Mirrors changes from the etcd's current revision on. Succeeds only with `once`, when the etcd has caught up.
+    async fn run(&mut self, once: bool) -> anyhow::Result<i64> {
+        self.revision = self.etcd.revision().await?;
+        let target = self.keyspace.revision().await?;
+        if self.revision > target {
+            return Err(Diverged { revision: self.revision }.into());
+        }
+        self.leases = self.etcd.leases(&BTreeMap::new()).await?;
+        self.renew().await?;
+        self.session.note(&format!("the etcd is at revision {}, the keyspace at {target}", self.revision));
+        // Start at the last common revision, to check that it matches. No event arrives if that revision's deletions were
+        // compacted.
+        let mut history = History::open(&self.keyspace, self.revision.max(2)).await?;
+        if let Ok(changes) = tokio::time::timeout(FIRST_EVENT_TIMEOUT, history.next()).await {
+            self.replay_all(&changes?).await?;
+        }
+        let mut renewals = tokio::time::interval(LEASE_POLL_INTERVAL);
+        loop {
+            if once && self.revision >= target {
+                return Ok(self.revision);
+            }
+            tokio::select! {
+                changes = history.next() => self.replay_all(&changes?).await?,
+                _ = renewals.tick() => self.renew().await?,
+            }
+            self.report_progress(target);
+        }
+    }
+
+    /// Reports the etcd's progress. `target` is the keyspace's revision when this run started.
+    fn report_progress(&self, target: i64) {
+        let [done, total] = [self.revision, target.max(self.revision)].map(i64::unsigned_abs);
+        self.progress.at(done, total, "revisions");
+    }
+
+    async fn replay_all(&mut self, changes: &[Change]) -> anyhow::Result<()> {
+        for transaction in changes.chunk_by(|a, b| place(a).revision == place(b).revision) {
+            self.replay(transaction).await?;
+            // A long backlog arrives in batches that take longer than the TTL of a short lease.
+            if self.renewed.elapsed() > LEASE_POLL_INTERVAL {
+                self.keep_alive().await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn replay(&mut self, transaction: &[Change]) -> anyhow::Result<()> {
+        let Some(revision) = transaction.first().map(|change| place(change).revision) else { return Ok(()) };
+        if revision <= self.revision {
+            return self.compare(transaction).await;
+        }
+        for change in transaction {
+            if change.lease != 0 && !self.leases.contains_key(&change.lease) {
+                self.grant(change.lease).await?;
+            }
+        }
+        let request = TxnRequest { success: self.operations(transaction).await?, ..TxnRequest::default() };
+        let response = KvClient::new(self.etcd.channel()).txn(self.etcd.request(request)?).await;
+        let response = response.map_err(|status| match status.code() {
+            Code::InvalidArgument => anyhow!(
+                "the etcd refuses the {} changes of revision {revision} ({}); start it with a higher --max-txn-ops or \
+                 --max-request-bytes",
+                transaction.len(),
+                status.message()
+            ),
+            _ => self.etcd.refusal(&status),
+        })?;
+        self.revision = response.into_inner().header.unwrap_or_default().revision;
+        if self.revision == revision { Ok(()) } else { Err(Diverged { revision: self.revision }.into()) }
+    }
+
+    /// Checks that the etcd has the same puts at this transaction's revision.
+    async fn compare(&self, transaction: &[Change]) -> anyhow::Result<()> {
+        for change in transaction.iter().filter(|change| !change.deleted) {
+            let revision = place(change).revision;
+            let request = RangeRequest { key: change.key.clone(), revision, ..RangeRequest::default() };
+            let mut client = KvClient::new(self.etcd.channel()).max_decoding_message_size(usize::MAX);
+            let found = match client.range(self.etcd.request(request)?).await {
+                Ok(response) => response.into_inner().kvs.pop().unwrap_or_default(),
+                // The etcd has compacted that revision.
+                Err(status) if status.code() == Code::OutOfRange => continue,
+                Err(status) => return Err(self.etcd.refusal(&status)),
+            };
+            if (found.mod_revision, found.version, &found.value) != (revision, change.version, &change.value)
+            {
+                return Err(Diverged { revision }.into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Builds the etcd operations that reproduce a transaction's changes.
+    async fn operations(&self, transaction: &[Change]) -> anyhow::Result<Vec<RequestOp>> {
+        let one = |request| RequestOp { request: Some(request) };
+        // A range deletion may cover more keys than a transaction can have operations.
+        if let [first, .., last] = transaction
+            && transaction.iter().all(|change| change.deleted)
+            && transaction.is_sorted_by(|a, b| a.key < b.key)
+        {
+            let range_end = [&last.key[..], b"\0"].concat().into();
+            let range = RangeRequest {
+                key: first.key.clone(),
+                range_end,
+                count_only: true,
+                ..RangeRequest::default()
+            };
+            let mut client = KvClient::new(self.etcd.channel());
+            let found = self.etcd.answer(client.range(self.etcd.request(range.clone())?)).await?;
+            if found.count == i64::try_from(transaction.len())? {
+                let delete = DeleteRangeRequest {
+                    key: range.key,
+                    range_end: range.range_end,
+                    ..DeleteRangeRequest::default()
+                };
+                return Ok(vec![one(Request::RequestDeleteRange(delete))]);
+            }
+        }
+        let operation = |change: &Change| {
+            let key = change.key.clone();
+            one(if change.deleted {
+                Request::RequestDeleteRange(DeleteRangeRequest { key, ..DeleteRangeRequest::default() })
+            } else {
+                let (value, lease) = (change.value.clone(), change.lease);
+                Request::RequestPut(PutRequest { key, value, lease, ..PutRequest::default() })
+            })
+        };
+        Ok(transaction.iter().map(operation).collect())
+    }
+
+    async fn grant(&mut self, id: i64) -> anyhow::Result<()> {
+        let ttl =
+            self.keyspace.lease_ttl(id).await?.1.map_or(ENDED_TTL_SECONDS, |lease_ttl| lease_ttl.ttl_seconds);
+        let request = self.etcd.request(LeaseGrantRequest { id, ttl })?;
+        match LeaseClient::new(self.etcd.channel()).lease_grant(request).await {
+            Ok(_) => {}
+            Err(status) if status.message().ends_with("lease already exists") => {}
+            Err(status) => return Err(self.etcd.refusal(&status)),
+        }
+        self.leases.insert(id, ttl);
+        Ok(())
+    }
+
+    /// Renews all leases at the etcd.
+    async fn keep_alive(&mut self) -> anyhow::Result<()> {
+        let renewals: Vec<_> = self.leases.keys().map(|&id| LeaseKeepAliveRequest { id }).collect();
+        if !renewals.is_empty() {
+            let (requests, stream) = tokio::sync::mpsc::channel(renewals.len());
+            let expected = renewals.len();
+            for renewal in renewals {
+                requests.send(renewal).await?;
+            }
+            let mut client = LeaseClient::new(self.etcd.channel());
+            let call = client.lease_keep_alive(self.etcd.request(ReceiverStream::new(stream))?);
+            let mut responses = self.etcd.answer(call).await?;
+            for _ in 0..expected {
+                responses.message().await?;
+            }
+        }
+        self.renewed = Instant::now();
+        Ok(())
+    }
+
+    /// Renews all leases in the etcd, grants new ones, and revokes those that have ended in the keyspace. Revocation waits until
+    /// the etcd has caught up, because the etcd would otherwise delete the lease's keys in a revision of its own.
+    async fn renew(&mut self) -> anyhow::Result<()> {
+        let alive = self.keyspace.leases(&self.leases).await?;
+        for id in alive.keys().filter(|id| !self.leases.contains_key(id)).copied().collect::<Vec<_>>() {
+            self.grant(id).await?;
+            if self.renewed.elapsed() > LEASE_POLL_INTERVAL {
+                self.keep_alive().await?;
+            }
+        }
+        self.keep_alive().await?;
+        if self.keyspace.revision().await? > self.revision {
+            return Ok(());
+        }
+        for id in self.leases.keys().filter(|id| !alive.contains_key(id)).copied().collect::<Vec<_>>() {
+            let request = self.etcd.request(LeaseRevokeRequest { id })?;
+            match LeaseClient::new(self.etcd.channel()).lease_revoke(request).await {
+                Ok(_) => {}
+                Err(status) if status.code() == Code::NotFound => {}
+                Err(status) => return Err(self.etcd.refusal(&status)),
+            }
+            self.leases.remove(&id);
+        }
+        if self.etcd.revision().await? != self.revision {
+            return Err(Diverged { revision: self.revision }.into());
+        }
+        Ok(())
+    }
+}

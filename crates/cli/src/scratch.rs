@@ -1,3 +1,0 @@
-//! Temporary files for downloads.
-
-pub(crate) use pontoon_archive::snapshot::Scratch;
