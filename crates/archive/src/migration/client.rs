@@ -7,13 +7,16 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use futures_util::{StreamExt as _, stream};
+use pontoon_kv::archive::change_hash;
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::{
+    AuthRoleGetRequest, AuthRoleListRequest, AuthStatusRequest, AuthUserGetRequest, AuthUserListRequest,
     AuthenticateRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest, RangeRequest, ResponseHeader,
 };
 use pontoon_proto::metadata::KEYSPACE;
+use prost::Message as _;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
 
@@ -181,6 +184,34 @@ impl Etcd {
         }
     }
 
+    /// Returns a hash that changes with the users, the roles and `auth enable`. etcd 3.4 does not reveal a changed password.
+    pub(super) async fn users_hash(&self) -> anyhow::Result<u64> {
+        let mut client = AuthClient::new(self.channel());
+        match self
+            .in_time(client.auth_status(self.request(AuthStatusRequest {})?))
+            .await?
+            .map(Response::into_inner)
+        {
+            Ok(status) => return Ok(change_hash(&status.auth_revision.to_le_bytes(), b"", status.enabled)),
+            Err(status) if status.code() == Code::Unimplemented => {}
+            Err(status) => return Err(self.refusal(&status)),
+        }
+        let mut hash = u64::from(self.is_auth_enabled().await?);
+        for name in self.call(client.user_list(self.request(AuthUserListRequest {})?)).await?.users {
+            let mut user =
+                self.call(client.user_get(self.request(AuthUserGetRequest { name: name.clone() })?)).await?;
+            user.header = None;
+            hash ^= change_hash(name.as_bytes(), &user.encode_to_vec(), false);
+        }
+        for name in self.call(client.role_list(self.request(AuthRoleListRequest {})?)).await?.roles {
+            let mut role =
+                self.call(client.role_get(self.request(AuthRoleGetRequest { role: name.clone() })?)).await?;
+            role.header = None;
+            hash ^= change_hash(name.as_bytes(), &role.encode_to_vec(), true);
+        }
+        Ok(hash)
+    }
+
     /// The channel to the current server, for gRPC clients.
     pub(super) fn channel(&self) -> Channel {
         self.channel.clone()
@@ -221,7 +252,7 @@ impl Etcd {
     }
 
     /// Awaits a gRPC response for at most the request timeout.
-    pub(super) async fn answer<T>(
+    pub(super) async fn call<T>(
         &self,
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> anyhow::Result<T> {
@@ -238,7 +269,7 @@ impl Etcd {
     /// The header of a linearizable read.
     pub(super) async fn header(&self) -> anyhow::Result<ResponseHeader> {
         let any = RangeRequest { key: "\0".into(), count_only: true, ..RangeRequest::default() };
-        let response = self.answer(KvClient::new(self.channel()).range(self.request(any)?)).await?;
+        let response = self.call(KvClient::new(self.channel()).range(self.request(any)?)).await?;
         Ok(response.header.unwrap_or_default())
     }
 
@@ -259,7 +290,7 @@ impl Etcd {
         is_wanted: impl Fn(i64) -> bool,
     ) -> anyhow::Result<BTreeMap<i64, i64>> {
         let mut client = LeaseClient::new(self.channel());
-        let list = self.answer(client.lease_leases(self.request(LeaseLeasesRequest {})?)).await?;
+        let list = self.call(client.lease_leases(self.request(LeaseLeasesRequest {})?)).await?;
         let (mut found, mut new) = (BTreeMap::new(), Vec::new());
         for lease in list.leases.iter().filter(|lease| is_wanted(lease.id)) {
             match known.get(&lease.id) {
@@ -304,9 +335,13 @@ impl Etcd {
     pub(super) async fn lease_ttl(&self, id: i64) -> anyhow::Result<(i64, Option<LeaseTtl>)> {
         let request = self.request(LeaseTimeToLiveRequest { id, keys: false })?;
         let mut client = LeaseClient::new(self.channel());
-        let response = self.answer(client.lease_time_to_live(request)).await?;
-        // etcd rounds the remaining TTL down to whole seconds, so add one.
-        let lease_ttl = LeaseTtl { ttl_seconds: response.granted_ttl, left_seconds: response.ttl + 1 };
-        Ok((id, (response.ttl >= 0 && response.granted_ttl > 0).then_some(lease_ttl)))
+        let response = self.call(client.lease_time_to_live(request)).await?;
+        // etcd rounds the remaining TTL down to whole seconds, so add one. The TTL is negative while an expired lease waits for its
+        // revocation. That lease still has its keys, so it counts as alive.
+        let lease_ttl = LeaseTtl {
+            ttl_seconds: response.granted_ttl,
+            left_seconds: (response.ttl + 1).min(response.granted_ttl).max(1),
+        };
+        Ok((id, (response.granted_ttl > 0).then_some(lease_ttl)))
     }
 }

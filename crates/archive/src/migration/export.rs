@@ -7,14 +7,15 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, bail};
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
+use pontoon_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::request_op::Request;
 use pontoon_proto::etcdserverpb::{
-    AuthUserListRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest,
-    PutRequest, RangeRequest, RequestOp, TxnRequest,
+    AuthUserListRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
+    LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 use pontoon_proto::v1::Change;
 use serde::Serialize;
@@ -22,7 +23,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
 use super::client::{Etcd, EtcdCluster};
-use super::watch::{Compacted, History, place};
+use super::watch::{Compacted, Watch, position};
 use crate::error::Error;
 use crate::session::{Progress, Session};
 
@@ -37,6 +38,9 @@ const FIRST_EVENT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The TTL for a lease that ended in the keyspace before it could be granted in the etcd. Later changes delete its keys.
 const ENDED_TTL_SECONDS: i64 = 60;
+
+/// etcd's default for `--max-txn-ops`.
+const TXN_OPS_DEFAULT: usize = 128;
 
 /// The options of [`export`].
 #[derive(Clone, Debug, Default)]
@@ -83,6 +87,17 @@ struct Diverged {
     revision: i64,
 }
 
+/// The etcd rejects a transaction because of its limits.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the etcd refuses the {changes} changes of revision {revision} ({reason}); start it with a higher --max-txn-ops or --max-request-bytes"
+)]
+struct TooLarge {
+    changes: usize,
+    revision: i64,
+    reason: String,
+}
+
 /// Mirrors a keyspace to an etcd that no other client writes to. Without [`ExportOptions::once`], it runs until it fails.
 ///
 /// # Errors
@@ -123,7 +138,7 @@ async fn mirror(
     let revision = loop {
         match follower.run(once).await {
             Ok(revision) => break revision,
-            Err(error) if error.is::<Diverged>() => return Err(error),
+            Err(error) if error.is::<Diverged>() || (once && error.is::<TooLarge>()) => return Err(error),
             Err(error) if error.is::<Compacted>() => {
                 return Err(error.context(
                     "the etcd is too far behind; start a new one from `keyspace save --format etcd` and `etcdutl snapshot restore`",
@@ -149,7 +164,7 @@ async fn mirror(
 async fn check_users(keyspace: &Etcd, etcd: &Etcd) -> anyhow::Result<()> {
     let users = async |of: &Etcd| {
         let mut client = AuthClient::new(of.channel());
-        anyhow::Ok(of.answer(client.user_list(of.request(AuthUserListRequest {})?)).await?.users)
+        anyhow::Ok(of.call(client.user_list(of.request(AuthUserListRequest {})?)).await?.users)
     };
     let mut missing = users(keyspace).await?;
     if missing.is_empty() {
@@ -170,6 +185,27 @@ async fn check_users(keyspace: &Etcd, etcd: &Etcd) -> anyhow::Result<()> {
     )
 }
 
+/// Builds the conditions under which a change has not been applied yet. They stop the duplicate that a hung member executes
+/// after the export has repeated the transaction at another member.
+fn not_applied(change: &Change) -> Vec<Compare> {
+    let condition = |target: CompareTarget, result: CompareResult, value| Compare {
+        key: change.key.clone(),
+        target: target.into(),
+        result: result.into(),
+        target_union: Some(value),
+        ..Compare::default()
+    };
+    let mut conditions = vec![condition(
+        CompareTarget::Mod,
+        CompareResult::Less,
+        TargetUnion::ModRevision(position(change).revision),
+    )];
+    if change.deleted || change.version > 1 {
+        conditions.push(condition(CompareTarget::Version, CompareResult::Greater, TargetUnion::Version(0)));
+    }
+    conditions
+}
+
 impl Follower {
     /// Mirrors changes from the etcd's current revision on. Succeeds only with `once`, when the etcd has caught up.
     async fn run(&mut self, once: bool) -> anyhow::Result<i64> {
@@ -183,17 +219,18 @@ impl Follower {
         self.session.note(&format!("the etcd is at revision {}, the keyspace at {target}", self.revision));
         // Start at the last common revision, to check that it matches. No event arrives if that revision's deletions were
         // compacted.
-        let mut history = History::open(&self.keyspace, self.revision.max(2)).await?;
-        if let Ok(changes) = tokio::time::timeout(FIRST_EVENT_TIMEOUT, history.next()).await {
+        let mut watch = Watch::open(&self.keyspace, self.revision.max(2)).await?;
+        if let Ok(changes) = tokio::time::timeout(FIRST_EVENT_TIMEOUT, watch.next()).await {
             self.replay_all(&changes?).await?;
         }
         let mut renewals = tokio::time::interval(LEASE_POLL_INTERVAL);
         loop {
             if once && self.revision >= target {
+                self.renew().await?;
                 return Ok(self.revision);
             }
             tokio::select! {
-                changes = history.next() => self.replay_all(&changes?).await?,
+                changes = watch.next() => self.replay_all(&changes?).await?,
                 _ = renewals.tick() => self.renew().await?,
             }
             self.report_progress(target);
@@ -207,7 +244,7 @@ impl Follower {
     }
 
     async fn replay_all(&mut self, changes: &[Change]) -> anyhow::Result<()> {
-        for transaction in changes.chunk_by(|a, b| place(a).revision == place(b).revision) {
+        for transaction in changes.chunk_by(|a, b| position(a).revision == position(b).revision) {
             self.replay(transaction).await?;
             // A long backlog arrives in batches that take longer than the TTL of a short lease.
             if self.renewed.elapsed() > LEASE_POLL_INTERVAL {
@@ -218,7 +255,9 @@ impl Follower {
     }
 
     async fn replay(&mut self, transaction: &[Change]) -> anyhow::Result<()> {
-        let Some(revision) = transaction.first().map(|change| place(change).revision) else { return Ok(()) };
+        let Some(revision) = transaction.first().map(|change| position(change).revision) else {
+            return Ok(());
+        };
         if revision <= self.revision {
             return self.compare(transaction).await;
         }
@@ -227,34 +266,55 @@ impl Follower {
                 self.grant(change.lease).await?;
             }
         }
-        let request = TxnRequest { success: self.operations(transaction).await?, ..TxnRequest::default() };
-        let response = KvClient::new(self.etcd.channel()).txn(self.etcd.request(request)?).await;
-        let response = response.map_err(|status| match status.code() {
-            Code::InvalidArgument => anyhow!(
-                "the etcd refuses the {} changes of revision {revision} ({}); start it with a higher --max-txn-ops or \
-                 --max-request-bytes",
-                transaction.len(),
-                status.message()
-            ),
-            _ => self.etcd.refusal(&status),
-        })?;
-        self.revision = response.into_inner().header.unwrap_or_default().revision;
+        let success = self.operations(transaction).await?;
+        if success.len() > TXN_OPS_DEFAULT
+            && let Some(lease) = self.revoked_lease(transaction).await?
+        {
+            self.revoke(lease).await?;
+            self.revision = self.etcd.revision().await?;
+        } else {
+            let request = self.etcd.request(TxnRequest {
+                compare: not_applied(&transaction[0]),
+                success,
+                failure: Vec::new(),
+            })?;
+            let response = self.etcd.in_time(KvClient::new(self.etcd.channel()).txn(request)).await?;
+            let response = response.map_err(|status| match status.message() {
+                reason
+                    if ["too many operations", "too large", "larger than max"]
+                        .iter()
+                        .any(|part| reason.contains(part)) =>
+                {
+                    TooLarge { changes: transaction.len(), revision, reason: reason.to_owned() }.into()
+                }
+                _ => self.etcd.refusal(&status),
+            })?;
+            let response = response.into_inner();
+            self.revision = response.header.unwrap_or_default().revision;
+            if !response.succeeded && self.revision >= revision {
+                // The next attempt checks whether that is the same transaction.
+                bail!("the etcd already has revision {revision}");
+            }
+        }
         if self.revision == revision { Ok(()) } else { Err(Diverged { revision: self.revision }.into()) }
     }
 
-    /// Checks that the etcd has the same puts at this transaction's revision.
+    /// Checks that the etcd made the same changes at this transaction's revision. Checks only the first ones of a large transaction.
     async fn compare(&self, transaction: &[Change]) -> anyhow::Result<()> {
-        for change in transaction.iter().filter(|change| !change.deleted) {
-            let revision = place(change).revision;
+        for change in transaction.iter().take(TXN_OPS_DEFAULT) {
+            let revision = position(change).revision;
             let request = RangeRequest { key: change.key.clone(), revision, ..RangeRequest::default() };
             let mut client = KvClient::new(self.etcd.channel()).max_decoding_message_size(usize::MAX);
-            let found = match client.range(self.etcd.request(request)?).await {
+            let found = match self.etcd.in_time(client.range(self.etcd.request(request)?)).await? {
                 Ok(response) => response.into_inner().kvs.pop().unwrap_or_default(),
                 // The etcd has compacted that revision.
                 Err(status) if status.code() == Code::OutOfRange => continue,
                 Err(status) => return Err(self.etcd.refusal(&status)),
             };
-            if (found.mod_revision, found.version, &found.value) != (revision, change.version, &change.value)
+            // A deleted key is not found, and has default values on both sides.
+            let mod_revision = if change.deleted { 0 } else { revision };
+            if (found.mod_revision, found.version, &found.value)
+                != (mod_revision, change.version, &change.value)
             {
                 return Err(Diverged { revision }.into());
             }
@@ -278,7 +338,7 @@ impl Follower {
                 ..RangeRequest::default()
             };
             let mut client = KvClient::new(self.etcd.channel());
-            let found = self.etcd.answer(client.range(self.etcd.request(range.clone())?)).await?;
+            let found = self.etcd.call(client.range(self.etcd.request(range.clone())?)).await?;
             if found.count == i64::try_from(transaction.len())? {
                 let delete = DeleteRangeRequest {
                     key: range.key,
@@ -300,11 +360,40 @@ impl Follower {
         Ok(transaction.iter().map(operation).collect())
     }
 
+    /// Returns the lease whose revocation in the etcd deletes exactly the keys that this transaction deletes, if there is one.
+    /// A lease may have more keys than a transaction may have operations: Kubernetes attaches up to 1,000 events to one.
+    async fn revoked_lease(&self, transaction: &[Change]) -> anyhow::Result<Option<i64>> {
+        if !transaction.iter().all(|change| change.deleted) {
+            return Ok(None);
+        }
+        let first =
+            RangeRequest { key: transaction[0].key.clone(), keys_only: true, ..RangeRequest::default() };
+        let found =
+            self.etcd.call(KvClient::new(self.etcd.channel()).range(self.etcd.request(first)?)).await?;
+        let id = found.kvs.first().map_or(0, |kv| kv.lease);
+        let request = self.etcd.request(LeaseTimeToLiveRequest { id, keys: true })?;
+        let mut client = LeaseClient::new(self.etcd.channel()).max_decoding_message_size(usize::MAX);
+        let mut keys = self.etcd.call(client.lease_time_to_live(request)).await?.keys;
+        keys.sort_unstable();
+        Ok(keys.iter().eq(transaction.iter().map(|change| &change.key)).then_some(id))
+    }
+
+    async fn revoke(&mut self, id: i64) -> anyhow::Result<()> {
+        let request = self.etcd.request(LeaseRevokeRequest { id })?;
+        match self.etcd.in_time(LeaseClient::new(self.etcd.channel()).lease_revoke(request)).await? {
+            Ok(_) => {}
+            Err(status) if status.code() == Code::NotFound => {}
+            Err(status) => return Err(self.etcd.refusal(&status)),
+        }
+        self.leases.remove(&id);
+        Ok(())
+    }
+
     async fn grant(&mut self, id: i64) -> anyhow::Result<()> {
         let ttl =
             self.keyspace.lease_ttl(id).await?.1.map_or(ENDED_TTL_SECONDS, |lease_ttl| lease_ttl.ttl_seconds);
         let request = self.etcd.request(LeaseGrantRequest { id, ttl })?;
-        match LeaseClient::new(self.etcd.channel()).lease_grant(request).await {
+        match self.etcd.in_time(LeaseClient::new(self.etcd.channel()).lease_grant(request)).await? {
             Ok(_) => {}
             Err(status) if status.message().ends_with("lease already exists") => {}
             Err(status) => return Err(self.etcd.refusal(&status)),
@@ -324,9 +413,9 @@ impl Follower {
             }
             let mut client = LeaseClient::new(self.etcd.channel());
             let call = client.lease_keep_alive(self.etcd.request(ReceiverStream::new(stream))?);
-            let mut responses = self.etcd.answer(call).await?;
+            let mut responses = self.etcd.call(call).await?;
             for _ in 0..expected {
-                responses.message().await?;
+                self.etcd.in_time(responses.message()).await??;
             }
         }
         self.renewed = Instant::now();
@@ -348,13 +437,7 @@ impl Follower {
             return Ok(());
         }
         for id in self.leases.keys().filter(|id| !alive.contains_key(id)).copied().collect::<Vec<_>>() {
-            let request = self.etcd.request(LeaseRevokeRequest { id })?;
-            match LeaseClient::new(self.etcd.channel()).lease_revoke(request).await {
-                Ok(_) => {}
-                Err(status) if status.code() == Code::NotFound => {}
-                Err(status) => return Err(self.etcd.refusal(&status)),
-            }
-            self.leases.remove(&id);
+            self.revoke(id).await?;
         }
         if self.etcd.revision().await? != self.revision {
             return Err(Diverged { revision: self.revision }.into());

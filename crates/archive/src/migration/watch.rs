@@ -19,20 +19,20 @@ use super::client::Etcd;
 )]
 pub(super) struct Compacted {
     /// The requested start revision.
-    from: i64,
+    pub(super) from: i64,
     /// The server's compaction revision.
-    compacted: i64,
+    pub(super) compacted: i64,
 }
 
 /// An open watch of all keys.
-pub(super) struct History {
+pub(super) struct Watch {
     responses: Streaming<WatchResponse>,
     /// Dropping this sender ends the watch.
     _requests: mpsc::Sender<WatchRequest>,
     from: i64,
 }
 
-impl History {
+impl Watch {
     /// Starts a watch at revision `from`.
     pub(super) async fn open(etcd: &Etcd, from: i64) -> anyhow::Result<Self> {
         let (requests, stream) = mpsc::channel(1);
@@ -45,7 +45,7 @@ impl History {
         requests.send(WatchRequest { request_union: Some(RequestUnion::CreateRequest(all)) }).await?;
         // A transaction arrives in one message, whatever its size.
         let mut client = WatchClient::new(etcd.channel()).max_decoding_message_size(usize::MAX);
-        let responses = etcd.answer(client.watch(etcd.request(ReceiverStream::new(stream))?)).await?;
+        let responses = etcd.call(client.watch(etcd.request(ReceiverStream::new(stream))?)).await?;
         Ok(Self { responses, _requests: requests, from })
     }
 
@@ -94,6 +94,6 @@ fn changes(response: WatchResponse) -> Vec<Change> {
 }
 
 /// The position of a change in the history.
-pub(super) fn place(change: &Change) -> Place {
+pub(super) fn position(change: &Change) -> Place {
     change.place.unwrap_or_default()
 }

@@ -12,8 +12,8 @@ use pontoon_proto::etcdserverpb::{AlarmRequest, AlarmType, RangeRequest};
 use pontoon_proto::v1::Change;
 use tokio::time::{Instant, timeout_at};
 
-use super::Follower;
-use crate::migration::watch::place;
+use super::follower::Follower;
+use crate::migration::watch::position;
 
 /// The default quiet period. It is longer than the 10 s interval at which kubelets renew their leases.
 const QUIET_DEFAULT: Duration = Duration::from_secs(15);
@@ -49,7 +49,7 @@ fn describe(change: &Change) -> String {
     format!(
         "key \"{}\" at revision {}",
         change.key[..change.key.len().min(200)].escape_ascii(),
-        place(change).revision
+        position(change).revision
     )
 }
 
@@ -63,6 +63,7 @@ impl Follower<'_> {
             self.apply(changes).await?;
         }
         self.source_revision().await?;
+        self.check_users().await?;
         self.sync_leases(false).await?;
         let fence = if options.fence { Some(self.etcd.header().await?.member_id) } else { None };
         if let Some(member) = fence {
@@ -83,7 +84,12 @@ impl Follower<'_> {
             }
             (checked, _) => checked?,
         };
-        let revision = self.open().await?;
+        // The keyspace may be open even if the call fails, so the fence stays.
+        let revision = self.open().await.inspect_err(|_| {
+            if options.fence {
+                self.session.note("the etcd stays fenced; run the import again, or `etcdctl alarm disarm`");
+            }
+        })?;
         let took = checked.elapsed();
         self.session.note(&format!(
             "the keyspace {} is open at revision {revision}; watching the etcd for late writes for {:?}",
@@ -96,7 +102,7 @@ impl Follower<'_> {
     async fn alarm(&self, action: AlarmAction, member_id: u64) -> anyhow::Result<()> {
         let request = AlarmRequest { action: action.into(), member_id, alarm: AlarmType::Nospace.into() };
         let mut client = MaintenanceClient::new(self.etcd.channel());
-        self.etcd.answer(client.alarm(self.etcd.request(request)?)).await.map(drop)
+        self.etcd.call(client.alarm(self.etcd.request(request)?)).await.map(drop)
     }
 
     /// Follows until the source has had no client write for `quiet` and the keyspace has everything. Returns when the last
@@ -112,6 +118,7 @@ impl Follower<'_> {
                 let began = Instant::now();
                 let mut changes = self.missing_changes().await?;
                 if changes.is_empty() {
+                    self.check_users().await?;
                     self.sync_leases(true).await?;
                     changes = self.missing_changes().await?;
                 }
@@ -151,8 +158,8 @@ impl Follower<'_> {
                 (Ok(changes), _) => {
                     let mut changes = changes
                         .context("the keyspace is open, but the etcd cannot be checked for late writes")?;
-                    changes.retain(|change| place(change).revision > self.revision);
-                    seen = changes.last().map_or(seen, |change| place(change).revision);
+                    changes.retain(|change| position(change).revision > self.revision);
+                    seen = changes.last().map_or(seen, |change| position(change).revision);
                     self.select(&mut changes);
                     if let Some(write) = self.client_write(&changes).await {
                         bail!(
@@ -166,7 +173,12 @@ impl Follower<'_> {
                 }
                 (Err(_elapsed), None) => {
                     // The watch may lag, so read on up to the source's revision. An etcd that was shut down takes no more writes.
-                    last = Some(self.source_revision().await.unwrap_or(seen));
+                    last = Some(self.source_revision().await.unwrap_or_else(|error| {
+                        self.session.note(&format!(
+                            "warning: cannot check the etcd for late writes any more: {error:#}"
+                        ));
+                        seen
+                    }));
                     ends = deadline_after(self.etcd.timeout());
                 }
                 (Err(_elapsed), Some(last)) => bail!(
@@ -186,7 +198,7 @@ impl Follower<'_> {
         if let Some(put) = changes.iter().find(|change| !change.deleted) {
             return Some(describe(put));
         }
-        for transaction in changes.chunk_by(|a, b| place(a).revision == place(b).revision) {
+        for transaction in changes.chunk_by(|a, b| position(a).revision == position(b).revision) {
             if !self.is_lease_end(&transaction[0]).await.unwrap_or(false) {
                 return Some(describe(&transaction[0]));
             }
@@ -196,10 +208,10 @@ impl Follower<'_> {
 
     /// Whether a deleted key was attached to a lease that has ended.
     async fn is_lease_end(&self, deletion: &Change) -> anyhow::Result<bool> {
-        let (key, revision) = (deletion.key.clone(), place(deletion).revision - 1);
+        let (key, revision) = (deletion.key.clone(), position(deletion).revision - 1);
         let before = self.etcd.request(RangeRequest { key, revision, ..RangeRequest::default() })?;
         let mut client = KvClient::new(self.etcd.channel()).max_decoding_message_size(usize::MAX);
-        let lease = self.etcd.answer(client.range(before)).await?.kvs.first().map_or(0, |kv| kv.lease);
+        let lease = self.etcd.call(client.range(before)).await?.kvs.first().map_or(0, |kv| kv.lease);
         Ok(lease != 0 && self.etcd.lease_ttl(lease).await?.1.is_none())
     }
 }

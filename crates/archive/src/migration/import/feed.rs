@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 
 use super::{BATCH_BYTES, RETRY_DELAY};
 use crate::migration::client::Etcd;
-use crate::migration::watch::{Compacted, History, place};
+use crate::migration::watch::{Compacted, Watch, position};
 use crate::session::Session;
 use crate::snapshot::Scratch;
 
@@ -48,7 +48,8 @@ impl Drop for Feed {
 }
 
 impl Feed {
-    /// Starts at the revision `from`.
+    /// Starts with the changes of the revision `from`, which the reader already has, at least in part. After a failover, the
+    /// changes of the last revision are repeated too.
     pub(super) fn start(etcd: &Etcd, from: i64, session: &Session) -> anyhow::Result<Self> {
         let spool = Arc::new(Spool { file: Scratch::new()?, unread: AtomicUsize::new(0) });
         // An extent takes 16 bytes; the changes themselves are in the file.
@@ -56,7 +57,7 @@ impl Feed {
         let watcher = Watcher {
             etcd: etcd.clone(),
             session: session.clone(),
-            next: from,
+            revision: from,
             spool: Arc::clone(&spool),
             offset: 0,
             sender,
@@ -88,8 +89,9 @@ impl Feed {
 struct Watcher {
     etcd: Etcd,
     session: Session,
-    /// The first revision that is not in the file yet.
-    next: i64,
+    /// The last revision in the file. A new watch starts there and not at the next one: etcd 3.4.23 and other versions silently
+    /// omit the deletions of a start revision that it has compacted to.
+    revision: i64,
     spool: Arc<Spool>,
     offset: u64,
     sender: mpsc::UnboundedSender<Extent>,
@@ -97,9 +99,9 @@ struct Watcher {
 
 impl Watcher {
     async fn run(mut self) -> anyhow::Error {
-        let mut history = None;
+        let mut watch = None;
         loop {
-            match self.read(&mut history).await {
+            match self.read(&mut watch).await {
                 Ok(changes) => {
                     if let Err(error) = self.append(changes) {
                         return error;
@@ -108,7 +110,7 @@ impl Watcher {
                 Err(error) if error.is::<Compacted>() => return error,
                 Err(error) => {
                     self.session.note(&format!("the etcd is unreachable ({error:#}); trying again"));
-                    history = None;
+                    watch = None;
                     tokio::time::sleep(RETRY_DELAY).await;
                     while self.etcd.reconnect().await.is_err() {
                         tokio::time::sleep(RETRY_DELAY).await;
@@ -118,10 +120,10 @@ impl Watcher {
         }
     }
 
-    async fn read(&self, history: &mut Option<History>) -> anyhow::Result<Vec<Change>> {
-        let history = match history {
-            Some(history) => history,
-            None => history.insert(History::open(&self.etcd, self.next).await?),
+    async fn read(&self, watch: &mut Option<Watch>) -> anyhow::Result<Vec<Change>> {
+        let watch = match watch {
+            Some(watch) => watch,
+            None => watch.insert(Watch::open(&self.etcd, self.revision).await?),
         };
         let probing = async {
             loop {
@@ -132,13 +134,19 @@ impl Watcher {
             }
         };
         tokio::select! {
-            changes = history.next() => changes,
+            changes = watch.next() => changes,
             error = probing => Err(error),
         }
     }
 
     fn append(&mut self, changes: Vec<Change>) -> anyhow::Result<()> {
-        self.next = changes.last().map_or(self.next, |last| place(last).revision + 1);
+        for revision in changes.iter().map(|change| position(change).revision) {
+            // Every revision has a change, so a gap means that a compaction overtook the watch and removed deletions.
+            if revision > self.revision + 1 {
+                return Err(Compacted { from: self.revision, compacted: revision - 1 }.into());
+            }
+            self.revision = revision;
+        }
         // The file is reused whenever the reader has caught up.
         if self.spool.unread.fetch_add(1, Ordering::Acquire) == 0 {
             self.offset = 0;

@@ -45,7 +45,7 @@ impl Tenant {
         let mut client = KvClient::new(etcd.channel()).max_decoding_message_size(usize::MAX);
         let (mut leases, mut has_keys) = (BTreeSet::new(), false);
         loop {
-            let page = etcd.answer(client.range(etcd.request(range.clone())?)).await?;
+            let page = etcd.call(client.range(etcd.request(range.clone())?)).await?;
             leases.extend(page.kvs.iter().map(|pair| pair.lease).filter(|lease| *lease != 0));
             has_keys |= !page.kvs.is_empty();
             match page.kvs.last().filter(|_| page.more) {
