@@ -54,7 +54,7 @@ pub enum FileError {
     /// The member was killed, and its last changes are only in its WAL.
     #[error(
         "the last {changes} changes are only in the log (WAL) of that member, which was killed; start it and stop it with \
-         SIGTERM, or take a snapshot with `etcdctl snapshot save`"
+         SIGTERM, or take a snapshot with `etcdctl snapshot save`, or accept the loss by restoring member/snap/db with --skip-hash-check"
     )]
     Behind {
         /// The number of missing changes.

@@ -14,7 +14,7 @@ use rustix::fs::{FlockOperation, flock};
 use crate::error::FileError;
 use crate::read::{Database, Entry};
 use crate::schema::{self, Lease, Revision};
-use crate::wal;
+use crate::{unapplied, wal};
 
 /// Every page size is a multiple of this, so the remainder of a file's length is the trailing checksum.
 const BLOCK_BYTES: u64 = 512;
@@ -92,7 +92,7 @@ impl EtcdFile {
         let wal = path.join("member/wal");
         // A member may keep its WAL elsewhere, in which case this check is impossible.
         if is_member && wal.is_dir() {
-            let changes = wal::missing(&wal, opened.applied()?)?;
+            let changes = unapplied::count(&opened, wal::commands_after(&wal, opened.applied()?)?)?;
             if changes > 0 {
                 return Err(FileError::Behind { changes });
             }

@@ -14,7 +14,6 @@ use std::path::Path;
 
 use bytes::Bytes;
 use prost::Message;
-use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
 
 use crate::error::FileError;
 
@@ -39,21 +38,6 @@ struct Entry {
     index: u64,
     #[prost(bytes = "bytes", tag = "4")]
     data: Bytes,
-}
-
-/// Whether a command changes keys, leases, users or roles. Others leave no trace in the database.
-fn changes(mut command: Bytes) -> bool {
-    while !command.is_empty() {
-        let Ok((tag, wire_type)) = decode_key(&mut command) else { return false };
-        // put, delete_range, txn, lease_revoke; users and roles
-        if wire_type == WireType::LengthDelimited && matches!(tag, 4..=6 | 9 | 1000 | 1011 | 1100..1300) {
-            return true;
-        }
-        if skip_field(wire_type, tag, &mut command, DecodeContext::default()).is_err() {
-            return false;
-        }
-    }
-    false
 }
 
 /// Reads the next record. Returns `None` at the end of the file, or at a torn last record.
@@ -81,9 +65,9 @@ fn read_record(file: &mut impl Read) -> Result<Option<Record>, FileError> {
     Ok(Record::decode(Bytes::from(record)).ok())
 }
 
-/// Counts the changes after the entry `applied` in a member's log. The commit index in the log is no bound: etcd does not sync it,
+/// Returns the commands after the entry `applied` in a member's log. The commit index in the log is no bound: etcd does not sync it,
 /// so it can be older than the last acknowledged write.
-pub(crate) fn missing(wal: &Path, applied: u64) -> Result<usize, FileError> {
+pub(crate) fn commands_after(wal: &Path, applied: u64) -> Result<Vec<Bytes>, FileError> {
     let mut files = Vec::new();
     for file in std::fs::read_dir(wal)? {
         let name = file?.file_name();
@@ -107,10 +91,11 @@ pub(crate) fn missing(wal: &Path, applied: u64) -> Result<usize, FileError> {
             while later.last().is_some_and(|(index, _)| *index >= entry.index) {
                 later.pop();
             }
-            if entry.index > applied {
-                later.push((entry.index, entry.kind == 0 && changes(entry.data)));
+            // Other kinds of entries change the membership.
+            if entry.index > applied && entry.kind == 0 {
+                later.push((entry.index, entry.data));
             }
         }
     }
-    Ok(later.into_iter().filter(|(_, changes)| *changes).count())
+    Ok(later.into_iter().map(|(_, command)| command).collect())
 }
