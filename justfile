@@ -29,6 +29,15 @@ foreign *suites:
     cargo build --locked -p pontoon-server
     crates/server/tests/foreign/run {{suites}}
 
+# Migration against the etcd on the PATH: a sweep over all page boundaries of its files, and random imports and exports under faults.
+etcd-interop seeds="10":
+    PONTOON_SWEEP=all PONTOON_SEEDS={{seeds}} cargo test --locked -p pontoon-server --test e2e real_etcd:: -- --nocapture
+
+# Requests, lag and bucket size of a continuous backup of 2,000 keyspaces; needs the Python package nanio. See `--help`.
+bench-backup *arguments:
+    cargo build --release --locked -p pontoon-server
+    benches/moving/backup_cost.py {{arguments}}
+
 # The web console in a real browser, on made-up clusters and on real stores; skipped where there is no Chromium.
 console *flags:
     cargo build --locked -p pontoon-server

@@ -155,6 +155,18 @@ async fn an_import_is_closed_from_the_start_and_an_export_does_not_drop_users_si
     assert_eq!(admin.definition("copy")[0], true);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn authentication_that_is_enabled_after_the_snapshot_protects_the_keyspace() {
+    let (etcd, cluster, cli) = pair().await;
+    Import::start(&cli, "copy", &etcd.endpoint(0), &[]).until_it_says("follows from");
+    crate::backup::guard(&etcd, "default").await;
+    let import = ["keyspace", "import", "copy", "--etcd-user=root:secret", "--from", &etcd.endpoint(0)];
+    cli.done(&[&import[..], &AT_ONCE].concat());
+    let anonymous = cli.request("copy", PutRequest { key: "k".into(), ..PutRequest::default() });
+    let refused = cluster.kv(0).await.put(anonymous).await.expect_err("needs a login");
+    assert_eq!(refused.message(), "etcdserver: user name is empty");
+}
+
 /// Returns the address of a proxy that delays each request to `to`.
 async fn slowed(to: String, delay: Duration) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");

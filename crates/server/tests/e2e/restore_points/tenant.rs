@@ -5,11 +5,11 @@ use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::{
     AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
-    AuthUserListRequest, LeaseGrantRequest, LeaseLeasesRequest, PutRequest, RangeRequest,
+    AuthUserListRequest, CompactionRequest, LeaseGrantRequest, LeaseLeasesRequest, PutRequest, RangeRequest,
 };
 
 use super::Cli;
-use super::migration::Import;
+use super::migration::{AT_ONCE, Import};
 use crate::cluster::Cluster;
 
 async fn put_with_lease(etcd: &Cluster, key: &str, id: i64) {
@@ -102,4 +102,24 @@ async fn a_tenant_keeps_its_revisions_and_gets_nothing_of_its_neighbour() {
     etcd.put(0, "/b/late", "x").await;
     let (code, notes) = import.finish();
     assert!(code == Some(1) && notes.contains("after the cut-over (key \"/b/late\""), "{code:?} {notes}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_quiet_tenant_is_resumed_after_a_compaction_and_keeps_its_definition() {
+    let (etcd, cluster) = (Cluster::start(1, &[]), Cluster::start(1, &[]));
+    let (cli, from) = (Cli::at(&cluster, 0), etcd.endpoint(0));
+    let admin = cli.add_operator(&cluster, "ann", &["--role=admin"]);
+    etcd.put(0, "/a/quiet", "x").await;
+    let flags = ["--prefix=/a/", "--closed", "--replicas=1", "--storage=100MiB"];
+    Import::start(&admin, "a", &from, &flags).until_it_says("follows from");
+    let definition = admin.definition("a");
+    for _ in 0..3 {
+        etcd.put(0, "/b/busy", "x").await;
+    }
+    etcd.kv(0).await.compact(CompactionRequest { revision: 5, physical: true }).await.expect("compacts");
+    admin.done(&[&["keyspace", "import", "a", "--prefix=/a/", "--from", &from][..], &AT_ONCE].concat());
+    assert_eq!(admin.definition("a"), definition);
+    let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() };
+    let imported = cluster.kv(0).await.range(admin.request("a", all)).await.expect("reads").into_inner();
+    assert_eq!(imported.kvs, etcd.range(0, "/a/", false).await.kvs);
 }

@@ -1,0 +1,139 @@
+//! Real etcd processes on free loopback ports.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+use std::time::Duration;
+
+use pontoon_proto::etcdserverpb::RangeRequest;
+use pontoon_proto::etcdserverpb::kv_client::KvClient;
+use tonic::transport::Channel;
+
+use crate::cluster::{free_ports, retry};
+use crate::restore_points::text;
+
+/// Whether `etcd` and `etcdctl` are on the `PATH`. Prints a notice if not.
+pub(super) fn is_available() -> bool {
+    let found = Command::new("etcd").arg("--version").output().is_ok() && crate::etcdctl::available();
+    if !found {
+        eprintln!("SKIPPED: no etcd on the PATH");
+    }
+    found
+}
+
+/// Runs `etcdctl snapshot`, which needs no server for these subcommands.
+pub(super) fn snapshot_tool(args: &[&str]) {
+    let output = Command::new("etcdctl").arg("snapshot").args(args).output().expect("runs");
+    assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
+}
+
+/// One member. It is killed when dropped.
+pub(super) struct Member {
+    pub(super) url: String,
+    pub(super) directory: PathBuf,
+    /// The flags that `etcd` and `etcdctl snapshot restore` share.
+    identity: Vec<String>,
+    peer: String,
+    /// Additional flags for the next start.
+    pub(super) flags: Vec<&'static str>,
+    child: Option<Child>,
+}
+
+impl Member {
+    /// Chooses the ports of a cluster's members, with data directories below `directory`. Starts none of them.
+    pub(super) fn cluster(directory: &Path, count: usize) -> Vec<Self> {
+        let urls: Vec<_> =
+            free_ports(2 * count).iter().map(|port| format!("http://127.0.0.1:{port}")).collect();
+        let (clients, peers) = urls.split_at(count);
+        let all: Vec<_> = peers.iter().enumerate().map(|(n, peer)| format!("e{n}={peer}")).collect();
+        std::fs::create_dir_all(directory).expect("a directory");
+        let member = |n: usize| {
+            let directory = directory.join(format!("e{n}"));
+            let identity = vec![
+                format!("--name=e{n}"),
+                format!("--data-dir={}", text(&directory)),
+                format!("--initial-cluster={}", all.join(",")),
+                format!("--initial-advertise-peer-urls={}", peers[n]),
+            ];
+            // A single member only waits for its own election.
+            let flags =
+                if count == 1 { vec!["--heartbeat-interval=5", "--election-timeout=50"] } else { Vec::new() };
+            Self { url: clients[n].clone(), directory, identity, peer: peers[n].clone(), flags, child: None }
+        };
+        (0..count).map(member).collect()
+    }
+
+    /// Prepares a cluster of one member.
+    pub(super) fn single(directory: &Path) -> Self {
+        Self::cluster(directory, 1).remove(0)
+    }
+
+    /// Creates the data directory from a snapshot.
+    pub(super) fn restore(&self, snapshot: &Path, flags: &[&str]) {
+        let identity: Vec<_> = self.identity.iter().map(String::as_str).collect();
+        snapshot_tool(&[&["restore", text(snapshot)], flags, &identity].concat());
+    }
+
+    /// Starts the process, and does not wait for it.
+    pub(super) fn spawn(&mut self) {
+        let log = File::create(self.directory.with_extension("log")).expect("a file");
+        let mut etcd = Command::new("etcd");
+        etcd.args(&self.identity).args(["--listen-peer-urls", &self.peer]).args(&self.flags);
+        etcd.args(["--listen-client-urls", &self.url, "--advertise-client-urls", &self.url]);
+        etcd.args(["--max-request-bytes=6291456", "--bcrypt-cost=4"]);
+        self.child = Some(etcd.stderr(log).spawn().expect("starts"));
+    }
+
+    /// Starts the process, and waits until it serves.
+    pub(super) async fn start(&mut self) -> Channel {
+        self.spawn();
+        self.connect().await
+    }
+
+    /// Waits until the member serves a linearizable read, and returns that connection.
+    pub(super) async fn connect(&self) -> Channel {
+        let endpoint =
+            Channel::from_shared(self.url.clone()).expect("a URL").timeout(Duration::from_secs(60));
+        retry("etcd serves", || async {
+            let channel = endpoint.connect().await.map_err(|error| error.to_string())?;
+            // A read during an election may be dropped, and would wait for etcd's request timeout.
+            let mut kv = KvClient::new(channel.clone());
+            let read = kv.range(RangeRequest { key: "any".into(), ..RangeRequest::default() });
+            let response = tokio::time::timeout(Duration::from_secs(2), read)
+                .await
+                .map_err(|error| error.to_string())?;
+            response.map(|_| channel).map_err(|status| status.to_string())
+        })
+        .await
+    }
+
+    /// Sends a signal, named as for `kill`.
+    pub(super) fn signal(&self, signal: &str) {
+        let pid = self.child.as_ref().expect("runs").id().to_string();
+        assert!(Command::new("kill").args([&format!("-{signal}"), &pid]).status().expect("runs").success());
+    }
+
+    /// Sends a signal that ends the process, and waits for its exit.
+    pub(super) fn stop(&mut self, signal: &str) {
+        self.signal(signal);
+        self.child.take().expect("runs").wait().expect("ends");
+    }
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        if let Some(child) = &mut self.child {
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+        if std::thread::panicking() {
+            let log = std::fs::read_to_string(self.directory.with_extension("log")).unwrap_or_default();
+            let lines: Vec<_> = log.lines().collect();
+            eprintln!(
+                "--- the end of the log of {}\n{}",
+                self.url,
+                lines[lines.len().saturating_sub(20)..].join("\n")
+            );
+        }
+    }
+}

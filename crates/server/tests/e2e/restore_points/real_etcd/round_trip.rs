@@ -1,0 +1,233 @@
+//! A seeded, model-based test: a random history goes from a three-member etcd into a keyspace and out again, under faults.
+//!
+//! Odd seeds import the whole etcd, and even seeds one tenant. `PONTOON_SEED=N` chooses the first seed, and `PONTOON_SEEDS=N`
+//! their number.
+
+use std::fs::File;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use super::history::{KEYSPACE, Model, Server, TENANTS};
+use super::member::{Member, is_available};
+use crate::cluster::{Cluster, PATIENCE};
+use crate::restore_points::migration::AT_ONCE;
+use crate::restore_points::model::Random;
+use crate::restore_points::{Cli, text};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fault {
+    KillCommand,
+    KillMember,
+    HangMember,
+    KillStore,
+    /// Compacts the source while the command is down.
+    CompactUnseen,
+    Compact,
+    ChangeUser,
+}
+
+/// Takes the faults in a random order, each once.
+fn shuffled(faults: &[Fault], random: &mut Random) -> Vec<Fault> {
+    let mut left = faults.to_vec();
+    (0..faults.len()).map(|_| left.swap_remove(random.below(left.len()))).collect()
+}
+
+/// A store, an etcd, and the `pontoon keyspace` command that runs between them.
+struct Run {
+    cluster: Cluster,
+    members: Vec<Member>,
+    random: Random,
+    /// The command's arguments.
+    args: Vec<String>,
+    command: Option<Child>,
+}
+
+impl Run {
+    fn set_command(&mut self, args: &[&str]) {
+        let urls: Vec<_> = self.members.iter().map(|member| member.url.as_str()).collect();
+        self.args = args.iter().map(|arg| (*arg).to_owned()).chain([urls.join(",")]).collect();
+    }
+
+    fn spawn(&self, more: &[&str]) -> Child {
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(self.cluster.beside("command.log"))
+            .expect("a file");
+        let mut command = Command::new(env!("CARGO_BIN_EXE_pontoon"));
+        command.arg("keyspace").args(&self.args).args(more);
+        // The timeout is also the time to detect a hung member. If it is too short for a busy machine, the command is run again.
+        command.args(["--timeout=3s", "--endpoints", &self.cluster.endpoint(0)]);
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().expect("runs")
+    }
+
+    fn log(&self) -> String {
+        std::fs::read_to_string(self.cluster.beside("command.log")).unwrap_or_default()
+    }
+
+    fn kill_command(&mut self) {
+        if let Some(mut command) = self.command.take() {
+            let _ = command.kill();
+            let _ = command.wait();
+        }
+    }
+
+    /// Keeps the command running, as an operator would, until the condition holds.
+    async fn follow_until(&mut self, is_done: impl AsyncFn(&Self) -> bool) {
+        let start = Instant::now();
+        loop {
+            if self.command.as_mut().is_none_or(|command| command.try_wait().expect("waits").is_some()) {
+                self.command = Some(self.spawn(&[]));
+            }
+            if is_done(self).await {
+                return;
+            }
+            assert!(start.elapsed() < 2 * PATIENCE, "the command does not catch up");
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    }
+
+    /// Runs the command with the flags that make it finish, until it does.
+    fn finish(&mut self, flags: &[&str]) {
+        self.kill_command();
+        let start = Instant::now();
+        while !self.spawn(flags).wait().expect("ends").success() && !self.log().contains("exists already") {
+            assert!(start.elapsed() < 2 * PATIENCE, "the command does not finish");
+        }
+    }
+
+    /// Kills or stops a random member or the store, or kills the command. Returns the member, and a healthy one.
+    async fn inject(&mut self, fault: Fault) -> (Option<usize>, Server) {
+        eprintln!("{fault:?}");
+        // Mostly the first member, which the command prefers.
+        let (count, victim) = (self.members.len(), self.random.below(5).saturating_sub(2));
+        let is_hit = count > 1 && [Fault::KillMember, Fault::HangMember].contains(&fault);
+        match fault {
+            Fault::KillCommand | Fault::CompactUnseen => self.kill_command(),
+            Fault::KillMember if is_hit => self.members[victim].signal("KILL"),
+            Fault::HangMember if is_hit => self.members[victim].signal("STOP"),
+            Fault::KillStore => {
+                self.cluster.kill(0);
+                self.cluster.restart(0);
+            }
+            _ => {}
+        }
+        (is_hit.then_some(victim), Server(self.members[(victim + 1) % count].connect().await))
+    }
+
+    async fn repair(&mut self, victim: Option<usize>) {
+        if let Some(victim) = victim {
+            self.members[victim].stop("KILL");
+            self.members[victim].start().await;
+        }
+    }
+
+    async fn keyspace(&self) -> Server {
+        Server(self.cluster.channel(0).await)
+    }
+
+    async fn import(&mut self, is_tenant: bool) -> Model {
+        use Fault::{ChangeUser, Compact, CompactUnseen, HangMember, KillCommand, KillMember, KillStore};
+        let source = Server(self.members[0].connect().await);
+        let mut model = Model::new(&source).await;
+        model.write(&source, &mut self.random).await;
+        model.change_user(&source, &mut self.random).await;
+        let prefix = if is_tenant { &["--prefix", TENANTS[0]][..] } else { &[] };
+        self.set_command(&[&["import", KEYSPACE, "--storage=100MiB"], prefix, &["--from"]].concat());
+        // The first fault meets the copy of the snapshot.
+        self.command = Some(self.spawn(&[]));
+        let faults = [KillCommand, KillMember, HangMember, KillStore, CompactUnseen, Compact, ChangeUser];
+        let describe = |run: &Self| Cli::at(&run.cluster, 0).run(&["keyspace", "describe", KEYSPACE]).1;
+        for fault in shuffled(&faults, &mut self.random) {
+            let (victim, source) = self.inject(fault).await;
+            model.write(&source, &mut self.random).await;
+            match fault {
+                Compact | CompactUnseen => model.compact(&source, &mut self.random).await,
+                ChangeUser => model.change_user(&source, &mut self.random).await,
+                _ => {}
+            }
+            let wanted = if is_tenant { model.tenant_revision } else { model.revision() };
+            self.follow_until(async |run| {
+                let described = describe(run);
+                described["restore"]["follows"] == true && described["revision"].as_i64() >= Some(wanted)
+            })
+            .await;
+            self.repair(victim).await;
+        }
+        model.write(&Server(self.members[0].connect().await), &mut self.random).await;
+        self.finish(&AT_ONCE);
+        let keyspace = self.keyspace().await;
+        if is_tenant {
+            model.keep_first_tenant(&keyspace, model.revision() + 1_000_000_000).await;
+        }
+        model.check(&keyspace, "the imported keyspace").await;
+        model
+    }
+
+    async fn export(&mut self, model: &mut Model) {
+        use Fault::{Compact, HangMember, KillCommand, KillMember, KillStore};
+        self.set_command(&["export", KEYSPACE, "--to"]);
+        for fault in shuffled(&[KillCommand, KillMember, HangMember, KillStore, Compact], &mut self.random) {
+            // The fault meets the export of these writes.
+            model.write(&self.keyspace().await, &mut self.random).await;
+            let (victim, etcd) = self.inject(fault).await;
+            model.write(&self.keyspace().await, &mut self.random).await;
+            self.follow_until(async |_| etcd.revision().await >= model.revision()).await;
+            if fault == Compact {
+                model.compact(&self.keyspace().await, &mut self.random).await;
+            }
+            self.repair(victim).await;
+        }
+        model.write(&self.keyspace().await, &mut self.random).await;
+        self.finish(&["--once"]);
+        model.check(&Server(self.members[0].connect().await), "the etcd").await;
+    }
+}
+
+impl Drop for Run {
+    fn drop(&mut self) {
+        self.kill_command();
+        self.members.clear();
+        if std::thread::panicking() {
+            eprintln!("--- the commands' output\n{}", self.log());
+        }
+    }
+}
+
+async fn round_trip(seed: u64) {
+    let (cluster, is_tenant) = (Cluster::start(1, &[]), seed.is_multiple_of(2));
+    let mut members = Member::cluster(&cluster.beside("source"), 3);
+    members.iter_mut().for_each(Member::spawn);
+    let mut run = Run { cluster, members, random: Random(seed), args: Vec::new(), command: None };
+    let mut model = run.import(is_tenant).await;
+    if is_tenant {
+        // The source has the other tenant's keys, so the way back starts from a saved file.
+        let (file, mut etcd) = (run.cluster.beside("saved"), Member::single(&run.cluster.beside("target")));
+        Cli::at(&run.cluster, 0).done(&["keyspace", "save", KEYSPACE, "--format=etcd", "--to", text(&file)]);
+        etcd.restore(&file, &[]);
+        model.check(&Server(etcd.start().await), "the etcd from a saved file").await;
+        run.members = vec![etcd];
+    }
+    run.export(&mut model).await;
+    // Running the command again must not be what hides a wrong result.
+    let log = run.log();
+    assert!(!["other changes than", "another etcd", "panicked"].iter().any(|error| log.contains(error)));
+    eprintln!(
+        "revision {}, {} new snapshots, {} failed commands",
+        model.revision(),
+        log.matches("starting over").count(),
+        log.matches("error:").count()
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn random_histories_survive_an_import_and_an_export_under_faults() {
+    if !is_available() {
+        return;
+    }
+    let setting = |name| std::env::var(name).map_or(1, |number| number.parse::<u64>().expect("a number"));
+    for seed in (setting("PONTOON_SEED")..).take(setting("PONTOON_SEEDS") as usize) {
+        eprintln!("PONTOON_SEED={seed}");
+        round_trip(seed).await;
+    }
+}
