@@ -9,6 +9,8 @@ use pontoon_proto::v1::{
     MemoryFigure, MemoryRequest, StatusRequest, StatusResponse, TakeLeadershipRequest,
     TakeLeadershipResponse, TransferLeadershipRequest, TransferLeadershipResponse,
 };
+use tonic::transport::Channel;
+use tonic::{Request, Response, Status};
 
 use crate::call::{Caller, Kind};
 use crate::error::CallError;
@@ -54,6 +56,21 @@ impl Admin {
     #[must_use]
     pub fn session(&self) -> SessionStatus {
         self.caller.session.status()
+    }
+
+    /// Makes a call that has no method here, with this handle's deadline, retries and failover. `send` makes one attempt
+    /// through a generated client of [`proto`](crate::proto). The call must be idempotent, because it is also retried after an
+    /// unknown outcome.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub async fn call_idempotent<M, A, S, F>(&self, message: M, send: S) -> Result<A, CallError>
+    where
+        M: Clone,
+        S: FnMut(Channel, Request<M>) -> F,
+        F: Future<Output = Result<Response<A>, Status>>,
+    {
+        self.caller.call(Kind::Repeatable, message, send).await
     }
 
     /// Returns the identity of the connected store.

@@ -9,6 +9,8 @@ use pontoon_proto::etcdserverpb::{
     RangeRequest, RangeResponse, TxnRequest, TxnResponse, request_op,
 };
 use pontoon_proto::mvccpb::KeyValue;
+use tonic::transport::Channel;
+use tonic::{Request, Response, Status};
 
 use crate::call::{Caller, Kind};
 use crate::error::CallError;
@@ -54,6 +56,19 @@ impl Keyspace {
     #[must_use]
     pub fn session(&self) -> SessionStatus {
         self.caller.session.status()
+    }
+
+    /// Like [`Admin::call_idempotent`](crate::Admin::call_idempotent), for a call that is addressed to this keyspace.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub async fn call_idempotent<M, A, S, F>(&self, message: M, send: S) -> Result<A, CallError>
+    where
+        M: Clone,
+        S: FnMut(Channel, Request<M>) -> F,
+        F: Future<Output = Result<Response<A>, Status>>,
+    {
+        self.caller.call(Kind::Repeatable, message, send).await
     }
 
     /// Reads one key. Returns `None` if it does not exist.
