@@ -1,0 +1,160 @@
+#!/usr/bin/env python3
+"""Installs the chart into a real kube-apiserver, and tests and measures the controller.
+
+Needs kube-apiserver, kubectl, helm, etcd, etcdctl, openssl, ip, unshare and the Python package nanio. Everything runs in private
+network, mount and PID namespaces.
+"""
+
+import argparse
+import json
+import os
+import statistics
+import sys
+import tempfile
+import threading
+import time
+import traceback
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+
+import scenarios
+from rig import STORES, ApiServer, Process, Rig, run, until
+from tenant import API, Client, manifest
+
+# Used unless --kamaji-crd names the real one.
+DATA_STORE_CRD = {
+    "apiVersion": "apiextensions.k8s.io/v1",
+    "kind": "CustomResourceDefinition",
+    "metadata": {"name": "datastores.kamaji.clastix.io"},
+    "spec": {
+        "group": "kamaji.clastix.io",
+        "scope": "Cluster",
+        "names": {"kind": "DataStore", "plural": "datastores"},
+        "versions": [
+            {
+                "name": "v1alpha1",
+                "served": True,
+                "storage": True,
+                "schema": {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}},
+            }
+        ],
+    },
+}
+
+
+def install(rig: Rig, kamaji_crd: Path | None, resync: str) -> None:
+    (rig.directory / "s3" / "backup").mkdir(parents=True)
+    command = [sys.executable, "-m", "nanio", "serve", "--host=127.0.0.1", "--port=9000", f"--data-dir={rig.directory / 's3'}"]
+    Process(rig.directory / "s3.log", command, {**os.environ, "NANIO_ACCESS_KEY": "dummy", "NANIO_SECRET_KEY": "dummy-secret"})
+    credentials = {"AWS_ACCESS_KEY_ID": "dummy", "AWS_SECRET_ACCESS_KEY": "dummy-secret", "AWS_ENDPOINT_URL": "http://127.0.0.1:9000"}
+    for name, data in {"s3": credentials, "backup-key": {"key": "0123456789abcdef" * 4}}.items():
+        rig.api.call("POST", f"/api/v1/namespaces/{STORES}/secrets", {"metadata": {"name": name}, "stringData": data})
+    run("kubectl", "create", "--filename=-", stdin=kamaji_crd.read_text() if kamaji_crd else json.dumps(DATA_STORE_CRD))
+    operator = f"operator.enabled=true,operator.kamaji=true,operator.resync={resync},operator.grants.team-b={{granted}}"
+    rig.helm("install", "zones={a,b,c}", operator, "backup.url=s3://backup/db,backup.credentialsSecret=s3,backup.keySecret=backup-key")
+    rig.sync_stores()
+    rig.start_controller()
+
+
+def show(rig: Rig, count: int) -> None:
+    """Applies resources one by one and in bulk, then starts a second API server. A Secret is usable once a put with it succeeds."""
+    rig.api.call("POST", "/api/v1/namespaces", {"metadata": {"name": "show"}})
+    usable: dict[str, float] = {}
+    pool = ThreadPoolExecutor(8)
+
+    def use(secret: str) -> None:
+        client = Client(rig, "show", secret)
+        until(f"a put with {secret}", lambda: client.put("owner", secret), 0.02)
+        usable[secret.removesuffix("-etcd-client")] = time.monotonic()
+
+    def watch() -> None:
+        for secret in rig.api.added("/api/v1/namespaces/show/secrets"):
+            pool.submit(use, secret["metadata"]["name"])
+
+    def apply(names: list[str], kills: bool) -> list[float]:
+        items = {"apiVersion": "v1", "kind": "List", "items": [manifest(name, "show") for name in names]}
+        began, before = time.monotonic(), len(usable)
+        with ThreadPoolExecutor() as background:
+            applied = background.submit(run, "kubectl", "apply", "--filename=-", stdin=json.dumps(items))
+            if kills:
+                until("half of the Secrets", lambda: len(usable) >= before + len(names) // 2, 0.01)
+                rig.restart_controller()
+            applied.result()
+        until("all Secrets", lambda: len(usable) == before + len(names), 0.01)
+        return [usable[name] - began for name in names]
+
+    threading.Thread(target=watch, daemon=True).start()
+    times = apply([f"bulk-{n}" for n in range(count)], kills=True)
+    print(f"  {count} in one kubectl apply, with a kill -9 midway: first {min(times):.2f} s, last {max(times):.2f} s")
+    run("kubectl", "wait", "keyspaces", "--all", "--namespace=show", "--for=condition=Ready", "--timeout=120s")
+    statuses = [item["status"] for item in rig.api.call("GET", f"{API}/namespaces/show/keyspaces")["items"]]
+    names = {status["keyspaceName"] for status in statuses}
+    assert len(names) == count and names == {name for name in scenarios.keyspace_names(rig) if name.startswith("show-")}
+    certificates = rig.pontoon("keyspace", "certificates", "list")["certificates"]
+    assert sorted(it["keyspace"] for it in certificates if it["keyspace"] in names and it["state"] == "valid") == sorted(names)
+
+    times = [apply([f"single-{n}"], kills=False)[0] for n in range(max(1, count // 10))]
+    print(f"  {len(times)} more, one at a time: median {statistics.median(times):.2f} s, maximum {max(times):.2f} s")
+
+    client = Client(rig, "show", "bulk-0-etcd-client")
+    flags = [f"--etcd-servers={client.endpoint}", f"--etcd-cafile={client.ca}"]
+    second = ApiServer(rig.directory, 7443, [*flags, f"--etcd-certfile={client.certificate}", f"--etcd-keyfile={client.key}"])
+    config_map = {"metadata": {"name": "hello"}, "data": {"from": "the second API server"}}
+    until("a ConfigMap", lambda: second.call("POST", "/api/v1/namespaces/default/configmaps", config_map))
+    assert "the second API server" in (client.get("/registry/configmaps/default/hello") or "")
+    print(f"  a second kube-apiserver {second.call('GET', '/version')['gitVersion']} runs on one Secret")
+    second.process.kill()
+
+
+def timed(name: str, action: Callable[[], None]) -> None:
+    began = time.monotonic()
+    try:
+        action()
+    except Exception:
+        print(f"{name}: FAILED\n{traceback.format_exc()}")
+        raise
+    print(f"{name}: passed in {time.monotonic() - began:.0f} s")
+
+
+def main() -> None:
+    everything = {scenario.__name__: scenario for scenario in scenarios.ALL + scenarios.EXCLUSIVE}
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("pontoon", type=Path, help="the pontoon binary")
+    parser.add_argument("operator", type=Path, help="the pontoon-operator binary")
+    parser.add_argument("--count", type=int, default=200, help="the number of resources that `show` applies at once")
+    parser.add_argument("--only", nargs="+", choices=["show", *everything], default=["show", *everything])
+    parser.add_argument("--kamaji-crd", type=Path, help="validate DataStores against this CRD from Kamaji's chart")
+    args = parser.parse_args()
+    if os.getpid() != 1:
+        user = [] if os.getuid() == 0 else ["--map-root-user"]
+        namespaces = ["--net", "--mount", "--pid", "--mount-proc", "--kill-child"]
+        os.execvp("unshare", ["unshare", *user, *namespaces, sys.executable, "-B", "-u", *sys.argv])
+
+    with tempfile.TemporaryDirectory(prefix="operator-", ignore_cleanup_errors=True) as directory:
+        try:
+            rig = Rig(Path(directory), args.pontoon.resolve(), args.operator.resolve())
+            timed("install", lambda: install(rig, args.kamaji_crd, "2s"))
+            with ThreadPoolExecutor(len(scenarios.ALL)) as pool:
+                chosen = [scenario for scenario in scenarios.ALL if scenario.__name__ in args.only]
+                list(pool.map(lambda scenario: timed(scenario.__name__, partial(scenario, rig)), chosen))
+            for scenario in scenarios.EXCLUSIVE:
+                if scenario.__name__ in args.only:
+                    timed(scenario.__name__, partial(scenario, rig))
+            if "show" in args.only:
+                rig.helm("upgrade", "operator.resync=60s")
+                rig.controller.kill()
+                rig.start_controller()
+                timed("show", partial(show, rig, args.count))
+        except BaseException:
+            for log in sorted(Path(directory).glob("*.log")):
+                lines = 40 if log.stem == "controller" else 5
+                print(f"--- {log.name}", *(line[:300] for line in log.read_text().splitlines()[-lines:]), sep="\n")
+            raise
+        finally:
+            Process.kill_all()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,130 @@
+//! Watches the resources and schedules their passes.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use kube::core::PartialObjectMeta;
+use kube::runtime::controller::{self, Action, Controller};
+use kube::runtime::reflector::Store;
+use kube::{Api, ResourceExt as _};
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::cluster::Connector;
+use crate::config::Config;
+use crate::failure::Failure;
+use crate::jobs::Jobs;
+use crate::pass::Shared;
+use crate::reconcile::reconcile;
+use crate::resource::Keyspace;
+
+const CONCURRENT_PASSES_MAX: u16 = 32;
+const BACKOFF_MIN: Duration = Duration::from_millis(250);
+const BACKOFF_MAX: Duration = Duration::from_secs(60);
+/// Bounds a pass whose connection to the API server hangs.
+const PASS_TIMEOUT: Duration = Duration::from_secs(120);
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Only metadata is watched, so that one resource that cannot be decoded does not stop the watch for all.
+type Watched = PartialObjectMeta<Keyspace>;
+
+/// The generation, the annotations, and whether the resource is being deleted. A write of the status changes none of them.
+type Inputs = (Option<i64>, BTreeMap<String, String>, bool);
+
+/// The schedule of one resource.
+struct Timer {
+    inputs: Inputs,
+    due: Instant,
+    failures: u32,
+}
+
+struct Context {
+    shared: Shared,
+    /// By UID.
+    timers: Mutex<HashMap<String, Timer>>,
+}
+
+impl Context {
+    fn timers(&self) -> MutexGuard<'_, HashMap<String, Timer>> {
+        self.timers.lock().expect("not poisoned")
+    }
+}
+
+/// Runs a pass if the resource has changed or is due. Otherwise each write of the status would cause the next.
+async fn on_event(resource: Arc<Watched>, context: Arc<Context>) -> Result<Action, Infallible> {
+    let (uid, metadata) = (resource.uid().unwrap_or_default(), &resource.metadata);
+    let inputs = (metadata.generation, resource.annotations().clone(), metadata.deletion_timestamp.is_some());
+    let failures = match context.timers().get(&uid).filter(|timer| timer.inputs == inputs) {
+        Some(timer) if timer.due > Instant::now() => return Ok(Action::requeue(timer.due - Instant::now())),
+        timer => timer.map_or(0, |timer| timer.failures),
+    };
+    let (namespace, name) = (resource.namespace().unwrap_or_default(), resource.name_any());
+    let result = tokio::time::timeout(PASS_TIMEOUT, reconcile(&context.shared, &namespace, &name)).await;
+    let (delay, failures) = match result.unwrap_or_else(|_| Err(Failure::internal("the pass timed out"))) {
+        Ok(None) => return Ok(Action::await_change()),
+        Ok(Some(delay)) => (delay, 0),
+        Err(failure) if failure.reason == Failure::STALE => (BACKOFF_MIN, failures),
+        Err(failure) => {
+            tracing::warn!("{failure}");
+            let backoff = BACKOFF_MIN * (1 << failures.min(10));
+            // A failing source would otherwise be copied again and again, because a pass that starts a job succeeds.
+            let backoff = if failure.reason == "SourceFailed" { BACKOFF_MAX } else { backoff };
+            (backoff.min(BACKOFF_MAX).min(context.shared.config.resync), failures.saturating_add(1))
+        }
+    };
+    context.timers().insert(uid, Timer { inputs, due: Instant::now() + delay, failures });
+    Ok(Action::requeue(delay))
+}
+
+/// Drops the timers and jobs of resources that are gone, including those whose finalizer was removed by hand.
+async fn clean_up(context: &Context, caches: Vec<Store<Watched>>) {
+    loop {
+        tokio::time::sleep(CLEANUP_INTERVAL).await;
+        let live: HashSet<_> =
+            caches.iter().flat_map(Store::state).filter_map(|resource| resource.uid()).collect();
+        let gone: Vec<_> = context.timers().extract_if(|uid, _| !live.contains(uid)).collect();
+        for (uid, _) in gone {
+            context.shared.jobs.stop(&uid).await;
+        }
+    }
+}
+
+pub async fn run(kube: kube::Client, config: Config) -> anyhow::Result<()> {
+    let mut apis: Vec<Api<Watched>> =
+        config.namespaces.iter().map(|it| Api::namespaced(kube.clone(), it)).collect();
+    if apis.is_empty() {
+        apis.push(Api::all(kube.clone()));
+    }
+    let connector = Connector::new(config.connection.clone());
+    connector.get()?;
+    let shared = Shared { kube, config, connector, jobs: Jobs::default(), adoption: Default::default() };
+    let context = Arc::new(Context { shared, timers: Mutex::default() });
+
+    let concurrency = controller::Config::default().concurrency(CONCURRENT_PASSES_MAX);
+    let controllers: Vec<_> = apis
+        .into_iter()
+        .map(|api| Controller::new(api, Default::default()).with_config(concurrency.clone()))
+        .collect();
+    let caches = controllers.iter().map(Controller::store).collect();
+    let running = controllers.into_iter().map(|controller| {
+        controller.run(on_event, |_, never, _| match *never {}, Arc::clone(&context)).for_each(
+            async |result| {
+                if let Err(controller::Error::QueueError(error)) = result {
+                    tracing::warn!(%error, "cannot watch Keyspace resources");
+                }
+            },
+        )
+    });
+    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    tracing::info!("watching Keyspace resources");
+    // Any step may be interrupted, so a shutdown does not wait for running passes.
+    tokio::select! {
+        _ = join_all(running) => anyhow::bail!("the watch has ended"),
+        () = clean_up(&context, caches) => Ok(()),
+        _ = terminate.recv() => Ok(()),
+        _ = interrupt.recv() => Ok(()),
+    }
+}

@@ -1,0 +1,66 @@
+//! The Kubernetes controller of Pontoon's `Keyspace` resource, and the chart's scale-down hook.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `resource.rs`, `units.rs` | the resource's types; sizes and durations |
+//! | `naming.rs` | keyspace names, which record the owning namespace |
+//! | `controller.rs` | the watch, scheduling and back-off |
+//! | `reconcile.rs` | one pass over one resource; the finalizer |
+//! | `settings.rs` | the difference between a spec and a keyspace |
+//! | `certificates.rs`, `credentials.rs`, `layout.rs` | the renewal schedule; issuing; each platform's Secrets |
+//! | `source.rs`, `jobs.rs` | clones, restores and imports, which run `pontoon` as a child process |
+//! | `cluster.rs`, `objects.rs` | calls to Pontoon; Kubernetes objects that a resource owns |
+//! | `scale_down.rs` | removes stores before their pods go |
+
+mod certificates;
+mod cluster;
+mod config;
+mod controller;
+mod credentials;
+mod failure;
+mod jobs;
+mod layout;
+mod naming;
+mod objects;
+mod pass;
+mod reconcile;
+mod resource;
+mod scale_down;
+mod settings;
+mod source;
+mod units;
+
+use std::process::ExitCode;
+
+use anyhow::Context as _;
+use clap::Parser;
+
+#[derive(Parser)]
+#[command(version, about)]
+enum Command {
+    /// Reconcile Keyspace resources until SIGTERM
+    Run(Box<config::Config>),
+    /// Remove surplus stores from the cluster one at a time, and delete their volume claims
+    ScaleDown(scale_down::Args),
+}
+
+async fn run(command: Command) -> anyhow::Result<()> {
+    let kube = kube::Client::try_default().await.context("cannot configure the Kubernetes client")?;
+    match command {
+        Command::Run(config) => controller::run(kube, *config).await,
+        Command::ScaleDown(args) => scale_down::run(kube, args).await,
+    }
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> ExitCode {
+    let command = Command::parse();
+    tracing_subscriber::fmt().with_writer(std::io::stderr).with_target(false).init();
+    match run(command).await {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            tracing::error!("{error:#}");
+            ExitCode::FAILURE
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! The Kubernetes objects that a resource owns. An object without the resource's UID in its owner label is never changed.
+
+use kube::api::{ApiResource, DeleteParams, DynamicObject, GroupVersionKind, Patch, Preconditions};
+use kube::{Api, Client, ResourceExt as _};
+use serde_json::{Value, json};
+
+use crate::failure::{Failure, Result};
+use crate::resource::Keyspace;
+
+/// Owner references cannot cross namespaces, so a label marks all owned objects.
+const OWNER_LABEL: &str = "pontoon.dev/owner-uid";
+
+/// The place of one owned object, which may not exist.
+pub struct Owned {
+    api: Api<DynamicObject>,
+    kind: ApiResource,
+    name: String,
+    /// The metadata of a new object.
+    metadata: Value,
+    owner_uid: String,
+}
+
+/// Whether `actual` has everything in `wanted`. The API server adds defaults, and other controllers add labels.
+fn contains(actual: &Value, wanted: &Value) -> bool {
+    match (actual, wanted) {
+        (_, Value::Object(wanted)) => wanted.iter().all(|(key, wanted)| contains(&actual[key], wanted)),
+        (Value::Array(actual), Value::Array(wanted)) => {
+            actual.len() == wanted.len() && actual.iter().zip(wanted).all(|(a, w)| contains(a, w))
+        }
+        _ => actual == wanted,
+    }
+}
+
+impl Owned {
+    fn new(
+        kube: &Client,
+        owner: &Keyspace,
+        kind: GroupVersionKind,
+        namespace: Option<&str>,
+        name: &str,
+    ) -> Self {
+        let kind = ApiResource::from_gvk(&kind);
+        let api = match namespace {
+            Some(namespace) => Api::namespaced_with(kube.clone(), namespace, &kind),
+            None => Api::all_with(kube.clone(), &kind),
+        };
+        let mut metadata = json!({
+            "name": name,
+            "labels": { OWNER_LABEL: owner.uid(), "app.kubernetes.io/managed-by": "pontoon-operator" },
+            "annotations": { "pontoon.dev/owner": format!("{}/{}", owner.namespace(), owner.name()) },
+        });
+        if namespace == Some(owner.namespace()) {
+            metadata["ownerReferences"] = json!([kube::Resource::controller_owner_ref(owner, &())]);
+        }
+        Self { api, kind, name: name.to_owned(), metadata, owner_uid: owner.uid().to_owned() }
+    }
+
+    pub fn secret(kube: &Client, owner: &Keyspace, name: &str) -> Self {
+        Self::new(kube, owner, GroupVersionKind::gvk("", "v1", "Secret"), Some(owner.namespace()), name)
+    }
+
+    pub fn service(kube: &Client, owner: &Keyspace, namespace: &str) -> Self {
+        Self::new(
+            kube,
+            owner,
+            GroupVersionKind::gvk("", "v1", "Service"),
+            Some(namespace),
+            &owner.keyspace_name(),
+        )
+    }
+
+    pub fn data_store(kube: &Client, owner: &Keyspace, name: &str) -> Self {
+        Self::new(
+            kube,
+            owner,
+            GroupVersionKind::gvk("kamaji.clastix.io", "v1alpha1", "DataStore"),
+            None,
+            name,
+        )
+    }
+
+    fn is_owned(&self, object: &DynamicObject) -> bool {
+        object.labels().get(OWNER_LABEL) == Some(&self.owner_uid)
+    }
+
+    /// Reads the object. Fails if it has another owner.
+    pub async fn get(&self) -> Result<Option<Value>> {
+        match self.api.get_opt(&self.name).await? {
+            Some(object) if self.is_owned(&object) => Ok(Some(serde_json::to_value(object)?)),
+            Some(_) => Err(Failure::new(
+                "NameConflict",
+                format!(
+                    "the {} {} exists and does not belong to this resource; delete it, or use another name",
+                    self.kind.kind, self.name
+                ),
+            )),
+            None => Ok(None),
+        }
+    }
+
+    /// Creates or updates the object. `existing` is the result of [`Self::get`]; the write fails if that is out of date.
+    pub async fn write(&self, existing: Option<&Value>, mut wanted: Value) -> Result<()> {
+        match existing {
+            Some(existing) if contains(existing, &wanted) => {}
+            Some(existing) => {
+                wanted["metadata"]["resourceVersion"] = existing["metadata"]["resourceVersion"].clone();
+                self.api.patch(&self.name, &Default::default(), &Patch::Merge(wanted)).await?;
+            }
+            None => {
+                let mut metadata = self.metadata.clone();
+                for (key, value) in wanted["metadata"]["labels"].as_object().into_iter().flatten() {
+                    metadata["labels"][key] = value.clone();
+                }
+                wanted["metadata"] = metadata;
+                wanted["apiVersion"] = json!(self.kind.api_version);
+                wanted["kind"] = json!(self.kind.kind);
+                self.api.create(&Default::default(), &serde_json::from_value(wanted)?).await?;
+            }
+        }
+        Ok(())
+    }
+
+    pub async fn apply(&self, wanted: Value) -> Result<()> {
+        self.write(self.get().await?.as_ref(), wanted).await
+    }
+
+    /// Deletes the object if the resource owns it. Returns `false` while the object's finalizers keep it.
+    pub async fn delete(&self) -> kube::Result<bool> {
+        let object = match self.api.get(&self.name).await {
+            Ok(object) if self.is_owned(&object) => object,
+            // 404 also covers a kind that is not installed.
+            Err(error) if !matches!(&error, kube::Error::Api(status) if status.code == 404) => {
+                return Err(error);
+            }
+            _ => return Ok(true),
+        };
+        let only_this = Preconditions { uid: object.uid(), resource_version: None };
+        self.api.delete_opt(&self.name, &DeleteParams::default().preconditions(only_this)).await?;
+        Ok(object.finalizers().is_empty())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn defaults_are_not_differences() {
+        let wanted = json!({"spec": {"ports": [{"port": 2379}]}});
+        assert!(contains(
+            &json!({"spec": {"ports": [{"port": 2379, "protocol": "TCP"}], "type": "ClusterIP"}}),
+            &wanted
+        ));
+        assert!(!contains(&json!({"spec": {"ports": [{"port": 80}]}}), &wanted));
+        assert!(!contains(&json!({"spec": {"ports": [{"port": 2379}, {"port": 2382}]}}), &wanted));
+        assert!(!contains(&json!({}), &wanted));
+    }
+}

@@ -1,0 +1,105 @@
+//! The state that all reconciliations share, and the state of one.
+
+use std::sync::Arc;
+
+use kube::Api;
+use kube::api::Patch;
+use serde_json::json;
+
+use crate::cluster::{Cluster, Connector};
+use crate::config::Config;
+use crate::failure::{Failure, Result};
+use crate::jobs::Jobs;
+use crate::naming;
+use crate::resource::{FINALIZER, Keyspace, Status};
+
+pub const CLIENT_PORT: u16 = 2379;
+
+pub struct Shared {
+    pub kube: kube::Client,
+    pub config: Config,
+    pub connector: Connector,
+    pub jobs: Jobs,
+    /// Serializes adoptions, so that two resources cannot both find a keyspace free.
+    pub adoption: tokio::sync::Mutex<()>,
+}
+
+/// One reconciliation of one resource.
+pub struct Pass<'a> {
+    pub shared: &'a Shared,
+    pub cluster: Arc<Cluster>,
+    /// The resources of the same namespace.
+    pub api: Api<Keyspace>,
+    pub resource: Keyspace,
+    /// The keyspace's name in Pontoon.
+    pub keyspace: String,
+    /// The status as the API server has it.
+    saved: Status,
+}
+
+impl<'a> Pass<'a> {
+    /// Reads the resource from the API server: a cached copy could lack the previous pass's status. `None` if it is gone.
+    pub async fn begin(shared: &'a Shared, namespace: &str, name: &str) -> Result<Option<Self>> {
+        let api = Api::<Keyspace>::namespaced(shared.kube.clone(), namespace);
+        let Some(resource) = api.get_opt(name).await? else { return Ok(None) };
+        let (cluster, keyspace, saved) =
+            (shared.connector.get()?, resource.keyspace_name(), resource.status.clone());
+        Ok(Some(Self { shared, cluster, api, resource, keyspace, saved }))
+    }
+
+    /// The `HOST:PORT` of the keyspace's Service. Its first label selects the keyspace, and the stores' certificate covers it.
+    pub fn address(&self) -> String {
+        format!("{}.{}.svc:{CLIENT_PORT}", self.keyspace, self.shared.config.store_namespace)
+    }
+
+    /// Fails unless the resource's namespace may use this keyspace. The error does not reveal whether the keyspace exists.
+    pub fn authorize(&self, keyspace: &str) -> Result<()> {
+        let namespace = self.resource.namespace();
+        let is_granted =
+            self.shared.config.grant.iter().any(|(to, name)| to == namespace && name == keyspace);
+        if is_granted || naming::belongs_to(keyspace, namespace) {
+            return Ok(());
+        }
+        Err(Failure::new(
+            "Forbidden",
+            format!(
+                "the keyspace {keyspace} was not created for the namespace {namespace}; an administrator can add it to the \
+                 chart's operator.grants"
+            ),
+        ))
+    }
+
+    /// Writes the status if it has changed. Fails if the resource has changed or was recreated since the pass began.
+    pub async fn save_status(&mut self) -> Result<()> {
+        if self.resource.status != self.saved {
+            let Keyspace { metadata, status, .. } = &self.resource;
+            let patch =
+                json!({ "metadata": { "resourceVersion": metadata.resource_version }, "status": status });
+            let written = self
+                .api
+                .patch_status(self.resource.name(), &Default::default(), &Patch::Merge(patch))
+                .await?;
+            self.resource.metadata.resource_version = written.metadata.resource_version;
+            self.saved = self.resource.status.clone();
+        }
+        Ok(())
+    }
+
+    pub fn has_finalizer(&self) -> bool {
+        self.resource.metadata.finalizers.iter().flatten().any(|finalizer| finalizer == FINALIZER)
+    }
+
+    pub async fn set_finalizer(&mut self, is_wanted: bool) -> Result<()> {
+        if self.has_finalizer() != is_wanted {
+            let metadata = &self.resource.metadata;
+            let others =
+                metadata.finalizers.iter().flatten().map(String::as_str).filter(|it| *it != FINALIZER);
+            let finalizers: Vec<_> = others.chain(is_wanted.then_some(FINALIZER)).collect();
+            let patch = json!({ "metadata": { "resourceVersion": metadata.resource_version, "finalizers": finalizers } });
+            let written =
+                self.api.patch(self.resource.name(), &Default::default(), &Patch::Merge(patch)).await?;
+            self.resource.metadata = written.metadata;
+        }
+        Ok(())
+    }
+}

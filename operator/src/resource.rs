@@ -1,0 +1,263 @@
+//! The `Keyspace` resource. Its schema, with the documentation of each field, is `deploy/helm/pontoon/crds/keyspaces.yaml`.
+
+use std::borrow::Cow;
+
+use k8s_openapi::NamespaceResourceScope;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, Time};
+use serde::{Deserialize, Serialize};
+
+use crate::naming;
+use crate::units::{self, Size};
+
+pub const FINALIZER: &str = "pontoon.dev/keyspace";
+/// Binds a resource to the keyspace with this id, after its keyspace was replaced by one of the same name.
+pub const ACCEPT_ID: &str = "pontoon.dev/accept-keyspace-id";
+/// The longest message of a condition, in characters.
+const MESSAGE_CHARS_MAX: usize = 2000;
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct Keyspace {
+    pub metadata: ObjectMeta,
+    pub spec: Spec,
+    pub status: Status,
+}
+
+impl kube::Resource for Keyspace {
+    type DynamicType = ();
+    type Scope = NamespaceResourceScope;
+
+    fn kind((): &()) -> Cow<'_, str> {
+        "Keyspace".into()
+    }
+
+    fn group((): &()) -> Cow<'_, str> {
+        "pontoon.dev".into()
+    }
+
+    fn version((): &()) -> Cow<'_, str> {
+        "v1alpha1".into()
+    }
+
+    fn plural((): &()) -> Cow<'_, str> {
+        "keyspaces".into()
+    }
+
+    fn meta(&self) -> &ObjectMeta {
+        &self.metadata
+    }
+
+    fn meta_mut(&mut self) -> &mut ObjectMeta {
+        &mut self.metadata
+    }
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Spec {
+    pub replicas: Option<u32>,
+    pub access: Access,
+    pub quota: Option<Size>,
+    pub limits: Limits,
+    pub compaction: Option<String>,
+    pub leader_zone: String,
+    pub credentials: Credentials,
+    pub deletion_policy: DeletionPolicy,
+    pub source: Option<Source>,
+}
+
+#[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
+pub enum Access {
+    #[default]
+    Private,
+    Public,
+}
+
+#[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
+pub enum DeletionPolicy {
+    #[default]
+    Retain,
+    Delete,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Limits {
+    pub requests_per_second: Option<u64>,
+    pub requests_burst: Option<u64>,
+    pub bytes_per_second: Option<Size>,
+    pub bytes_burst: Option<Size>,
+    pub list_bytes: Option<Size>,
+    pub watches: Option<u64>,
+    pub leases: Option<u64>,
+    pub connections: Option<u64>,
+    pub class: Class,
+}
+
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
+pub enum Class {
+    #[default]
+    Standard,
+    Gold,
+    Background,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Credentials {
+    pub layout: Layout,
+    pub secret_name: Option<String>,
+    pub common_name: Option<String>,
+    pub lifetime: Option<String>,
+    pub overlap: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
+pub enum Layout {
+    #[default]
+    Generic,
+    Kamaji,
+    HyperShift,
+    #[serde(rename = "ClusterAPI")]
+    ClusterApi,
+    VCluster,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Source {
+    Existing(Reference),
+    Clone(Reference),
+    Backup(Backup),
+    Etcd(Etcd),
+}
+
+/// A keyspace, by the name of its resource in the same namespace or by its name in Pontoon.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Reference {
+    pub name: Option<String>,
+    pub keyspace_name: Option<String>,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+pub struct Backup {
+    #[serde(flatten)]
+    pub of: Reference,
+    pub time: Option<String>,
+    pub revision: Option<i64>,
+    pub history: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Etcd {
+    pub endpoints: Vec<String>,
+    pub secret_name: Option<String>,
+    pub prefix: Option<String>,
+    pub without_users: bool,
+    pub cut_over: bool,
+    pub fence: bool,
+    pub quiet_for: Option<String>,
+}
+
+/// Absent fields serialize as `null`, which removes them in a merge patch.
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Status {
+    pub conditions: Vec<Condition>,
+    pub observed_generation: Option<i64>,
+    pub keyspace_name: Option<String>,
+    /// `CLUSTER/KEYSPACE`, both ids in hex. Set once the keyspace is complete; from then on no other keyspace is accepted.
+    pub keyspace_id: Option<String>,
+    pub endpoint: Option<String>,
+    pub secret_name: Option<String>,
+    pub data_store: Option<String>,
+    pub certificates: Vec<Certificate>,
+    pub replicas: Option<u32>,
+    pub live_replicas: Option<u32>,
+    pub size_bytes: Option<u64>,
+    pub keys: Option<u64>,
+    pub revision: Option<i64>,
+    pub provisioned_time: Option<Time>,
+    pub last_restorable_time: Option<Time>,
+}
+
+/// A certificate that the controller has issued and not revoked.
+#[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Certificate {
+    /// The SHA-256 of its public key, in hex.
+    pub key_sha256: String,
+    #[serde(rename = "isCA")]
+    pub is_ca: bool,
+    pub issued_time: Time,
+    pub expiry_time: Time,
+    /// It has been written to the Secret, so clients may hold it.
+    pub delivered: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replaced_time: Option<Time>,
+}
+
+impl Keyspace {
+    pub fn name(&self) -> &str {
+        self.metadata.name.as_deref().unwrap_or_default()
+    }
+
+    pub fn namespace(&self) -> &str {
+        self.metadata.namespace.as_deref().unwrap_or_default()
+    }
+
+    pub fn uid(&self) -> &str {
+        self.metadata.uid.as_deref().unwrap_or_default()
+    }
+
+    pub fn adopts(&self) -> bool {
+        matches!(self.spec.source, Some(Source::Existing(_)))
+    }
+
+    /// The keyspace's name in Pontoon. It follows from immutable fields, and never from the status.
+    pub fn keyspace_name(&self) -> String {
+        match &self.spec.source {
+            Some(Source::Existing(existing)) => existing.keyspace_name.clone().unwrap_or_default(),
+            _ => naming::keyspace_name(self.namespace(), self.name(), self.uid()),
+        }
+    }
+
+    pub fn set_condition(&mut self, type_: &str, holds: bool, reason: &str, message: &str) {
+        let status = if holds { "True" } else { "False" };
+        let conditions = &mut self.status.conditions;
+        let index = conditions.iter().position(|old| old.type_ == type_);
+        let unchanged = index.map(|index| &conditions[index]).filter(|old| old.status == status);
+        let condition = Condition {
+            type_: type_.to_owned(),
+            status: status.to_owned(),
+            reason: reason.to_owned(),
+            message: message.chars().take(MESSAGE_CHARS_MAX).collect(),
+            observed_generation: self.metadata.generation,
+            last_transition_time: unchanged
+                .map_or_else(|| units::time(units::now()), |old| old.last_transition_time.clone()),
+        };
+        match index {
+            Some(index) => conditions[index] = condition,
+            None => conditions.push(condition),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_condition_keeps_its_time_until_its_status_changes() {
+        let mut resource = Keyspace::default();
+        resource.set_condition("Ready", false, "Copying", "");
+        resource.status.conditions[0].last_transition_time = units::time(1);
+        resource.set_condition("Ready", false, "SourceFailed", "");
+        assert_eq!(resource.status.conditions[0].last_transition_time, units::time(1));
+        resource.set_condition("Ready", true, "Ready", "");
+        assert_eq!(resource.status.conditions.len(), 1);
+        assert_ne!(resource.status.conditions[0].last_transition_time, units::time(1));
+    }
+}

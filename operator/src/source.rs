@@ -1,0 +1,261 @@
+//! Gives a new resource its keyspace: an empty one, an existing one, a clone, a restore or an import.
+//!
+//! No credentials are issued before the keyspace is complete. So a keyspace that has data and no unfinished restore was filled by
+//! an earlier run, even if the controller was killed before it could record that.
+
+use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::jiff::Timestamp;
+use kube::Api;
+use serde_json::Value;
+
+use crate::cluster::{Described, TLS_FILES};
+use crate::failure::{Failure, Result};
+use crate::jobs::{Invocation, State};
+use crate::pass::Pass;
+use crate::resource::{Backup, Etcd, Keyspace, Reference, Source};
+use crate::units;
+
+pub enum Progress {
+    Complete(Box<Described>),
+    /// The reason and message of the `Ready` condition.
+    Pending(&'static str, &'static str),
+}
+
+const COPYING: Progress = Progress::Pending("Copying", "the keyspace is being filled from its source");
+
+fn not_found(message: String) -> Failure {
+    Failure::new("SourceNotFound", message)
+}
+
+/// Takes the next step towards a complete keyspace.
+pub async fn provision(pass: &mut Pass<'_>) -> Result<Progress> {
+    let source = match pass.resource.spec.source.clone() {
+        None => return complete(ensure_exists(pass).await?),
+        Some(Source::Existing(_)) => return complete(adopt(pass).await?),
+        Some(source) => source,
+    };
+    let (jobs, uid) = (&pass.shared.jobs, pass.resource.uid());
+    match jobs.poll(uid).await {
+        State::Running => return steer(pass, &source).await,
+        State::Ended(Ok(output)) => {
+            let is_missing = serde_json::from_str::<Value>(&output).is_ok_and(|done| done["keyspaces"] == 0);
+            if is_missing {
+                return Err(not_found("the backup has nothing of the keyspace at that point".into()));
+            }
+            return complete(existing(pass).await?);
+        }
+        State::Ended(Err(error)) => {
+            // The command may have failed its final check. The next pass must not take that data as complete.
+            if let Some(filled) = filled(pass).await? {
+                pass.cluster.delete(&filled.keyspace, Some(0)).await?;
+            }
+            return Err(Failure::new("SourceFailed", error));
+        }
+        State::Absent => {}
+    }
+    if let Some(filled) = filled(pass).await? {
+        return complete(filled);
+    }
+    let invocation = invocation(pass, &source).await?;
+    // The commands fill an empty keyspace, and keep it private whatever the source was.
+    ensure_exists(pass).await?;
+    if !jobs.start(uid, pass.resource.namespace(), &pass.shared.config.pontoon, invocation)? {
+        return Ok(Progress::Pending("Queued", "too many clones, restores and imports are running"));
+    }
+    tracing::info!(keyspace = pass.keyspace, "filling the keyspace from its source");
+    Ok(COPYING)
+}
+
+fn complete(described: Described) -> Result<Progress> {
+    Ok(Progress::Complete(Box::new(described)))
+}
+
+async fn existing(pass: &Pass<'_>) -> Result<Described> {
+    let described = pass.cluster.describe(&pass.keyspace).await?;
+    described
+        .ok_or_else(|| Failure::new("KeyspaceMissing", format!("there is no keyspace {}", pass.keyspace)))
+}
+
+async fn ensure_exists(pass: &Pass<'_>) -> Result<Described> {
+    if let Some(described) = pass.cluster.describe(&pass.keyspace).await? {
+        return Ok(described);
+    }
+    pass.cluster.create(&pass.keyspace, pass.resource.spec.replicas).await?;
+    tracing::info!(keyspace = pass.keyspace, "created the keyspace");
+    existing(pass).await
+}
+
+/// The keyspace, if it has data and no unfinished restore.
+async fn filled(pass: &Pass<'_>) -> Result<Option<Described>> {
+    let Some(described) = pass.cluster.describe(&pass.keyspace).await? else { return Ok(None) };
+    let progress = pass.cluster.progress(&pass.keyspace).await?;
+    let is_filled = progress.id == described.keyspace.id && progress.restore.is_none() && !progress.empty;
+    Ok(is_filled.then_some(described))
+}
+
+/// Passes changes of the spec on to a running job.
+async fn steer(pass: &Pass<'_>, source: &Source) -> Result<Progress> {
+    let Source::Etcd(etcd) = source else { return Ok(COPYING) };
+    let (jobs, uid) = (&pass.shared.jobs, pass.resource.uid());
+    if !jobs.runs(uid, &invocation(pass, source).await?) {
+        // The next pass resumes the import with the new flags.
+        jobs.stop(uid).await;
+        return Ok(COPYING);
+    }
+    // A restarted command deletes an unfinished keyspace before it creates the next.
+    let restore = pass.cluster.progress(&pass.keyspace).await.ok().and_then(|progress| progress.restore);
+    if etcd.cut_over {
+        jobs.press_enter(uid);
+        Ok(Progress::Pending(
+            "CuttingOver",
+            "the keyspace opens when it has caught up and the etcd gets no more writes",
+        ))
+    } else if restore.is_some_and(|restore| restore.follows) {
+        Ok(Progress::Pending(
+            "Following",
+            "the keyspace follows the etcd; stop the etcd's clients, then set spec.source.etcd.cutOver",
+        ))
+    } else {
+        Ok(COPYING)
+    }
+}
+
+/// Claims an existing keyspace, unless another resource has it.
+async fn adopt(pass: &mut Pass<'_>) -> Result<Described> {
+    pass.authorize(&pass.keyspace)?;
+    let _exclusive = pass.shared.adoption.lock().await;
+    let described = existing(pass).await?;
+    let holds = |other: &&Keyspace| {
+        other.keyspace_name() == pass.keyspace && (!other.adopts() || other.status.keyspace_id.is_some())
+    };
+    if let Some(holder) = pass.api.list(&Default::default()).await?.iter().find(holds) {
+        let message = format!("the resource {} has the keyspace {}", holder.name(), pass.keyspace);
+        return Err(Failure::new("InUse", message));
+    }
+    pass.resource.status.keyspace_id = Some(described.id());
+    if let Err(failure) = pass.save_status().await {
+        // The claim must not be written later, without the lock.
+        pass.resource.status.keyspace_id = None;
+        return Err(failure);
+    }
+    Ok(described)
+}
+
+/// Resolves a reference to a keyspace that the namespace may read. For a resource, also returns its keyspace's id.
+async fn resolve(pass: &Pass<'_>, reference: &Reference) -> Result<(String, Option<String>)> {
+    let (keyspace, id) = match &reference.name {
+        Some(name) => {
+            let other = pass.api.get_opt(name).await?.filter(|other| other.status.keyspace_id.is_some());
+            let other = other.ok_or_else(|| {
+                not_found(format!(
+                    "this namespace has no provisioned Keyspace {name}; for a deleted one, give its keyspaceName instead"
+                ))
+            })?;
+            (other.keyspace_name(), other.status.keyspace_id)
+        }
+        None => (reference.keyspace_name.clone().unwrap_or_default(), None),
+    };
+    pass.authorize(&keyspace)?;
+    Ok((keyspace, id))
+}
+
+/// Builds the command. Tenants' values are always joined to their flag, so that none can become a flag itself.
+async fn invocation(pass: &Pass<'_>, source: &Source) -> Result<Invocation> {
+    let mut invocation = match source {
+        Source::Clone(reference) => clone(pass, reference).await?,
+        Source::Backup(backup) => restore(pass, backup).await?,
+        Source::Etcd(etcd) => import(pass, etcd).await?,
+        Source::Existing(_) => unreachable!("an adoption runs no command"),
+    };
+    let connection = &pass.shared.config.connection;
+    let (host, port) = &connection.endpoint;
+    invocation.args.extend([
+        format!("--endpoints={host}:{port}"),
+        "--output=json".into(),
+        "--timeout=15s".into(),
+    ]);
+    for (flag, file) in ["cacert", "cert", "key"].into_iter().zip(TLS_FILES) {
+        invocation
+            .args
+            .push(format!("--{flag}={}", std::path::absolute(connection.tls_dir.join(file))?.display()));
+    }
+    Ok(invocation)
+}
+
+async fn clone(pass: &Pass<'_>, reference: &Reference) -> Result<Invocation> {
+    let (original, id) = resolve(pass, reference).await?;
+    let described = pass.cluster.describe(&original).await?;
+    if described.is_none_or(|described| id.is_some_and(|id| id != described.id())) {
+        return Err(not_found(format!("the keyspace {original} was deleted or replaced")));
+    }
+    let args = ["keyspace", "clone", &original, &pass.keyspace, "--closed"].map(str::to_owned).into();
+    Ok(Invocation { args, ..Invocation::default() })
+}
+
+/// Only the cluster's own backup is accepted: a backup holds aliases and revocations, which affect other tenants.
+async fn restore(pass: &Pass<'_>, backup: &Backup) -> Result<Invocation> {
+    let config = &pass.shared.config;
+    let (original, _) = resolve(pass, &backup.of).await?;
+    let url = config.backup_url.clone();
+    let url = url.ok_or_else(|| not_found("the cluster has no backup; set the chart's backup.url".into()))?;
+    let mut args =
+        vec!["restore".into(), url, format!("--keyspace={original}"), format!("--rename={}", pass.keyspace)];
+    if let Some(text) = &backup.time {
+        let time: Timestamp =
+            text.parse().map_err(|error| Failure::invalid(format!("source.backup.time: {error}")))?;
+        args.push(format!("--at={time}"));
+    }
+    args.extend(backup.revision.map(|revision| format!("--at={revision}")));
+    args.extend(backup.history.as_ref().map(|history| format!("--history={history}")));
+    if let Some(key) = &config.backup_key {
+        args.push(format!("--encryption-key={}", std::path::absolute(key)?.display()));
+    }
+    Ok(Invocation { args, ..Invocation::default() })
+}
+
+async fn import(pass: &Pass<'_>, etcd: &Etcd) -> Result<Invocation> {
+    let namespace = pass.resource.namespace();
+    let mut data = Default::default();
+    if let Some(name) = &etcd.secret_name {
+        let secret = Api::<Secret>::namespaced(pass.shared.kube.clone(), namespace).get_opt(name).await?;
+        data = secret
+            .ok_or_else(|| not_found(format!("this namespace has no Secret {name}")))?
+            .data
+            .unwrap_or_default();
+    }
+    // The controller connects from its own pod. Without this check, a tenant could copy any etcd that only a NetworkPolicy protects.
+    let has_certificate = TLS_FILES.iter().all(|file| data.contains_key(*file))
+        && etcd.endpoints.iter().all(|url| url.starts_with("https://"));
+    if !has_certificate && !pass.shared.config.import_without_certificate.iter().any(|it| it == namespace) {
+        return Err(Failure::new(
+            "Forbidden",
+            "an import needs https endpoints and a Secret with ca.crt, tls.crt and tls.key, unless an administrator adds the \
+             namespace to the chart's operator.importWithoutCertificate",
+        ));
+    }
+    // Clients get their credentials only when the command has ended, so watching for late writes would prolong their outage.
+    let args = ["keyspace", "import", &pass.keyspace, "--closed", "--watch-for=0s"].map(str::to_owned).into();
+    let mut invocation = Invocation { args, ..Invocation::default() };
+    let args = &mut invocation.args;
+    args.push(format!("--from={}", etcd.endpoints.join(",")));
+    args.extend(etcd.prefix.as_ref().map(|prefix| format!("--prefix={prefix}")));
+    args.extend(etcd.without_users.then(|| "--without-users".into()));
+    args.extend(etcd.fence.then(|| "--fence".into()));
+    if let Some(text) = &etcd.quiet_for {
+        args.push(format!("--quiet-for={}s", units::duration("source.etcd.quietFor", text)?.as_secs()));
+    }
+    for (flag, file) in ["etcd-cacert", "etcd-cert", "etcd-key"].into_iter().zip(TLS_FILES) {
+        if let Some(contents) = data.remove(file) {
+            args.push(format!("--{flag}={file}"));
+            invocation.files.push((file, contents.0));
+        }
+    }
+    match ["username", "password"].map(|key| data.get(key).map(|value| String::from_utf8_lossy(&value.0))) {
+        [Some(user), Some(password)] => {
+            invocation.env.push(("PONTOON_ETCD_USER", format!("{user}:{password}")))
+        }
+        [None, None] => {}
+        _ => return Err(Failure::invalid("the etcd's Secret needs both username and password, or neither")),
+    }
+    Ok(invocation)
+}
