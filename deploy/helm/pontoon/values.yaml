@@ -1,4 +1,4 @@
-# The number of stores. Raise it to scale out. Before you lower it, drain and kick the stores that will go.
+# The number of stores. When it is lowered, a hook moves the replicas off the surplus stores and deletes their volume claims.
 replicas: 3
 # The stores that found the cluster. Never change it after the first install.
 founders: 3
@@ -61,6 +61,23 @@ backup:
   credentialsSecret: ""
   # A Secret with the encryption key under `key`.
   keySecret: ""
+
+# The controller of Keyspace resources.
+operator:
+  enabled: false
+  # The namespaces that it serves, and in which it may access Secrets. Empty: all.
+  namespaces: []
+  # Allow it to manage Kamaji's DataStores, which are cluster-scoped.
+  kamaji: false
+  # Keyspaces that a namespace may adopt, clone and restore although they were not created for it: { team-a: [tenant-a] }.
+  grants: {}
+  # Namespaces that may import from an etcd without a client certificate. They can then copy any such etcd that the controller reaches.
+  importWithoutCertificate: []
+  # The interval at which an unchanged resource is checked and its status refreshed.
+  resync: 60s
+  resources:
+    requests: { cpu: 50m, memory: 64Mi }
+    limits: { memory: 2Gi }
 
 monitoring:
   # These two need the Prometheus Operator.

@@ -24,6 +24,13 @@ spec:
       from:
         - podSelector:
             matchLabels: {{- include "pontoon.selector" . | nindent 14 }}
+    # The controller and the scale-down hook.
+    - ports: [{ port: 2382 }]
+      from:
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/name: pontoon-operator
+              app.kubernetes.io/instance: {{ quote .Release.Name }}
     - ports: [{ port: 2379 }]
       from: {{ toJson .Values.networkPolicy.clients }}
     {{- /* A rule with an empty `from` would admit every source. */}}

@@ -14,7 +14,7 @@ metadata:
   labels: {{- include "pontoon.labels" . | nindent 4 }}
 spec:
   serviceName: {{ $name }}-peers
-  replicas: {{ div (add (int .Values.replicas) (sub (len $zones) (add1 $index))) (len $zones) }}
+  replicas: {{ include "pontoon.replicas" (dict "root" $ "index" $index) }}
   # The founders have to start together.
   podManagementPolicy: Parallel
   {{- if $zone }}
@@ -55,7 +55,7 @@ spec:
         {{- end }}
       containers:
         - name: pontoon
-          image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion | toString) | quote }}
+          image: {{ include "pontoon.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           args:
             - serve

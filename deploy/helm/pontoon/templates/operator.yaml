@@ -1,0 +1,154 @@
+{{- /* `helm upgrade --reuse-values` from an earlier chart has no `operator` values. */}}
+{{- if dig "operator" "enabled" false .Values.AsMap }}
+{{- $name := printf "%s-operator" (include "pontoon.name" .) }}
+{{- /* Names outside the release's namespace must not collide with those of another release. */}}
+{{- $global := printf "%s.%s" .Release.Namespace $name }}
+{{- $labels := include "pontoon.operator.labels" (dict "root" . "component" "controller") }}
+{{- $subjects := list (dict "kind" "ServiceAccount" "name" $name "namespace" .Release.Namespace) | toJson }}
+{{- $operator := .Values.operator }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ $name }}
+  labels: {{- $labels | nindent 4 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $global }}
+  labels: {{- $labels | nindent 4 }}
+rules:
+  - { apiGroups: [pontoon.dev], resources: [keyspaces], verbs: [get, list, watch, patch] }
+  - { apiGroups: [pontoon.dev], resources: [keyspaces/status], verbs: [patch] }
+  # The controller reads Secrets only by name.
+  - { apiGroups: [""], resources: [secrets], verbs: [get, create, patch, delete] }
+{{- range $operator.namespaces | default (list "") }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: {{ if not . }}Cluster{{ end }}RoleBinding
+metadata:
+  name: {{ $global }}
+  {{- with . }}
+  namespace: {{ quote . }}
+  {{- end }}
+  labels: {{- $labels | nindent 4 }}
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ $global }} }
+subjects: {{ $subjects }}
+{{- end }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: {{ $name }}
+  labels: {{- $labels | nindent 4 }}
+rules:
+  - { apiGroups: [""], resources: [services], verbs: [get, create, patch, delete] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: {{ $name }}
+  labels: {{- $labels | nindent 4 }}
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }} }
+subjects: {{ $subjects }}
+{{- if $operator.kamaji }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $global }}-kamaji
+  labels: {{- $labels | nindent 4 }}
+rules:
+  - { apiGroups: [kamaji.clastix.io], resources: [datastores], verbs: [get, create, patch, delete] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ $global }}-kamaji
+  labels: {{- $labels | nindent 4 }}
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ $global }}-kamaji }
+subjects: {{ $subjects }}
+{{- end }}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ $name }}
+  labels: {{- $labels | nindent 4 }}
+spec:
+  # There is no leader election, so the old pod stops before the new one starts.
+  replicas: 1
+  strategy: { type: Recreate }
+  selector:
+    matchLabels: {{- $labels | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- $labels | nindent 8 }}
+    spec:
+      serviceAccountName: {{ $name }}
+      {{- include "pontoon.operator.pod" . | nindent 6 }}
+      initContainers:
+        # Gives the controller a login of its own. Only an admin can add certificates to a keyspace.
+        - name: register
+          {{- include "pontoon.operator.container" . | nindent 10 }}
+          command: [/pontoon]
+          args:
+            - operator
+            - add
+            - keyspace-controller
+            - --role=admin
+            - --certificate=keyspace-controller
+            - --endpoints={{ include "pontoon.admin" . }}
+            - --cacert=/admin/ca.crt
+            - --cert=/admin/tls.crt
+            - --key=/admin/tls.key
+          volumeMounts:
+            - { name: admin, mountPath: /admin, readOnly: true }
+      containers:
+        - name: controller
+          {{- include "pontoon.operator.container" . | nindent 10 }}
+          command: [/pontoon-operator]
+          args:
+            - run
+            - --endpoint={{ include "pontoon.admin" . }}
+            - --tls-dir=/tls
+            - --pontoon=/pontoon
+            - --store-namespace={{ .Release.Namespace }}
+            - --store-selector=app.kubernetes.io/name=pontoon,app.kubernetes.io/instance={{ .Release.Name }}
+            - --resync={{ $operator.resync | default "60s" }}
+            {{- range $operator.namespaces }}
+            - --namespaces={{ . }}
+            {{- end }}
+            {{- range $namespace, $keyspaces := $operator.grants }}
+            {{- range $keyspaces }}
+            - --grant={{ $namespace }}={{ . }}
+            {{- end }}
+            {{- end }}
+            {{- range $operator.importWithoutCertificate }}
+            - --import-without-certificate={{ . }}
+            {{- end }}
+            {{- if .Values.backup.url }}
+            - {{ printf "--backup-url=%s" .Values.backup.url | quote }}
+            {{- if .Values.backup.keySecret }}
+            - --backup-key=/backup/key
+            {{- end }}
+            {{- end }}
+          {{- with .Values.backup.credentialsSecret }}
+          envFrom:
+            - secretRef: { name: {{ quote . }} }
+          {{- end }}
+          volumeMounts:
+            - { name: tls, mountPath: /tls, readOnly: true }
+            - { name: scratch, mountPath: /tmp }
+            {{- if .Values.backup.keySecret }}
+            - { name: backup-key, mountPath: /backup, readOnly: true }
+            {{- end }}
+      volumes:
+        - { name: admin, secret: { secretName: {{ include "pontoon.name" . }}-admin } }
+        - { name: tls, secret: { secretName: {{ $name }} } }
+        # Clones, restores and imports each keep a copy of their keyspace here.
+        - { name: scratch, emptyDir: {} }
+        {{- with .Values.backup.keySecret }}
+        - { name: backup-key, secret: { secretName: {{ quote . }} } }
+        {{- end }}
+{{- end }}
