@@ -1,5 +1,6 @@
-# The server as one static binary in an empty image. Build from the root of the repository:
+# The server and the Kubernetes controller as static binaries in an empty image. Build from the root of the repository:
 #     docker build -f deploy/Dockerfile -t pontoon .
+# `--target server` leaves the controller out. The Helm chart needs it for Keyspace resources and to scale down.
 # or, with a binary that was built on this machine and no network: deploy/local-image
 
 # What both images have in common; no shell, no libraries, nothing that is not needed.
@@ -18,10 +19,9 @@ HEALTHCHECK --interval=10s --timeout=5s --start-period=10s \
 ENTRYPOINT ["/pontoon"]
 CMD ["serve"]
 
-# `deploy/local-image` makes a context of its own with these two. Before the next stages: builders that make one stage after
-# the other shall not need theirs.
+# `deploy/local-image` provides its own context. This stage precedes the others, because some builders run all earlier stages.
 FROM base AS local
-COPY pontoon /pontoon
+COPY pontoon* /
 COPY --chown=65532:65532 data /data
 VOLUME /data
 
@@ -40,7 +40,13 @@ RUN profile=dist; case "$(uname -m)" in \
  && install -D "target/$target/$profile/pontoon" /out/pontoon \
  && install -d -o 65532 -g 65532 -m 0700 /out/data
 
-FROM base
+FROM base AS server
 COPY --from=build /out/pontoon /pontoon
 COPY --from=build --chown=65532:65532 /out/data /data
 VOLUME /data
+
+FROM build AS operator
+RUN install "$(deploy/static-binary operator)" /out/pontoon-operator
+
+FROM server
+COPY --from=operator /out/pontoon-operator /pontoon-operator
