@@ -28,8 +28,8 @@ pub struct RelayedProposal {
     /// The sequence number of this forwarding attempt, which the receiver uses for deduplication
     /// ([`Ledger`](pontoon_raft_core::relay::Ledger)).
     pub at: RelayNumber,
-    /// If set, this message only asks for the status of a command that was forwarded earlier, and `data` is
-    /// empty.
+    /// If set, this message is a status query: it only asks what became of a command that was forwarded
+    /// earlier, and `data` is empty.
     pub asks: bool,
     /// The command's flow-control priority: regular (latency-sensitive) or elastic (background).
     pub class: Class,
@@ -74,8 +74,8 @@ pub struct OutboundMessage {
     /// The message.
     pub message: Message,
     /// Set on an append acknowledgement if it also serves as a flow-control report for all acknowledged
-    /// entries, regular and elastic. The leader then gets a [`Report`] without a separate message. Ignored
-    /// for other messages.
+    /// entries, both regular (latency-sensitive) and elastic (background). The leader then gets a [`Report`]
+    /// without a separate message. Ignored for other messages.
     pub admits: bool,
 }
 
@@ -99,7 +99,8 @@ pub const FEATURE_FRAGMENTS: u64 = 1 << 3;
 /// Bit of [`Inbound::features`]: the store accepts append acknowledgements in the coalesced heartbeats of
 /// [`FEATURE_COALESCED_HEARTBEATS`].
 pub const FEATURE_ACKNOWLEDGEMENTS: u64 = 1 << 4;
-/// Bit of [`Inbound::features`]: the store sends snapshots in response to [`StateWanted`].
+/// Bit of [`Inbound::features`]: the store's leaders send a snapshot when a follower whose state machine has
+/// lost its data requests one ([`StateWanted`]).
 pub const FEATURE_STATES: u64 = 1 << 5;
 /// Bit of [`Inbound::features`]: the store's copy of the cluster metadata (the registry) supports
 /// soft-deleted groups, which can be restored.
@@ -126,11 +127,13 @@ pub const FEATURE_PLACEMENT: u64 = 1 << 12;
 /// Bit of [`Inbound::features`]: the store's copy of the cluster metadata (the registry) supports
 /// per-keyspace client certificates and join tokens.
 pub const FEATURE_CREDENTIALS: u64 = 1 << 13;
-/// Bit of [`Inbound::features`]: the store's keyspaces can record the authors of writes.
+/// Bit of [`Inbound::features`]: the store's keyspaces (etcd databases) can record the author of each write:
+/// its authenticated identity and its time.
 pub const FEATURE_AUTHORS: u64 = 1 << 14;
 /// Bit of [`Inbound::features`]: the store applies transactions that are nested more than 49 levels deep.
 pub const FEATURE_DEEP_TXNS: u64 = 1 << 20;
-/// Bit of [`Inbound::features`]: the store's registry can demote its own voters to learners.
+/// Bit of [`Inbound::features`]: the store supports demoting voters of the registry (the Raft group that
+/// holds the cluster metadata) to learners.
 pub const FEATURE_DEMOTION: u64 = 1 << 21;
 /// The features that this version always supports.
 pub const FEATURES: u64 = FEATURE_REPORTS

@@ -1,11 +1,11 @@
-//! Range checks for the numbers in peer input, and the verified endpoints of a stream.
+//! Range checks for the numbers that peers send, and the verified sender and receiver of a stream.
 
 use pontoon_raft_core::types::StoreId;
 
 use crate::error::WireError;
 
-/// Upper bound for indexes, terms and heartbeat rounds. Reaching it takes 146,000 years at a million per second, and
-/// sums stay below `u64::MAX`.
+/// Upper bound for log indexes, terms and heartbeat sequence numbers. Reaching it takes 146,000 years at a
+/// million per second, and the sum of two such numbers stays below `u64::MAX`.
 pub(crate) const NUMBER_MAX: u64 = 1 << 62;
 
 /// The sender and receiver of a stream, as established by its handshake.

@@ -52,8 +52,8 @@ impl TransportConfig {
 #[derive(Clone, Debug)]
 pub struct Limits {
     /// Maximum queued messages per peer connection. Default 10,000. If it is too small, bursts from many
-    /// groups are dropped and those groups fall back to probing. If it is too large, outdated messages are
-    /// sent after a stall. `set_backlog_threshold` changes it at run time.
+    /// groups are dropped, and their Raft leaders must probe again for each follower's log position. If it is
+    /// too large, outdated messages are sent after a stall. `set_backlog_threshold` changes it at run time.
     pub queue_messages_max: usize,
     /// Maximum bytes buffered per peer connection. Default 8 MiB; `set_backlog_threshold` changes it at run
     /// time.
@@ -76,8 +76,8 @@ pub struct Limits {
     pub receive_bytes_max: u64,
     /// Maximum concurrent outgoing snapshots, each to a different store. Default 2.
     pub snapshot_sends_max: usize,
-    /// A snapshot stream is aborted after this time without progress. A receiver also keeps an interrupted snapshot for
-    /// this long. Default 20 s.
+    /// A snapshot stream is aborted after this time without progress. A receiver also keeps a partially
+    /// received snapshot for this long, so that the sender can resume the transfer. Default 20 s.
     pub snapshot_stall: Duration,
     /// A snapshot stream is aborted after this total time. Default 30 min.
     pub snapshot_duration_max: Duration,

@@ -56,9 +56,10 @@ enum BeatKind {
 }
 
 impl Beat {
-    /// Converts a message to the compact form, if it is a heartbeat, a heartbeat reply or an acknowledgement.
-    /// Messages of a replica that is recovering from a possibly lost log tail are not converted, because the
-    /// compact form has no field for their `doubt` id.
+    /// Converts a message to the compact form used for coalescing, if it is a heartbeat, a heartbeat reply or
+    /// an append acknowledgement. A replica that may have lost the tail of its log marks its messages with an
+    /// id (the `doubt` field). Such messages are not converted, because the compact form has no field for
+    /// that id.
     pub(crate) fn of(parcel: &OutboundMessage) -> Option<Self> {
         let OutboundMessage { group, message, admits } = parcel;
         let (round, what) = match &message.body {
@@ -146,7 +147,8 @@ pub(crate) fn to_wire(after: usize, beats: &[Beat]) -> pb::Beats {
         BeatKind::Heartbeat { leader_commit, .. } => Some(leader_commit.0),
         BeatKind::Answer | BeatKind::Accepted { .. } => None,
     };
-    // Most replica numbers are 1, so omit a column that contains only ones.
+    // Encodes one column (a list with one value per coalesced message) of replica numbers. Most replica
+    // numbers are 1, so a column that contains only ones is omitted.
     let numbers = |of: fn(&Beat) -> u64| {
         if beats.iter().all(|beat| of(beat) == 1) { Vec::new() } else { beats.iter().map(of).collect() }
     };

@@ -29,7 +29,7 @@ pub struct Identity {
 /// What a peer process reports about its data directory in the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Claim {
-    /// The directory and its start count.
+    /// The id of the peer's data directory, and the number of process starts on it.
     pub identity: Identity,
     /// A random id of the process.
     pub incarnation: u64,

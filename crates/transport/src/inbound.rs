@@ -1,4 +1,5 @@
-//! The accepting side of a link: the gRPC service, the handshake, and reading frames within a memory budget.
+//! The accepting side of peer connections: the gRPC service, the handshake, and reading frames within a
+//! memory budget.
 
 pub(crate) mod acceptor;
 pub(crate) mod credit_book;

@@ -1,4 +1,4 @@
-//! The dialling side of a link: connecting, reconnecting, and building frames from the send queue.
+//! The dialling side of peer connections: connecting, reconnecting, and building frames from the send queue.
 
 pub(crate) mod dial;
 pub(crate) mod frame_builder;

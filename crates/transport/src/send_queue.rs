@@ -167,8 +167,9 @@ impl SendQueue {
     }
 
     /// Queues items in order, without blocking. Items that do not fit, or that arrive while the connection is
-    /// down, are dropped and reported as lost; the error is that of the last one. A rejected large command is
-    /// not counted as dropped, because its sender keeps it and retries.
+    /// down, are dropped and reported as lost. The returned error is that of the last rejected item. A
+    /// rejected forwarded command that is large enough to be fragmented is not counted as dropped, because
+    /// its sender keeps it and retries.
     pub(crate) fn push(&self, items: impl IntoIterator<Item = Item>) -> Result<(), NotQueued> {
         let messages_max = self.limits.messages.load(Ordering::Relaxed);
         let bytes_max = self.bytes_max();
@@ -420,8 +421,9 @@ impl SendQueue {
                 inner.overflowed = false;
                 inner.losses.new_epoch();
             }
-            // A fragmented message can use up all flow-control credit for a while. Request extra credit for
-            // the messages queued behind the next one, so that each does not need its own request.
+            // A large, fragmented message can use up all flow-control credit for a while. If several messages
+            // are queued meanwhile, request more credit than the first of them needs, so that each does not
+            // need its own request.
             let behind = !inner.fragmented.is_empty() && inner.waiting.len() > 1;
             let beyond = if behind { EXTRA_CREDIT_BYTES } else { 0 };
             inner.credit.sent(sent.charge, sent.starved, beyond);
@@ -477,7 +479,8 @@ impl Inner {
         }
         let room = bytes_max - window(bytes_max);
         if let Some(bytes) = self.large_command(item) {
-            // Large commands may use only half of the queue, to leave space for small items.
+            // Forwarded commands that are large enough to be fragmented may use only half of the queue, to
+            // leave space for small items.
             let fits = commands == 0 || command_bytes.saturating_add(bytes) <= room / 2;
             return if fits { Ok(()) } else { Err(NotQueued::Bytes { bytes, max: bytes_max }) };
         }

@@ -216,7 +216,7 @@ pub(crate) fn reply_to_wire(r: ProposalReply) -> pb::ProposalReply {
 }
 
 fn id_to_wire(id: EntryId) -> (u64, u64) {
-    // The truncation is intended: it splits the id into its halves.
+    // The casts truncate on purpose: they split the 128-bit id into its high and low halves.
     #[allow(clippy::cast_possible_truncation)]
     ((id.0 >> 64) as u64, id.0 as u64)
 }
@@ -253,8 +253,8 @@ pub(crate) fn open(encoded: &Bytes, ends: Endpoints) -> Result<Frame, WireError>
     check(rest, messages, ends, keep)
 }
 
-/// Passes each encoded Raft message of a frame to `message`, and decodes the other fields. `scan` must have checked
-/// their counts.
+/// Passes each encoded Raft message of a frame to the callback `message`, and decodes the frame's other
+/// fields. The caller must already have checked the frame's element counts with `scan`.
 fn split(
     encoded: &Bytes,
     mut message: impl FnMut(&[u8]) -> Result<(), WireError>,

@@ -124,8 +124,8 @@ fn a_message_larger_than_the_budget_arrives() {
     }
 }
 
-/// A new stream starts with new flow-control credit. The old stream's bytes count against the receive budget
-/// until they are processed.
+/// A new stream gets its own flow-control credit. Bytes received on the previous stream still count against
+/// the receive budget until they are processed.
 #[test]
 fn a_new_stream_has_credits_of_its_own() {
     let slow = slow_store(16 << 20);

@@ -32,7 +32,8 @@ fn a_large_entry_stays_in_order_within_its_group() {
     a.host.set_entries(GroupId(2), 200, 1000);
     let large = [(GroupId(1), append(a.id, b.id, 0, 1))];
     let small = (0..200).map(|n| (GroupId(2), append(a.id, b.id, n, n + 1)));
-    // An empty append that checks for the large entry must arrive after it.
+    // A leader sends an empty append to check that its earlier entries arrived. That append must not overtake
+    // the large entry.
     let behind = [(GroupId(1), append(a.id, b.id, 1, 1)), (GroupId(1), append(a.id, b.id, 1, 2))];
     a.transport.send_all(b.id, large.into_iter().chain(small).chain(behind));
     b.host.wait("everything", |log| log.received.len() == 203);

@@ -415,8 +415,8 @@ fn a_peer_that_moved_is_followed() {
 fn the_backlog_threshold_acts_at_once() {
     let (a, b) = pair();
     a.transport.set_backlog_threshold(0, 0);
-    // An empty queue always accepts one message. Setting `doubt` prevents these heartbeats from being
-    // coalesced, so each counts as a message.
+    // An empty queue always accepts one message. Heartbeats with the `doubt` field set (the sender may have
+    // lost its log tail) are never coalesced, so each of these counts as a separate message.
     let one_by_one = |group| {
         let doubt = Some(pontoon_raft_core::types::DoubtId(7));
         (GroupId(group), pontoon_raft_core::message::Message { doubt, ..heartbeat(a.id, b.id, group) })

@@ -83,7 +83,8 @@ fn failed_transfers_are_reported_and_cleaned_up() {
     a.transport.send_snapshot(b.id, GroupId(1), heartbeat(a.id, b.id, 1), image(1, 1));
     a.host.wait("no snapshot", |log| log.snapshots_sent.len() == 3);
     assert!(a.host.with(|log| log.snapshots_sent.iter().all(|s| !s.2)));
-    // A valid snapshot succeeds, so none of the failures has leaked the permit for one snapshot at a time.
+    // A store transfers one snapshot at a time, guarded by a permit. A valid snapshot now succeeds, so none
+    // of the failures has leaked that permit.
     common::eventually("a good one", || {
         let before = a.host.with(|log| log.snapshots_sent.len());
         a.transport.send_snapshot(b.id, GroupId(1), message.clone(), image(1, 1));

@@ -79,10 +79,11 @@ pub(crate) fn reserve_handshake_slot(shared: &Arc<Shared>) -> Option<PendingHand
 }
 
 /// Checks that no other process with the id `store` is connected. Processes that do not identify their data
-/// directory are exempt, and simply replace each other.
+/// directory in the handshake are exempt: a new one simply replaces the connected one.
 ///
 /// # Errors
-/// Another process of the store is connected and was recently active, or this process is a proven duplicate.
+/// Another process of the store is connected and was recently active, or this process was earlier found to
+/// run at the same time as another process of the store.
 pub(crate) fn check_no_duplicate(
     shared: &Arc<Shared>,
     store: StoreId,
@@ -118,8 +119,8 @@ fn clocks(shared: &Shared) -> (u64, u64) {
     (shared.now_ms(), *shared.election_timer.borrow())
 }
 
-/// Registers the stream of an accepted process. Closes the older stream of the same kind from that peer, and
-/// all streams of an older process of that store.
+/// Registers the stream of an accepted peer process. Closes that peer's previous stream of the same kind
+/// (control, log or snapshot), and all streams of an earlier process with the same store id.
 fn register_stream(shared: &Arc<Shared>, hello: pb::Hello, lane: Lane) -> Result<AcceptedStream, Refusal> {
     let acceptor = &shared.acceptor;
     let store = StoreId(hello.store);
@@ -224,8 +225,9 @@ pub(crate) async fn accept_hello(
     let store = StoreId(hello.store);
     let claim = Claim::from_wire(hello.lineage, hello.incarnation);
     if let Err(refusal) = check_no_duplicate(shared, store, claim) {
-        // If the duplicate process also has a stale data directory, reject it permanently, so that it does
-        // not retry forever.
+        // Another process is already connected as this store, which normally causes only a temporary
+        // rejection. If the new process also has a stale data directory, reject it permanently, so that it
+        // does not retry forever.
         return Err(match shared.meet(store, claim).await {
             Err(PeerRejected { final_: true, reason }) => (pb::Refusal::Fenced, reason),
             _ => refusal,

@@ -21,8 +21,9 @@ use crate::send_queue::FRAGMENTED_MESSAGES_MAX;
 use crate::wire::fragments::{Reassembled, whole};
 use crate::wire::{self, Endpoints};
 
-/// Maximum number of bytes by which a message's encoding may exceed the flow-control credit that it declares.
-/// The slack covers headers, which consume no credit.
+/// The first fragment of a message declares both its encoded size and the flow-control credit that it
+/// consumes. The size may exceed the credit by at most this many bytes. The slack covers headers, which
+/// consume no credit.
 const SLACK_BYTES: u64 = 64 << 10;
 
 /// Maximum message size in [`pass_gate`], the decoding entry point for tests and fuzzing.

@@ -242,7 +242,8 @@ struct ValidatedFrame {
 
 impl ValidatedFrame {
     /// Returns whether the application must accept the sending process (`Inbound::admit`) before this frame
-    /// is delivered. A snapshot request counts too, because its group may be idle and send no Raft message.
+    /// is delivered. That is required for Raft messages. It is also required for snapshot requests, because
+    /// an idle group may send one without any Raft message before it.
     fn needs_admission(&self) -> bool {
         !self.frame.messages.is_empty() || !self.wholes.is_empty() || !self.frame.states_wanted.is_empty()
     }
@@ -267,9 +268,9 @@ impl Reader {
         counters.heard(shared.now_ms());
         counters.frames.fetch_add(1, Ordering::Relaxed);
         counters.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-        // An invalid frame can be skipped only on a stream without flow-control credit or incomplete
-        // fragmented messages. Otherwise the credit that it used and the fragments that it held would be
-        // unknown.
+        // An invalid frame can be skipped only on a stream that uses no flow-control credit and has no
+        // incomplete fragmented message. Otherwise this side would lose track of the sender's credit or miss
+        // a fragment, because the frame's contents are unknown.
         let mut goes_on = accepted_stream.account.is_none() && self.assembler.is_empty();
         let frame = wire::open(encoded, ends).and_then(|frame| {
             goes_on &= frame.pieces.is_empty();
@@ -325,8 +326,8 @@ impl Reader {
                 Added::Part => {}
                 Added::Reassembled(whole, permit) => match *whole {
                     Reassembled::Append(group, message) => taken.wholes.push((group, message, permit)),
-                    // Drop the proposal's memory reservation, because it is reserved again with the frame's
-                    // other proposals.
+                    // Release the memory that was reserved for the proposal's fragments. It is reserved again
+                    // together with the frame's other proposals.
                     Reassembled::Proposal(proposal) => taken.frame.proposals.push(proposal),
                 },
                 Added::Dropped => taken.dropped += 1,

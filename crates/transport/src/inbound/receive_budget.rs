@@ -125,8 +125,8 @@ impl ReceiveBudget {
         left == max || bytes <= left && own.saturating_add(bytes) <= left.saturating_mul(2)
     }
 
-    /// Reserves `bytes`, even if that exceeds the budget. `charge` is the flow-control credit that they
-    /// consumed, if the stream uses credits.
+    /// Reserves `bytes`, even if that exceeds the budget. `charge` is the sender's flow-control credit that
+    /// these bytes consumed, if the stream uses credits.
     pub(crate) fn take(
         self: &Arc<Self>,
         share: &Arc<PeerShare>,

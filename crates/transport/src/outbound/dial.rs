@@ -1,4 +1,5 @@
-//! Opens connections, with a new socket and gRPC channel per attempt. The reconnect state machine decides when.
+//! Opens connections, with a new socket and gRPC channel per attempt. The reconnect state machine decides
+//! when to make an attempt.
 //!
 //! Two stores each dial the other: A dials B to send its messages, and B dials A to send its own. Each
 //! direction has its own connections, probes, back-off and owner. A shared connection would need a tie-break
@@ -127,8 +128,8 @@ pub(crate) async fn connect(
     Ok((client, kill))
 }
 
-/// Opens a gRPC channel. `keep_alive` enables HTTP/2 keep-alive, which only snapshot connections need: the
-/// others send their own probes.
+/// Opens a gRPC channel. `keep_alive` enables HTTP/2 keep-alive, which only snapshot connections need.
+/// Control and log connections send their own keep-alive probes.
 async fn open(
     address: &str,
     tls: Option<&ClientTls>,

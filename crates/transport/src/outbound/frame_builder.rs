@@ -112,8 +112,9 @@ impl FrameStream {
         }
     }
 
-    /// Builds a frame from `content` and further queued messages. Returns `None` if the first message did not
-    /// fit, or if all were appends whose entries have since been truncated or compacted.
+    /// Builds a frame from `content` and further queued messages. Returns `None` if the frame would be empty:
+    /// the first message did not fit, or all messages were appends whose entries have since been truncated or
+    /// compacted.
     fn build(&mut self, content: Content) -> Option<Outgoing> {
         let Content { ping, wants, batch, fragment_bytes_max, room, features } = content;
         // An empty batch means that this frame is reserved for fragments of large messages, so it takes no
@@ -175,8 +176,8 @@ impl FrameStream {
         self.sent.charge = room.credit - credit;
         let holds_something =
             ping.is_some() || wants.is_some() || messages > 0 || !built.rest.pieces.is_empty();
-        // Read the log's durable position after taking the messages, so that it covers all the durable state
-        // that they depend on.
+        // Each frame tells the peer how far this store's log is durable. Read that position after taking the
+        // messages, so that it covers all the durable state that they depend on.
         built.rest.reached = self.reads.source().durable();
         let waits = self.reads.source().disk_waits();
         if waits >= DISK_STALL_REPORT_MIN {
@@ -313,7 +314,9 @@ impl Builder<'_> {
         if packs {
             self.frame.rest.beats.push(heartbeats::to_wire(self.frame.messages(), &beats));
         } else {
-            // The store ids are placeholders; only replica numbers are encoded.
+            // This peer cannot decode these heartbeats or acknowledgements in coalesced form, so send them as
+            // ordinary messages. The store ids here are placeholders, because the wire format has only
+            // replica numbers.
             let ends = wire::Endpoints { from: StoreId(0), to: StoreId(0) };
             for beat in &beats {
                 let (group, message) = beat.message(ends);

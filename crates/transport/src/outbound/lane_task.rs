@@ -31,8 +31,8 @@ const ATTEMPTS_WITHOUT_BACKOFF: u64 = 10;
 /// would use up all attempts without back-off within a millisecond.
 const ATTEMPT_INTERVAL_MIN: Duration = Duration::from_millis(150);
 
-/// Minimum duration of a connection that counts as stable. After a shorter one, the attempts without back-off
-/// are not replenished.
+/// Minimum duration of a connection that counts as stable. When a stable connection breaks, the next few
+/// connection attempts skip the back-off. A shorter connection earns no such attempts.
 const STABLE_SESSION_MIN: Duration = Duration::from_secs(1);
 
 /// A timer that fires this late indicates that the process was suspended. Pending replies must then be read before a
@@ -102,9 +102,9 @@ struct Driver {
     pings: u64,
     /// The number and send time of the last unanswered probe.
     probed: Option<(u64, Instant)>,
-    /// Set while checking for two processes with the same store id: the number of a ping, and the id of the
-    /// newer process. A reply to that ping proves that the connected process was still alive after the newer
-    /// one appeared.
+    /// Set while checking whether two live processes have the same store id. Holds the number of a ping sent
+    /// to the connected process, and the id of the process that appeared later. A reply to that ping proves
+    /// that both were alive at the same time.
     challenged: Option<(u64, u64)>,
     /// Whether the connection has broken and the application has not yet been notified that the peer process
     /// is dead. A refused dial then triggers that notification.

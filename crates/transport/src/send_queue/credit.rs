@@ -8,8 +8,8 @@ pub(super) struct Credit {
     granted: Option<u64>,
     /// The credit consumed so far on this stream, in bytes.
     charged: u64,
-    /// The offset at which the next message would end, if that is beyond `granted`. Sending pauses until the
-    /// peer grants it.
+    /// The stream offset at which the next message would end, if the peer has not yet granted credit that
+    /// far. Sending pauses until it does.
     starved: Option<u64>,
     /// The byte offset up to which the next frame will request credit from the peer.
     wants: Option<u64>,

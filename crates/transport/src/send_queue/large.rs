@@ -90,8 +90,9 @@ impl FragmentedSends {
         (self.commands.len(), self.command_bytes)
     }
 
-    /// Returns whether `command` must be queued here: it is large, or it is a status query that must follow a large
-    /// command.
+    /// Returns whether a forwarded `command` belongs in this queue instead of the ordinary one. That is so if
+    /// it is large enough to be fragmented, or if it is a status query that must not overtake a large command
+    /// of its group.
     pub(super) fn takes(&self, command: &RelayedProposal) -> bool {
         let group = command.group;
         is_large(command)
@@ -156,8 +157,9 @@ impl FragmentedSends {
         self.waiting.push_back(group);
     }
 
-    /// Takes all waiting groups if no fragmented message is in progress. This avoids a stall when the last
-    /// group to be resumed sent nothing, because its entries had been truncated or compacted.
+    /// Takes all groups that are waiting to start a fragmented message, if none is in progress. Normally the
+    /// end of one fragmented message resumes a waiting group. The others would then wait forever if that
+    /// group sent nothing, because its entries had been truncated or compacted.
     pub(super) fn retry(&mut self) -> VecDeque<GroupId> {
         if self.under_way.is_empty() { std::mem::take(&mut self.waiting) } else { VecDeque::new() }
     }

@@ -13,8 +13,8 @@ pub(super) struct Losses {
     /// again.
     reported: GroupSet,
     events: Events,
-    /// Groups with unacknowledged appends in the frames up to number `older_until`. `newer` holds the groups
-    /// with appends in later frames.
+    /// Groups that may have unacknowledged appends in the frames numbered up to `older_until`. `newer` holds
+    /// the groups with appends in later frames. Both sets are notified of a loss if the stream breaks.
     older: GroupSet,
     older_until: u64,
     newer: GroupSet,
@@ -75,8 +75,8 @@ impl Losses {
         match item {
             Item::Raft(group, _) => self.lose(group),
             Item::Beats(beats) => self.lose_all(&beats),
-            // Lost replies, flow-control reports and snapshot requests need no notification either; see
-            // `drop`.
+            // Lost proposal replies, flow-control reports and snapshot requests need no notification either.
+            // `Self::drop` below gives the reasons.
             Item::Proposal(_) | Item::Reply(_) | Item::Report(_) | Item::StateWanted(_) => {}
         }
     }

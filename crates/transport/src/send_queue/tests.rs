@@ -291,7 +291,8 @@ fn without_credit_the_queue_blocks_and_requests_more() {
     assert_eq!(take(&queue, epoch), Some(1));
 }
 
-/// Small messages overtake a large command, even within the same group. Only a status query stays behind it.
+/// Small messages overtake a large forwarded command, even within the same group. Only a query for that
+/// command's status stays behind it.
 #[test]
 fn small_commands_overtake_large_ones() {
     const LARGE: usize = 1 << 20;

@@ -104,7 +104,7 @@ impl Waiting {
         Batch { items, round: self.round }
     }
 
-    /// Takes commands until `items` has `most` elements.
+    /// Moves queued forwarded commands into `items`, until it has `most` elements.
     fn take_commands(&mut self, items: &mut Vec<Item>, most: usize) {
         while items.len() < most {
             let Some(item) = self.commands.pop_front() else { break };

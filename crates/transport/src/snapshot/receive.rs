@@ -27,7 +27,8 @@ use crate::wire::{self, Endpoints, cut};
 /// How long a call waits for an earlier call of the same snapshot to hand over its partial data.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a new snapshot waits for the previous one to be discarded.
+/// How long a new incoming snapshot waits for the previous one to be discarded, before it is rejected as
+/// busy. A store receives one snapshot at a time.
 const PERMIT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Handles one gRPC call of a snapshot transfer. Errors are returned in the response message, not as a gRPC
@@ -80,8 +81,8 @@ async fn receive(shared: &Arc<Shared>, frames: &mut Streaming<pb::SnapshotFrame>
     let call = CancellationToken::new();
     // Cancel the token on return, so that a later call does not wait for this one.
     let _over = call.clone().drop_guard();
-    // Take over from an earlier call for this snapshot before the handshake, because the handshake closes
-    // that call and would discard its partial data.
+    // If an earlier gRPC call for this snapshot is still open, take over its partial data first. Accepting
+    // the handshake below closes that call, which would otherwise discard the data.
     let overtaken = image != 0 && overtake(shared, image, &call);
     let mut accepted_stream =
         accept_hello(shared, hello, &[Lane::Snapshot]).await.map_err(|(_, reason)| failed(reason))?;
@@ -156,8 +157,9 @@ async fn begin(
     group: GroupId,
     message: Message,
 ) -> Result<Staging, Refused> {
-    // The writer thread holds the permit until it ends, so a sink stalled on its disk blocks other snapshots. Wait
-    // briefly, because a writer that was just cancelled needs a moment to exit.
+    // One permit limits the store to one incoming snapshot. The writer thread holds it until the thread
+    // exits, so a write that is stalled on the disk blocks other snapshots. Wait briefly for the permit,
+    // because a writer that was just cancelled needs a moment to exit.
     let turn = timeout(PERMIT_TIMEOUT, Arc::clone(&shared.snapshot_receive).acquire_owned());
     let Ok(Ok(turn)) = turn.await else { return Err(Refused::Busy) };
     let (inbound, meta) = (Arc::clone(&shared.inbound), message.clone());

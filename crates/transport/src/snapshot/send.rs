@@ -143,8 +143,9 @@ async fn stream(
             Ok(Progress::Done) => return Ok(()),
             Ok(Progress::More) => tries = 0,
             Err(error) => {
-                // The receiver keeps a partial snapshot for a while, so a failed call can be retried. On a
-                // retry, even `Busy` is not final: it may refer to this transfer's own previous call.
+                // The receiver keeps a partial snapshot for a while, so a failed gRPC call can be retried. On
+                // a retry, even a `Busy` rejection is not final, because the receiver may still be busy with
+                // this transfer's previous call.
                 let resumes = match &error {
                     SendError::Dial(_) | SendError::Stalled(_) | SendError::Stream(_) => true,
                     SendError::Busy => tries > 0,

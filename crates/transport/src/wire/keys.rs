@@ -1,5 +1,5 @@
-//! The protobuf keys (field number and wire type) of the `peer.proto` fields that are encoded and decoded by hand. All
-//! but one take a single byte.
+//! The protobuf keys (field number and wire type) of the `peer.proto` fields that are encoded and decoded by
+//! hand. All keys except one take a single byte.
 
 /// The wire types of protobuf.
 const VARINT: u8 = 0;

@@ -385,7 +385,8 @@ proptest! {
 
 #[test]
 fn counts_are_refused_before_they_are_decoded() {
-    // Two bytes on the wire, a hundred in memory.
+    // An empty message takes two bytes on the wire but about a hundred in memory, so their number must be
+    // limited.
     let messages = [0x1a, 0x00].repeat(scan::ITEMS_MAX + 1);
     assert_eq!(gate(messages).unwrap_err(), WireError::TooMany { what: "messages", max: scan::ITEMS_MAX });
     let append = pb::raft_message::Body::Append(pb::AppendEntries {
