@@ -108,7 +108,8 @@ impl Log {
         log
     }
 
-    /// Cycles through the journal once, so that the measurement recycles segments instead of creating them.
+    /// Writes until the journal (write-ahead log) has used each of its segment files once, so that the
+    /// measurement recycles segments instead of creating them.
     fn warm_up(&mut self) {
         let options = Options::default();
         let bytes = options.segment_bytes * (options.live_segments_max as u64 + 3);

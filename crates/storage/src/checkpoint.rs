@@ -25,11 +25,14 @@ mod schedule;
 
 use schedule::{Oldest, Scheduler};
 
-/// Bytes copied and applied per chunk. The rate limit is enforced between chunks.
+/// Number of bytes copied from the journal to sled in one write. The rate limit is enforced between such
+/// writes.
 const CHUNK_BYTES: usize = 256 << 10;
-/// Keys removed per chunk. A removal reads the old value, so this is about as much work as one chunk of copies.
+/// Number of keys deleted from sled in one rate-limited write. A deletion reads the old value, so this is
+/// about as much work as copying `CHUNK_BYTES`.
 const CHUNK_KEYS: usize = 1024;
-/// Factor by which the checkpoint rate limit rises for each further segment that the journal is over its limit.
+/// The checkpoint rate limit is multiplied by this factor for each further segment by which the journal
+/// exceeds its size limit.
 const RATE_FACTOR_PER_SEGMENT: u32 = 4;
 /// The thread's nice value.
 const NICE: i32 = 10;
@@ -115,8 +118,8 @@ impl<'a> Checkpoint<'a> {
             self.copy_group(group)?;
         }
         self.flush()?;
-        // Copy tombstones after groups. If a group is destroyed during the checkpoint, its tombstone takes
-        // over its dirty mark and is still copied.
+        // Copy tombstones (records of destroyed groups) after groups. If a group is destroyed during the
+        // checkpoint, its tombstone inherits the group's "not yet checkpointed" mark, and so is still copied.
         self.copy_tombstones()?;
         self.copy_notes();
         self.flush()?;
@@ -239,14 +242,15 @@ impl<'a> Checkpoint<'a> {
         let garbage = {
             let mut guard = self.shared.lock();
             let state = &mut *guard;
-            // Batches up to this one made those entries obsolete, so the entries may be deleted only once
-            // these batches are durable.
+            // The write batches submitted so far truncated or compacted the entries in `garbage`. Those
+            // entries may be deleted from sled only once these batches are durable.
             self.as_of = state.next_batch - 1;
             let garbage = mem::take(&mut state.garbage);
             for part in garbage.chunk_by(|a, b| a.group == b.group) {
                 let id = part[0].group;
                 if let Some(group) = state.groups.get_mut(&id) {
-                    // Also replace any older metadata among the buffered changes.
+                    // Write the group's current metadata before the deletions (`first`). Also put it in the
+                    // buffered changes, which are written later and may hold an older version of it.
                     put_meta(&mut self.changes, id, group, self.as_of);
                     put_meta(&mut first, id, group, self.as_of);
                 } else if let Some(tomb) = state.tombs.get(&id) {
@@ -340,8 +344,9 @@ impl<'a> Checkpoint<'a> {
                 m.start_segment = start_segment;
                 m.start_batch = start_batch;
                 m.checkpoint = checkpoint;
-                // Record `durable` instead of `start_batch`, which may not be synced yet if the writer has
-                // just switched to that segment.
+                // `reached` must be a write batch that is known to be durable. That rules out `start_batch`,
+                // the first batch of the next segment, which may not be synced yet if the writer has just
+                // switched to that segment.
                 m.reached = m.reached.max(durable);
             })
             .map_err(io("writing MARKER"))?;
@@ -376,7 +381,8 @@ impl<'a> Checkpoint<'a> {
     }
 }
 
-/// Adds the group's metadata as of batch `as_of` to `changes`, and clears the group's dirty mark.
+/// Adds the group's metadata as of the write batch `as_of` to `changes`, and marks the group as having no
+/// changes left to checkpoint.
 fn put_meta(changes: &mut Changes, id: GroupId, group: &mut GroupIndex, as_of: u64) {
     changes.put(cold::meta_key(id), Meta::of(group, as_of).encode());
     group.dirty = CLEAN;

@@ -29,8 +29,8 @@ const HAS_COMMIT: u8 = 1 << 5;
 const HAS_COMPACT: u8 = 1 << 6;
 const IS_DESTROY: u8 = 1 << 7;
 
-/// A group's changes without the entry payloads, which the index does not need. Borrows from a submitted
-/// batch, or owns its data when decoded from the journal.
+/// A group's changes without the entry payloads, which the in-memory index of entry locations does not need.
+/// Borrows from a submitted batch, or owns its data when decoded from the journal.
 #[derive(Clone, Debug)]
 pub(crate) struct Change<'a> {
     pub(crate) group: GroupId,

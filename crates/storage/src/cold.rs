@@ -47,7 +47,8 @@ impl Changes {
         self.bytes += key.len() + value.len();
         self.map.insert(key, Some(value));
     }
-    /// Removes `key`, unless this batch also puts it, before or after: a removal always refers to an older value.
+    /// Removes `key`. If this batch also puts `key`, before or after this call, the put wins, because a
+    /// removal always refers to a value from an earlier batch.
     pub(crate) fn remove(&mut self, key: Vec<u8>) {
         self.bytes += key.len();
         self.map.entry(key).or_insert(None);
@@ -95,8 +96,9 @@ pub(crate) fn meta_key(group: GroupId) -> Vec<u8> {
 pub(crate) fn tombstone_key(group: GroupId) -> Vec<u8> {
     group_key(TAG_TOMBSTONE, group)
 }
-/// Returns the key of chunk `piece` of an entry. Chunk 0 has no suffix and later chunks append their number,
-/// so the chunks of an entry are adjacent and sorted.
+/// Returns the key of one chunk of an entry; large entries are stored in several chunks, numbered by `piece`.
+/// Chunk 0 has no suffix and later chunks append their number, so the chunks of an entry are adjacent and
+/// sorted.
 pub(crate) fn entry_key(group: GroupId, index: LogIndex, piece: u32) -> Vec<u8> {
     let mut key = group_key(TAG_ENTRY, group);
     key.extend_from_slice(&index.0.to_be_bytes());

@@ -20,7 +20,8 @@ pub(crate) const CLEAN: u64 = u64::MAX;
 pub(crate) struct EntryLocation {
     /// Low 32 bits of the batch's sequence number. That is unambiguous, because far fewer batches are live.
     batch: u32,
-    /// Byte offset within the batch, or `COLD` or `NOWHERE`.
+    /// Byte offset within the batch, or one of the sentinels `COLD` (moved to sled) and `NOWHERE` (not yet
+    /// found by recovery).
     offset: u32,
     pub(crate) shape: LenAndKind,
 }
@@ -399,7 +400,8 @@ impl GroupIndex {
         }
     }
 
-    /// Returns the number of entries that have been moved to sled. They always form a prefix of the log.
+    /// Returns the number of entries that checkpoints have moved from the journal to sled. They always form a
+    /// prefix of the log.
     fn cold_len(&self) -> u64 {
         self.places.partition_point(|p| p.is_cold()) as u64
     }
@@ -412,8 +414,8 @@ impl GroupIndex {
         }
     }
 
-    /// Returns the log indexes of the entries written by `batches`. The group must have no journal entries
-    /// from earlier batches.
+    /// Returns the log indexes of this group's entries that were written by the write batches numbered
+    /// `batches`. These must be the oldest batches in which the group still has entries in the journal.
     pub(crate) fn entries_of(&self, batches: &Range<u64>) -> Range<LogIndex> {
         let many = batches.end - batches.start;
         let start = self.cold_len();

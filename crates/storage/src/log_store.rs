@@ -366,8 +366,9 @@ impl LogStore {
         Some(self.inner.shared.lock().notes.get(key)?.value.clone())
     }
 
-    /// Durably clears [`RecoveryReport::doubt`], the flag for a possibly lost log tail. Call this once every
-    /// local replica has caught up with a leader that was elected without its vote.
+    /// Durably clears [`RecoveryReport::doubt`], the flag that recovery sets if the log may have lost
+    /// acknowledged writes at its end. Call this once every local replica has caught up with a leader that
+    /// was elected without that replica's vote.
     ///
     /// # Errors
     /// Fails if the `MARKER` file cannot be written, which also fails the store.

@@ -170,8 +170,9 @@ fn finish(
         marker.cold_has_digest = true;
     }
     if replayed.checkpoint > marker.checkpoint {
-        // An interrupted checkpoint has already written this checkpoint number to sled. Do not reuse it,
-        // because finding the number there would then no longer prove that the next checkpoint is complete.
+        // A checkpoint wrote its number to sled, but was interrupted before it updated the `MARKER` file.
+        // Adopt that number so that the next checkpoint does not reuse it. Otherwise, finding the number in
+        // sled would not prove that the next checkpoint is complete.
         let reason = |e: std::io::Error| OpenError::Cold {
             path: tier.place.name(marker.cold_generation),
             reason: e.to_string(),
@@ -233,8 +234,8 @@ fn finish(
         pending_bytes: 0,
         next_batch: scanned.next_batch,
         durable: last_batch,
-        // Count all segments over the journal's limit as deliberately retained, so that they do not trigger
-        // write throttling while checkpoints free them.
+        // Count all segments over the journal's size limit as retained for lagging followers. Such segments
+        // do not trigger write throttling while checkpoints free them.
         kept_segments: segments.len().saturating_sub(options.live_segments_max),
         segments,
         spares: scanned.spares.into(),

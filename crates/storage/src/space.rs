@@ -52,8 +52,8 @@ impl AtomicSpace {
     }
 }
 
-/// A handle through which a state machine reports its own lack of space. The log store then reports the worse of the
-/// two, so that writes stop before either runs out. Cheap to clone.
+/// A handle through which a state machine reports a lack of space on its own disk. The log store then reports
+/// the worse of that status and its own, so that writes stop before either disk is full. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct SpaceReport(Arc<(AtomicSpace, Mutex<Option<NoSpace>>)>);
 
@@ -78,8 +78,8 @@ impl SpaceReport {
     }
 }
 
-/// Computes the new disk space status from the previous one, `was`. `ready` means that a preallocated segment
-/// exists, and `refused` that creating one failed.
+/// Computes the new disk space status from the previous one, `was`. `ready` means that a preallocated journal
+/// segment exists, and `refused` means that creating one failed.
 pub(crate) fn next_status(
     was: Space,
     free: u64,

@@ -273,8 +273,9 @@ impl State {
     /// earlier changes of the batch remain applied; the caller then fails the entire store.
     pub(crate) fn apply(&mut self, batch: u64, change: &Change<'_>) -> Result<(), String> {
         let id = change.group;
-        // Mark the tombstone dirty even if the group was re-created. sled must record that the old replica
-        // was destroyed until a checkpoint has stored the new replica's state.
+        // If the group has a tombstone, mark it for the next checkpoint, even if the group was re-created.
+        // sled must record that the old replica was destroyed until a checkpoint has stored the new replica's
+        // state.
         let destroyed = self.tombs.get_mut(&id).map(|tomb| {
             tomb.dirty = tomb.dirty.min(batch);
             tomb.replica
@@ -327,9 +328,10 @@ impl State {
         self.segments.values().rev().find(|live| live.first_batch <= batch)?.location(batch)
     }
 
-    /// Implements [`LogStore::expiring`](crate::LogStore::expiring), ignoring the newest `live_segments_max -
-    /// 2` segments (at least one). The caller thus learns of the entries one segment's worth of writes before
-    /// a checkpoint copies them.
+    /// Implements [`LogStore::expiring`](crate::LogStore::expiring): finds the entries that a checkpoint will
+    /// soon copy to sled. It looks at all but the newest `live_segments_max - 2` segments, and always skips
+    /// the newest one. The caller thus learns of the entries one segment's worth of writes before a
+    /// checkpoint copies them.
     pub(crate) fn expiring(&self, live_segments_max: usize, bytes_min: u64) -> Vec<(GroupId, LogIndex)> {
         let kept = live_segments_max.saturating_sub(2).max(1);
         let oldest = self.segments.values().next().map(|live| live.first_batch);

@@ -246,7 +246,8 @@ fn two_leaders_in_a_term() {
     finds(corrupt, Rule::ElectionSafety, (1, Some(2)), None, "both stores led term 2");
 }
 
-/// No leadership record reveals the second leader, but the term's entries start at two different indexes.
+/// A term has two leaders, but no store recorded the second one's leadership. The checker must notice that
+/// the term's entries start at two different indexes.
 #[test]
 fn a_term_that_begins_twice() {
     let corrupt = |disks: &[MemoryDisk; 3]| {

@@ -54,7 +54,8 @@ fn idle_groups_do_not_hold_segments() {
     }
 }
 
-/// With this many keys, recovery reopens sled to release the memory used by the scan.
+/// With this many keys in sled, recovery reopens the database after scanning it, to release the memory that
+/// the scan used.
 #[test]
 fn thousands_of_idle_groups_come_back_from_the_cold_tier_and_take_little_memory() {
     const GROUPS: u64 = 6000;
@@ -189,9 +190,9 @@ fn a_backlog_is_kept_in_the_journal_and_idle_groups_are_moved() {
     assert_eq!((all_entries(&store, 1).len(), all_entries(&store, 9).len()), (128, 3), "{report:?}");
 }
 
-/// A follower catches up group by group. Checkpoints must not copy the last quarter of each segment to sled
-/// just before it is compacted: for a 1 GiB backlog, that uses as much of the disk as all other work
-/// together.
+/// A lagging follower catches up group by group, so the live data in each journal segment shrinks gradually.
+/// Checkpoints must not copy the last quarter of each segment to sled just before it is compacted: for a 1
+/// GiB backlog, that uses as much of the disk as all other work together.
 #[test]
 fn a_shrinking_backlog_is_not_checkpointed() {
     const GROUPS: u64 = 16;

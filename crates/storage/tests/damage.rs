@@ -14,8 +14,8 @@ fn one_segment() -> Options {
     options
 }
 
-/// Calls `killed_after` with successive seeds until the result is usable: with up to 100 batches, the
-/// workload must fit in one segment.
+/// Calls `killed_after` with successive seeds and returns the first usable result. For up to 100 batches, a
+/// result is usable only if the whole workload fits in the first journal segment.
 fn killed(batches: u64, options: &Options) -> (MemoryDisk, MemoryDisk, Vec<Model>) {
     (11..)
         .map(|seed| killed_after(batches, options, seed))

@@ -286,7 +286,8 @@ fn on_a_small_real_file_system() {
     };
     append_some(&store, 3000).unwrap();
     until("a checkpoint", || store.stats().checkpoint_entries > 0);
-    // Another writer fills the disk into the reserve. The store reports it in time and keeps working.
+    // Another writer fills the disk until less than the store's space reserve is free. The store reports that
+    // in time and keeps working.
     let ballast = std::path::Path::new(&base).join("ballast");
     let fill = |leave: u64| {
         use std::io::Write;

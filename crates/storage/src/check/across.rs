@@ -7,7 +7,8 @@ use pontoon_raft_core::types::{Configuration, GroupId, LogIndex, SnapshotMeta, T
 use crate::check::walk::{Committed, Facts, Run, Terms};
 use crate::check::{Rule, Violation};
 
-/// Compares what each store recorded about one group, and appends the safety violations to `found`.
+/// Compares what each store recorded about one group (`facts` has one element per store), and appends the
+/// safety violations to `found`.
 pub(super) fn compare(group: GroupId, facts: &[Facts], found: &mut Vec<Violation>) {
     let mut across = Across { group, facts, found };
     across.leaders();
@@ -181,8 +182,8 @@ impl Across<'_> {
                 return;
             }
         }
-        // The leader that created the last entry had all earlier committed entries, so this log must have
-        // them too.
+        // The leader that created this log's last entry had all entries committed in earlier terms. By log
+        // matching, this log must have them too.
         if let Some(run) = leader.log.runs.last()
             && leader.log.last == Some(run.last)
         {

@@ -113,8 +113,9 @@ struct ReplicaState {
 }
 
 impl ReplicaState {
-    /// Returns the term in which a commit is considered to have happened. An unknown term counts as the
-    /// maximum, so that no leader is required to have the entry.
+    /// Returns the replica's current term, which is recorded with each commit: leaders of later terms must
+    /// have the committed entries. An unknown term counts as the maximum, so that no leader is required to
+    /// have them.
     fn known_in(&self) -> Term {
         self.term.unwrap_or(Term(u64::MAX))
     }
@@ -316,8 +317,8 @@ impl Walk<'_> {
     }
 
     fn append(&mut self, life: &mut ReplicaState, first: LogIndex, entries: &[EntryMark]) {
-        // The last match arm covers two cases: the first entries seen of this log, and a gap, which recovery
-        // rejects anyway.
+        // The last match arm starts a new log at `first`. It covers two cases: these are the first entries
+        // that the history shows, or there is a gap before them, which recovery rejects anyway.
         match life.log.last() {
             Some(last) if first == last.next() => {}
             Some(last) if first <= last => life.log.truncate(first),
@@ -465,7 +466,8 @@ impl Walk<'_> {
             let what = format!("the entry is of term {term}, and its replica only in term {own}");
             self.violated(Rule::TermsNeverDecrease, life.log.last(), Some(term), what);
         }
-        // Record all commits again, because the replica's term may have been unknown the first time.
+        // Record the committed entries again, now with the term from the checkpointed state. When the journal
+        // first showed their commit, the replica's term may have been unknown.
         life.commit = base.snapshot.index.min(base.commit);
         self.commit(&mut life, base.commit);
         self.life = Some(life);

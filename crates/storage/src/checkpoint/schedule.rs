@@ -55,7 +55,8 @@ impl Scheduler {
             drop(state);
             let free = shared.disk.free_bytes().unwrap_or(u64::MAX);
             state = shared.lock();
-            // Check again: a close while the lock was released wakes only threads that were already waiting.
+            // Check again, because the store may have been closed while the lock was released. Closing wakes
+            // only the threads that were already waiting.
             if state.stopping || state.failed.is_some() {
                 return None;
             }
@@ -65,8 +66,9 @@ impl Scheduler {
                 let much = options.segment_bytes as usize / 4;
                 let needed = state.needed_bytes(&oldest.batches, much);
                 let is_kept = needed >= much;
-                // Postpone the checkpoint for a shrinking segment only if segments were being retained for a
-                // lagging follower. Otherwise no large log compaction is about to happen.
+                // Keep the oldest segment in the journal if much of it is still needed, or if its live data
+                // is shrinking. The second case applies only if segments were already being retained for a
+                // lagging follower, because otherwise no large log compaction is about to happen.
                 if is_kept || (state.kept_segments > 0 && self.shrinks(oldest.segment.id, needed, much)) {
                     state.kept_segments = state.segments.len() - options.live_segments_max;
                     tracing::debug!(beyond, needed, "segments are kept");
@@ -95,7 +97,8 @@ impl Scheduler {
     }
 
     /// Returns whether the segment's live bytes (`needed`) are shrinking fast enough to postpone its
-    /// checkpoint. With `much` live bytes or more, a segment is retained whether or not it shrinks.
+    /// checkpoint. `much` is the caller's threshold at which a segment is retained even without shrinking. A
+    /// segment with at most a sixteenth of that is not worth waiting for.
     fn shrinks(&mut self, segment: u32, needed: usize, much: usize) -> bool {
         if needed <= much / 16 {
             return false;

@@ -10,7 +10,8 @@ pub(crate) const ENTRY_HEAD: usize = 33;
 /// Exclusive limit on an entry's encoded size. The index stores the length in 30 bits.
 pub(crate) const ENTRY_BYTES_MAX: usize = 1 << 30;
 
-/// The kind of an entry, in two bits.
+/// The kind of an entry's payload (no-op, command, configuration or election timer), which is stored in two
+/// bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Noop = 0,
@@ -58,8 +59,8 @@ impl LenAndKind {
         ENTRY_OVERHEAD_BYTES
             + match self.0 & 3 {
                 1 => data,
-                // A configuration has one flag byte and four two-byte counts. `size_bytes` counts only the
-                // rest, 16 bytes per member.
+                // An encoded configuration starts with one flag byte and four two-byte counts. `size_bytes`
+                // excludes those nine bytes and counts only the members, at 16 bytes each.
                 2 => data - 9,
                 _ => 0,
             }

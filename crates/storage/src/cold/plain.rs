@@ -24,9 +24,9 @@ pub(crate) struct PlainCold {
 struct State {
     map: BTreeMap<Vec<u8>, Vec<u8>>,
     end: u64,
-    /// Number of stale bytes after `end`, which an earlier process wrote after a batch that was lost. A new
-    /// batch of the same length as the lost one would make them readable again, so they are zeroed before the
-    /// next write.
+    /// Number of stale bytes in the file after `end`, the end of the last valid batch. A crash can lose one
+    /// batch but keep the ones written after it. A new batch of the same length as the lost one would make
+    /// those readable again, so they are zeroed before the next write.
     left_over: usize,
 }
 

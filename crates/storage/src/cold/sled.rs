@@ -34,12 +34,12 @@ use crate::cold::{Changes, Cold, Visit};
 use crate::disk::{Disk, DiskFile};
 
 /// sled's segment size. It is part of the on-disk format, because sled refuses to open a database with a
-/// different one. Leaves over a quarter of this size become blob files, which 16 values of 32 KiB never
-/// reach.
+/// different one. sled moves a B-tree leaf larger than a quarter of this size to a blob file, which it never
+/// syncs. A leaf holds at most 16 values of 32 KiB, so it never gets that large.
 const SEGMENT_BYTES: usize = 8 << 20;
-/// Interval of sled's flusher. Only the flusher collects garbage, for up to half of each interval. It also
-/// syncs the file on every run, even without writes; at sled's default interval that is a third of an idle
-/// store's work.
+/// Interval of sled's flusher thread. Only that thread collects garbage, for up to half of each interval. It
+/// also syncs the file on every run, even without writes. At sled's default interval, those syncs would be a
+/// third of an idle store's work.
 const FLUSH_EVERY_MS: u64 = 2000;
 /// The file is synced after this many bytes of keys and values. sled's measured write amplification is up to
 /// six, so the unsynced data stays below one sled segment.

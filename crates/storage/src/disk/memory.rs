@@ -303,7 +303,7 @@ impl Inner {
         self.note(|| op);
     }
 
-    /// Saves the bytes that a write is about to overwrite.
+    /// Saves the bytes that a write is about to overwrite, so that the write can be undone if its sync fails.
     fn cover(&mut self, file: FileId, offset: usize, len: usize) {
         let bytes = self.now.files.get(&file).map_or(&[][..], Vec::as_slice);
         let mut covered = bytes.get(offset..(offset + len).min(bytes.len())).unwrap_or_default().to_vec();

@@ -19,7 +19,8 @@ pub(crate) struct Blocks {
 }
 
 impl Blocks {
-    /// Creates a buffer whose next record follows `tail`, the used part of a block.
+    /// Creates a buffer for appending to a partly filled disk block. `tail` is the data already in that
+    /// block.
     pub(crate) fn after(tail: Vec<u8>) -> Self {
         debug_assert!(tail.len() < BLOCK);
         Self { tail, ..Self::default() }

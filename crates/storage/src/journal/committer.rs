@@ -264,7 +264,8 @@ impl Committer {
             let waiting = state.spare_wanted == Some(bytes);
             match state.spare_error.take() {
                 // A failure to create a segment is fatal only if the attempt was made for this blocked write.
-                // An earlier background attempt was not allowed to use the space reserve.
+                // An earlier background attempt may have failed merely because it was not allowed to use the
+                // reserved disk space.
                 Some(error) if waiting && error.urgent => {
                     drop(state);
                     let what = error.what;

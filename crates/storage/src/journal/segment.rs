@@ -36,7 +36,8 @@ pub(crate) struct Segment {
     pub(crate) bytes: u64,
     /// Number of `read_at` calls so far.
     reads: AtomicU32,
-    /// Bitmap of the prefetched windows. In a segment with more than 64 windows, several windows share a bit.
+    /// Bitmap of the read-ahead windows (256 KiB ranges of the file) that have been prefetched. In a segment
+    /// with more than 64 windows, several windows share a bit.
     fetched: AtomicU64,
 }
 

@@ -13,8 +13,8 @@ use crate::state::{Shared, SpareError, State};
 
 /// Number of preallocated, empty segments to keep ready.
 const SPARES: usize = 1;
-/// Interval for polling the free disk space, and for retrying a failed preallocation. It is short enough
-/// because another process needs several seconds to use up the space reserve.
+/// Interval for polling the free disk space, and for retrying a failed preallocation. One second is short
+/// enough, because another process needs several seconds to use up the reserved disk space.
 const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause after each chunk of zero fill. It limits the fill to about 32 MiB/s, several times a busy store's
 /// write rate.
@@ -101,8 +101,8 @@ fn take_retired(state: &mut State, bytes: u64) -> Option<Arc<Segment>> {
 fn make_one(shared: &Shared, job: &Job, next_file: &mut u64) {
     let (small, retired): (Vec<Arc<Segment>>, _) = {
         let mut state = shared.lock();
-        // Discard spare segments that are too small for the oversized write that is waiting. The new segment
-        // reuses the id of the first.
+        // If the writer is blocked, any existing spare segments are too small for its oversized write.
+        // Discard them. The new segment reuses the id of the first discarded one.
         let small = if job.urgent { mem::take(&mut state.spares).into() } else { Vec::new() };
         (small, take_retired(&mut state, job.bytes))
     };

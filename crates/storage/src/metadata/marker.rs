@@ -29,8 +29,8 @@ pub(crate) struct Marker {
     /// The number of a write batch that was durable when this file was written. Recovery fails if the journal
     /// ends before it.
     pub(crate) reached: u64,
-    /// Whether the store was shut down cleanly, with `reached` as its last batch. If so, a torn tail is
-    /// corruption.
+    /// Whether the store was shut down cleanly, with `reached` as its last write batch. If so, no write was
+    /// interrupted, and an incomplete last record is corruption.
     pub(crate) clean: bool,
     /// Whether acknowledged writes may have been lost: recovery found a torn or corrupt last record, and
     /// `LogStore::settle_doubt` has not been called since.

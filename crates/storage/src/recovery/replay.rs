@@ -40,8 +40,8 @@ impl Base {
         let meta = self.meta;
         let mut term = meta.snapshot.term;
         let last = self.entries.len();
-        // Later batches may truncate or compact an entry that is missing now. Until then it needs a
-        // placeholder term.
+        // An entry that was found neither in sled nor in the journal is not an error yet, because a later
+        // write batch may truncate or compact it. Until then it needs a placeholder term.
         let entries = self.entries.into_iter().enumerate().map(|(at, (place, found))| {
             term = found.unwrap_or(if at + 1 == last { meta.last_term } else { term });
             (place, term)
@@ -207,7 +207,8 @@ impl Replay {
     ) -> Result<(), OpenError> {
         let entries_max = journal_entries_max + self.cold_entries.len() as u64;
         for (id, meta) in metas {
-            // The newer of metadata and tombstone decides whether the group exists. A re-created group has both.
+            // sled may hold both metadata and a tombstone for a group, for example if the group was destroyed
+            // and re-created. The newer of the two decides whether the group exists.
             if tombstones.get(&id).is_some_and(|tombstone| tombstone.as_of > meta.as_of) {
                 continue;
             }

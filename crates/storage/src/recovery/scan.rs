@@ -21,8 +21,8 @@ const HEADERLESS_WINDOW_BYTES: usize = 1 << 20;
 #[derive(Debug)]
 pub(crate) struct Files {
     by_id: BTreeMap<u32, Arc<Segment>>,
-    /// Segment files with an unreadable header. Each is either a spare whose preparation was interrupted, or
-    /// corrupt.
+    /// Segment files with an unreadable header. Each is either corrupt, or an empty segment whose
+    /// preallocation was interrupted.
     headerless: Vec<Arc<Segment>>,
     unfinished: Vec<String>,
     highest_number: u64,
@@ -376,8 +376,9 @@ struct UnusedSegments {
     retired: Vec<Arc<Segment>>,
 }
 
-/// Sorts the segments without live data into old ones and preallocated spares. Spares must be empty, and
-/// their ids must directly follow that of the segment being written.
+/// Classifies the segments without live data: old ones that can be recycled, and spares that were
+/// preallocated for future writes. Spares must be empty, and their ids must directly follow that of the
+/// segment being written.
 fn others(
     files: &Files,
     marker: &Marker,

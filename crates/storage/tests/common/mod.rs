@@ -106,8 +106,8 @@ pub(crate) fn small() -> Options {
     options.space_reserve_bytes = 0;
     options.checkpoint_bytes_per_second = 1 << 30;
     options.cold_cache_bytes = 1 << 20;
-    // A small slack makes rewrites of the cold tier frequent. With real sled, whose file is at least 8 MiB,
-    // one follows every checkpoint.
+    // With this little tolerated waste, the cold tier (the checkpointed state) is often rewritten to reclaim
+    // space. With real sled, whose file is at least 8 MiB, a rewrite follows every checkpoint.
     options.cold_slack_bytes = 32 << 10;
     options
 }
