@@ -77,7 +77,7 @@ impl Attempt {
         self.0.take_if(|attempt| *attempt == term).is_some()
     }
 
-    /// Handles the `status` that the leader's host returned for the attempt in `term`.
+    /// Handles the `status` that the leader's store returned for the forwarding attempt in `term`.
     pub fn heard(&mut self, term: Term, status: CommandStatus) -> Heard {
         if !self.is_of(term) {
             return Heard::Late;

@@ -61,8 +61,9 @@ impl Raft {
             return;
         }
         if self.doubt.is_some() && cause != Cause::Timeout {
-            // A replica that may have lost its log tail can win only unanimously, so it would disrupt a live
-            // leader and almost always lose.
+            // A replica that may have lost its log tail (`doubt.rs`) can win only unanimously. It campaigns
+            // only on its own timeout, because a forced election would disrupt a live leader and almost
+            // always be lost.
             return;
         }
         if cause != Cause::Leader
@@ -72,8 +73,8 @@ impl Raft {
             self.election_deadline = until;
             return;
         }
-        // With leader leases, only an election that the leader requested may make voters ignore their live
-        // leader.
+        // `overrides` asks voters to vote even though they have a live leader. With leader leases, that is
+        // safe only in an election that the leader itself requested.
         let overrides = match cause {
             Cause::Timeout => false,
             Cause::Host => self.config.lease_margin_ms.is_none(),

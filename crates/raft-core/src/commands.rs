@@ -29,7 +29,7 @@ impl Proposal {
     }
 }
 
-/// The page size for log scans.
+/// The maximum bytes of entries that one read returns during a scan of the log.
 pub(crate) const PAGE_BYTES: u64 = 1 << 20;
 
 /// Caches the id of the last command in the log. A conditional proposal is accepted only if its
@@ -53,8 +53,8 @@ impl LastCommand {
         *self = Self::Unknown;
     }
 
-    /// Returns the id, searching the log on a cache miss; [`EntryId::NONE`] if the log has no command after its
-    /// snapshot.
+    /// Returns the id of the last command in the log, searching the log if it is not cached. Returns
+    /// [`EntryId::NONE`] if the log has no command after its snapshot.
     pub(crate) fn get(&mut self, log: &Log, view: &dyn LogView) -> EntryId {
         if let Self::Known(id) = *self {
             return id;
@@ -145,8 +145,9 @@ fn for_each_command(log: &Log, view: &dyn LogView, from: LogIndex, mut visit: im
             entries.iter().filter(|e| matches!(e.payload, Payload::Command(_)) && e.id != EntryId::NONE);
         commands.for_each(&mut visit);
     };
-    // Entries up to `handed` were passed to the application and must be read back from its log. After a read
-    // error they are skipped, and their callers keep waiting.
+    // The core no longer holds the entries that it has passed to the application for writing (those up to
+    // `handed`), so read them back from the application's log. After a read error they are skipped, and the
+    // clients that proposed them keep waiting.
     let (mut at, end) = (from.max(log.first()), log.handed().next());
     while at < end && !log.has_replacement() {
         let Ok(entries) = view.entries(at..end, PAGE_BYTES) else { break };

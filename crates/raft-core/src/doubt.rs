@@ -81,8 +81,9 @@ pub(crate) fn election_result(
         let answer = election.votes.get(&id)?;
         (!answer.granted || answer.doubt.is_none()).then_some(answer.granted)
     });
-    // A candidate that may have lost its log tail must not win on the others' votes alone. Its log would be
-    // up to date, but it may have forgotten a vote that it granted.
+    // A candidate that may have lost its log tail must not win on the other voters' votes alone, even if they
+    // form a majority. Their votes show that its log is up to date, but it may have forgotten that it already
+    // voted for another candidate.
     let in_doubt = election.votes.get(&own).is_some_and(|answer| answer.doubt.is_some());
     match firm {
         VoteResult::Won if !in_doubt => VoteResult::Won,
@@ -104,7 +105,7 @@ fn is_unanimous(election: &Election, all_voters: &BTreeSet<ReplicaId>) -> bool {
 
 impl Raft {
     /// On winning an election, records which voters may have lost their log tail. If this replica may have
-    /// too, a unanimous result completes its recovery.
+    /// lost its own log tail, a unanimous result completes its recovery.
     pub(crate) fn elected_with_doubts(&mut self, election: &Election, all_voters: &BTreeSet<ReplicaId>) {
         let unanimous = is_unanimous(election, all_voters);
         if unanimous && self.doubt.take().is_some() {
@@ -135,8 +136,9 @@ impl Raft {
             return true;
         }
         match doubt {
-            // The message was sent before the follower restarted with a possibly lost log tail, or arrived
-            // before the leader learned that its recovery had ended.
+            // The leader knows this follower to be recovering from a possibly lost log tail, but the message
+            // carries no recovery id. It was sent either before the follower restarted, or after a recovery
+            // whose end the leader has not yet learned of.
             None => false,
             // A stale message, sent before the follower's recovery ended.
             Some(doubt) if progress.settled_doubt == Some(doubt) => false,
@@ -157,7 +159,8 @@ impl Raft {
         if leader.followers.values().all(|progress| progress.doubt.is_none()) {
             return;
         }
-        // Append at most one entry per heartbeat, however many recoveries the followers report.
+        // Append at most one entry per heartbeat. That one entry serves all followers that have newly
+        // reported a possibly lost log tail.
         let new =
             |progress: &crate::tracker::Progress| progress.doubt.is_some_and(|d| d.settles_at.is_none());
         if leader.followers.values().any(new) {
@@ -183,8 +186,8 @@ impl Raft {
     /// Handles the leader's report on this replica's recovery from a possibly lost log tail.
     pub(crate) fn handle_doubt_check(&mut self, from: ReplicaId, doubt: DoubtId, settled: bool) {
         match &self.doubt {
-            // Recovery is already complete: the leader missed the response, or an earlier leader completed
-            // it.
+            // This replica's recovery is already complete: either the leader missed the `DoubtSettled`
+            // response, or an earlier leader completed the recovery.
             None => self.send(from, Body::DoubtSettled { doubt }),
             Some(own) if own.id == doubt && settled && own.settled_with.is_none() => {
                 if self.hard_state.voted_for.is_none() {

@@ -32,9 +32,9 @@ impl Raft {
         Ok(self.append_own(id, Payload::ElectionTimer { millis }))
     }
 
-    /// Resets the election deadline to between 1 and 1.5 election timeouts from now. Each voter picks a
-    /// random point in its own part of that range. A low priority or a possibly lost log tail adds further
-    /// delay.
+    /// Resets the election deadline to between 1 and 1.5 election timeouts from now. That range is divided
+    /// into one slot per voter, and each voter picks a random point in its own slot. A low election priority
+    /// or a possibly lost log tail adds further delay.
     pub(crate) fn reset_election_deadline(&mut self) {
         let timer = self.election_timer_ms;
         let turn = self.staggered_delay(timer / 2);

@@ -15,7 +15,8 @@ pub(crate) struct Follower {
     pub(crate) leader: Option<ReplicaId>,
     /// The time of the leader's last message. A role change or a wake-up from quiescence also resets it.
     heard_at: u64,
-    /// The highest heartbeat sequence number received. A request to quiesce in an older heartbeat is ignored.
+    /// The highest heartbeat sequence number received. If an older heartbeat asks this replica to quiesce
+    /// (stop its timers because the group is idle), the request is ignored.
     round: u64,
     /// The highest index acknowledged to this leader.
     acknowledged: LogIndex,

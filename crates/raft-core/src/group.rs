@@ -275,9 +275,9 @@ impl<L: LogView> Group<L> {
         }
     }
 
-    /// Sets this group's offset in the staggered order in which voters campaign; the order also rotates with
-    /// the term. Use a different `first` for each group, and the same value on all replicas of a group. When
-    /// a store fails, the groups that it led then elect leaders on different stores.
+    /// Voters campaign at staggered times, in an order that rotates with the term. This sets the group's
+    /// offset in that order. Use a different `first` for each group, and the same value on all replicas of a
+    /// group. When a store fails, the groups that it led then elect leaders on different stores.
     pub fn set_election_offset(&mut self, first: u64) {
         self.raft.election_offset = first;
     }
@@ -288,10 +288,10 @@ impl<L: LogView> Group<L> {
     }
 
     /// Enables short leader leases, replacing [`Config::lease_margin_ms`]. Call it before any other method.
-    /// After each message from a leader, this replica neither votes nor campaigns for
-    /// [`VOTE_SUPPRESSION_MS`](crate::VOTE_SUPPRESSION_MS). If `is_bound` is set, such a period also starts
-    /// now, because the replica may have acknowledged a leader just before it was restarted or reopened.
-    /// Requires [`Config::check_quorum`].
+    /// After each message from a leader, this replica then neither votes nor campaigns for
+    /// [`VOTE_SUPPRESSION_MS`](crate::VOTE_SUPPRESSION_MS). If `is_bound` is set, it also refrains from both
+    /// for that long from now, because it may have acknowledged a leader just before it was restarted or
+    /// reopened. Requires [`Config::check_quorum`].
     pub fn enable_short_leases(&mut self, now: u64, is_bound: bool) {
         self.raft.advance_clock(now);
         self.raft.enable_short_leases(is_bound);
@@ -310,8 +310,9 @@ impl<L: LogView> Group<L> {
         self.raft.overwritten = None;
     }
 
-    /// Reports that a request from this store to the leader's store has not been answered in time. With
-    /// [`Config::stand_in`], leadership then moves to a replica that both stores can reach.
+    /// Reports that a request from this store to the leader's store has not been answered in time. If
+    /// [`Config::stand_in`] (leader transfer around a partial partition) is enabled, leadership then moves to
+    /// a replica that both stores can reach.
     pub fn leader_does_not_answer(&mut self, now: u64) {
         self.raft.advance_clock(now);
         if !self.raft.failed {
@@ -324,8 +325,8 @@ impl<L: LogView> Group<L> {
         self.raft.leader_answers();
     }
 
-    /// The previous leader, if this replica took over because of a partial partition and leadership should not be
-    /// transferred back yet.
+    /// Returns the previous leader, if this replica took over from it because it could not reach all voters
+    /// (a partial partition), and leadership should not be transferred back to it yet.
     #[must_use]
     pub fn stands_in_for(&self) -> Option<ReplicaId> {
         self.raft.stands_in_for()

@@ -128,7 +128,8 @@ impl Raft {
         self.last_command.appended(&entry);
         if self.log.append(entry) {
             self.configuration_changed();
-            // With fewer voters, the existing acknowledgements may already form a quorum.
+            // The entry changed the configuration. If it removed voters, the existing acknowledgements may
+            // already form a quorum.
             self.maybe_commit();
         }
         if let RoleState::Leader(leader) = &mut self.role {
@@ -179,7 +180,8 @@ impl Raft {
         proposals: impl IntoIterator<Item = Proposal>,
     ) -> Result<std::ops::Range<LogIndex>, ProposeError> {
         let waiting = self.may_propose()?.uncommitted_bytes;
-        // The new batch is not counted, or an entry larger than the limit could never be proposed.
+        // Compare only the bytes already uncommitted with the limit, without the new proposals. Otherwise an
+        // entry larger than the limit could never be proposed.
         if waiting >= self.config.uncommitted_bytes_max {
             return Err(ProposeError::Overloaded { bytes: waiting });
         }
@@ -367,8 +369,8 @@ impl Raft {
                 self.now
             } else {
                 // A follower that may have lost its log tail (`doubt.rs`) cannot help commit entries. It
-                // therefore counts for check-quorum only during its first election timeout, which leaves time
-                // for its recovery.
+                // therefore counts for check-quorum only for one election timeout after the leader learned of
+                // the possible loss, which leaves time for its recovery.
                 let followers = &leader.followers;
                 followers
                     .get(&voter)

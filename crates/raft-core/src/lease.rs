@@ -41,8 +41,8 @@ const ROUNDS_MAX: usize = 64;
 pub(crate) struct Lease {
     /// The sequence number and creation time of recent heartbeat rounds.
     rounds: VecDeque<(u64, u64)>,
-    /// The log index of the entry that set the election timeout in effect when the followers'
-    /// acknowledgements were collected.
+    /// The log index of the election timeout setting under which the followers' heartbeat acknowledgements
+    /// were collected. They no longer support the lease once a later setting is committed.
     timer_index: LogIndex,
     /// Set once this leader has sent TimeoutNow for a leader transfer. Voters grant votes in that election
     /// despite the lease, so the lease is no longer valid.
@@ -142,8 +142,8 @@ impl Raft {
         let since = joint::reached(self.log.configuration(), |voter| {
             if voter == id { self.now } else { leader.followers.get(&voter).map_or(0, |p| p.lease_from) }
         });
-        // 0 means "never acknowledged". If the clock starts at 0, a heartbeat at that instant yields no lease, which is
-        // safe.
+        // `since` is the creation time of the latest heartbeat that a quorum acknowledged, or 0 if there is
+        // none. If the clock starts at 0, a heartbeat at that instant yields no lease, which is safe.
         since > 0 && self.now.saturating_add(margin) < since.saturating_add(self.vote_suppression_ms())
     }
 }

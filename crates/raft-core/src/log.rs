@@ -89,7 +89,8 @@ impl TermRuns {
     pub(crate) fn compact(&mut self, base: LogIndex) {
         let Some(term) = self.term(base) else { return };
         let after = self.runs.partition_point(|(first, _)| *first <= base);
-        // Keep the run that contains `base`, unless it ends at `base`.
+        // Drop the runs (ranges of entries with one term) before the one that contains `base`. That run is
+        // dropped too if it ends at `base`.
         let keep_from = after.saturating_sub(1);
         self.runs.drain(..keep_from);
         if after > 0 {
@@ -348,8 +349,9 @@ impl Log {
         }
         if from <= self.handed {
             self.handed = from.prev();
-            // The application already has some of these entries and must truncate them. This is never the
-            // case while a snapshot is pending, because it has no entries after that snapshot yet.
+            // Some of the truncated entries were already passed to the application, so it must truncate its
+            // log too. This never happens while a snapshot is waiting to replace the log, because the
+            // application has no entries after that snapshot yet.
             self.truncate_from = Some(self.truncate_from.map_or(from, |earlier| earlier.min(from)));
         }
         self.stable = self.stable.min(from.prev());
@@ -488,7 +490,8 @@ impl Log {
     }
 }
 
-/// Drops the values that a later value at or below `base` supersedes.
+/// Compacts a history of `(log index, value)` pairs: keeps the value that is in effect at `base` and all
+/// later ones.
 fn keep_from<T>(values: &mut Vec<(LogIndex, T)>, base: LogIndex) {
     let in_force = values.partition_point(|(index, _)| *index <= base).saturating_sub(1);
     values.drain(..in_force);

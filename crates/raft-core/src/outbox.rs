@@ -9,8 +9,9 @@ use crate::types::{Term, Ticket};
 pub(crate) struct Outbox {
     /// Messages that are ready to send.
     messages: Vec<Message>,
-    /// Messages that wait for a disk write, each with that write's ticket (sequence number) and the sender's
-    /// term when it was queued. For a pre-vote, that term differs from the message's.
+    /// Messages that wait for a disk write, each with that write's ticket (sequence number) and this
+    /// replica's term when the message was queued. That term is stored separately because a pre-vote message
+    /// carries the next term instead.
     held: Vec<(Ticket, Term, Message)>,
 }
 

@@ -31,7 +31,8 @@ impl Raft {
             self.send_in_term(from, term, Body::PreVoteReply { granted: true });
             let rivals = matches!(self.role, RoleState::PreCandidate(_)) && self.log.votes_until_commit(from);
             if rivals && from < self.id() {
-                // Both pre-candidates could win the pre-vote and then split the vote, so the higher id backs off.
+                // This replica is running a pre-vote too. Both could win their pre-votes and then split the
+                // real vote, so the one with the higher id backs off.
                 self.lose_election();
             }
         } else {
@@ -39,9 +40,10 @@ impl Raft {
             if !protects && !self.is_up_to_date(&request) {
                 self.campaign_soon();
             }
-            // If the sender's term is behind, it adopts the current term from this response, unless it cannot
-            // receive from this replica either. So only a pre-vote with a current term counts as a report
-            // that the sender is cut off from the leader (`stand_in.rs`).
+            // A rejected pre-vote can show that the sender is cut off from the leader (`stand_in.rs`), but
+            // only if the sender's term is current. A sender with an older term adopts the current one from
+            // this response, and its next pre-vote counts. If it never does, it cannot receive from this
+            // replica either.
             if term > self.term() {
                 self.handle_partition_report(from);
             }

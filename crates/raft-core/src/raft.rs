@@ -309,7 +309,8 @@ impl Raft {
         }
     }
 
-    /// Wakes a quiesced replica on any message, except a quiesce heartbeat or a late response with no new information.
+    /// Wakes a quiesced replica (one that stopped its timers because the group is idle) on any message. The
+    /// exceptions are a heartbeat that tells it to quiesce, and a late response with no new information.
     fn wake_for(&mut self, message: &Message) {
         if !self.quiesced {
             return;

@@ -20,8 +20,9 @@ use crate::types::{LogIndex, ReplicaId};
 const REMOTE_READS_MAX: usize = 4096;
 
 /// A leader answers a follower's ReadIndex request without a heartbeat round only while at most this many
-/// bytes are in flight to that follower. Beyond that, the commit index in an append would queue behind too
-/// much data, so a heartbeat has to deliver it.
+/// bytes are in flight to that follower. The follower needs the leader's commit index to serve the read. With
+/// more in flight, an append that carries it would queue behind too much data, so a heartbeat has to deliver
+/// it.
 const FAST_PATH_INFLIGHT_BYTES_MAX: u64 = 128 << 10;
 
 /// A pending read at the leader.
@@ -123,7 +124,7 @@ pub(crate) struct FollowerReads {
     /// The id of the next batch. It starts at a random value, so that a response from before a restart matches no
     /// batch.
     next_id: u64,
-    /// The callers' contexts of the reads that go into the next batch.
+    /// The contexts (caller-chosen ids) of the reads that go into the next batch.
     gathering: Vec<u64>,
     /// The batch whose request is outstanding.
     asked: Option<Box<PendingBatch>>,

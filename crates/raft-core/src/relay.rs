@@ -198,11 +198,11 @@ impl Verdict {
 /// term.
 #[derive(Clone, Debug)]
 pub struct Ledger {
-    /// The term whose forwarded commands this ledger tracks. While `blank` is set, it is the last term before
-    /// the restart, about which the ledger knows nothing.
+    /// The term whose forwarded commands this ledger tracks. Until the first command arrives after a restart
+    /// (`blank`), it is the last term before the restart, about which the ledger knows nothing.
     term: Term,
-    /// Whether no command has arrived since the restart. Any commands of `term` then arrived before it, and
-    /// are not recorded here.
+    /// Whether no forwarded command has arrived since this store restarted. Any commands of `term` then
+    /// arrived before the restart, and are not recorded here.
     blank: bool,
     /// All attempts below this number have finished.
     floor: u64,

@@ -152,8 +152,8 @@ impl Raft {
         {
             let next = progress.match_index.next();
             progress.become_paced_probe(next, now, true);
-            // Wake a quiesced leader only if the follower was in the `Replicate` state. In any other state it
-            // was already known to be behind.
+            // Messages to a follower that was in the `Replicate` state were lost, so a quiesced (idle) leader
+            // must wake up and probe it. A follower in any other state was already known to be behind.
             self.wake();
         }
     }
@@ -274,8 +274,9 @@ fn refused(progress: &mut Progress, log: &Log, refusal: &Rejection) -> bool {
         SendState::Probe { .. } => {}
     }
     if prev <= progress.match_index {
-        // The follower rejects an index that it had acknowledged. Probing lower would not help, because those entries
-        // may have been committed on that acknowledgement. Heartbeats rate-limit further probes.
+        // The follower rejects an index that it had acknowledged earlier. Probing at a lower index would not
+        // help, because those entries may have been committed on the strength of that acknowledgement.
+        // Further probes are sent only at the heartbeat rate.
         progress.lost_acknowledged |= hint_index < progress.match_index;
         return false;
     }
@@ -382,8 +383,8 @@ fn empty_append(progress: &mut Progress, log: &Log) -> AppendEntries {
 fn extent(log: &Log, view: &dyn LogView, start: LogIndex, bytes_max: u64) -> (LogIndex, u64) {
     let fresh = log.handed().next();
     if start < fresh {
-        // These entries are in the application's log, so their exact sizes are unknown here. Count them as
-        // the upper bound, which is precise enough for catch-up.
+        // The core has already passed these entries to the application, so it does not know their exact
+        // sizes. Count the append as `bytes_max`, which is precise enough for catch-up.
         let end = view.extent(start..fresh, bytes_max);
         return (end.clamp(start.next(), fresh), bytes_max);
     }

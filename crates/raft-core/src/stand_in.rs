@@ -31,7 +31,8 @@ use crate::types::ReplicaId;
 const STAND_IN_COOLDOWN_TIMEOUTS: u64 = 30;
 
 /// After a takeover because of a partial partition, leadership should not return to the previous leader for
-/// this many election timeouts. This replica cannot tell whether the broken connection has recovered.
+/// this many election timeouts. The wait is long because this replica cannot tell whether the connection
+/// between the previous leader and the cut-off voter has recovered.
 const STAND_IN_HOLD_TIMEOUTS: u64 = 600;
 
 /// A follower's state for detecting a partial partition.
@@ -120,8 +121,8 @@ impl Raft {
         }
         match follower.help.asked_by {
             Some((first, at)) if first == from && now <= at.saturating_add(timer) => {
-                // Wait for over one interval: a voter that was only paused or reconnecting recovers with the next
-                // heartbeat.
+                // Request the takeover only after the reports have lasted 1.5 heartbeat intervals. A voter
+                // that was only paused or reconnecting stops reporting when the next heartbeat arrives.
                 if now >= at.saturating_add(heartbeat + heartbeat / 2) {
                     self.takeover_request = Some(Takeover { instead_of: leader, since: now });
                     self.send(leader, Body::TimeoutNow);
@@ -136,7 +137,8 @@ impl Raft {
         let (now, timer) = (self.now, self.election_timer_ms);
         let RoleState::Leader(leader) = &mut self.role else { return };
         if self.config.stand_in {
-            // Do not quiesce yet, so that heartbeats can detect unresponsive voters.
+            // Keep the group from quiescing (stopping its heartbeats) for now, so that heartbeats can detect
+            // unresponsive voters.
             leader.asked(now);
         }
         let keeps =

@@ -41,7 +41,8 @@ pub(crate) struct FollowerDoubt {
     /// The index of the entry that the follower must have in order to recover. It was appended after the
     /// leader learned of the possible loss. If `None`, the next heartbeat appends one.
     pub(crate) settles_at: Option<LogIndex>,
-    /// Whether this leader was elected unanimously, in which case the entry at `settles_at` need not be committed.
+    /// Whether every voter voted for this leader. If so, the follower recovers as soon as it has the entry at
+    /// `settles_at`, even if that entry is not committed yet.
     pub(crate) unanimous: bool,
     /// The time at which the leader learned of the possible loss. Recovery takes a few heartbeats, so
     /// check-quorum still counts the follower for one election timeout from then.
@@ -150,7 +151,8 @@ impl Progress {
                     self.retransmit.answered(Some(sent_at), now);
                 }
             }
-            // Only the probe's own response ends probing. A lower index comes from an earlier append.
+            // Only the response to the probe itself ends probing. An acknowledgement of a lower index belongs
+            // to an earlier append.
             SendState::Probe { paced, sent_at, .. } => {
                 if reaches_probe && !paced {
                     self.retransmit.answered(sent_at, now);

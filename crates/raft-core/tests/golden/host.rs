@@ -22,7 +22,8 @@ pub(super) struct Host {
     pub(super) role: (Role, Term, Option<ReplicaId>),
     /// Commands with a client waiting at this host.
     pub(super) asked: BTreeMap<u128, Asked>,
-    /// The commands that this host has forwarded. `ledgers` records those forwarded to it, by sender and incarnation.
+    /// The commands that this host has forwarded to the leader. The next field, `ledgers`, deduplicates the
+    /// commands that other hosts forward to this one, by sender and the sender's incarnation number.
     pub(super) relay: relay::Relay,
     pub(super) ledgers: BTreeMap<(u64, u64), relay::Ledger>,
     /// This host's incarnation number, unique across all hosts.
