@@ -27,7 +27,8 @@ impl LatencyBaseline {
         let disturbed = match (mean, self.micros) {
             (Some(mean), Some(baseline)) => mean > baseline + baseline / 4 + SLACK_MICROS,
             (Some(_), None) => false,
-            // Completions have just stopped, so the commands may be stuck.
+            // No command completed in this interval. If some did in the previous one, the commands may be
+            // stuck, so count that as a slowdown.
             (None, _) => self.had_commands,
         };
         if let Some(mean) = mean {

@@ -62,12 +62,14 @@ pub struct Controller {
     mean_bytes: u64,
     /// For each priority class, whether commands are waiting for flow-control tokens.
     pub(crate) waits: PerClass<bool>,
-    /// Time at which entries were last sent, or a follower last reported entries as admitted.
+    /// Time at which entries were last sent, or a follower last reported entries as admitted (durable and
+    /// within its apply backlog limit).
     moved_at: u64,
-    /// Whether any sent entries still hold tokens, because their follower has not yet reported them as
-    /// admitted.
+    /// Whether any sent entries still hold flow-control tokens, because their follower has not yet reported
+    /// them as admitted (durable and within its apply backlog limit).
     has_sent: bool,
-    /// Whether nothing has happened since the last `settle`.
+    /// Whether no event has been reported since the last call of `settle`, which ends a round of proposing
+    /// and sending.
     settled: bool,
 }
 
@@ -207,7 +209,8 @@ impl Controller {
         let Some(Link::Open(stream)) = self.links.get_mut(&to) else { return };
         let last = range.end.prev();
         let cost = stream.take(range, self.next, &self.fresh, self.mean_bytes);
-        // Tokens that were granted to the send queue in advance are already deducted from the pool.
+        // Tokens that were granted in advance to the follower's backlog of unsent entries are already
+        // deducted from the pool, so use those first.
         let from_grant = stream.granted.min(cost.waited);
         stream.granted -= from_grant;
         // A single entry may be larger than the tokens that were granted.
@@ -219,8 +222,9 @@ impl Controller {
         // Entries without a payload hold no tokens, so no flow-control report is expected for them.
         self.has_sent |= stream.has_sent();
         pools.take_send(to.store, taken, forced);
-        // Count only sends that the rate limit applies to. Otherwise background commands would stall until
-        // the limit had absorbed the other sends.
+        // Count these bytes against the rate limit for background work only if that limit applies to them. It
+        // does not apply to sends that a quorum needs, or in the other flow-control modes. Counting those
+        // would stall background commands until the limit had absorbed them.
         if forced == 0 && pools.mode() == Mode::All {
             pools.spend(beyond);
         }
@@ -279,8 +283,8 @@ impl Controller {
             } else if stream.granted == 0 && !pools.waits_to_send(key) {
                 let before = stream.initial.0.saturating_sub(stream.from.0);
                 let wants = stream.queued.saturating_add(before.saturating_mul(self.mean_bytes));
-                // Request 10 % more tokens than the estimated queue size, because a small remainder would
-                // otherwise have to wait again.
+                // Request 10 % more tokens than the estimated size of the follower's backlog. If the estimate
+                // is slightly low, the last few entries would otherwise have to wait for tokens again.
                 pools.wait_to_send(key, wants.saturating_add(wants / 10));
             }
         }

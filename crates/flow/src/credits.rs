@@ -74,9 +74,9 @@ impl Credits {
     /// granted. [`Credits::next_grant`] serves the request.
     pub fn wants(&mut self, stream: u64, offset: u64) {
         let Some(window) = self.windows.get_mut(&stream) else { return };
-        // A request for credit proves that the window was too small. Without this signal, a receiver that
-        // processes data immediately would never see a full window, although the sender waits for every
-        // grant.
+        // A request for credit proves that the stream's flow-control window was too small. Without this
+        // signal, a receiver that processes data immediately would never see a full window, and so would
+        // never enlarge it, although the sender waits for every grant.
         window.is_limiting = true;
         // An honest sender needs at most one message beyond what it has sent.
         let most = window.received.saturating_add(self.message_bytes.max(self.floor_bytes));
@@ -186,7 +186,8 @@ impl Credits {
         self.budget_bytes.saturating_sub(self.committed_bytes())
     }
 
-    /// Returns the bytes reserved for future streams.
+    /// Returns the part of the budget that is reserved, so that streams opened later can get their minimum
+    /// window.
     fn reserve(&self) -> u64 {
         let floors = self.windows.len() as u64 * self.floor_bytes;
         (self.budget_bytes / 4).saturating_sub(floors)

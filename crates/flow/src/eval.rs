@@ -52,7 +52,8 @@ impl Controller {
         let first_in_line = pools.has_turn(class, self.group);
         let paced = pools.mode() == Mode::All;
         let end = self.queue_end();
-        // Keep FIFO order: while other groups wait for a store's tokens, only the woken group may use them.
+        // Keep FIFO order: while groups are queued for a store's tokens, only the group that was woken from
+        // the head of the queue may use them.
         let tokens = |store: StoreId| {
             let behind = !first_in_line && pools.is_behind(store, class, self.group);
             let available = pools.eval_available(store, class);
@@ -95,8 +96,9 @@ impl Controller {
         }
         let mut without: Vec<_> = stores().filter(|store| tokens(*store) == 0).collect();
         if without.is_empty() {
-            // All stores have tokens, so the command waits only for the rate limit. Join the wait queue of
-            // any one store, which wakes the group when the limit allows.
+            // Every follower's store has tokens, so this background command waits only for the rate limit.
+            // The rate limit has no wait queue of its own. Join the queue of any one store, which wakes the
+            // group when the limit allows.
             without.extend(stores().next());
             pools.mark_limited();
         }

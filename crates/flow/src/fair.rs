@@ -32,8 +32,9 @@ mod window;
 /// A request is *light*, and bypasses the queue, while its tenant has less than this cost of the same kind
 /// outstanding.
 pub const LIGHT_COST: u32 = 4;
-/// Like `LIGHT_COST`, for health checks. It is finite, so that a tenant cannot bypass the queue by sending
-/// all its reads to the health-check key.
+/// Health checks bypass the queue while their tenant has less than this cost of them outstanding, as other
+/// requests do below `LIGHT_COST`. The allowance is finite, so that a tenant cannot bypass the queue by
+/// sending all its reads to the health-check key.
 const LIGHT_PROBES: u32 = 32;
 /// Maximum cost of one request. It is small, so that the concurrency window always holds enough requests to
 /// be divided among tenants by weight.
@@ -47,7 +48,8 @@ const CONTENDED_US: u64 = 2_000_000;
 /// Baseline latencies and idle tenants are discarded at every multiple of this time, so that the concurrency
 /// window adapts when the store's performance changes.
 const EPOCH_US: u64 = 15_000_000;
-/// A tenant counts as scan-heavy for this long after it last ran several range scans at once.
+/// After a tenant has run several range scans at once, it counts as scan-heavy for this long. The caller runs
+/// such a tenant's scans at low CPU priority.
 const SCAN_HEAVY_US: u64 = 1_000_000;
 /// Bound on the bytes of all queued requests. A tenant may queue as much as is still free, so one tenant gets half.
 pub const QUEUED_BYTES_MAX: u64 = 128 << 20;
@@ -357,8 +359,9 @@ impl<W> Scheduler<W> {
         Load { window: self.window_size(), held: self.held.total(), queued: self.queued }
     }
 
-    /// Returns the effective concurrency window. It is raised if necessary, so that tenants with queued
-    /// requests get on average as much as a tenant may run without queueing.
+    /// Returns the effective concurrency window, the limit on the total cost in flight. It is at least
+    /// `LIGHT_COST` for each tenant with queued requests, because a tenant may run that much without queueing
+    /// at all.
     fn window_size(&self) -> u64 {
         self.window.size().max(u64::from(LIGHT_COST) * self.backlog.len() as u64)
     }

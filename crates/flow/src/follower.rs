@@ -99,8 +99,8 @@ impl LogTracker {
         while self.marks.back().is_some_and(|(last, _)| *last >= from) {
             cut = self.marks.pop_back();
         }
-        // Truncated bytes count until the backlog is fully applied. The overestimate is harmless, because the new
-        // leader's entries replace them.
+        // The bytes of the truncated entries keep counting towards the apply backlog until it is fully
+        // applied. The overestimate is harmless, because the new leader's entries replace them.
         let kept = from.prev();
         if let Some((_, at)) = cut
             && kept > self.applied

@@ -26,7 +26,8 @@ const LATENCY_SAMPLES: u32 = 32;
 /// Upper bound of the limit on large commands in flight. It equals a group's limit on uncommitted bytes.
 const WINDOW_BYTES_MAX: u64 = 64 << 20;
 
-/// The source of a command. The two sources alternate, so neither starves the other.
+/// Where a command comes from: a local client or another store. Large commands from the two sources take
+/// turns, so neither starves the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
     /// Clients of the leader's store.
@@ -85,8 +86,8 @@ impl BaseLatency {
 #[derive(Clone, Debug)]
 pub struct LargeCommandWindow {
     in_flight: VecDeque<InFlight>,
-    /// Bytes of commands that were allowed to proceed but are not yet appended. The caller scans both local
-    /// and forwarded commands before it appends any.
+    /// Bytes of large commands that were allowed to be proposed but are not yet in the log. They must be
+    /// counted, because the caller checks both local and forwarded commands before it appends any.
     begun: u64,
     /// Limit on the bytes of large commands in flight.
     limit: u64,

@@ -9,16 +9,17 @@ pub const POOL_BYTES_MAX: u64 = 64 << 20;
 /// quorum needs them.
 pub const FORCED_BYTES_MAX: u64 = 2 * POOL_BYTES_MAX;
 
-/// Minimum number of tokens (bytes) granted at once to a follower's backlog. Smaller grants would send
-/// entries one by one.
+/// Minimum number of tokens (bytes) granted at once to a follower's backlog of unsent entries. Smaller grants
+/// would send entries one by one.
 pub(crate) const GRANT_BYTES_MIN: u64 = 4 << 10;
-/// A follower's backlog may be granted this many bytes even if that overdraws the rate limit for background
-/// work. Later grants repay the debt.
+/// A follower's backlog of unsent entries may be granted this many bytes even if that overdraws the rate
+/// limit for background work. Later grants then wait until the limit has made up for the excess.
 pub(crate) const GRANT_OVERDRAFT_BYTES: u64 = 32 << 10;
-/// Maximum bytes granted at once to a follower's backlog while no other group waits for the same store.
+/// Maximum bytes granted at once to a follower's backlog of unsent entries while no other group waits for the
+/// same store.
 pub(crate) const GRANT_BYTES_MAX: u64 = 4 << 20;
-/// Maximum bytes granted at once to a follower's backlog while other groups wait for the same store. It is
-/// about one append message, so that many groups are served round-robin.
+/// Maximum bytes granted at once to a follower's backlog of unsent entries while other groups wait for the
+/// same store. It is about one append message, so that many groups are served round-robin.
 pub(crate) const GRANT_BYTES_SHARED: u64 = 256 << 10;
 /// Maximum bytes that a group may propose at once while other groups wait for the tokens of the same stores.
 pub(crate) const CONTENDED_ROUND_BYTES_MAX: u64 = 1 << 20;

@@ -51,7 +51,8 @@ impl Controller {
         }
     }
 
-    /// Forces sends without tokens until each voter set has a quorum of replicas without a backlog. Stops
+    /// Ensures that each voter set has a quorum of replicas with no backlog of unsent entries. If too few
+    /// followers qualify, it forces sends to others although their stores have no tokens. It also stops
     /// forced sends that are no longer needed.
     fn keep_a_quorum(&mut self, pools: &Pools, elastic: bool) {
         let end = self.queue_end();
@@ -65,8 +66,8 @@ impl Controller {
         };
         let is_flushed =
             |link: &Link| matches!(link, Link::Open(stream) if stream.force == Some(Force::Flush));
-        // Fast path: every follower counts towards the quorum, and no follower's backlog is being sent
-        // without tokens.
+        // Fast path: every follower is up to date enough to count towards the quorum, and none is being sent
+        // its backlog without tokens, so there is nothing to start or stop.
         if self.links.iter().all(|(replica, link)| counts(*replica, link) && !is_flushed(link)) {
             return;
         }

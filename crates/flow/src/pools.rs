@@ -61,10 +61,11 @@ pub(crate) struct StorePools {
     pub(crate) eval: Pool,
     /// Tokens for sending entries.
     pub(crate) send: Pool,
-    /// An adaptive limit on proposals in flight, which applies in addition to `eval` while the store is slow.
+    /// An adaptive limit on the bytes of proposals in flight. While the store is slow, it is lower than the
+    /// configured size of the `eval` pool.
     pub(crate) window: Window,
     /// Bytes that were sent without tokens because a quorum needed them, and that the store has not yet
-    /// reported as admitted.
+    /// reported as admitted (durable and within its apply backlog limit).
     pub(crate) forced: u64,
     /// The followers on this store whose backlog of unsent entries waits for tokens.
     pub(crate) queues: Queues,
@@ -72,7 +73,8 @@ pub(crate) struct StorePools {
     pub(crate) grants: BTreeMap<StreamKey, u64>,
     /// Groups whose commands wait for this store's tokens before they can be proposed.
     pub(crate) waiting: PerClass<Fifo<GroupId>>,
-    /// The waiting group that was woken and has not yet finished proposing. The other groups wait behind it.
+    /// For each priority class, the group that was woken from `waiting` and has not yet finished proposing.
+    /// The other groups wait behind it.
     pub(crate) turn: PerClass<Option<GroupId>>,
     /// Whether the store's disk is stalled, so that background work does not wait for it; see
     /// [`Pools::set_stalled`].
@@ -129,7 +131,7 @@ pub struct StoreView {
     /// a second, and exceeds the configured limits while the store is fast.
     pub window_bytes: u64,
     /// Bytes that were sent without tokens because a quorum needed them, and that the store has not yet
-    /// reported as admitted.
+    /// reported as admitted (durable and within its apply backlog limit).
     pub forced_bytes: u64,
     /// Groups whose commands wait for tokens of this store.
     pub waiting_groups: PerClass<usize>,
@@ -364,8 +366,9 @@ impl Pools {
         pools.counters.forced += forced;
     }
 
-    /// Moves `regular` bytes of held proposal tokens to the elastic class. Their entries have joined a
-    /// follower's backlog, which is sent at background priority.
+    /// Reclassifies held proposal tokens from regular to elastic (background); `regular` is their number.
+    /// Their entries could not be sent and have joined a follower's backlog, which is sent at background
+    /// priority.
     pub(crate) fn eval_becomes_elastic(&mut self, store: StoreId, regular: u64) {
         self.rate_limit.queued(regular);
         self.take_eval(store, Bytes::of(Class::Elastic, regular));
@@ -482,7 +485,8 @@ impl Pools {
         if self.stores.values().all(StorePools::has_no_waiters) {
             return;
         }
-        // Rotate which store is served first, because all of them share one rate limit.
+        // Rotate which destination store gets its tokens first. All stores share one rate limit, so the first
+        // could otherwise use it up every time.
         let after = self.first.and_then(|first| self.stores.range(first..).nth(1));
         self.first = after.or_else(|| self.stores.iter().next()).map(|(store, _)| *store);
         let from = self.first.unwrap_or_default();

@@ -23,8 +23,9 @@ const SAMPLE_MS_MAX: u64 = 1_000;
 /// Minimum rate while followers have a backlog, in bytes per second. 1.25 times the backlog's growth rate is
 /// added to it.
 const RATE_MIN: u64 = 512 << 10;
-/// The minimum rate also includes the followers' backlog divided by this time, which drains 63 % of the
-/// backlog in that time. A follower that lacks a GiB reduces fault tolerance, and must not do so for hours.
+/// The minimum rate also includes the size of the followers' backlogs of unsent entries, divided by this
+/// time. The backlog then decays exponentially, by 63 % in each such period. A follower that lacks a GiB
+/// reduces fault tolerance, and must not do so for hours.
 const BACKLOG_SECONDS: u64 = 300;
 /// Latency of regular commands, in microseconds, above which the store counts as overloaded and close to
 /// rejecting them. Beyond it, catch-up is slowed: `BACKLOG_SECONDS` grows in proportion to the latency.
@@ -172,8 +173,9 @@ impl ElasticRateLimit {
         }
     }
 
-    /// Returns the rate after `steps` periods of 100 ms without a slowdown. A quiet store has longer sampling
-    /// intervals, so it takes several steps at once, always at the fast growth rate.
+    /// Returns the rate after `steps` periods of 100 ms in which regular commands did not slow down. A store
+    /// with few commands has longer sampling intervals, so it takes several steps at once, always at the fast
+    /// growth rate.
     fn grown(&self, steps: u64) -> u64 {
         let fast = |rate| rate < self.threshold || self.commands < SAMPLE_COMMANDS_MIN;
         let step = |rate: u64, _| (rate + rate / if fast(rate) { 8 } else { 64 }).min(RATE_MAX);
@@ -190,8 +192,8 @@ impl ElasticRateLimit {
             if self.commands > 0 {
                 self.threshold = less;
             }
-            // No command completed, so commands are either stuck or the load has stopped. Neither is a reason
-            // to change `threshold`.
+            // Lower the rate in any case. `threshold` stays unchanged if no command completed: the commands
+            // are then either stuck or the load has stopped, and neither says which rate is safe.
             less
         } else if self.short {
             self.grown(judged_ms / SAMPLE_MS_MIN)

@@ -20,7 +20,7 @@ pub struct EntryCost {
     pub bytes: u64,
 }
 
-/// Entries of one class that were sent in one append.
+/// The flow-control tokens held for the entries of one priority class that were sent in one append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Sent {
     /// The append's last entry.
@@ -60,7 +60,8 @@ pub(crate) struct Stream {
     /// Evaluation (proposal) tokens held for newly appended entries that are not yet sent, by their original
     /// priority class.
     pub(crate) fresh: Bytes,
-    /// Appends that were sent but that the follower has not yet reported as admitted, in index order.
+    /// Appends that were sent but that the follower has not yet reported as admitted (durable and within its
+    /// apply backlog limit), in index order.
     pub(crate) sent: PerClass<VecDeque<Sent>>,
     /// Send tokens that were granted to the backlog and are not yet used.
     pub(crate) granted: u64,
@@ -109,8 +110,8 @@ impl Stream {
             let without = self.initial.clamp(range.start, old_end).0 - range.start.0;
             let with = old_end.0 - range.start.0 - without;
             let queue = fresh_start.0.saturating_sub(range.start.max(self.initial).0);
-            // The backlog does not store each entry's size. Use the mean per entry, and give the last entry
-            // whatever remains.
+            // Only the total size of the follower's backlog is stored, not each entry's. Count the mean size
+            // per entry, and give the last entry whatever remains.
             let eval = if with == queue { self.queued } else { share(self.queued, with, queue) };
             self.queued -= eval;
             cost.waited = eval.saturating_add(without.saturating_mul(mean_bytes));

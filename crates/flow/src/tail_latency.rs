@@ -6,7 +6,8 @@
 /// Minimum fraction of requests that exceed the tail-latency estimate. The actual fraction is typically 1 %,
 /// because the estimate falls ever faster while no request exceeds it.
 const SLOW_FRACTION_MIN: f64 = 0.005;
-/// How much faster the tail-latency estimate falls for each slow request that was expected but did not occur.
+/// While no request exceeds the tail-latency estimate, it falls at an increasing speed. This is the increase
+/// for each slow request that was statistically expected but did not occur.
 const FALL_ACCELERATION: f64 = 4.0;
 /// Each slow request raises the logarithm of the tail-latency estimate by this much.
 const STEP: f64 = 0.15;

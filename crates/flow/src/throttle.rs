@@ -46,8 +46,9 @@ const INITIAL_LIMIT_MAX: f64 = 0.25;
 /// `STEP_MORE` is added in proportion to the fraction of slow requests.
 const STEP: f64 = 0.2;
 const STEP_MORE: f64 = 0.5;
-/// The concurrency limit falls this many times faster in the first `STEEP_INTERVALS` intervals of throttling,
-/// because every slow request during that descent shows in a light tenant's p99.
+/// The concurrency limit of heavy tenants falls this many times faster in the first `STEEP_INTERVALS`
+/// sampling intervals of throttling. Until the limit is low enough, light tenants keep having slow requests,
+/// and each one shows in their p99 latency.
 const STEEP_FACTOR: f64 = 4.0;
 const STEEP_INTERVALS: u32 = 20;
 /// A request faster than this is never slow, in microseconds.
@@ -179,8 +180,9 @@ pub struct Shares {
     is_anybody_large: bool,
     /// Remaining intervals for which a peer's report of a heavy tenant is valid.
     large_elsewhere: u32,
-    /// Two earlier values of the baseline latency. A peer's report of a heavy tenant arrives late, so the
-    /// baseline is then rolled back to before that tenant's load.
+    /// Two earlier values of the baseline latency. A peer store's report that it has a heavy tenant arrives
+    /// late, when that tenant's load has already distorted the baseline. The baseline is then rolled back to
+    /// an earlier value.
     tails: [TailLatency; 2],
     passes: u32,
 }

@@ -50,7 +50,7 @@ impl Window {
         self.bytes
     }
 
-    /// Records bytes that the store has reported as admitted.
+    /// Records bytes that the store has reported as admitted: durable and within its apply backlog limit.
     pub(crate) const fn admitted(&mut self, bytes: u64) {
         self.admitted = self.admitted.saturating_add(bytes);
     }

@@ -22,8 +22,8 @@ const TARGET_SLACK_US: u64 = 1000;
 const HEADROOM: u64 = 4;
 /// The minimum concurrency window, in units of request cost.
 pub(super) const WINDOW_MIN: u64 = 2 * HEADROOM;
-/// With accurate baseline latencies, the window settles at twice its minimum or more. If it falls below this
-/// size, the baselines are assumed to be stale and are measured again.
+/// With accurate baseline (unloaded) latencies, the concurrency window settles at twice its minimum or more.
+/// If it falls below this size, the baselines are assumed to be stale and are measured again.
 const WINDOW_STALE: u64 = WINDOW_MIN * 3 / 2;
 /// The concurrency window before the first latency sample.
 const WINDOW_INITIAL: u64 = 64;
@@ -69,9 +69,10 @@ impl Window {
         self.size
     }
 
-    /// Records the total cost in flight after a request has started. Costly requests or many tenants can
-    /// exceed even the minimum window. While that window is enforced, the store still counts as unloaded,
-    /// because the load cannot be any lower.
+    /// Records the total cost in flight, `held`, after a request has started. A cost above the minimum window
+    /// marks the store as loaded, so that its latencies are not used as a baseline. The exception is while
+    /// the minimum window is being enforced: costly requests or many tenants can still exceed it, but the
+    /// load cannot be any lower.
     pub(super) fn note_held(&mut self, held: u64, is_enforced: bool) {
         self.current.peak = self.current.peak.max(held);
         self.current.is_loaded |= held > WINDOW_MIN && !(is_enforced && self.size == WINDOW_MIN);
@@ -86,8 +87,8 @@ impl Window {
         if !self.was_loaded && !self.current.is_loaded {
             baseline.add(latency_us);
         }
-        // Cap the latency at two intervals, after which a request stops counting against the window. One
-        // stalled request then cannot outweigh all others.
+        // Cap the latency at two sampling intervals, the time after which a request stops counting against
+        // the concurrency window. One stalled request then cannot outweigh all others.
         let counted_us = u128::from(cost) * u128::from(latency_us.min(2 * INTERVAL_US));
         match baseline.target_us() {
             Some(target_us) => {

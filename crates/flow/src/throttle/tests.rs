@@ -129,7 +129,7 @@ const fn part(id: u64, requests: u64, micros: u64, slow: u64) -> Part {
     Part { group: GroupId(id), weight: 1, requests, micros, slow, sent_micros: 0 }
 }
 
-/// The mean latency would not reveal this slowdown.
+/// Throttling must start if one request in ten is slow, although the mean latency would not reveal that.
 #[test]
 fn one_slow_request_in_ten_is_enough() {
     let mut shares = after_quiet(50);
@@ -192,7 +192,8 @@ fn pauses_of_a_throttled_tenant_do_not_change_the_baseline() {
     assert!(shares.holds() && shares.slow_micros() == before);
 }
 
-/// Throttling the quiet tenant would delay its next request by half a second.
+/// One slow request must not make a quiet tenant count as heavy. Throttling it would delay its next request
+/// by half a second.
 #[test]
 fn a_light_tenant_with_a_slow_request_is_not_throttled() {
     let mut shares = after_quiet(50);
@@ -226,7 +227,8 @@ fn a_rarely_served_tenant_stays_throttled() {
     }
 }
 
-/// The minimum limit helps, but some slowness remains, so the heavy tenant is not its only cause.
+/// Even at the minimum concurrency limit some requests stay slow, so the heavy tenant is not the only cause.
+/// It must not be held at that limit forever.
 #[test]
 fn the_minimum_limit_is_not_permanent() {
     let mut shares = after_quiet(200);
@@ -281,7 +283,8 @@ fn weight_is_a_larger_share() {
     assert!(got[0] > 3.9 * got[1], "{got:?}");
 }
 
-/// If the limit grew during the pause, the next burst would take seconds to throttle.
+/// If the concurrency limit grew while the heavy tenant pauses, its next burst would take seconds to
+/// throttle.
 #[test]
 fn the_limit_does_not_grow_while_the_heavy_tenant_pauses() {
     let mut store = Store::new();
