@@ -74,7 +74,8 @@ fn canonicalize(text: &str, scale: Scale, out: &mut Vec<u8>) {
     while at < bytes.len() {
         let start = at;
         if !bytes[at].is_ascii_alphabetic() {
-            // Copy punctuation and numbers. Quoted text is test data without field names, so it needs no special case.
+            // Copy punctuation and numbers unchanged. Quoted strings in the `Debug` output hold only test
+            // data, never a field name, so they need no special case.
             out.push(bytes[at]);
             at += 1;
             continue;

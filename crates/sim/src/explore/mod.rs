@@ -6,6 +6,7 @@
 //! separate specification that could diverge from the code.
 //!
 //! | event | how it is modelled |
+//! |---|---|
 //! | message delay or reordering | the network is a multiset, and any message may be delivered next |
 //! | message loss | the message is never delivered; nothing forces a delivery |
 //! | message duplication | the message is delivered and also kept, up to the model's bound |

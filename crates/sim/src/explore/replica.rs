@@ -108,8 +108,8 @@ pub(super) fn flush(
                     replica.arrived.remove(&snapshot.index).expect("only a received snapshot is installed");
                 replica.machine.clone()
             });
-            // Use the batch's ticket as the number of its group commit, so that each batch is synced
-            // separately.
+            // Use the batch's ticket (the core's write sequence number) as the number of its group commit, so
+            // that each batch is synced separately.
             group.log_view().change(|volume| volume.persist(persist.ticket.0, persist, restored));
         }
         for message in ready.messages {

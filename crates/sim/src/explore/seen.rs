@@ -1,4 +1,5 @@
-//! The set of visited states, with subsumption.
+//! The set of visited states. A new state is skipped if a visited one *subsumes* it, that is, allows every
+//! step sequence that the new one allows.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
@@ -24,8 +25,8 @@ impl Hasher for Identity {
     }
 }
 
-/// The part of a state that is compared by inclusion instead of equality: the remaining bounds and the messages in
-/// transit.
+/// The events that a state has left, and its messages in transit. Two states are compared on this part by
+/// inclusion instead of equality.
 #[derive(Debug)]
 struct Remaining {
     left: Bounds,

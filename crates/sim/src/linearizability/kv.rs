@@ -266,7 +266,7 @@ impl Model for KvModel {
             .then(|| revision * 2 + u64::from(!output.wrote()))
     }
 
-    /// A state with weaker constraints on revisions allows more continuations.
+    /// A state allows every continuation of another if its constraints on revisions are the same or weaker.
     fn covers(&self, general: &KvState, special: &KvState) -> bool {
         general.floor <= special.floor
             && match (general.value, special.value) {
@@ -315,9 +315,9 @@ impl Model for KvModel {
         }
         match (operation.input.action, operation.output()) {
             (Action::Get, None) => false,
-            // An unconditional write does not depend on the key's value. The revision that an earlier write
-            // consumes is irrelevant too, because every response remains possible with fewer preceding
-            // writes.
+            // An unconditional write cannot observe `input`, because it does not depend on the key's value.
+            // Nor does it matter that `input` would consume a revision: every response remains possible with
+            // fewer preceding writes.
             (Action::Put(_), _) | (Action::Delete, None) => false,
             (_, Some(&KvOutput::Got { seen, .. } | &KvOutput::NotSwapped { seen, .. })) => {
                 explains(input.action, seen)

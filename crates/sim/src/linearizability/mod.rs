@@ -11,6 +11,7 @@
 //! only if each key's history is (P-compositionality), so [`check`] checks one key at a time.
 //!
 //! | module | contents |
+//! |---|---|
 //! | `history` | operations and their outcomes |
 //! | `model` | the trait for sequential specifications |
 //! | `search` | the search over the operations of one key |

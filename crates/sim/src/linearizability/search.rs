@@ -55,7 +55,8 @@ enum Mask {
 /// The memoization key: the linearized operations and the resulting state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Configuration<S> {
-    /// All completed operations invoked before this one are linearized.
+    /// The earliest invoked completed operation that is not yet linearized. All completed operations invoked
+    /// before it are linearized.
     frontier: u32,
     /// A bit set of the linearized operations: first those with an unknown outcome, then the completed ones,
     /// starting at the word that contains `frontier`.
@@ -68,11 +69,14 @@ struct Configuration<S> {
 
 #[derive(Clone, Copy, Debug)]
 enum Cursor {
-    /// An event in the list, during the first pass, which considers only reads that leave the state unchanged.
+    /// A position in the list of call and return events, during the first pass over the candidates. That pass
+    /// considers only reads that leave the state unchanged.
     Fitting(u32),
-    /// An event in the list, during the second pass, which considers all completed operations.
+    /// A position in the list of call and return events, during the second pass over the candidates. That
+    /// pass considers all completed operations.
     Answered(u32),
-    /// An index into `unknown`, and the time of the first return in the list.
+    /// An index into the list of operations with an unknown outcome, which are tried last, and the time of
+    /// the first remaining return event.
     Unknown(u32, u64),
     /// No candidates remain.
     End,
@@ -148,7 +152,8 @@ impl Events {
     }
 }
 
-/// Tracks the lowest rank (`Model::rank`) among the operations that are not yet linearized.
+/// Tracks the lowest rank among the operations that are not yet linearized. A rank is an ordering constraint
+/// derived from a response (`Model::rank`): lower ranks must be linearized first.
 #[derive(Debug)]
 struct Ranks {
     /// The rank of each completed operation.
@@ -254,7 +259,7 @@ struct Search<'a, M: Model> {
     /// A bit set of the completed operations that are linearized.
     answered_done: Vec<u64>,
     unknown_done: Vec<u64>,
-    /// No completed operation after this one is linearized.
+    /// The highest index among the completed operations that are linearized.
     highest_done: usize,
     stack: Vec<Frame<M::State>>,
     seen: HashSet<Configuration<M::State>>,

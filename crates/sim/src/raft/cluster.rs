@@ -28,7 +28,8 @@ const LINKS_EVERY_MS: u64 = 300;
 /// resumes each time it checks its connections.
 const RESUMED_PER_CHECK: usize = 30;
 
-/// The increase per group of `EVENTS_AT_ONCE_MAX` and `EVENTS_MAX`, because each group adds its own load.
+/// Each group raises the two event limits above, `EVENTS_AT_ONCE_MAX` and `EVENTS_MAX`, by these amounts,
+/// because it adds its own load.
 const EVENTS_PER_GROUP: (u64, u64) = (500, 100_000);
 
 /// A scheduled event.

@@ -105,8 +105,8 @@ impl Cluster {
             }
         }
         for dropped in ready.dropped {
-            // Retry only if the dropped entry is from the term of the pending attempt. An entry from an
-            // earlier attempt with the same id says nothing about it.
+            // Retry the command only if the overwritten entry has the term of the pending attempt. An
+            // overwritten entry from an earlier attempt with the same id says nothing about the pending one.
             if host.waiting.get(&dropped.id) == Some(&dropped.term) {
                 host.waiting.remove(&dropped.id);
                 self.trace.count("commands retried");

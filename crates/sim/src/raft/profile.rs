@@ -89,7 +89,8 @@ impl Profile {
         let events_this_ms = rng.chance(150);
         let rate = |rng: &mut Rng, max| if events_this_ms || rng.chance(300) { 0 } else { rng.below(max) };
         let append_bytes_max = rng.pick(&[1, 200, 1_000, 256 << 10]).unwrap_or(1_000);
-        // One entry per round trip gives low throughput, so faster clients would only build a backlog.
+        // With tiny appends, a follower gets about one entry per round trip. Throughput is then low, so
+        // faster clients would only build a backlog.
         let request_ms_min = if append_bytes_max < 1_000 { 100 } else { 5 };
         let groups = match (crowd, several) {
             (true, _) => rng.between(100, 300),
@@ -136,8 +137,8 @@ impl Profile {
             clocks: if rng.chance(400) { (1_000, 1_000) } else { (750, 1_300) },
             lease_margin_ms: None,
             brief_leases: false,
-            // Derived from the seed instead of the generator, so that these options do not shift the random sequence of
-            // existing seeds.
+            // These options are derived from the seed itself. Drawing them from the random generator would
+            // shift its sequence, and so change what the existing regression seeds do.
             links: seed % 3 != 1,
             align_heartbeats: seed % 3 == 2,
             heartbeats_per_timer: if seed % 4 == 3 { 5 } else { 10 },
@@ -147,8 +148,8 @@ impl Profile {
             doubts: [1, 7, 9, 11].contains(&(seed % 13)),
             leader_churn: seed.is_multiple_of(5),
         };
-        // Full-length leases need equal clock rates: rates of 750 and 1,300 ‰ would need a margin of nearly half the
-        // election timeout.
+        // Leases that last a whole election timeout are enabled only if all clocks run at the same rate.
+        // Clocks at 75 % and 130 % of real time would need a margin of nearly half the election timeout.
         if [5, 7].contains(&(seed % 11)) && profile.clocks == (1_000, 1_000) {
             profile.lease_margin_ms = Some(20);
         } else {

@@ -25,7 +25,8 @@ pub(super) fn sends<L: LogView>(
         let detail = format!("{from} acknowledges {match_index} in {term}, the disk ends at {}", disk.last());
         return violated("entry durability", detail);
     }
-    // Within one term, the acknowledgement refers to the replica's current log. Compacted entries cannot be checked.
+    // If the sender is still in the message's term, the acknowledgement refers to its current log. The entry
+    // on disk must then be the one in that log. Compacted entries cannot be checked.
     if let (Some(stored), Some(meant)) = (disk.entry(match_index), group.entry_term(match_index))
         && group.term() == *term
         && stored.term != meant

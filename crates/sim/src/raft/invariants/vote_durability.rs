@@ -14,7 +14,8 @@ pub(super) struct VoteDurability {
 }
 
 impl VoteDurability {
-    /// Discards the votes that replica `id` lost with its last record.
+    /// Forgets the votes of replica `id` that were in its last disk record, which the simulated disk has
+    /// lost.
     pub(super) fn lost(&mut self, id: ReplicaId, disk: &Content) {
         let stored = disk.hard_state;
         self.votes.retain(|(term, voter), candidate| {
