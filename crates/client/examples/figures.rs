@@ -3,7 +3,8 @@
 //!
 //! ```text
 //! figures moves 127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379 [SECONDS [LEADER_CHECK_MS]]
-//!     transfers the leadership of `default` every 300 ms while a leader-only client writes continuously;
+//!     transfers the leadership of the keyspace `default` every 300 ms while a client that connects
+//!     only to the leader writes continuously;
 //!     reports, per transfer, the time without any connection and without one to the new leader
 //! figures down [SECONDS [REMOTES]]
 //!     all remotes refuse connections; reports the attempts per second and the total that the back-off allows

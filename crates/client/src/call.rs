@@ -139,8 +139,8 @@ impl Caller {
             };
             let current_name = match current_name {
                 Ok(made) => name.insert(made).clone(),
-                // Creating the idempotency key failed: it needs a log position from the store. The write
-                // itself was not sent.
+                // An idempotency key contains a position in the keyspace's log, and requesting that position
+                // from the store failed. The write itself was not sent.
                 Err(status) => {
                     latest = Some(status);
                     if !back_off(&mut current, &mut pause, deadline).await {
@@ -175,8 +175,9 @@ impl Caller {
             let asked = retry_after(&status);
             match classify(&status) {
                 Verdict::Refused if unknown.is_none() => return Err(CallError::Refused(Box::new(status))),
-                // An earlier attempt with an unknown outcome may have caused this rejection, for example by
-                // creating the key. So the call's outcome stays unknown.
+                // An earlier attempt with an unknown outcome may have been executed and so caused this
+                // rejection, for example by creating what this attempt finds to exist already. So the call's
+                // outcome stays unknown.
                 Verdict::Refused => break,
                 Verdict::NotLeader => {
                     link.mark_not_leader();

@@ -18,7 +18,7 @@ use tokio::sync::{Notify, watch};
 pub(crate) struct Liveness {
     /// For each connection, whether it has received data since `take_received` last returned `true`.
     heard: Box<[AtomicBool]>,
-    /// The reason why the first connection closed.
+    /// Set when any of the connections closes, to the reason. Later closures do not change it.
     closed: OnceLock<String>,
     /// The reason why the store is considered unhealthy.
     sick: OnceLock<String>,

@@ -25,7 +25,8 @@ use crate::config::Config;
 use crate::liveness::{Liveness, MonitoredStream};
 use crate::remotes::Remotes;
 
-/// How long a connection attempt waits for a store without a leader to learn of one. Below the connect timeout.
+/// If a newly connected store knows of no leader, the connection attempt waits this long for it to learn of
+/// one. This is shorter than the connect timeout.
 const ELECTION_WAIT_MAX: Duration = Duration::from_millis(250);
 /// Polling interval during that wait.
 const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -370,8 +371,9 @@ impl Connection for SessionConnection {
                 } else if self.link.worked.load(Ordering::Relaxed) {
                     liveness.mark_unsuitable();
                 } else {
-                    // No call has succeeded on this store. Disconnect with back-off, or the session would
-                    // cycle through such stores forever.
+                    // This store answered "not leader", and no call has ever succeeded on it. Disconnect with
+                    // back-off. If all stores behaved like that, the session would otherwise cycle through
+                    // them forever without a pause.
                     liveness.mark_sick("is not the leader".to_owned());
                 }
                 continue;
