@@ -169,7 +169,8 @@ struct Connection<Io, H: Handler> {
     shared: Shared,
     /// The header cache, newest first.
     heads: VecDeque<CachedHead<H::Head>>,
-    /// An empty buffer for new requests. It is swapped with the session's, so that neither side allocates.
+    /// An empty buffer for newly arrived requests. The connection swaps it with the full one in the protocol
+    /// state (`Session`), so that neither allocates.
     arrivals: Arrivals,
     running: FuturesUnordered<Abortable<CatchUnwind<AssertUnwindSafe<BoxFuture<'static, ()>>>>>,
     writing: Vec<u8>,

@@ -25,10 +25,11 @@ const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 /// The receive window of the connection. It is replenished on receipt, so it limits the bytes in flight, not
 /// the bytes that are buffered.
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
-/// The limit on a request's header list, as HTTP/2 counts it.
+/// The limit on the decoded size of a request's headers: the names and values, plus 32 bytes per field.
 const FIELDS_BYTES_MAX: usize = 16 << 10;
 
-/// The ping that follows the first GOAWAY. Once it is acknowledged, no new request is in flight.
+/// The payload of the ping that follows the first GOAWAY of a graceful shutdown. Once the client acknowledges
+/// it, no new request is in flight.
 const SHUTDOWN_PING: [u8; 8] = *b"farewell";
 
 /// A receive window.
@@ -49,7 +50,8 @@ impl Window {
         self.left.checked_sub(bytes).map(|left| self.left = left).is_some()
     }
 
-    /// Records consumed bytes. Sends WINDOW_UPDATE when that at least doubles the window.
+    /// Records consumed bytes. Returns them to the client in a WINDOW_UPDATE once they are at least as many
+    /// as the client may still send, so that each update at least doubles the remaining window.
     fn free(&mut self, bytes: usize, stream: u32, out: &mut Vec<u8>) {
         self.freed += bytes;
         if self.freed >= self.left.max(1) {

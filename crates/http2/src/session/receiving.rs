@@ -206,7 +206,8 @@ impl Session {
         Ok(())
     }
 
-    /// Data for a stream that the server has reset is discarded: the response may have been sent before the request was complete.
+    /// Handles a DATA frame. Data for a stream that the server has reset is discarded without an error,
+    /// because the server also resets a stream when it responds before the request is complete.
     fn take_data(&mut self, frame: Frame<'_>) -> Result<(), Fault> {
         let (id, data, bytes) = (frame.stream, frame.without_padding()?, frame.payload.len());
         if !self.window.take(bytes) {

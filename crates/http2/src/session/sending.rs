@@ -13,7 +13,8 @@ use crate::hpack::CommonField;
 
 /// Data is framed until the output buffer has this size.
 pub(super) const BATCH_BYTES: usize = 128 << 10;
-/// The client is not read while the output buffer has this size, because each of its frames could add to it.
+/// The server stops reading from the client while the output buffer has this size, because each client frame
+/// could add a response to it.
 const OUTPUT_BYTES_MAX: usize = 1 << 20;
 
 impl Session {

@@ -119,7 +119,8 @@ async fn a_malformed_request_resets_only_its_stream() {
     }
 }
 
-/// A server must not treat the late DATA frames as errors: a library that does so closes the connection after 1,024 of them.
+/// After the server has responded early, the client may still send the request's DATA frames. They must not
+/// be treated as errors: a library that does so closes the connection after 1,024 of them.
 #[tokio::test(start_paused = true)]
 async fn an_early_response_keeps_the_connection_open() {
     let mut client = Client::new(1 << 20).await;
