@@ -197,7 +197,8 @@ async fn accept_all(
             full.log(Some(remote), &format!("the limit is {}", places.max()));
             continue;
         };
-        // Otherwise small responses wait for delayed ACKs. If the socket is already dead, later I/O reports that.
+        // Disable Nagle's algorithm, or small responses would wait for delayed ACKs. Errors are ignored: if
+        // the socket is already dead, later I/O reports that.
         let _ = socket.set_nodelay(true);
         let _ = keep_alive(&socket);
         let Some(tls) = &tls else {
@@ -291,8 +292,8 @@ fn bind(
     let (leaf, intermediates) = chain.ok_or(rustls::Error::NoCertificatesPresented)?;
     let Some(credential) = verifier.identify(leaf, intermediates, UnixTime::now())? else { return Ok(()) };
     if let Some(accepted) = &credential.accepted_by {
-        // Reject a certificate that no keyspace accepts, because an empty set of keyspaces would grant access
-        // to all of them.
+        // Reject the certificate if the pinned certificate or CA that accepted it lists no keyspace. An empty
+        // set of keyspaces means "unrestricted", and would grant access to all of them.
         if accepted.keyspaces.is_empty() {
             return Err(rustls::CertificateError::UnknownIssuer.into());
         }

@@ -52,7 +52,8 @@ pub fn coalesce_writes<T>(io: T) -> (Coalesced<T>, Flusher<T>) {
     (Coalesced(Arc::clone(&buffer)), Flusher(buffer))
 }
 
-/// The lock is never held for longer than one call.
+/// Locks the buffer that a connection shares with its flusher. The lock is never held for longer than one
+/// call.
 fn lock<T>(buffer: &Mutex<WriteBuffer<T>>) -> MutexGuard<'_, WriteBuffer<T>> {
     buffer.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -102,8 +102,8 @@ pub enum ConnectError {
     },
 }
 
-/// Presents the certificate regardless of the server's CA hints. A rejected certificate gives a clearer error than a missing
-/// one.
+/// Presents the client certificate even if the server's list of accepted CAs lacks its issuer. A rejected
+/// certificate gives a clearer error than a missing one.
 #[derive(Debug)]
 struct AlwaysPresent(SingleCertAndKey);
 

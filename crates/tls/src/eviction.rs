@@ -116,7 +116,8 @@ impl Tenure {
     }
 }
 
-/// The connection's end of a [`Tenure`]: it receives the signal that the connection has been evicted.
+/// The receiver for the signal that a connection has been evicted and must close. The connection holds it,
+/// while the server holds the matching [`Tenure`] handle.
 #[derive(Debug)]
 pub(crate) struct Eviction {
     pub(crate) tenure: Arc<Tenure>,

@@ -214,7 +214,8 @@ impl Reloader {
     }
 }
 
-/// Follows symbolic links, because a mounted secret is updated by switching a link.
+/// Returns each file's modification time and size. Follows symbolic links, because a mounted Kubernetes
+/// secret is updated by switching a link.
 fn stamps(files: &[PathBuf]) -> Vec<Option<(SystemTime, u64)>> {
     let stamp = |file: &PathBuf| {
         let metadata = std::fs::metadata(file).ok()?;

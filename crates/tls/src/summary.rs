@@ -17,8 +17,9 @@ pub type Sha256 = [u8; 32];
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Summary {
-    /// The digest of the public key. A digest of the whole certificate would not do for a revocation: the holder can derive a second
-    /// valid ECDSA signature from the first.
+    /// The digest of the public key, by which a certificate is revoked. A digest of the whole certificate
+    /// could be evaded: the holder can derive a second valid ECDSA signature from the first, which changes
+    /// that digest.
     pub key: Sha256,
     /// The subject's last common name; empty if there is none.
     pub common_name: String,
@@ -46,7 +47,8 @@ fn sha256(bytes: &[u8]) -> Sha256 {
     sum
 }
 
-/// The prefix keeps these digests apart from those of public keys.
+/// Hashes a subject or issuer name, with and without its key identifier. The prefix `name` keeps these
+/// digests distinct from those of public keys.
 fn name_digests(name: &[u8], key_identifier: Option<&[u8]>) -> Vec<Sha256> {
     let suffixes = key_identifier.into_iter().chain([&[][..]]);
     suffixes.map(|suffix| sha256(&[b"name", name, suffix].concat())).collect()
