@@ -7,9 +7,9 @@ use crate::stats::Stats;
 /// The default probe interval. An unresponsive peer is probed after 5 s and disconnected after 10 s.
 pub const DEFAULT_PROBE_INTERVAL_MS: u64 = 5000;
 
-/// Added to the Raft election timeout to get the probe interval of a connection between replicas. A
-/// randomized election can start up to this long after the timeout, so a probe never fails before the
-/// election that would make it unnecessary.
+/// Added to the Raft election timeout to get the keep-alive probe interval of a connection between replicas.
+/// It is the range by which Open vSwitch randomizes the start of an election. With that range, a probe never
+/// fails before the election that would make it unnecessary.
 pub const ELECTION_RANGE_MS: u64 = 1000;
 
 /// The probe interval of a replica that is joining a group. It does not know the election timer yet, and its
@@ -48,7 +48,8 @@ pub struct Reconnect {
     /// Remaining connection tries; `None` is unlimited. One is consumed by `enable`, by each disconnect, and
     /// by leaving passive mode while listening.
     max_tries: Option<u64>,
-    /// While this is above 1, each disconnect decrements it and skips the back-off.
+    /// The number of consecutive attempts that may start without back-off. While it is above 1, each
+    /// disconnect decrements it and skips the back-off.
     free_tries: u64,
     last_receive: LastReceive,
     last_activity: u64,

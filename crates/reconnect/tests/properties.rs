@@ -205,8 +205,9 @@ proptest! {
                         machine.activity(now);
                     }
                 }
-                // A wake-up without an action happens only if a probe timer awaits a receive attempt. One was
-                // just reported, so this must not happen.
+                // The machine wakes its caller without an action only if a probe timer is waiting for the
+                // caller to try to receive. The test has just reported such an attempt, so this must not
+                // happen.
                 None => prop_assert!(now == u64::MAX, "woken at {} for nothing: {:?}", now, machine),
             }
             let in_the_past = machine.next_deadline(now).is_some_and(|deadline| deadline <= now);
