@@ -1,7 +1,9 @@
-//! Tracks the progress of long-running operations, such as keyspace saves, backups and exports.
+//! Tracks the progress of long-running operations, such as backups, exports and saving a keyspace (one etcd
+//! database) to a file.
 //!
-//! An operation in this process holds a [`Work`] handle and updates it periodically. A CLI command in another process
-//! instead [reports](Works::tell) its progress repeatedly, and its entry expires when the reports stop.
+//! An operation in this process holds a [`Work`] handle and updates it periodically. A CLI command in another
+//! process instead [reports](Works::tell) its progress repeatedly, and its entry expires when the reports
+//! stop.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
