@@ -51,7 +51,7 @@ pub use backup::{BackupOptions, BackupReport, backup};
 pub use continuous::archivist::Archivist;
 pub use error::Error;
 pub use format::catalogue::{Catalogue, GoneGroup, GroupKind, SavedGroup};
-pub use format::history::{History, histories};
+pub use format::history::{History, current_history, histories};
 pub use format::piece::{Kind, Piece};
 pub use inspect::{BackupListing, ListedGroup, ListedRange, list_backup, verify_backup};
 pub use reader::assembly::{AssemblyError, assemble};

@@ -47,6 +47,13 @@ pub struct RewindOptions {
     pub history: Option<String>,
     /// `NAME:PASSWORD`, if the keyspace has authentication enabled.
     pub user: Option<String>,
+    /// Fails unless the keyspace in the backup has the live keyspace's id, even if [`Self::history`] is given.
+    pub same_keyspace: bool,
+    /// The `from_revision` of a dry run. The rewind then makes only that run's changes, and reports the keys among them that were
+    /// written since as conflicts.
+    pub from_revision: Option<i64>,
+    /// Fails before any write if the old state or the current one takes more memory than this.
+    pub memory_bytes_max: Option<u64>,
 }
 
 /// The result of [`rewind`]. Keys are ASCII, with other bytes escaped.
@@ -140,7 +147,8 @@ async fn run(session: &Session, name: &str, args: &RewindOptions) -> anyhow::Res
     let (keyspace, _) = Keyspace::connect(name, user, session).await?;
     let (to_revision, mut old) = old_state(args, prefix, &keyspace).await?;
     // The download may have outlasted the token.
-    let (keyspace, from_revision) = Keyspace::connect(name, user, session).await?;
+    let (keyspace, current_revision) = Keyspace::connect(name, user, session).await?;
+    let from_revision = args.from_revision.unwrap_or(current_revision);
     let (mut edits, mut leased) = (Vec::new(), Vec::new());
     let mut compare = |then: Option<KeyValue>, now: Option<KeyValue>| {
         let sides = || then.iter().chain(&now);
@@ -159,7 +167,7 @@ async fn run(session: &Session, name: &str, args: &RewindOptions) -> anyhow::Res
             });
         }
     };
-    scan(&keyspace, prefix, from_revision, |now| compare(old.remove(&now.key), Some(now))).await?;
+    scan(&keyspace, args, from_revision, |now| compare(old.remove(&now.key), Some(now))).await?;
     old.into_values().for_each(|then| compare(Some(then), None));
     edits.sort_unstable_by(|a, b| a.key.cmp(&b.key));
     let conflicts = if args.dry_run {
@@ -197,7 +205,7 @@ async fn old_state(
             Until::Now => return Err(UsageError::new("name the revision or time to rewind to").into()),
         };
         let mut keys = BTreeMap::new();
-        scan(keyspace, prefix, revision, |pair| _ = keys.insert(pair.key.clone(), pair)).await?;
+        scan(keyspace, args, revision, |pair| _ = keys.insert(pair.key.clone(), pair)).await?;
         return Ok((revision, keys));
     };
     let (name, session) = (keyspace.name, keyspace.store.session());
@@ -205,8 +213,10 @@ async fn old_state(
     let backup = select(&location.bucket(), query).await?;
     backup.warnings.iter().for_each(|warning| session.note(warning));
     let (group, data) = &backup.groups[0];
-    if args.history.is_none() && !is_same_keyspace(keyspace, &backup.cluster, group.id).await? {
-        let fix = match &backup.history {
+    if (args.history.is_none() || args.same_keyspace)
+        && !is_same_keyspace(keyspace, &backup.cluster, group.id).await?
+    {
+        let fix = match backup.history.as_ref().filter(|_| !args.same_keyspace) {
             Some(history) => format!("to take its keys anyway, add --history {history}"),
             None => "restore it under another name instead".to_owned(),
         };
@@ -222,7 +232,8 @@ async fn old_state(
         );
         return Err(unusable(location, &why));
     }
-    Ok((revision, data.copy_to(group, LiveKeys::new(prefix)).await?.finish()?))
+    let keys = LiveKeys::new(prefix).limited_to(args.memory_bytes_max.unwrap_or(u64::MAX));
+    Ok((revision, data.copy_to(group, keys).await?.finish()?))
 }
 
 /// Whether the live keyspace has these cluster and group ids. A keyspace that only shares its name may be another tenant's.
@@ -245,13 +256,14 @@ async fn revision_at(time_ms: u64, keyspace: &Keyspace<'_>, user: Option<&str>) 
     search.finish()?.ok_or_else(|| UsageError::new(why).into())
 }
 
-/// Reads the keys with a prefix at a revision, in pages.
+/// Reads the keys with the options' prefix at a revision, in pages.
 async fn scan(
     keyspace: &Keyspace<'_>,
-    prefix: &[u8],
+    args: &RewindOptions,
     revision: i64,
     mut take: impl FnMut(KeyValue),
 ) -> anyhow::Result<()> {
+    let (prefix, mut bytes) = (args.prefix.as_deref().unwrap_or_default().as_bytes(), 0);
     // The prefix is UTF-8, so its last byte is below 255.
     let (mut key, range_end): (Bytes, Bytes) = match prefix.split_last() {
         Some((last, rest)) => (prefix.to_vec().into(), [rest, &[last + 1]].concat().into()),
@@ -273,6 +285,10 @@ async fn scan(
             }
             Err(status) => return Err(keyspace.refusal(&status)),
         };
+        bytes += page.kvs.iter().map(LiveKeys::footprint).sum::<u64>();
+        if let Some(bytes_max) = args.memory_bytes_max.filter(|bytes_max| bytes > *bytes_max) {
+            return Err(LiveKeys::too_large(bytes_max).into());
+        }
         let next = page.kvs.last().filter(|_| page.more).map(|last| [&last.key[..], b"\0"].concat());
         page.kvs.into_iter().for_each(&mut take);
         let Some(next) = next else { return Ok(()) };

@@ -110,18 +110,38 @@ fn known(registry: &Registry, own: u64) -> BTreeSet<String> {
     all.map(|lineage| format!("{lineage:016x}")).collect()
 }
 
-/// Returns the history of the cluster that has one of these lineages. If two were created concurrently, all stores choose the first.
-async fn find(
+/// Returns the name of the cluster's history that has one of these lineages. If two were created concurrently, all stores choose the first.
+async fn find_name(
     bucket: &Bucket,
     cluster: &str,
     lineages: &BTreeSet<String>,
-) -> Result<Option<Bucket>, BucketError> {
+) -> Result<Option<String>, BucketError> {
     let found = histories(bucket).await?.into_iter().find(|history| {
         history.cluster == cluster
             && history.key == bucket.key_id()
             && !history.lineages.is_disjoint(lineages)
     });
-    Ok(found.map(|history| bucket.below(&history.name)))
+    Ok(found.map(|history| history.name))
+}
+
+async fn find(
+    bucket: &Bucket,
+    cluster: &str,
+    lineages: &BTreeSet<String>,
+) -> Result<Option<Bucket>, BucketError> {
+    Ok(find_name(bucket, cluster, lineages).await?.map(|name| bucket.below(&name)))
+}
+
+/// Returns the name of the history that the running cluster with this id and registry writes to, if it has begun one.
+///
+/// # Errors
+/// The bucket cannot be read.
+pub async fn current_history(
+    bucket: &Bucket,
+    cluster: u64,
+    registry: &Registry,
+) -> Result<Option<String>, BucketError> {
+    find_name(bucket, &format!("{cluster:016x}"), &known(registry, 0)).await
 }
 
 /// Returns the directory of this cluster's history, which is created if `may_begin`. `own` is this store's data-directory id.

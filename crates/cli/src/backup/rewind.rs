@@ -51,7 +51,7 @@ pub(crate) async fn rewind(args: RewindArgs, global: &Global) -> anyhow::Result<
         return Err(UsageError::new("--endpoint-url, --region and --encryption-key need --backup").into());
     }
     let backup = backup.map(|backup| access.open(backup)).transpose()?;
-    let options = RewindOptions { to, prefix, dry_run, backup, history, user };
+    let options = RewindOptions { to, prefix, dry_run, backup, history, user, ..RewindOptions::default() };
     let rewound = pontoon_archive::rewind(&session(global)?, &name, &options).await?;
     global.output.print(&rewound, text)?;
     if let [first, rest @ ..] = &rewound.conflicts[..] {

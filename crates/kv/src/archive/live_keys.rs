@@ -16,13 +16,44 @@ pub struct LiveKeys {
     prefix: Vec<u8>,
     parser: Parser,
     live: BTreeMap<Bytes, KeyValue>,
+    /// The sum of [`LiveKeys::footprint`] over `live`, and its limit.
+    bytes: u64,
+    bytes_max: u64,
 }
 
 impl LiveKeys {
     /// An empty prefix selects all keys.
     #[must_use]
     pub fn new(prefix: &[u8]) -> Self {
-        Self { prefix: prefix.to_vec(), parser: Parser::default(), live: BTreeMap::new() }
+        Self {
+            prefix: prefix.to_vec(),
+            parser: Parser::default(),
+            live: BTreeMap::new(),
+            bytes: 0,
+            bytes_max: u64::MAX,
+        }
+    }
+
+    /// Makes a write fail once the collected keys take more memory than `bytes_max`.
+    #[must_use]
+    pub fn limited_to(self, bytes_max: u64) -> Self {
+        Self { bytes_max, ..self }
+    }
+
+    /// Estimates the memory that a key takes in a map, with its value.
+    #[must_use]
+    pub fn footprint(pair: &KeyValue) -> u64 {
+        (pair.key.len() + pair.value.len() + 2 * size_of::<(Bytes, KeyValue)>()) as u64
+    }
+
+    /// Returns the error for keys that take more memory than `bytes_max`.
+    #[must_use]
+    pub fn too_large(bytes_max: u64) -> io::Error {
+        let mib = bytes_max >> 20;
+        let message = format!(
+            "the keys need more than {mib} MiB of memory; give a longer prefix, or run `pontoon keyspace rewind`"
+        );
+        io::Error::new(io::ErrorKind::OutOfMemory, message)
     }
 
     /// Returns the keys.
@@ -44,11 +75,15 @@ impl io::Write for LiveKeys {
             }
             let version = Version::decode(frame.value()).map_err(bad)?;
             // Removed first, so that the map does not keep the old value alive through its key.
-            self.live.remove(version.key);
+            self.bytes -= self.live.remove(version.key).as_ref().map_or(0, Self::footprint);
             if !version.deletion && version.key.starts_with(&self.prefix) {
                 let revision = keys::revision_of(frame.key()).map_err(bad)?;
                 let pair = key_value(revision, frame.value(), true).map_err(bad)?;
+                self.bytes += Self::footprint(&pair);
                 self.live.insert(pair.key.clone(), pair);
+                if self.bytes > self.bytes_max {
+                    return Err(Self::too_large(self.bytes_max));
+                }
             }
         }
         Ok(bytes.len())
