@@ -47,10 +47,13 @@ pub(crate) struct AuditArgs {
 }
 
 impl AuditArgs {
-    /// The width that lines must fit; `None` for the full table.
+    /// The width that lines must fit: `COLUMNS`, which also applies to a pipe, or the terminal's. `None` for the full table.
     fn columns(&self) -> Option<usize> {
         let stdout = std::io::stdout();
-        (stdout.is_terminal() && !self.wide).then(|| screen::size(stdout).map_or(80, |size| size.columns))
+        let of_terminal = stdout.is_terminal().then(|| screen::size(stdout).map_or(80, |size| size.columns));
+        let requested =
+            std::env::var("COLUMNS").ok().and_then(|text| text.parse().ok()).filter(|columns| *columns > 0);
+        requested.or(of_terminal).filter(|_| !self.wide)
     }
 
     fn wants(&self, call: &Value) -> bool {
