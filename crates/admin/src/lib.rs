@@ -313,7 +313,9 @@ impl Admin for AdminService {
             client_address: self.client_address.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
         });
-        // Extensions are never sent over the network. The console, which calls in-process, reads its user's name and role here.
+        // Extensions are never sent over the network. The console, which calls in-process, reads its user's name and role
+        // here, and the registry that identifies the cluster's history in a backup.
+        response.extensions_mut().insert(self.registry());
         if let Some(caller) = request.extensions().get::<Caller>() {
             response.extensions_mut().insert(caller.clone());
         }

@@ -31,12 +31,15 @@ const ASSETS: &[Asset] = assets! {
     "js/api.js" "text/javascript; charset=utf-8"
     "js/app.js" "text/javascript; charset=utf-8"
     "js/chart.js" "text/javascript; charset=utf-8"
+    "js/credentials.js" "text/javascript; charset=utf-8"
     "js/dialog.js" "text/javascript; charset=utf-8"
     "js/dom.js" "text/javascript; charset=utf-8"
     "js/format.js" "text/javascript; charset=utf-8"
     "js/kubernetes.js" "text/javascript; charset=utf-8"
     "js/login.js" "text/javascript; charset=utf-8"
     "js/parts.js" "text/javascript; charset=utf-8"
+    "js/restore.js" "text/javascript; charset=utf-8"
+    "js/settings.js" "text/javascript; charset=utf-8"
     "js/pages/audit.js" "text/javascript; charset=utf-8"
     "js/pages/backups.js" "text/javascript; charset=utf-8"
     "js/pages/history.js" "text/javascript; charset=utf-8"
@@ -60,7 +63,7 @@ fn tag(bytes: &[u8]) -> String {
     tag
 }
 
-/// The file of this name; the empty one is the page itself.
+/// Serves a file. The empty name stands for `index.html`.
 pub(crate) fn serve(name: &str, headers: &HeaderMap) -> Response {
     let name = if name.is_empty() { "index.html" } else { name };
     let Some(asset) = ASSETS.iter().find(|asset| asset.name == name) else {
@@ -78,7 +81,7 @@ pub(crate) fn serve(name: &str, headers: &HeaderMap) -> Response {
     if let Ok(tag) = HeaderValue::from_str(&tag) {
         response_headers.insert(header::ETAG, tag);
     }
-    // A store of another version may answer the next time.
+    // Always revalidate: after an upgrade, the same address serves other files.
     response_headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     add_security_headers(response_headers);
     response

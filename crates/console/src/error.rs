@@ -45,6 +45,21 @@ impl From<Status> for ApiError {
     }
 }
 
+impl From<pontoon_archive::Error> for ApiError {
+    fn from(error: pontoon_archive::Error) -> Self {
+        use pontoon_archive::Error;
+        let code = match &error {
+            Error::Usage(_) => Code::InvalidArgument,
+            // A 401 would log the operator out, although it may be an etcd user's token that has expired.
+            Error::Rejected { code: Code::Unauthenticated, .. } => Code::PermissionDenied,
+            Error::Rejected { code, .. } => *code,
+            Error::Unavailable(_) => Code::Unavailable,
+            _ => Code::FailedPrecondition,
+        };
+        Status::new(code, error.to_string()).into()
+    }
+}
+
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let body = serde_json::json!({ "error": self.message }).to_string();

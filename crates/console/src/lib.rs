@@ -5,6 +5,7 @@
 //!           -- GET /console/api/WHAT -> origin.rs     CSRF and DNS rebinding checks
 //!                                       pages/        one module per endpoint
 //!                                       rpc.rs     -> this store's own gRPC services, and other stores'
+//!                                       jobs.rs       restores and rewinds, which outlast a request
 //! ```
 //!
 //! The console has no permissions of its own. Each request becomes calls to the admin API or to a keyspace with the caller's credentials,
@@ -15,6 +16,7 @@
 
 mod assets;
 mod error;
+mod jobs;
 mod origin;
 mod pages;
 mod query;

@@ -15,12 +15,13 @@ use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{get, post};
 use pontoon_bucket::Bucket;
 use pontoon_gateway::{Caller as Operator, Relay, StoreDialer};
-use pontoon_node::meta::OperatorRole;
+use pontoon_node::meta::{OperatorRole, Registry};
 use pontoon_proto::v1 as api;
 use serde::{Deserialize, Serialize};
 use tonic::{Code, Status};
 
 use crate::error::ApiError;
+use crate::jobs::Jobs;
 use crate::origin::{self, Origin, Reach};
 use crate::query::Query;
 use crate::rpc::{self, Caller, Service};
@@ -40,6 +41,7 @@ mod links;
 mod moves;
 mod operators;
 mod overview;
+mod restore;
 mod session;
 mod settings;
 mod tenants;
@@ -96,6 +98,7 @@ struct Shared {
     parts: Parts,
     options: Options,
     tables: table::Tables,
+    jobs: Jobs<restore::Outcome>,
 }
 
 impl Console {
@@ -114,7 +117,7 @@ impl Console {
     /// Like [`Console::new`], with the optional parts.
     #[must_use]
     pub fn with_options(parts: Parts, options: Options) -> Self {
-        Self(Arc::new(Shared { parts, options, tables: table::Tables::default() }))
+        Self(Arc::new(Shared { parts, options, tables: table::Tables::default(), jobs: Jobs::default() }))
     }
 
     /// The routes below `/console/`. Requests carry a [`ConnectionInfo`](pontoon_tls::ConnectionInfo) in their extensions; a request
@@ -132,6 +135,10 @@ impl Console {
             .route("/keyspace/settings", post(settings::change))
             .route("/keyspace/credentials", post(certificates::issue))
             .route("/keyspace/revoke", post(certificates::revoke))
+            .route("/keyspace/restore", post(restore::restore))
+            .route("/keyspace/rewind/plan", post(restore::plan_rewind))
+            .route("/keyspace/rewind/apply", post(restore::apply_rewind))
+            .route("/job", get(restore::job))
             .route("/store/drain", get(drain::status).post(drain::set))
             .route("/keyspace/access", post(actions::access))
             .route("/keyspace/delete", post(actions::delete))
@@ -185,6 +192,14 @@ async fn with_timeout(request: Request, next: Next) -> Response {
     tokio::time::timeout(REQUEST_TIMEOUT, next.run(request)).await.unwrap_or_else(|_| late())
 }
 
+/// The result of an in-process `Identity` call.
+struct Identified {
+    /// The caller. It is a nameless admin while the cluster requires no login.
+    operator: Operator,
+    store: api::IdentityResponse,
+    registry: Arc<Registry>,
+}
+
 /// The console on one listener.
 #[derive(Clone, Debug)]
 struct Site {
@@ -225,7 +240,7 @@ impl Site {
 
     /// Rejects a viewer, whose role may not read data.
     async fn check_reads_data(&self, caller: &Caller) -> Result<(), ApiError> {
-        match self.identify(caller).await?.1.role {
+        match self.identify(caller).await?.operator.role {
             OperatorRole::Admin | OperatorRole::Operator | OperatorRole::Owner => Ok(()),
             OperatorRole::Viewer | OperatorRole::Unknown => {
                 Err(ApiError::forbidden("a viewer may not read this data; log in as an operator or an admin"))
@@ -239,14 +254,14 @@ impl Site {
         Ok(rpc::admin(self.service()).list_stores(request).await?.into_inner().stores)
     }
 
-    /// Authenticates the caller. Returns this store's identity, and the operator that the admin API saw.
-    async fn identify(&self, caller: &Caller) -> Result<(api::IdentityResponse, Operator), Status> {
+    /// Authenticates the caller.
+    async fn identify(&self, caller: &Caller) -> Result<Identified, Status> {
         let response = rpc::admin(self.service()).identity(caller.admin(api::IdentityRequest {})).await?;
-        let (_, identity, mut extensions) = response.into_parts();
-        let operator = extensions
-            .remove()
-            .ok_or_else(|| Status::internal("the admin API did not identify the caller"))?;
-        Ok((identity, operator))
+        let (_, store, mut extensions) = response.into_parts();
+        match (extensions.remove(), extensions.remove()) {
+            (Some(operator), Some(registry)) => Ok(Identified { operator, store, registry }),
+            _ => Err(Status::internal("the admin API did not identify the caller")),
+        }
     }
 
     /// Returns the gRPC services of a store, for calls on behalf of `caller`.
@@ -260,7 +275,7 @@ impl Site {
         }
         let mut signed = tonic::Request::new(());
         if let Some(relay) = &options.relay {
-            signed.extensions_mut().insert(self.identify(caller).await?.1);
+            signed.extensions_mut().insert(self.identify(caller).await?.operator);
             relay.pass_on(&mut signed).await;
         }
         Ok(rpc::with_headers(rpc::dial(&parts.dialer, &store.client)?, signed.into_parts().0.into_headers()))

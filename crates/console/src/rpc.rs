@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, Request, Response};
+use axum::http::{HeaderMap, HeaderValue, Request, Response};
 use pontoon_gateway::StoreDialer;
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
@@ -87,6 +87,21 @@ impl Caller {
         let name = certificate.and_then(|certificate| certificate.common_name.as_deref()).unwrap_or_default();
         // A header value cannot contain a newline.
         [token, b"\n", name.as_bytes()].concat()
+    }
+
+    /// Returns a service that adds the caller's credentials to every request, for library code that builds its own requests.
+    pub(crate) fn authorize(&self, service: &Service) -> Service {
+        let (metadata, extensions, ()) = self.admin(()).into_parts();
+        let mut headers = metadata.into_headers();
+        if let Some(user) =
+            self.user.as_ref().and_then(|user| HeaderValue::from_bytes(user.as_encoded_bytes()).ok())
+        {
+            headers.insert("token", user);
+        }
+        Service::new(with_headers(service.clone(), headers).map_request(move |mut request: Request<Body>| {
+            request.extensions_mut().extend(extensions.clone());
+            request
+        }))
     }
 
     /// A call of the admin API.

@@ -1,7 +1,7 @@
 // The dialogs that change keyspaces. The store passes each change to the admin API, which authorizes and audits it.
 
 import { post } from "./api.js";
-import { checkbox, choice, commandDialog, field, formDialog } from "./dialog.js";
+import { checkbox, choice, field, formDialog } from "./dialog.js";
 import { el, said } from "./dom.js";
 import { bytes, plural } from "./format.js";
 
@@ -9,16 +9,17 @@ import { bytes, plural } from "./format.js";
 function parseSize(text) {
   const [, number, prefix, binary] = /^(\d+(?:\.\d+)?) ?(?:([kmgt])(i?))?b?$/i.exec(text) ?? [];
   if (!prefix) return /^\d+$/.test(number) ? Number(number) : NaN;
-  return Math.floor(number * (binary ? 1024 : 1000) ** ("kmgt".indexOf(prefix.toLowerCase()) + 1));
+  return Math.floor(Number(number) * (binary ? 1024 : 1000) ** ("kmgt".indexOf(prefix.toLowerCase()) + 1));
 }
 
 function parseCount(text) {
   const [, number, unit] = /^(\d+(?:\.\d+(?= ?[kKM]))?) ?([kKM]?)$/.exec(text) ?? [];
-  return Math.round(number * (unit === "M" ? 1e6 : unit ? 1e3 : 1));
+  return Math.round(Number(number) * (unit === "M" ? 1e6 : unit ? 1e3 : 1));
 }
 
 /** Formats a size without rounding, so that an untouched field parses back to the same value. */
 function exactSize(value) {
+  /** @type {[number, string][]} */
   const units = [[2 ** 30, "GiB"], [1e9, "GB"], [2 ** 20, "MiB"], [1e6, "MB"], [2 ** 10, "KiB"], [1, ""]];
   const [size, unit] = units.find(([each]) => value % each === 0);
   return `${value / size}${unit}`;
@@ -27,6 +28,7 @@ function exactSize(value) {
 const SIZE = { parse: parseSize, format: exactSize, example: "500MiB" };
 const COUNT = { parse: parseCount, format: String, example: "2k" };
 
+/** @type {[field: string, label: string, kind: typeof SIZE][]} */
 const LIMITS = [
   ["storage_bytes", "Storage quota", SIZE],
   ["list_bytes", "Largest response", SIZE],
@@ -149,34 +151,5 @@ export function undeleteKeyspace({ name, id }, context) {
       context.say(`Undeleted the keyspace ${newName}.`);
       openKeyspace(newName);
     },
-  });
-}
-
-export function rewindKeyspace({ name, revision, compacted }) {
-  commandDialog({
-    title: ["Rewind ", said(name)],
-    content: [
-      el("p", null, "A rewind writes an earlier state as new revisions, while clients keep running."),
-      field("Revision or time", "to", { placeholder: "4711, or 10m ago", hint: revision ? `Its history has revisions ${Math.max(1, compacted)} to ${revision}. Older revisions and times need a backup.` : undefined }),
-      field("Key prefix", "prefix", { placeholder: "all keys" }),
-      field("Continuous backup", "backup", { placeholder: "s3://BUCKET/PREFIX" }),
-      field("User, if the keyspace has authentication enabled", "user"),
-      checkbox("Dry run: only list the changes", "dry", true),
-    ],
-    words: ({ to, prefix, backup, user, dry }) => ["keyspace", "rewind", name, "--to", to || "REVISION", prefix && `--prefix=${prefix}`, backup && ["--backup", backup], user && ["--user", user], dry && "--dry-run"],
-  });
-}
-
-export function restoreKeyspace({ name = "", place = "" }) {
-  commandDialog({
-    title: "Restore from a backup",
-    content: [
-      el("p", null, "A restore creates keyspaces from a backup. It never overwrites a keyspace that has data."),
-      field("Backup", "place", { value: place, placeholder: "a directory, or s3://BUCKET/PREFIX" }),
-      field("Keyspace", "keyspace", { value: name, placeholder: "all keyspaces" }),
-      field("Restore it under the name", "rename", { value: name && `${name.slice(0, 54)}-restored` }),
-      field("Point in time (continuous backups only)", "at", { placeholder: "the latest; or 10m ago" }),
-    ],
-    words: (form) => ["restore", form.place || "BACKUP", form.keyspace && ["--keyspace", form.keyspace], form.keyspace && form.rename && ["--rename", form.rename], form.at && ["--at", form.at]],
   });
 }

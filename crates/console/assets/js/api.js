@@ -1,18 +1,18 @@
 // Requests to the store that served this page. Each carries the operator's token, which is kept for this tab only.
 
-const KEPT = "pontoon-login";
+const STORAGE_KEY = "pontoon-login";
 
-let login = sessionStorage.getItem(KEPT) ?? "";
-/** Logins of keyspaces' own users, by keyspace; gone with the page. */
+let login = sessionStorage.getItem(STORAGE_KEY) ?? "";
+/** The login of an etcd user for each keyspace. A reload of the page discards them. */
 const users = new Map();
 
 export const hasLogin = () => login !== "";
 
 export function setLogin(token) {
   login = token;
-  if (token) sessionStorage.setItem(KEPT, token);
+  if (token) sessionStorage.setItem(STORAGE_KEY, token);
   else {
-    sessionStorage.removeItem(KEPT);
+    sessionStorage.removeItem(STORAGE_KEY);
     users.clear();
   }
 }
@@ -20,7 +20,7 @@ export function setLogin(token) {
 export const setUser = (keyspace, user) => (user ? users.set(keyspace, user) : users.delete(keyspace));
 export const userOf = (keyspace) => users.get(keyspace)?.name;
 
-/** What went wrong. `status` 0: the store cannot be reached. */
+/** A failed request. `status` is the HTTP status, or 0 if the store did not respond. */
 export class Failure extends Error {
   constructor(status, message, kind) {
     super(message);
@@ -28,30 +28,31 @@ export class Failure extends Error {
   }
 }
 
-async function ask(path, query, options) {
+async function request(path, query, options) {
   const given = Object.entries(query ?? {}).filter(([, value]) => value !== undefined && value !== null && value !== "");
   const url = `api/${path}${given.length ? `?${new URLSearchParams(given)}` : ""}`;
   const headers = { "x-pontoon-console": "1", ...options.headers };
   if (login) headers.authorization = `Bearer ${login}`;
   const user = users.get(query?.keyspace);
   if (user) headers["x-pontoon-user"] = user.token;
-  let answer;
+  let response;
   let body;
   try {
-    answer = await fetch(url, { ...options, headers, cache: "no-store", credentials: "omit", redirect: "error" });
-    body = await answer.json();
+    // By the Fetch standard, `omit` would also withhold the client certificate. The console sets no cookies.
+    response = await fetch(url, { ...options, headers, cache: "no-store", credentials: "same-origin", redirect: "error" });
+    body = await response.json();
   } catch (error) {
     if (error.name === "AbortError") throw error;
-    throw new Failure(answer?.status ?? 0, answer ? `the store responded with status ${answer.status} and no message` : "The store that served this page does not respond. Open the page at another store.");
+    throw new Failure(response?.status ?? 0, response ? `the store responded with status ${response.status} and no message` : "The store that served this page does not respond. Open the page at another store.");
   }
-  if (!answer.ok) throw new Failure(answer.status, body.error ?? answer.statusText, body.kind);
+  if (!response.ok) throw new Failure(response.status, body.error ?? response.statusText, body.kind);
   return body;
 }
 
-export const get = (path, query, signal) => ask(path, query, { signal });
+export const get = (path, query, signal) => request(path, query, { signal });
 
 export const post = (path, query, body) =>
-  ask(path, query, { method: "POST", body: JSON.stringify(body), headers: { "content-type": "application/json" } });
+  request(path, query, { method: "POST", body: JSON.stringify(body), headers: { "content-type": "application/json" } });
 
 const encoder = new TextEncoder();
 
@@ -64,7 +65,7 @@ export function toBase64(data) {
 
 export const fromBase64 = (text) => Uint8Array.from(atob(text), (character) => character.charCodeAt(0));
 
-/** The text that bytes are, or `null`. */
+/** Decodes UTF-8; returns `null` if the bytes are not valid. */
 export function asText(data) {
   try {
     return new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(data);

@@ -32,15 +32,15 @@ const voice = document.getElementById("said");
 let session = null;
 let here = { path: null, query: {} };
 let data = null;
-/** When the data came. */
+/** The time at which `data` was loaded. */
 let fresh = 0;
 let failure = null;
 let timer = 0;
-let asked = null;
+let inFlight = null;
 let ended = false;
 let toastTimer = 0;
 
-function place() {
+function currentRoute() {
   const [path, query] = location.hash.replace(/^#\/?/, "").split("?");
   return { path: Object.hasOwn(PAGES, path) ? path : null, query: Object.fromEntries(new URLSearchParams(query)) };
 }
@@ -50,7 +50,7 @@ function refine(query) {
   const given = Object.entries({ ...here.query, ...query }).filter(([, value]) => value !== "" && value !== undefined && value !== null);
   const text = new URLSearchParams(given);
   history.replaceState(null, "", `#/${here.path}${given.length ? `?${text}` : ""}`);
-  here = place();
+  here = currentRoute();
   load();
 }
 
@@ -80,15 +80,16 @@ function frame() {
   const [next, now] = { "": ["light", "system"], light: ["dark", "light"], dark: ["", "dark"] }[dark];
   morph(document.getElementById("who"), [
     session?.store && el("span", { class: "at" }, "store ", el("b", null, said(session.store.name))),
-    el("button", { type: "button", class: "quiet", title: "Colours: system, light or dark", onclick: () => theme(next) }, "Colours: ", now),
-    session?.login === "given" && !hasLogin() && el("button", { type: "button", class: "quiet", title: "Your certificate identifies you only to this store", onclick: askForToken }, "Use a token"),
+    session?.operator && el("span", { class: "at" }, el("b", null, said(session.operator)), session.operator !== session.role && ` (${session.role})`),
+    el("button", { type: "button", class: "quiet", title: "Theme: system, light or dark", onclick: () => theme(next) }, "Theme: ", now),
+    session?.login === "given" && !hasLogin() && el("button", { type: "button", class: "quiet", title: "Log in as another operator than that of your certificate", onclick: askForToken }, "Use a token"),
     hasLogin() && el("button", { type: "button", class: "quiet", onclick: () => { setLogin(""); [session, data, ended] = [null, null, false]; load(); } }, "Log out"),
   ].filter(Boolean));
 }
 
 function askForToken() {
   clearTimeout(timer);
-  asked = null;
+  inFlight = null;
   session = { ...session, login: "needed" };
   draw();
 }
@@ -99,7 +100,7 @@ function theme(name) {
   try {
     localStorage.setItem("pontoon-theme", name);
   } catch {
-    // Some browsers keep nothing: the choice lasts as long as the page.
+    // Storage is disabled in this browser, so the theme lasts until the page is reloaded.
   }
   frame();
 }
@@ -120,7 +121,7 @@ function draw() {
   let nodes;
   if (!page) nodes = [el("h1", null, "There is no such page"), el("p", null, el("a", { href: "#/" }, "To the overview"))];
   else if (ended || session?.login === "needed") {
-    nodes = [operatorForm({ ended, redraw: draw, done: (answer) => { session = answer; ended = false; load(); } })];
+    nodes = [operatorForm({ ended, redraw: draw, done: (loaded) => { session = loaded; ended = false; load(); } })];
   } else if (data) nodes = page.view(data, here.query, context);
   else if (failure) {
     nodes = [el("h1", null, failure.status === 404 ? "Not found" : failure.status === 403 ? "Access denied" : "Request failed"), el("p", { class: "empty" }, said(failure.message, { name: "span" })),
@@ -134,9 +135,9 @@ function draw() {
 
 async function load() {
   clearTimeout(timer);
-  asked?.abort();
+  inFlight?.abort();
   const mine = new AbortController();
-  asked = mine;
+  inFlight = mine;
   const page = PAGES[here.path];
   const late = setTimeout(() => mine.abort(new Error("late")), 10_000);
   try {
@@ -148,13 +149,13 @@ async function load() {
       location.replace("#/keyspaces");
       return;
     } else if (page) {
-      const answer = await page.load(here.query, mine.signal, context);
-      if (asked !== mine) return;
-      data = answer;
+      const loaded = await page.load(here.query, mine.signal, context);
+      if (inFlight !== mine) return;
+      data = loaded;
       [fresh, failure, ended] = [Date.now(), null, false];
     }
   } catch (error) {
-    if (asked !== mine) return;
+    if (inFlight !== mine) return;
     if (error.status === 401) {
       ended = hasLogin();
       setLogin("");
@@ -170,12 +171,12 @@ async function load() {
   } finally {
     clearTimeout(late);
   }
-  if (asked !== mine) return;
+  if (inFlight !== mine) return;
   draw();
-  plan();
+  schedulePoll();
 }
 
-function plan() {
+function schedulePoll() {
   clearTimeout(timer);
   const every = failure ? 3000 : PAGES[here.path]?.every;
   if (every && !document.hidden && session?.login !== "needed") timer = setTimeout(load, every);
@@ -183,7 +184,7 @@ function plan() {
 
 function go() {
   const before = here.path;
-  here = place();
+  here = currentRoute();
   closeDialog();
   if (before !== here.path || !PAGES[here.path]?.steady) {
     [data, failure] = [null, null];
@@ -201,7 +202,7 @@ try {
   const kept = localStorage.getItem("pontoon-theme");
   if (kept) document.documentElement.dataset.theme = kept;
 } catch {
-  // As above.
+  // Storage is disabled in this browser, so the system's theme applies.
 }
 // The fragment holds the route, so the skip link must not navigate.
 document.querySelector(".skip").addEventListener("click", (event) => {

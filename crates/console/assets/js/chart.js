@@ -24,7 +24,7 @@ function path(values, most, total) {
     }
     const x = (WIDTH * (total - values.length + at)) / (total - 1);
     const y = HEIGHT - 1 - (value / most) * (HEIGHT - 2);
-    // A lone point is a line too, to itself.
+    // A zero-length segment makes an isolated point visible.
     drawn += `${open ? "L" : "M"}${x.toFixed(1)} ${y.toFixed(1)}${open ? "" : "h0"}`;
     open = true;
   });
@@ -57,7 +57,7 @@ const pointed = new Map();
  * reaches up to there at least. The x axis covers the shortest of `spans` (milliseconds) that fits the data.
  */
 export function chart({ title, lines, show, interval, least = 1, spans = [600_000, 1_200_000, 3_600_000], redraw }) {
-  // A store that has just started shows what there is, not an empty hour.
+  // Shorten the time axis if there are few samples, so that a new store's chart is not almost empty.
   const length = Math.max(...lines.map(({ values }) => values.length));
   const total = spans.map((millis) => Math.round(millis / interval)).find((points) => points >= length) ?? length;
   const known = lines.flatMap(({ values }) => values.filter((value) => value !== null));

@@ -4,6 +4,7 @@ import { el, said } from "./dom.js";
 import { prose, sentence } from "./parts.js";
 
 function show(title, ...children) {
+  closeDialog();
   const dialog = el("dialog", { "aria-labelledby": "dialog-title" }, el("h2", { id: "dialog-title" }, title), children);
   dialog.addEventListener("close", () => dialog.remove());
   document.body.append(dialog);
@@ -12,9 +13,14 @@ function show(title, ...children) {
 }
 
 /** Closes the open dialog, if there is one. */
-export const closeDialog = () => document.querySelector("dialog")?.close();
+export const closeDialog = () => document.querySelectorAll("dialog").forEach((dialog) => dialog.close());
 
-/** A labelled text input. */
+/**
+ * A labelled text input.
+ * @param {unknown} label
+ * @param {string} name
+ * @param {{ hint?: string, [attribute: string]: unknown }} options
+ */
 export function field(label, name, { hint, ...attributes } = {}) {
   return el("label", null, label, el("input", { name, autocomplete: "off", spellcheck: "false", autocapitalize: "off", ...attributes }), hint && el("small", null, hint));
 }
@@ -27,38 +33,59 @@ export function choice(label, name, options, value = options[0][0]) {
 export const checkbox = (label, name, checked = false) => el("label", { class: "check" }, el("input", { type: "checkbox", name, checked }), label);
 
 /**
- * Opens a form. `submit` receives the form's values; the dialog closes if it succeeds, and shows its error otherwise. With `confirm`, the
- * submit button stays disabled until the user has typed that text.
+ * Opens a form. `submit` receives the form's values and the dialog, which closes on success and shows the error otherwise. With `confirm`,
+ * the submit button stays disabled until the user has typed that text. `busy` is the button's label during a slow `submit`; if the user
+ * closes the dialog meanwhile, an error goes to `context.say`.
+ * @param {{
+ *   title: unknown, content: unknown, action: string, busy?: string, danger?: boolean, confirm?: string,
+ *   context?: { say(text: string): void }, submit(values: any, dialog: HTMLDialogElement): Promise<void>,
+ * }} options
  */
-export function formDialog({ title, content, action, danger = false, confirm, submit }) {
+export function formDialog({ title, content, action, busy = action, danger = false, confirm, context, submit }) {
   const error = el("p", { class: "bad", role: "alert", hidden: true });
   const button = el("button", { type: "submit", class: danger ? "main danger" : "main", disabled: confirm !== undefined }, action);
+  const cancel = el("button", { type: "button", onclick: () => dialog.close() }, "Cancel");
+  let isRunning = false;
+  const update = () => {
+    button.disabled = isRunning || (confirm !== undefined && form.elements.confirm.value.trim() !== confirm);
+    button.textContent = isRunning ? busy : action;
+    // Closing the dialog does not stop a request that was sent.
+    cancel.textContent = isRunning ? "Close" : "Cancel";
+  };
   const onsubmit = async (event) => {
     event.preventDefault();
     if (button.disabled) return;
-    button.disabled = true;
+    [isRunning, error.hidden] = [true, true];
+    update();
     try {
-      await submit(Object.fromEntries(new FormData(event.currentTarget)));
+      await submit(Object.fromEntries(new FormData(form)), dialog);
       dialog.close();
     } catch (failure) {
-      error.replaceChildren(...prose(sentence(failure.message.replace(/^pontoon: /, ""))));
-      error.hidden = false;
-      button.disabled = false;
+      const message = sentence(failure.message.replace(/^pontoon: /, ""));
+      if (!dialog.open) context?.say(message);
+      error.replaceChildren(...prose(message));
+      [isRunning, error.hidden] = [false, false];
+      update();
     }
   };
-  const dialog = show(title, el("form", { onsubmit },
+  const form = el("form", { onsubmit, oninput: update },
     content,
-    confirm !== undefined && field(el("span", null, "Type ", el("b", null, said(confirm)), " to confirm"), "confirm", {
-      oninput: (event) => { button.disabled = event.currentTarget.value.trim() !== confirm; },
-    }),
+    confirm !== undefined && field(el("span", null, "Type ", el("b", null, said(confirm)), " to confirm"), "confirm"),
     error,
-    el("div", { class: "buttons" }, button, el("button", { type: "button", onclick: () => dialog.close() }, "Cancel"))));
+    el("div", { class: "buttons" }, button, cancel));
+  const dialog = show(title, form);
+}
+
+/** Opens a dialog that shows a result. */
+export function resultDialog({ title, content }) {
+  const close = el("button", { type: "button", class: "main", onclick: () => dialog.close() }, "Done");
+  const dialog = show(title, el("form", null, content, el("div", { class: "buttons" }, close)));
 }
 
 /** Quotes one argument for a POSIX shell. */
 const quoted = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
 
-/** Opens a form that builds a command line, for tasks that the admin API cannot run. `words` maps the form's values to the arguments. */
+/** Opens a form that builds a command line, for a task that must run on the user's machine. `words` maps the form's values to the arguments. */
 export function commandDialog({ title, content, words }) {
   const output = el("pre", { class: "shell", tabindex: 0, "aria-label": "Command" });
   const update = () => {

@@ -21,10 +21,10 @@ function build(node, given, children) {
   return node;
 }
 
-/** An element of HTML with attributes, handlers and children; strings become text. */
+/** Creates an HTML element with attributes, handlers and children. Strings become text nodes. */
 export const el = (name, given, ...children) => build(document.createElement(name), given, children);
 
-/** The same, of SVG. */
+/** Like `el`, for an SVG element. */
 export const svg = (name, given, ...children) => build(document.createElementNS(SVG, name), given, children);
 
 /** Invisible and reordering characters: controls, bidirectional marks, joiners, unusual spaces and tags. */
@@ -38,7 +38,11 @@ function sign(character) {
   return el("span", { class: "unseen", title: code }, SHORT[character] ?? code);
 }
 
-/** Renders untrusted text, isolated from the surrounding text direction, with a visible marker for each invisible character. */
+/**
+ * Renders untrusted text, isolated from the surrounding text direction, with a visible marker for each invisible character.
+ * @param {string} text
+ * @param {{ lines?: boolean, name?: string, [attribute: string]: unknown }} options `lines` keeps newlines and tabs; `name` is the element.
+ */
 export function said(text, { lines = false, name = "bdi", ...given } = {}) {
   const parts = [];
   let end = 0;
@@ -67,7 +71,7 @@ function update(old, fresh) {
   }
   for (const { name, value } of fresh.attributes) {
     if (old.getAttribute(name) === value) continue;
-    // The page's policy lets scripts set styles, but not the attribute.
+    // The content security policy forbids the `style` attribute, but allows the `style` property.
     if (name === "style") old.style.cssText = value;
     else old.setAttribute(name, value);
   }
@@ -78,7 +82,7 @@ function update(old, fresh) {
   morph(old, [...fresh.childNodes]);
 }
 
-/** Makes the children of `parent` look like these, and keeps the nodes that fit: focus, selection and scrolling stay. */
+/** Patches the children of `parent` to match `fresh`. It reuses matching nodes, which preserves focus, selection and scrolling. */
 export function morph(parent, fresh) {
   const old = [...parent.childNodes];
   fresh.forEach((node, at) => {

@@ -1,8 +1,8 @@
-// Figures as people read them.
+// Formats numbers, sizes and times for display.
 
 const SPACE = "\u00a0";
 
-/** A number with its thousands apart; small ones with as many digits as tell something. */
+/** Formats a number with thousands separators. A fraction below 10 gets one decimal. */
 export function count(value) {
   if (value === null || value === undefined || Number.isNaN(value)) return "–";
   const digits = value !== 0 && Math.abs(value) < 10 && !Number.isInteger(value) ? 1 : 0;
@@ -22,16 +22,17 @@ function scaled(value, units, step) {
 export const bytes = (value) =>
   value === null || value === undefined ? "–" : scaled(value, ["B", "KiB", "MiB", "GiB", "TiB", "PiB"], 1024).join(SPACE);
 
-/** Microseconds; 0: nothing was measured. */
+/** Formats a latency in microseconds. 0 means that there was no measurement. */
 export function latency(micros) {
   return micros ? scaled(micros, ["µs", "ms", "s"], 1000).join(SPACE) : "–";
 }
 
 export const perSecond = (value) => (value === null || value === undefined ? "–" : `${count(value)}/s`);
 
+/** @type {[millis: number, unit: string][]} */
 const STEPS = [[86_400_000, "d"], [3_600_000, "h"], [60_000, "min"], [1000, "s"]];
 
-/** A span of time in milliseconds, in its two largest units. */
+/** Formats a duration in milliseconds with its two largest units. */
 export function span(millis) {
   if (millis === null || millis === undefined) return "–";
   const at = STEPS.findIndex(([size]) => millis >= size);

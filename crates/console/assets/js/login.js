@@ -1,6 +1,6 @@
-// Logging in, and being told when that has ended.
+// The login forms for operators and for the etcd users of a keyspace.
 
-import { Failure, get, hasLogin, post, setLogin, setUser } from "./api.js";
+import { Failure, get, post, setLogin, setUser } from "./api.js";
 import { el } from "./dom.js";
 
 let trouble = "";
@@ -8,7 +8,7 @@ let busy = false;
 
 const isPrivate = () => window.isSecureContext || location.protocol === "https:";
 
-/** The form for an operator's token. `ended`: there was a login that counts no more. */
+/** The form for an operator's token. `ended` is set if the previous token was revoked or has expired. */
 export function operatorForm({ ended, done, redraw }) {
   const submit = async (event) => {
     event.preventDefault();
@@ -50,7 +50,7 @@ export function operatorForm({ ended, done, redraw }) {
 
 let userTrouble = "";
 
-/** The form for a user of one keyspace: keys belong to its users, not to operators. */
+/** The form for an etcd user. A keyspace with authentication enabled requires one even from an admin. */
 export function userForm({ keyspace, ended, done, redraw }) {
   const submit = async (event) => {
     event.preventDefault();
@@ -74,10 +74,4 @@ export function userForm({ keyspace, ended, done, redraw }) {
     el("label", null, "Password", el("input", { name: "password", type: "password", autocomplete: "off", required: true })),
     userTrouble && el("p", { class: "bad", role: "alert" }, userTrouble),
     el("button", { type: "submit", class: "main" }, "Log in as this user"));
-}
-
-export function logout() {
-  const had = hasLogin();
-  setLogin("");
-  return had;
 }

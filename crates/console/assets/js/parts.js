@@ -12,6 +12,11 @@ export function link(path, query, ...children) {
 /**
  * A table. Each column is `{ name, of, number, key, wide }`: its title, its cell renderer, whether it is numeric, its sort key,
  * and whether it spans the full width on a narrow screen. ARIA roles are explicit, because the narrow layout overrides `display`.
+ * @param {{
+ *   title: string, hideTitle?: boolean, rows: any[], key?: (row: any) => string, empty?: string,
+ *   columns: { name: string, of: (row: any) => unknown, number?: boolean, key?: string, wide?: boolean }[],
+ *   sort?: { by: string, down: boolean, change(key: string): void },
+ * }} options
  */
 export function table({ title, columns, rows, sort, key, empty, hideTitle = false }) {
   if (!rows.length) return el("p", { class: "empty" }, empty);
@@ -112,7 +117,7 @@ function groups(names) {
 /** A status label. Only states that need attention are coloured. */
 export const state = (grade, ...words) => el("span", { class: `state ${grade}` }, words);
 
-/** Steps through a long list. */
+/** The Previous and Next buttons of a paginated list. */
 export function pager({ offset, limit, matched, total, go, what }) {
   const end = Math.min(offset + limit, matched);
   const words = matched === total ? `${count(total)}` : `${count(matched)} found among ${count(total)}`;

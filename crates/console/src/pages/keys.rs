@@ -71,7 +71,7 @@ pub(super) fn keyspace_error(status: Status) -> ApiError {
 }
 
 /// Returns the exclusive `range_end` for `prefix`, or `[0]` (etcd's "to the end") if it has no upper bound.
-fn end_of(prefix: &[u8]) -> Vec<u8> {
+pub(super) fn end_of(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
         if last < 0xff {

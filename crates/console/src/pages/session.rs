@@ -5,7 +5,7 @@ use pontoon_node::meta::OperatorRole;
 use serde::Serialize;
 use tonic::Code;
 
-use super::{ApiRequest, ApiResult, Json, Shared, Site, id};
+use super::{ApiRequest, ApiResult, Identified, Json, Shared, Site, id};
 
 #[derive(Default, Serialize)]
 pub(super) struct Session {
@@ -38,7 +38,7 @@ struct Store {
 }
 
 pub(super) async fn session(State(site): State<Site>, req: ApiRequest) -> ApiResult<Session> {
-    let (identity, operator) = match site.identify(&req.caller).await {
+    let Identified { operator, store: identity, .. } = match site.identify(&req.caller).await {
         Ok(found) => found,
         Err(status) if status.code() == Code::Unauthenticated => {
             return Ok(Json(Session { login: "needed", ..Session::default() }));

@@ -1,4 +1,4 @@
-"""Tests of the console in a real browser, against a mock store (mock.py) and against real stores."""
+"""Tests of the console in a real browser, against a mock store (mock_store.py) and against real stores."""
 
 import argparse
 import json
@@ -14,11 +14,13 @@ import traceback
 import urllib.parse
 import urllib.request
 
-import mock
+import daily_work
+import mock_store
+import production
 from playwright.sync_api import expect, sync_playwright
 
 ROOT = pathlib.Path(__file__).resolve().parents[4]
-PAGES = ["#/", f"#/store?id={mock.STORES[0][0]}", "#/keyspaces", "#/keyspace?name=default", "#/keys?keyspace=default", "#/moves", "#/links",
+PAGES = ["#/", f"#/store?id={mock_store.STORES[0][0]}", "#/keyspaces", "#/keyspace?name=default", "#/keys?keyspace=default", "#/moves", "#/links",
          "#/backups", "#/audit", "#/operators"]
 TESTS = []
 
@@ -29,7 +31,7 @@ def test(function):
 
 
 class Visit:
-    """A browser window; what the page complains about is a failure."""
+    """A browser window. An error in the browser's console fails the test, unless it matches a pattern of `expected`."""
 
     def __init__(self, browser, width=1440, scheme="light", expected=()):
         self.context = browser.new_context(viewport={"width": width, "height": 900}, color_scheme=scheme, reduced_motion="reduce")
@@ -50,12 +52,12 @@ class Visit:
 
 
 def site(scene="well", keyspaces=214):
-    world = mock.World(scene, keyspaces)
-    return world, f"http://127.0.0.1:{mock.serve(world).server_port}/console/"
+    world = mock_store.World(scene, keyspaces)
+    return world, f"http://127.0.0.1:{mock_store.serve(world).server_port}/console/"
 
 
 def encoded(text):
-    return urllib.parse.quote(mock.b64(text), safe="")
+    return urllib.parse.quote(mock_store.b64(text), safe="")
 
 
 @test
@@ -93,7 +95,7 @@ def a_hundred_thousand_keyspaces_cost_the_page_fifty_rows(browser, _):
 
 
 @test
-def what_users_wrote_stays_text(browser, _):
+def keys_and_values_are_never_parsed_as_markup(browser, _):
     _, url = site()
     with Visit(browser, expected=["requires 'TrustedHTML'"]) as page:
         page.goto(url + "#/keys?keyspace=default")
@@ -125,7 +127,7 @@ def values_are_shown_as_text_json_and_bytes(browser, _):
 
 
 @test
-def all_can_be_done_by_keyboard(browser, _):
+def pages_work_with_the_keyboard_alone(browser, _):
     _, url = site()
     with Visit(browser) as page:
         page.goto(url)
@@ -168,33 +170,47 @@ def unknown_routes_and_the_skip_link_do_no_harm(browser, _):
 
 
 @test
-def restore_and_rewind_show_a_quoted_command(browser, _):
+def adding_an_operator_shows_a_quoted_command(browser, _):
     _, url = site()
     with Visit(browser) as page:
-        page.goto(url + "#/keyspace?name=orders-a")
-        page.get_by_role("button", name="Rewind").click()
-        page.get_by_label("Revision or time").fill("10m ago")
-        page.get_by_label("Key prefix").fill("/it's/")
-        expect(page.get_by_label("Command")).to_have_text("pontoon keyspace rewind orders-a --to '10m ago' '--prefix=/it'\\''s/' --dry-run")
-        page.goto(url + "#/backups")
-        page.get_by_role("button", name="Restore").click()
-        expect(page.get_by_label("Command")).to_have_text("pontoon restore s3://backups/live")
+        page.goto(url + "#/operators")
+        page.get_by_role("button", name="Add an operator").click()
+        page.get_by_label("Name").fill("o'neil")
+        expect(page.get_by_label("Command")).to_have_text("pontoon operator add 'o'\\''neil' --role viewer")
 
 
 @test
-def colours_follow_the_system_until_somebody_chooses(browser, _):
+def times_and_revisions_are_parsed_as_people_type_them(browser, _):
+    _, url = site()
+    valid = {
+        "": "latest", " 4711 ": {"revision": 4711}, "48,201": {"revision": 48_201}, "10m ago": {"ago_ms": 600_000},
+        "1h 30min ago": {"ago_ms": 5_400_000}, "2 Days ago": {"ago_ms": 172_800_000}, "1970-01-01 00:01": {"time_ms": 60_000},
+        "1970-01-01T00:00:05.250Z": {"time_ms": 5250}, "1970-01-01 01:00:05+01:00": {"time_ms": 5000},
+    }
+    invalid = ["0", "-3", "1,2", "10m", "5ms ago", "3 constructor ago", "14:03", "2026-02-30 10:00", "2026-13-01 10:00"]
+    with Visit(browser) as page:
+        page.goto(url)
+        parse = "async (text) => { try { return (await import('./js/restore.js')).parsePoint(text) } catch (error) { return error.message } }"
+        for text, point in valid.items():
+            assert page.evaluate(parse, text) == point, text
+        for text in invalid:
+            assert page.evaluate(parse, text).startswith("Write a revision"), text
+
+
+@test
+def the_theme_follows_the_system_until_the_user_chooses_one(browser, _):
     _, url = site()
     ground = "getComputedStyle(document.body).backgroundColor"
     with Visit(browser, scheme="dark") as page:
         page.goto(url)
-        button = page.get_by_role("button", name="Colours")
+        button = page.get_by_role("button", name="Theme")
         expect(button).to_contain_text("system")
         dark = page.evaluate(ground)
         button.click()
         expect(button).to_contain_text("light")
         assert page.evaluate(ground) != dark
         page.reload()
-        expect(page.get_by_role("button", name="Colours")).to_contain_text("light")
+        expect(page.get_by_role("button", name="Theme")).to_contain_text("light")
 
 
 @test
@@ -225,11 +241,12 @@ class Cluster:
     def __init__(self, pontoon, keyspaces=12):
         self.pontoon = pontoon
         self.dir = tempfile.TemporaryDirectory(prefix="pontoon-console-")
-        # The third store is 30,000 higher: below the ports that the system gives to others.
+        # The third store's ports are 30,000 higher, which is still below the ephemeral range.
         base = 1100 + os.getpid() % 1600
-        self.log = open(pathlib.Path(self.dir.name) / "dev.log", "w+")
+        log = pathlib.Path(self.dir.name) / "dev.log"
         command = [pontoon, "dev", "--output", "json", "--base-port", str(base), "--data-dir", f"{self.dir.name}/data", "--keyspaces", str(keyspaces)]
-        self.process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=self.log, text=True)
+        with log.open("w") as errors:
+            self.process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=errors, text=True)
         text = ""
         for line in self.process.stdout:
             text += line
@@ -237,8 +254,7 @@ class Cluster:
                 self.summary = json.loads(text)
                 break
         else:
-            self.log.seek(0)
-            raise RuntimeError(f"the cluster does not come up:\n{self.log.read()}")
+            raise RuntimeError(f"the cluster does not come up:\n{log.read_text()}")
         self.stores = self.summary["stores"]
 
     def url(self, store=0):
@@ -251,10 +267,10 @@ class Cluster:
             return json.load(answer)
 
     def put(self, key, value, keyspace="default"):
-        return self.post("/v3/kv/put", {"key": mock.b64(key), "value": mock.b64(value)}, keyspace)
+        return self.post("/v3/kv/put", {"key": mock_store.b64(key), "value": mock_store.b64(value)}, keyspace)
 
     def run(self, *words, token=None):
-        """A command of an operator."""
+        """Runs a `pontoon` command, with an operator's token if one is given."""
         environment = {**os.environ, **({"PONTOON_TOKEN": token} if token else {})}
         command = [self.pontoon, "--timeout", "60s", "--endpoints", self.stores[0]["client"], *words]
         return subprocess.run(command, env=environment, check=True, capture_output=True, text=True).stdout
@@ -269,7 +285,7 @@ class Cluster:
 
 
 def is_up(page):
-    """The overview is there. A busy machine's disk may be slow, and the page says so."""
+    """Waits for the overview. It may warn of a slow disk on a busy machine."""
     expect(page.locator(".verdict:not(.down)")).to_be_visible(timeout=60_000)
 
 
@@ -277,7 +293,7 @@ def is_up(page):
 def real_stores_hostile_keys_and_one_that_dies(browser, shots, pontoon):
     cluster = Cluster(pontoon)
     try:
-        for n, name in enumerate(mock.HOSTILE):
+        for n, name in enumerate(mock_store.HOSTILE):
             if name:
                 cluster.put(f"/users/{name}", f"value {n}: {name}")
         for n in range(4):
@@ -431,7 +447,7 @@ def real_admins_manage_a_closed_keyspace(browser, shots, pontoon):
             check_layout("keyspaces")
             press("Undelete…")
             press("Undelete", dialog)
-            press("Open…")
+            press("Open access…")
             dialog.get_by_label("to confirm").fill("shop")
             page.keyboard.press("Enter")
             expect(page.locator(".access")).to_contain_text("Open: every client")
@@ -462,8 +478,8 @@ def real_admins_manage_a_closed_keyspace(browser, shots, pontoon):
         cluster.stop()
 
 
-def first_picture(browser, url, shown):
-    """Not a test of speed: tells the figures. `shown` is there when the page has its answer."""
+def report_load_time(browser, url, shown):
+    """Prints the page's size and load time, and asserts nothing about them. The selector `shown` matches once the page has its data."""
     pictures, answers, sizes = [], [], {}
     for _ in range(5):
         with Visit(browser) as page:
@@ -474,13 +490,13 @@ def first_picture(browser, url, shown):
             pictures.append(page.evaluate("performance.getEntriesByName('first-contentful-paint')[0].startTime"))
     files = {url: size for url, size in sizes.items() if "/api/" not in url}
     told = sum(sizes.values()) - sum(files.values())
-    print(f"    {len(files)} files, {sum(files.values())} bytes, answers {told} bytes; first picture after {sorted(pictures)[2]:.0f} ms, "
-          f"all there after {sorted(answers)[2]:.0f} ms (medians of 5)", flush=True)
+    print(f"    {len(files)} files, {sum(files.values())} bytes, responses {told} bytes; first paint after {sorted(pictures)[2]:.0f} ms, "
+          f"complete after {sorted(answers)[2]:.0f} ms (medians of 5)", flush=True)
 
 
 @test
 def real_keyspaces_by_the_thousand(browser, shots, pontoon, keyspaces):
-    """Found and sorted by three real stores."""
+    """Three real stores search and sort the list."""
     began = time.monotonic()
     cluster = Cluster(pontoon, keyspaces)
     print(f"    {keyspaces} keyspaces are made after {time.monotonic() - began:.0f} s", flush=True)
@@ -488,8 +504,8 @@ def real_keyspaces_by_the_thousand(browser, shots, pontoon, keyspaces):
         most = f"ks-{keyspaces * 3 // 4}"
         for n in range(5):
             cluster.put(f"k{n}", "x" * 100_000, most)
-        first_picture(browser, cluster.url(), ".verdict")
-        first_picture(browser, cluster.url() + "#/keyspaces", "main tbody tr")
+        report_load_time(browser, cluster.url(), ".verdict")
+        report_load_time(browser, cluster.url() + "#/keyspaces", "main tbody tr")
         for width, scheme in [(390, "dark"), (1440, "light")]:
             with Visit(browser, width, scheme) as page:
                 page.goto(cluster.url())
@@ -506,7 +522,7 @@ def real_keyspaces_by_the_thousand(browser, shots, pontoon, keyspaces):
                 expect(pager).to_contain_text("found among")
                 expect(rows.first).to_contain_text(most)
                 page.get_by_role("link", name=most, exact=True).click()
-                # For a minute the disks are remembered as slow, from the making of so many.
+                # Creating that many keyspaces makes the stores report slow disks for a minute.
                 expect(page.locator(".answer")).to_have_text("It accepts reads and writes.", timeout=120_000)
                 assert page.evaluate("document.documentElement.scrollWidth") <= width
         status = cluster.run("status")
@@ -537,17 +553,23 @@ def real_owners_find_their_keyspaces(browser, shots, pontoon):
         cluster.stop()
 
 
+@test
+def real_daily_work_under_the_production_profile(browser, shots, pontoon):
+    assert not production.missing_tools(), f"install {production.missing_tools()}; see production.py"
+    daily_work.test(browser, shots, pontoon)
+
+
 def main():
     options = argparse.ArgumentParser(description=__doc__)
     options.add_argument("--pontoon", default=os.environ.get("PONTOON", ROOT / "target" / "debug" / "pontoon"), type=pathlib.Path)
-    options.add_argument("--shots", type=pathlib.Path, help="where pictures of all pages go")
-    options.add_argument("--keyspaces", default=10_000, type=int, help="how many there are where there are many")
-    options.add_argument("--only", default="", help="tests with this in their names")
+    options.add_argument("--shots", type=pathlib.Path, help="the directory for screenshots")
+    options.add_argument("--keyspaces", default=10_000, type=int, help="the number of keyspaces in the test of a large cluster")
+    options.add_argument("--only", default="", help="run only the tests whose name contains this")
     given = options.parse_args()
     if given.shots:
         given.shots.mkdir(parents=True, exist_ok=True)
     passed, failed, skipped = 0, 0, 0
-    # Machines that build meanwhile take their time.
+    # Generous, because the machine may be busy with a build.
     expect.set_options(timeout=30_000)
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=os.environ["PONTOON_BROWSER"], args=["--no-sandbox"])
@@ -564,7 +586,7 @@ def main():
                 function(*needs)
                 passed += 1
                 print(f"ok      {function.__name__} ({time.monotonic() - began:.1f} s)", flush=True)
-            except Exception:
+            except Exception:  # noqa: BLE001 (any error fails this test, and the others still run)
                 failed += 1
                 traceback.print_exc()
                 print(f"FAILED  {function.__name__}", flush=True)

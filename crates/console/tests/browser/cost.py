@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""What it costs clients that somebody looks at the page: `cost.py --pontoon BINARY [--rounds N]`.
+"""Measures the write throughput that open console pages cost: `cost.py --pontoon BINARY [--rounds N]`.
 
-Three stores take writes from 64 clients. In turn nobody looks, and a reader at each store asks what the page asks, as often as it
-does. A browser would take a core for itself.
+Three stores take writes from 64 clients. Runs alternate between no console traffic and a poller at each store that sends the
+pages' requests at their intervals. A real browser would take a whole core.
 """
 
 import argparse
@@ -15,8 +15,8 @@ import tempfile
 import threading
 import urllib.request
 
-# What an open page asks, and how often, in seconds: `every` in `assets/js/pages`.
-QUESTIONS = {"overview": 5, "trends": 5, "keyspaces?limit=50": 5, "keyspace?keyspace=default": 3, "moves": 2, "links": 2}
+# The request of each page and its interval in seconds, from `every` in `assets/js/pages`.
+REQUESTS = {"overview": 5, "trends": 5, "keyspaces?limit=50": 5, "keyspace?keyspace=default": 3, "moves": 2, "links": 2}
 
 
 def read(address, question, every, closed):
@@ -54,7 +54,7 @@ def main():
                 rates = {}
                 for is_open in [turn % 2 == 0, turn % 2 == 1]:
                     closed = threading.Event()
-                    readers = [threading.Thread(target=read, args=(store["metrics"], question, every, closed)) for store in stores for question, every in QUESTIONS.items()] if is_open else []
+                    readers = [threading.Thread(target=read, args=(store["metrics"], question, every, closed)) for store in stores for question, every in REQUESTS.items()] if is_open else []
                     for reader in readers:
                         reader.start()
                     rates[is_open] = rate()

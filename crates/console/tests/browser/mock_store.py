@@ -1,6 +1,6 @@
 """A mock store: serves the console's files and synthetic responses, for states that a small cluster cannot show.
 
-    mock.py [--port N] [--keyspaces N] [--scene well|ill|empty|login|owner]
+    mock_store.py [--port N] [--keyspaces N] [--scene well|ill|empty|login|owner]
 """
 
 import argparse
@@ -17,8 +17,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 HERE = pathlib.Path(__file__).resolve().parent
 ASSETS = HERE.parent.parent / "assets"
 TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
-# The same as the server sends: `src/assets.rs`.
-POLICY = re.search(r'POLICY: &str = "((?:[^"\\]|\\.)*)"', (HERE.parent.parent / "src" / "assets.rs").read_text(), re.S)
+# The store's content security policy, from `src/assets.rs`.
+POLICY = re.search(r'POLICY: &str = "((?:[^"\\]|\\.)*)"', (HERE.parent.parent / "src" / "assets.rs").read_text(), re.DOTALL)
 POLICY = re.sub(r"\\\s*", "", POLICY.group(1))
 
 GIB = 1 << 30
@@ -72,7 +72,8 @@ class World:
         given = headers.get("authorization") == "Bearer good" and not self.revoked
         login = ("given" if given else "needed") if self.scene == "login" else "none"
         store = {"id": STORES[0][0], "name": "n1", "cluster": "9d31c07ab4e65f21", "cluster_name": "prod-eu", "version": "0.1.0"}
-        return {"login": login, "owner": self.scene == "owner", "role": "admin" if login == "given" else None, "read_only": self.scene == "owner", "store": None if login == "needed" else store}
+        return {"login": login, "owner": self.scene == "owner", "role": "admin" if login == "given" else None, "read_only": self.scene == "owner",
+                "operator": "ann" if login == "given" else None, "accepts_changes": True, "has_backup": self.scene != "empty", "uses_certificates": True, "store": None if login == "needed" else store}
 
     def overview(self, query):
         ill = self.scene == "ill"
@@ -80,7 +81,7 @@ class World:
         for k, (i, name) in enumerate(STORES[: 1 if self.scene == "empty" else 3]):
             down = ill and k == 2
             stores.append({
-                "id": i, "name": name, "client": f"10.0.4.{k + 11}:2379", "address": f"10.0.4.{k + 11}:2380", "state": "silent" if down else "member",
+                "id": i, "name": name, "zone": f"eu-{k + 1}", "draining": False, "client": f"10.0.4.{k + 11}:2379", "address": f"10.0.4.{k + 11}:2380", "state": "silent" if down else "member",
                 "leaders": 0 if down else 71, "replicas": 215, "memory": None if down else (412 + 31 * k) << 20,
                 "disk": None if down else {"free": (61 - 20 * k if not ill else 7) * GIB, "total": 100 * GIB}, "write_p99": None if down else 4100 + 900 * k, "read_p99": None if down else 800,
                 "sync_p99": None if down else 2100, "up_ms": None if down else 86_400_000 * 9, "version": None if down else "0.1.0", "restarts": 0,
@@ -128,6 +129,10 @@ class World:
         states = [row["state"] for row in self.rows]
         return {"unavailable": states.count("leaderless"), "under_replicated": states.count("degraded"), "busiest": top("rate"), "fullest": top("size")}
 
+    def store_drain(self, query):
+        found = {"replicas": 215, "replicas_to_move": 0, "leaders_to_move": 71, "would_fail": 0, "groups": [], "reasons": []}
+        return {**found, "would_fail": 215, "groups": ["meta", "default"], "reasons": ["n3 does not answer"]} if self.scene == "ill" else found
+
     def deleted(self, query):
         rows = [] if self.scene == "empty" else [{"name": "scratch", "id": "00000000000001f4", "at_ms": NOW_MS, "until_ms": NOW_MS + 86_400_000}]
         return {"total": len(rows), "rows": rows}
@@ -159,6 +164,8 @@ class World:
         cause = {"name": "no-quorum", "severity": "down", "what": f"{row['name']} has no majority: 2 of its 3 replicas are on stores that do not answer (n3 and n2)",
                  "evidence": ["n3: connection refused, for 12 min"], "next": "start n3; if it is gone for good, `pontoon recover plan` says what can be saved", "stores": ["n3"], "groups": [row["name"]]}
         return {**row, "severity": "down" if stuck else None, "problems": [cause] if stuck else [], "last": last, "replicas": replicas, "revision": 48_201, "compacted": 40_000, "replicas_wanted": 3,
+                "settings": {"replicas": 3, "leader_zone": "", "aliases": [], "retention": "default"}, "zones": [],
+                "certificates": [{"id": "5e0c9d1e5a7b2468", "is_ca": False, "common_name": HOSTILE[0], "ends_ms": NOW_MS, "revoked": False}],
                 "timer_ms": 1000, "write_p99": 4100, "queued": [3, 900], "managed": False, "limits": {"configured": {"requests_per_second": 500, "list_bytes": 16 << 20, "watches": 1000, "class": "gold"}, "requests": 500, "bytes": None, "list_bytes": 16 << 20, "watches": [312, 1000], "leases": [4, None], "connections": None, "class": "gold", "refused": 12}, "users": {"closed": None, "enabled": True, "users": [{"name": "root", "roles": ["root"]}, {"name": HOSTILE[0], "roles": []}]},
                 "recent": {"closed": None, "changes": [{"key": b64(f"/app/{n}"), "revision": 48_201 - n, "version": 1 + n % 3, "deleted": n == 2, "size": 120 + n} for n in range(5)]}}
 
@@ -233,7 +240,7 @@ def serve(world, port=0):
                 elif world.session(query, self.headers)["login"] == "needed":
                     return self.answer(401, "application/json", b'{"error":"log in"}')
                 else:
-                    found = getattr(world, name)(query)
+                    found = getattr(world, name.replace("/", "_"))(query)
                 body = json.dumps(found if found is not None else {"error": "there is no such thing"}).encode()
                 return self.answer(404 if found is None else 200, "application/json", body)
             file = ASSETS / (name or "index.html")
@@ -243,7 +250,7 @@ def serve(world, port=0):
 
     class Server(ThreadingHTTPServer):
         def handle_error(self, *_):
-            """Browsers hang up on questions that they need no longer."""
+            """Ignores the connection resets of requests that the page has aborted."""
 
     server = Server(("127.0.0.1", port), Handler)
     threading.Thread(target=server.serve_forever, daemon=True).start()

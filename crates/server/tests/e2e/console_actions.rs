@@ -2,16 +2,19 @@
 
 use std::path::Path;
 
+use pontoon_archive::{Catalogue, RewindOptions, Session, Until, histories, rewind};
+use pontoon_bucket::Bucket;
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::{
-    AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, PutRequest, RequestOp, TxnRequest,
-    request_op,
+    AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, CompactionRequest, PutRequest,
+    RequestOp, TxnRequest, request_op,
 };
 use pontoon_tls::testing::Authority;
 use pontoon_tls::{Certificate, ClientTls};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
+use crate::archive::Stage;
 use crate::cluster::{Cluster, free_ports, retry};
 use crate::console::{addressed, ask, cluster, pontoon, send};
 
@@ -131,6 +134,145 @@ async fn changes_are_authorized_confirmed_and_audited() {
 }
 
 #[test]
+fn a_drain_needs_an_operator_and_the_name_of_the_store() {
+    let (cluster, port) = cluster();
+    let viewer = operator(&cluster, "vic", &["--role=viewer"]);
+    let admin = operator(&cluster, "ann", &["--role=admin"]);
+    let store = || expect(200, ask(port, "overview", &viewer))["stores"][0].clone();
+    let (id, name) = (store()["id"].clone(), store()["name"].clone());
+    let drain = json!({"store": id, "draining": true, "confirm": name});
+    expect(403, post(port, "store/drain", &viewer, &drain));
+    expect(400, post(port, "store/drain", &admin, &json!({"store": id, "draining": true})));
+    assert_eq!(store()["draining"], false);
+    expect(200, post(port, "store/drain", &admin, &drain));
+    assert_eq!(store()["draining"], true);
+    let progress =
+        expect(200, ask(port, &format!("store/drain?store={}", id.as_str().expect("an id")), &viewer));
+    assert!(progress["would_fail"].as_u64() > Some(0), "it is the only store: {progress}");
+    expect(200, post(port, "store/drain", &admin, &json!({"store": id, "draining": false})));
+    assert_eq!(store()["draining"], false);
+}
+
+/// Starts a job and waits for it. Returns the status, and the error or the result with the job's id in `job`.
+async fn run_job(port: u16, path: &str, token: &str, body: &Value) -> (u16, Value) {
+    let (status, started) = post(port, path, token, body);
+    let Some(job) = started["job"].as_str() else { return (status, started) };
+    retry("the end of the job", || async {
+        match ask(port, &format!("job?id={job}"), token) {
+            (200, found) if found["running"] == true => Err(found.to_string()),
+            (200, mut found) => {
+                found["result"]["job"] = job.into();
+                Ok((200, found["result"].take()))
+            }
+            failed => Ok(failed),
+        }
+    })
+    .await
+}
+
+/// Returns whether the latest catalogue of a backup lists the keyspace as closed.
+async fn is_saved_as_closed(bucket: &Bucket, name: &str) -> Option<bool> {
+    let history = histories(bucket).await.ok()?.pop()?;
+    let catalogue = Catalogue::load(&bucket.below(&history.name), u64::MAX).await.ok()??;
+    catalogue.groups.iter().find(|group| group.name == name).map(|group| group.is_closed)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restores_and_rewinds_use_the_own_backup_and_the_callers_role() {
+    let Some(stage) = Stage::new() else { return };
+    let (port, backup) = (free_ports(1)[0], stage.server.url("console"));
+    let flags =
+        ["--metrics-listen", &format!("127.0.0.1:{port}"), "--backup-to", &backup, "--backup-interval=100ms"];
+    let mut cluster = stage.cluster(1, &flags);
+    cluster.restart_all();
+    for name in ["shop", "other"] {
+        pontoon(&cluster, "", &["keyspace", "create", name]);
+    }
+    let viewer = operator(&cluster, "vic", &["--role=viewer"]);
+    let owner = operator(&cluster, "tess", &["--role=owner", "--owns=shop"]);
+    let olga = operator(&cluster, "olga", &["--role=operator"]);
+    let admin = operator(&cluster, "ann", &["--role=admin"]);
+    pontoon(&cluster, &admin, &["keyspace", "close", "shop"]);
+    let shop = |words: &[&str]| pontoon(&cluster, &admin, &[words, &["--keyspace=shop"]].concat());
+    let id_of =
+        |name: &str| expect(200, ask(port, &format!("keyspace?keyspace={name}"), &admin))["id"].clone();
+    // Revisions 2 to 5.
+    for (key, value) in [("a", "good"), ("b", "good"), ("a", "bad"), ("b", "bad")] {
+        shop(&["put", key, value]);
+    }
+
+    let restore = json!({"from": "shop", "name": "copy", "at": {"revision": 3}});
+    for token in [&viewer, &owner] {
+        expect(403, post(port, "keyspace/restore", token, &restore));
+    }
+    expect(
+        400,
+        post(port, "keyspace/restore", &olga, &json!({"from": "shop", "name": "copy", "backup": backup})),
+    );
+    retry("the restore", || async {
+        if is_saved_as_closed(&stage.bucket("console"), "shop").await != Some(true) {
+            return Err("the backup lags".to_owned());
+        }
+        let (status, result) = run_job(port, "keyspace/restore", &olga, &restore).await;
+        if status == 200 { Ok(()) } else { Err(result.to_string()) }
+    })
+    .await;
+    assert_eq!(pontoon(&cluster, &admin, &["get", "a", "--keyspace=copy"]), "good\n");
+    assert_eq!(expect(200, ask(port, "keyspace?keyspace=copy", &admin))["closed"], true);
+    expect(409, post(port, "keyspace/restore", &olga, &restore));
+
+    let (plan, apply) = ("keyspace/rewind/plan?keyspace=shop", "keyspace/rewind/apply");
+    let to_3 = json!({"id": id_of("shop"), "to": {"revision": 3}});
+    expect(403, post(port, plan, &viewer, &to_3));
+    expect(403, post(port, plan, &owner, &json!({"id": id_of("shop"), "to": {"ago_ms": 1}})));
+    expect(
+        404,
+        post(
+            port,
+            "keyspace/rewind/plan?keyspace=other",
+            &owner,
+            &json!({"id": id_of("other"), "to": {"revision": 1}}),
+        ),
+    );
+    expect(409, post(port, plan, &olga, &json!({"id": id_of("other"), "to": {"revision": 3}})));
+    let dry_run = expect(200, run_job(port, plan, &owner, &to_3).await);
+    assert_eq!((&dry_run["put"]["keys"], shop(&["get", "a"])), (&json!(["a", "b"]), "bad\n".to_owned()));
+    let confirmed = json!({"dry_run": dry_run["job"], "confirm": "shop"});
+    expect(404, post(port, apply, &olga, &confirmed));
+    expect(400, post(port, apply, &owner, &json!({"dry_run": dry_run["job"]})));
+    // The dry run did not see these writes, so the rewind must keep them.
+    shop(&["put", "b", "newer"]);
+    shop(&["put", "c", "newer"]);
+    let done = expect(200, run_job(port, apply, &owner, &confirmed).await);
+    assert_eq!(done["conflicts"]["keys"], json!(["b"]));
+    assert_eq!(["a", "b", "c"].map(|key| shop(&["get", key])), ["good\n", "newer\n", "newer\n"]);
+    expect(400, post(port, apply, &owner, &json!({"dry_run": done["job"], "confirm": "shop"})));
+
+    let mut compact = addressed(CompactionRequest { revision: 6, physical: true }, "shop");
+    compact.metadata_mut().insert("authorization", format!("Bearer {admin}").parse().expect("ASCII"));
+    cluster.kv(0).await.compact(compact).await.expect("compacted");
+    expect(403, post(port, plan, &owner, &to_3));
+    let dry_run = expect(200, run_job(port, plan, &olga, &to_3).await);
+    let done = expect(
+        200,
+        run_job(port, apply, &olga, &json!({"dry_run": dry_run["job"], "confirm": "shop"})).await,
+    );
+    assert_eq!((&done["deleted"]["keys"], shop(&["get", "b"])), (&json!(["c"]), "good\n".to_owned()));
+
+    // The console's memory limit, at a size that a test can reach.
+    let session = Session::new(cluster.channel(0).await);
+    pontoon(&cluster, &admin, &["keyspace", "open", "shop"]);
+    let options = RewindOptions {
+        to: Until::Revision(7),
+        dry_run: true,
+        memory_bytes_max: Some(100),
+        ..RewindOptions::default()
+    };
+    let error = rewind(&session, "shop", &options).await.expect_err("too large");
+    assert!(error.to_string().contains("give a longer prefix"), "{error}");
+}
+
+#[test]
 fn the_metrics_listener_accepts_no_changes_that_the_admin_listener_would_not() {
     let create = json!({"name": "shop"});
     let (_cluster, port) = cluster();
@@ -242,10 +384,13 @@ async fn operators_with_client_certificates_keep_their_own_roles_and_lists() {
     ] {
         pontoon(&cluster, "", &[args, &tls.each_ref().map(String::as_str)].concat());
     }
-    let get = async |certificate: &Certificate, path: &str| {
+    let call = async |certificate: &Certificate, target: String, body: &str| {
         let tls = ClientTls::load(ca.clone(), Some(certificate.clone())).expect("usable files");
         let mut stream = pontoon_tls::dial(&address, Some(&tls)).await.expect("connects");
-        let request = format!("GET /console/api/{path} HTTP/1.0\r\nhost: {address}\r\n{OWN_PAGE}\r\n");
+        let request = format!(
+            "{target} HTTP/1.0\r\nhost: {address}\r\ncontent-length: {}\r\n{OWN_PAGE}\r\n{body}",
+            body.len()
+        );
         stream.write_all(request.as_bytes()).await.expect("writes");
         let mut response = Vec::new();
         // The store may close without a TLS close_notify.
@@ -254,9 +399,38 @@ async fn operators_with_client_certificates_keep_their_own_roles_and_lists() {
         let body = response.split_once("\r\n\r\n").map_or("", |(_, body)| body);
         serde_json::from_str::<Value>(body).unwrap_or_else(|_| panic!("{response}"))
     };
+    let get = async |certificate: &Certificate, path: &str| {
+        call(certificate, format!("GET /console/api/{path}"), "").await
+    };
+    let post = async |certificate: &Certificate, path: &str, body: &Value| {
+        call(certificate, format!("POST /console/api/{path}"), &body.to_string()).await
+    };
     let session = get(&ann, "session").await;
     assert_eq!((&session["login"], &session["role"]), (&json!("given"), &json!("admin")));
     assert_eq!(get(&ann, "audit").await["enabled"], true);
     assert!(get(&ann, "keyspaces").await["total"].as_u64() > Some(1));
     assert_eq!(get(&tess, "keyspaces").await["total"], 1, "the owner must not get the admin's cached list");
+
+    let id = get(&ann, "keyspace?keyspace=shop").await["id"].clone();
+    let issue =
+        |id: &Value, days: u32| json!({"name": "shop", "id": id, "common_name": "app", "valid_days": days});
+    for (caller, request) in
+        [(&tess, issue(&id, 1)), (&ann, issue(&id, 0)), (&ann, issue(&json!("00000000000000ff"), 1))]
+    {
+        let refused = post(caller, "keyspace/credentials", &request).await;
+        assert!(refused["error"].is_string() && refused["key"].is_null(), "{refused}");
+    }
+    let issued = post(&ann, "keyspace/credentials", &issue(&id, 1)).await;
+    let files = [("cacert", "ca"), ("cert", "certificate"), ("key", "key")].map(|(name, field)| {
+        let file = directory.path().join(format!("issued-{field}"));
+        std::fs::write(&file, issued[field].as_str().unwrap_or_else(|| panic!("{issued}"))).expect("written");
+        flag(name, &file)
+    });
+    pontoon(&cluster, "", &["put", "k", "v", &files[0], &files[1], &files[2]]);
+    assert_eq!(pontoon(&cluster, "", &["get", "k", "--keyspace=shop", &tls[0], &tls[1], &tls[2]]), "v\n");
+    let revoke = json!({"name": "shop", "certificate": issued["id"], "confirm": "shop"});
+    assert!(post(&tess, "keyspace/revoke", &revoke).await["error"].is_string());
+    assert_eq!(post(&ann, "keyspace/revoke", &revoke).await, json!({}));
+    let listed = get(&ann, "keyspace?keyspace=shop").await["certificates"].clone();
+    assert_eq!((listed.as_array().map(Vec::len), &listed[0]["revoked"]), (Some(1), &json!(true)), "{listed}");
 }

@@ -12,6 +12,15 @@ function outcome(record) {
   return [state(record.outcome === "Pending" ? "warning" : "critical", record.outcome), record.why && el("small", null, " ", said(record.why))];
 }
 
+const ESCAPES = { n: 10, r: 13, t: 9 };
+
+/** Replaces each digest in a request, which the log has as escaped bytes, with its first 16 hex digits. That is a certificate's id. */
+function shortenDigests(request) {
+  const byte = ([text, octal, escaped]) => (octal ? parseInt(octal, 8) : ESCAPES[escaped] ?? (escaped ?? text).charCodeAt(0));
+  const hex = (escaped) => [...escaped.matchAll(/\\([0-7]{3})|\\(.)|./g)].slice(0, 8).map((match) => byte(match).toString(16).padStart(2, "0")).join("");
+  return request.replace(/sha256:"((?:\\.|[^"\\])*)"/g, (_, escaped) => `sha256:${hex(escaped)}…`);
+}
+
 export const audit = {
   title: "Audit log",
   every: 10_000,
@@ -38,7 +47,7 @@ export const audit = {
           { name: "Time (UTC)", of: (row) => el("span", { class: "used" }, timestamp(row.at)) },
           { name: "Operator", wide: true, of: (row) => [said(row.operator || "–"), " ", el("small", { class: "used" }, row.from)] },
           { name: "Call", wide: true, of: (row) => said(row.call.split("/").at(-1), { name: "span" }) },
-          { name: "Request", wide: true, of: (row) => el("code", null, said(row.request)) },
+          { name: "Request", wide: true, of: (row) => el("code", { class: "request" }, said(shortenDigests(row.request))) },
           { name: "Outcome", wide: true, of: outcome },
         ],
       }),

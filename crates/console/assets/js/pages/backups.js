@@ -1,10 +1,10 @@
 // The state of the continuous backup at each store, and the backups and restores that are running.
 
-import { restoreKeyspace } from "../actions.js";
 import { get } from "../api.js";
 import { el, said } from "../dom.js";
 import { span, timestamp } from "../format.js";
 import { heading, link, prose, section, state, table } from "../parts.js";
+import { restoreKeyspace } from "../restore.js";
 import { worksTable } from "./moves.js";
 
 /** A lag above this is shown as a warning. */
@@ -24,12 +24,12 @@ export const backups = {
     const [{ stores }, { works }] = await Promise.all([get("overview", {}, signal), get("moves", {}, signal)]);
     return { stores, works };
   },
-  view({ stores, works }) {
+  view({ stores, works }, query, context) {
     const rows = stores.flatMap((store) => (store.backups?.length ? store.backups.map((backup) => ({ store, backup })) : [{ store }]));
     const place = rows.find((row) => row.backup)?.backup.place;
     const running = works.filter((work) => work.kind !== "archive");
     return [
-      heading("Backups", el("button", { type: "button", onclick: () => restoreKeyspace({ place }) }, "Restore…")),
+      heading("Backups", context.session.has_backup && !context.session.read_only && el("button", { type: "button", onclick: () => restoreKeyspace({}, context) }, "Restore a keyspace…")),
       section("Continuous backup", place
         ? [table({
           title: "Continuous backup", hideTitle: true, rows, key: (row) => `${row.store.id} ${row.backup?.place}`, empty: "",

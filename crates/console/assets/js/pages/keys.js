@@ -9,18 +9,18 @@ import { userForm } from "../login.js";
 import { facts, heading, link } from "../parts.js";
 
 const LIMIT = 100;
-/** As much of a value is shown at first. */
+/** The bytes of a value that are shown until the user asks for all. */
 const SHOWN_MAX = 64 << 10;
 
-/** A key as text where it is some, otherwise its bytes. */
+/** Renders a key as text if it is valid UTF-8, and in hex otherwise. */
 export function keyText(data) {
   const text = asText(data);
-  return text === null ? el("span", { class: "hex", title: "no text: its bytes" }, hexadecimal(data)) : text === "" ? el("em", null, "(empty)") : said(text);
+  return text === null ? el("span", { class: "hex", title: "not UTF-8, so shown in hex" }, hexadecimal(data)) : text === "" ? el("em", null, "(empty)") : said(text);
 }
 
 const hexadecimal = (data) => Array.from(data, (byte) => byte.toString(16).padStart(2, "0")).join(" ");
 
-/** Lines of sixteen bytes: where, as digits, as text. */
+/** A hex dump: the offset, 16 bytes in hex, and the same bytes as ASCII. */
 function dump(data) {
   const lines = [];
   for (let at = 0; at < data.length; at += 16) {
@@ -31,7 +31,7 @@ function dump(data) {
   return lines.join("\n");
 }
 
-/** JSON with its lines set out, and numbers as they were written. */
+/** Pretty-prints JSON; returns `null` if the text is not JSON. */
 function json(text) {
   if (text === null || !/^\s*[[{"]/.test(text)) return null;
   try {
@@ -39,7 +39,7 @@ function json(text) {
   } catch {
     return null;
   }
-  // Only the space between the parts changes: a number beyond what a browser can hold stays as it is.
+  // Only whitespace changes. `JSON.stringify` would round integers above 2^53.
   let out = "";
   let depth = 0;
   const line = () => `\n${"  ".repeat(depth)}`;
@@ -64,6 +64,7 @@ function forget() {
   [whole, draft, trouble, sure] = [false, null, "", false];
 }
 
+/** @param {ReturnType<typeof kubernetesObject>} object */
 function kubernetesFacts({ encrypted, kind, apiVersion, name, namespace }) {
   if (encrypted) return el("p", { class: "note" }, "A Kubernetes object, encrypted at rest by the API server.");
   return facts([["Kubernetes kind", said(kind), " ", el("small", null, said(apiVersion))], name && ["Name", said(name)], namespace && ["Namespace", said(namespace)]]);
@@ -72,7 +73,7 @@ function kubernetesFacts({ encrypted, kind, apiVersion, name, namespace }) {
 function shown(value, context) {
   const data = fromBase64(value);
   const some = whole ? data : data.subarray(0, SHOWN_MAX);
-  // A cut may go through a letter.
+  // The truncation may have split a character of up to four bytes.
   const text = asText(some) ?? (some.length < data.length ? asText(some.subarray(0, some.length - 1)) ?? asText(some.subarray(0, some.length - 2)) ?? asText(some.subarray(0, some.length - 3)) : null);
   const pretty = data.length === some.length ? json(text) : null;
   const can = { text: text !== null, json: pretty !== null, hex: true };
@@ -127,7 +128,7 @@ function past(found, query) {
 
 function detail(found, query, context) {
   if (!query.key) return el("p", { class: "empty" }, "Choose a key to see its value.");
-  // What came last may be of the key before.
+  // The last response may be for the previously selected key.
   if (found.asked !== `${query.key} ${query.revision ?? ""}`) return el("p", { class: "empty waiting" }, "Loading…");
   const name = keyText(fromBase64(query.key));
   const close = el("p", { class: "path narrow" }, link("keys", { ...query, key: undefined, revision: undefined }, "Back to the keys"));

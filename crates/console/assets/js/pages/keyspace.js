@@ -1,11 +1,14 @@
 // One keyspace: its health, activity, replicas, limits, access and recent changes.
 
-import { changeAccess, changeLimits, deleteKeyspace, restoreKeyspace, rewindKeyspace } from "../actions.js";
+import { changeAccess, changeLimits, deleteKeyspace } from "../actions.js";
 import { fromBase64, get } from "../api.js";
 import { chart } from "../chart.js";
+import { certificateTable, issueCredentials } from "../credentials.js";
 import { el, said } from "../dom.js";
 import { ago, bytes, count, latency, perSecond, plural, span } from "../format.js";
 import { cause, facts, gauge, link, problems, prose, section, sentence, state, table } from "../parts.js";
+import { restoreKeyspace, rewindKeyspace } from "../restore.js";
+import { changeSettings, formatRetention } from "../settings.js";
 import { keyText } from "./keys.js";
 
 const PHASES = { "catch-up": "catching up", "caught-up": "awaiting promotion", committing: "being added", remove: "being removed" };
@@ -20,7 +23,7 @@ function replica(row) {
   return state("well", row.learner ? "learner" : "follower");
 }
 
-function far(row, last) {
+function logPosition(row, last) {
   if (row.at === null || row.at === undefined) return "–";
   if (!last) return count(row.at);
   return row.lag > 0 ? [count(row.lag), el("small", null, ` behind ${count(last)}`)] : ["all", el("small", null, ` of ${count(last)}`)];
@@ -109,15 +112,17 @@ function activity({ redraw }) {
 
 function buttons(it, context) {
   const button = (text, action, style) => el("button", { type: "button", class: style, onclick: () => action(it, context) }, text);
-  const { read_only: readOnly, login, role } = context.session;
+  const { read_only: readOnly, accepts_changes: acceptsChanges, has_backup: hasBackup, uses_certificates: usesCertificates, login, role } = context.session;
   return el("div", { class: "buttons" },
     el("a", { class: "button", href: `#/keys?${new URLSearchParams({ keyspace: it.name })}` }, "Browse keys"),
     el("a", { class: "button", href: `#/usage?${new URLSearchParams({ keyspace: it.name })}` }, "Usage by prefix"),
     !it.managed && [
+      !readOnly && it.settings && button("Settings…", changeSettings),
       !readOnly && it.limits && button("Limits…", changeLimits),
-      !readOnly && login === "given" && it.closed !== null && button(it.closed ? "Open…" : "Close…", changeAccess),
-      role !== "viewer" && button("Rewind…", rewindKeyspace),
-      !readOnly && button("Restore…", restoreKeyspace),
+      !readOnly && usesCertificates && role !== "operator" && button("Issue credentials…", issueCredentials),
+      !readOnly && login === "given" && it.closed !== null && button(it.closed ? "Open access…" : "Close access…", changeAccess),
+      acceptsChanges && role !== "viewer" && button("Rewind…", rewindKeyspace),
+      !readOnly && hasBackup && button("Restore…", restoreKeyspace),
       !readOnly && it.name !== "default" && button("Delete…", deleteKeyspace, "danger"),
     ]);
 }
@@ -147,7 +152,7 @@ export const keyspace = {
         columns: [
           { name: "Store", of: (row) => (session?.owner ? said(row.name) : link("store", { id: row.store }, said(row.name))) },
           { name: "State", wide: true, of: (row) => replica(row) },
-          { name: "Log entries", number: true, of: (row) => far(row, it.last) },
+          { name: "Log entries", number: true, of: (row) => logPosition(row, it.last) },
           { name: "Last contact", number: true, of: (row) => (row.role === "leader" ? "–" : ago(row.silent_ms)) },
         ],
       })),
@@ -158,11 +163,17 @@ export const keyspace = {
         ["Revision", count(it.revision), it.compacted > 0 && el("small", null, ` history since ${count(it.compacted)}`)],
         it.queued?.[0] > 0 && ["Queued in the last minute", plural(it.queued[0], "request"), el("small", null, ` p99 ${latency(it.queued[1])}`)],
         ...limits(it.limits),
-        ["Replicas wanted", count(it.replicas_wanted)],
+      ])),
+      section("Settings", facts([
+        ["Target replicas", count(it.replicas_wanted)],
+        it.settings?.leader_zone && ["Preferred leader zone", said(it.settings.leader_zone)],
+        it.settings && ["Automatic compaction", formatRetention(it.settings.retention)],
+        it.settings?.aliases.length > 0 && ["Aliases", said(it.settings.aliases.join(", "))],
+        it.limits && ["Authors of writes", it.limits.configured.record_authors ? "recorded" : "not recorded"],
         ["Election timeout", span(it.timer_ms)],
         ["Id", el("code", null, it.id)],
       ])),
-      section("Access", access(it), users(it.users)),
+      section("Access", access(it), certificateTable(it, context), users(it.users)),
       section("Recent changes", changes(it.recent, it.name)),
     ];
   },

@@ -26,7 +26,7 @@ const SORTS = [["name", "name"], ["size", "size"], ["rate", "writes"], ["leader"
 
 let waiting = 0;
 
-/** The figures are sorted with the largest first, words from A. */
+/** Numeric columns sort in descending order by default, and text columns in ascending order. */
 const isFigure = (by) => by === "size" || by === "rate" || by === "used";
 
 function deleted(found, context) {
@@ -73,7 +73,7 @@ export const keyspaces = {
     return [
       heading("Keyspaces", !context.session.read_only && el("button", { type: "button", class: "main", onclick: () => createKeyspace(context) }, "Create a keyspace…")),
       el("div", { class: "tools", role: "search" },
-        el("label", null, "Name", el("input", { type: "search", value: query.search ?? "", oninput: search, spellcheck: "false", autocapitalize: "off", placeholder: "any part of it" })),
+        el("label", null, "Name", el("input", { type: "search", value: query.search ?? "", oninput: search, spellcheck: "false", autocapitalize: "off", placeholder: "contains" })),
         el("label", null, "Show", el("select", { onchange: filter, value: query.state ?? "" },
           [["", "all"], ["unwell", "with a problem"], ["closed", "closed"], ["open", "open"]].map(([value, name]) => el("option", { value }, name)))),
         el("label", { class: "narrow" }, "Sort by", el("select", { onchange: (event) => sort.change(event.currentTarget.value), value: by },

@@ -1,4 +1,4 @@
-// The connections of one store, and its flow control: what waits for what.
+// The connections of one store, and its flow control.
 
 import { get } from "../api.js";
 import { el, said } from "../dom.js";
@@ -7,12 +7,12 @@ import { facts, gauge, link, section, state, table } from "../parts.js";
 
 const WAITS = {
   stream: "the connection, which is down",
-  credit: "the other store to process what it has",
+  credit: "flow control credit from the other store",
   acknowledgement: "acknowledgements of messages in flight",
-  connection: "its turn",
+  connection: "other messages on the connection",
 };
 
-const MODES = { off: "nothing waits for tokens", elastic: "elastic work waits for tokens", all: "all writes wait for tokens" };
+const MODES = { off: "no write waits for tokens", elastic: "elastic work waits for tokens", all: "all writes wait for tokens" };
 
 function lane(of) {
   if (!of) return state("quiet", "not opened");
@@ -20,7 +20,7 @@ function lane(of) {
   return state("critical", "down ", el("small", null, span(of.since_ms), of.last_error && [": ", said(of.last_error, { name: "span" })]));
 }
 
-/** What a reader should know, in sentences. */
+/** One sentence for each queue that is blocked, with the reason. */
 function waits(found) {
   const lines = [];
   for (const peer of found.peers) {
@@ -28,7 +28,7 @@ function waits(found) {
       if (of?.waits_for) lines.push([`${bytes(of.queued_bytes)} of the ${name} lane to `, said(peer.name), ` ${of.queued_bytes === 1 ? "waits" : "wait"} for ${WAITS[of.waits_for] ?? of.waits_for}.`]);
     }
     if (peer.disk_waits_ms > 0) lines.push(["The log of ", said(peer.name), ` has been waiting for its disk for ${span(peer.disk_waits_ms)}.`]);
-    if (peer.pools?.waiting_groups > 0) lines.push([`Writes of ${plural(peer.pools.waiting_groups, "group")} wait for `, said(peer.name), " to admit what it was sent."]);
+    if (peer.pools?.waiting_groups > 0) lines.push([`Writes of ${plural(peer.pools.waiting_groups, "group")} wait for `, said(peer.name), " to return flow control tokens."]);
     if (peer.pools?.waiting_queues > 0) lines.push([`${plural(peer.pools.waiting_queues, "follower")} on `, said(peer.name), " wait in queues for tokens."]);
   }
   return lines;

@@ -11,9 +11,9 @@ function entries(move) {
   return progress(move.have, move.of);
 }
 
-const KINDS = { save: "snapshot", backup: "backup", archive: "continuous backup", restore: "restore", import: "import from etcd", export: "export to etcd" };
+const KINDS = { save: "snapshot", backup: "backup", restore: "restore", import: "import from etcd", export: "export to etcd" };
 
-function far({ done, total, unit }) {
+function completed({ done, total, unit }) {
   if (total) return progress(done, total, unit);
   if (!done) return "starting";
   return unit === "bytes" ? bytes(done) : `${count(done)} ${unit}`;
@@ -25,7 +25,7 @@ export function worksTable(all) {
     columns: [
       { name: "Keyspace", of: (row) => (row.keyspace ? link("keyspace", { name: row.keyspace }, said(row.keyspace)) : "all") },
       { name: "Task", wide: true, of: (row) => [KINDS[row.kind] ?? said(row.kind), row.place && [row.kind === "restore" ? " from " : row.kind === "export" ? ": " : " to ", said(row.place)]] },
-      { name: "Done", wide: true, of: far },
+      { name: "Done", wide: true, of: completed },
       { name: "State", wide: true, of: (row) => (row.trouble ? state("critical", said(row.trouble, { name: "span" })) : row.behind_ms > 0 ? state(row.behind_ms > 60_000 ? "warning" : "well", `${span(row.behind_ms)} behind`) : state("well", "running")) },
       { name: "Duration", number: true, of: (row) => span(row.for_ms) },
     ],
@@ -42,13 +42,15 @@ export const moves = {
   every: 2000,
   load: (query, signal) => get("moves", {}, signal),
   view(found) {
-    const nothing = !found.works.length && !found.stores.length && !found.moves.length && !found.restores.length && !found.snapshots.length && !found.leftovers;
+    // The continuous backup never ends, and has its own page.
+    const works = found.works.filter((work) => work.kind !== "archive");
+    const nothing = !works.length && !found.stores.length && !found.moves.length && !found.restores.length && !found.snapshots.length && !found.leftovers;
     return [
       el("h1", null, "Moves"),
       nothing && el("p", { class: "empty" }, "Nothing is in progress. This page shows replica moves, stores that join or leave, snapshots, backups and restores."),
-      found.works.length > 0 && section("Backups and copies", worksTable(found.works)),
+      works.length > 0 && section("Backups and copies", worksTable(works)),
       found.stores.length > 0 && section("Stores", table({
-        title: "Stores that come and go", hideTitle: true, rows: found.stores, key: (row) => row.id, empty: "",
+        title: "Stores that join or leave", hideTitle: true, rows: found.stores, key: (row) => row.id, empty: "",
         columns: [
           { name: "Store", of: (row) => link("store", { id: row.id }, said(row.name)) },
           { name: "State", of: (row) => state("warning", row.state) },
@@ -56,7 +58,7 @@ export const moves = {
         ],
       })),
       found.moves.length > 0 && section("Replicas", found.total > found.moves.length && el("p", { class: "note" }, `The first ${count(found.moves.length)} of ${count(found.total)}.`), table({
-        title: "Replicas that move", hideTitle: true, rows: found.moves, key: (row) => `${row.group_id} ${row.store}`, empty: "",
+        title: "Replica moves", hideTitle: true, rows: found.moves, key: (row) => `${row.group_id} ${row.store}`, empty: "",
         columns: [
           { name: "Keyspace", of: (row) => (row.keyspace ? link("keyspace", { name: row.group }, said(row.group)) : said(row.group)) },
           { name: "Store", of: (row) => link("store", { id: row.store }, said(row.name)) },
@@ -64,7 +66,7 @@ export const moves = {
         ],
       })),
       found.snapshots.length > 0 && section("Snapshots", table({
-        title: "Snapshots under way", hideTitle: true, rows: found.snapshots, key: (row) => `${row.from} ${row.to}`, empty: "",
+        title: "Snapshots in flight", hideTitle: true, rows: found.snapshots, key: (row) => `${row.from} ${row.to}`, empty: "",
         columns: [
           { name: "From", of: (row) => said(row.from) },
           { name: "To", of: (row) => said(row.to) },

@@ -9,10 +9,11 @@ import { cause, facts, gauge, link, problems, prose, section, sentence, state, t
 /** The words of `pontoon status`; other states keep their name. */
 const STATES = { member: "up", silent: "down" };
 
-/** What one store did lately, or nothing. */
+/** The latest sample of one of a store's metrics, if there is one. */
 const latest = (trends, id, what) => trends.stores.find((store) => store.id === id)?.[what]?.at(-1);
 
-function standing(store) {
+export function storeState(store) {
+  if (store.state === "member" && store.draining) return state("warning", "draining");
   if (store.state === "member") return state("well", STATES.member);
   return state(store.state === "silent" || store.state === "fenced" ? "critical" : "warning", STATES[store.state] ?? store.state);
 }
@@ -22,14 +23,15 @@ function stores(all, trends) {
     title: "Stores", hideTitle: true, rows: all, key: (store) => store.id, empty: "No store is known yet.",
     columns: [
       { name: "Store", of: (store) => link("store", { id: store.id }, said(store.name)) },
-      { name: "State", of: standing },
+      { name: "State", of: storeState },
+      all.some((store) => store.zone) && { name: "Zone", of: (store) => said(store.zone || "–") },
       { name: "Leads", number: true, of: (store) => [count(store.leaders), el("small", null, ` of ${count(store.replicas)}`)] },
       { name: "Writes", number: true, of: (store) => perSecond(latest(trends, store.id, "writes")) },
       { name: "Reads", number: true, of: (store) => perSecond(latest(trends, store.id, "reads")) },
       { name: "Write p99", number: true, of: (store) => latency(store.write_p99) },
       { name: "Memory", number: true, of: (store) => bytes(store.memory) },
       { name: "Disk", wide: true, of: (store) => gauge(store.disk && store.disk.total - store.disk.free, store.disk?.total) },
-    ],
+    ].filter(Boolean),
   });
 }
 
@@ -53,7 +55,7 @@ function rankings({ busiest, fullest, has_rates: hasRates }) {
     ranking("Fullest tenants", fullest, "No keyspace has data yet.", { name: "Size", wide: true, of: (row) => gauge(row.size, row.quota) }, "size"));
 }
 
-/** The lines of the last hour, of all stores that told theirs. */
+/** The charts of the last hour, over all stores that responded. */
 export function lastHour(trends, context) {
   const of = (what) => trends.stores.map((store) => store[what]);
   const { interval_ms: interval } = trends;
@@ -80,7 +82,7 @@ export const overview = {
     return { health, trends, tenants };
   },
   view({ health, trends, tenants }, query, context) {
-    // The worst is the answer; notes alone are none.
+    // The worst problem is the headline. A note is not a problem.
     const [worst] = health.problems;
     const isWell = !worst || worst.severity === "note";
     const { cluster, cluster_name: name } = context.session.store;

@@ -1,28 +1,69 @@
-// One store: what it did in the last hour, and what it has left.
+// One store: its resources, the last hour, and draining it for maintenance.
 
-import { get } from "../api.js";
+import { get, post } from "../api.js";
 import { chart } from "../chart.js";
+import { formDialog } from "../dialog.js";
 import { el, said } from "../dom.js";
-import { bytes, count, latency, perSecond, span } from "../format.js";
-import { facts, gauge, link, section } from "../parts.js";
+import { bytes, count, latency, perSecond, plural, span } from "../format.js";
+import { facts, gauge, heading, link, section } from "../parts.js";
+import { storeState } from "./overview.js";
+
+function drain({ id, name, leaders, replicas }, context) {
+  formDialog({
+    title: ["Drain ", said(name)], action: "Drain", danger: true, confirm: name,
+    content: el("p", null, `The store leads ${count(leaders)} of its ${plural(replicas, "replica")}. It transfers its leaderships, and moves each replica that another store can take. It stays a member, and receives no replicas or leaders until you end the drain.`),
+    async submit({ confirm }) {
+      await post("store/drain", {}, { store: id, draining: true, confirm });
+      context.say(`The store ${name} is draining.`);
+      context.reload();
+    },
+  });
+}
+
+function endDrain({ id, name }, context) {
+  formDialog({
+    title: ["End the drain of ", said(name)], action: "End the drain",
+    content: el("p", null, "The store receives replicas and leaders again."),
+    async submit() {
+      await post("store/drain", {}, { store: id, draining: false });
+      context.say(`The store ${name} is no longer draining.`);
+      context.reload();
+    },
+  });
+}
+
+function drainProgress({ replicas, replicas_to_move: replicasLeft, leaders_to_move: leadersLeft }) {
+  if (replicasLeft + leadersLeft > 0) return el("p", { class: "warn" }, `Draining: ${plural(replicasLeft, "replica")} and ${plural(leadersLeft, "leader")} still have to move.`);
+  return el("p", null, "The store is drained.", replicas > 0 && ` It keeps ${plural(replicas, "replica")} that no other store can take.`);
+}
+
+function canStop({ would_fail: total, groups, reasons }) {
+  if (total === 0) return el("p", null, "It can stop now: every group keeps its quorum without it.");
+  const names = `${groups.join(", ")}${total > groups.length ? ", …" : ""}`;
+  return el("p", { class: "bad" }, `Do not stop it now: ${plural(total, "group")} would become unavailable (`, said(names), ").", reasons.map((reason) => [" ", said(reason), "."]));
+}
 
 export const store = {
   title: "Store",
   every: 5000,
   async load({ id }, signal) {
-    const [health, trends] = await Promise.all([get("overview", {}, signal), get("trends", { store: id }, signal)]);
-    return { health, trends };
+    // The page must appear even without a quorum, when the drain's status is unavailable.
+    const [health, trends, maintenance] = await Promise.all([get("overview", {}, signal), get("trends", { store: id }, signal), get("store/drain", { store: id }, signal).catch(() => null)]);
+    return { health, trends, maintenance };
   },
-  view({ health, trends }, { id }, { redraw }) {
+  view({ health, trends, maintenance }, { id }, context) {
+    const { redraw } = context;
     const one = health.stores.find((each) => each.id === id);
     if (!one) return [el("h1", null, "There is no such store"), el("p", null, "It may have left the cluster. ", link("", {}, "To the overview"))];
     const { interval_ms: interval } = trends;
     const line = trends.stores.find((each) => each.id === id);
     const of = (title, what, show, least) => chart({ title, lines: [{ name: title, values: line[what] }], show, interval, least, redraw });
     return [
-      el("h1", null, said(one.name)),
+      heading(said(one.name), !context.session.read_only && el("button", { type: "button", onclick: () => (one.draining ? endDrain : drain)(one, context) }, one.draining ? "End the drain…" : "Drain…")),
       one.silent && el("p", { class: "bad" }, "The store is down: ", said(one.silent, { name: "span" })),
       facts([
+        ["State", storeState(one)],
+        one.zone && ["Zone", said(one.zone)],
         ["Id", el("code", null, one.id)],
         ["Client address", said(one.client || "not known")],
         ["Peer address", said(one.address)],
@@ -37,6 +78,7 @@ export const store = {
         one.queue_p99 > 0 && ["Fair queue wait p99", latency(one.queue_p99)],
         one.restarts > 0 && ["Automatic restarts", `${count(one.restarts)}; last cause: `, said(one.restart_reason, { name: "span" })],
       ]),
+      maintenance && !one.silent && section("Maintenance", one.draining && drainProgress(maintenance), canStop(maintenance)),
       section("The last hour", line
         ? el("div", { class: "charts" },
           of("Writes", "writes", perSecond, 10), of("Reads", "reads", perSecond, 10),

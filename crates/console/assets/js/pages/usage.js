@@ -35,7 +35,7 @@ function withRemainders(prefixes) {
       const child = add();
       for (const field of ["keys", "live", "history", "rate"]) other[field] = Math.max(0, other[field] - child[field]);
     }
-    // Estimates are rounded, so each child may leave a byte.
+    // Estimates are rounded, so allow a remainder of one byte per child.
     if (at > first && (other.keys > 0 || other.history > at - first)) rows.push(other);
     return row;
   };

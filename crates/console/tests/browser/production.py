@@ -1,0 +1,127 @@
+"""A cluster in the production profile, and a Chromium profile that holds its admin's client certificate.
+
+The cluster has mutual TLS, an admin, private keyspaces, zones and an encrypted continuous backup. It needs `certutil` and `pk12util`
+(Debian's libnss3-tools), `openssl`, and the S3 server `nanio` (PyPI).
+"""
+
+import contextlib
+import importlib.util
+import json
+import os
+import pathlib
+import random
+import secrets
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+ZONES = {"n1": "zone-a", "n2": "zone-b", "n3": "zone-c", "n4": "zone-a"}
+# Each store has four consecutive ports: clients, peers, metrics and the console.
+PORTS_PER_STORE = 4
+S3_KEYS = ("tester", "not much of a secret")
+
+
+def missing_tools() -> list[str]:
+    programs = [name for name in ["certutil", "pk12util", "openssl"] if not shutil.which(name)]
+    return programs + ([] if importlib.util.find_spec("nanio") else ["nanio"])
+
+
+def free_ports(count: int) -> int:
+    """Returns the first of `count` consecutive free ports, below the range of ephemeral ports."""
+    while True:
+        first = random.randrange(11_000, 30_000)
+        with contextlib.suppress(OSError), contextlib.ExitStack() as sockets:
+            for port in range(first, first + count):
+                sockets.enter_context(socket.create_server(("127.0.0.1", port)))
+            return first
+
+
+def eventually(action: Callable[[], object]) -> None:
+    """Repeats an action until it raises no error, for at most two minutes."""
+    deadline = time.monotonic() + 120
+    while True:
+        try:
+            action()
+            return
+        except (AssertionError, OSError):
+            if time.monotonic() > deadline:
+                raise
+            time.sleep(0.5)
+
+
+def run(*words: object) -> str:
+    done = subprocess.run([str(word) for word in words], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, f"{words}: {done.stdout}{done.stderr}"
+    return done.stdout
+
+
+class Production:
+    """Four stores in three zones. Use `start` to get one."""
+
+    def __init__(self, pontoon: pathlib.Path, directory: pathlib.Path, stack: contextlib.ExitStack) -> None:
+        self.pontoon, self.dir, self.stack = pontoon, directory, stack
+        first = free_ports(PORTS_PER_STORE * len(ZONES) + 1)
+        self.ports = {name: first + 1 + PORTS_PER_STORE * n for n, name in enumerate(ZONES)}
+        self.backup = f"s3://backups/prod?endpoint=http://127.0.0.1:{first}"
+        self.environment = {**os.environ, "AWS_ACCESS_KEY_ID": S3_KEYS[0], "AWS_SECRET_ACCESS_KEY": S3_KEYS[1]}
+        self.environment |= {"NANIO_ACCESS_KEY": S3_KEYS[0], "NANIO_SECRET_KEY": S3_KEYS[1]}
+        (directory / "s3/backups").mkdir(parents=True)
+        self.spawn("s3", sys.executable, "-m", "nanio", "serve", "--host", "127.0.0.1", "--port", first, "--data-dir", directory / "s3")
+        key = directory / "backup.key"
+        key.touch(0o600)
+        key.write_text(secrets.token_hex(32))
+        self.files = directory / "cluster"
+        run(pontoon, "init", *(f"{name}=127.0.0.1:{port}" for name, port in self.ports.items()), "--out-dir", self.files)
+        self.stores = {}
+        for name, port in self.ports.items():
+            flags = [f"--zone={ZONES[name]}", f"--listen-console=127.0.0.1:{port + 3}", "--cluster-name=prod-eu"]
+            flags += [f"--backup-to={self.backup}", f"--backup-key={key}"]
+            self.stores[name] = self.spawn(name, pontoon, "serve", "--config", self.files / f"stores/{name}/pontoon.toml", *flags)
+        eventually(lambda: self.admin("operator", "list"))
+
+    def spawn(self, name: str, *words: object) -> subprocess.Popen[bytes]:
+        with open(self.dir / f"{name}.log", "w") as log:
+            process = subprocess.Popen([str(word) for word in words], env=self.environment, stdout=log, stderr=log)
+        self.stack.enter_context(process)
+        self.stack.callback(process.kill)
+        return process
+
+    def admin(self, *words: object) -> str:
+        """Runs a command as the first admin."""
+        return run(self.pontoon, "--config", self.files / "admin/pontoon.toml", "--timeout=60s", *words)
+
+    def json(self, *words: object) -> Any:
+        return json.loads(self.admin("--output=json", *words))
+
+    def url(self, store: str = "n1") -> str:
+        return f"https://127.0.0.1:{self.ports[store] + 3}/console/"
+
+    def browser_home(self) -> pathlib.Path:
+        """Creates a home directory whose Chromium profile, `profile`, trusts the cluster's CA and presents the admin's certificate.
+
+        Playwright's own option for client certificates goes through a proxy, which would hide whether the page's requests carry one.
+        """
+        home, admin = self.dir / "home", self.files / "admin"
+        (home / ".pki/nssdb").mkdir(parents=True)
+        database, bundle = f"sql:{home}/.pki/nssdb", home / "admin.p12"
+        run("certutil", "-d", database, "-N", "--empty-password")
+        run("certutil", "-d", database, "-A", "-t", "C,,", "-n", "pontoon", "-i", admin / "ca.pem")
+        run("openssl", "pkcs12", "-export", "-in", admin / "admin.pem", "-inkey", admin / "admin.key", "-out", bundle, "-passout", "pass:")
+        run("pk12util", "-d", database, "-i", bundle, "-W", "")
+        # This stands in for the dialog in which a user picks the certificate.
+        selection: dict[str, object] = {f"https://127.0.0.1:{port + 3},*": {"setting": {"filters": [{}]}} for port in self.ports.values()}
+        preferences = {"profile": {"content_settings": {"exceptions": {"auto_select_certificate": selection}}}}
+        (home / "profile/Default").mkdir(parents=True)
+        (home / "profile/Default/Preferences").write_text(json.dumps(preferences))
+        return home
+
+
+@contextlib.contextmanager
+def start(pontoon: pathlib.Path) -> Iterator[Production]:
+    with tempfile.TemporaryDirectory(prefix="pontoon-console-") as directory, contextlib.ExitStack() as stack:
+        yield Production(pontoon, pathlib.Path(directory), stack)
