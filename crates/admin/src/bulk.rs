@@ -21,9 +21,9 @@ use super::{AdminService, PATIENCE};
 /// The most keyspaces in one request.
 const NAMES_MAX: usize = 10_000;
 /// Registry changes in flight. They share commits, and the bound leaves capacity for other callers.
-const CHANGES_AT_A_TIME: usize = 1_000;
+const CHANGES_IN_FLIGHT_MAX: usize = 1_000;
 /// Requests in flight per stream: the next request commits while the previous one's replicas are opened.
-const REQUESTS_AT_A_TIME: usize = 2;
+const REQUESTS_IN_FLIGHT_MAX: usize = 2;
 /// Keyspaces that one response describes.
 const PAGE: usize = 1_000;
 
@@ -45,7 +45,7 @@ fn outcome(name: &str, id: u64, unchanged: bool, error: impl Into<String>) -> ap
 
 impl AdminService {
     /// Responds to the requests of a stream in order.
-    pub(super) fn answer_each<A, B, F>(
+    pub(super) fn respond_to_each<A, B, F>(
         &self,
         requests: Request<Streaming<A>>,
         answer: impl Fn(Self, A) -> F + Send + Sync + Clone + 'static,
@@ -60,7 +60,7 @@ impl AdminService {
             let (service, answer) = (service.clone(), answer.clone());
             async move { answer(service, request?).await }
         };
-        Response::new(requests.into_inner().map(answer).buffered(REQUESTS_AT_A_TIME).boxed())
+        Response::new(requests.into_inner().map(answer).buffered(REQUESTS_IN_FLIGHT_MAX).boxed())
     }
 
     pub(super) async fn create_each(
@@ -86,7 +86,7 @@ impl AdminService {
         self.catch_up().await;
         let made = stream::iter(keyspaces)
             .map(|keyspace| self.create_with_certificates(keyspace, allow_fewer_stores));
-        let made: Vec<_> = made.buffered(CHANGES_AT_A_TIME).collect().await;
+        let made: Vec<_> = made.buffered(CHANGES_IN_FLIGHT_MAX).collect().await;
         let outcomes = made.into_iter().collect::<Result<Vec<_>, _>>()?;
         let new = outcomes.iter().filter(|outcome| outcome.error.is_empty() && !outcome.unchanged);
         self.wait_until_known(new.map(|outcome| GroupId(outcome.id)).collect()).await;
@@ -190,7 +190,7 @@ impl AdminService {
         let retirement =
             (grace_ms > 0).then(|| Retirement { at_ms, until_ms: at_ms.saturating_add(grace_ms) });
         let deleted = stream::iter(request.names).map(|name| self.retire_one(name, retirement));
-        let deleted: Vec<_> = deleted.buffered(CHANGES_AT_A_TIME).collect().await;
+        let deleted: Vec<_> = deleted.buffered(CHANGES_IN_FLIGHT_MAX).collect().await;
         let outcomes = deleted.into_iter().collect::<Result<Vec<_>, _>>()?;
         let until_ms = retirement.map(|retirement| retirement.until_ms);
         Ok(api::RetireManyResponse { outcomes, until_ms })

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_absent_stays_and_what_breaks_a_rule_is_refused() {
+    fn absent_fields_stay_unchanged_and_invalid_values_are_refused() {
         let (mode, limits) = (Mode::ElasticOnly, Limits::default());
         let ask = |request| changed(&request, mode, limits);
         let request = api::SetFlowControlRequest::default();

@@ -24,13 +24,13 @@ use tonic::{Code, Extensions, Status};
 use super::{AdminService, owners, status};
 
 /// The timeout for another store's report. It is short because the caller is usually interactive.
-const ANSWER_MAX: Duration = Duration::from_secs(1);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Size limits of the lists in a store's report and in the response to a client.
-const REPLICAS_TOLD: usize = 1000;
-const GROUPS_TOLD: usize = 100;
-const BUSIEST_TOLD: usize = 20;
+const REPLICAS_MAX: usize = 1000;
+const GROUPS_MAX: usize = 100;
+const BUSIEST_MAX: usize = 20;
 /// A refusal is reported for this long, because the refused client may still be investigating it.
-const REFUSED_LATELY: Duration = Duration::from_secs(60);
+const REFUSAL_TTL: Duration = Duration::from_secs(60);
 
 /// The inputs that only `Health` needs.
 #[derive(Debug)]
@@ -75,8 +75,8 @@ impl AdminService {
             other.store != store && matches!(other.state(), StoreState::Member | StoreState::Leaving)
         };
         let others = registry.stores.values().filter(counts);
-        let question = api::HealthRequest { alone: true, group: request.group.clone() };
-        let asked = join_all(others.map(|other| self.ask_health(other, &question)));
+        let query = api::HealthRequest { alone: true, group: request.group.clone() };
+        let asked = join_all(others.map(|other| self.ask_health(other, &query)));
         let (own, answers) = tokio::join!(self.own_health(named), asked);
         let (mut reports, mut silent) = (vec![own], Vec::new());
         for answer in answers {
@@ -99,7 +99,7 @@ impl AdminService {
     async fn ask_health(
         &self,
         other: &StoreRecord,
-        question: &api::HealthRequest,
+        query: &api::HealthRequest,
     ) -> Result<api::StoreHealth, api::SilentStore> {
         let silent = |reason: String, older| api::SilentStore { store: other.store, reason, older };
         if other.client_address.is_empty() {
@@ -108,8 +108,8 @@ impl AdminService {
         let channel = self.dialer.channel(&other.client_address);
         let mut client = AdminClient::new(channel.map_err(|e| silent(e.message().to_owned(), false))?);
         let (began, asked_at) = (Instant::now(), now_ms());
-        let question = self.relay.own(question.clone()).await;
-        match tokio::time::timeout(ANSWER_MAX, client.health(question)).await {
+        let query = self.relay.own(query.clone()).await;
+        match tokio::time::timeout(REPORT_TIMEOUT, client.health(query)).await {
             Err(_) => Err(silent(format!("no answer within {ANSWER_MAX:?}"), false)),
             Ok(Err(refused)) if refused.code() == Code::Unimplemented => {
                 Err(silent("its version does not know this question".to_owned(), true))
@@ -148,7 +148,7 @@ impl AdminService {
             group: name_of(lag.most.0),
         });
         let lately = &self.health.lately;
-        let busiest = lately.busiest(BUSIEST_TOLD).into_iter().map(|(group, entries, window)| {
+        let busiest = lately.busiest(BUSIEST_MAX).into_iter().map(|(group, entries, window)| {
             api::GroupRate { group: name_of(group), group_id: group.0, entries, window_ms: millis(window) }
         });
         let replica = match named {
@@ -189,12 +189,12 @@ impl AdminService {
 
     fn backups(&self) -> Vec<api::FollowingBackup> {
         let works = self.engine.works().list().into_iter().filter(|(work, _)| work.kind == "archive");
-        let told = works.map(|(work, _)| api::FollowingBackup {
+        let reported = works.map(|(work, _)| api::FollowingBackup {
             place: work.place,
             behind_ms: millis(work.behind),
             trouble: work.trouble,
         });
-        told.collect()
+        reported.collect()
     }
 
     fn size(&self) -> api::StateSize {
@@ -218,7 +218,7 @@ impl AdminService {
             used: places.open() as u64,
             max: places.max() as u64,
             refused: places.refused(),
-            refused_lately: places.refused_within(REFUSED_LATELY),
+            refused_lately: places.refused_within(REFUSAL_TTL),
         };
         let usage = |what: &str, used: usize, max: usize| api::Usage {
             what: what.to_owned(),
@@ -248,8 +248,8 @@ impl AdminService {
         // Ignore deleted groups, including soft-deleted ones.
         unwell.retain(|group| registry.group(*group).is_some_and(|group| group.retired.is_none()));
         let total = unwell.len() as u64;
-        let told = unwell.into_iter().take(REPLICAS_TOLD).map(|group| self.replica(group));
-        (told.collect(), total)
+        let reported = unwell.into_iter().take(REPLICAS_MAX).map(|group| self.replica(group));
+        (reported.collect(), total)
     }
 
     /// Returns the health data of a local replica that is available without querying its shard.
@@ -356,12 +356,12 @@ fn merged(
         logs += u64::from(record.kind() == GroupKind::Log);
         let none = has_none(record);
         without_leader += u64::from(none);
-        let told = replicas.remove(&record.group);
+        let reported = replicas.remove(&record.group);
         let is_named = named == Some(record.id());
-        if !none && told.is_none() && !is_named {
+        if !none && reported.is_none() && !is_named {
             continue;
         }
-        let mut replicas = told.unwrap_or_default();
+        let mut replicas = reported.unwrap_or_default();
         replicas.sort_by_key(|replica| replica.store);
         let newest = replicas.iter().filter(|r| r.leader.is_some()).max_by_key(|r| r.term);
         let group = api::GroupHealth {
@@ -386,7 +386,7 @@ fn merged(
         keyspaces: (groups - logs).saturating_sub(1),
         logs,
         groups_without_leader: without_leader,
-        unwell: unwell.into_iter().take(GROUPS_TOLD).map(|(_, group)| group).collect(),
+        unwell: unwell.into_iter().take(GROUPS_MAX).map(|(_, group)| group).collect(),
         unwell_total: total.max(found),
         group: asked_for,
         ..Default::default()

@@ -33,7 +33,7 @@ impl AdminService {
         }
         if asked_ms.is_some_and(|asked| asked > millis(GRACE_MAX)) {
             return Err(Status::invalid_argument(
-                "a deleted keyspace is kept for a year at most; save it to a file to have it for longer",
+                "a deleted keyspace is kept for a year at most; to keep it longer, save it to a file",
             ));
         }
         match (self.node.all_know(&self.registry(), FEATURE_RETIRED_GROUPS), asked_ms) {
@@ -64,13 +64,13 @@ impl AdminService {
         match &found[..] {
             [(one, _)] => Ok(one.id()),
             [] => Err(Status::not_found(format!(
-                "there is no deleted keyspace {name:?} that could be brought back; `pontoon keyspace list --deleted` shows \
+                "there is no deleted keyspace {name:?} that can be undeleted; `pontoon keyspace list --deleted` shows \
                  those that there are"
             ))),
             several => {
                 let ids: Vec<_> = several.iter().map(|(group, _)| format!("{:016x}", group.group)).collect();
                 Err(Status::failed_precondition(format!(
-                    "several deleted keyspaces were called {name:?}: say which one by its id, {}; `pontoon keyspace list \
+                    "several deleted keyspaces were called {name:?}: choose one by its id, {}; `pontoon keyspace list \
                      --deleted` shows when each was deleted",
                     ids.join(" or ")
                 )))
@@ -123,7 +123,7 @@ impl Keyspaces for AdminService {
         }
         self.wait_until_it_serves(&new_name, group).await?;
         let record = self.registry().groups.get(&group.0).cloned();
-        let record = record.ok_or_else(|| Status::aborted("it was deleted again in the same moment"))?;
+        let record = record.ok_or_else(|| Status::aborted("it was deleted by a concurrent request"))?;
         Ok(Response::new(api::UndeleteResponse { keyspace: Some(self.keyspace(&record)) }))
     }
 
@@ -148,7 +148,8 @@ impl Keyspaces for AdminService {
         request: Request<Streaming<api::CreateManyRequest>>,
     ) -> Result<Response<Self::CreateManyStream>, Status> {
         let allow_fewer_stores = request.metadata().contains_key(ALLOW_FEWER_STORES);
-        Ok(self.answer_each(request, move |service, batch| service.create_each(batch, allow_fewer_stores)))
+        Ok(self
+            .respond_to_each(request, move |service, batch| service.create_each(batch, allow_fewer_stores)))
     }
 
     type RetireManyStream = Answers<api::RetireManyResponse>;
@@ -157,7 +158,7 @@ impl Keyspaces for AdminService {
         &self,
         request: Request<Streaming<api::RetireManyRequest>>,
     ) -> Result<Response<Self::RetireManyStream>, Status> {
-        Ok(self.answer_each(request, Self::retire_each))
+        Ok(self.respond_to_each(request, Self::retire_each))
     }
 
     type DescribeManyStream = Answers<api::DescribeManyResponse>;

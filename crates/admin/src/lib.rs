@@ -127,7 +127,7 @@ impl AdminService {
     fn store_meant(&self, text: &str) -> Result<StoreRecord, Status> {
         if text.is_empty() {
             return Err(Status::invalid_argument(
-                "which store? Give a name, a peer address or the first digits of an id",
+                "no store is named; give a name, a peer address or the first digits of an id",
             ));
         }
         let registry = self.registry();
@@ -149,7 +149,7 @@ impl AdminService {
         match (by_id.next(), by_id.next()) {
             (Some(store), None) => Ok(store.clone()),
             (Some(_), Some(_)) => Err(Status::invalid_argument(format!(
-                "{text:?} begins the ids of several stores; give more digits"
+                "{text:?} is a prefix of the ids of several stores; give more digits"
             ))),
             (None, _) => Err(Status::not_found(format!(
                 "there is no store {text:?}; give a name, a peer address or the first digits of an id from `pontoon \
@@ -194,7 +194,7 @@ impl AdminService {
         change_registry(&self.node, self.with_placement(change)).await.map_err(|error| match error {
             ProposeError::Overloaded { .. } | ProposeError::NoSpace { .. } => Status::resource_exhausted(error.to_string()),
             ProposeError::TimedOut => Status::unavailable(format!(
-                "the registry (group meta) did not answer in time: {error}; ask again, `keyspace list` shows what \
+                "the registry (group meta) did not answer in time: {error}; retry, `keyspace list` shows what \
                  became of it"
             )),
             _ => Status::unavailable(format!("the registry (group meta) cannot be changed now: {error}")),
@@ -220,7 +220,7 @@ impl AdminService {
             .map(|s| s.client_address.clone())
             .filter(|address| !address.is_empty())
             .ok_or_else(|| {
-                Status::unavailable(format!("the leader's store {leader} has not announced itself"))
+                Status::unavailable(format!("the leader's store {leader} has not announced its address"))
             })?;
         Ok(Some(AdminClient::new(self.dialer.channel(&address)?)))
     }
@@ -554,7 +554,7 @@ impl Admin for AdminService {
         };
         tokio::time::timeout(PATIENCE, changed).await.map_err(|_| {
             Status::deadline_exceeded(
-                "the change is in the leader's log and not committed yet; ask again, or see `status`",
+                "the change is in the leader's log and not committed yet; retry, or see `status`",
             )
         })?
     }
@@ -566,13 +566,13 @@ impl Admin for AdminService {
         let api::SetBacklogThresholdRequest { messages, bytes } = request.into_inner();
         if messages < BACKLOG_MESSAGES_MIN {
             return Err(Status::invalid_argument(format!(
-                "a backlog of {messages} messages is too short; at least {BACKLOG_MESSAGES_MIN}; give more"
+                "a backlog of {messages} messages is too small; give at least {BACKLOG_MESSAGES_MIN}"
             )));
         }
         let (least, most) = (BACKLOG_BYTES.start(), BACKLOG_BYTES.end());
         if !BACKLOG_BYTES.contains(&bytes) {
             return Err(Status::invalid_argument(format!(
-                "a backlog of {bytes} bytes is out of bounds; {least} to {most}; give another"
+                "a backlog of {bytes} bytes is out of range; give {least} to {most}"
             )));
         }
         let size = |n: u64| usize::try_from(n).unwrap_or(usize::MAX);

@@ -63,7 +63,7 @@ fn not_proposed(error: &ProposeError) -> Status {
         ProposeError::Overloaded { .. } | ProposeError::NoSpace { .. } => {
             Status::resource_exhausted(error.to_string())
         }
-        _ => Status::unavailable(format!("{error}; ask again by the same id")),
+        _ => Status::unavailable(format!("{error}; retry with the same id")),
     }
 }
 
@@ -172,7 +172,9 @@ impl AdminService {
             parse_id(&asked.id, "the id")?
         };
         if id == EntryId::NONE {
-            return Err(Status::invalid_argument("an id of zeros means no entry; choose another"));
+            return Err(Status::invalid_argument(
+                "the all-zero id is reserved for \"no entry\"; choose another",
+            ));
         }
         let prerequisite =
             asked.prerequisite.as_ref().map(|p| parse_id(p, "the prerequisite")).transpose()?;
@@ -253,10 +255,10 @@ impl Follower {
         tokio::select! {
             biased;
             _ = self.ended.wait_for(|ended| *ended) => {
-                return Err(Status::unavailable("this store does not serve the log any more; go on elsewhere"));
+                return Err(Status::unavailable("this store no longer serves the log; continue at another store"));
             }
             there = self.last.wait_for(|last| *last >= next) => if there.is_err() {
-                return Err(Status::unavailable("this store does not serve the log any more; go on elsewhere"));
+                return Err(Status::unavailable("this store no longer serves the log; continue at another store"));
             },
         }
         let log = Arc::clone(&self.log);

@@ -39,7 +39,7 @@ impl AdminService {
         if look().is_err() {
             tokio::time::sleep(DIALLED_AGAIN).await;
             look().map_err(|why| {
-                Status::failed_precondition(format!("store {store:016x} cannot go now: {why}"))
+                Status::failed_precondition(format!("store {store:016x} cannot be removed now: {why}"))
             })?;
         }
         let remove = meta_command::RemoveStore { store, kick };

@@ -140,7 +140,7 @@ impl Operators for AdminService {
         let id = |name: &String| {
             let group = registry.group_named(name).map(|group| group.group);
             group.ok_or_else(|| {
-                Status::not_found(format!("there is no keyspace or log {name:?}; make it first"))
+                Status::not_found(format!("there is no keyspace or log {name:?}; create it first"))
             })
         };
         let record = OperatorRecord {
@@ -189,8 +189,7 @@ impl Operators for AdminService {
         request: Request<api::AddTokenRequest>,
     ) -> Result<Response<api::AddTokenResponse>, Status> {
         let api::AddTokenRequest { operator, token } = request.into_inner();
-        let token =
-            token.ok_or_else(|| Status::invalid_argument("which token? There is none in the request"))?;
+        let token = token.ok_or_else(|| Status::invalid_argument("the request has no token"))?;
         self.change_operators(meta_command::Change::AddToken(new_token(operator, token))).await?;
         Ok(Response::new(api::AddTokenResponse {}))
     }

@@ -46,7 +46,7 @@ pub(crate) fn health(answer: api::HealthResponse) -> api::HealthResponse {
         cluster: answer.cluster,
         store: answer.store,
         stores: answer.stores.into_iter().filter(|store| holds(store.store)).map(store).collect(),
-        reports: reports.map(|told| report(told, &group.stores, group.group_id)).collect(),
+        reports: reports.map(|reported| report(reported, &group.stores, group.group_id)).collect(),
         silent: answer.silent.into_iter().filter(|silent| holds(silent.store)).collect(),
         group: Some(group),
         ..Default::default()
@@ -58,8 +58,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_owner_hears_nothing_of_others() {
-        let told = |store| api::StoreHealth {
+    fn an_owner_sees_nothing_of_other_keyspaces() {
+        let reported = |store| api::StoreHealth {
             store,
             name: format!("n{store}"),
             busiest: vec![api::GroupRate { group: "theirs".into(), ..Default::default() }],
@@ -72,7 +72,7 @@ mod tests {
         let summary = |store| api::StoreSummary { store, leaders: 70, replicas: 200, ..Default::default() };
         let whole = api::HealthResponse {
             stores: vec![summary(1), summary(2), summary(9)],
-            reports: vec![told(1), told(9)],
+            reports: vec![reported(1), reported(9)],
             unwell: vec![api::GroupHealth { group: "theirs".into(), ..Default::default() }],
             keyspaces: 200,
             group: Some(api::GroupHealth { group: "own".into(), stores: vec![1, 2], ..Default::default() }),

@@ -52,7 +52,7 @@ impl AdminService {
         let record = self.group_of(request.extensions(), GroupKind::Kv, &name).await?;
         if role.is_none() && self.registry().operators.ask_for_login() {
             return Err(Status::unauthenticated(
-                "the cluster has got an admin since this call began; log in",
+                "the cluster's first admin was added during this call; log in",
             ));
         }
         if record.voters().all(|voter| voter.store != self.node.store().0) {
@@ -68,7 +68,7 @@ impl AdminService {
         let check = || {
             if keyspace.is_auth_enabled() && !is_admin {
                 return Err(Status::permission_denied(format!(
-                    "the keyspace {name:?} has authentication enabled; only an admin reads it without its root password"
+                    "the keyspace {name:?} has authentication enabled; only an admin may read it without its root password"
                 )));
             }
             if keyspace.unfinished_restore().is_some() {
@@ -100,7 +100,7 @@ impl AdminService {
 
     async fn save_operators(&self, is_admin: bool) -> Result<Answers<SaveResponse>, Status> {
         if !is_admin {
-            return Err(Status::permission_denied("only an admin reads the operators"));
+            return Err(Status::permission_denied("only an admin may list the operators"));
         }
         self.catch_up().await;
         let encoded = self.registry().operators.encode_to_vec();
