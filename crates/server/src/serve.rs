@@ -25,6 +25,11 @@ pub(crate) fn run(args: ServeArgs, failure_test: Option<Injection>) -> anyhow::R
         exit_with_parent()?;
     }
     let config = Config::from_args(args)?;
+    // A restore from the console needs temporary files, and a container's root file system is often read-only. The files are unnamed,
+    // so none is left in the data directory. The override fails only if an empty TMPDIR has already been replaced.
+    if tempfile::tempfile().is_err() {
+        let _ = tempfile::env::override_temp_dir(&config.data_dir);
+    }
     if let Some(injection) = failure_test {
         config
             .failures
