@@ -120,9 +120,10 @@ impl Summary {
 
     /// Prints the summary, and fails if any keyspace failed. `changed` and `unchanged` describe the two counts.
     fn finish(self, global: &Global, [changed, unchanged]: [&str; 2]) -> anyhow::Result<()> {
+        let noun = if self.changed == 1 { "keyspace" } else { "keyspaces" };
         global.output.print(&self, |summary| match summary.unchanged {
-            0 => format!("{} keyspaces {changed}", summary.changed),
-            count => format!("{} keyspaces {changed}, {count} {unchanged}", summary.changed),
+            0 => format!("{} {noun} {changed}", summary.changed),
+            count => format!("{} {noun} {changed}, {count} {unchanged}", summary.changed),
         })?;
         for Failed { name, error } in self.failed.iter().take(FAILURES_SHOWN_MAX) {
             note(&format!("{name}: {error}"));
