@@ -26,28 +26,9 @@ const COMMAND_LINE_ONLY: [&str; 5] = ["help", "version", "config", "exit-with-pa
 /// The global flags that `serve` uses. The others configure commands that call a store.
 const GLOBALS_OF_SERVE: [&str; 3] = ["log", "log-format", "failure-test"];
 
-/// Client and etcd settings that users give to `serve` by mistake, each with the flag of `serve` to suggest
-/// instead.
-const SUGGESTIONS_FOR_SERVE: [(&str, &str); 18] = [
-    ("cert", "tls-cert"),
-    ("key", "tls-key"),
-    ("cacert", "tls-ca"),
-    ("endpoints", "listen-client"),
-    ("cert-file", "tls-cert"),
-    ("key-file", "tls-key"),
-    ("trusted-ca-file", "tls-ca"),
-    ("client-cert-auth", "tls-client-auth"),
-    ("peer-cert-file", "tls-peer-cert"),
-    ("peer-key-file", "tls-peer-key"),
-    ("peer-trusted-ca-file", "tls-peer-ca"),
-    ("listen-client-urls", "listen-client"),
-    ("listen-peer-urls", "listen-peer"),
-    ("listen-metrics-urls", "metrics-listen"),
-    ("advertise-client-urls", "advertise-client"),
-    ("initial-advertise-peer-urls", "advertise-peer"),
-    ("initial-cluster-token", "cluster-token"),
-    ("log-level", "log"),
-];
+/// Client settings that users give to `serve` by mistake, each with the flag of `serve` to suggest instead.
+const SUGGESTIONS_FOR_SERVE: [(&str, &str); 4] =
+    [("cert", "tls-cert"), ("key", "tls-key"), ("cacert", "tls-ca"), ("endpoints", "listen-client")];
 
 /// The sources of settings. Tests substitute their own environment.
 pub(crate) struct Sources<'a> {
@@ -66,34 +47,45 @@ impl Sources<'_> {
 
 /// One setting that did not come from the command line.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Setting {
-    values: Vec<String>,
+pub struct Setting {
+    /// The values; a list in the file has several.
+    pub values: Vec<String>,
     /// The setting's origin for error messages: `PONTOON_NAME`, or `name in FILE`.
-    source: String,
+    pub source: String,
 }
 
-/// Returns the command with the values of the environment and the file as its defaults, and the origin of each such default by long flag.
+/// The settings of the environment or of the file, by long flag.
+pub type Layer = BTreeMap<String, Setting>;
+
+/// Reads the settings of the environment and those of the file, in that order. `aliases` are accepted in addition to the flags.
 ///
 /// # Errors
 /// The file is unreadable or is not TOML, or has an unknown key, or a value that is not a string, number, boolean or list of these.
-pub(crate) fn apply(
-    mut command: Command,
+pub(crate) fn read(
+    command: &Command,
     sources: &Sources<'_>,
-) -> Result<(Command, BTreeMap<String, String>), UsageError> {
+    aliases: &[String],
+) -> Result<[Layer; 2], UsageError> {
     let mut flags = BTreeSet::new();
-    collect_flags(&command, &mut flags);
-    let mut settings = match config_file(sources) {
-        Some(path) => read_file(&path, &flags)?,
-        None => BTreeMap::new(),
+    collect_flags(command, &mut flags);
+    let file = config_file(sources).map(|path| read_file(&path, &flags, aliases)).transpose()?;
+    let from_variable = |flag: &String| {
+        let source = variable(flag);
+        Some((flag.clone(), Setting { values: vec![sources.variable(&source)?], source }))
     };
-    for flag in &flags {
-        let variable = variable(flag);
-        if let Some(value) = sources.variable(&variable) {
-            settings.insert(flag.clone(), Setting { values: vec![value], source: variable });
-        }
-    }
-    command = set_defaults(command, &settings);
-    Ok((command, settings.into_iter().map(|(flag, setting)| (flag, setting.source)).collect()))
+    Ok([flags.iter().chain(aliases).filter_map(from_variable).collect(), file.unwrap_or_default()])
+}
+
+/// Returns the command with the values of the environment and the file as its defaults, and the origin of each such default by long flag.
+pub(crate) fn apply(
+    command: Command,
+    [environment, mut settings]: [Layer; 2],
+) -> (Command, BTreeMap<String, String>) {
+    settings.extend(environment);
+    (
+        set_defaults(command, &settings),
+        settings.into_iter().map(|(flag, setting)| (flag, setting.source)).collect(),
+    )
 }
 
 /// Returns the flag in `flags` to suggest for the unknown `flag`.
@@ -173,7 +165,7 @@ fn config_file(sources: &Sources<'_>) -> Option<PathBuf> {
     sources.variable(&format!("{ENV_PREFIX}CONFIG")).map(PathBuf::from)
 }
 
-fn read_file(path: &Path, flags: &BTreeSet<String>) -> Result<BTreeMap<String, Setting>, UsageError> {
+fn read_file(path: &Path, flags: &BTreeSet<String>, aliases: &[String]) -> Result<Layer, UsageError> {
     let file = path.display();
     let bytes = std::fs::read(path).map_err(|error| {
         UsageError::new(format!("cannot read the configuration file {file}: {error}; correct --config"))
@@ -190,7 +182,7 @@ fn read_file(path: &Path, flags: &BTreeSet<String>) -> Result<BTreeMap<String, S
     let mut keys = BTreeMap::new();
     for (key, value) in table {
         let flag = key.replace('_', "-");
-        if !flags.contains(&flag) {
+        if !flags.contains(&flag) && !aliases.contains(&flag) {
             let meant = suggestion(&flag, flags).map(|meant| meant.replace('-', "_"));
             let hint = meant.map(|meant| format!(" (did you mean `{meant}`?)")).unwrap_or_default();
             return Err(UsageError::new(format!(
@@ -240,7 +232,7 @@ fn switch(value: &str) -> String {
     }
 }
 
-fn set_defaults(command: Command, settings: &BTreeMap<String, Setting>) -> Command {
+fn set_defaults(command: Command, settings: &Layer) -> Command {
     command
         .mut_args(|argument| {
             // Enumerated values are case-insensitive, whatever their source.
@@ -292,7 +284,8 @@ mod tests {
             all.extend(["--config".into(), path.into()]);
         }
         let env = |name: &str| env.iter().find(|(n, _)| *n == name).map(|(_, v)| (*v).to_owned());
-        let (command, _) = apply(command(), &Sources { args: &all, env: &env }).map_err(|e| e.to_string())?;
+        let layers = read(&command(), &Sources { args: &all, env: &env }, &[]).map_err(|e| e.to_string())?;
+        let (command, _) = apply(command(), layers);
         let matches = command
             .try_get_matches_from([OsString::from("pontoon")].into_iter().chain(all))
             .map_err(|e| e.to_string())?;

@@ -80,6 +80,7 @@ mod told;
 mod top;
 pub mod units;
 
+pub use layers::{Layer, Setting};
 pub use output::report_error;
 
 /// Helpers for commands that other crates implement.
@@ -371,6 +372,20 @@ pub fn parse<S: Args, B: Subcommand>(
     args: &[OsString],
     env: &dyn Fn(&str) -> Option<String>,
 ) -> Result<Cli<S, B>, Stop> {
+    parse_translated(args, env, &[], |args, _| Ok(args))
+}
+
+/// Like [`parse`], with other spellings of settings. The environment and the file also accept the names in `aliases`. Before parsing,
+/// `translate` rewrites the command line, and the settings of the environment and of the file, which it receives in that order.
+///
+/// # Errors
+/// As for [`parse`], or `translate` fails.
+pub fn parse_translated<S: Args, B: Subcommand>(
+    args: &[OsString],
+    env: &dyn Fn(&str) -> Option<String>,
+    aliases: &[String],
+    translate: impl FnOnce(Vec<OsString>, &mut [Layer]) -> Result<Vec<OsString>, UsageError>,
+) -> Result<Cli<S, B>, Stop> {
     let given = args.get(1..).unwrap_or_default();
     let is_token = |arg: &OsString| arg == "--token" || arg.to_string_lossy().starts_with("--token=");
     if given.iter().take_while(|arg| *arg != "--").any(is_token) {
@@ -380,7 +395,11 @@ pub fn parse<S: Args, B: Subcommand>(
                 .into(),
         ));
     }
-    let (command, origins) = layers::apply(Cli::<S, B>::definition(), &Sources { args: given, env })?;
+    let definition = Cli::<S, B>::definition();
+    let mut settings = layers::read(&definition, &Sources { args: given, env }, aliases)?;
+    let args = &translate(args.to_vec(), &mut settings)?[..];
+    let given = args.get(1..).unwrap_or_default();
+    let (command, origins) = layers::apply(definition, settings);
     let mut command = help::grouped(command);
     let mut matches = command.clone().try_get_matches_from(args);
     if let Ok(first) = &matches {

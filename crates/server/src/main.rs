@@ -34,8 +34,8 @@ fn main() -> ExitCode {
 fn answer() -> ExitCode {
     let args: Vec<_> = std::env::args_os().collect();
     let env = |variable: &str| std::env::var(variable).ok();
-    let args = config::etcd::translate(args, &env).map_err(pontoon_cli::Stop::from);
-    let cli = match args.and_then(|args| pontoon_cli::parse(&args, &env)) {
+    let translate = |args, layers: &mut [_]| config::etcd::translate(args, layers, &env);
+    let cli = match pontoon_cli::parse_translated(&args, &env, &config::etcd::aliases(), translate) {
         Ok(cli) => cli,
         Err(stop) => return stop.report(),
     };

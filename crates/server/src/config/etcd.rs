@@ -1,11 +1,12 @@
-//! Flags for deployments that come from etcd, and the translation of etcd's command line into that of `pontoon serve`.
+//! Flags for deployments that come from etcd, and the translation of etcd's spellings into those of `pontoon serve`.
 
 mod table;
 
-use std::ffi::OsString;
+use std::collections::BTreeSet;
+use std::ffi::{OsStr, OsString};
 
 use clap::{Args, Command};
-use pontoon_cli::units;
+use pontoon_cli::{Layer, Setting, units};
 use pontoon_cluster::UsageError;
 
 use self::table::{Listener, Meaning, meaning};
@@ -111,73 +112,137 @@ fn after_serve(args: &[OsString]) -> Option<usize> {
     }
 }
 
-/// Replaces etcd's flags in the command line of `pontoon serve` by their equivalents. Other commands are not changed.
+/// Returns etcd's flag names, which the configuration file and the `PONTOON_*` variables accept too.
+pub(crate) fn aliases() -> Vec<String> {
+    table::names().flat_map(|name| [name.to_owned(), format!("experimental-{name}")]).collect()
+}
+
+/// Replaces etcd's spellings by their equivalents, in the command line of `pontoon serve` and in `layers`, which are in the order of
+/// their precedence. Other commands are not changed.
 ///
 /// # Errors
-/// A flag has no equivalent and cannot be ignored safely, or its value is malformed.
+/// A flag has no equivalent and cannot be ignored safely, its value is malformed, or a layer has a setting under both names.
 pub(crate) fn translate(
     mut args: Vec<OsString>,
+    layers: &mut [Layer],
     env: &dyn Fn(&str) -> Option<String>,
 ) -> Result<Vec<OsString>, UsageError> {
     let Some(start) = after_serve(&args) else { return Ok(args) };
     let serve = ServeArgs::augment_args(Command::new("serve"));
+    let native: Vec<_> = serve.get_arguments().filter_map(|own| own.get_long()).collect();
+    let meaning_of = |name: &str| {
+        meaning(name).filter(|meaning| !native.contains(&name) || meaning.converts_value_of(name))
+    };
     let mut given = args.split_off(start).into_iter().peekable();
-    let mut translated = Translated { args, needs_client_auth: false };
+    let mut translated = Translated::default();
     while let Some(arg) = given.next() {
-        let flag = arg.to_str().and_then(|arg| arg.strip_prefix("--"));
-        let (name, inline) =
-            flag.map_or(("", None), |flag| flag.split_once('=').map_or((flag, None), |(n, v)| (n, Some(v))));
-        let is_native = serve.get_arguments().any(|own| own.get_long() == Some(name));
-        let Some(meaning) = meaning(name).filter(|meaning| !is_native || meaning.converts_value_of(name))
-        else {
-            translated.args.push(arg);
+        let (name, inline) = split_flag(&arg).unwrap_or_default();
+        let Some(meaning) = meaning_of(name) else {
+            args.push(arg);
             continue;
         };
-        // `serve` has no positional arguments, so a word that follows a flag is its value. Go's boolean flags
-        // take no separate value.
+        // `serve` has no positional arguments, so a following word is the flag's value. Go's switches have none.
         let next = || given.next_if(|next| !next.to_string_lossy().starts_with("--"));
         let value = inline.map(OsString::from).or_else(next);
         translated.add(name, meaning, value)?;
+        args.extend(translated.flags.drain(..).map(|(flag, value)| joined(&flag, &value)));
     }
-    if translated.needs_client_auth && !translated.args.iter().any(|arg| arg == "--tls-client-auth") {
-        translated.args.push("--tls-client-auth".into());
+    if translated.needs_client_auth && !args.iter().any(|arg| arg == "--tls-client-auth") {
+        args.push("--tls-client-auth".into());
     }
-    for name in table::names().chain(serve.get_arguments().filter_map(|own| own.get_long())) {
-        let variable = format!("ETCD_{}", name.to_uppercase().replace('-', "_"));
-        if env(&variable).is_some_and(|value| !value.is_empty()) {
-            translated.warn(&format!(
-                "{variable} is ignored, because only PONTOON_* variables are read; pass it as --{name}"
+    let mut overridden: BTreeSet<_> =
+        args.iter().filter_map(|arg| Some(split_flag(arg)?.0.to_owned())).collect();
+    for layer in layers {
+        let found: Vec<_> = layer
+            .iter()
+            .filter_map(|(name, setting)| Some((name.clone(), meaning_of(name)?, setting.clone())))
+            .collect();
+        layer.retain(|name, _| meaning_of(name).is_none());
+        for (name, meaning, setting) in found {
+            translated.add_setting(&name, meaning, &setting, layer, &overridden)?;
+        }
+        overridden.extend(layer.keys().cloned());
+    }
+    for name in table::names().chain(native.iter().copied()) {
+        let suffix = name.to_uppercase().replace('-', "_");
+        if env(&format!("ETCD_{suffix}")).is_some_and(|value| !value.is_empty()) {
+            translated.warnings.insert(format!(
+                "ETCD_{suffix} is ignored, because only PONTOON_* variables are read; rename it to PONTOON_{suffix}"
             ));
         }
     }
-    Ok(translated.args)
+    args.extend(translated.schemes.iter().map(|scheme| joined("etcd-url-scheme", scheme.as_ref())));
+    args.extend(translated.warnings.iter().map(|warning| joined("etcd-warning", warning.as_ref())));
+    Ok(args)
 }
 
+/// Splits `--NAME` or `--NAME=VALUE`.
+fn split_flag(arg: &OsStr) -> Option<(&str, Option<&str>)> {
+    let flag = arg.to_str()?.strip_prefix("--")?;
+    Some(flag.split_once('=').map_or((flag, None), |(name, value)| (name, Some(value))))
+}
+
+fn joined(flag: &str, value: &OsStr) -> OsString {
+    let mut arg = OsString::from(format!("--{flag}="));
+    arg.push(value);
+    arg
+}
+
+#[derive(Default)]
 struct Translated {
-    args: Vec<OsString>,
+    /// Pontoon's flags, with their values.
+    flags: Vec<(String, OsString)>,
     needs_client_auth: bool,
+    /// `FLAG=SCHEME` for each URL.
+    schemes: BTreeSet<String>,
+    warnings: BTreeSet<String>,
 }
 
-/// Parses a boolean flag as Go does.
+/// Parses a switch in Go's spellings, and in those of Pontoon's other switches.
 fn is_on(name: &str, value: Option<&str>) -> Result<bool, UsageError> {
     match value.map(str::to_ascii_lowercase).as_deref() {
-        None | Some("1" | "t" | "true") => Ok(true),
-        Some("0" | "f" | "false") => Ok(false),
+        None | Some("1" | "t" | "true" | "yes" | "on") => Ok(true),
+        Some("0" | "f" | "false" | "no" | "off") => Ok(false),
         Some(other) => Err(UsageError::new(format!("--{name} is {other}; give true or false"))),
     }
 }
 
 impl Translated {
     fn push(&mut self, flag: &str, value: impl Into<OsString>) {
-        let mut arg = OsString::from(format!("--{flag}="));
-        arg.push(value.into());
-        self.args.push(arg);
+        self.flags.push((flag.to_owned(), value.into()));
     }
 
-    fn warn(&mut self, warning: &str) {
-        if !self.args.iter().any(|arg| arg.to_string_lossy().ends_with(warning)) {
-            self.push("etcd-warning", warning);
+    /// Translates a setting of the environment or the file, and puts the result into its `layer`. A source with higher precedence has set
+    /// the flags in `overridden`.
+    fn add_setting(
+        &mut self,
+        name: &str,
+        meaning: Meaning,
+        setting: &Setting,
+        layer: &mut Layer,
+        overridden: &BTreeSet<String>,
+    ) -> Result<(), UsageError> {
+        let (mut own, source) = (Self::default(), &setting.source);
+        own.add(name, meaning, Some(setting.values.join(",").into()))
+            .map_err(|error| UsageError::new(format!("{error} (it came from {source})")))?;
+        let with_value = |value: String| Setting { values: vec![value], source: source.clone() };
+        if own.needs_client_auth {
+            layer.entry("tls-client-auth".to_owned()).or_insert_with(|| with_value("true".to_owned()));
         }
+        for (flag, value) in own.flags {
+            // URLs that are not used need not agree with the TLS settings.
+            if !overridden.contains(&flag) {
+                self.schemes.append(&mut own.schemes);
+            }
+            if let Some(other) = layer.insert(flag, with_value(value.to_string_lossy().into_owned())) {
+                return Err(UsageError::new(format!(
+                    "{} and {source} are the same setting; remove one of them",
+                    other.source
+                )));
+            }
+        }
+        self.warnings.append(&mut own.warnings);
+        Ok(())
     }
 
     fn add(&mut self, name: &str, meaning: Meaning, value: Option<OsString>) -> Result<(), UsageError> {
@@ -195,7 +260,7 @@ impl Translated {
                         )));
                     }
                     addresses.truncate(1);
-                    self.warn(&format!("--{name} has several URLs; only the first is advertised"));
+                    self.warnings.insert(format!("--{name} has several URLs; only the first is advertised"));
                 }
                 self.push(flag, addresses.join(","));
             }
@@ -214,7 +279,7 @@ impl Translated {
                 self.needs_client_auth = true;
                 self.push("tls-ca", value.ok_or_else(missing)?);
             }
-            Meaning::Ignored(hint) => self.warn(&format!("etcd's --{name} is ignored: {hint}")),
+            Meaning::Ignored(hint) => _ = self.warnings.insert(format!("etcd's --{name} is ignored: {hint}")),
             // Accept an unsupported flag that only turns its feature off, as generated command lines often
             // do.
             Meaning::Refused(_) if matches!(text, Some("" | "false" | "off")) => {}
@@ -236,7 +301,7 @@ impl Translated {
                     "--{name} has a {scheme}:// URL; give http:// or https://"
                 )));
             }
-            self.push("etcd-url-scheme", format!("{name}={scheme}"));
+            self.schemes.insert(format!("{name}={scheme}"));
             Ok(format!("{member}{}", address.trim_end().trim_end_matches('/')))
         };
         list.split(',').map(address).collect()

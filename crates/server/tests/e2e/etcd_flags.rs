@@ -55,6 +55,50 @@ async fn a_store_starts_with_the_command_line_of_etcd() {
     assert!(!logged().contains(" INFO "), "{}", logged());
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_file_and_the_environment_take_the_spellings_of_etcd() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let addresses: Vec<_> = free_ports(3).iter().map(|port| format!("127.0.0.1:{port}")).collect();
+    let [client, peer, metrics] = &addresses[..] else { unreachable!() };
+    let (file, log) = (directory.path().join("pontoon.toml"), directory.path().join("log"));
+    // The https URLs would be errors without a certificate, but a variable and a flag override them.
+    let settings = format!(
+        "name = 'a'\nlisten-client-urls = ['https://127.0.0.1:1']\nlisten_metrics_urls = 'https://127.0.0.1:1'\n\
+         listen_peer_urls = 'http://{peer}'\ninitial_cluster = ['a=http://{peer}']\nelection_timeout = 1000\n\
+         heartbeat_interval = 100\nclient_cert_auth = false\nlog_format = 'console'\n"
+    );
+    std::fs::write(&file, settings).expect("a file");
+    let mut command = serve(&directory, &format!("--config {} --metrics-listen {metrics}", file.display()));
+    command.env("PONTOON_LISTEN_CLIENT_URLS", format!("http://{client}")).env("PONTOON_LOG_LEVEL", "warn");
+    let _store =
+        Running(command.stderr(std::fs::File::create(&log).expect("a file")).spawn().expect("starts"));
+    let logged = || std::fs::read_to_string(&log).expect("a log");
+    for address in [client, metrics] {
+        retry("ready", || async {
+            page(address, "/readyz").ok().filter(|(status, _)| *status == 200).ok_or_else(logged)
+        })
+        .await;
+    }
+    assert!(
+        logged().contains("--heartbeat-interval is ignored") && !logged().contains(" INFO "),
+        "{}",
+        logged()
+    );
+
+    for (settings, hint) in [
+        ("listen_client_urls = 'https://127.0.0.1:1'", "no certificate; give --cert-file"),
+        ("client_cert_auth = true", "without --tls-cert"),
+        ("force_new_cluster = true", "(it came from `force_new_cluster` in"),
+        ("cert_file = 'a'\ntls_cert = 'b'", "are the same setting"),
+    ] {
+        std::fs::write(&file, settings).expect("a file");
+        let flags = format!("--config {} --listen-peer {peer}", file.display());
+        let output = serve(&directory, &flags).output().expect("runs");
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(2) && error.contains(hint), "{settings}: {error}");
+    }
+}
+
 #[test]
 fn flags_that_would_change_the_meaning_are_refused_with_a_hint() {
     let directory = tempfile::tempdir().expect("a directory");
