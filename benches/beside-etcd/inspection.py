@@ -2,7 +2,7 @@
 """Benchmarks of `pontoon keyspace usage`, and of the cost of recording the authors of writes.
 
     ./inspection.py usage --keys 1000000
-    ./inspection.py authors --pairs 20 [--secure]
+    ./inspection.py authors --pairs 100 [--secure]
 
 Each starts its own three stores on loopback, and stops only those.
 """
@@ -120,13 +120,16 @@ def usage(arguments: argparse.Namespace) -> None:
 
 
 def authors(arguments: argparse.Namespace) -> None:
-    """Measures pairs of runs in one cluster, with recording off and on. The order within a pair alternates."""
+    """Measures pairs of runs in one cluster, with recording off and on. The order within a pair alternates.
+
+    Many short runs cancel the drift of a shared machine better than a few long ones.
+    """
     with cluster(arguments.pontoon, arguments.secure) as stores:
 
         def measure(records: bool) -> tuple[float, float]:
             stores.run("keyspace", "limit", "default", f"--record-authors={str(records).lower()}")
             before = stores.cpu_seconds()
-            figures = stores.run("bench", "put", "--keep", "--clients=64", "--warm-up=0s", f"--duration={arguments.seconds}s")
+            figures = stores.run("bench", "put", "--keep", "--clients=64", "--warm-up=0s", f"--duration={1000 * arguments.seconds:.0f}ms")
             if figures["errors"]:
                 raise SystemExit(f"inspection.py: {figures['error_kinds']}")
             cpu_us = 1e6 * (stores.cpu_seconds() - before) / figures["requests"]
@@ -139,8 +142,13 @@ def authors(arguments: argparse.Namespace) -> None:
         pairs = [{records: measure(records) for records in [n % 2 == 0, n % 2 == 1]} for n in range(arguments.pairs)]
         for column, title in enumerate(["puts/s", "us of the stores' CPU per put"]):
             off, on = (statistics.median(pair[records][column] for pair in pairs) for records in [False, True])
-            low, median, high = statistics.quantiles(pair[True][column] / pair[False][column] for pair in pairs)
-            print(f"{title}: off {off:,.1f}, on {on:,.1f}; median ratio {median:.3f}, quartiles {low:.3f} to {high:.3f}")
+            ratios = sorted(pair[True][column] / pair[False][column] for pair in pairs)
+            # The distribution-free confidence interval of a median: 1.96 * sqrt(n) / 2 ranks to each side.
+            rank = max(0, int(len(ratios) / 2 - 0.98 * len(ratios) ** 0.5) - 1)
+            print(
+                f"{title}: off {off:,.1f}, on {on:,.1f}; median ratio {statistics.median(ratios):.3f}, "
+                f"95 % interval {ratios[rank]:.3f} to {ratios[-1 - rank]:.3f}"
+            )
 
 
 def main() -> None:
@@ -151,8 +159,8 @@ def main() -> None:
     parser.add_argument("--pontoon", default=str(built), help="the binary (default: target/release/pontoon)")
     parser.add_argument("--keys", type=int, default=1_000_000, help="usage: the number of keys")
     parser.add_argument("--value-bytes", type=int, default=256, help="usage: the size of each value")
-    parser.add_argument("--pairs", type=int, default=20, help="authors: the number of pairs, 2 or more")
-    parser.add_argument("--seconds", type=int, default=2, help="authors: the length of each run")
+    parser.add_argument("--pairs", type=int, default=100, help="authors: the number of pairs, 2 or more")
+    parser.add_argument("--seconds", type=float, default=0.4, help="authors: the length of each run")
     parser.add_argument("--secure", action="store_true", help="authors: use mutual TLS, an admin and a private keyspace")
     arguments = parser.parse_args()
     benchmarks[arguments.benchmark](arguments)
