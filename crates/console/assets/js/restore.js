@@ -4,7 +4,7 @@ import { get, post } from "./api.js";
 import { field, formDialog, resultDialog } from "./dialog.js";
 import { el, said } from "./dom.js";
 import { count, plural } from "./format.js";
-import { link } from "./parts.js";
+import { link, prose, sentence } from "./parts.js";
 
 const POLL_MS = 400;
 
@@ -50,7 +50,13 @@ export function restoreKeyspace({ name = "" }, context) {
     ],
     async submit(values, dialog) {
       const restored = await run("keyspace/restore", {}, { from: values.from.trim(), at: parsePoint(values.at), name: values.name.trim() });
-      context.say(`Restored the keyspace ${restored.name} at revision ${count(restored.revision)}.${restored.uncertain_until ? ` The backup has no exact commit times there, so revisions up to ${count(restored.uncertain_until)} may also precede that time.` : ""}`);
+      const summary = `Restored the keyspace ${restored.name} at revision ${count(restored.revision)}.`;
+      if (restored.warnings.length > 0) {
+        const warnings = restored.warnings.map((text) => el("p", { class: "warn" }, prose(sentence(text))));
+        resultDialog({ title: "Restored with warnings", content: [el("p", null, summary), warnings, link("keyspace", { name: restored.name }, "Show the keyspace")] });
+        return;
+      }
+      context.say(summary);
       if (dialog.open) location.hash = `#/keyspace?${new URLSearchParams({ name: restored.name })}`;
     },
   });

@@ -4,12 +4,13 @@
 //! store's bucket credentials. So it needs the operator role, which may also save every keyspace, and it is confined to this cluster's own
 //! history at `--backup-to`. A request cannot name a location.
 
+use std::sync::mpsc;
 use std::time::Duration;
 
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::StatusCode;
-use pontoon_archive::{BackupLocation, RestoreOptions, RewindOptions, RewindReport, Session, Until};
+use pontoon_archive::{BackupLocation, Event, RestoreOptions, RewindOptions, RewindReport, Session, Until};
 use pontoon_cluster::{keyspace_name, now_ms};
 use pontoon_gateway::Caller as Operator;
 use pontoon_node::meta::OperatorRole;
@@ -68,8 +69,8 @@ pub(super) enum Outcome {
     Restored {
         name: String,
         revision: i64,
-        /// Later revisions up to this one may also precede the requested time.
-        uncertain_until: Option<i64>,
+        /// For example, a setting that could not be restored.
+        warnings: Vec<String>,
     },
     Rewound {
         to_revision: i64,
@@ -212,7 +213,12 @@ pub(super) async fn restore(State(site): State<Site>, req: ApiRequest, body: Byt
         without_operators: true,
         ..RestoreOptions::default()
     };
-    let session = site.archive_session(&req.caller.without_user());
+    let (sender, notes) = mpsc::channel();
+    let session = site.archive_session(&req.caller.without_user()).on_event(move |event| match event {
+        // The first note only counts the keyspaces.
+        Event::Note(text) if !text.starts_with("1 of 1:") => drop(sender.send(text.to_owned())),
+        _ => {}
+    });
     let job = site.console.0.jobs.start(&operator, {
         let site = site.clone();
         async move || {
@@ -220,11 +226,9 @@ pub(super) async fn restore(State(site): State<Site>, req: ApiRequest, body: Byt
             site.console.0.tables.clear();
             let reached =
                 report.groups.pop().ok_or_else(|| Status::internal("the restore reported no keyspace"))?;
-            Ok(Outcome::Restored {
-                name: reached.name,
-                revision: reached.revision,
-                uncertain_until: reached.uncertain_until,
-            })
+            let mut warnings: Vec<String> = notes.try_iter().collect();
+            warnings.extend(reached.uncertain_until.map(|last| format!("the backup has no exact commit times there, so revisions up to {last} may also precede that time")));
+            Ok(Outcome::Restored { name: reached.name, revision: reached.revision, warnings })
         }
     })?;
     Ok(Json(Started { job: id(job) }))
