@@ -27,7 +27,7 @@ pub struct SinkArgs {
 }
 
 /// An empty gRPC message: uncompressed, with length 0.
-const NOTHING: &[u8] = &[0; 5];
+const EMPTY_MESSAGE: &[u8] = &[0; 5];
 
 /// Serves until the process is killed.
 pub(super) fn run(args: &SinkArgs) -> anyhow::Result<ExitCode> {
@@ -77,7 +77,7 @@ async fn answer(mut body: RecvStream, mut respond: SendResponse<Bytes>) -> Resul
     let mut head = Response::new(());
     head.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     let mut stream = respond.send_response(head, false)?;
-    stream.send_data(Bytes::from_static(NOTHING), false)?;
+    stream.send_data(Bytes::from_static(EMPTY_MESSAGE), false)?;
     let mut trailers = HeaderMap::with_capacity(1);
     trailers.insert("grpc-status", HeaderValue::from_static("0"));
     stream.send_trailers(trailers)

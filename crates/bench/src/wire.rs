@@ -241,7 +241,7 @@ fn status(headers: &HeaderMap, trailers: Option<&HeaderMap>) -> Result<(), Cow<'
     }
     let message = field("grpc-message").map_or_else(String::new, |text| percent_decoded(text.as_bytes()));
     if code.is_empty() {
-        return Err(format!("the answer is not gRPC's: {message}").into());
+        return Err(format!("the response is not gRPC: {message}").into());
     }
     Err(format!("{:?}: {message}", tonic::Code::from_bytes(code)).into())
 }

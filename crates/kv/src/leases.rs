@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_slept_puts_the_ends_off() {
+    fn a_stalled_leader_extends_the_deadlines() {
         let t = Instant::now();
         let mut leases = Leases::default();
         leases.lead(Term(1), t);

@@ -29,7 +29,7 @@ use pontoon_raft_core::types::{EntryId, GroupId, LogIndex, ReplicaId, SnapshotMe
 use pontoon_storage::LogStore;
 
 use self::aside::Offloaded;
-pub(crate) use self::aside::Weight;
+pub(crate) use self::aside::SlowCallCounter;
 use self::entries::{ApplyBatch, Applying, Remainder};
 use crate::digest::LogDigest;
 use crate::error::StopReason;
@@ -61,7 +61,7 @@ pub(crate) struct Applier {
     pub(crate) report: Arc<dyn Fn(Done) + Send + Sync>,
     /// The snapshot metadata (index, term, configuration) of the state at its applied index.
     pub(crate) meta: SnapshotMeta,
-    pub(crate) weight: Weight,
+    pub(crate) weight: SlowCallCounter,
 }
 
 /// A received snapshot that replaces the log and the state.
@@ -342,7 +342,7 @@ impl Worker {
             }),
             Work::GiveUp(group, until) => self.with(group, |_, applier| {
                 applier.machine.withhold(until);
-                applier.shared.nothing_applied();
+                applier.shared.reset_applied();
                 applier.machine.give_up()
             }),
             Work::Close(group, done) => {

@@ -38,7 +38,7 @@ impl LogDigest {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
         if state.0.is_none_or(|begun| now.duration_since(begun) >= self.period) {
-            self.sum_up(&mut state);
+            self.log_summary(&mut state);
             state.0 = Some(now);
         }
         state.1 += 1;
@@ -50,7 +50,7 @@ impl LogDigest {
                 // While this thread slept, another message may have started a new period and logged the old
                 // period's summary.
                 if state.0.is_some_and(|begun| begun.elapsed() >= period) {
-                    self.sum_up(&mut state);
+                    self.log_summary(&mut state);
                     state.0 = None;
                 }
             };
@@ -60,7 +60,7 @@ impl LogDigest {
         state.1 <= LINES_MAX
     }
 
-    fn sum_up(&self, state: &mut (Option<Instant>, u64)) {
+    fn log_summary(&self, state: &mut (Option<Instant>, u64)) {
         let lines = std::mem::take(&mut state.1);
         if lines > LINES_MAX {
             tracing::info!(more = lines - LINES_MAX, "{}", self.what);

@@ -14,9 +14,9 @@ use pontoon_raft_core::types::{Entry, GroupId, LogIndex, ReplicaId, StoreId, Ter
 use tokio::sync::Notify;
 
 /// The limit on buffered bytes for all replicas that are being opened.
-const KEPT_BYTES_MAX: u64 = 16 << 20;
+const BUFFERED_BYTES_MAX: u64 = 16 << 20;
 /// The limit on buffered messages per replica. Further ones are dropped, and their senders retry.
-const KEPT_OF_GROUP_MAX: usize = 8;
+const BUFFERED_PER_GROUP_MAX: usize = 8;
 
 /// The urgency of opening a dormant replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -162,7 +162,7 @@ impl Dormant {
         replica.quiesced_by = None;
         let bytes = size_bytes(&message);
         let kept = &mut needed.entry(group).or_default().kept;
-        if kept.len() < KEPT_OF_GROUP_MAX && *kept_bytes + bytes <= KEPT_BYTES_MAX {
+        if kept.len() < BUFFERED_PER_GROUP_MAX && *kept_bytes + bytes <= BUFFERED_BYTES_MAX {
             *kept_bytes += bytes;
             kept.reserve_exact(1);
             kept.push(message);
@@ -256,14 +256,14 @@ mod tests {
     fn urgent_replicas_come_first_and_buffered_messages_are_bounded() {
         const GROUPS: u64 = 30_000;
         let dormant = dormant(GROUPS);
-        for group in (0..GROUPS).flat_map(|group| [GroupId(group); KEPT_OF_GROUP_MAX + 1]) {
+        for group in (0..GROUPS).flat_map(|group| [GroupId(group); BUFFERED_PER_GROUP_MAX + 1]) {
             dormant.receive(group, beat(4, 9, false));
         }
         assert!(dormant.wake(GroupId(500), Need::Now) && !dormant.wake(GroupId(GROUPS), Need::Now));
         assert_eq!(dormant.take_woken(3), [500, 0, 1].map(GroupId));
         let kept: Vec<_> = (0..GROUPS).filter_map(|group| dormant.end(GroupId(group))).collect();
-        assert_eq!(kept[0].len(), KEPT_OF_GROUP_MAX);
-        assert!(kept.iter().flatten().map(size_bytes).sum::<u64>() <= KEPT_BYTES_MAX);
+        assert_eq!(kept[0].len(), BUFFERED_PER_GROUP_MAX);
+        assert!(kept.iter().flatten().map(size_bytes).sum::<u64>() <= BUFFERED_BYTES_MAX);
         assert_eq!(dormant.lock().kept_bytes, 0);
     }
 }

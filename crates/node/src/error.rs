@@ -56,7 +56,7 @@ pub enum ProposeError {
     #[error("not executed: the leader changed; try again")]
     Dropped,
     /// No leader was found before the timeout; nothing was proposed.
-    #[error("no leader within the time limit; nothing was written")]
+    #[error("no leader before the timeout; nothing was written")]
     NoLeader,
     /// The outcome is unknown: the command may still be applied.
     #[error("timed out; the outcome is unknown")]
@@ -122,7 +122,7 @@ pub enum ReadError {
         what: &'static str,
     },
     /// No quorum confirmed the leader before the timeout.
-    #[error("no leader confirmed the read within the time limit")]
+    #[error("no leader confirmed the read before the timeout")]
     TimedOut,
     /// The store or the replica no longer accepts requests.
     #[error("this store has stopped taking requests: {reason}")]

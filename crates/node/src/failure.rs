@@ -19,7 +19,7 @@ use crate::crash_points::{CrashPoint, DriverStep};
 
 /// The minimum time between arming a crash and aborting, so that the client that armed it gets its response. A busy
 /// store reaches some points within microseconds.
-const ANSWERED_AFTER: Duration = Duration::from_millis(200);
+const CRASH_DELAY: Duration = Duration::from_millis(200);
 
 macro_rules! tests {
     ($($(#[$doc:meta])* $variant:ident = $name:literal,)*) => {
@@ -213,16 +213,16 @@ impl Failures {
     }
 
     /// Returns how much longer a crash must wait, so that the client that armed it gets its response first.
-    pub(crate) fn unanswered(&self) -> Duration {
+    pub(crate) fn remaining_delay(&self) -> Duration {
         let asked_at = *self.asked_at.lock().unwrap_or_else(PoisonError::into_inner);
-        asked_at.map_or(Duration::ZERO, |at| ANSWERED_AFTER.saturating_sub(at.elapsed()))
+        asked_at.map_or(Duration::ZERO, |at| CRASH_DELAY.saturating_sub(at.elapsed()))
     }
 
     /// Aborts the process, once the client that armed the crash has had time to get its response. The calling
     /// thread blocks until then, so no code after the crash point runs. Tokio moves the thread's other tasks
     /// to another thread.
     fn die(&self, test: impl fmt::Display) -> ! {
-        let wait = || std::thread::sleep(self.unanswered());
+        let wait = || std::thread::sleep(self.remaining_delay());
         match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
             Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(wait),
             _ => wait(),

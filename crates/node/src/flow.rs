@@ -248,7 +248,7 @@ impl GroupFlow {
     }
 
     /// Prepares to admit the waiting commands of one origin: this store's callers, or other stores.
-    pub(crate) fn look(&mut self, from: Origin) -> QueueScan {
+    pub(crate) fn scan_queue(&mut self, from: Origin) -> QueueScan {
         self.berths.look(from)
     }
 

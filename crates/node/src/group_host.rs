@@ -435,7 +435,7 @@ mod tests {
     /// Commands that the store accepted before it restarted are in its log, but not in its in-memory ledgers.
     /// It must therefore not claim that a command of those terms never arrived.
     #[test]
-    fn a_store_that_restarted_denies_nothing_of_the_terms_before() {
+    fn a_restarted_store_never_denies_commands_of_earlier_terms() {
         let at = RelayNumber { number: 1, floor: 1 };
         let mut ledgers = Ledgers { restored: Term(4), ledgers: Vec::new() };
         assert_eq!(ledgers.of(StoreId(2), EntryId(7)).asked(Term(4), at, false), Verdict::Silent);
@@ -443,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn log_size_finds_where_to_cut() {
+    fn log_size_finds_compaction_points() {
         let mut size = LogSize::default();
         for i in 1..=100 {
             size.append(LogIndex(i), 100 << 10);
@@ -461,7 +461,7 @@ mod tests {
     /// A log starts with tiny entries, and entry sizes change over time. Only recent ones predict the size of queued
     /// entries.
     #[test]
-    fn the_mean_is_that_of_the_last_entries() {
+    fn the_mean_entry_size_follows_recent_entries() {
         let mut size = LogSize::default();
         size.append(LogIndex(1), 48);
         assert_eq!(size.mean_entry_bytes(), 48);

@@ -31,7 +31,7 @@ static REFUSED: LogDigest =
 
 /// If no voter takes over from a leader whose disk is full, the leader tries again after this many election
 /// timeouts, because a voter may have space by then.
-const ASK_AGAIN_TIMERS: u64 = 10;
+const RETRY_ELECTION_TIMEOUTS: u64 = 10;
 
 /// A leader whose disk is full still accepts commands that free space, such as deletes. They take space in
 /// the log too, so it accepts only this many bytes of them between two searches for a successor.
@@ -197,7 +197,7 @@ impl HandOver {
             self.room = SpaceState::Refused;
             self.admission.admitted_bytes = 0;
             self.asked = 0;
-            self.next_at = now + ASK_AGAIN_TIMERS * timer;
+            self.next_at = now + RETRY_ELECTION_TIMEOUTS * timer;
             return;
         }
         let to = self.asked.checked_sub(1).map(|n| others[n]);

@@ -177,7 +177,7 @@ impl Inbound for Delivery {
                 let shard = self.shards[shard_of(group, self.shards.len())].clone();
                 // This send and the following ones fail only while the node stops.
                 let _ = shard.send(Input::SnapshotStarted { group });
-                Ok(Box::new(Watched { sink, _end: End { group, shard } }))
+                Ok(Box::new(NotifyingSink { sink, _end: End { group, shard } }))
             }
             Ok(Err(error)) => Err(Refused::Failed { reason: error.to_string() }),
             Err(_) => Err(Refused::Failed { reason: "the store is stopping".to_owned() }),
@@ -190,7 +190,7 @@ impl Inbound for Delivery {
 }
 
 /// A snapshot sink that notifies the group's shard when the transfer completes or fails.
-struct Watched {
+struct NotifyingSink {
     sink: Box<dyn SnapshotSink>,
     _end: End,
 }
@@ -206,7 +206,7 @@ impl Drop for End {
     }
 }
 
-impl SnapshotSink for Watched {
+impl SnapshotSink for NotifyingSink {
     fn write(&mut self, chunk: Bytes) -> io::Result<()> {
         self.sink.write(chunk)
     }

@@ -15,7 +15,7 @@ use crate::group_host::GroupHost;
 use crate::routing::{RETRY_MS, route_commands};
 
 /// The maximum time that a crash after sending waits for the peer to read the data.
-const SENT_MAX: Duration = Duration::from_secs(1);
+const SEND_WAIT_MAX: Duration = Duration::from_secs(1);
 
 impl Failures {
     /// If `test` is armed, aborts once the store `to` has read everything sent to it.
@@ -24,7 +24,7 @@ impl Failures {
             return;
         }
         let transport = transport.clone();
-        let unanswered = self.unanswered();
+        let remaining_delay = self.remaining_delay();
         tokio::spawn(async move {
             let read = async {
                 loop {
@@ -42,8 +42,8 @@ impl Failures {
                 }
             };
             // Abort even if the peer reads nothing.
-            let _ = tokio::time::timeout(SENT_MAX, read).await;
-            tokio::time::sleep(unanswered).await;
+            let _ = tokio::time::timeout(SEND_WAIT_MAX, read).await;
+            tokio::time::sleep(remaining_delay).await;
             die(test);
         });
     }
@@ -94,7 +94,7 @@ impl Failures {
 
     /// The hook that runs each time a shard processes a group: transfers leadership if that failure test is
     /// armed.
-    pub(crate) fn look(&self, host: &mut GroupHost, now: u64) {
+    pub(crate) fn transfer_if_armed(&self, host: &mut GroupHost, now: u64) {
         if self.is(FailureTest::TransferLeadership) {
             hand_over_once(host, now, FailureTest::TransferLeadership);
         }
@@ -263,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_configuration_is_known_by_what_it_changes() {
+    fn configuration_changes_map_to_their_steps() {
         let id = |store| pontoon_raft_core::types::ReplicaId { store: StoreId(store), number: 1 };
         let two = Configuration::of_voters([id(1), id(2)]);
         let learner = Configuration { learners: [id(3)].into(), ..two.clone() };

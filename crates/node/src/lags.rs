@@ -9,7 +9,7 @@ use pontoon_raft_core::types::{GroupId, StoreId};
 use crate::group_host::GroupHost;
 
 /// A follower lags if it is at least this many entries behind. Under heavy load, a few hundred are always in flight.
-const BEHIND_MIN: u64 = 2000;
+const LAG_ENTRIES_MIN: u64 = 2000;
 
 /// The lag of one store's replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,7 +46,7 @@ pub(crate) fn of_shard(groups: &GroupMap<Box<GroupHost>>) -> Lags {
         for follower in host.core.followers() {
             let behind = last.saturating_sub(follower.match_index.0);
             let snapshot = follower.state == FollowerState::Snapshot;
-            if behind >= BEHIND_MIN || snapshot {
+            if behind >= LAG_ENTRIES_MIN || snapshot {
                 let lag =
                     Lag { groups: 1, entries: behind, snapshots: snapshot.into(), most: (*group, behind) };
                 lags.entry(follower.id.store).or_default().add(lag);

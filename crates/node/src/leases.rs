@@ -45,7 +45,7 @@ impl Leases {
     }
 
     /// Decides whether a leader may rely on its lease. Called before its core answers the waiting reads.
-    pub(crate) fn look(&self, host: &mut GroupHost, linked: &BTreeSet<StoreId>) {
+    pub(crate) fn update_lease(&self, host: &mut GroupHost, linked: &BTreeSet<StoreId>) {
         if !self.are_on() || !host.core.is_leader() {
             return;
         }

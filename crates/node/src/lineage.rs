@@ -77,9 +77,9 @@ mod given_up;
 pub use given_up::give_up_stores;
 
 /// The key under which the log store keeps this data directory's own record: its id and its start counter.
-const OWN_NOTE: &str = "lineage";
+const OWN_RECORD_KEY: &str = "lineage";
 /// The format version, which is the first byte of each record that this module stores.
-const NOTE_VERSION: u8 = 1;
+const RECORD_VERSION: u8 = 1;
 /// In the directory's own record, the tag that marks it as permanently rejected by a peer.
 const REFUSED: u8 = 1;
 const REMOVED: u8 = 2;
@@ -282,7 +282,7 @@ struct Peers {
 /// # Errors
 /// The record cannot be written.
 pub fn create_lineage(log: &LogStore, random: u64) -> Result<(), LineageError> {
-    if log.note(OWN_NOTE).is_some() {
+    if log.note(OWN_RECORD_KEY).is_some() {
         return Ok(());
     }
     write_own(log, &OwnRecord { lineage: random.max(1), start: 0, introduced: false, fenced: None })?;
@@ -411,7 +411,7 @@ impl Lineages {
     }
 
     fn remember(&self, store: StoreId, known: PeerRecord) -> Result<(), NoteError> {
-        let (key, note) = (peer_note(store), encode_known(known));
+        let (key, note) = (peer_record_key(store), encode_known(known));
         if self.log.note(&key).as_deref() == Some(note.as_slice()) {
             return Ok(());
         }
@@ -450,7 +450,7 @@ impl Lineages {
         if let Some(known) = self.peers().known.get(&store) {
             return Ok(Some(*known));
         }
-        let key = peer_note(store);
+        let key = peer_record_key(store);
         let Some(note) = self.log.note(&key) else { return Ok(None) };
         decode_known(&note).map(Some).ok_or(LineageError::Unreadable { key })
     }
@@ -526,7 +526,7 @@ impl Lineages {
                         .collect();
                     tracing::info!(
                         missing = missing.join(", "),
-                        "a new store votes only after all others of its cluster have met it once: waiting"
+                        "waiting for the first-start handshake: a new store votes only after all others of its cluster have met it once"
                     );
                 }
             }
@@ -627,12 +627,12 @@ fn retryable(reason: String) -> PeerRejected {
     PeerRejected { final_: false, reason }
 }
 
-fn peer_note(store: StoreId) -> String {
+fn peer_record_key(store: StoreId) -> String {
     format!("lineage/{:016x}", store.0)
 }
 
 fn write_own(log: &LogStore, own: &OwnRecord) -> Result<(), NoteError> {
-    let mut note = vec![NOTE_VERSION];
+    let mut note = vec![RECORD_VERSION];
     note.put_u64_le(own.lineage);
     note.put_u64_le(own.start);
     note.put_u8(u8::from(own.introduced));
@@ -640,14 +640,14 @@ fn write_own(log: &LogStore, own: &OwnRecord) -> Result<(), NoteError> {
         note.put_u8(if *removed { REMOVED } else { REFUSED });
         note.put_slice(reason.as_bytes());
     }
-    log.put_note(OWN_NOTE, &note)
+    log.put_note(OWN_RECORD_KEY, &note)
 }
 
 fn read_own(log: &LogStore) -> Result<Option<OwnRecord>, LineageError> {
-    let Some(note) = log.note(OWN_NOTE) else { return Ok(None) };
+    let Some(note) = log.note(OWN_RECORD_KEY) else { return Ok(None) };
     let mut bytes = &note[..];
-    let unreadable = || LineageError::Unreadable { key: OWN_NOTE.to_owned() };
-    if bytes.len() < 18 || bytes.get_u8() != NOTE_VERSION {
+    let unreadable = || LineageError::Unreadable { key: OWN_RECORD_KEY.to_owned() };
+    if bytes.len() < 18 || bytes.get_u8() != RECORD_VERSION {
         return Err(unreadable());
     }
     let (lineage, start, introduced) = (bytes.get_u64_le(), bytes.get_u64_le(), bytes.get_u8() != 0);
@@ -659,7 +659,7 @@ fn read_own(log: &LogStore) -> Result<Option<OwnRecord>, LineageError> {
 }
 
 fn encode_known(known: PeerRecord) -> Vec<u8> {
-    let mut note = vec![NOTE_VERSION];
+    let mut note = vec![RECORD_VERSION];
     for number in [known.lineage, known.start, known.incarnation, known.reached] {
         note.put_u64_le(number);
     }
@@ -667,7 +667,7 @@ fn encode_known(known: PeerRecord) -> Vec<u8> {
 }
 
 fn decode_known(mut note: &[u8]) -> Option<PeerRecord> {
-    if note.len() != 33 || note.get_u8() != NOTE_VERSION {
+    if note.len() != 33 || note.get_u8() != RECORD_VERSION {
         return None;
     }
     Some(PeerRecord {

@@ -62,7 +62,7 @@ impl LinkTimers {
     pub(crate) fn attach(&self, transport: &Transport) {
         let timers = self.lock();
         if self.0.transport.set(transport.clone()).is_ok() {
-            self.tell(&timers);
+            self.update_transport(&timers);
         }
     }
 
@@ -79,7 +79,7 @@ impl LinkTimers {
     fn note(&self, group: GroupId, millis: Option<u64>) {
         let mut timers = self.lock();
         if timers.set(group, millis) {
-            self.tell(&timers);
+            self.update_transport(&timers);
         }
     }
 
@@ -88,7 +88,7 @@ impl LinkTimers {
     }
 
     /// Updates the transport. Called under the lock, so that updates are not reordered.
-    fn tell(&self, timers: &Timers) {
+    fn update_transport(&self, timers: &Timers) {
         if let (Some(transport), Some(shortest)) = (self.0.transport.get(), timers.shortest()) {
             transport.set_election_timer(shortest);
         }

@@ -26,7 +26,7 @@ pub(crate) static LOST: LogDigest = LogDigest::new("further replicas have lost o
 pub(crate) const SNAPSHOT_START_TIMEOUT_MS: u64 = 3_000;
 /// After this many election timeouts without a leader, a replica without state campaigns anyway, because its log may
 /// be the only one that can win. It leads until another replica has that log.
-const TIMERS_WITHOUT_LEADER: u64 = 4;
+const LEADERLESS_TIMEOUTS_MAX: u64 = 4;
 /// The cap on a group's position in the queue to request a snapshot. The retry delay grows with the position,
 /// so this bounds it.
 const POSITION_MAX: usize = 200;
@@ -67,7 +67,7 @@ impl LostState {
 
     /// Returns whether this replica should still let others campaign first.
     pub(crate) fn leaves_election(&self, now: u64, election_timer_ms: u64) -> bool {
-        now < self.heard_at.saturating_add(TIMERS_WITHOUT_LEADER * election_timer_ms)
+        now < self.heard_at.saturating_add(LEADERLESS_TIMEOUTS_MAX * election_timer_ms)
     }
 }
 

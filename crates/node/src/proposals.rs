@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_are_distinct_and_known_as_ours() {
+    fn ids_are_unique_and_recognized_as_local() {
         let ids = EntryIds::new(7);
         let (a, b) = (ids.next(), ids.next());
         assert_ne!(a, b);

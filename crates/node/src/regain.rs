@@ -26,8 +26,9 @@ const WARN_INTERVAL_MS: u64 = 60_000;
 
 static WAITING: LogDigest =
     LogDigest::new("further replicas still wait for a snapshot to replace their lost state");
-static GIVING: LogDigest = LogDigest::new("sending further snapshots to replicas that have lost their state");
-static BACK: LogDigest = LogDigest::new("further replicas have recovered their lost state");
+static SENDING: LogDigest =
+    LogDigest::new("sending further snapshots to replicas that have lost their state");
+static RECOVERED: LogDigest = LogDigest::new("further replicas have recovered their lost state");
 
 /// Postpones the election of a replica without state, so that others campaign first. Returns whether it did.
 pub(crate) fn postpones_election(host: &mut GroupHost, now: u64) -> bool {
@@ -41,7 +42,7 @@ pub(crate) fn postpones_election(host: &mut GroupHost, now: u64) -> bool {
 }
 
 /// Advances the recovery of a replica without state: activates a snapshot that has arrived, or requests one.
-pub(crate) fn look(
+pub(crate) fn advance(
     host: &mut GroupHost,
     transport: &Transport,
     apply: &ApplyHandle,
@@ -160,7 +161,7 @@ impl Shard {
         {
             return;
         }
-        if GIVING.tells() {
+        if SENDING.tells() {
             tracing::info!(%group, to = %from, "sending a snapshot to a replica that has lost its state");
         }
         host.sending.push((from, LogIndex::ZERO));
@@ -205,8 +206,8 @@ impl Shard {
     ) {
         let is_back = |lost: &mut Box<LostState>| index >= lost.until;
         if !host.core.is_stateless() && host.lost.take_if(is_back).is_some() {
-            if BACK.tells() {
-                tracing::info!(group = %host.shared.id, %index, "the state that was lost is back");
+            if RECOVERED.tells() {
+                tracing::info!(group = %host.shared.id, %index, "the replica has recovered its lost state");
             }
             host.shared.set_lost(false);
             snapshot_permit.leave(host.shared.id);

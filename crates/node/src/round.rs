@@ -47,7 +47,7 @@ impl Shard {
         for group in std::mem::take(&mut self.dirty) {
             let Some(host) = self.groups.get_mut(&group).map(Box::as_mut) else { continue };
             host.dirty = false;
-            self.waking.tell(host, now);
+            self.waking.deliver(host, now);
             if host.retry_at.is_some_and(|at| at <= now) {
                 host.retry_at = None;
             }
@@ -58,7 +58,7 @@ impl Shard {
             let came = host.core.first_index() > host.begins_after.next();
             let attempts = if came { host.shared.waiters.attempts() } else { Vec::new() };
             if !self.failed {
-                regain::look(host, &self.transport, &self.apply, &self.snapshot_permit, now);
+                regain::advance(host, &self.transport, &self.apply, &self.snapshot_permit, now);
                 let lost = host.lost.is_some();
                 host.hand_over.find_successor(&mut host.core, group, now, disk, lost);
                 if host.core.are_elections_suspended()
@@ -75,7 +75,7 @@ impl Shard {
                     }
                 }
                 if armed {
-                    self.failures.look(host, now);
+                    self.failures.transfer_if_armed(host, now);
                 }
                 route(host);
                 ask_relayed(host, &self.transport, now);
@@ -87,7 +87,7 @@ impl Shard {
             let mut write = GroupWrite { group, ..GroupWrite::default() };
             let mut writes = false;
             host.flow.plan(&mut host.core, &self.flow, now);
-            self.leases.look(host, &self.linked);
+            self.leases.update_lease(host, &self.linked);
             let mut ready = host.core.ready();
             let mut effects = ReadyEffects::in_group(group);
             if host.in_doubt && !host.core.in_doubt() {
@@ -235,7 +235,7 @@ impl Shard {
     }
 }
 
-static LEADERSHIP: LogDigest = LogDigest::new("further groups have another term or leader");
+static LEADERSHIP: LogDigest = LogDigest::new("more groups changed their term or leader");
 static MEMBERS: LogDigest = LogDigest::new("further membership changes finished");
 
 /// Returns the current term if this replica leads and has not yet recorded that in the log store. The log

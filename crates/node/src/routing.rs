@@ -48,7 +48,7 @@ pub(crate) fn route_commands(
     }
     let mut gate = Gate::at(host.core.commit_index());
     take_relayed(host, transport, flow, &mut gate, now, no_space);
-    let mut turn = host.flow.look(Origin::Here);
+    let mut turn = host.flow.scan_queue(Origin::Here);
     if host.arrived.is_empty() || host.retry_at.is_some_and(|at| at > now && !host.core.is_leader()) {
         return;
     }
@@ -217,7 +217,7 @@ fn take_relayed(
     now: u64,
     no_space: Option<&NoSpace>,
 ) {
-    let mut turn = host.flow.look(Origin::Elsewhere);
+    let mut turn = host.flow.scan_queue(Origin::Elsewhere);
     if host.relayed.is_empty() && host.held.is_empty() {
         return;
     }

@@ -163,7 +163,7 @@ impl GroupShared {
     }
 
     /// Resets the applied index after the state was discarded, so that reads wait.
-    pub(crate) fn nothing_applied(&self) {
+    pub(crate) fn reset_applied(&self) {
         self.applied.store(0, Ordering::Release);
     }
 

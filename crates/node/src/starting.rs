@@ -40,13 +40,13 @@ const NO_QUORUM_POLL_INTERVAL_MS: u64 = 100;
 
 /// Buffered vote requests for groups that are not open yet are dropped after this many milliseconds without a
 /// new request.
-const EARLY_MS_MAX: u64 = 10_000;
+const EARLY_VOTE_TTL_MS: u64 = 10_000;
 /// The maximum number of unopened groups for which vote requests are buffered, at a few hundred bytes each.
 const EARLY_GROUPS_MAX: usize = 20_000;
 /// The maximum number of buffered vote requests per unopened group, one per candidate.
-const EARLY_OF_GROUP_MAX: usize = 4;
+const EARLY_VOTES_PER_GROUP_MAX: usize = 4;
 /// The maximum number of groups that `Node::take_asked` reports.
-const ASKED_MAX: usize = 4096;
+const REQUESTED_GROUPS_MAX: usize = 4096;
 
 /// The groups that have not found a leader yet.
 #[derive(Debug)]
@@ -114,13 +114,13 @@ impl Starting {
     }
 
     /// Polls again immediately, because another store has become reachable.
-    pub(crate) fn hurry(&mut self) {
+    pub(crate) fn poll_now(&mut self) {
         self.at = 0;
     }
 
     /// Updates the elections in flight, if a poll is due. Requeues and returns the groups whose elections timed out;
     /// the caller suspends their timers.
-    pub(crate) fn look(&mut self, now: u64, is_over: impl Fn(GroupId) -> bool) -> Option<Vec<GroupId>> {
+    pub(crate) fn poll(&mut self, now: u64, is_over: impl Fn(GroupId) -> bool) -> Option<Vec<GroupId>> {
         if self.next().is_none_or(|at| now < at) {
             return None;
         }
@@ -194,7 +194,7 @@ impl EarlyVotes {
         if !matches!(message.body, Body::PreVote(_) | Body::RequestVote(_)) {
             return;
         }
-        if now > self.at + EARLY_MS_MAX || self.requests.len() >= EARLY_GROUPS_MAX {
+        if now > self.at + EARLY_VOTE_TTL_MS || self.requests.len() >= EARLY_GROUPS_MAX {
             // No vote request has arrived for a while, so the buffered ones are for replicas that will not be
             // opened.
             self.requests = GroupMap::default();
@@ -203,12 +203,12 @@ impl EarlyVotes {
         let requests = self.requests.entry(group).or_default();
         if requests.is_empty() {
             let mut asked = self.asked.lock();
-            if asked.len() < ASKED_MAX {
+            if asked.len() < REQUESTED_GROUPS_MAX {
                 asked.push(group);
             }
         }
         requests.retain(|earlier| earlier.from != message.from);
-        if requests.len() < EARLY_OF_GROUP_MAX {
+        if requests.len() < EARLY_VOTES_PER_GROUP_MAX {
             requests.push(message);
         }
     }

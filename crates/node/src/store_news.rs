@@ -12,7 +12,7 @@ use crate::waking::{StoreEvent, lose_leader};
 /// When a shard looks for elections to start, it skips at most this many groups that lack a reachable quorum
 /// per event-loop iteration. There may be a hundred thousand of them, queued ahead of groups that have a
 /// quorum.
-const UNREACHED_MAX: usize = 1024;
+const SKIPPED_GROUPS_MAX: usize = 1024;
 
 impl Shard {
     pub(crate) fn link_down(&mut self, now: u64, store: StoreId, refused: bool) {
@@ -40,7 +40,7 @@ impl Shard {
 
     pub(crate) fn link_up(&mut self, store: StoreId) {
         self.linked.insert(store);
-        self.starting.hurry();
+        self.starting.poll_now();
         for host in self.groups.values() {
             if host.core.is_leader() && !peers_on(host, store).is_empty() {
                 self.waking.add(host.shared.id, host.core.is_quiesced(), StoreEvent::LinkUp { store });
@@ -65,12 +65,12 @@ impl Shard {
             Some(host) => host.core.leader().is_some(),
             None => true,
         };
-        let Some(late) = self.starting.look(now, has_leader) else { return };
+        let Some(late) = self.starting.poll(now, has_leader) else { return };
         for group in late {
             self.on(group, |host| host.core.suspend_elections());
         }
         let mut unreached = Vec::new();
-        while unreached.len() < UNREACHED_MAX
+        while unreached.len() < SKIPPED_GROUPS_MAX
             && let Some(group) = self.starting.take(now)
         {
             // Skip a group that was closed, or that a message or request has already woken.
@@ -106,7 +106,7 @@ impl Shard {
         }
         if hangs {
             self.waking.found_out = true;
-            tracing::warn!(pending_ms = disk.pending_ms, "the disk hangs: other stores should lead");
+            tracing::warn!(pending_ms = disk.pending_ms, "the disk hangs: transferring all leaderships");
             for shard in self.shards.iter() {
                 let _ = shard.send(Input::DiskHangs);
             }

@@ -36,7 +36,7 @@ pub(crate) struct Waking {
     awake: VecDeque<GroupId>,
     quiesced: VecDeque<GroupId>,
     /// The undelivered events per group. A group that was notified early is removed here, but may remain in a queue.
-    news: HashMap<GroupId, Vec<StoreEvent>>,
+    events: HashMap<GroupId, Vec<StoreEvent>>,
     /// The time of the next step.
     at: u64,
     /// Whether the local disk was stalled at the last `Shard::check_disk`.
@@ -48,17 +48,17 @@ pub(crate) struct Waking {
 impl Waking {
     /// Returns the time at which `Shard::wake_some` next has work.
     pub(crate) fn next(&self) -> Option<u64> {
-        (!self.news.is_empty()).then_some(self.at)
+        (!self.events.is_empty()).then_some(self.at)
     }
 
-    pub(crate) fn add(&mut self, group: GroupId, quiesced: bool, news: StoreEvent) {
-        let waiting = self.news.entry(group).or_default();
+    pub(crate) fn add(&mut self, group: GroupId, quiesced: bool, event: StoreEvent) {
+        let waiting = self.events.entry(group).or_default();
         if waiting.is_empty() {
             if quiesced { &mut self.quiesced } else { &mut self.awake }.push_back(group);
         }
         // Skip duplicates: a flapping connection produces the same event repeatedly.
-        if !waiting.contains(&news) {
-            waiting.push(news);
+        if !waiting.contains(&event) {
+            waiting.push(event);
         }
     }
 
@@ -71,7 +71,7 @@ impl Waking {
         self.at = now + STEP_MS;
         while groups.len() < GROUPS_PER_STEP {
             let Some(group) = self.awake.pop_front().or_else(|| self.quiesced.pop_front()) else { break };
-            if self.news.contains_key(&group) {
+            if self.events.contains_key(&group) {
                 groups.push(group);
             }
         }
@@ -80,21 +80,21 @@ impl Waking {
 
     /// Removes and returns a group's undelivered events.
     pub(crate) fn take(&mut self, group: GroupId) -> Vec<StoreEvent> {
-        let news = self.news.remove(&group).unwrap_or_default();
-        if self.news.is_empty() {
+        let events = self.events.remove(&group).unwrap_or_default();
+        if self.events.is_empty() {
             self.awake = VecDeque::new();
             self.quiesced = VecDeque::new();
         }
-        news
+        events
     }
 
     /// Delivers the group's pending events to its core.
-    pub(crate) fn tell(&mut self, host: &mut GroupHost, now: u64) {
-        if self.news.is_empty() {
+    pub(crate) fn deliver(&mut self, host: &mut GroupHost, now: u64) {
+        if self.events.is_empty() {
             return;
         }
-        for news in self.take(host.shared.id) {
-            match news {
+        for event in self.take(host.shared.id) {
+            match event {
                 StoreEvent::LeaderLost { store, refused } => {
                     if host.core.leader().is_some_and(|leader| leader.store == store) {
                         lose_leader(host, now, refused);
@@ -152,8 +152,8 @@ mod tests {
             assert!(!groups.is_empty() && groups.len() <= GROUPS_PER_STEP);
             assert!(waking.step(now).is_empty(), "not again before the next step");
             for group in groups {
-                let news = waking.take(group);
-                assert_eq!(news.len(), if group.0 == 5000 { 1 } else { 2 });
+                let events = waking.take(group);
+                assert_eq!(events.len(), if group.0 == 5000 { 1 } else { 2 });
                 told.push(group.0);
             }
             steps += 1;

@@ -94,7 +94,7 @@ async fn with_all_disks_full_writes_are_rejected_and_reads_continue() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_alone_refuses_and_recovers_by_itself() {
+async fn a_single_store_rejects_writes_on_a_full_disk_and_recovers() {
     let cluster = Cluster::start(1).await;
     leave(&cluster, 0, 50 << 10);
     space_becomes(&cluster, 0, Space::Low).await;

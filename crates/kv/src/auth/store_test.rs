@@ -122,7 +122,7 @@ fn permissions_are_the_union_of_a_users_current_roles() {
 }
 
 #[test]
-fn a_token_holds_for_its_user_its_time_and_its_password() {
+fn a_token_is_bound_to_its_user_expiry_and_password() {
     let mut store = with_root();
     add_user(&mut store, "u").unwrap();
     enable(&mut store).unwrap();

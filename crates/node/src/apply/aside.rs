@@ -24,9 +24,9 @@ const WEIGHT_MAX: u8 = 6;
 
 /// A saturating counter of a state machine's recent slow calls.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Weight(u8);
+pub(crate) struct SlowCallCounter(u8);
 
-impl Weight {
+impl SlowCallCounter {
     pub(super) fn note(&mut self, took: Duration) {
         self.0 = if took > SLOW_CALL { (self.0 + 1).min(WEIGHT_MAX) } else { self.0.saturating_sub(1) };
     }

@@ -14,7 +14,7 @@ use pontoon_storage::{LogStore, NoteError};
 use super::LineageError;
 
 const NOTE: &str = "given-up";
-const NOTE_VERSION: u8 = 1;
+const RECORD_VERSION: u8 = 1;
 
 /// The reason with which the handshake of a store that was declared lost is rejected.
 pub(super) const REASON: &str = "it was given up for lost when its cluster was recovered without it";
@@ -30,7 +30,7 @@ pub fn give_up_stores(log: &LogStore, stores: &BTreeSet<StoreId>) -> Result<(), 
     if all.len() == before {
         return Ok(());
     }
-    let mut note = vec![NOTE_VERSION];
+    let mut note = vec![RECORD_VERSION];
     all.iter().for_each(|store| note.put_u64_le(store.0));
     write(log, &note)?;
     Ok(())
@@ -44,7 +44,7 @@ fn write(log: &LogStore, note: &[u8]) -> Result<(), NoteError> {
 pub(super) fn read(log: &LogStore) -> Result<BTreeSet<StoreId>, LineageError> {
     let Some(note) = log.note(NOTE) else { return Ok(BTreeSet::new()) };
     let mut bytes = &note[..];
-    if bytes.len() % 8 != 1 || bytes.get_u8() != NOTE_VERSION {
+    if bytes.len() % 8 != 1 || bytes.get_u8() != RECORD_VERSION {
         return Err(LineageError::Unreadable { key: NOTE.to_owned() });
     }
     let mut stores = BTreeSet::new();

@@ -143,7 +143,8 @@ async fn a_peers_log_position_is_persisted_when_its_connection_is_lost() {
     assert_eq!(peer.admit(X, claim(5, 3, 0xa, 10, 12)), Ok(()));
     peer.reached(X, 40);
     peer.lost(X);
-    let noted = || log.note(&peer_note(X)).and_then(|note| decode_known(&note)).map(|known| known.reached);
+    let noted =
+        || log.note(&peer_record_key(X)).and_then(|note| decode_known(&note)).map(|known| known.reached);
     while noted() != Some(40) {
         tokio::task::yield_now().await;
     }

@@ -11,7 +11,7 @@ use pontoon_storage::{Batch, GroupState, GroupWrite};
 use tokio::sync::oneshot;
 
 use super::Node;
-use crate::apply::{Applier, Weight, Work};
+use crate::apply::{Applier, SlowCallCounter, Work};
 use crate::error::OpenGroupError;
 use crate::flow::GroupFlow;
 use crate::group_host::{GroupHost, LogSize};
@@ -231,7 +231,7 @@ impl Node {
                 return Err(OpenGroupError::Machine { group, source });
             }
             core.state_lost();
-            shared.nothing_applied();
+            shared.reset_applied();
             shared.set_lost(true);
         }
         let flow = GroupFlow::new(applied, inner.config.flow_backlog);
@@ -246,8 +246,13 @@ impl Node {
         let inbox = inner.shards[shared.shard].clone();
         // Fails only while the node stops.
         let report = Arc::new(move |done| drop(inbox.send(Input::Machine { group, done })));
-        let applier =
-            Applier { shared: Arc::clone(&shared), machine, report, meta, weight: Weight::default() };
+        let applier = Applier {
+            shared: Arc::clone(&shared),
+            machine,
+            report,
+            meta,
+            weight: SlowCallCounter::default(),
+        };
         Ok((host, applier))
     }
 

@@ -183,7 +183,7 @@ impl Node {
     /// A group is already open.
     pub fn use_leases(&self) {
         let groups = self.inner.groups.read().unwrap_or_else(PoisonError::into_inner);
-        assert!(groups.is_empty(), "replicas that are open would not keep the promise");
+        assert!(groups.is_empty(), "`use_leases` must be called before any group is opened");
         self.inner.leases.switch_on();
         self.inner.transport.announce(FEATURE_VOTE_SUPPRESSION);
     }

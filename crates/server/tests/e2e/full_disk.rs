@@ -18,7 +18,7 @@ fn free(path: &Path) -> u64 {
 /// Run by `just small-disk`, which mounts a 1 GiB file system and puts temporary directories on it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs PONTOON_SMALL_DISK, a small file system, as the directory for temporary files"]
-async fn writes_are_refused_before_a_real_disk_is_full_and_taken_again_afterwards() {
+async fn writes_are_rejected_before_a_real_disk_is_full_and_resume_afterwards() {
     let mounted = std::env::var("PONTOON_SMALL_DISK").expect("PONTOON_SMALL_DISK is not set");
     let cluster = Cluster::start(3, &[]);
     assert!(cluster.data_dir(0).starts_with(&mounted), "temporary files do not go to {mounted}");

@@ -4,7 +4,7 @@ use crate::cluster::{Cluster, retry};
 use crate::keyspaces::pontoon;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_logged_changes_while_a_store_runs_and_names_groups_and_entries() {
+async fn the_log_filter_changes_at_run_time_and_lines_name_groups_and_entries() {
     let cluster = Cluster::start(1, &[]);
     cluster.put(0, "w/x", "1").await;
     assert!(!cluster.log(0).contains("proposed"), "nobody asked for it");
