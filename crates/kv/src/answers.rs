@@ -58,7 +58,7 @@ const WAIT_MAX: Duration = Duration::from_secs(5);
 /// The store's memory pools for large responses, and the keyspace whose share is charged. Clones share the
 /// pools.
 #[derive(Clone)]
-pub(crate) struct Answers(Arc<Pools>, GroupId);
+pub(crate) struct ResponsePools(Arc<Pools>, GroupId);
 
 struct Pools {
     /// The memory pool for responses to reads, and for all responses while they are sent.
@@ -71,7 +71,7 @@ struct Pools {
     wait_max: Duration,
 }
 
-impl fmt::Debug for Answers {
+impl fmt::Debug for ResponsePools {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Answers").field("bytes_max", &self.0.bytes_max).finish_non_exhaustive()
     }
@@ -219,7 +219,7 @@ fn units(bytes: usize) -> u32 {
     u32::try_from(bytes.div_ceil(UNIT_BYTES)).unwrap_or(u32::MAX)
 }
 
-impl Answers {
+impl ResponsePools {
     /// Creates a pool of `bytes_max` for reads, and another of that size for commands.
     pub(crate) fn new(bytes_max: u64) -> Self {
         Self::waiting(bytes_max, WAIT_MAX)
@@ -428,14 +428,14 @@ impl AsRef<[u8]> for Held {
 /// The memory accounting of a command's reply.
 #[derive(Debug)]
 pub(crate) struct Reply {
-    answers: Answers,
+    answers: ResponsePools,
     pub(crate) meter: Meter,
     /// Whether the reply is omitted for lack of memory.
     pub(crate) left_out: bool,
 }
 
 impl Reply {
-    pub(crate) fn new(answers: Answers) -> Self {
+    pub(crate) fn new(answers: ResponsePools) -> Self {
         Self { meter: answers.meter_applied(), answers, left_out: false }
     }
 
@@ -473,7 +473,7 @@ mod tests {
 
     #[test]
     fn only_large_responses_are_charged() {
-        let answers = Answers::new(4 << 20);
+        let answers = ResponsePools::new(4 << 20);
         let mut small = answers.meter();
         small.add(UNCHARGED_BYTES).expect("free");
         let mut large = answers.meter();
@@ -494,7 +494,7 @@ mod tests {
 
     #[test]
     fn a_keyspace_limit_applies_even_if_memory_is_free() {
-        let answers = Answers::new(4 << 20);
+        let answers = ResponsePools::new(4 << 20);
         let mut own = answers.meter().within(Some(10_000));
         own.add(10_000).expect("as much as it may");
         assert_eq!(own.add(1), Err(ResponseError::OverLimit { bytes_max: 10_000 }));
@@ -504,7 +504,7 @@ mod tests {
 
     #[test]
     fn all_charges_are_returned_to_the_pool() {
-        let answers = Answers::new(8 << 20);
+        let answers = ResponsePools::new(8 << 20);
         let free = || 8 * MIB - answers.0.reads.used() * UNIT_BYTES;
         for keys in [1, 2, 10, 100] {
             let mut meter = answers.meter();
@@ -546,7 +546,7 @@ mod tests {
 
     #[test]
     fn a_discarded_response_frees_its_memory_and_ends_its_body() {
-        let answers = Answers::new(4 << 20);
+        let answers = ResponsePools::new(4 << 20);
         let mut meter = answers.meter();
         meter.add(3 * MIB).expect("there is room");
         let rest = Arc::new(Rest::whole(vec![Bytes::from(vec![1; MIB]), Bytes::from(vec![2; MIB])]));
@@ -564,7 +564,7 @@ mod tests {
 
     #[test]
     fn a_stream_keeps_its_private_budget_when_the_pool_is_empty() {
-        let answers = Answers::new(4 << 20);
+        let answers = ResponsePools::new(4 << 20);
         let (stuck, other) = (answers.stream(), answers.stream());
         let much: Vec<_> = std::iter::from_fn(|| stuck.take(MIB)).collect();
         assert_eq!(much.len(), STREAMS_BYTES_MIN / MIB);
@@ -580,7 +580,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_response_waits_for_memory_until_a_timeout() {
-        let answers = Answers::waiting(4 << 20, Duration::from_secs(60));
+        let answers = ResponsePools::waiting(4 << 20, Duration::from_secs(60));
         let mut first = answers.meter();
         first.add(4 * MIB).expect("there is room");
         let waiting = tokio::spawn({
@@ -590,7 +590,7 @@ mod tests {
         tokio::task::yield_now().await;
         drop(first);
         assert_eq!(waiting.await.expect("ends"), Ok(UNCHARGED_BYTES + 3 * MIB));
-        let answers = Answers::waiting(4 << 20, Duration::from_millis(10));
+        let answers = ResponsePools::waiting(4 << 20, Duration::from_millis(10));
         let mut again = answers.meter();
         again.add(4 * MIB).expect("given back");
         assert_eq!(answers.meter_with(MIB).await.map(drop), Err(ResponseError::Full { wanted: MIB }));

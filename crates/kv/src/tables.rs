@@ -10,7 +10,7 @@ use bytes::Bytes;
 use pontoon_measure::works::Works;
 use pontoon_raft_core::types::GroupId;
 
-use crate::answers::Answers;
+use crate::answers::ResponsePools;
 use crate::check::Limits;
 use crate::db::{self, Batch, Database, Snapshot, Table};
 use crate::engine::creation::Creation;
@@ -82,7 +82,7 @@ pub fn table_files_max(limit: usize) -> usize {
 pub(crate) struct Tables {
     pub(crate) db: Database,
     pub(crate) common: SharedBatch,
-    pub(crate) answers: Answers,
+    pub(crate) answers: ResponsePools,
     pub(crate) dir: Box<Path>,
     /// Long-running operations on keyspaces, such as backups.
     pub(crate) works: Works,
@@ -117,7 +117,7 @@ impl Tables {
         Ok(Self {
             db,
             common: SharedBatch::default(),
-            answers: Answers::new(options.answers_bytes_max),
+            answers: ResponsePools::new(options.answers_bytes_max),
             dir: dir.into(),
             works: Works::default(),
             low_priority: LowPriority::default(),

@@ -11,7 +11,7 @@ use pontoon_storage::LogStore;
 /// Tracks which groups of a store have yet to recover from the possible loss of the log's last acknowledged
 /// record.
 #[derive(Debug)]
-pub(crate) struct Doubts {
+pub(crate) struct DoubtTracker {
     log: LogStore,
     /// Whether the log may have lost its last record, so that replicas must start in recovery ("in doubt").
     doubt: AtomicBool,
@@ -20,7 +20,7 @@ pub(crate) struct Doubts {
     open: Mutex<HashSet<GroupId>>,
 }
 
-impl Doubts {
+impl DoubtTracker {
     pub(crate) fn new(log: &LogStore) -> Arc<Self> {
         let doubt = log.in_doubt();
         let open: HashSet<_> = if doubt { log.groups().into_iter().collect() } else { HashSet::new() };

@@ -92,7 +92,7 @@ pub(crate) struct GroupHost {
     /// campaigned since.
     pub(crate) asked_to_lead: bool,
     /// The replica may have started with a log that lost its last record, and the store-wide tracker
-    /// (`Doubts`) has not yet been told that it has recovered.
+    /// (`DoubtTracker`) has not yet been told that it has recovered.
     pub(crate) in_doubt: bool,
     pub(crate) hand_over: HandOver,
     /// Set while the state machine's state is missing or incomplete.
@@ -210,7 +210,7 @@ impl GroupHost {
         flow: GroupFlow,
     ) -> Self {
         Self {
-            // Always starts as `true`, so that the store-wide tracker (`Doubts`) is also told about a replica
+            // Always starts as `true`, so that the store-wide tracker (`DoubtTracker`) is also told about a replica
             // that finished its recovery while it was being opened.
             in_doubt: true,
             core,

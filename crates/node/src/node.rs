@@ -28,7 +28,7 @@ use crate::budget::Budget;
 use crate::clock::Clock;
 use crate::config::NodeConfig;
 use crate::dormant::Dormant;
-use crate::doubts::Doubts;
+use crate::doubts::DoubtTracker;
 use crate::error::{ProposeError, ReadError, StopReason};
 use crate::failure::{Failures, FailuresForbidden, Injection};
 use crate::features::{Features, Lacking};
@@ -74,7 +74,7 @@ struct Inner {
     shards: Arc<[UnboundedSender<Input>]>,
     apply: ApplyHandle,
     groups: RwLock<GroupMap<Arc<GroupShared>>>,
-    doubts: Arc<Doubts>,
+    doubts: Arc<DoubtTracker>,
     member_events: broadcast::Sender<(GroupId, ServerChangeDone)>,
     asked: RequestedGroups,
     dormant: Arc<Dormant>,

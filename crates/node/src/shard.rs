@@ -32,7 +32,7 @@ use crate::clock::Clock;
 use crate::config::NodeConfig;
 use crate::digest::LogDigest;
 use crate::dormant::Dormant;
-use crate::doubts::Doubts;
+use crate::doubts::DoubtTracker;
 use crate::error::{ControlError, ReadError, StopReason};
 use crate::failure::{FailureTest, Failures};
 use crate::flow::Flow;
@@ -43,11 +43,11 @@ use crate::leases::Leases;
 use crate::lost_state::SnapshotPermit;
 use crate::outgoing::Outgoing;
 use crate::readers::ReadResult;
-use crate::starting::{EarlyVotes, Starting};
+use crate::starting::{EarlyVotes, FirstElections};
 use crate::state_machine::SnapshotReader;
 use crate::status::GroupStatus;
 use crate::timers::Timers;
-use crate::waking::Waking;
+use crate::waking::StoreEventQueue;
 
 static SNAPSHOTS: LogDigest = LogDigest::new("sends further snapshots");
 
@@ -219,16 +219,16 @@ pub(crate) struct Shard {
     pub(crate) permits: Vec<Arc<ReceivePermit>>,
     /// The segment that the log store was writing to at the last [`Shard::check_segments`].
     pub(crate) segment: u32,
-    pub(crate) doubts: Arc<Doubts>,
+    pub(crate) doubts: Arc<DoubtTracker>,
     /// Lets one group with a lost state request a snapshot at a time.
     pub(crate) snapshot_permit: Arc<SnapshotPermit>,
     /// The connected stores. An idle group suspends its heartbeats without waiting for followers on
     /// disconnected stores.
     pub(crate) linked: BTreeSet<StoreId>,
     /// Pending notifications to groups about a store's loss or return.
-    pub(crate) waking: Waking,
+    pub(crate) waking: StoreEventQueue,
     /// Opened groups that have not found a leader yet.
-    pub(crate) starting: Starting,
+    pub(crate) starting: FirstElections,
     /// Vote requests for groups that are not open yet.
     pub(crate) early: EarlyVotes,
     pub(crate) dormant: Arc<Dormant>,
@@ -242,7 +242,7 @@ pub(crate) struct Shard {
 
 /// Yields to the runtime's other tasks. tokio's `yield_now` would also poll the I/O driver, which costs a system call
 /// per round.
-async fn let_others_run() {
+async fn yield_to_runtime() {
     let mut has_waited = false;
     std::future::poll_fn(|cx| {
         if std::mem::replace(&mut has_waited, true) {
@@ -279,7 +279,7 @@ impl Shard {
             }
             // Let runnable tasks add their inputs to this round. On an idle store there are none, and on a busy one
             // the batches grow with the load.
-            let_others_run().await;
+            yield_to_runtime().await;
             while inputs.len() < ROUND_INPUTS_MAX {
                 match self.inbox.try_recv() {
                     Ok(input) => inputs.push(input),

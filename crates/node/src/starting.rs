@@ -50,7 +50,7 @@ const REQUESTED_GROUPS_MAX: usize = 4096;
 
 /// The groups that have not found a leader yet.
 #[derive(Debug)]
-pub(crate) struct Starting {
+pub(crate) struct FirstElections {
     /// Groups that this store led before it stopped.
     own: VecDeque<GroupId>,
     /// Groups that another store led.
@@ -64,7 +64,7 @@ pub(crate) struct Starting {
     at: u64,
 }
 
-impl Default for Starting {
+impl Default for FirstElections {
     fn default() -> Self {
         Self {
             own: VecDeque::new(),
@@ -77,7 +77,7 @@ impl Default for Starting {
     }
 }
 
-impl Starting {
+impl FirstElections {
     /// Returns the time at which `Shard::start_some` next has work.
     pub(crate) fn next(&self) -> Option<u64> {
         let is_idle = self.own.is_empty() && self.in_flight.is_empty();

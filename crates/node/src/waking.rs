@@ -32,7 +32,7 @@ pub(crate) enum StoreEvent {
 
 /// The groups with undelivered events.
 #[derive(Debug, Default)]
-pub(crate) struct Waking {
+pub(crate) struct StoreEventQueue {
     awake: VecDeque<GroupId>,
     quiesced: VecDeque<GroupId>,
     /// The undelivered events per group. A group that was notified early is removed here, but may remain in a queue.
@@ -45,7 +45,7 @@ pub(crate) struct Waking {
     pub(crate) found_out: bool,
 }
 
-impl Waking {
+impl StoreEventQueue {
     /// Returns the time at which `Shard::wake_some` next has work.
     pub(crate) fn next(&self) -> Option<u64> {
         (!self.events.is_empty()).then_some(self.at)
@@ -133,7 +133,7 @@ mod tests {
 
     #[test]
     fn groups_wake_in_batches_and_get_each_event_once() {
-        let mut waking = Waking::default();
+        let mut waking = StoreEventQueue::default();
         let down = StoreEvent::LeaderLost { store: StoreId(1), refused: false };
         let refused = StoreEvent::LeaderLost { store: StoreId(1), refused: true };
         for group in 0..1000 {

@@ -55,13 +55,13 @@ mod peers;
 mod placement;
 
 /// How long requests in flight may take to finish once the store stops.
-const DRAIN_MAX: Duration = Duration::from_secs(3);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The longest time that a store delays its `ready` line while it cannot complete its peer handshakes or announce its addresses.
-const ANNOUNCED_MAX: Duration = Duration::from_secs(3);
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The interval at which a joining store checks whether it has become the meta group's leader.
-const LEADS_INTERVAL: Duration = Duration::from_millis(100);
+const LEADERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs a store until shutdown.
 ///
@@ -76,8 +76,8 @@ pub(crate) async fn serve(mut config: Config) -> anyhow::Result<()> {
     let Prepared { listeners, tls, log } = prepared?;
     let Some((log, note)) = open::join(&mut config, log, &tls, &stop).await? else { return Ok(()) };
     let opened = Opened::new(&mut config, log, note).await?;
-    let (store, first_steps) = Store::start(config, opened, listeners, tls, files, stop)?;
-    let end = store.run(first_steps).await?;
+    let (store, startup_steps) = Store::start(config, opened, listeners, tls, files, stop)?;
+    let end = store.run(startup_steps).await?;
     store.stop(end).await
 }
 
@@ -100,7 +100,7 @@ struct Store {
 }
 
 /// The inputs of the start-up steps that bring a store into its cluster.
-struct FirstSteps {
+struct StartupSteps {
     progress: watch::Sender<Stage>,
     reconciler: Reconciler,
     machine: RegistryMachine,
@@ -122,7 +122,7 @@ impl Store {
         tls: Tls,
         files: Files,
         stop: CancellationToken,
-    ) -> anyhow::Result<(Self, FirstSteps)> {
+    ) -> anyhow::Result<(Self, StartupSteps)> {
         let Opened { log, engine, registry, machine, header, mut own, granted, registry_lost } = opened;
         let known = Arc::clone(&registry.borrow());
         let node = start_node(&config, &header, &known, log, &tls)?;
@@ -196,12 +196,12 @@ impl Store {
             store.node.advertised(),
             whereabouts,
         ));
-        let (others, joins_as) = store.meets(&known, granted.as_ref());
+        let (others, joins_as) = store.handshake_peers(&known, granted.as_ref());
         let pages = (listeners.metrics, listeners.console);
         store.serve_clients(listeners.clients, pages, tls, files, directory, writer)?;
-        let first_steps =
-            FirstSteps { progress, reconciler, machine, registry_lost, known, others, joins_as };
-        Ok((store, first_steps))
+        let startup_steps =
+            StartupSteps { progress, reconciler, machine, registry_lost, known, others, joins_as };
+        Ok((store, startup_steps))
     }
 
     /// Spawns a task that is cancelled at shutdown.
@@ -218,7 +218,7 @@ impl Store {
     }
 
     /// Returns the peers for the start-up handshake and, for a joining store, its replica of the meta group.
-    fn meets(
+    fn handshake_peers(
         &self,
         known: &Registry,
         granted: Option<&Granted>,
@@ -387,31 +387,31 @@ impl Store {
     }
 
     /// Participates in the cluster until the store stops.
-    async fn run(&self, first_steps: FirstSteps) -> anyhow::Result<End> {
-        let joins = first_steps.joins_as.is_some();
+    async fn run(&self, startup_steps: StartupSteps) -> anyhow::Result<End> {
+        let joins = startup_steps.joins_as.is_some();
         let run = async {
             let ready = async {
-                self.tell_ready(joins).await;
+                self.report_ready(joins).await;
                 anyhow::Ok(())
             };
-            tokio::try_join!(ready, self.take_part(first_steps))?;
+            tokio::try_join!(ready, self.participate(startup_steps))?;
             std::future::pending::<anyhow::Result<Infallible>>().await
         };
         tokio::select! {
             biased;
             fenced = self.node.fenced() => Ok(End::Fenced(fenced)),
-            () = self.stop.cancelled() => Ok(End::Told),
+            () = self.stop.cancelled() => Ok(End::Signal),
             reason = vitals::until_failed(&self.node, &self.engine, &self.tasks) => Ok(End::Failed(reason)),
             Err(failed) = run => Err(failed),
         }
     }
 
     /// Waits until the store is ready, and then prints the `ready` line.
-    async fn tell_ready(&self, joins: bool) {
+    async fn report_ready(&self, joins: bool) {
         if joins {
             self.is_member().await;
         }
-        let (_, met) = tokio::join!(self.announced(), self.stages.reached(Stage::Opens, ANNOUNCED_MAX));
+        let (_, met) = tokio::join!(self.announced(), self.stages.reached(Stage::Opens, ANNOUNCE_TIMEOUT));
         if met {
             // No timeout: opening takes time in proportion to the number of replicas, and does not depend on other stores.
             self.stages.reached(Stage::Serves, Duration::MAX).await;
@@ -426,9 +426,9 @@ impl Store {
     }
 
     /// Completes the start-up handshake with the peers, and opens the replicas.
-    async fn take_part(&self, first_steps: FirstSteps) -> anyhow::Result<()> {
-        let FirstSteps { progress, mut reconciler, machine, registry_lost, known, others, joins_as } =
-            first_steps;
+    async fn participate(&self, startup_steps: StartupSteps) -> anyhow::Result<()> {
+        let StartupSteps { progress, mut reconciler, machine, registry_lost, known, others, joins_as } =
+            startup_steps;
         let (node, engine, registry) = (&self.node, &self.engine, &self.registry);
         // No replica may vote or acknowledge entries before this handshake: see `pontoon_node::lineage`.
         node.introduce(&others).await?;
@@ -495,9 +495,9 @@ impl Store {
             registry.stores.get(&own.store).is_some_and(is_known)
                 && registry.sites.zone(own.store) == self.config.placement.zone.as_deref().unwrap_or_default()
         });
-        if tokio::time::timeout(ANNOUNCED_MAX, known).await.is_err() {
+        if tokio::time::timeout(ANNOUNCE_TIMEOUT, known).await.is_err() {
             tracing::info!(
-                "ready, but the cluster does not know this store's address yet: no quorum was there to tell"
+                "ready, but the cluster does not know this store's address yet: no quorum was reachable to record it"
             );
         }
     }
@@ -525,11 +525,11 @@ impl Store {
         {
             let mark = || mark_gone(&config.data_dir, &why.reason);
             if let Err(error) = config.failures.around(DriverStep::NoteGone, mark) {
-                tracing::warn!(%error, "cannot leave a sign for `pontoon inspect`; the log has it noted");
+                tracing::warn!(%error, "cannot write the marker file for `pontoon inspect`; the log store has the record");
             }
         }
         match &end {
-            End::Told => shutdown::hand_over(&node).await,
+            End::Signal => shutdown::hand_over(&node).await,
             // A fenced store's links are already down, so it cannot transfer leaderships.
             End::Fenced(_) => stop.cancel(),
             End::Failed(reason) => {
@@ -537,8 +537,8 @@ impl Store {
                 stop.cancel();
             }
         }
-        if tokio::time::timeout(DRAIN_MAX, tasks.end()).await.is_err() {
-            tracing::info!("some client streams were still open and are cut");
+        if tokio::time::timeout(DRAIN_TIMEOUT, tasks.end()).await.is_err() {
+            tracing::info!("closing client streams that are still open");
         }
         let close = async {
             node.shutdown().await;
@@ -547,7 +547,7 @@ impl Store {
         };
         if let End::Failed(_) = end {
             // Closing may hang on the failed component. It is safe to abandon, because recovery handles a crash too.
-            let _ = tokio::time::timeout(DRAIN_MAX, close).await;
+            let _ = tokio::time::timeout(DRAIN_TIMEOUT, close).await;
         } else {
             close.await?;
         }
@@ -574,7 +574,7 @@ fn start_node(
     node_config.failures = Arc::clone(&config.failures);
     if config.failures.allowed() {
         tracing::warn!(
-            "failures may be made on purpose here: any client may end this process (--enable-failure-injection)"
+            "failure injection is enabled: any client can crash this process (--enable-failure-injection)"
         );
     }
     let mut links = TransportConfig::new(header.cluster, header.store, header.name.clone());
@@ -607,7 +607,7 @@ fn announce_ready(header: &Header, config: &Config) {
 async fn leads_meta(node: &Node) {
     let leads = || node.leads(META_GROUP);
     while !leads() || node.read_barrier(META_GROUP).await.is_err() {
-        tokio::time::sleep(LEADS_INTERVAL).await;
+        tokio::time::sleep(LEADERSHIP_POLL_INTERVAL).await;
     }
 }
 

@@ -21,26 +21,26 @@ use super::metrics::is_ready;
 use super::weather::field::make_keyspaces;
 
 /// Keyspaces created per request.
-const MADE_AT_ONCE: usize = 500;
+const CREATE_BATCH: usize = 500;
 /// The number of concurrent requests while the test writes once to every keyspace.
-const AT_ONCE: usize = 64;
+const CONCURRENT_WRITES: usize = 64;
 /// Clients that saturate one keyspace.
-const FLOOD: usize = 64;
+const SATURATING_CLIENTS: usize = 64;
 /// The number of saturation rounds, of which the median is reported. One round is not enough, because a
 /// single disk stall determines its p99.
-const FLOODS: usize = 5;
+const SATURATION_ROUNDS: usize = 5;
 /// The interval between writes to the quiet keyspace.
 const QUIET_EVERY: Duration = Duration::from_millis(20);
 /// The pause before a write is retried.
-const AGAIN: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The timeout after which a request is retried.
-const CALL_MAX: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The shortest wait before idle CPU use is measured.
-const CALM_MIN: Duration = Duration::from_secs(10);
+const IDLE_WAIT_MIN: Duration = Duration::from_secs(10);
 /// The longest wait before idle CPU use is measured, if the stores stay busy.
-const CALM_MAX: Duration = Duration::from_secs(120);
+const IDLE_WAIT_MAX: Duration = Duration::from_secs(120);
 /// The sampling interval of CPU use.
-const LOOK: Duration = Duration::from_secs(5);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The table's rows, each with a value for every number of keyspaces.
 #[derive(Debug, Default)]
@@ -90,11 +90,14 @@ async fn measure(arguments: &ScaleArguments, keyspaces: u64, table: &mut Table) 
     // Existing keyspaces are accepted, so the request can be retried.
     while let Err(error) = make_all(&clients[0], keyspaces).await {
         if start.elapsed() > patience {
-            return Err(error.context(format!("the keyspaces are not made after {patience:?}")));
+            return Err(error.context(format!("the keyspaces were not created within {patience:?}")));
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
-    table.set("creation, a second", format!("{:.0}", keyspaces as f64 / start.elapsed().as_secs_f64()));
+    table.set(
+        "keyspaces created per second",
+        format!("{:.0}", keyspaces as f64 / start.elapsed().as_secs_f64()),
+    );
     write_all(&clients, keyspaces, patience).await?;
     let idle = idle(&cluster, &[0, 1, 2]).await?;
     table.set("memory of a store, MiB", format!("{:.0}", memory(&cluster)?));
@@ -102,7 +105,7 @@ async fn measure(arguments: &ScaleArguments, keyspaces: u64, table: &mut Table) 
 
     let length = Duration::from_secs(arguments.seconds);
     let mut rounds = Vec::new();
-    for _ in 0..FLOODS {
+    for _ in 0..SATURATION_ROUNDS {
         let alone = quiet_p99(&clients[1], length).await?;
         let flood = flood(&clients[0]);
         // Warm up first: a store's fair queue limits a busy tenant only once it has seen requests of a second
@@ -112,13 +115,13 @@ async fn measure(arguments: &ScaleArguments, keyspaces: u64, table: &mut Table) 
         drop(flood);
         tokio::time::sleep(length / 4).await;
         let (alone, beside) = (alone.as_secs_f64() * 1e3, beside.as_secs_f64() * 1e3);
-        println!("    a round: {alone:.1} ms alone, {beside:.1} ms beside the flood");
+        println!("    a round: {alone:.1} ms alone, {beside:.1} ms under load");
         rounds.push((beside / alone.max(1e-3), alone, beside));
     }
     rounds.sort_by(|a, b| a.0.total_cmp(&b.0));
-    let (ratio, alone, beside) = rounds[FLOODS / 2];
+    let (ratio, alone, beside) = rounds[SATURATION_ROUNDS / 2];
     table.set(
-        "p99 of a quiet keyspace alone / beside 64 clients in another one",
+        "p99 of a quiet keyspace alone / with 64 clients in another one",
         format!("{alone:.1} / {beside:.1} ms: {ratio:.1} times"),
     );
 
@@ -132,7 +135,7 @@ async fn measure(arguments: &ScaleArguments, keyspaces: u64, table: &mut Table) 
     table.set("idle, one store down, % of a core", format!("{idle_without:.2}"));
     cluster.spawn(STORES - 1)?;
     let back = all_ready(&clients, patience).await?;
-    table.set("it is back: ready", seconds(&[back]));
+    table.set("that store restarted: ready", seconds(&[back]));
     let _ = self::idle(&cluster, &[0, 1, 2]).await?;
 
     cluster.kill_all(&[0, 1, 2]).await?;
@@ -164,7 +167,7 @@ pub(crate) async fn make_all(address: &str, keyspaces: u64) -> anyhow::Result<()
     let new = |n: &u64| NewKeyspace { name: format!("w{n}"), ..NewKeyspace::default() };
     let all: Vec<u64> = (0..keyspaces).collect();
     let requests: Vec<_> = all
-        .chunks(MADE_AT_ONCE)
+        .chunks(CREATE_BATCH)
         .map(|some| CreateManyRequest { keyspaces: some.iter().map(new).collect() })
         .collect();
     let mut answers = match KeyspacesClient::new(channel).create_many(tokio_stream::iter(requests)).await {
@@ -179,13 +182,13 @@ pub(crate) async fn make_all(address: &str, keyspaces: u64) -> anyhow::Result<()
     while let Some(answer) = answers.message().await? {
         for outcome in answer.outcomes {
             if !outcome.error.is_empty() {
-                bail!("making {}: {}", outcome.name, outcome.error);
+                bail!("creating {}: {}", outcome.name, outcome.error);
             }
             made += 1;
         }
     }
     if made < keyspaces {
-        bail!("only {made} of {keyspaces} keyspaces were made");
+        bail!("only {made} of {keyspaces} keyspaces were created");
     }
     Ok(())
 }
@@ -205,7 +208,7 @@ async fn write_all(
     let (start, next) = (Instant::now(), Arc::new(AtomicU64::new(0)));
     let first = Arc::new(AtomicU64::new(u64::MAX));
     let mut tasks = JoinSet::new();
-    for worker in 0..AT_ONCE {
+    for worker in 0..CONCURRENT_WRITES {
         let (next, first, addresses) = (Arc::clone(&next), Arc::clone(&first), addresses.to_vec());
         tasks.spawn(async move {
             let (mut turn, mut connection) = (worker, None);
@@ -219,7 +222,7 @@ async fn write_all(
                 while !put(&mut connection, &addresses[turn % addresses.len()], n).await {
                     // Retry at another store.
                     (turn, connection) = (turn + 1, None);
-                    tokio::time::sleep(AGAIN).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 longest = longest.max(asked.elapsed());
                 let took = u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX);
@@ -236,7 +239,7 @@ async fn write_all(
 
 async fn put(connection: &mut Option<Connection>, address: &str, keyspace: u64) -> bool {
     if connection.is_none() {
-        *connection = Connection::open(address, CALL_MAX).await.ok();
+        *connection = Connection::open(address, REQUEST_TIMEOUT).await.ok();
     }
     let Some(open) = connection else { return false };
     open.put(Some(&format!("w{keyspace}")), b"scale".to_vec(), b"x".to_vec()).await.is_ok()
@@ -259,7 +262,7 @@ async fn all_ready(addresses: &[String], patience: Duration) -> anyhow::Result<D
 /// The p99 of periodic writes to a quiet keyspace.
 async fn quiet_p99(address: &str, length: Duration) -> anyhow::Result<Duration> {
     let failed = |error: super::client::CallError| anyhow::anyhow!("the quiet keyspace: {}", error.text());
-    let connection = Connection::open(address, CALL_MAX).await.map_err(failed)?;
+    let connection = Connection::open(address, REQUEST_TIMEOUT).await.map_err(failed)?;
     let (start, mut timer) = (Instant::now(), tokio::time::interval(QUIET_EVERY));
     let mut writes = JoinSet::new();
     while start.elapsed() < length {
@@ -284,19 +287,19 @@ async fn quiet_p99(address: &str, length: Duration) -> anyhow::Result<Duration> 
 fn flood(address: &str) -> JoinSet<()> {
     let mut clients = JoinSet::new();
     let number = Arc::new(AtomicUsize::new(0));
-    for _ in 0..FLOOD {
+    for _ in 0..SATURATING_CLIENTS {
         let (address, number) = (address.to_owned(), Arc::clone(&number));
         clients.spawn(async move {
             let mut connection = None;
             loop {
                 let Some(open) = &mut connection else {
-                    connection = Connection::open(&address, CALL_MAX).await.ok();
-                    tokio::time::sleep(AGAIN * u32::from(connection.is_none())).await;
+                    connection = Connection::open(&address, REQUEST_TIMEOUT).await.ok();
+                    tokio::time::sleep(RETRY_DELAY * u32::from(connection.is_none())).await;
                     continue;
                 };
                 let key = format!("f/{}", number.fetch_add(1, Ordering::Relaxed) % 1000).into_bytes();
                 if open.put(Some("w0"), key, vec![b'x'; 256]).await.is_err() {
-                    tokio::time::sleep(AGAIN).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
         });
@@ -306,12 +309,12 @@ fn flood(address: &str) -> JoinSet<()> {
 
 /// Waits until the stores are idle, and returns the busiest one's CPU use, in per cent of a core.
 async fn idle(cluster: &Cluster, stores: &[usize]) -> anyhow::Result<f64> {
-    tokio::time::sleep(CALM_MIN).await;
+    tokio::time::sleep(IDLE_WAIT_MIN).await;
     let (start, mut before) = (Instant::now(), f64::MAX);
     loop {
         let earlier = stores.iter().map(|store| ran(cluster, *store)).collect::<anyhow::Result<Vec<_>>>()?;
         let look = Instant::now();
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
         let length = look.elapsed().as_nanos() as f64;
         let mut most = 0.0_f64;
         for (store, earlier) in stores.iter().zip(&earlier) {
@@ -323,7 +326,7 @@ async fn idle(cluster: &Cluster, stores: &[usize]) -> anyhow::Result<f64> {
                 .sum();
             most = most.max(ran as f64 / length * 100.0);
         }
-        if most > before * 0.8 || start.elapsed() > CALM_MAX {
+        if most > before * 0.8 || start.elapsed() > IDLE_WAIT_MAX {
             return Ok(most.min(before));
         }
         before = most;

@@ -14,7 +14,7 @@ use crate::error::StoreError;
 use crate::mvcc::compaction;
 use crate::mvcc::control::{Control, auth_records};
 use crate::mvcc::frames::{
-    Header, ImageReader, Parser, Put, Source, TAG_CONTROL, TAG_LEASE, TAG_VERSION, bad,
+    Header, Parser, Put, SnapshotEncoder, Source, TAG_CONTROL, TAG_LEASE, TAG_VERSION, bad,
 };
 use crate::mvcc::keys;
 use crate::mvcc::picture::Picture;
@@ -49,7 +49,7 @@ pub struct Shipment {
     pub is_complete: bool,
     /// Whether the piece has any content to upload.
     pub is_needed: bool,
-    reader: ImageReader<Records>,
+    reader: SnapshotEncoder<Records>,
 }
 
 impl std::fmt::Debug for Shipment {
@@ -198,7 +198,7 @@ impl Cut {
             is_whole: after.is_none(),
             is_complete,
             is_needed: is_complete || !others.is_empty() || after < Some(self.mark.revision),
-            reader: ImageReader::new(
+            reader: SnapshotEncoder::new(
                 &self.tables,
                 &self.header,
                 Records { versions, others: others.into_iter() },

@@ -12,7 +12,7 @@ use crate::error::StoreError;
 use crate::maintenance::autocompact::Retention;
 use crate::mvcc::compare::{StateHash, hash_slowly};
 use crate::mvcc::control::Control;
-use crate::mvcc::mark::Frozen;
+use crate::mvcc::mark::OwnedSnapshot;
 use crate::mvcc::picture::Picture;
 use crate::mvcc::slot::{Cursor, SlotState};
 use crate::mvcc::{compaction, keys};
@@ -90,7 +90,7 @@ impl Engine {
             std::cmp::Ordering::Less => StateHash::Behind,
             std::cmp::Ordering::Greater => StateHash::Passed,
             std::cmp::Ordering::Equal => {
-                hash_slowly(Frozen { tables: Arc::clone(tables), snapshot, slot, meta }).await?
+                hash_slowly(OwnedSnapshot { tables: Arc::clone(tables), snapshot, slot, meta }).await?
             }
         }))
     }

@@ -35,7 +35,7 @@ impl StagingFlag {
 }
 
 /// Receives a snapshot.
-pub(crate) struct ImageSink<R> {
+pub(crate) struct SnapshotReceiver<R> {
     engine: Engine,
     /// The log index that the snapshot must have.
     index: LogIndex,
@@ -48,7 +48,7 @@ pub(crate) struct ImageSink<R> {
     finished: bool,
 }
 
-impl<R: Records> ImageSink<R> {
+impl<R: Records> SnapshotReceiver<R> {
     /// Begins to receive the snapshot at `index` for the group whose live state is `live`. Cancels the reception in
     /// `staging`, if any.
     pub(crate) fn begin(
@@ -99,7 +99,7 @@ impl<R: Records> ImageSink<R> {
     }
 }
 
-impl<R: Records> SnapshotSink for ImageSink<R> {
+impl<R: Records> SnapshotSink for SnapshotReceiver<R> {
     fn write(&mut self, chunk: Bytes) -> io::Result<()> {
         self.flag.check()?;
         if self.parser.ended() {
@@ -139,7 +139,7 @@ impl<R: Records> SnapshotSink for ImageSink<R> {
     }
 }
 
-impl<R> Drop for ImageSink<R> {
+impl<R> Drop for SnapshotReceiver<R> {
     fn drop(&mut self) {
         if !self.finished {
             self.engine.submit(Clear::new(self.staged.slot));

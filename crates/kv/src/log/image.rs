@@ -7,7 +7,7 @@ use pontoon_raft_core::types::{EntryId, LogIndex};
 use super::records::{entry_key, id_key, last_of, split_record};
 use crate::db::{Iter, Table};
 use crate::error::StoreError;
-use crate::mvcc::frames::{Frame, Header, ImageReader, Put, Records, Source, Staged, TAG_LOG_ENTRY, bad};
+use crate::mvcc::frames::{Frame, Header, Put, Records, SnapshotEncoder, Source, Staged, TAG_LOG_ENTRY, bad};
 use crate::mvcc::keys;
 use crate::mvcc::picture::Picture;
 use crate::mvcc::records::Revision;
@@ -16,7 +16,7 @@ use crate::mvcc::records::Revision;
 pub(super) struct LogSource(Iter);
 
 impl LogSource {
-    pub(super) fn image(picture: &Picture<'_>) -> ImageReader<Self> {
+    pub(super) fn image(picture: &Picture<'_>) -> SnapshotEncoder<Self> {
         let Picture { tables, snapshot, slot, meta } = picture;
         let header = Header {
             applied: meta.applied,
@@ -26,7 +26,7 @@ impl LogSource {
             cursor: Revision::default(),
         };
         let entries = snapshot.prefix(Table::History, keys::slot_prefix(*slot));
-        ImageReader::new(tables, &header, Self(entries))
+        SnapshotEncoder::new(tables, &header, Self(entries))
     }
 }
 

@@ -16,7 +16,7 @@ use super::records::{encode_entry, entry_key, id_key, last_id, last_of, split_re
 use super::state::LogState;
 use crate::db::{Batch, Table};
 use crate::engine::slots;
-use crate::engine::staging::{ImageSink, StagingFlag};
+use crate::engine::staging::{SnapshotReceiver, StagingFlag};
 use crate::engine::{Engine, machine_error};
 use crate::error::StoreError;
 use crate::mvcc::slot::{self, SlotMeta};
@@ -243,7 +243,7 @@ impl StateMachine for LogMachine {
     }
 
     fn stage(&mut self, index: LogIndex) -> Result<Box<dyn SnapshotSink>, MachineError> {
-        let sink = ImageSink::<LogRecords>::begin(&self.engine, &self.meta, &mut self.staging, index);
+        let sink = SnapshotReceiver::<LogRecords>::begin(&self.engine, &self.meta, &mut self.staging, index);
         Ok(Box::new(sink.map_err(|e| machine_error(self.meta.group, e))?))
     }
 

@@ -12,7 +12,7 @@ use super::records::{LogEntry, decode_entry, entry_key, last_id, last_of};
 use crate::db::Table;
 use crate::engine::Engine;
 use crate::error::StoreError;
-use crate::mvcc::frames::ImageReader;
+use crate::mvcc::frames::SnapshotEncoder;
 use crate::mvcc::picture::Picture;
 use crate::mvcc::slot::SlotMeta;
 
@@ -121,7 +121,7 @@ impl LogState {
     }
 
     /// Takes a snapshot of the log even while client reads are blocked because the state was lost.
-    pub(super) fn unguarded_image(&self) -> Result<ImageReader<LogSource>, StoreError> {
+    pub(super) fn unguarded_image(&self) -> Result<SnapshotEncoder<LogSource>, StoreError> {
         Ok(LogSource::image(&self.unguarded_picture()?))
     }
 

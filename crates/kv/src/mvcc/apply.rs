@@ -17,7 +17,7 @@ use pontoon_raft_core::types::{GroupId, LogIndex, Term};
 use crate::auth::{self, Caller};
 use crate::command::{Command, decode_wrapped, encode_reply};
 use crate::engine::slots;
-use crate::engine::staging::{ImageSink, StagingFlag};
+use crate::engine::staging::{SnapshotReceiver, StagingFlag};
 use crate::engine::{Engine, machine_error};
 use crate::error::{EtcdError, Fault, StoreError};
 use crate::mvcc::compaction::{self, Removal};
@@ -514,7 +514,7 @@ impl StateMachine for KeyspaceMachine {
 
     fn stage(&mut self, index: LogIndex) -> Result<Box<dyn SnapshotSink>, MachineError> {
         let live = &self.writer.meta;
-        let sink = ImageSink::<KeyspaceRecords>::begin(&self.engine, live, &mut self.staging, index);
+        let sink = SnapshotReceiver::<KeyspaceRecords>::begin(&self.engine, live, &mut self.staging, index);
         Ok(Box::new(sink.map_err(|e| machine_error(live.group, e))?))
     }
 

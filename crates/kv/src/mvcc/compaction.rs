@@ -16,7 +16,7 @@ use crate::error::StoreError;
 use crate::mvcc::keys::{self, ShortKey};
 use crate::mvcc::records::{HISTORY_KEY_BYTES, Revision, Version, is_milestone};
 use crate::mvcc::slot::{self, Cursor, SlotMeta, SlotState};
-use crate::mvcc::told::Told;
+use crate::mvcc::told::Observable;
 use crate::tables::Tables;
 
 /// A step ends when it has read this many bytes for each record that it may remove. Bounds steps over large values.
@@ -24,13 +24,13 @@ const STEP_BYTES_PER_RECORD: usize = 4 << 10;
 
 /// The compaction state of a keyspace that is shared with the background thread.
 #[derive(Debug)]
-pub(crate) struct Physical {
+pub(crate) struct CompactionProgress {
     /// The slot (key prefix) of the keyspace's live state.
     pub(crate) slot: AtomicU64,
     /// The revision that clients have compacted to, once that is committed to the database.
     pub(crate) wanted: AtomicI64,
     /// The revision up to which old versions have been removed.
-    done: Told<i64>,
+    done: Observable<i64>,
     awaited: AtomicUsize,
     /// A slot (key prefix), and the bytes of the versions that were removed from it.
     freed: Mutex<(u64, u64)>,
@@ -39,14 +39,14 @@ pub(crate) struct Physical {
     seen: Mutex<(u64, i64, Revision)>,
 }
 
-impl Physical {
+impl CompactionProgress {
     pub(crate) fn new(slot: u64, wanted: i64, freed_bytes: u64) -> Self {
         Self {
             freed: Mutex::new((slot, freed_bytes)),
             seen: Mutex::default(),
             slot: AtomicU64::new(slot),
             wanted: AtomicI64::new(wanted),
-            done: Told::new(i64::MIN),
+            done: Observable::new(i64::MIN),
             awaited: AtomicUsize::new(0),
         }
     }
@@ -126,13 +126,13 @@ pub(crate) fn between(slot: u64, after: Revision, upto: i64) -> (Bound<ShortKey>
 /// The background job that removes a keyspace's compacted versions.
 #[derive(Debug)]
 pub(crate) struct Removal {
-    physical: Arc<Physical>,
+    physical: Arc<CompactionProgress>,
     /// The compaction that started it.
     revision: i64,
 }
 
 impl Removal {
-    pub(crate) fn new(physical: &Arc<Physical>, revision: i64) -> Self {
+    pub(crate) fn new(physical: &Arc<CompactionProgress>, revision: i64) -> Self {
         physical.wanted.store(revision, Ordering::Release);
         Self { physical: Arc::clone(physical), revision }
     }
@@ -153,7 +153,11 @@ impl Job for Removal {
 }
 
 /// Performs one step, and returns whether work remains.
-fn remove_some(tables: &Tables, physical: &Physical, records_max: usize) -> Result<bool, StoreError> {
+fn remove_some(
+    tables: &Tables,
+    physical: &CompactionProgress,
+    records_max: usize,
+) -> Result<bool, StoreError> {
     let slot = physical.slot.load(Ordering::Acquire);
     let wanted = physical.wanted.load(Ordering::Acquire);
     let snapshot = tables.snapshot();

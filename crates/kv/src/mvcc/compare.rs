@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 
 use crate::error::StoreError;
 use crate::mvcc::hash::{self, Throttle};
-use crate::mvcc::mark::Frozen;
+use crate::mvcc::mark::OwnedSnapshot;
 use crate::mvcc::picture::Picture;
 use crate::mvcc::state::Keyspace;
 
@@ -38,11 +38,11 @@ impl Drop for CancelOnDrop {
 }
 
 /// Hashes a snapshot on a blocking thread, throttled. Dropping the future cancels the work.
-pub(crate) async fn hash_slowly(frozen: Frozen) -> Result<StateHash, StoreError> {
+pub(crate) async fn hash_slowly(frozen: OwnedSnapshot) -> Result<StateHash, StoreError> {
     let given_up = CancelOnDrop(Arc::default());
     let theirs = Arc::clone(&given_up.0);
     let hashed = tokio::task::spawn_blocking(move || {
-        let Frozen { tables, snapshot, slot, meta } = frozen;
+        let OwnedSnapshot { tables, snapshot, slot, meta } = frozen;
         let picture = Picture { tables: &tables, snapshot, slot, meta };
         hash::in_common(&picture, &mut Throttle::slow(&theirs))
     });
@@ -70,7 +70,7 @@ impl Keyspace {
     }
 
     /// Waits for a snapshot at `index`. Returns `None` if the replica is past that entry.
-    async fn frozen_at(&self, index: LogIndex) -> Result<Option<Frozen>, StoreError> {
+    async fn frozen_at(&self, index: LogIndex) -> Result<Option<OwnedSnapshot>, StoreError> {
         let (told, mut frozen) = oneshot::channel();
         *self.mark.waits.lock().unwrap_or_else(PoisonError::into_inner) = Some(told);
         self.mark.index.store(index.0, Ordering::SeqCst);
@@ -89,9 +89,9 @@ impl Keyspace {
         Ok(frozen.filter(|frozen| frozen.meta.applied == index))
     }
 
-    fn freeze(&self) -> Result<Frozen, StoreError> {
+    fn freeze(&self) -> Result<OwnedSnapshot, StoreError> {
         let Picture { tables, snapshot, slot, meta } = self.picture()?;
-        Ok(Frozen { tables: Arc::clone(tables), snapshot, slot, meta })
+        Ok(OwnedSnapshot { tables: Arc::clone(tables), snapshot, slot, meta })
     }
 
     /// Whether the apply worker has to take a snapshot right after this entry.

@@ -110,7 +110,7 @@ pub(crate) trait Source: Send {
 }
 
 /// Encodes a [`Source`] as a snapshot stream.
-pub(crate) struct ImageReader<S> {
+pub(crate) struct SnapshotEncoder<S> {
     source: S,
     ended: bool,
     frames: u64,
@@ -120,7 +120,7 @@ pub(crate) struct ImageReader<S> {
     _tables: Arc<Tables>,
 }
 
-impl<S: Source> ImageReader<S> {
+impl<S: Source> SnapshotEncoder<S> {
     pub(crate) fn new(tables: &Arc<Tables>, header: &Header, source: S) -> Self {
         let mut buffer = BytesMut::with_capacity(SNAPSHOT_CHUNK_BYTES_MAX * 2);
         header.put(&mut buffer);
@@ -142,7 +142,7 @@ impl<S: Source> ImageReader<S> {
     }
 }
 
-impl<S: Source> SnapshotReader for ImageReader<S> {
+impl<S: Source> SnapshotReader for SnapshotEncoder<S> {
     fn read(&mut self) -> io::Result<Option<Bytes>> {
         while !self.ended && self.buffer.len() < SNAPSHOT_CHUNK_BYTES_MAX {
             self.fill().map_err(io::Error::other)?;

@@ -330,10 +330,10 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::answers::Answers;
+    use crate::answers::ResponsePools;
 
     fn mailbox() -> Arc<Mailbox> {
-        Arc::new(Mailbox::new(Answers::new(MAILBOX_BYTES_MAX as u64).stream()))
+        Arc::new(Mailbox::new(ResponsePools::new(MAILBOX_BYTES_MAX as u64).stream()))
     }
 
     fn follower(mailbox: &Arc<Mailbox>, serial: u64, key: &'static str, from: i64) -> Arc<SyncedWatcher> {
@@ -403,7 +403,7 @@ mod tests {
     #[test]
     fn with_an_empty_pool_only_small_deliveries_are_queued() {
         let hub = Hub::default();
-        let answers = Answers::new(0);
+        let answers = ResponsePools::new(0);
         let (stuck, other) = (answers.stream(), Arc::new(Mailbox::new(answers.stream())));
         let _all: Vec<_> = std::iter::from_fn(|| stuck.take(100_000)).collect();
         hub.follow(&follower(&other, 0, "a", 1), 0);

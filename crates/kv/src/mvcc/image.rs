@@ -8,8 +8,8 @@ use crate::error::StoreError;
 use crate::mvcc::compaction;
 use crate::mvcc::control::Control;
 use crate::mvcc::frames::{
-    Frame, Header, ImageReader, Put, Records, Source, Staged, TAG_CONTROL, TAG_LEASE, TAG_ONCE, TAG_VERSION,
-    bad, check_version,
+    Frame, Header, Put, Records, SnapshotEncoder, Source, Staged, TAG_CONTROL, TAG_LEASE, TAG_ONCE,
+    TAG_VERSION, bad, check_version,
 };
 use crate::mvcc::keys;
 use crate::mvcc::once::{self, RetainedRecords};
@@ -26,7 +26,7 @@ pub(crate) struct KeyspaceSource {
 }
 
 impl KeyspaceSource {
-    pub(crate) fn image(picture: &Picture<'_>) -> Result<ImageReader<Self>, StoreError> {
+    pub(crate) fn image(picture: &Picture<'_>) -> Result<SnapshotEncoder<Self>, StoreError> {
         let Picture { tables, snapshot, slot, meta } = picture;
         let header = Header {
             applied: meta.applied,
@@ -35,7 +35,7 @@ impl KeyspaceSource {
             compact_revision: meta.compact_revision,
             cursor: compaction::cursor(snapshot, *slot)?.revision,
         };
-        Ok(ImageReader::new(tables, &header, Self::open(picture)?))
+        Ok(SnapshotEncoder::new(tables, &header, Self::open(picture)?))
     }
 
     /// Opens the records: versions, leases, idempotency records and control records, in that order.

@@ -6,7 +6,7 @@ use pontoon_raft_core::types::{EntryId, GroupId, Term};
 use prost::Message as _;
 
 use super::*;
-use crate::answers::Answers;
+use crate::answers::ResponsePools;
 use crate::command::Command;
 use crate::db::{Batch, Table};
 use crate::engine::Engine;
@@ -134,7 +134,7 @@ fn a_list_without_enough_memory_releases_its_charge() {
     let mut machine = engine.open_keyspace(GroupId(3)).unwrap();
     (0..40).for_each(|n| put(&mut machine, &format!("k{n:02}"), vec![1; 100_000], 0));
     let r = RangeRequest { key: "k".into(), range_end: "l".into(), ..RangeRequest::default() };
-    let answers = Answers::new(2 << 20);
+    let answers = ResponsePools::new(2 << 20);
     let refused = read(&machine.keyspace(), &r, &mut answers.meter());
     assert!(matches!(refused, Err(Fault::Answer(_))), "{refused:?}");
     answers.meter().add(2 << 20).unwrap();

@@ -10,7 +10,7 @@ use crate::mvcc::slot::SlotMeta;
 use crate::tables::Tables;
 
 /// An owned read snapshot of the state as of one entry.
-pub(crate) struct Frozen {
+pub(crate) struct OwnedSnapshot {
     pub(crate) tables: Arc<Tables>,
     pub(crate) snapshot: Snapshot,
     pub(crate) slot: u64,
@@ -22,5 +22,5 @@ pub(crate) struct Frozen {
 pub(crate) struct Mark {
     /// 0 if no snapshot is requested.
     pub(super) index: AtomicU64,
-    pub(super) waits: Mutex<Option<oneshot::Sender<Frozen>>>,
+    pub(super) waits: Mutex<Option<oneshot::Sender<OwnedSnapshot>>>,
 }

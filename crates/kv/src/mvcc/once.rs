@@ -153,7 +153,7 @@ impl Once {
 
     /// Decides whether the idempotent write in the entry at `index` is new, a duplicate, or rejected.
     pub(crate) fn judge(&self, tables: &Tables, id: WriteId, index: LogIndex) -> Result<Verdict, StoreError> {
-        if let Err(e) = judge_position(id, self.window.floor) {
+        if let Err(e) = check_position(id, self.window.floor) {
             return Ok(Verdict::Refused(e));
         }
         if id.position >= index {
@@ -226,7 +226,7 @@ impl Once {
 
 /// Checks that an idempotency key is inside the deduplication window: all writes executed after its log
 /// position still have records.
-pub(crate) fn judge_position(id: WriteId, floor: LogIndex) -> Result<(), EtcdError> {
+pub(crate) fn check_position(id: WriteId, floor: LogIndex) -> Result<(), EtcdError> {
     if id.position < floor { Err(EtcdError::WriteIdExpired) } else { Ok(()) }
 }
 

@@ -8,7 +8,7 @@ use pontoon_proto::mvccpb::KeyValue;
 use crate::error::Fault;
 use crate::mvcc::range;
 use crate::mvcc::records::KeyRange;
-use crate::mvcc::state::{Keyspace, judge_revision};
+use crate::mvcc::state::{Keyspace, validate_revision};
 use crate::mvcc::view::{Now, Past};
 
 /// The cursor of a range that is read in parts.
@@ -66,7 +66,7 @@ impl Parts {
     pub(crate) fn next(&mut self, keyspace: &Keyspace, bytes_max: usize) -> Result<Part, Fault> {
         let picture = keyspace.picture()?;
         let committed = picture.committed();
-        let past = judge_revision(&picture.meta, self.at)?;
+        let past = validate_revision(&picture.meta, self.at)?;
         if self.revision == 0 {
             self.revision = picture.meta.revision;
         }

@@ -19,13 +19,13 @@ use pontoon_proto::etcdserverpb::{
 use pontoon_raft_core::types::{GroupId, LogIndex, Term};
 use tokio::sync::watch;
 
-use crate::answers::{Answers, KEY_OVERHEAD_BYTES, Meter};
+use crate::answers::{KEY_OVERHEAD_BYTES, Meter, ResponsePools};
 use crate::error::{EtcdError, Fault, StoreError};
 use crate::leases::Leases;
-use crate::mvcc::compaction::{self, Physical};
+use crate::mvcc::compaction::{self, CompactionProgress};
 use crate::mvcc::control::Control;
 use crate::mvcc::counts::Counts;
-use crate::mvcc::frames::ImageReader;
+use crate::mvcc::frames::SnapshotEncoder;
 use crate::mvcc::hash::Throttle;
 use crate::mvcc::hub::Hub;
 use crate::mvcc::image::KeyspaceSource;
@@ -34,13 +34,13 @@ use crate::mvcc::mark::Mark;
 use crate::mvcc::picture::Picture;
 use crate::mvcc::range::{self, Ranged};
 use crate::mvcc::slot::{SlotMeta, SlotState};
-use crate::mvcc::told::Told;
+use crate::mvcc::told::Observable;
 use crate::mvcc::view::{Now, Past};
 use crate::mvcc::{hash, once, txn, writer};
 use crate::tables::Tables;
 use crate::write_id::WriteId;
 
-use allowance::Allowance;
+use allowance::LimitState;
 pub use allowance::{Limited, Taken};
 pub use elsewhere::Demand;
 pub use pace::{Served, Turn};
@@ -50,7 +50,7 @@ use recent::Recent;
 pub struct Keyspace {
     tables: Arc<Tables>,
     group: GroupId,
-    pub(crate) physical: Arc<Physical>,
+    pub(crate) physical: Arc<CompactionProgress>,
     applied: AtomicU64,
     /// Reads fail until this entry is applied, because the state was lost and is still incomplete.
     withheld_until: AtomicU64,
@@ -61,7 +61,7 @@ pub struct Keyspace {
     written_bytes: AtomicU64,
     /// The ranges and read-only transactions that this store has served since it opened the keyspace.
     reads: AtomicU64,
-    revision: Told<i64>,
+    revision: Observable<i64>,
     recent: Mutex<Recent>,
     leases: Mutex<Leases>,
     control: RwLock<Arc<Control>>,
@@ -71,10 +71,10 @@ pub struct Keyspace {
     pub(crate) mark: Mark,
     /// The cached counts of paginated lists.
     counts: LazyLock<Box<Counts>>,
-    ended: Told<bool>,
+    ended: Observable<bool>,
     /// The keyspace is soft-deleted: clients cannot reach it, and its state is frozen.
     rests: AtomicBool,
-    pub(crate) allowance: Allowance,
+    pub(crate) allowance: LimitState,
 }
 
 impl fmt::Debug for Keyspace {
@@ -94,23 +94,23 @@ impl Keyspace {
         Self {
             tables,
             group: meta.group,
-            physical: Arc::new(Physical::new(slot, meta.compact_revision, freed_bytes)),
+            physical: Arc::new(CompactionProgress::new(slot, meta.compact_revision, freed_bytes)),
             applied: AtomicU64::new(meta.applied.0),
             withheld_until: AtomicU64::new(0),
             term: AtomicU64::new(meta.term.0),
             floor: AtomicU64::new(floor.0),
             written_bytes: AtomicU64::new(meta.written_bytes),
             reads: AtomicU64::new(0),
-            revision: Told::new(meta.revision),
+            revision: Observable::new(meta.revision),
             recent: Mutex::new(Recent::new(meta.revision, Instant::now())),
             leases: Mutex::default(),
             control: RwLock::new(Control::none()),
             hub: LazyLock::new(Box::default),
             mark: Mark::default(),
             counts: LazyLock::new(Box::default),
-            ended: Told::new(false),
+            ended: Observable::new(false),
             rests: AtomicBool::new(false),
-            allowance: Allowance::default(),
+            allowance: LimitState::default(),
         }
     }
 
@@ -244,7 +244,7 @@ impl Keyspace {
     }
 
     /// Streams a snapshot of the current state, from which [`RestoreStep`](crate::command::RestoreStep)s are made.
-    pub(crate) fn image(&self) -> Result<ImageReader<KeyspaceSource>, StoreError> {
+    pub(crate) fn image(&self) -> Result<SnapshotEncoder<KeyspaceSource>, StoreError> {
         KeyspaceSource::image(&self.picture()?)
     }
 
@@ -261,8 +261,8 @@ impl Keyspace {
     }
 
     /// Rejects an expired idempotency key before it costs a log entry.
-    pub(crate) fn judge_write_id(&self, id: WriteId) -> Result<(), EtcdError> {
-        once::judge_position(id, LogIndex(self.floor.load(Ordering::Acquire)))
+    pub(crate) fn check_idempotency_key(&self, id: WriteId) -> Result<(), EtcdError> {
+        once::check_position(id, LogIndex(self.floor.load(Ordering::Acquire)))
     }
 
     pub(crate) fn picture(&self) -> Result<Picture<'_>, StoreError> {
@@ -300,7 +300,7 @@ impl Keyspace {
     }
 
     /// This keyspace's share of the store's memory budget for large responses.
-    pub(crate) fn answers(&self) -> Answers {
+    pub(crate) fn answers(&self) -> ResponsePools {
         self.tables.answers.of(self.group)
     }
 
@@ -314,13 +314,13 @@ impl Keyspace {
 
     pub(crate) fn read_range(&self, r: &RangeRequest, meter: &mut Meter) -> Result<RangeResponse, Fault> {
         self.reads.fetch_add(1, Ordering::Relaxed);
-        self.noted(self.read_range_of_picture(r, meter))
+        self.noted(self.read_range_from_snapshot(r, meter))
     }
 
-    fn read_range_of_picture(&self, r: &RangeRequest, meter: &mut Meter) -> Result<RangeResponse, Fault> {
+    fn read_range_from_snapshot(&self, r: &RangeRequest, meter: &mut Meter) -> Result<RangeResponse, Fault> {
         let picture = self.picture()?;
         let committed = picture.committed();
-        let Ranged { kvs, more, count } = match judge_revision(&picture.meta, r.revision)? {
+        let Ranged { kvs, more, count } = match validate_revision(&picture.meta, r.revision)? {
             None => range::evaluate(&Now(committed), r, meter)?,
             Some(revision) => range::evaluate(&Past { committed, revision }, r, meter)?,
         };
@@ -333,7 +333,7 @@ impl Keyspace {
         self.reads.fetch_add(1, Ordering::Relaxed);
         let mut found = || {
             let picture = self.picture()?;
-            let past = judge_revision(&picture.meta, r.revision)?;
+            let past = validate_revision(&picture.meta, r.revision)?;
             list::find(picture, past, r, &self.counts, meter)
         };
         self.noted(found())
@@ -455,7 +455,7 @@ pub struct KvHash {
 }
 
 /// Validates the revision of a read. Returns `None` if it is the current one.
-pub(crate) fn judge_revision(meta: &SlotMeta, revision: i64) -> Result<Option<i64>, EtcdError> {
+pub(crate) fn validate_revision(meta: &SlotMeta, revision: i64) -> Result<Option<i64>, EtcdError> {
     if revision <= 0 {
         return Ok(None);
     }

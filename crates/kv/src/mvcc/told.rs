@@ -7,14 +7,14 @@ use tokio::sync::watch;
 /// Like [`watch::Sender`], but allocates the channel's few hundred bytes only for the first subscriber. Few of a
 /// store's thousands of keyspaces have one.
 #[derive(Debug)]
-pub(crate) struct Told<T> {
+pub(crate) struct Observable<T> {
     value: Mutex<T>,
     /// The channel to subscribers. It is accessed with `value` locked, so that a concurrent subscriber misses
     /// no change.
     listeners: OnceLock<watch::Sender<T>>,
 }
 
-impl<T: Copy + PartialEq> Told<T> {
+impl<T: Copy + PartialEq> Observable<T> {
     pub(crate) fn new(value: T) -> Self {
         Self { value: Mutex::new(value), listeners: OnceLock::new() }
     }
@@ -52,7 +52,7 @@ mod tests {
 
     #[test]
     fn a_late_subscriber_gets_the_latest_value_and_then_only_changes() {
-        let told = Told::new(1);
+        let told = Observable::new(1);
         told.update(|n| n + 1);
         let mut listener = told.subscribe();
         assert_eq!((told.get(), *listener.borrow_and_update()), (2, 2));

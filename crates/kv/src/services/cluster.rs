@@ -19,7 +19,7 @@ use crate::keyspace::{dialled_address, url_for_client};
 use crate::mvcc::state::Keyspace;
 
 /// The time that a non-linearizable member list waits for a read barrier before it uses local state.
-const UP_TO_DATE_MAX: Duration = Duration::from_millis(250);
+const READ_BARRIER_TIMEOUT: Duration = Duration::from_millis(250);
 
 #[tonic::async_trait]
 impl<C: Consensus> Cluster for EtcdServices<C> {
@@ -38,7 +38,7 @@ impl<C: Consensus> Cluster for EtcdServices<C> {
         } else {
             // Clients before etcd 3.5 cannot request a linearizable list. They need a response without a quorum too, but with a
             // quorum they should see the changes that another store has acknowledged.
-            let _ = tokio::time::timeout(UP_TO_DATE_MAX, up_to_date).await;
+            let _ = tokio::time::timeout(READ_BARRIER_TIMEOUT, up_to_date).await;
         }
         let members = self.member_infos(&keyspace, dialled.as_deref()).await;
         // etcd leaves the revision out of this header.
@@ -149,7 +149,7 @@ impl<C: Consensus> EtcdServices<C> {
             ),
             // The detailed reason goes only to the log, because clients match on etcd's message.
             MemberChangeError::Last(why) => {
-                tracing::info!(why, "a member is not removed");
+                tracing::info!(why, "refusing to remove a member");
                 Status::failed_precondition(
                     "etcdserver: re-configuration failed due to not enough started members",
                 )
@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_url_that_can_be_dialled_is_an_address() {
+    fn a_peer_address_needs_exactly_one_valid_url() {
         let address = |urls: &[&str]| {
             peer_address(&urls.iter().map(|u| (*u).to_owned()).collect::<Vec<_>>()).map_err(|e| e.code())
         };

@@ -263,7 +263,7 @@ impl<C: Consensus> EtcdServices<C> {
         let Some(id) = id else {
             return self.execute(keyspace, command).await?.map_err(EtcdError::status);
         };
-        let reply = match keyspace.judge_write_id(id) {
+        let reply = match keyspace.check_idempotency_key(id) {
             Ok(()) => self.execute(keyspace, id.name(&command)).await,
             Err(e) => Ok(Err(e)),
         };

@@ -17,7 +17,7 @@ use crate::budget::Budget;
 use crate::clock::Clock;
 use crate::config::NodeConfig;
 use crate::dormant::Dormant;
-use crate::doubts::Doubts;
+use crate::doubts::DoubtTracker;
 use crate::error::StartError;
 use crate::features::Features;
 use crate::flow::Flow;
@@ -30,11 +30,11 @@ use crate::lost_state::SnapshotPermit;
 use crate::outgoing::Outgoing;
 use crate::proposals::{EntryIds, unique_u64};
 use crate::shard::Shard;
-use crate::starting::{EarlyVotes, RequestedGroups, Starting};
+use crate::starting::{EarlyVotes, FirstElections, RequestedGroups};
 use crate::timers::Timers;
 use crate::times::NodeTimes;
 use crate::vitals::FailureMonitor;
-use crate::waking::Waking;
+use crate::waking::StoreEventQueue;
 
 /// Elastic (low-priority) commands may use at most the proposal budget divided by this.
 const ELASTIC_BUDGET_DIVISOR: usize = 4;
@@ -94,7 +94,7 @@ impl Node {
             tokio::runtime::Handle::current(),
         );
         link_timers.attach(&transport);
-        let doubts = Doubts::new(&log);
+        let doubts = DoubtTracker::new(&log);
         let snapshot_permit = Arc::<SnapshotPermit>::default();
         let member_events = broadcast::Sender::new(EVENTS_MAX);
         let asked = RequestedGroups::default();
@@ -126,8 +126,8 @@ impl Node {
                     doubts: Arc::clone(&doubts),
                     snapshot_permit: Arc::clone(&snapshot_permit),
                     linked: std::collections::BTreeSet::new(),
-                    waking: Waking::default(),
-                    starting: Starting::default(),
+                    waking: StoreEventQueue::default(),
+                    starting: FirstElections::default(),
                     early: EarlyVotes::new(asked.clone()),
                     dormant: Arc::clone(&dormant),
                     activity: Arc::clone(&activity),

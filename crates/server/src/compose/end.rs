@@ -10,7 +10,7 @@ use crate::config::Config;
 /// The reason why a store stops.
 pub(super) enum End {
     /// The store received a shutdown signal.
-    Told,
+    Signal,
     /// The store is fenced: the cluster has permanently rejected its data directory.
     Fenced(Fenced),
     /// An essential component has failed.
@@ -21,7 +21,7 @@ impl End {
     /// Returns the process outcome. If the store was `leaving`, its removal is a success.
     pub(super) fn outcome(self, config: &Config, header: &Header, leaving: bool) -> anyhow::Result<()> {
         match self {
-            Self::Told => Ok(()),
+            Self::Signal => Ok(()),
             Self::Failed(reason) => Err(CannotGoOn(reason).into()),
             Self::Fenced(why) if why.removed && leaving => {
                 tracing::info!(name = header.name, "has left the cluster");

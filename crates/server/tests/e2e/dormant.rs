@@ -72,7 +72,7 @@ fn summary(cluster: &Cluster, i: usize, name: &str) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_keyspace_is_opened_by_whoever_needs_it_and_by_nobody_else() {
+async fn a_dormant_keyspace_is_opened_only_on_demand() {
     let mut cluster = filled().await;
     kill(&mut cluster, &ALL).await;
     cluster.restart_all();

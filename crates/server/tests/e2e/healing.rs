@@ -30,7 +30,7 @@ pub(crate) fn metric(cluster: &Cluster, store: usize, name: &str) -> Option<f64>
 
 /// A failed engine must not leave the store's keyspaces stalled while `/livez` returns 200.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_whose_engine_has_failed_starts_itself_anew_until_it_works() {
+async fn a_store_whose_engine_has_failed_restarts_until_it_works() {
     let mut cluster = Cluster::start(3, &[]);
     let failing = cluster.leader(&[0, 1, 2]).await;
     let others: Vec<_> = (0..3).filter(|i| *i != failing).collect();

@@ -116,7 +116,7 @@ async fn put_soon(kv: &KvClient<Channel>, key: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_log_that_nobody_takes_costs_its_lines_and_nothing_else() {
+async fn an_unread_log_pipe_only_loses_log_lines() {
     let home = tempfile::tempdir().expect("a directory");
     let full = || File::options().write(true).open("/dev/full").expect("Linux").into();
     for what in ["reader gone", "reader stopped", "disk full"] {
@@ -228,7 +228,7 @@ fn lines_of(store: &mut Alone) -> impl Iterator<Item = String> + use<> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_missing_at_the_start_is_waited_for() {
+async fn a_start_waits_for_missing_resources() {
     let home = tempfile::tempdir().expect("a directory");
     let disk = home.path().join("disk");
     let data = home.path().join("data");
@@ -276,7 +276,7 @@ async fn what_is_missing_at_the_start_is_waited_for() {
 
 /// Exit code 1 lets a supervisor restart the store. Code 2 is reserved for errors that a restart cannot fix.
 #[test]
-fn what_does_not_come_ends_the_start_with_code_1() {
+fn a_resource_that_stays_missing_ends_the_start_with_code_1() {
     let home = tempfile::tempdir().expect("a directory");
     let ports = ports();
     let _taken = TcpListener::bind(("127.0.0.1", ports[1])).expect("free");
@@ -430,7 +430,7 @@ async fn a_store_that_can_start_no_thread_goes_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_directory_that_may_not_be_written_is_one_without_room() {
+async fn a_read_only_directory_is_treated_as_a_full_disk() {
     let home = tempfile::tempdir().expect("a directory");
     let data = home.path().join("data");
     let mut store = unprivileged(home.path(), &data);

@@ -396,7 +396,7 @@ async fn member_lists_name_the_keyspace_at_each_store() {
 
 /// `tests/golden/registry-3` is the `meta/` of a single store with a zone, a bound listener and a keyspace with settings.
 #[test]
-fn a_registry_of_the_third_version_opens_whole() {
+fn a_registry_of_version_3_opens_with_all_its_data() {
     use pontoon_node::meta::{Registry, RegistryMachine};
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/registry-3");
     assert_eq!(std::fs::read(golden.join("registry")).expect("reads")[..8], *b"PNTNREG\x03");

@@ -13,8 +13,8 @@ use tonic::{Code, Status};
 
 use super::Keyspace;
 use super::bucket::{TokenBucket, lock};
-use super::elsewhere::{Demand, Elsewhere};
-use super::pace::{self, Pace, Served, Service, Turn};
+use super::elsewhere::{Demand, DemandTracker};
+use super::pace::{self, Served, Service, ServiceTimeLimit, Turn};
 use crate::check::Limits;
 use crate::error::outcome;
 
@@ -85,8 +85,8 @@ pub struct Limited {
     requests: Option<Arc<Mutex<TokenBucket>>>,
     bytes: Option<Arc<Mutex<TokenBucket>>>,
     refused: Arc<AtomicU64>,
-    pace: Option<Arc<Pace>>,
-    elsewhere: Arc<Elsewhere>,
+    pace: Option<Arc<ServiceTimeLimit>>,
+    elsewhere: Arc<DemandTracker>,
 }
 
 impl Limited {
@@ -101,7 +101,7 @@ impl Limited {
             bytes: bucket(limits.bytes_per_second, limits.bytes_burst),
             refused: Arc::default(),
             pace: None,
-            elsewhere: Arc::new(Elsewhere::new(now)),
+            elsewhere: Arc::new(DemandTracker::new(now)),
         }
     }
 
@@ -213,7 +213,7 @@ impl Limited {
 
 /// The limits and usage of one keyspace on this store.
 #[derive(Debug, Default)]
-pub(crate) struct Allowance {
+pub(crate) struct LimitState {
     /// Set by fair queueing for a keyspace whose scans compete with other keyspaces.
     is_low_priority: AtomicBool,
     records_authors: AtomicBool,
@@ -231,7 +231,7 @@ enum Counted {
     Connection,
 }
 
-impl Allowance {
+impl LimitState {
     fn count(&self, what: Counted) -> &AtomicUsize {
         match what {
             Counted::Watch => &self.watches,
@@ -312,7 +312,7 @@ impl Keyspace {
             (Some(pace), None) => pace.set(1e6),
             (None, Some(_)) => {}
         }
-        let pace = at_a_time.map(|at_a_time| Arc::new(Pace::new(at_a_time)));
+        let pace = at_a_time.map(|at_a_time| Arc::new(ServiceTimeLimit::new(at_a_time)));
         self.change_limited(|before| match before {
             None => Limited { pace, ..Limited::new(KeyspaceLimits::default(), Instant::now()) },
             Some(before) => Limited {
@@ -362,7 +362,7 @@ impl Keyspace {
         self.allowance.service.take()
     }
 
-    fn pace(&self) -> Option<Arc<Pace>> {
+    fn pace(&self) -> Option<Arc<ServiceTimeLimit>> {
         self.limited()?.pace.clone()
     }
 

@@ -33,7 +33,7 @@ struct Sample {
 
 /// Counts the local demand, and holds the counts that other stores have reported.
 #[derive(Debug)]
-pub(super) struct Elsewhere {
+pub(super) struct DemandTracker {
     asked: AtomicU64,
     served: AtomicU64,
     bytes: AtomicU64,
@@ -44,7 +44,7 @@ pub(super) struct Elsewhere {
     pub(super) is_asked: AtomicBool,
 }
 
-impl Elsewhere {
+impl DemandTracker {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             asked: AtomicU64::new(0),
@@ -95,7 +95,7 @@ mod tests {
     #[test]
     fn rejected_requests_count_as_demand() {
         let t = Instant::now();
-        let here = Elsewhere::new(t);
+        let here = DemandTracker::new(t);
         for _ in 0..100 {
             here.note_asked();
         }

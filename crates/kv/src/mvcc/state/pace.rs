@@ -86,7 +86,7 @@ pub(super) fn sent_micros(bytes: usize) -> u64 {
 
 /// The concurrency limit of a throttled keyspace, as a token bucket of service time. Requests wait for a permit.
 #[derive(Debug)]
-pub(super) struct Pace {
+pub(super) struct ServiceTimeLimit {
     /// Tokens are microseconds of service time.
     bucket: Mutex<TokenBucket>,
     /// The FIFO queue of waiting requests.
@@ -109,7 +109,7 @@ fn pause_max(waiting: usize) -> u64 {
     most * 3 / 4 + RandomState::new().hash_one(most) % (most / 2)
 }
 
-impl Pace {
+impl ServiceTimeLimit {
     pub(super) fn new(at_a_time: f64) -> Self {
         let (per_second, burst) = rates(at_a_time);
         let bucket = Mutex::new(TokenBucket::new(per_second, burst, Instant::now()));
@@ -163,7 +163,7 @@ impl Pace {
 /// A request's permit. Dropping it charges the actual service time.
 #[derive(Debug)]
 pub struct Turn {
-    pace: Arc<Pace>,
+    pace: Arc<ServiceTimeLimit>,
     /// The estimate that was charged in advance, in microseconds.
     charged: u64,
     since: Instant,
@@ -184,7 +184,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_throttled_request_waits_until_the_limit_is_lifted() {
-        let pace = Arc::new(Pace::new(1e-9));
+        let pace = Arc::new(ServiceTimeLimit::new(1e-9));
         pace.charge(10);
         let mut turn = std::pin::pin!(Arc::clone(&pace).turn());
         let soon = tokio::time::timeout(Duration::from_millis(20), &mut turn);
@@ -199,7 +199,7 @@ mod tests {
     /// After a long pause the keyspace would seem idle, and would lose its throttle.
     #[test]
     fn one_slow_request_causes_a_bounded_pause() {
-        let pace = Arc::new(Pace::new(0.5));
+        let pace = Arc::new(ServiceTimeLimit::new(0.5));
         pace.charge(60_000_000);
         pace.set(0.01);
         let mut pauses = lock(&pace.bucket);
@@ -212,7 +212,7 @@ mod tests {
     #[tokio::test]
     async fn pauses_shrink_for_a_long_queue_down_to_a_minimum() {
         for clients in [64, 10_000] {
-            let pace = Arc::new(Pace::new(1e-6));
+            let pace = Arc::new(ServiceTimeLimit::new(1e-6));
             let _line: Vec<_> = (1..clients).map(|_| Arc::clone(&pace).turn()).collect();
             drop(Arc::clone(&pace).turn().await);
             assert!(pace.pause_max() * 64 < Duration::from_secs(5) && pace.pause_max() > PAUSE_MAX_MIN / 2);
