@@ -239,7 +239,7 @@ impl AdminService {
     fn unwell(&self, registry: &Registry) -> (Vec<api::ReplicaHealth>, u64) {
         let mut unwell: BTreeSet<_> = self.node.stopped_replicas().borrow().clone();
         unwell.extend(self.node.lost_states());
-        unwell.extend(self.node.differing().into_keys());
+        unwell.extend(self.node.diverged_groups().into_keys());
         for keyspace in self.engine.keyspaces() {
             if !keyspace.alarms().is_empty() || keyspace.unfinished_restore().is_some() {
                 unwell.insert(keyspace.group());
@@ -263,7 +263,7 @@ impl AdminService {
                 "its state machine has failed; it is opened again from time to time, and the log says why"
                     .to_owned()
             }
-            false => node.differing().remove(&group).unwrap_or_default(),
+            false => node.diverged_groups().remove(&group).unwrap_or_default(),
         };
         let mut replica = api::ReplicaHealth {
             store: self.header.store.0,
@@ -273,7 +273,7 @@ impl AdminService {
             leader: leader.map(|store| store.0),
             commit: commit.0,
             applied: applied.0,
-            waits_for_room: node.waits_for_room(group),
+            waits_for_room: node.is_throttled(group),
             failure,
             without_state: node.lost_states().contains(&group),
             ..Default::default()

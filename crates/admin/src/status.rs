@@ -101,7 +101,7 @@ impl AdminService {
                  says why"
             ));
         }
-        troubles.extend(self.node.differing().into_values());
+        troubles.extend(self.node.diverged_groups().into_values());
         troubles.extend(self.node.log().no_space().map(|no_space| no_space.to_string()));
         troubles.extend(self.files.warnings());
         troubles.extend(self.exposure.warnings());

@@ -215,8 +215,8 @@ impl ComparerState {
                 before = Arc::clone(&registry);
             }
             // Clear the warnings of groups that this store no longer leads. The new leader compares them itself.
-            for group in self.node.differing().into_keys().filter(|group| !self.leads(*group)) {
-                self.node.note_differing(group, None);
+            for group in self.node.diverged_groups().into_keys().filter(|group| !self.leads(*group)) {
+                self.node.set_divergence(group, None);
             }
             for (n, group) in (1_usize..).zip(agenda.take(Instant::now())) {
                 if n.is_multiple_of(GROUPS_PER_YIELD) {
@@ -285,12 +285,14 @@ impl ComparerState {
         let Some((verdict, _)) = self.compare(record, &keyspace).await else { return Outcome::Unsettled };
         match verdict {
             Verdict::Same => {
-                self.node.note_differing(group, None);
+                self.node.set_divergence(group, None);
                 self.clear_alarm(&keyspace).await;
                 return Outcome::Same;
             }
             // A replica that is fetching a new state cannot be compared yet.
-            Verdict::Unknown if self.node.differing().contains_key(&group) => return Outcome::Unsettled,
+            Verdict::Unknown if self.node.diverged_groups().contains_key(&group) => {
+                return Outcome::Unsettled;
+            }
             Verdict::Unknown => return Outcome::Unknown,
             Verdict::Wrong(_) | Verdict::Undecided { .. } => {}
         }
@@ -307,7 +309,7 @@ impl ComparerState {
                     record.name
                 );
                 tracing::error!(%group, name = record.name, %index, for_good, "{what}");
-                self.node.note_differing(group, Some(what));
+                self.node.set_divergence(group, Some(what));
                 if for_good {
                     self.change_alarm(group, AlarmAction::Activate).await;
                 }
@@ -326,7 +328,7 @@ impl ComparerState {
             names.join(" and ")
         );
         tracing::error!(%group, name = record.name, stores = names.join(","), %index, "{what}");
-        self.node.note_differing(group, Some(what.clone()));
+        self.node.set_divergence(group, Some(what.clone()));
         if wrong.contains(&self.node.store()) {
             let heir = record.voters().map(|r| StoreId(r.store)).find(|store| !wrong.contains(store));
             let replaced = match self.node.transfer_leadership(group, heir).await {

@@ -162,7 +162,7 @@ impl KeyspaceDirectory {
         entry.retired = retired;
         entry.serves = entry.here.is_some() && !retired && (votes || entry.elsewhere.is_empty());
         if let Some(Hosted::Kv(keyspace)) = &entry.here {
-            keyspace.set_rests(retired);
+            keyspace.set_frozen(retired);
             keyspace.set_limits(record.limits);
         }
         let former = std::mem::replace(&mut entry.name, record.name.clone());

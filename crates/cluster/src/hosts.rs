@@ -159,7 +159,7 @@ pub(crate) async fn own_host<F: Future<Output = BTreeSet<IpAddr>>>(
             return Some(candidate);
         }
     }
-    if REPEATED.tells() {
+    if REPEATED.should_log() {
         tracing::warn!(
             keyspace = group.name,
             dialled,

@@ -74,7 +74,7 @@ impl StepThrottle {
     }
 
     fn pass(&mut self, node: &Node, moving: bool) {
-        self.pace.pass(self.now(), node.answered(), moving);
+        self.pace.pass(self.now(), node.write_latency_totals(), moving);
     }
 
     fn may_step(&self) -> bool {
@@ -355,7 +355,7 @@ impl Members {
     async fn propose(&self, change: Change) {
         match change_registry(&self.node, change.clone()).await {
             Ok(reply) if reply.is_done() => {
-                if CHANGES.tells() {
+                if CHANGES.should_log() {
                     tracing::info!(?change, "applied a registry change");
                 }
             }

@@ -52,7 +52,7 @@ impl Reconciler {
         let (mut again, mut groups) = (BTreeSet::new(), groups.into_iter().peekable());
         let mut by_stores = Vec::new();
         while groups.peek().is_some() {
-            by_stores.extend(self.node.take_asked());
+            by_stores.extend(self.node.take_vote_requested());
             let some = by_stores.len().min(BATCH_SIZE);
             let mut asked = self.directory.take_asked();
             asked.extend(by_stores.drain(..some));
@@ -105,7 +105,7 @@ impl Reconciler {
 
     /// Frees the disk space of deleted groups, and returns the groups to retry.
     async fn forget(&self, groups: Vec<GroupId>) -> Vec<u64> {
-        for group in groups.iter().filter(|_| FORGOTTEN.tells()) {
+        for group in groups.iter().filter(|_| FORGOTTEN.should_log()) {
             tracing::info!(%group, "destroying a deleted group");
         }
         self.destroy(groups).await
@@ -151,7 +151,7 @@ impl Reconciler {
         let own = record.on(store.0).map(|r| r.id());
         let mut here = self.node.log().replica(group);
         if let Some(removed) = here.filter(|replica| record.has_removed(*replica)) {
-            if DESTROYED.tells() {
+            if DESTROYED.should_log() {
                 tracing::info!(%group, name = record.name, replica = %removed, "destroying a removed replica");
             }
             self.directory.closing(group);
@@ -216,7 +216,7 @@ impl Reconciler {
                     }
                     Err(error) => {
                         again.push(record.group);
-                        if UNOPENED.tells() {
+                        if UNOPENED.should_log() {
                             tracing::error!(%group, name = record.name, error = format!("{error:#}"), "cannot open a replica");
                         }
                     }

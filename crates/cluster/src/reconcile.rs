@@ -152,7 +152,7 @@ impl Reconciler {
                 complete = false;
                 continue;
             }
-            if REVIVED.tells() {
+            if REVIVED.should_log() {
                 tracing::warn!(%group, "reopening a replica whose state machine has failed");
             }
             self.directory.closing(group);
@@ -277,7 +277,7 @@ impl Reconciler {
         if orphans.is_empty() {
             return swept;
         }
-        for group in orphans.iter().filter(|_| DESTROYED.tells()) {
+        for group in orphans.iter().filter(|_| DESTROYED.should_log()) {
             tracing::info!(%group, "destroying an orphaned state, which has no replica");
         }
         if let Err(error) = self.destroy_states(orphans.clone()).await {

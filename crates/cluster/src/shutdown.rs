@@ -37,7 +37,7 @@ pub fn watch_signals(stop: CancellationToken) -> std::io::Result<()> {
 
 /// Transfers all leaderships, and waits until none is left or the timeout expires.
 pub async fn hand_over(node: &Node) {
-    node.hand_over();
+    node.transfer_all_leaderships();
     let moved = async {
         while node.groups_led() > 0 {
             tokio::time::sleep(Duration::from_millis(10)).await;

@@ -32,7 +32,7 @@ impl Seen {
         let links = node.transport().links();
         Self {
             registry: Arc::clone(registry),
-            news: node.news(),
+            news: node.leadership_changes(),
             reached: reached(&links),
             leads: leads(&links),
         }
@@ -65,7 +65,7 @@ impl Survey {
                 self.with_extra_members.remove(&group);
             }
         }
-        node.say_leads(node.groups_led() as u64);
+        node.advertise_groups_led(node.groups_led() as u64);
         let is_new = self.last.as_ref().is_none_or(|last| !last.is_same(&now));
         self.last = Some(now);
         is_new

@@ -109,7 +109,7 @@ pub async fn leave(node: &Node, reason: &str) {
         leads = node.groups_led(),
         "this store cannot go on, and transfers its leaderships"
     );
-    node.give_up(reason);
+    node.fail_store(reason);
     let left = async {
         while node.groups_led() > 0 {
             tokio::time::sleep(Duration::from_millis(10)).await;

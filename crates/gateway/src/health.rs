@@ -13,7 +13,7 @@ use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _};
 use pontoon_cluster::dormant::Positions;
 use pontoon_cluster::placement::CatchUp;
-use pontoon_kv::{ETCD_VERSION, Engine, UpkeepStats};
+use pontoon_kv::{ETCD_VERSION, Engine, MaintenanceStats};
 use pontoon_node::Node;
 use pontoon_tls::{Places, ServerTls};
 use prometheus_client::encoding::text;
@@ -53,7 +53,7 @@ const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=
 /// Returns the HTTP endpoints of one store. `lost_lines` counts the log lines that could not be written to stdout or stderr.
 pub fn routes(
     measured: Measured,
-    upkeep: Arc<UpkeepStats>,
+    upkeep: Arc<MaintenanceStats>,
     stages: Stages,
     files: Files,
     exposure: Exposure,

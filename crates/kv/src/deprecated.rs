@@ -1,9 +1,13 @@
 //! Former names of public items, kept so that existing programs still compile.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use crate::consensus::Consensus;
-use crate::{Engine, EtcdServices, FastPathKv, ResponseCharge, StoreError};
+use crate::{
+    Engine, EtcdServices, FastPathKv, IdempotencyKey, Keyspace, Limits, MaintenanceStats, ResponseCharge,
+    Retention, StoreError, run_maintenance,
+};
 
 impl Engine {
     /// Former name of [`Self::delete_quarantined_files`].
@@ -63,3 +67,31 @@ pub type Direct<C> = FastPathKv<C>;
 /// Former name of [`ResponseCharge`].
 #[deprecated(note = "renamed to `ResponseCharge`")]
 pub type AnswerCharge = ResponseCharge;
+
+impl Keyspace {
+    /// Former name of [`Self::set_frozen`].
+    #[deprecated(note = "renamed to `set_frozen`")]
+    pub fn set_rests(&self, frozen: bool) {
+        self.set_frozen(frozen);
+    }
+}
+
+/// Former name of [`IdempotencyKey`].
+#[deprecated(note = "renamed to `IdempotencyKey`")]
+pub type WriteId = IdempotencyKey;
+
+/// Former name of [`MaintenanceStats`].
+#[deprecated(note = "renamed to `MaintenanceStats`")]
+pub type UpkeepStats = MaintenanceStats;
+
+/// Former name of [`run_maintenance`].
+#[deprecated(note = "renamed to `run_maintenance`")]
+pub async fn look_after<C: Consensus>(
+    engine: Engine,
+    consensus: Arc<C>,
+    limits: Limits,
+    keep: Option<Retention>,
+    stats: Arc<MaintenanceStats>,
+) {
+    run_maintenance(engine, consensus, limits, keep, stats).await;
+}

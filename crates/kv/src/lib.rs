@@ -92,7 +92,7 @@ pub use etcd::{FromEtcdError, saved_from_etcd, saved_from_etcd_prefix};
 pub use limits::shares::{WatcherShare, on_connection};
 pub use maintenance::autocompact::Retention;
 pub use maintenance::lease_expiry::expire_leases;
-pub use maintenance::task::{UpkeepStats, look_after};
+pub use maintenance::task::{MaintenanceStats, run_maintenance};
 pub use mvcc::apply::KeyspaceMachine;
 pub use mvcc::author::ClientIdentity;
 pub use mvcc::compare::StateHash;
@@ -102,4 +102,4 @@ pub use mvcc::state::{Demand, Keyspace, KvHash, Limited, ReadFailure, Served, Ta
 pub use pontoon_proto::metadata::{ENTRY_ID as ENTRY_ID_METADATA, POSITION as POSITION_METADATA};
 pub use services::{Answered, CertificateUser, ETCD_VERSION, EtcdServices, FastPathKv, Lists, SmallCall};
 pub use tables::{EngineOptions, table_files_max};
-pub use write_id::WriteId;
+pub use write_id::IdempotencyKey;

@@ -16,7 +16,7 @@ use crate::command::{FORMAT, KIND_IDEMPOTENT};
 
 /// The idempotency key of a write. All its attempts carry the same one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct WriteId {
+pub struct IdempotencyKey {
     /// A log index that the keyspace had applied before the first attempt.
     pub position: LogIndex,
     /// Chosen at random by the client.
@@ -26,7 +26,7 @@ pub struct WriteId {
 /// The length of a key in the log and in the engine.
 pub(crate) const WRITE_ID_BYTES: usize = 16;
 
-impl WriteId {
+impl IdempotencyKey {
     /// Parses 32 hexadecimal digits. Returns `None` for any other text.
     #[must_use]
     pub fn parse(text: &[u8]) -> Option<Self> {
@@ -75,7 +75,7 @@ impl WriteId {
 }
 
 /// Formats the 32 digits.
-impl fmt::Display for WriteId {
+impl fmt::Display for IdempotencyKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}{:016x}", self.position.0, self.nonce)
     }
@@ -87,27 +87,27 @@ mod tests {
 
     #[test]
     fn only_valid_idempotency_keys_parse() {
-        let id = WriteId { position: LogIndex(0xabc), nonce: u64::MAX - 1 };
+        let id = IdempotencyKey { position: LogIndex(0xabc), nonce: u64::MAX - 1 };
         assert_eq!(id.to_string(), "0000000000000abcfffffffffffffffe");
-        assert_eq!(WriteId::parse(id.to_string().as_bytes()), Some(id));
-        assert_eq!(WriteId::parse(id.to_string().to_uppercase().as_bytes()), Some(id));
+        assert_eq!(IdempotencyKey::parse(id.to_string().as_bytes()), Some(id));
+        assert_eq!(IdempotencyKey::parse(id.to_string().to_uppercase().as_bytes()), Some(id));
         let long = "0".repeat(33);
         for bad in
             ["", "0", &long, "+000000000000abcfffffffffffffffe", "0000000000000abc fffffffffffffff", "\u{e9}"]
         {
-            assert_eq!(WriteId::parse(bad.as_bytes()), None, "{bad:?}");
+            assert_eq!(IdempotencyKey::parse(bad.as_bytes()), None, "{bad:?}");
         }
-        assert_eq!(WriteId::parse(&[0xff; 32]), None);
+        assert_eq!(IdempotencyKey::parse(&[0xff; 32]), None);
     }
 
     #[test]
     fn split_removes_only_a_complete_idempotency_key() {
-        let id = WriteId { position: LogIndex(7), nonce: 9 };
+        let id = IdempotencyKey { position: LogIndex(7), nonce: 9 };
         let plain = Bytes::from_static(&[FORMAT, 1, 2, 3]);
-        assert_eq!(WriteId::split(&id.name(&plain)), (Some(id), plain.clone()));
-        assert_eq!(WriteId::split(&plain), (None, plain));
+        assert_eq!(IdempotencyKey::split(&id.name(&plain)), (Some(id), plain.clone()));
+        assert_eq!(IdempotencyKey::split(&plain), (None, plain));
         // A truncated key is left for the command's decoder to reject.
         let cut = id.name(&[]).slice(..17);
-        assert_eq!(WriteId::split(&cut), (None, cut.clone()));
+        assert_eq!(IdempotencyKey::split(&cut), (None, cut.clone()));
     }
 }

@@ -3,7 +3,7 @@
 use crate::support;
 
 use pontoon_kv::{Command, outcome};
-use pontoon_kv::{Engine, EngineOptions, EtcdError, KeyspaceMachine, Limits, WriteId, decode_reply};
+use pontoon_kv::{Engine, EngineOptions, EtcdError, IdempotencyKey, KeyspaceMachine, Limits, decode_reply};
 use pontoon_node::state_machine::{Committed, StateMachine as _};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -143,7 +143,7 @@ fn stores_with_different_response_budgets_stay_identical() {
             ],
             ..TxnRequest::default()
         };
-        let id = WriteId::parse(format!("{:016x}{:016x}", machine.applied().0, 9).as_bytes()).unwrap();
+        let id = IdempotencyKey::parse(format!("{:016x}{:016x}", machine.applied().0, 9).as_bytes()).unwrap();
         let named = id.name(&Command::Txn(txn).encode());
         let answer = apply(&mut machine, named.clone());
         let first = decode_reply::<TxnResponse>(answer).unwrap().map(|r| r.responses.len());

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::path::Path;
 
 use bytes::Bytes;
-use pontoon_kv::{Command, Engine, EngineOptions, EtcdError, KeyspaceMachine, WriteId, decode_reply};
+use pontoon_kv::{Command, Engine, EngineOptions, EtcdError, IdempotencyKey, KeyspaceMachine, decode_reply};
 use pontoon_node::state_machine::{Committed, StateMachine};
 use pontoon_proto::etcdserverpb::{PutRequest, PutResponse, RangeRequest};
 use pontoon_raft_core::types::{EntryId, GroupId, LogIndex, Term};
@@ -32,8 +32,8 @@ fn put(key: &str, value: impl Into<Bytes>) -> Bytes {
     })
 }
 
-fn id(position: u64, nonce: u64) -> WriteId {
-    WriteId { position: LogIndex(position), nonce }
+fn id(position: u64, nonce: u64) -> IdempotencyKey {
+    IdempotencyKey { position: LogIndex(position), nonce }
 }
 
 fn entry(index: LogIndex, command: Bytes, wants_reply: bool) -> Committed {
@@ -261,7 +261,7 @@ proptest! {
     fn each_write_has_one_effect_and_one_response(steps in steps()) {
         let mut dirs = vec![tempfile::tempdir().unwrap()];
         let mut store = Some(open(dirs[0].path()));
-        let mut answers: HashMap<WriteId, Bytes> = HashMap::new();
+        let mut answers: HashMap<IdempotencyKey, Bytes> = HashMap::new();
         let mut names = Vec::new();
         for step in steps {
             let (engine, mut machine) = store.take().unwrap();

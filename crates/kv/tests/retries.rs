@@ -2,7 +2,7 @@
 
 use crate::support;
 
-use pontoon_kv::{WriteId, outcome};
+use pontoon_kv::{IdempotencyKey, outcome};
 use pontoon_node::error::{ProposeError, StopReason};
 use pontoon_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
@@ -41,7 +41,7 @@ async fn connect(server: &Running) -> (KvClient<Channel>, String) {
     let channel = server.channel().await;
     let status = MaintenanceClient::new(channel.clone()).status(StatusRequest {}).await.unwrap();
     let position = position(status.metadata()).expect("the status tells the position");
-    (KvClient::new(channel), WriteId { position: LogIndex(position), nonce: 1 }.to_string())
+    (KvClient::new(channel), IdempotencyKey { position: LogIndex(position), nonce: 1 }.to_string())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -66,17 +66,17 @@ async fn every_kind_of_write_is_executed_once() {
     };
     let write = |value| RequestOp { request: Some(Op::RequestPut(put("t", value))) };
     let txn = TxnRequest { compare: vec![compare], success: vec![write("yes")], failure: vec![write("no")] };
-    let name = WriteId { position: LogIndex(2), nonce: 2 }.to_string();
+    let name = IdempotencyKey { position: LogIndex(2), nonce: 2 }.to_string();
     let first = kv.txn(named(&name, txn.clone())).await.unwrap().into_inner();
     assert!(first.succeeded);
     assert_eq!(kv.txn(named(&name, txn)).await.unwrap().into_inner(), first);
 
-    let name = WriteId { position: LogIndex(2), nonce: 3 }.to_string();
+    let name = IdempotencyKey { position: LogIndex(2), nonce: 3 }.to_string();
     let delete = DeleteRangeRequest { key: "t".into(), ..Default::default() };
     for _ in 0..2 {
         assert_eq!(kv.delete_range(named(&name, delete.clone())).await.unwrap().into_inner().deleted, 1);
     }
-    let name = WriteId { position: LogIndex(2), nonce: 4 }.to_string();
+    let name = IdempotencyKey { position: LogIndex(2), nonce: 4 }.to_string();
     let compact = CompactionRequest { revision: 3, physical: true };
     for _ in 0..2 {
         kv.compact(named(&name, compact)).await.unwrap();

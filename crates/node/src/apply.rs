@@ -306,7 +306,7 @@ impl Worker {
                 let index = synced.unwrap_or_else(|error| {
                     // A failed sync is not fatal, because the log is kept. A broken state machine reports its
                     // failure at the next `apply`.
-                    if UNSYNCED.tells() {
+                    if UNSYNCED.should_log() {
                         tracing::warn!(%group, error = &error as &dyn std::error::Error, "cannot sync the state machine; keeping its log");
                     }
                     LogIndex::ZERO
@@ -383,7 +383,7 @@ impl Worker {
                 self.groups.insert(group, applier);
             }
             Err(error) => {
-                if STOPPED.tells() {
+                if STOPPED.should_log() {
                     tracing::error!(%group, error = &error as &dyn std::error::Error, "the replica stops: its state machine failed");
                 }
                 applier.shared.stop(StopReason::MachineFailed);

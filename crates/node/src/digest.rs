@@ -34,7 +34,7 @@ impl LogDigest {
 
     /// Counts an event, and returns whether the caller should log it.
     #[must_use]
-    pub fn tells(&'static self) -> bool {
+    pub fn should_log(&'static self) -> bool {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
         if state.0.is_none_or(|begun| now.duration_since(begun) >= self.period) {
@@ -75,12 +75,12 @@ mod tests {
     #[test]
     fn the_first_lines_are_logged_and_the_rest_are_counted_once() {
         static DIGEST: LogDigest = LogDigest::with_period("something happened", Duration::from_millis(50));
-        let told = (0..10_000).filter(|_| DIGEST.tells()).count() as u64;
-        assert!((LINES_MAX..10_000).contains(&told), "{told}");
+        let logged = (0..10_000).filter(|_| DIGEST.should_log()).count() as u64;
+        assert!((LINES_MAX..10_000).contains(&logged), "{told}");
         // The timer thread ends the period and resets the count.
         while DIGEST.state.lock().expect("not poisoned").1 > 0 {
             thread::yield_now();
         }
-        assert!(DIGEST.tells());
+        assert!(DIGEST.should_log());
     }
 }

@@ -190,7 +190,7 @@ impl HandOver {
         let others = if stays { Vec::new() } else { other_voters(core) };
         // Try the most up-to-date follower first, then each voter.
         if others.is_empty() || self.asked > others.len() {
-            if !stays && self.room != SpaceState::Refused && REFUSED.tells() {
+            if !stays && self.room != SpaceState::Refused && REFUSED.should_log() {
                 let why = if lost { "its state is lost" } else { "its disk is full" };
                 tracing::warn!(%group, why, "this store should not lead, but no other store takes over");
             }

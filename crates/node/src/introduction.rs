@@ -34,7 +34,7 @@ impl Node {
     ///
     /// # Errors
     /// The completed handshake cannot be recorded.
-    pub async fn introduce(&self, to: &BTreeMap<StoreId, String>) -> Result<(), LineageError> {
+    pub async fn handshake(&self, to: &BTreeMap<StoreId, String>) -> Result<(), LineageError> {
         let lineages = self.lineages();
         if lineages.is_introduced() {
             let timer = Duration::from_millis(self.config().election_timer_ms);

@@ -79,6 +79,7 @@ mod catch_up;
 mod clock;
 pub mod config;
 mod crash_points;
+mod deprecated;
 mod digest;
 mod dormant;
 mod doubts;

@@ -29,7 +29,7 @@
 //! use. While a process is connected and alive, `pontoon-transport` rejects a second one before this check runs.
 //!
 //! **First-start handshake.** A new directory opens no group, and so neither votes nor acknowledges, until every
-//! other store of its initial configuration has accepted it once ([`Node::introduce`](crate::Node::introduce)). Until
+//! other store of its initial configuration has accepted it once ([`Node::handshake`](crate::Node::handshake)). Until
 //! then, its own rejections are not final. An existing directory opens its groups once every other store has accepted
 //! it or is unreachable.
 //!

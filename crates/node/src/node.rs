@@ -342,21 +342,21 @@ impl Node {
 
     /// Sets the number of led groups that this store advertises to its peers
     /// ([`LinkStatus::leads`](pontoon_transport::LinkStatus::leads)).
-    pub fn say_leads(&self, groups: u64) {
+    pub fn advertise_groups_led(&self, groups: u64) {
         self.inner.leads.store(groups, Ordering::Relaxed);
     }
 
     /// Returns a counter of leader and membership changes in this store's groups. While it is unchanged, a caller
     /// need not scan the groups again.
     #[must_use]
-    pub fn news(&self) -> u64 {
+    pub fn leadership_changes(&self) -> u64 {
         self.inner.news.load(Ordering::Relaxed)
     }
 
     /// Returns the number of successful regular client commands since the start, and their total latency in
     /// microseconds.
     #[must_use]
-    pub fn answered(&self) -> (u64, u64) {
+    pub fn write_latency_totals(&self) -> (u64, u64) {
         self.inner.flow.answered()
     }
 
@@ -397,7 +397,7 @@ impl Node {
 
     /// Transfers all of this store's leaderships, in preparation for a shutdown. The node keeps serving requests
     /// through the new leaders until [`Node::shutdown`].
-    pub fn hand_over(&self) {
+    pub fn transfer_all_leaderships(&self) {
         self.send_to_all_shards(|| Input::HandOver);
     }
 

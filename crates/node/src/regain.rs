@@ -73,7 +73,7 @@ pub(crate) fn advance(
     let leader = core.leader().filter(|leader| *leader != own);
     if now >= lost.warn_at {
         lost.warn_at = now + WARN_INTERVAL_MS;
-        if WAITING.tells() {
+        if WAITING.should_log() {
             warn_still_waiting(core, lost, group, now);
         }
     }
@@ -161,7 +161,7 @@ impl Shard {
         {
             return;
         }
-        if SENDING.tells() {
+        if SENDING.should_log() {
             tracing::info!(%group, to = %from, "sending a snapshot to a replica that has lost its state");
         }
         host.sending.push((from, LogIndex::ZERO));
@@ -183,7 +183,7 @@ impl Shard {
                 Err(ControlError::OnlyReplica { group })
             }
             Some(host) => {
-                if LOST.tells() {
+                if LOST.should_log() {
                     tracing::warn!(%group, reason, "discarding this replica's state and fetching it from the leader");
                 }
                 let until = host.core.commit_index();
@@ -206,7 +206,7 @@ impl Shard {
     ) {
         let is_back = |lost: &mut Box<LostState>| index >= lost.until;
         if !host.core.is_stateless() && host.lost.take_if(is_back).is_some() {
-            if RECOVERED.tells() {
+            if RECOVERED.should_log() {
                 tracing::info!(group = %host.shared.id, %index, "the replica has recovered its lost state");
             }
             host.shared.set_lost(false);

@@ -163,7 +163,7 @@ impl Shard {
                 finish_read(host, read.context, read.index, now);
             }
             for done in ready.server_changes {
-                if MEMBERS.tells() {
+                if MEMBERS.should_log() {
                     tracing::info!(%group, replica = %done.replica, added = done.add, outcome = ?done.outcome, "a membership change finished");
                 }
                 // Fails if there is no subscriber.
@@ -256,7 +256,7 @@ fn note_state_change(host: &mut GroupHost, change: &StateChange, now: u64) {
         host.election = Election::next(last, change.role, asked, now).map(Box::new);
     }
     host.shared.set_leadership(change.term.0, leader);
-    if is_other && LEADERSHIP.tells() {
+    if is_other && LEADERSHIP.should_log() {
         let leader = leader.map_or_else(|| "none".to_owned(), |l| l.to_string());
         tracing::info!(%group, role = %change.role, term = %change.term, %leader, "leadership");
     }

@@ -539,7 +539,7 @@ impl Shard {
             doubt: None,
             body: Body::InstallSnapshot(meta),
         };
-        if SNAPSHOTS.tells() {
+        if SNAPSHOTS.should_log() {
             tracing::info!(%group, %to, %index, "sends a snapshot");
         }
         host.sending.retain(|(replica, _)| *replica != to);

@@ -45,7 +45,7 @@ const EARLY_VOTE_TTL_MS: u64 = 10_000;
 const EARLY_GROUPS_MAX: usize = 20_000;
 /// The maximum number of buffered vote requests per unopened group, one per candidate.
 const EARLY_VOTES_PER_GROUP_MAX: usize = 4;
-/// The maximum number of groups that `Node::take_asked` reports.
+/// The maximum number of groups that `Node::take_vote_requested` reports.
 const REQUESTED_GROUPS_MAX: usize = 4096;
 
 /// The groups that have not found a leader yet.

@@ -145,7 +145,7 @@ impl Store {
         tokio::select! {
             biased;
             error = self.failed() => return Err(error),
-            introduced = self.introduced.get_or_try_init(|| self.node.introduce(&peers)) => introduced?,
+            introduced = self.introduced.get_or_try_init(|| self.node.handshake(&peers)) => introduced?,
         };
         let voters: Vec<_> = self.members.keys().map(|&store| ReplicaId { store, number: 1 }).collect();
         let (node, opening) = (self.node.clone(), Arc::clone(&self.opening));

@@ -5,7 +5,7 @@
 //!   (`Node::stopped_replicas`) and reopens it (`Node::reset_group`): the failure may have been transient,
 //!   and the log is intact.
 //! - **The store** fails when a shared component does: the log, a shard, an apply worker, or a part of the
-//!   application (`Node::give_up`). It immediately gives up all leaderships and stops taking part in any
+//!   application (`Node::fail_store`). It immediately gives up all leaderships and stops taking part in any
 //!   group. The application should restart the process (`Node::until_failed`).
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -132,17 +132,17 @@ async fn a_new_directory_waits_for_all_peers_only_once() {
     let log = open(&disk);
     create_lineage(&log, 5).expect("writes");
     let (node, others) = start(log, &n2.address, &unused_address().await).expect("starts");
-    assert!(timeout(QUIET_PERIOD, node.introduce(&others)).await.is_err(), "n3 is not there");
+    assert!(timeout(QUIET_PERIOD, node.handshake(&others)).await.is_err(), "n3 is not there");
     node.transport().set_peer(StoreId(3), n3.address.clone());
     n3.asked(2).await;
-    assert!(timeout(QUIET_PERIOD, node.introduce(&others)).await.is_err(), "n3 has not taken it");
+    assert!(timeout(QUIET_PERIOD, node.handshake(&others)).await.is_err(), "n3 has not taken it");
     n3.relent();
-    timeout(TIMEOUT, node.introduce(&others)).await.expect("all have met it").expect("writes");
+    timeout(TIMEOUT, node.handshake(&others)).await.expect("all have met it").expect("writes");
     node.shutdown().await;
     // After a restart, no peer has to be up.
     let (node, others) =
         start(open(&disk.copy()), &unused_address().await, &unused_address().await).expect("starts");
-    timeout(QUIET_PERIOD, node.introduce(&others)).await.expect("it is known").expect("writes");
+    timeout(QUIET_PERIOD, node.handshake(&others)).await.expect("it is known").expect("writes");
     assert_eq!((node.identity().lineage, node.identity().start), (5, 2));
     node.shutdown().await;
 }
@@ -154,12 +154,12 @@ async fn a_directory_that_one_peer_fences_never_takes_part() {
     let disk = MemoryDisk::new();
     let (node, others) = start(open(&disk), &n2.address, &n3.address).expect("starts");
     let fenced = tokio::select! {
-        _ = node.introduce(&others) => panic!("it would open its groups"),
+        _ = node.handshake(&others) => panic!("it would open its groups"),
         fenced = timeout(TIMEOUT, node.fenced()) => fenced.expect("it is told"),
     };
     assert_eq!((fenced.by, fenced.reason.as_str()), (Some(StoreId(3)), "it is not the one"));
     let longer_than_others_are_waited_for = Duration::from_secs(6);
-    let later = timeout(longer_than_others_are_waited_for, node.introduce(&others)).await;
+    let later = timeout(longer_than_others_are_waited_for, node.handshake(&others)).await;
     assert!(later.is_err(), "nor later");
     node.shutdown().await;
     let again = start(open(&disk.copy()), &n2.address, &n2.address).expect_err("never again").to_string();
@@ -177,7 +177,7 @@ async fn a_temporarily_rejected_store_waits_for_a_final_decision() {
         std::future::pending::<()>().await;
     };
     tokio::select! {
-        _ = node.introduce(&others) => panic!("it would open its groups"),
+        _ = node.handshake(&others) => panic!("it would open its groups"),
         fenced = timeout(TIMEOUT, node.fenced()) => assert_eq!(fenced.expect("it is told").by, Some(StoreId(3))),
         () = refuses => {}
     }
@@ -186,7 +186,7 @@ async fn a_temporarily_rejected_store_waits_for_a_final_decision() {
     let m3 = Peer::start(3).await;
     m3.refuse(false);
     let (node, others) = start(open(&MemoryDisk::new()), &n2.address, &m3.address).expect("starts");
-    timeout(TIMEOUT, node.introduce(&others)).await.expect("it ends").expect("nothing is written");
+    timeout(TIMEOUT, node.handshake(&others)).await.expect("it ends").expect("nothing is written");
     assert!(m3.policy.asked.load(Ordering::SeqCst) > 2, "it has tried for a while");
     node.shutdown().await;
 }
@@ -196,7 +196,7 @@ async fn a_known_directory_does_not_wait_for_unreachable_peers() {
     let n2 = Peer::start(2).await;
     let (node, others) =
         start(open(&MemoryDisk::new()), &n2.address, &unused_address().await).expect("starts");
-    timeout(QUIET_PERIOD, node.introduce(&others)).await.expect("at once").expect("nothing is written");
+    timeout(QUIET_PERIOD, node.handshake(&others)).await.expect("at once").expect("nothing is written");
     assert!(n2.policy.asked.load(Ordering::SeqCst) > 0, "it has met the living");
     node.shutdown().await;
 }

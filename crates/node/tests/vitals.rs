@@ -50,7 +50,7 @@ async fn a_state_machine_that_panics_stops_alone_and_can_be_opened_again() {
 async fn a_failed_store_leads_nothing_and_reports_the_reason() {
     let cluster = Cluster::start(3).await;
     let failed = cluster.leader().await;
-    cluster.stores[failed].node.give_up("injected by the test");
+    cluster.stores[failed].node.fail_store("injected by the test");
     assert_eq!(&*cluster.stores[failed].node.until_failed().await, "injected by the test");
     let leader = another_leader(&cluster, failed).await;
     cluster.propose(leader, "goes on").await;

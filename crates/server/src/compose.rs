@@ -28,7 +28,7 @@ use pontoon_gateway::{
     ClientServer, Door, Exposure, FairQueue, Relay, RequestTimes, Served, Stage, Stages, Tls, Traces, Trail,
     TrailWriter, health, keep_secret,
 };
-use pontoon_kv::{Engine, EtcdServices, UpkeepStats};
+use pontoon_kv::{Engine, EtcdServices, MaintenanceStats};
 use pontoon_node::lineage::{Fenced, LineageError};
 use pontoon_node::meta::{
     AUDIT_NAME, GroupRecord, META_GROUP, Registry, RegistryMachine, StoreRecord, StoreState,
@@ -253,7 +253,7 @@ impl Store {
         writer: TrailWriter,
     ) -> anyhow::Result<()> {
         let (node, engine, config) = (&self.node, &self.engine, &self.config);
-        let upkeep = Arc::new(UpkeepStats::default());
+        let upkeep = Arc::new(MaintenanceStats::default());
         let times = RequestTimes::with_fair_queue(FairQueue::new(config.fair_queueing));
         let lately = Lately::new(node.clone(), times.clone());
         self.background(Arc::clone(&lately).watch());
@@ -282,7 +282,7 @@ impl Store {
         )
         .with_client_tls(tls.clients.clone());
         self.background(pontoon_kv::expire_leases(engine.clone(), Arc::new(consensus.clone())));
-        self.background(pontoon_kv::look_after(
+        self.background(pontoon_kv::run_maintenance(
             engine.clone(),
             Arc::new(consensus.clone()),
             config.limits,
@@ -431,7 +431,7 @@ impl Store {
             startup_steps;
         let (node, engine, registry) = (&self.node, &self.engine, &self.registry);
         // No replica may vote or acknowledge entries before this handshake: see `pontoon_node::lineage`.
-        node.introduce(&others).await?;
+        node.handshake(&others).await?;
         progress.send_replace(Stage::Opens);
         open_meta(node, &known, joins_as, machine).await?;
         if registry_lost {

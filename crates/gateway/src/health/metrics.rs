@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use pontoon_cluster::{restart, vitals};
 use pontoon_flow::{Class, StoreView};
-use pontoon_kv::{Engine, UpkeepStats};
+use pontoon_kv::{Engine, MaintenanceStats};
 use pontoon_node::{FlowView, Node};
 use pontoon_tls::Places;
 use pontoon_transport::{Direction, LinkStatus};
@@ -303,7 +303,7 @@ fn encode_flow(encoder: &mut DescriptorEncoder<'_>, flow: &FlowView) -> Result<(
 #[derive(Debug)]
 pub(super) struct KeyspaceMetrics {
     pub(super) engine: Engine,
-    pub(super) upkeep: Arc<UpkeepStats>,
+    pub(super) upkeep: Arc<MaintenanceStats>,
 }
 
 impl Collector for KeyspaceMetrics {
@@ -398,7 +398,7 @@ impl Collector for NodeMetrics {
         let help = "Replicas here whose state machines have failed and that are not open again";
         gauge("replicas_stopped", help, stopped as f64)?;
         let help = "Groups led here whose replicas have different states";
-        gauge("replicas_differ", help, self.0.differing().len() as f64)?;
+        gauge("replicas_differ", help, self.0.diverged_groups().len() as f64)?;
         gauge(
             "groups_without_state",
             "Groups whose state was lost here and is being fetched from another store",

@@ -49,7 +49,7 @@ impl Engine {
     }
 
     /// The open keyspaces that use the largest fractions of their quotas, fullest first, at most `count` of them. Empty
-    /// until [`look_after`](crate::look_after) runs, which knows the store's default quota.
+    /// until [`run_maintenance`](crate::run_maintenance) runs, which knows the store's default quota.
     #[must_use]
     pub fn fullest(&self, count: usize) -> Vec<(GroupId, f64)> {
         let Some(limits) = self.tables().default_limits.get() else { return Vec::new() };

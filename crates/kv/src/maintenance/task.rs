@@ -22,7 +22,7 @@ const TICK: Duration = Duration::from_millis(500);
 
 /// The task's counters, for metrics.
 #[derive(Debug, Default)]
-pub struct UpkeepStats {
+pub struct MaintenanceStats {
     /// Automatic compactions that were committed.
     pub compactions: AtomicU64,
     /// Automatic compactions that failed.
@@ -59,7 +59,7 @@ impl Watched {
 }
 
 impl Engine {
-    /// Makes [`look_after`] examine a keyspace again, even if it is idle, because [`Consensus::retention`] has changed for it.
+    /// Makes [`run_maintenance`] examine a keyspace again, even if it is idle, because [`Consensus::retention`] has changed for it.
     pub fn retention_changed(&self, group: GroupId) {
         if let Some(keyspace) = self.keyspace(group) {
             self.note_changed(&keyspace);
@@ -69,12 +69,12 @@ impl Engine {
 
 /// Runs background maintenance for a store's keyspaces until the future is dropped. Each keyspace's leader proposes ordinary
 /// commands, so all replicas make the same changes.
-pub async fn look_after<C: Consensus>(
+pub async fn run_maintenance<C: Consensus>(
     engine: Engine,
     consensus: Arc<C>,
     limits: Limits,
     keep: Option<Retention>,
-    stats: Arc<UpkeepStats>,
+    stats: Arc<MaintenanceStats>,
 ) {
     engine.tables().default_limits.get_or_init(|| limits);
     let mut ticks = tokio::time::interval(TICK);

@@ -28,7 +28,7 @@ use crate::mvcc::restore;
 use crate::mvcc::state::Keyspace;
 use crate::mvcc::txn;
 use crate::mvcc::writer::{LEASES_MAX, Writer};
-use crate::write_id::WriteId;
+use crate::write_id::IdempotencyKey;
 
 /// An etcd keyspace as a state machine. The apply worker owns it; all other tasks read through [`Keyspace`].
 pub struct KeyspaceMachine {
@@ -222,7 +222,7 @@ impl KeyspaceMachine {
 
     /// Executes a command, unless its idempotency key shows that it was executed before.
     fn execute_once(&mut self, command: &Bytes, entry: &Entry) -> Result<Bytes, StoreError> {
-        let (id, command) = WriteId::split(command);
+        let (id, command) = IdempotencyKey::split(command);
         let Some(id) = id else { return self.execute(&command, entry, entry.wants_reply) };
         match self.writer.judge(id, entry.index)? {
             Verdict::New => {
@@ -430,7 +430,7 @@ impl KeyspaceMachine {
 
 /// Whether a command only deletes, compacts or changes an alarm. These are the commands that recover from a full disk.
 fn frees_space(command: &Bytes) -> bool {
-    match decode_wrapped(&WriteId::split(command).1).map(|(_, _, command)| command) {
+    match decode_wrapped(&IdempotencyKey::split(command).1).map(|(_, _, command)| command) {
         Ok(Command::Txn(r)) => !txn::puts(&r),
         Ok(Command::Put(_) | Command::LeaseGrant(_) | Command::Auth(_) | Command::Restore(_)) | Err(_) => {
             false

@@ -28,7 +28,7 @@ use crate::engine::background::{Job, remove_first};
 use crate::error::{EtcdError, StoreError};
 use crate::mvcc::keys;
 use crate::tables::Tables;
-use crate::write_id::{WRITE_ID_BYTES, WriteId};
+use crate::write_id::{IdempotencyKey, WRITE_ID_BYTES};
 
 /// The maximum number of writes in one generation of deduplication records. At 20,000 writes/s, more than one
 /// keyspace accepts, that covers the last 6 s, which exceeds a client's default timeout. All replicas must
@@ -97,7 +97,7 @@ impl Window {
     }
 }
 
-fn record_key(slot: u64, generation: u64, id: WriteId) -> Vec<u8> {
+fn record_key(slot: u64, generation: u64, id: IdempotencyKey) -> Vec<u8> {
     let mut key = generation_key(slot, generation);
     key.extend_from_slice(&id.to_bytes());
     key
@@ -128,7 +128,7 @@ pub(crate) struct Once {
     slot: u64,
     window: Window,
     /// The records that the current batch adds.
-    added: BTreeMap<WriteId, Bytes>,
+    added: BTreeMap<IdempotencyKey, Bytes>,
     /// Whether the current batch changes the window or adds records.
     changed: bool,
     /// The bytes of the responses in `added`.
@@ -152,7 +152,12 @@ impl Once {
     }
 
     /// Decides whether the idempotent write in the entry at `index` is new, a duplicate, or rejected.
-    pub(crate) fn judge(&self, tables: &Tables, id: WriteId, index: LogIndex) -> Result<Verdict, StoreError> {
+    pub(crate) fn judge(
+        &self,
+        tables: &Tables,
+        id: IdempotencyKey,
+        index: LogIndex,
+    ) -> Result<Verdict, StoreError> {
         if let Err(e) = check_position(id, self.window.floor) {
             return Ok(Verdict::Refused(e));
         }
@@ -183,7 +188,13 @@ impl Once {
     }
 
     /// Stores the response of the write executed at `index`.
-    pub(crate) fn remember(&mut self, batch: &mut Batch, id: WriteId, index: LogIndex, answer: &Bytes) {
+    pub(crate) fn remember(
+        &mut self,
+        batch: &mut Batch,
+        id: IdempotencyKey,
+        index: LogIndex,
+        answer: &Bytes,
+    ) {
         let w = &mut self.window;
         if w.writes >= GENERATION_WRITES_MAX || w.bytes >= GENERATION_BYTES_MAX {
             *w = Window { generation: w.generation + 1, began: index, floor: w.began, writes: 0, bytes: 0 };
@@ -226,7 +237,7 @@ impl Once {
 
 /// Checks that an idempotency key is inside the deduplication window: all writes executed after its log
 /// position still have records.
-pub(crate) fn check_position(id: WriteId, floor: LogIndex) -> Result<(), EtcdError> {
+pub(crate) fn check_position(id: IdempotencyKey, floor: LogIndex) -> Result<(), EtcdError> {
     if id.position < floor { Err(EtcdError::WriteIdExpired) } else { Ok(()) }
 }
 

@@ -20,7 +20,7 @@ use crate::mvcc::apply::KeyspaceMachine;
 use crate::mvcc::frames::Parser;
 use crate::mvcc::state::Keyspace;
 use crate::tables::EngineOptions;
-use crate::write_id::WriteId;
+use crate::write_id::IdempotencyKey;
 
 fn open(dir: &Path) -> (Engine, KeyspaceMachine) {
     let engine = Engine::open(dir, &EngineOptions::default()).unwrap();
@@ -92,7 +92,7 @@ fn saved() -> (tempfile::TempDir, Engine, KeyspaceMachine) {
     let delete = DeleteRangeRequest { key: "k1".into(), range_end: "k3".into(), ..Default::default() };
     apply(&mut machine, &Command::DeleteRange(delete)).unwrap();
     apply(&mut machine, &Command::Compact(CompactionRequest { revision: 90, physical: false })).unwrap();
-    let named = WriteId { position: LogIndex(5), nonce: 9 }.name(&put("named", "x", 0).encode());
+    let named = IdempotencyKey { position: LogIndex(5), nonce: 9 }.name(&put("named", "x", 0).encode());
     apply_bytes(&mut machine, named).unwrap();
     apply(&mut machine, &Command::Alarm(AlarmRequest { action: 1, member_id: 3, alarm: 2 })).unwrap();
     apply(&mut machine, &Command::Alarm(AlarmRequest { action: 2, member_id: 3, alarm: 2 })).unwrap();

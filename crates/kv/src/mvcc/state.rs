@@ -38,7 +38,7 @@ use crate::mvcc::told::Observable;
 use crate::mvcc::view::{Now, Past};
 use crate::mvcc::{hash, once, txn, writer};
 use crate::tables::Tables;
-use crate::write_id::WriteId;
+use crate::write_id::IdempotencyKey;
 
 use allowance::LimitState;
 pub use allowance::{Limited, Taken};
@@ -155,8 +155,8 @@ impl Keyspace {
 
     /// Freezes a soft-deleted keyspace so that it can be undeleted unchanged: no lease expires and nothing is
     /// compacted.
-    pub fn set_rests(&self, rests: bool) {
-        self.rests.store(rests, Ordering::Relaxed);
+    pub fn set_frozen(&self, frozen: bool) {
+        self.rests.store(frozen, Ordering::Relaxed);
     }
 
     pub(crate) fn rests(&self) -> bool {
@@ -261,7 +261,7 @@ impl Keyspace {
     }
 
     /// Rejects an expired idempotency key before it costs a log entry.
-    pub(crate) fn check_idempotency_key(&self, id: WriteId) -> Result<(), EtcdError> {
+    pub(crate) fn check_idempotency_key(&self, id: IdempotencyKey) -> Result<(), EtcdError> {
         once::check_position(id, LogIndex(self.floor.load(Ordering::Acquire)))
     }
 

@@ -20,7 +20,7 @@ use crate::mvcc::records::{self, Current, HISTORY_KEY_BYTES, KeyRange, Revision,
 use crate::mvcc::slot::{self, SlotMeta};
 use crate::mvcc::view::{Committed, View};
 use crate::tables::Tables;
-use crate::write_id::WriteId;
+use crate::write_id::IdempotencyKey;
 
 pub(crate) struct Writer {
     tables: Arc<Tables>,
@@ -424,12 +424,12 @@ impl Writer {
     }
 
     /// Decides whether a write with an idempotency key is new, a duplicate, or rejected.
-    pub(crate) fn judge(&self, id: WriteId, index: LogIndex) -> Result<Verdict, StoreError> {
+    pub(crate) fn judge(&self, id: IdempotencyKey, index: LogIndex) -> Result<Verdict, StoreError> {
         self.once.judge(&self.tables, id, index)
     }
 
     /// Stores the response of an executed write under its idempotency key.
-    pub(crate) fn remember(&mut self, id: WriteId, index: LogIndex, answer: &Bytes) {
+    pub(crate) fn remember(&mut self, id: IdempotencyKey, index: LogIndex, answer: &Bytes) {
         self.once.remember(&mut self.pending.get_or_insert_default().batch, id, index, answer);
     }
 

@@ -23,7 +23,7 @@ use crate::error::EtcdError;
 use crate::mvcc::state::Keyspace;
 use crate::mvcc::txn;
 use crate::nesting::{self, PROST_DEPTH_MAX, TxnReply};
-use crate::write_id::WriteId;
+use crate::write_id::IdempotencyKey;
 
 /// Authorizes a read-only transaction. It attaches no key to a lease, so no lease is looked up.
 fn authorize_read_only(session: &Session, r: &TxnRequest) -> Result<(), Status> {
@@ -54,7 +54,7 @@ impl<C: Consensus> EtcdServices<C> {
     pub(super) async fn put_in(
         &self,
         keyspace: &Session,
-        id: Option<WriteId>,
+        id: Option<IdempotencyKey>,
         r: PutRequest,
     ) -> Result<Response<PutResponse>, Status> {
         check::check_put(&r).map_err(EtcdError::status)?;
@@ -71,7 +71,7 @@ impl<C: Consensus> EtcdServices<C> {
     pub(super) async fn txn_in(
         &self,
         keyspace: &Session,
-        id: Option<WriteId>,
+        id: Option<IdempotencyKey>,
         r: TxnRequest,
     ) -> Result<Response<TxnResponse>, Status> {
         check::check_txn(&r, self.limits().txn_ops_max).map_err(EtcdError::status)?;

@@ -55,7 +55,7 @@ use crate::consensus::{Consensus, LeasesElsewhere, propose_status, read_status};
 use crate::error::{EtcdError, Fault, ResponseError, outcome};
 use crate::keyspace::Directory;
 use crate::mvcc::state::Keyspace;
-use crate::write_id::WriteId;
+use crate::write_id::IdempotencyKey;
 
 /// The etcd version whose behaviour we implement. Clients check it: etcd's own may reject older servers from 3.7 on,
 /// kubeadm needs at least 3.5.24, and Kubernetes requests watch progress only from some versions.
@@ -254,7 +254,7 @@ impl<C: Consensus> EtcdServices<C> {
     async fn propose<M: Message + Default>(
         &self,
         session: &Session,
-        id: Option<WriteId>,
+        id: Option<IdempotencyKey>,
         command: Bytes,
     ) -> Result<M, Status> {
         self.limits().check_size(command.len()).map_err(EtcdError::status)?;
@@ -279,7 +279,12 @@ impl<C: Consensus> EtcdServices<C> {
     ///
     /// A write with an idempotency key still goes to the log, where the alarm stops it. An earlier attempt may have
     /// been executed while there was space, and only the state machine knows that.
-    async fn check_quota(&self, session: &Session, id: Option<WriteId>, bytes: usize) -> Result<(), Status> {
+    async fn check_quota(
+        &self,
+        session: &Session,
+        id: Option<IdempotencyKey>,
+        bytes: usize,
+    ) -> Result<(), Status> {
         let limits = session.within(self.limits());
         let size = session.size_bytes();
         if limits.fits_quota(size, bytes as u64) {
@@ -313,7 +318,7 @@ impl<C: Consensus> EtcdServices<C> {
     async fn answer<M: Message>(
         &self,
         keyspace: &Keyspace,
-        id: Option<WriteId>,
+        id: Option<IdempotencyKey>,
         message: M,
     ) -> Result<Response<M>, Status> {
         let mut response = keyspace
@@ -349,10 +354,10 @@ fn with_position(keyspace: &Keyspace, mut status: Status) -> Status {
 }
 
 /// Parses a request's idempotency key, if it has one.
-fn write_id(metadata: &HeaderMap) -> Result<Option<WriteId>, Status> {
+fn write_id(metadata: &HeaderMap) -> Result<Option<IdempotencyKey>, Status> {
     let mut values = metadata.get_all(ENTRY_ID).iter();
     let Some(value) = values.next() else { return Ok(None) };
-    match WriteId::parse(value.as_bytes()) {
+    match IdempotencyKey::parse(value.as_bytes()) {
         Some(id) if values.next().is_none() => Ok(Some(id)),
         _ => Err(Status::invalid_argument(
             "pontoon: the metadata pontoon-eid must appear once and be 32 hexadecimal digits: 16 for the \

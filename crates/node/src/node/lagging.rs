@@ -43,7 +43,7 @@ impl Node {
 
     /// Returns whether flow control is holding back commands of a group that this store leads.
     #[must_use]
-    pub fn waits_for_room(&self, group: GroupId) -> bool {
+    pub fn is_throttled(&self, group: GroupId) -> bool {
         self.shared(group).is_some_and(|shared| shared.waits_for_room())
     }
 

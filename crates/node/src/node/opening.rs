@@ -73,7 +73,7 @@ fn lost_state(
     if first > machine.applied() {
         // The store may have crashed after resetting the log to a received snapshot and before activating it.
         if let Err(error) = machine.activate(first)
-            && LOST.tells()
+            && LOST.should_log()
         {
             tracing::warn!(%group, error = &error as &dyn std::error::Error, "this replica has lost its state; its log is intact");
         }
@@ -101,7 +101,7 @@ impl Node {
     /// Returns the groups that were not open here when a remote candidate requested their vote, since the
     /// last call. An application that opens many replicas should open these first.
     #[must_use]
-    pub fn take_asked(&self) -> Vec<GroupId> {
+    pub fn take_vote_requested(&self) -> Vec<GroupId> {
         self.inner.asked.take()
     }
 
