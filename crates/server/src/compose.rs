@@ -99,7 +99,8 @@ struct Store {
     downtime: Downtime,
 }
 
-/// The inputs of the start-up steps that bring a store into its cluster.
+/// The inputs of the start-up steps that bring a store into its cluster: the peer handshake and opening the
+/// meta group.
 struct StartupSteps {
     progress: watch::Sender<Stage>,
     reconciler: Reconciler,
@@ -232,7 +233,8 @@ impl Store {
             let others = known.stores.values().filter(is_there);
             return (others.map(|s| (StoreId(s.store), s.name.clone())).collect(), None);
         };
-        // The local registry has only the initial members. The current ones came with the join response.
+        // A joining store's local registry has only the cluster's initial members, so take the current ones
+        // from the join response.
         for peer in &granted.stores {
             let dialled = self.config.dial.get(&peer.name);
             let address = dialled.map_or_else(|| peer.peer_address.clone(), ToString::to_string);
@@ -413,7 +415,8 @@ impl Store {
         }
         let (_, met) = tokio::join!(self.announced(), self.stages.reached(Stage::Opens, ANNOUNCE_TIMEOUT));
         if met {
-            // No timeout: opening takes time in proportion to the number of replicas, and does not depend on other stores.
+            // Wait without a timeout for the replicas to open. That takes time in proportion to their number,
+            // and does not depend on other stores.
             self.stages.reached(Stage::Serves, Duration::MAX).await;
         }
         if let Some(name) = &self.config.access.initial_admin {
@@ -438,7 +441,8 @@ impl Store {
             states::fetch_registry(node).await;
         }
         if joins_as.is_some() {
-            // A joining store has only the cluster's initial registry, and must not reconcile until that has caught up.
+            // A joining store starts with the cluster's initial registry. It must not open or destroy
+            // replicas according to the registry until its copy has caught up.
             tokio::select! {
                 () = self.is_member() => {}
                 () = leads_meta(node) => {}
@@ -468,8 +472,8 @@ impl Store {
         self.background(reporter.run());
         self.spawn(comparer.run(self.stop.clone()));
         self.background(states::look_after(engine.clone(), node.clone()));
-        // The secret that signs forwarded identities is needed only with client certificates, a separate admin listener, or
-        // logins.
+        // When a store forwards a request, it signs the client's identity with a cluster-wide secret. The
+        // secret is needed only with client certificates, a separate admin listener, or logins.
         let vouches = self.config.tls.client_auth || !self.config.listen_admin.is_empty();
         let (secret, mut operators) = (keep_secret(node.clone(), registry.clone()), registry.clone());
         self.background(async move {
@@ -530,7 +534,8 @@ impl Store {
         }
         match &end {
             End::Signal => shutdown::hand_over(&node).await,
-            // A fenced store's links are already down, so it cannot transfer leaderships.
+            // The cluster has rejected (fenced) this store and its connections are already down, so it cannot
+            // transfer leaderships.
             End::Fenced(_) => stop.cancel(),
             End::Failed(reason) => {
                 vitals::leave(&node, reason).await;
@@ -546,7 +551,8 @@ impl Store {
             tokio::task::spawn_blocking(move || drop(engine)).await
         };
         if let End::Failed(_) = end {
-            // Closing may hang on the failed component. It is safe to abandon, because recovery handles a crash too.
+            // Closing may hang on the failed component, so it has a timeout. Abandoning it is safe: the next
+            // start recovers as after a crash.
             let _ = tokio::time::timeout(DRAIN_TIMEOUT, close).await;
         } else {
             close.await?;
