@@ -17,7 +17,7 @@ use crate::mvcc::frames::{
     Header, Parser, Put, SnapshotEncoder, Source, TAG_CONTROL, TAG_LEASE, TAG_VERSION, bad,
 };
 use crate::mvcc::keys;
-use crate::mvcc::picture::Picture;
+use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::records::{Revision, Version};
 use crate::mvcc::state::Keyspace;
 use crate::mvcc::writer::{lease_of_record, lease_record};
@@ -95,8 +95,8 @@ impl Source for Records {
 type Other = (u8, Vec<u8>, Vec<u8>);
 
 /// Reads the leases, users and roles, in order. Lease attachments are omitted, because the versions imply them.
-fn others(picture: &Picture<'_>, control: &Control) -> Result<Vec<Other>, StoreError> {
-    let Picture { snapshot, slot, .. } = picture;
+fn others(read_snapshot: &ReadSnapshot<'_>, control: &Control) -> Result<Vec<Other>, StoreError> {
+    let ReadSnapshot { snapshot, slot, .. } = read_snapshot;
     let mut found = Vec::new();
     // Lease records share a prefix, and sort before the attachment records.
     let (any, _) = lease_record(0, 0);
@@ -276,10 +276,10 @@ impl Keyspace {
 
     /// Returns a cut, and whether a restore is unfinished in it.
     fn unchecked_cut(&self) -> Result<(Cut, bool), StoreError> {
-        let picture = self.picture()?;
-        let control = Control::open(&picture.snapshot, picture.slot)?;
-        let others = others(&picture, &control)?;
-        let Picture { tables, snapshot, slot, meta } = picture;
+        let read_snapshot = self.read_snapshot()?;
+        let control = Control::open(&read_snapshot.snapshot, read_snapshot.slot)?;
+        let others = others(&read_snapshot, &control)?;
+        let ReadSnapshot { tables, snapshot, slot, meta } = read_snapshot;
         let header = Header {
             applied: meta.applied,
             term: meta.term,

@@ -13,7 +13,7 @@ use crate::maintenance::autocompact::Retention;
 use crate::mvcc::compare::{StateHash, hash_slowly};
 use crate::mvcc::control::Control;
 use crate::mvcc::mark::OwnedSnapshot;
-use crate::mvcc::picture::Picture;
+use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::slot::{Cursor, SlotState};
 use crate::mvcc::{compaction, keys};
 
@@ -84,8 +84,8 @@ impl Engine {
         if !self.dormant().contains_key(&group) {
             return Ok(None);
         }
-        let Picture { tables, snapshot, slot, meta } =
-            Picture::of_group(self.tables(), self.tables().snapshot(), group)?;
+        let ReadSnapshot { tables, snapshot, slot, meta } =
+            ReadSnapshot::of_group(self.tables(), self.tables().snapshot(), group)?;
         Ok(Some(match meta.applied.cmp(&index) {
             std::cmp::Ordering::Less => StateHash::Behind,
             std::cmp::Ordering::Greater => StateHash::Passed,

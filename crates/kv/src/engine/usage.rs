@@ -6,7 +6,7 @@ use tokio::sync::oneshot;
 use crate::db::{Table, prefix_range};
 use crate::engine::Engine;
 use crate::error::StoreError;
-use crate::mvcc::picture::Picture;
+use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::state::Keyspace;
 use crate::mvcc::{compaction, keys};
 
@@ -24,8 +24,8 @@ pub struct KeyspaceUsage {
     pub reclaimable_bytes: u64,
 }
 
-fn usage(picture: &Picture<'_>) -> Result<KeyspaceUsage, StoreError> {
-    let Picture { tables, snapshot, slot, meta } = picture;
+fn usage(read_snapshot: &ReadSnapshot<'_>) -> Result<KeyspaceUsage, StoreError> {
+    let ReadSnapshot { tables, snapshot, slot, meta } = read_snapshot;
     let (own, disk) = (snapshot.page_bytes(&keys::slot_prefix(*slot))?, tables.db.disk_usage());
     let share =
         u128::from(disk.reclaimable_bytes) * u128::from(own) / u128::from(disk.live_bytes.max(own).max(1));
@@ -45,7 +45,7 @@ impl Engine {
     pub fn usage(&self, group: GroupId) -> Result<Option<KeyspaceUsage>, StoreError> {
         let tables = self.tables();
         let Some((slot, meta)) = tables.live_slot(group)? else { return Ok(None) };
-        usage(&Picture { tables, snapshot: tables.snapshot(), slot, meta }).map(Some)
+        usage(&ReadSnapshot { tables, snapshot: tables.snapshot(), slot, meta }).map(Some)
     }
 
     /// The open keyspaces that use the largest fractions of their quotas, fullest first, at most `count` of them. Empty
@@ -70,7 +70,7 @@ impl Keyspace {
     /// # Errors
     /// The engine fails, or the state was lost and is not back yet.
     pub fn usage(&self) -> Result<KeyspaceUsage, StoreError> {
-        usage(&self.picture()?)
+        usage(&self.read_snapshot()?)
     }
 
     /// Waits until the versions that compactions discarded are removed, and their space is returned to the file system. Reads

@@ -13,7 +13,7 @@ use crate::mvcc::control::Control;
 use crate::mvcc::frames::{Source as _, TAG_CONTROL, TAG_LEASE, TAG_VERSION};
 use crate::mvcc::image::KeyspaceSource;
 use crate::mvcc::keys::revision_of;
-use crate::mvcc::picture::Picture;
+use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::records::{Version, key_value};
 use crate::mvcc::writer::lease_of_record;
 
@@ -29,7 +29,7 @@ struct Buckets<W> {
 /// Writes the state. A [`DatabaseWriter`] needs two passes: one computes the layout, and one writes the pages. With `compacted`,
 /// the versions that the last compaction discarded are omitted; otherwise etcd finishes removing them at startup.
 pub(crate) fn write<W: Write>(
-    snapshot: &Picture<'_>,
+    snapshot: &ReadSnapshot<'_>,
     compacted: bool,
     out: W,
     layout: Option<Layout>,
@@ -109,7 +109,7 @@ impl<W: Write> Buckets<W> {
 
 fn write_meta<W: Write>(
     writer: &mut DatabaseWriter<W>,
-    snapshot: &Picture<'_>,
+    snapshot: &ReadSnapshot<'_>,
     compacted: bool,
 ) -> io::Result<()> {
     let meta = &snapshot.meta;

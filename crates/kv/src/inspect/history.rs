@@ -11,7 +11,7 @@ use prost::Message as _;
 use crate::db::Table;
 use crate::error::StoreError;
 use crate::mvcc::control::Control;
-use crate::mvcc::picture::Picture;
+use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::records::{Revision, Version};
 use crate::mvcc::{author, keys};
 
@@ -23,23 +23,23 @@ const END: Revision = Revision { main: i64::MAX, sub: u32::MAX };
 
 /// Returns one page. `request` has been validated, and has a limit. The page ends once its encoding exceeds `bytes_max`.
 pub(crate) fn page(
-    picture: &Picture<'_>,
+    read_snapshot: &ReadSnapshot<'_>,
     control: &Control,
     request: &HistoryRequest,
     bytes_max: usize,
 ) -> Result<HistoryResponse, StoreError> {
-    let (key, compacted) = (&request.key[..], picture.meta.compact_revision);
+    let (key, compacted) = (&request.key[..], read_snapshot.meta.compact_revision);
     let before = if request.before_revision > 0 { request.before_revision } else { i64::MAX };
     let mut page = HistoryResponse {
-        revision: picture.meta.revision,
+        revision: read_snapshot.meta.revision,
         compact_revision: compacted,
         ..Default::default()
     };
-    let mut next = if before > compacted { start(picture, key, before)? } else { None };
+    let mut next = if before > compacted { start(read_snapshot, key, before)? } else { None };
     let (mut read_bytes, mut page_bytes) = (0, 0);
     while let Some(revision) = next {
-        let stored = keys::history_key(picture.slot, revision);
-        let Some(record) = picture.snapshot.get(Table::History, stored)? else { break };
+        let stored = keys::history_key(read_snapshot.slot, revision);
+        let Some(record) = read_snapshot.snapshot.get(Table::History, stored)? else { break };
         let version = Version::decode(&record)?;
         // The second condition holds only for a malformed restored file. It must not expose another key's value.
         if version.deletion && revision.main < compacted || version.key != key {
@@ -70,38 +70,44 @@ pub(crate) fn page(
         next = match version.superseded {
             _ if revision.main <= compacted => None,
             Some(earlier) => Some(earlier).filter(|earlier| *earlier < revision),
-            None => indexed_before(picture, key, revision)?,
+            None => indexed_before(read_snapshot, key, revision)?,
         };
     }
     Ok(page)
 }
 
-fn index_key(picture: &Picture<'_>, key: &[u8], revision: Revision) -> Vec<u8> {
+fn index_key(read_snapshot: &ReadSnapshot<'_>, key: &[u8], revision: Revision) -> Vec<u8> {
     let mut out = Vec::new();
-    keys::index_key(&mut out, picture.slot, key, revision);
+    keys::index_key(&mut out, read_snapshot.slot, key, revision);
     out
 }
 
 /// Finds a version from which at most sixteen steps lead to the newest one older than `before`.
-fn start(picture: &Picture<'_>, key: &[u8], before: i64) -> Result<Option<Revision>, StoreError> {
-    let later = index_key(picture, key, Revision { main: before, sub: 0 })..index_key(picture, key, END);
-    if let Some(entry) = picture.snapshot.range(Table::Index, later).next() {
+fn start(read_snapshot: &ReadSnapshot<'_>, key: &[u8], before: i64) -> Result<Option<Revision>, StoreError> {
+    let later =
+        index_key(read_snapshot, key, Revision { main: before, sub: 0 })..index_key(read_snapshot, key, END);
+    if let Some(entry) = read_snapshot.snapshot.range(Table::Index, later).next() {
         return keys::revision_of(&entry?.0).map(Some);
     }
-    match picture.committed().current(key)? {
+    match read_snapshot.committed().current(key)? {
         Some(current) => Ok(Some(current.revision)),
-        None => indexed_before(picture, key, END),
+        None => indexed_before(read_snapshot, key, END),
     }
 }
 
 /// The key's last entry in `index` before `revision`.
 fn indexed_before(
-    picture: &Picture<'_>,
+    read_snapshot: &ReadSnapshot<'_>,
     key: &[u8],
     revision: Revision,
 ) -> Result<Option<Revision>, StoreError> {
-    let (first, end) = (index_key(picture, key, Revision::default()), index_key(picture, key, revision));
-    let entries = picture.snapshot.totals(Table::Index, &first[..]..&end[..])?.records;
+    let (first, end) =
+        (index_key(read_snapshot, key, Revision::default()), index_key(read_snapshot, key, revision));
+    let entries = read_snapshot.snapshot.totals(Table::Index, &first[..]..&end[..])?.records;
     let Some(last) = entries.checked_sub(1) else { return Ok(None) };
-    picture.snapshot.nth_key(Table::Index, &first, last)?.map(|entry| keys::revision_of(&entry)).transpose()
+    read_snapshot
+        .snapshot
+        .nth_key(Table::Index, &first, last)?
+        .map(|entry| keys::revision_of(&entry))
+        .transpose()
 }

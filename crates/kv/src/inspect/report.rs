@@ -16,7 +16,7 @@ use super::sample::{Budget, Weighted, draw};
 use super::tree::{self, Observation, Shape};
 use crate::db::{Measure, Table};
 use crate::error::StoreError;
-use crate::mvcc::picture::Picture;
+use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::records::{Revision, Version};
 use crate::mvcc::{compaction, keys};
 
@@ -52,12 +52,12 @@ pub(crate) struct Window {
 
 /// Reports the usage below `shape.prefix`.
 pub(crate) fn usage(
-    picture: &Picture<'_>,
+    read_snapshot: &ReadSnapshot<'_>,
     shape: &Shape,
     window: Window,
     budgets: Budgets,
 ) -> Result<UsageResponse, StoreError> {
-    let Picture { snapshot, slot, meta, .. } = picture;
+    let ReadSnapshot { snapshot, slot, meta, .. } = read_snapshot;
     let mut observations = Vec::new();
 
     let (start, end) = tree::current_range(*slot, &shape.prefix);
@@ -72,7 +72,7 @@ pub(crate) fn usage(
         if !key.starts_with(&shape.prefix) {
             return Ok(None);
         }
-        let current = picture.committed().current(key)?.map(|current| current.revision);
+        let current = read_snapshot.committed().current(key)?.map(|current| current.revision);
         let is_live = current == Some(keys::revision_of(stored)?);
         Ok(Some((tree::truncated(key), (key.len() + value.len()) as f64, is_live)))
     };
@@ -84,7 +84,7 @@ pub(crate) fn usage(
         Some(Observation { live_bytes, history_bytes, ..Observation::of(key) })
     }));
 
-    let writes = recent_writes(picture, &shape.prefix, window, budgets.writes)?;
+    let writes = recent_writes(read_snapshot, &shape.prefix, window, budgets.writes)?;
     observations.extend(writes.items.iter().filter_map(|(key, rate)| {
         Some(Observation { writes_per_second: *rate, ..Observation::of(tree::truncated(key.as_ref()?)) })
     }));
@@ -95,7 +95,7 @@ pub(crate) fn usage(
         if is_complete { 0.0 } else { size_bytes as f64 / (versions.extent.size.max(1) as f64).sqrt() };
     Ok(UsageResponse {
         revision: meta.revision,
-        prefixes: tree::build(picture, shape, observations, is_complete, budgets.counted_keys)?,
+        prefixes: tree::build(read_snapshot, shape, observations, is_complete, budgets.counted_keys)?,
         hot_keys: hot_keys(&writes),
         size_bytes,
         versions: Some(versions.extent),
@@ -107,12 +107,12 @@ pub(crate) fn usage(
 
 /// Samples the keys written within `window`, weighted in writes per second. Keys outside `prefix` are `None`.
 fn recent_writes(
-    picture: &Picture<'_>,
+    read_snapshot: &ReadSnapshot<'_>,
     prefix: &[u8],
     window: Window,
     budget: Budget,
 ) -> Result<Weighted<Option<Bytes>>, StoreError> {
-    let Picture { snapshot, slot, meta, .. } = picture;
+    let ReadSnapshot { snapshot, slot, meta, .. } = read_snapshot;
     // A compaction within the window has removed overwritten versions, which are mostly those of hot keys. The revisions from
     // the compacted one on are complete, and are extrapolated to the window.
     let first = (window.revision + 1).max(meta.compact_revision);

@@ -111,7 +111,7 @@ impl World {
         let shape =
             Shape { prefix: Bytes::copy_from_slice(prefix), depth, children_max: 10, separator: b'/' };
         let window = Window { revision: since, duration: Duration::from_secs(10) };
-        usage(&self.machine.keyspace().picture().unwrap(), &shape, window, budgets).unwrap()
+        usage(&self.machine.keyspace().read_snapshot().unwrap(), &shape, window, budgets).unwrap()
     }
 
     /// Counts the keys, live bytes, history bytes and writes after `since` of a prefix.
@@ -252,7 +252,8 @@ fn versions(keyspace: &Keyspace, key: &[u8]) -> Vec<KeyVersion> {
             value_bytes_max: 2,
         };
         let page =
-            history::page(&keyspace.picture().unwrap(), &keyspace.control(), &request, usize::MAX).unwrap();
+            history::page(&keyspace.read_snapshot().unwrap(), &keyspace.control(), &request, usize::MAX)
+                .unwrap();
         assert!(page.versions.len() == 7 || !page.more);
         all.extend(page.versions);
         if !page.more {

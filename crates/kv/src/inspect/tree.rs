@@ -15,7 +15,7 @@ use pontoon_proto::keyspace::v1::PrefixUsage;
 use crate::db::{Table, prefix_range};
 use crate::error::StoreError;
 use crate::mvcc::keys;
-use crate::mvcc::picture::Picture;
+use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::records::Current;
 
 /// Separators beyond this length do not begin a level. Bounds the memory of samples and the size of the response.
@@ -90,7 +90,7 @@ struct Node {
 }
 
 struct Builder<'a> {
-    picture: &'a Picture<'a>,
+    read_snapshot: &'a ReadSnapshot<'a>,
     shape: &'a Shape,
     /// Sorted by key.
     observations: Vec<Observation>,
@@ -101,15 +101,20 @@ struct Builder<'a> {
 
 /// Returns the tree in depth-first order. `is_complete`: the observations include every retained version.
 pub(super) fn build(
-    picture: &Picture<'_>,
+    read_snapshot: &ReadSnapshot<'_>,
     shape: &Shape,
     mut observations: Vec<Observation>,
     is_complete: bool,
     counted_keys: u64,
 ) -> Result<Vec<PrefixUsage>, StoreError> {
     observations.sort_unstable_by(|a, b| a.key.cmp(&b.key));
-    let mut builder =
-        Builder { picture, shape, observations, nodes: Vec::new(), scan_steps_left: ALL_SCAN_STEPS_MAX };
+    let mut builder = Builder {
+        read_snapshot,
+        shape,
+        observations,
+        nodes: Vec::new(),
+        scan_steps_left: ALL_SCAN_STEPS_MAX,
+    };
     builder.add(&shape.prefix, 0)?;
     let mut at = 0;
     while at < builder.nodes.len() {
@@ -142,12 +147,12 @@ impl Builder<'_> {
     }
 
     fn add(&mut self, prefix: &[u8], depth: u32) -> Result<(), StoreError> {
-        let (start, end) = current_range(self.picture.slot, prefix);
+        let (start, end) = current_range(self.read_snapshot.slot, prefix);
         let sum = Observation::sum(self.observed(prefix));
         let usage = PrefixUsage {
             prefix: Bytes::copy_from_slice(prefix),
             depth,
-            keys: self.picture.snapshot.totals(Table::Current, start..end)?.records,
+            keys: self.read_snapshot.snapshot.totals(Table::Current, start..end)?.records,
             live_bytes: sum.live_bytes.round() as u64,
             live_bytes_exact: false,
             history_bytes: sum.history_bytes.round() as u64,
@@ -196,7 +201,7 @@ impl Builder<'_> {
         wanted: usize,
         children: &mut Vec<Vec<u8>>,
     ) -> Result<(), StoreError> {
-        let Picture { snapshot, slot, .. } = self.picture;
+        let ReadSnapshot { snapshot, slot, .. } = self.read_snapshot;
         let (start, end) = current_range(*slot, parent);
         let mut records = snapshot.range(Table::Current, &start[..]..&end[..]);
         for _ in 0..SCAN_STEPS_MAX.min(self.scan_steps_left) {
@@ -257,7 +262,7 @@ impl Builder<'_> {
     /// Sums the lengths of a node's own keys and their values. Returns `None` if an earlier release wrote one of them
     /// without the length of its value.
     fn own_live_bytes(&self, at: usize) -> Result<Option<u64>, StoreError> {
-        let Picture { snapshot, slot, .. } = self.picture;
+        let ReadSnapshot { snapshot, slot, .. } = self.read_snapshot;
         let Node { usage, children } = &self.nodes[at];
         let (mut start, end) = current_range(*slot, &usage.prefix);
         let holes =

@@ -9,15 +9,15 @@ use crate::db::{Iter, Table};
 use crate::error::StoreError;
 use crate::mvcc::frames::{Frame, Header, Put, Records, SnapshotEncoder, Source, Staged, TAG_LOG_ENTRY, bad};
 use crate::mvcc::keys;
-use crate::mvcc::picture::Picture;
+use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::records::Revision;
 
 /// The entries of a log, from a snapshot of the database.
 pub(super) struct LogSource(Iter);
 
 impl LogSource {
-    pub(super) fn image(picture: &Picture<'_>) -> SnapshotEncoder<Self> {
-        let Picture { tables, snapshot, slot, meta } = picture;
+    pub(super) fn image(read_snapshot: &ReadSnapshot<'_>) -> SnapshotEncoder<Self> {
+        let ReadSnapshot { tables, snapshot, slot, meta } = read_snapshot;
         let header = Header {
             applied: meta.applied,
             term: meta.term,

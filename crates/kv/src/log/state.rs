@@ -13,7 +13,7 @@ use crate::db::Table;
 use crate::engine::Engine;
 use crate::error::StoreError;
 use crate::mvcc::frames::SnapshotEncoder;
-use crate::mvcc::picture::Picture;
+use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::slot::SlotMeta;
 
 /// The bytes that an entry counts against a read's limit, in addition to its payload.
@@ -106,23 +106,23 @@ impl LogState {
         self.ended.subscribe()
     }
 
-    pub(super) fn picture(&self) -> Result<Picture<'_>, StoreError> {
+    pub(super) fn read_snapshot(&self) -> Result<ReadSnapshot<'_>, StoreError> {
         if self.is_withheld() {
             return Err(StoreError::withheld());
         }
-        self.unguarded_picture()
+        self.unguarded_read_snapshot()
     }
 
-    fn unguarded_picture(&self) -> Result<Picture<'_>, StoreError> {
+    fn unguarded_read_snapshot(&self) -> Result<ReadSnapshot<'_>, StoreError> {
         let tables = self.engine.tables();
         // A replica is closed before it is destroyed, so its missing state is not damage.
-        Picture::of_group(tables, tables.snapshot(), self.group)
+        ReadSnapshot::of_group(tables, tables.snapshot(), self.group)
             .map_err(|error| if *self.ended.borrow() { StoreError::removed() } else { error })
     }
 
     /// Takes a snapshot of the log even while client reads are blocked because the state was lost.
     pub(super) fn unguarded_image(&self) -> Result<SnapshotEncoder<LogSource>, StoreError> {
-        Ok(LogSource::image(&self.unguarded_picture()?))
+        Ok(LogSource::image(&self.unguarded_read_snapshot()?))
     }
 
     /// Reads entries in order from the index `from`, within `entries_max` and `bytes_max`. Returns at least one if any
@@ -136,11 +136,11 @@ impl LogState {
         entries_max: usize,
         bytes_max: usize,
     ) -> Result<Vec<LogEntry>, StoreError> {
-        let picture = self.picture()?;
+        let read_snapshot = self.read_snapshot()?;
         let (mut entries, mut bytes) = (Vec::new(), 0);
-        let start = entry_key(picture.slot, from);
-        let end = entry_key(picture.slot, LogIndex(u64::MAX));
-        for item in picture.snapshot.range(Table::History, start.as_ref()..=end.as_ref()) {
+        let start = entry_key(read_snapshot.slot, from);
+        let end = entry_key(read_snapshot.slot, LogIndex(u64::MAX));
+        for item in read_snapshot.snapshot.range(Table::History, start.as_ref()..=end.as_ref()) {
             let (key, record) = item?;
             let entry = decode_entry(&key, &record)?;
             bytes += entry.data.len() + ENTRY_OVERHEAD_BYTES;
@@ -157,11 +157,11 @@ impl LogState {
     /// # Errors
     /// The engine fails.
     pub fn figures(&self) -> Result<LogFigures, StoreError> {
-        let picture = self.picture()?;
-        let last = last_of(&picture.meta);
+        let read_snapshot = self.read_snapshot()?;
+        let last = last_of(&read_snapshot.meta);
         let first = self.read(LogIndex::ZERO, 1, 0)?.first().map_or(LogIndex::ZERO, |entry| entry.index);
-        let last_id = last_id(&picture.snapshot, picture.slot, last)?;
-        let SlotMeta { applied, written_bytes, .. } = picture.meta;
+        let last_id = last_id(&read_snapshot.snapshot, read_snapshot.slot, last)?;
+        let SlotMeta { applied, written_bytes, .. } = read_snapshot.meta;
         Ok(LogFigures { first, last, last_id, applied, bytes: written_bytes })
     }
 }

@@ -507,8 +507,8 @@ impl StateMachine for KeyspaceMachine {
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotReader>, MachineError> {
         self.usable()?;
-        let picture = self.shared.unguarded_picture();
-        let reader = picture.and_then(|picture| KeyspaceSource::image(&picture));
+        let read_snapshot = self.shared.unguarded_read_snapshot();
+        let reader = read_snapshot.and_then(|read_snapshot| KeyspaceSource::image(&read_snapshot));
         Ok(Box::new(reader.map_err(|e| machine_error(self.writer.meta.group, e))?))
     }
 

@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 use crate::error::StoreError;
 use crate::mvcc::hash::{self, Throttle};
 use crate::mvcc::mark::OwnedSnapshot;
-use crate::mvcc::picture::Picture;
+use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::state::Keyspace;
 
 /// A hash of a replica's state.
@@ -43,8 +43,8 @@ pub(crate) async fn hash_slowly(frozen: OwnedSnapshot) -> Result<StateHash, Stor
     let theirs = Arc::clone(&given_up.0);
     let hashed = tokio::task::spawn_blocking(move || {
         let OwnedSnapshot { tables, snapshot, slot, meta } = frozen;
-        let picture = Picture { tables: &tables, snapshot, slot, meta };
-        hash::in_common(&picture, &mut Throttle::slow(&theirs))
+        let read_snapshot = ReadSnapshot { tables: &tables, snapshot, slot, meta };
+        hash::in_common(&read_snapshot, &mut Throttle::slow(&theirs))
     });
     match hashed.await {
         Ok(hash) => hash.map(StateHash::At),
@@ -90,7 +90,7 @@ impl Keyspace {
     }
 
     fn freeze(&self) -> Result<OwnedSnapshot, StoreError> {
-        let Picture { tables, snapshot, slot, meta } = self.picture()?;
+        let ReadSnapshot { tables, snapshot, slot, meta } = self.read_snapshot()?;
         Ok(OwnedSnapshot { tables: Arc::clone(tables), snapshot, slot, meta })
     }
 

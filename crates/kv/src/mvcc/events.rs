@@ -9,7 +9,7 @@ use crate::db::Table;
 use crate::error::StoreError;
 use crate::mvcc::hub::{Interest, Page};
 use crate::mvcc::next_change::next_change;
-use crate::mvcc::picture::Picture;
+use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::records::{self, KeyRange, Revision, Version};
 use crate::mvcc::state::Keyspace;
 use crate::mvcc::{compaction, keys};
@@ -31,7 +31,7 @@ impl Keyspace {
     /// Reads the events from a revision on: as many complete revisions as fit into `bytes_max` of memory, and at least
     /// one.
     pub(crate) fn events(&self, from: i64, bytes_max: usize, prev_kv: bool) -> Result<Page, StoreError> {
-        page(&self.picture()?, from, bytes_max, prev_kv, &|_| true, usize::MAX)
+        page(&self.read_snapshot()?, from, bytes_max, prev_kv, &|_| true, usize::MAX)
     }
 
     /// Like [`events`](Self::events), but may leave out changes that match none of `interests`.
@@ -45,14 +45,14 @@ impl Keyspace {
         if interests.len() > FILTERS_MAX {
             return self.events(from, bytes_max, prev_kv);
         }
-        let picture = self.picture()?;
+        let read_snapshot = self.read_snapshot()?;
         let ranges: Vec<_> = interests.iter().map(|i| KeyRange::new(&i.key, &i.range_end)).collect();
-        let (from, skipped_max) = match next_change(&picture, &ranges, from)? {
+        let (from, skipped_max) = match next_change(&read_snapshot, &ranges, from)? {
             Some(revision) => (revision, SKIPPED_BYTES_MAX_WITH_INDEX),
             None => (from, SKIPPED_BYTES_MAX),
         };
         page(
-            &picture,
+            &read_snapshot,
             from,
             bytes_max,
             prev_kv,
@@ -63,14 +63,14 @@ impl Keyspace {
 }
 
 fn page(
-    picture: &Picture<'_>,
+    read_snapshot: &ReadSnapshot<'_>,
     from: i64,
     bytes_max: usize,
     prev_kv: bool,
     is_wanted: &dyn Fn(&[u8]) -> bool,
     skipped_max: usize,
 ) -> Result<Page, StoreError> {
-    let meta = &picture.meta;
+    let meta = &read_snapshot.meta;
     let mut page = Page {
         events: Vec::new(),
         next: meta.revision + 1,
@@ -80,8 +80,9 @@ fn page(
     let after = Revision { main: from.max(1) - 1, sub: u32::MAX };
     // `whole` is the number of events that belong to completely read revisions.
     let (mut bytes, mut skipped, mut whole, mut last) = (0, 0, 0, 0);
-    let mut changes =
-        picture.snapshot.range(Table::History, compaction::between(picture.slot, after, meta.revision));
+    let mut changes = read_snapshot
+        .snapshot
+        .range(Table::History, compaction::between(read_snapshot.slot, after, meta.revision));
     while let Some((key, record)) = changes.next_ref()? {
         let revision = keys::revision_of(key)?;
         if revision.main != last {
@@ -95,7 +96,7 @@ fn page(
             skipped += key.len() + record.len();
             continue;
         }
-        let event = event(picture, revision, record, prev_kv)?;
+        let event = event(read_snapshot, revision, record, prev_kv)?;
         bytes += Page::memory(&event);
         if bytes > bytes_max && whole > 0 {
             page.events.truncate(whole);
@@ -108,7 +109,7 @@ fn page(
 }
 
 fn event(
-    picture: &Picture<'_>,
+    read_snapshot: &ReadSnapshot<'_>,
     revision: Revision,
     record: &[u8],
     prev_kv: bool,
@@ -120,8 +121,8 @@ fn event(
     if prev_kv
         && let Some(old) = version.superseded
         // A compacted version is not returned, even if it is still on disk.
-        && revision.main > picture.meta.compact_revision
-        && let Some(record) = picture.snapshot.get(Table::History, keys::history_key(picture.slot, old))?
+        && revision.main > read_snapshot.meta.compact_revision
+        && let Some(record) = read_snapshot.snapshot.get(Table::History, keys::history_key(read_snapshot.slot, old))?
     {
         event.prev_kv = Some(records::key_value(old, &record, true)?);
     }

@@ -11,7 +11,7 @@ use crate::error::StoreError;
 use crate::mvcc::compaction;
 use crate::mvcc::keys;
 use crate::mvcc::once;
-use crate::mvcc::picture::Picture;
+use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::records::{Current, Revision, Version};
 
 /// Throttles background hashing by sleeping between slices of work.
@@ -94,25 +94,26 @@ pub(crate) fn fold(hash: u64) -> u32 {
 
 /// Hashes the key versions up to a revision, which must not be compacted.
 pub(crate) fn versions(
-    picture: &Picture<'_>,
+    read_snapshot: &ReadSnapshot<'_>,
     upto: i64,
     throttle: &mut Throttle<'_>,
 ) -> Result<u64, StoreError> {
-    let slot = picture.slot;
+    let slot = read_snapshot.slot;
     let mut hash = 0u64;
     let from = Revision { main: 0, sub: 0 };
-    for item in picture.snapshot.range(Table::History, compaction::between(slot, from, upto)) {
+    for item in read_snapshot.snapshot.range(Table::History, compaction::between(slot, from, upto)) {
         let (key, record) = item?;
         hash = hash.wrapping_add(version_hash(keys::revision_of(&key)?, &record));
         throttle.step()?;
     }
-    let cursor = compaction::cursor(&picture.snapshot, slot)?.revision;
-    if let Some(given_up) = compaction::left(slot, cursor, picture.meta.compact_revision) {
-        for item in picture.snapshot.range(Table::History, given_up) {
+    let cursor = compaction::cursor(&read_snapshot.snapshot, slot)?.revision;
+    if let Some(given_up) = compaction::left(slot, cursor, read_snapshot.meta.compact_revision) {
+        for item in read_snapshot.snapshot.range(Table::History, given_up) {
             let (key, record) = item?;
             let version = Version::decode(&record)?;
             if let Some(old) = version.superseded
-                && let Some(record) = picture.snapshot.get(Table::History, keys::history_key(slot, old))?
+                && let Some(record) =
+                    read_snapshot.snapshot.get(Table::History, keys::history_key(slot, old))?
             {
                 hash = hash.wrapping_sub(version_hash(old, &record));
             }
@@ -126,19 +127,19 @@ pub(crate) fn versions(
 }
 
 /// Hashes a keyspace's whole state.
-pub(crate) fn everything(picture: &Picture<'_>) -> Result<u64, StoreError> {
-    let mut hash = versions(picture, picture.meta.revision, &mut Throttle::quick())?;
-    hash = mix(hash, picture.meta.revision.cast_unsigned());
-    hash = mix(hash, picture.meta.compact_revision.cast_unsigned());
-    for item in picture.snapshot.prefix(Table::Lease, keys::slot_prefix(picture.slot)) {
+pub(crate) fn everything(read_snapshot: &ReadSnapshot<'_>) -> Result<u64, StoreError> {
+    let mut hash = versions(read_snapshot, read_snapshot.meta.revision, &mut Throttle::quick())?;
+    hash = mix(hash, read_snapshot.meta.revision.cast_unsigned());
+    hash = mix(hash, read_snapshot.meta.compact_revision.cast_unsigned());
+    for item in read_snapshot.snapshot.prefix(Table::Lease, keys::slot_prefix(read_snapshot.slot)) {
         let (key, value) = item?;
         hash = hash_bytes(hash_bytes(hash, keys::after_slot(&key)), &value);
     }
-    for record in once::remembered(&picture.snapshot, picture.slot)? {
+    for record in once::remembered(&read_snapshot.snapshot, read_snapshot.slot)? {
         let (key, value) = record?;
         hash = hash_bytes(hash_bytes(hash, &key), &value);
     }
-    for item in picture.snapshot.prefix(Table::Control, keys::slot_prefix(picture.slot)) {
+    for item in read_snapshot.snapshot.prefix(Table::Control, keys::slot_prefix(read_snapshot.slot)) {
         let (key, value) = item?;
         hash = hash_bytes(hash_bytes(hash, keys::after_slot(&key)), &value);
     }
@@ -152,13 +153,16 @@ pub const VERSION: u32 = 2;
 ///
 /// Two things are left out because they differ between releases: the stored responses of idempotent writes, and the
 /// value lengths in `current`. Any change to this hash needs a new [`VERSION`].
-pub(crate) fn in_common(picture: &Picture<'_>, throttle: &mut Throttle<'_>) -> Result<u64, StoreError> {
-    let slot = keys::slot_prefix(picture.slot);
-    let mut hash = versions(picture, picture.meta.revision, throttle)?;
-    hash = mix(hash, picture.meta.revision.cast_unsigned());
-    hash = mix(hash, picture.meta.compact_revision.cast_unsigned());
+pub(crate) fn in_common(
+    read_snapshot: &ReadSnapshot<'_>,
+    throttle: &mut Throttle<'_>,
+) -> Result<u64, StoreError> {
+    let slot = keys::slot_prefix(read_snapshot.slot);
+    let mut hash = versions(read_snapshot, read_snapshot.meta.revision, throttle)?;
+    hash = mix(hash, read_snapshot.meta.revision.cast_unsigned());
+    hash = mix(hash, read_snapshot.meta.compact_revision.cast_unsigned());
     let mut record = Vec::new();
-    for item in picture.snapshot.prefix(Table::Current, slot) {
+    for item in read_snapshot.snapshot.prefix(Table::Current, slot) {
         let (key, value) = item?;
         record.clear();
         Current { value_len: None, ..Current::decode(&value)? }.encode(&mut record);
@@ -167,14 +171,14 @@ pub(crate) fn in_common(picture: &Picture<'_>, throttle: &mut Throttle<'_>) -> R
     }
     hash = mix(hash, 1);
     for table in [Table::Lease, Table::Control] {
-        for item in picture.snapshot.prefix(table, slot) {
+        for item in read_snapshot.snapshot.prefix(table, slot) {
             let (key, value) = item?;
             hash = hash_bytes(hash_bytes(hash, keys::after_slot(&key)), &value);
             throttle.step()?;
         }
         hash = mix(hash, 1);
     }
-    for record in once::remembered(&picture.snapshot, picture.slot)? {
+    for record in once::remembered(&read_snapshot.snapshot, read_snapshot.slot)? {
         hash = hash_bytes(hash, &record?.0);
         throttle.step()?;
     }
@@ -204,7 +208,7 @@ mod tests {
         let (index, id) = (LogIndex(1), EntryId(1));
         machine.apply(&[Committed { index, term: Term(1), id, command, wants_reply: false }]).unwrap();
         let keyspace = machine.keyspace();
-        let hash = || in_common(&keyspace.picture().unwrap(), &mut Throttle::quick()).unwrap();
+        let hash = || in_common(&keyspace.read_snapshot().unwrap(), &mut Throttle::quick()).unwrap();
         let before = hash();
         let tables = engine.tables();
         let (slot, _) = tables.live_slot(GroupId(3)).unwrap().unwrap();

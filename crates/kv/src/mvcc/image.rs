@@ -13,7 +13,7 @@ use crate::mvcc::frames::{
 };
 use crate::mvcc::keys;
 use crate::mvcc::once::{self, RetainedRecords};
-use crate::mvcc::picture::Picture;
+use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::records::{Current, HISTORY_KEY_BYTES, Revision, is_milestone};
 use crate::mvcc::slot::{self, Cursor};
 
@@ -26,8 +26,8 @@ pub(crate) struct KeyspaceSource {
 }
 
 impl KeyspaceSource {
-    pub(crate) fn image(picture: &Picture<'_>) -> Result<SnapshotEncoder<Self>, StoreError> {
-        let Picture { tables, snapshot, slot, meta } = picture;
+    pub(crate) fn image(read_snapshot: &ReadSnapshot<'_>) -> Result<SnapshotEncoder<Self>, StoreError> {
+        let ReadSnapshot { tables, snapshot, slot, meta } = read_snapshot;
         let header = Header {
             applied: meta.applied,
             term: meta.term,
@@ -35,12 +35,12 @@ impl KeyspaceSource {
             compact_revision: meta.compact_revision,
             cursor: compaction::cursor(snapshot, *slot)?.revision,
         };
-        Ok(SnapshotEncoder::new(tables, &header, Self::open(picture)?))
+        Ok(SnapshotEncoder::new(tables, &header, Self::open(read_snapshot)?))
     }
 
     /// Opens the records: versions, leases, idempotency records and control records, in that order.
-    pub(crate) fn open(picture: &Picture<'_>) -> Result<Self, StoreError> {
-        let Picture { snapshot, slot, .. } = picture;
+    pub(crate) fn open(read_snapshot: &ReadSnapshot<'_>) -> Result<Self, StoreError> {
+        let ReadSnapshot { snapshot, slot, .. } = read_snapshot;
         let prefix = keys::slot_prefix(*slot);
         Ok(Self {
             once: once::remembered(snapshot, *slot)?,

@@ -20,7 +20,7 @@ use crate::error::{Fault, StoreError};
 use crate::limits::low_priority::yield_cpu;
 use crate::mvcc::counts::Counts;
 use crate::mvcc::keys;
-use crate::mvcc::picture::Picture;
+use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::records::{Current, KeyRange, Revision, Version};
 use crate::mvcc::view::{Committed, Found, Now, Past, View as _};
 use crate::varint::put_varint;
@@ -115,19 +115,19 @@ pub(crate) fn suits(r: &RangeRequest) -> bool {
 /// # Errors
 /// The response exceeds the memory budget, or the engine fails.
 pub(crate) fn find(
-    picture: Picture<'_>,
+    read_snapshot: ReadSnapshot<'_>,
     past: Option<i64>,
     r: &RangeRequest,
     counts: &Counts,
     meter: &mut Meter,
 ) -> Result<List, Fault> {
-    let (committed, at) = (picture.committed(), past.unwrap_or(picture.meta.revision));
+    let (committed, at) = (read_snapshot.committed(), past.unwrap_or(read_snapshot.meta.revision));
     let limit = usize::try_from(r.limit).ok().filter(|&limit| limit > 0);
     let range = KeyRange::new(&r.key, &r.range_end);
     let known = match (limit, past) {
         (None, _) => None,
         (Some(_), None) => Now(committed).quick_count(range)?,
-        (Some(_), Some(_)) => counts.take(picture.slot, at, &r.key, &r.range_end),
+        (Some(_), Some(_)) => counts.take(read_snapshot.slot, at, &r.key, &r.range_end),
     };
 
     let mut wanted = Vec::new();
@@ -159,9 +159,9 @@ pub(crate) fn find(
     let shown = i64::try_from(wanted.len()).unwrap_or(i64::MAX);
     let more = count > shown;
     if let Some(key) = next_page.filter(|_| more) {
-        counts.put(picture.slot, at, key.into(), r.range_end.clone(), count - shown);
+        counts.put(read_snapshot.slot, at, key.into(), r.range_end.clone(), count - shown);
     }
-    let Picture { snapshot, slot, meta, .. } = picture;
+    let ReadSnapshot { snapshot, slot, meta, .. } = read_snapshot;
     Ok(List { snapshot, slot, wanted, kvs_len, more, count, revision: meta.revision })
 }
 

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | stored records | `records`, `keys`, `slot`, `author`; `control` (alarms, users, roles) |
 //! | applying commands | `apply`, `edit`, `txn`, `writer`, `overlay`, `once` (idempotent writes) |
-//! | reads | `state` (the handle, and per-keyspace limits), `picture`, `view`, `range`, `list`, `parts`, `counts` |
+//! | reads | `state` (the handle, and per-keyspace limits), `read_snapshot`, `view`, `range`, `list`, `parts`, `counts` |
 //! | watches | `hub`, `interest`, `events`, `next_change` |
 //! | snapshots and restores | `frames`, `image`, `restore`, `follow` |
 //! | compaction | `compaction` |
@@ -31,8 +31,8 @@ mod next_change;
 pub(crate) mod once;
 pub(crate) mod overlay;
 pub(crate) mod parts;
-pub(crate) mod picture;
 pub(crate) mod range;
+pub(crate) mod read_snapshot;
 pub(crate) mod records;
 pub(crate) mod restore;
 pub(crate) mod slot;

@@ -563,9 +563,9 @@ async fn a_compaction_resumes_inside_its_last_transaction() {
     hashes.insert(store.keyspace.hash().unwrap());
     assert_eq!(hashes.len(), 1, "what is given up is left out, however far its removal is");
     let left = |store: &Store| {
-        let picture = store.keyspace.picture().unwrap();
-        let prefix = crate::mvcc::keys::slot_prefix(picture.slot);
-        picture.snapshot.prefix(Table::History, prefix).count()
+        let read_snapshot = store.keyspace.read_snapshot().unwrap();
+        let prefix = crate::mvcc::keys::slot_prefix(read_snapshot.slot);
+        read_snapshot.snapshot.prefix(Table::History, prefix).count()
     };
     assert_eq!(left(&store), 5, "the deletions are still there, for watches that begin with them");
 

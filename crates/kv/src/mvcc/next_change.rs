@@ -6,7 +6,7 @@
 use crate::db::Table;
 use crate::error::StoreError;
 use crate::mvcc::keys;
-use crate::mvcc::picture::Picture;
+use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::records::{Current, KeyRange, Revision, Version, is_milestone};
 use crate::mvcc::view::{current_bounds, index_bounds};
 
@@ -20,11 +20,11 @@ const CHANGED_KEYS_MAX: usize = 16;
 /// Returns the first revision at or after `from` that changes a key in `ranges`, or the next revision of the keyspace if
 /// there is none. Returns `None` if a scan of the history is cheaper, or if `from` is compacted.
 pub(super) fn next_change(
-    picture: &Picture<'_>,
+    read_snapshot: &ReadSnapshot<'_>,
     ranges: &[KeyRange<'_>],
     from: i64,
 ) -> Result<Option<i64>, StoreError> {
-    let Picture { snapshot, slot, meta, .. } = picture;
+    let ReadSnapshot { snapshot, slot, meta, .. } = read_snapshot;
     if from < meta.compact_revision || from > meta.revision {
         return Ok(None);
     }
@@ -58,7 +58,7 @@ pub(super) fn next_change(
     }
     let mut first = meta.revision + 1;
     for change in changes {
-        let Some(earliest) = earliest_since(picture, change, from)? else { return Ok(None) };
+        let Some(earliest) = earliest_since(read_snapshot, change, from)? else { return Ok(None) };
         first = first.min(earliest);
     }
     Ok(Some(first))
@@ -67,10 +67,15 @@ pub(super) fn next_change(
 /// Walks a key's versions backwards from `change`, and returns the earliest one at or after `from`. Stops at
 /// a version that is in `index`, because the caller also starts a walk from the first of those. Returns
 /// `None` if compaction has removed a version.
-fn earliest_since(picture: &Picture<'_>, mut change: Revision, from: i64) -> Result<Option<i64>, StoreError> {
+fn earliest_since(
+    read_snapshot: &ReadSnapshot<'_>,
+    mut change: Revision,
+    from: i64,
+) -> Result<Option<i64>, StoreError> {
     let mut is_start = true;
     loop {
-        let Some(record) = picture.snapshot.get(Table::History, keys::history_key(picture.slot, change))?
+        let Some(record) =
+            read_snapshot.snapshot.get(Table::History, keys::history_key(read_snapshot.slot, change))?
         else {
             return Ok(None);
         };

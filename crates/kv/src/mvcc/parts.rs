@@ -64,11 +64,11 @@ impl Parts {
     /// # Errors
     /// The revision is in the future or compacted, possibly since the previous part; or the engine fails.
     pub(crate) fn next(&mut self, keyspace: &Keyspace, bytes_max: usize) -> Result<Part, Fault> {
-        let picture = keyspace.picture()?;
-        let committed = picture.committed();
-        let past = validate_revision(&picture.meta, self.at)?;
+        let read_snapshot = keyspace.read_snapshot()?;
+        let committed = read_snapshot.committed();
+        let past = validate_revision(&read_snapshot.meta, self.at)?;
         if self.revision == 0 {
-            self.revision = picture.meta.revision;
+            self.revision = read_snapshot.meta.revision;
         }
         if self.at == 0 {
             self.at = self.revision;

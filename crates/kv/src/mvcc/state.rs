@@ -31,8 +31,8 @@ use crate::mvcc::hub::Hub;
 use crate::mvcc::image::KeyspaceSource;
 use crate::mvcc::list::{self, List, Sink};
 use crate::mvcc::mark::Mark;
-use crate::mvcc::picture::Picture;
 use crate::mvcc::range::{self, Ranged};
+use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::slot::{SlotMeta, SlotState};
 use crate::mvcc::told::Observable;
 use crate::mvcc::view::{Now, Past};
@@ -245,14 +245,14 @@ impl Keyspace {
 
     /// Streams a snapshot of the current state, from which [`RestoreStep`](crate::command::RestoreStep)s are made.
     pub(crate) fn image(&self) -> Result<SnapshotEncoder<KeyspaceSource>, StoreError> {
-        KeyspaceSource::image(&self.picture()?)
+        KeyspaceSource::image(&self.read_snapshot()?)
     }
 
     /// The keys attached to a lease, in order.
     pub(crate) fn keys_of_lease(&self, id: i64, meter: &mut Meter) -> Result<Vec<Bytes>, Fault> {
-        let picture = self.picture()?;
+        let read_snapshot = self.read_snapshot()?;
         let mut keys = Vec::new();
-        for key in writer::attached(&picture.snapshot, picture.slot, id) {
+        for key in writer::attached(&read_snapshot.snapshot, read_snapshot.slot, id) {
             let key = key?;
             meter.add(key.len() + KEY_OVERHEAD_BYTES)?;
             keys.push(key);
@@ -265,21 +265,21 @@ impl Keyspace {
         once::check_position(id, LogIndex(self.floor.load(Ordering::Acquire)))
     }
 
-    pub(crate) fn picture(&self) -> Result<Picture<'_>, StoreError> {
+    pub(crate) fn read_snapshot(&self) -> Result<ReadSnapshot<'_>, StoreError> {
         if self.is_withheld() {
             return Err(StoreError::withheld());
         }
-        self.unguarded_picture()
+        self.unguarded_read_snapshot()
     }
 
     /// Takes a read snapshot even while client reads are blocked because the state is catching up after a
     /// loss. A Raft snapshot may be taken of any state that entries were applied to.
-    pub(crate) fn unguarded_picture(&self) -> Result<Picture<'_>, StoreError> {
+    pub(crate) fn unguarded_read_snapshot(&self) -> Result<ReadSnapshot<'_>, StoreError> {
         let tables = &self.tables;
         let snapshot = tables.snapshot();
         let slot = self.physical.slot.load(Ordering::Acquire);
         if let Some(meta) = compaction::meta_in(&snapshot, slot)?.filter(|m| m.state == SlotState::Live) {
-            return Ok(Picture { tables, snapshot, slot, meta });
+            return Ok(ReadSnapshot { tables, snapshot, slot, meta });
         }
         // The replica may have been closed and then destroyed. Its missing state is not damage, and a state
         // found under its group id would belong to a later replica.
@@ -288,7 +288,7 @@ impl Keyspace {
         }
         // A received snapshot replaced the state between reading the slot number and taking the read
         // snapshot. Look up the live slot in the read snapshot itself.
-        Picture::of_group(tables, snapshot, self.group)
+        ReadSnapshot::of_group(tables, snapshot, self.group)
     }
 
     /// Executes a range request on the locally applied state. Only `revision` is set in the response's header.
@@ -318,13 +318,13 @@ impl Keyspace {
     }
 
     fn read_range_from_snapshot(&self, r: &RangeRequest, meter: &mut Meter) -> Result<RangeResponse, Fault> {
-        let picture = self.picture()?;
-        let committed = picture.committed();
-        let Ranged { kvs, more, count } = match validate_revision(&picture.meta, r.revision)? {
+        let read_snapshot = self.read_snapshot()?;
+        let committed = read_snapshot.committed();
+        let Ranged { kvs, more, count } = match validate_revision(&read_snapshot.meta, r.revision)? {
             None => range::evaluate(&Now(committed), r, meter)?,
             Some(revision) => range::evaluate(&Past { committed, revision }, r, meter)?,
         };
-        let header = Some(ResponseHeader { revision: picture.meta.revision, ..Default::default() });
+        let header = Some(ResponseHeader { revision: read_snapshot.meta.revision, ..Default::default() });
         Ok(RangeResponse { header, kvs, more, count })
     }
 
@@ -332,9 +332,9 @@ impl Keyspace {
     pub(crate) fn find_list(&self, r: &RangeRequest, meter: &mut Meter) -> Result<List, Fault> {
         self.reads.fetch_add(1, Ordering::Relaxed);
         let mut found = || {
-            let picture = self.picture()?;
-            let past = validate_revision(&picture.meta, r.revision)?;
-            list::find(picture, past, r, &self.counts, meter)
+            let read_snapshot = self.read_snapshot()?;
+            let past = validate_revision(&read_snapshot.meta, r.revision)?;
+            list::find(read_snapshot, past, r, &self.counts, meter)
         };
         self.noted(found())
     }
@@ -347,7 +347,11 @@ impl Keyspace {
     /// Executes a transaction that only reads.
     pub(crate) fn read_only_txn(&self, r: &TxnRequest, meter: &mut Meter) -> Result<TxnResponse, Fault> {
         self.reads.fetch_add(1, Ordering::Relaxed);
-        self.noted(self.picture().map_err(Fault::from).and_then(|picture| txn::read_only(&picture, r, meter)))
+        self.noted(
+            self.read_snapshot()
+                .map_err(Fault::from)
+                .and_then(|read_snapshot| txn::read_only(&read_snapshot, r, meter)),
+        )
     }
 
     /// Returns the number of ranges and read-only transactions that this store has served since it opened the keyspace.
@@ -361,7 +365,7 @@ impl Keyspace {
     /// # Errors
     /// The engine fails.
     pub fn compact_revision(&self) -> Result<i64, StoreError> {
-        Ok(self.picture()?.meta.compact_revision)
+        Ok(self.read_snapshot()?.meta.compact_revision)
     }
 
     /// Waits until this store has removed the versions discarded by a compaction to `revision`.
@@ -386,20 +390,20 @@ impl Keyspace {
     /// The revision is compacted or in the future, or the engine fails.
     pub fn hash_kv(&self, revision: i64) -> Result<KvHash, ReadFailure> {
         let hashed = || {
-            let picture = self.picture()?;
-            let revision = if revision == 0 { picture.meta.revision } else { revision };
-            if revision > picture.meta.revision {
+            let read_snapshot = self.read_snapshot()?;
+            let revision = if revision == 0 { read_snapshot.meta.revision } else { revision };
+            if revision > read_snapshot.meta.revision {
                 return Err(EtcdError::FutureRevision.into());
             }
-            if revision < picture.meta.compact_revision {
+            if revision < read_snapshot.meta.compact_revision {
                 return Err(EtcdError::Compacted.into());
             }
-            let hash = hash::versions(&picture, revision, &mut Throttle::quick())?;
+            let hash = hash::versions(&read_snapshot, revision, &mut Throttle::quick())?;
             Ok(KvHash {
                 hash: hash::fold(hash),
                 revision,
-                compact_revision: picture.meta.compact_revision,
-                current_revision: picture.meta.revision,
+                compact_revision: read_snapshot.meta.compact_revision,
+                current_revision: read_snapshot.meta.revision,
             })
         };
         self.noted(hashed()).map_err(ReadFailure)
@@ -410,7 +414,7 @@ impl Keyspace {
     /// # Errors
     /// The engine fails.
     pub fn hash(&self) -> Result<u32, StoreError> {
-        hash::everything(&self.picture()?).map(hash::fold)
+        hash::everything(&self.read_snapshot()?).map(hash::fold)
     }
 }
 

@@ -17,8 +17,8 @@ use pontoon_proto::mvccpb::KeyValue;
 use crate::answers::Meter;
 use crate::error::{EtcdError, Fault, StoreError};
 use crate::mvcc::edit::{delete_range, header, put_validated, validate_put};
-use crate::mvcc::picture::Picture;
 use crate::mvcc::range::{self, Ranged};
+use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::records::KeyRange;
 use crate::mvcc::slot::SlotMeta;
 use crate::mvcc::view::{Committed, Now, Past, View};
@@ -163,21 +163,21 @@ fn nested_response(plan: &Plan<'_>, responses: Vec<ResponseOp>) -> TxnResponse {
 
 /// Executes a read-only transaction on a read snapshot.
 pub(crate) fn read_only(
-    picture: &Picture<'_>,
+    read_snapshot: &ReadSnapshot<'_>,
     r: &TxnRequest,
     meter: &mut Meter,
 ) -> Result<TxnResponse, Fault> {
-    let plan = plan(&Now(picture.committed()), r)?;
-    validate_all(&plan, &mut |request| validate_range(&picture.meta, request))?;
+    let plan = plan(&Now(read_snapshot.committed()), r)?;
+    validate_all(&plan, &mut |request| validate_range(&read_snapshot.meta, request))?;
     let mut responses = Vec::with_capacity(plan.ops.len());
     for op in plan.ops {
         if let Some(Request::RequestRange(r)) = &op.request {
-            let ranged = evaluate(picture.committed(), r, meter)?;
-            let response = Response::ResponseRange(range_response(ranged, picture.meta.revision));
+            let ranged = evaluate(read_snapshot.committed(), r, meter)?;
+            let response = Response::ResponseRange(range_response(ranged, read_snapshot.meta.revision));
             responses.push(ResponseOp { response: Some(response) });
         }
     }
-    Ok(TxnResponse { header: header(picture.meta.revision), succeeded: plan.succeeded, responses })
+    Ok(TxnResponse { header: header(read_snapshot.meta.revision), succeeded: plan.succeeded, responses })
 }
 
 fn evaluate(committed: Committed<'_>, r: &RangeRequest, meter: &mut Meter) -> Result<Ranged, Fault> {

@@ -68,7 +68,7 @@ impl<C: Consensus> Inspect for EtcdServices<C> {
         let response = blocking(&session.keyspace, move |keyspace| {
             let (revision, duration) = keyspace.recent_window();
             let window = Window { revision, duration };
-            Ok(report::usage(&keyspace.picture()?, &shape, window, Budgets::DEFAULT)?)
+            Ok(report::usage(&keyspace.read_snapshot()?, &shape, window, Budgets::DEFAULT)?)
         })
         .await?;
         session.check_unchanged()?;
@@ -88,7 +88,7 @@ impl<C: Consensus> Inspect for EtcdServices<C> {
         session.permit(Access::Read, &r.key, &[])?;
         let response = blocking(&session.keyspace, move |keyspace| {
             let bytes_max = keyspace.list_bytes_max().unwrap_or(usize::MAX);
-            let page = history::page(&keyspace.picture()?, &keyspace.control(), &r, bytes_max)?;
+            let page = history::page(&keyspace.read_snapshot()?, &keyspace.control(), &r, bytes_max)?;
             Ok(HistoryResponse { records_authors: keyspace.records_authors(), ..page })
         })
         .await?;

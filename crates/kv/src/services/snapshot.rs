@@ -100,18 +100,18 @@ impl Sender {
 
     fn database(mut self, session: &Session) -> Result<(), ()> {
         let done = session.physical.done();
-        let picture = match session.picture() {
-            Ok(picture) => picture,
+        let read_snapshot = match session.read_snapshot() {
+            Ok(read_snapshot) => read_snapshot,
             Err(e) => return self.fail(&e),
         };
-        let compacted = done >= picture.meta.compact_revision;
-        let layout = match etcd::write(&picture, compacted, io::sink(), None) {
+        let compacted = done >= read_snapshot.meta.compact_revision;
+        let layout = match etcd::write(&read_snapshot, compacted, io::sink(), None) {
             Ok((_, layout)) => layout,
             Err(e) => return self.fail(&e),
         };
         self.estimate = layout.bytes() + SHA256_OUTPUT_LEN as u64;
         let mut blobs = Blobs { sender: &mut self, buffer: Vec::with_capacity(BLOB_BYTES), left: false };
-        let written = etcd::write(&picture, compacted, &mut blobs, Some(layout)).map(drop);
+        let written = etcd::write(&read_snapshot, compacted, &mut blobs, Some(layout)).map(drop);
         match written {
             _ if blobs.left => Err(()),
             Ok(()) => self.sum(),

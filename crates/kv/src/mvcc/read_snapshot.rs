@@ -12,14 +12,14 @@ use crate::mvcc::view::Committed;
 use crate::tables::Tables;
 
 /// A consistent read snapshot of a group's live state, with its metadata.
-pub(crate) struct Picture<'a> {
+pub(crate) struct ReadSnapshot<'a> {
     pub(crate) tables: &'a Arc<Tables>,
     pub(crate) snapshot: Snapshot,
     pub(crate) slot: u64,
     pub(crate) meta: SlotMeta,
 }
 
-impl<'a> Picture<'a> {
+impl<'a> ReadSnapshot<'a> {
     /// Looks up the group's live state in a snapshot of the whole database.
     pub(crate) fn of_group(
         tables: &'a Arc<Tables>,
