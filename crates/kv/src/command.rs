@@ -23,7 +23,7 @@ const KIND_COMPACT: u8 = 4;
 const KIND_LEASE_GRANT: u8 = 5;
 const KIND_LEASE_REVOKE: u8 = 6;
 const KIND_LEASE_EXPIRE: u8 = 7;
-/// A wrapper: an idempotency key, followed by a complete command; see `write_id.rs`.
+/// A wrapper: an idempotency key, followed by a complete command; see `idempotency_key.rs`.
 pub(crate) const KIND_IDEMPOTENT: u8 = 8;
 /// A wrapper: the auth revision and the name of the authenticated user, followed by a complete command.
 const KIND_OF_USER: u8 = 9;

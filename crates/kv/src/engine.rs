@@ -6,7 +6,7 @@
 //!
 //! | topic | modules |
 //! |---|---|
-//! | writing | `group_commit` (shared write batches), `background` (removals in small steps) |
+//! | writing | `tables` (the open database), `group_commit` (shared write batches), `background` (removals in small steps) |
 //! | a group's state | `slots` (its lifecycle), `staging` (received snapshots), `dormant` (lazy loading), `usage` (sizes) |
 //! | the directory | `creation`, `format`, `migration` (from earlier releases), `quarantine` (of damaged files) |
 
@@ -19,6 +19,7 @@ pub(crate) mod migration;
 pub(crate) mod quarantine;
 pub(crate) mod slots;
 pub(crate) mod staging;
+pub(crate) mod tables;
 pub(crate) mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,11 +33,11 @@ use pontoon_raft_core::types::GroupId;
 use pontoon_storage::SpaceReport;
 
 use self::background::{Background, Clear, Job};
+use self::tables::{EngineOptions, Tables};
 use crate::db::{Batch, DiskUsage, Table};
 use crate::error::StoreError;
 use crate::mvcc::slot::{self, SlotMeta, SlotState};
 use crate::mvcc::state::Keyspace;
-use crate::tables::{EngineOptions, Tables};
 
 /// Wraps an error of the engine for the node.
 pub(crate) fn machine_error(group: GroupId, e: StoreError) -> MachineError {

@@ -44,7 +44,7 @@
 //! | topic | modules |
 //! |---|---|
 //! | gRPC services | `services` (one file per service), `keyspace` (selecting one), `check` (validation), `auth` |
-//! | commands and replies | `command`; `write_id` and `mvcc::once` (idempotent writes) |
+//! | commands and replies | `command`; `idempotency_key` and `mvcc::once` (idempotent writes) |
 //! | the state machine | `mvcc`, which lists its own modules; `log` for plain logs |
 //! | the storage engine | `db` (B+trees and their files); `engine` (keyspaces on top of them), which lists its modules |
 //! | memory budgets and rate limits | `limits` |
@@ -56,7 +56,6 @@
 //! # Differences from etcd
 //! Keys are limited to 32 KiB.
 
-mod answers;
 pub mod archive;
 mod auth;
 mod check;
@@ -67,6 +66,7 @@ mod deprecated;
 mod engine;
 mod error;
 mod etcd;
+mod idempotency_key;
 mod inspect;
 pub mod keyspace;
 mod leases;
@@ -76,20 +76,22 @@ mod maintenance;
 mod mvcc;
 mod nesting;
 mod services;
-mod tables;
 mod varint;
-mod write_id;
 
-pub use answers::ResponseCharge;
 pub use check::Limits;
 pub use command::{BadReply, Command, decode_reply};
 pub use db::DiskUsage;
 pub use deprecated::*;
 pub use engine::Engine;
+pub use engine::tables::{EngineOptions, table_files_max};
 pub use engine::usage::KeyspaceUsage;
 pub use error::{EtcdError, StoreError, outcome};
 pub use etcd::{FromEtcdError, saved_from_etcd, saved_from_etcd_prefix};
+pub use idempotency_key::IdempotencyKey;
+pub use limits::demand::Demand;
+pub use limits::responses::ResponseCharge;
 pub use limits::shares::{WatcherShare, on_connection};
+pub use limits::throttle::{Served, Turn};
 pub use maintenance::autocompact::Retention;
 pub use maintenance::lease_expiry::expire_leases;
 pub use maintenance::task::{MaintenanceStats, run_maintenance};
@@ -98,8 +100,6 @@ pub use mvcc::author::ClientIdentity;
 pub use mvcc::compare::StateHash;
 pub use mvcc::frames::saved_revision;
 pub use mvcc::hash::VERSION as STATE_HASH_VERSION;
-pub use mvcc::state::{Demand, Keyspace, KvHash, Limited, ReadFailure, Served, Taken, Turn};
+pub use mvcc::state::{Keyspace, KvHash, Limited, ReadFailure, Taken};
 pub use pontoon_proto::metadata::{ENTRY_ID as ENTRY_ID_METADATA, POSITION as POSITION_METADATA};
 pub use services::{Answered, CertificateUser, ETCD_VERSION, EtcdServices, FastPathKv, Lists, SmallCall};
-pub use tables::{EngineOptions, table_files_max};
-pub use write_id::IdempotencyKey;

@@ -1,4 +1,9 @@
-//! Limits on the memory, CPU time and request rate that clients can take from a store.
+//! Limits on the memory, CPU time and request rate that clients can take from a store. `mvcc/state/limits.rs` applies
+//! the rate limits and quotas of a single keyspace.
 
+pub(crate) mod demand;
 pub(crate) mod low_priority;
+pub(crate) mod responses;
 pub(crate) mod shares;
+pub(crate) mod throttle;
+pub(crate) mod token_bucket;

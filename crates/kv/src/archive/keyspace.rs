@@ -10,6 +10,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::{Moment, change_hash};
 use crate::db::{Iter, Snapshot, Table};
+use crate::engine::tables::Tables;
 use crate::error::StoreError;
 use crate::mvcc::compaction;
 use crate::mvcc::control::{Control, auth_records};
@@ -21,7 +22,6 @@ use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::records::{Revision, Version};
 use crate::mvcc::state::Keyspace;
 use crate::mvcc::writer::{lease_of_record, lease_record};
-use crate::tables::Tables;
 
 /// A frame of incremental pieces that removes a lease, user or role. Its key is the record's key, its value the record's tag.
 pub(super) const TAG_REMOVED: u8 = 0x80;

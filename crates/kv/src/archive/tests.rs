@@ -12,9 +12,9 @@ use super::*;
 use crate::auth::AuthChange;
 use crate::command::{Command, RestoreStep, decode_reply};
 use crate::engine::Engine;
+use crate::engine::tables::EngineOptions;
 use crate::mvcc::apply::KeyspaceMachine;
 use crate::mvcc::frames::Parser;
-use crate::tables::EngineOptions;
 
 fn open(dir: &Path) -> (Engine, KeyspaceMachine) {
     let engine = Engine::open(dir, &EngineOptions::default()).unwrap();

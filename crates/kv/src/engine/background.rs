@@ -9,9 +9,9 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crate::db::{Batch, Table};
+use crate::engine::tables::{EngineOptions, Tables};
 use crate::error::StoreError;
 use crate::mvcc::{keys, slot};
-use crate::tables::{EngineOptions, Tables};
 
 /// While clients write, a job pauses this many times as long as its last step took, unless its work is piling
 /// up.

@@ -11,10 +11,10 @@ use crate::auth::AuthRecord;
 use crate::error::StoreError;
 use crate::mvcc::control::Control;
 use crate::mvcc::frames::{Source as _, TAG_CONTROL, TAG_LEASE, TAG_VERSION};
-use crate::mvcc::image::KeyspaceSource;
 use crate::mvcc::keys::revision_of;
 use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::records::{Version, key_value};
+use crate::mvcc::snapshot_records::KeyspaceSource;
 use crate::mvcc::writer::lease_of_record;
 
 /// Writes a keyspace's records to the corresponding etcd buckets.

@@ -11,8 +11,8 @@ use pontoon_node::state_machine::{
 use pontoon_raft_core::types::{EntryId, GroupId, LogIndex};
 
 use super::command::{Append, AppendRefused, Appended, encode_reply};
-use super::image::LogRecords;
 use super::records::{encode_entry, entry_key, id_key, last_id, last_of, split_record};
+use super::snapshot_records::LogRecords;
 use super::state::LogState;
 use crate::db::{Batch, Table};
 use crate::engine::slots;

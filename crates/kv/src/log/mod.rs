@@ -15,9 +15,9 @@
 //! Entries are stored in a slot of the store's engine: `history` has entries by index, and `index` has indexes by id.
 
 mod command;
-mod image;
 mod machine;
 mod records;
+mod snapshot_records;
 mod state;
 
 pub use command::{Append, AppendRefused, Appended, BadLogReply, decode_reply};

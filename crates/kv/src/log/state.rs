@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use pontoon_raft_core::types::{EntryId, GroupId, LogIndex};
 use tokio::sync::watch;
 
-use super::image::LogSource;
 use super::records::{LogEntry, decode_entry, entry_key, last_id, last_of};
+use super::snapshot_records::LogSource;
 use crate::db::Table;
 use crate::engine::Engine;
 use crate::error::StoreError;

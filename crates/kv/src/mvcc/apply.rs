@@ -20,15 +20,15 @@ use crate::engine::slots;
 use crate::engine::staging::{SnapshotReceiver, StagingFlag};
 use crate::engine::{Engine, machine_error};
 use crate::error::{EtcdError, Fault, StoreError};
+use crate::idempotency_key::IdempotencyKey;
 use crate::mvcc::compaction::{self, Removal};
 use crate::mvcc::edit::{delete_range, header, put};
-use crate::mvcc::image::{KeyspaceRecords, KeyspaceSource};
 use crate::mvcc::once::Verdict;
 use crate::mvcc::restore;
+use crate::mvcc::snapshot_records::{KeyspaceRecords, KeyspaceSource};
 use crate::mvcc::state::Keyspace;
 use crate::mvcc::txn;
 use crate::mvcc::writer::{LEASES_MAX, Writer};
-use crate::write_id::IdempotencyKey;
 
 /// An etcd keyspace as a state machine. The apply worker owns it; all other tasks read through [`Keyspace`].
 pub struct KeyspaceMachine {

@@ -12,12 +12,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::db::{Batch, Snapshot, Table};
 use crate::engine::background::Job;
+use crate::engine::tables::Tables;
 use crate::error::StoreError;
 use crate::mvcc::keys::{self, ShortKey};
+use crate::mvcc::observable::Observable;
 use crate::mvcc::records::{HISTORY_KEY_BYTES, Revision, Version, is_milestone};
 use crate::mvcc::slot::{self, Cursor, SlotMeta, SlotState};
-use crate::mvcc::told::Observable;
-use crate::tables::Tables;
 
 /// A step ends when it has read this many bytes for each record that it may remove. Bounds steps over large values.
 const STEP_BYTES_PER_RECORD: usize = 4 << 10;

@@ -18,10 +18,10 @@ use pontoon_node::state_machine::{SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReader};
 use pontoon_raft_core::types::{LogIndex, Term};
 
 use crate::db::Batch;
+use crate::engine::tables::Tables;
 use crate::error::StoreError;
 use crate::mvcc::records::{KEY_BYTES_MAX, Revision, Version};
 use crate::mvcc::slot::SlotMeta;
-use crate::tables::Tables;
 use crate::varint::{put_varint, take_varint};
 
 const MAGIC: &[u8; 4] = b"PNKV";

@@ -194,7 +194,7 @@ mod tests {
     use super::*;
     use crate::command::Command;
     use crate::engine::Engine;
-    use crate::tables::EngineOptions;
+    use crate::engine::tables::EngineOptions;
 
     /// Older releases do not store value lengths. If the hash covered them, replicas would seem to differ
     /// after a rolling upgrade, and the keyspace would stop accepting writes.

@@ -19,7 +19,7 @@ use pontoon_proto::mvccpb::{Event, KeyValue};
 use tokio::sync::Notify;
 
 use super::interest::Interests;
-use crate::answers::{ResponseCharge, StreamMemory};
+use crate::limits::responses::{ResponseCharge, StreamMemory};
 
 /// The maximum bytes of events queued for one stream, or one page if that is larger. A watcher that exceeds
 /// it is dropped from the hub, and catches up from the history.
@@ -330,7 +330,7 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::answers::ResponsePools;
+    use crate::limits::responses::ResponsePools;
 
     fn mailbox() -> Arc<Mailbox> {
         Arc::new(Mailbox::new(ResponsePools::new(MAILBOX_BYTES_MAX as u64).stream()))

@@ -14,10 +14,10 @@ use pontoon_proto::etcdserverpb::RangeRequest;
 use pontoon_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use prost::encoding::encoded_len_varint;
 
-use crate::answers::Meter;
 use crate::db::{Snapshot, Table};
 use crate::error::{Fault, StoreError};
 use crate::limits::low_priority::yield_cpu;
+use crate::limits::responses::Meter;
 use crate::mvcc::counts::Counts;
 use crate::mvcc::keys;
 use crate::mvcc::read_snapshot::ReadSnapshot;

@@ -6,13 +6,13 @@ use pontoon_raft_core::types::{EntryId, GroupId, Term};
 use prost::Message as _;
 
 use super::*;
-use crate::answers::ResponsePools;
 use crate::command::Command;
 use crate::db::{Batch, Table};
 use crate::engine::Engine;
+use crate::engine::tables::EngineOptions;
+use crate::limits::responses::ResponsePools;
 use crate::mvcc::apply::KeyspaceMachine;
 use crate::mvcc::state::Keyspace;
-use crate::tables::EngineOptions;
 
 fn apply(machine: &mut KeyspaceMachine, command: &Command) {
     let index = machine.applied().next();

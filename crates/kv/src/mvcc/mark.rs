@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::oneshot;
 
 use crate::db::Snapshot;
+use crate::engine::tables::Tables;
 use crate::mvcc::slot::SlotMeta;
-use crate::tables::Tables;
 
 /// An owned read snapshot of the state as of one entry.
 pub(crate) struct OwnedSnapshot {

@@ -6,7 +6,7 @@
 //! | applying commands | `apply`, `edit`, `txn`, `writer`, `overlay`, `once` (idempotent writes) |
 //! | reads | `state` (the handle, and per-keyspace limits), `read_snapshot`, `view`, `range`, `list`, `parts`, `counts` |
 //! | watches | `hub`, `interest`, `events`, `next_change` |
-//! | snapshots and restores | `frames`, `image`, `restore`, `follow` |
+//! | snapshots and restores | `frames`, `snapshot_records`, `restore`, `follow` |
 //! | compaction | `compaction` |
 //! | comparing replicas | `hash`, `compare`, `mark` |
 
@@ -22,12 +22,12 @@ mod follow;
 pub(crate) mod frames;
 pub(crate) mod hash;
 pub(crate) mod hub;
-pub(crate) mod image;
 pub(crate) mod interest;
 pub(crate) mod keys;
 pub(crate) mod list;
 pub(crate) mod mark;
 mod next_change;
+mod observable;
 pub(crate) mod once;
 pub(crate) mod overlay;
 pub(crate) mod parts;
@@ -36,8 +36,8 @@ pub(crate) mod read_snapshot;
 pub(crate) mod records;
 pub(crate) mod restore;
 pub(crate) mod slot;
+pub(crate) mod snapshot_records;
 pub(crate) mod state;
-mod told;
 pub(crate) mod txn;
 pub(crate) mod view;
 pub(crate) mod writer;

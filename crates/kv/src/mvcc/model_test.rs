@@ -21,10 +21,10 @@ use proptest::prelude::*;
 use crate::command::{Command, decode_reply};
 use crate::db::Table;
 use crate::engine::Engine;
+use crate::engine::tables::EngineOptions;
 use crate::error::EtcdError;
 use crate::mvcc::apply::KeyspaceMachine;
 use crate::mvcc::state::Keyspace;
-use crate::tables::EngineOptions;
 
 type State = BTreeMap<Bytes, KeyValue>;
 

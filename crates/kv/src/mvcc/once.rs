@@ -25,10 +25,10 @@ use pontoon_raft_core::types::LogIndex;
 
 use crate::db::{Batch, Iter, Snapshot, Table};
 use crate::engine::background::{Job, remove_first};
+use crate::engine::tables::Tables;
 use crate::error::{EtcdError, StoreError};
+use crate::idempotency_key::{IdempotencyKey, WRITE_ID_BYTES};
 use crate::mvcc::keys;
-use crate::tables::Tables;
-use crate::write_id::{IdempotencyKey, WRITE_ID_BYTES};
 
 /// The maximum number of writes in one generation of deduplication records. At 20,000 writes/s, more than one
 /// keyspace accepts, that covers the last 6 s, which exceeds a client's default timeout. All replicas must

@@ -6,9 +6,9 @@ use pontoon_raft_core::types::{EntryId, GroupId, Term};
 use super::*;
 use crate::command::Command;
 use crate::engine::Engine;
+use crate::engine::tables::EngineOptions;
 use crate::error::EtcdError;
 use crate::mvcc::apply::KeyspaceMachine;
-use crate::tables::EngineOptions;
 
 fn apply(machine: &mut KeyspaceMachine, command: &Command) {
     let index = machine.applied().next();

@@ -6,8 +6,8 @@ use pontoon_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use pontoon_proto::mvccpb::KeyValue;
 use prost::Message as _;
 
-use crate::answers::{KEY_OVERHEAD_BYTES, Meter};
 use crate::error::{Fault, ResponseError, StoreError};
+use crate::limits::responses::{KEY_OVERHEAD_BYTES, Meter};
 use crate::mvcc::records::{self, Current, KeyRange};
 use crate::mvcc::view::{Found, View};
 

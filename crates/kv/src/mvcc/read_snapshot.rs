@@ -5,11 +5,11 @@ use std::sync::Arc;
 use pontoon_raft_core::types::GroupId;
 
 use crate::db::{Snapshot, Table};
+use crate::engine::tables::Tables;
 use crate::error::StoreError;
 use crate::mvcc::compaction;
 use crate::mvcc::slot::{self, SlotMeta};
 use crate::mvcc::view::Committed;
-use crate::tables::Tables;
 
 /// A consistent read snapshot of a group's live state, with its metadata.
 pub(crate) struct ReadSnapshot<'a> {

@@ -16,11 +16,11 @@ use super::*;
 use crate::auth::{AuthChange, Caller};
 use crate::command::{Command, decode_reply, of_caller};
 use crate::engine::Engine;
+use crate::engine::tables::EngineOptions;
+use crate::idempotency_key::IdempotencyKey;
 use crate::mvcc::apply::KeyspaceMachine;
 use crate::mvcc::frames::Parser;
 use crate::mvcc::state::Keyspace;
-use crate::tables::EngineOptions;
-use crate::write_id::IdempotencyKey;
 
 fn open(dir: &Path) -> (Engine, KeyspaceMachine) {
     let engine = Engine::open(dir, &EngineOptions::default()).unwrap();

@@ -1,9 +1,6 @@
 //! The handle through which services read a keyspace while the apply worker changes it.
 
-mod allowance;
-mod bucket;
-mod elsewhere;
-mod pace;
+mod limits;
 mod recent;
 
 use std::fmt;
@@ -19,31 +16,29 @@ use pontoon_proto::etcdserverpb::{
 use pontoon_raft_core::types::{GroupId, LogIndex, Term};
 use tokio::sync::watch;
 
-use crate::answers::{KEY_OVERHEAD_BYTES, Meter, ResponsePools};
+use crate::engine::tables::Tables;
 use crate::error::{EtcdError, Fault, StoreError};
+use crate::idempotency_key::IdempotencyKey;
 use crate::leases::Leases;
+use crate::limits::responses::{KEY_OVERHEAD_BYTES, Meter, ResponsePools};
 use crate::mvcc::compaction::{self, CompactionProgress};
 use crate::mvcc::control::Control;
 use crate::mvcc::counts::Counts;
 use crate::mvcc::frames::SnapshotEncoder;
 use crate::mvcc::hash::Throttle;
 use crate::mvcc::hub::Hub;
-use crate::mvcc::image::KeyspaceSource;
 use crate::mvcc::list::{self, List, Sink};
 use crate::mvcc::mark::Mark;
+use crate::mvcc::observable::Observable;
 use crate::mvcc::range::{self, Ranged};
 use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::slot::{SlotMeta, SlotState};
-use crate::mvcc::told::Observable;
+use crate::mvcc::snapshot_records::KeyspaceSource;
 use crate::mvcc::view::{Now, Past};
 use crate::mvcc::{hash, once, txn, writer};
-use crate::tables::Tables;
-use crate::write_id::IdempotencyKey;
 
-use allowance::LimitState;
-pub use allowance::{Limited, Taken};
-pub use elsewhere::Demand;
-pub use pace::{Served, Turn};
+use limits::LimitState;
+pub use limits::{Limited, Taken};
 use recent::Recent;
 
 /// One keyspace's state on this store. Reads see the locally applied state; reads and writes never block each other.

@@ -14,8 +14,8 @@ use pontoon_proto::etcdserverpb::{
 };
 use pontoon_proto::mvccpb::KeyValue;
 
-use crate::answers::Meter;
 use crate::error::{EtcdError, Fault, StoreError};
+use crate::limits::responses::Meter;
 use crate::mvcc::edit::{delete_range, header, put_validated, validate_put};
 use crate::mvcc::range::{self, Ranged};
 use crate::mvcc::read_snapshot::ReadSnapshot;

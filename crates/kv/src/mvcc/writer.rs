@@ -8,10 +8,12 @@ use bytes::Bytes;
 use pontoon_proto::mvccpb::KeyValue;
 use pontoon_raft_core::types::LogIndex;
 
-use crate::answers::{Meter, Reply};
 use crate::db::{Batch, Snapshot, Table};
 use crate::engine::group_commit::Ticket;
+use crate::engine::tables::Tables;
 use crate::error::{Fault, StoreError};
+use crate::idempotency_key::IdempotencyKey;
+use crate::limits::responses::{Meter, Reply};
 use crate::mvcc::control::{Control, Restore, Write};
 use crate::mvcc::keys;
 use crate::mvcc::once::{Once, Verdict};
@@ -19,8 +21,6 @@ use crate::mvcc::overlay::{Overlay, Working};
 use crate::mvcc::records::{self, Current, HISTORY_KEY_BYTES, KeyRange, Revision, Version, is_milestone};
 use crate::mvcc::slot::{self, SlotMeta};
 use crate::mvcc::view::{Committed, View};
-use crate::tables::Tables;
-use crate::write_id::IdempotencyKey;
 
 pub(crate) struct Writer {
     tables: Arc<Tables>,

@@ -14,16 +14,16 @@ use super::lists::takes_encoded;
 use super::range_stream::RangeStream;
 use super::session::Session;
 use super::{EtcdServices, gather, list_limit, put_position, write_id};
-use crate::answers::Meter;
 use crate::auth::{Access, authorize_txn};
 use crate::check;
 use crate::command::Command;
 use crate::consensus::Consensus;
 use crate::error::EtcdError;
+use crate::idempotency_key::IdempotencyKey;
+use crate::limits::responses::Meter;
 use crate::mvcc::state::Keyspace;
 use crate::mvcc::txn;
 use crate::nesting::{self, PROST_DEPTH_MAX, TxnReply};
-use crate::write_id::IdempotencyKey;
 
 /// Authorizes a read-only transaction. It attaches no key to a lease, so no lease is looked up.
 fn authorize_read_only(session: &Session, r: &TxnRequest) -> Result<(), Status> {

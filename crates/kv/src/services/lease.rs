@@ -25,12 +25,12 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use super::renewals::Renewals;
 use super::session::{Credentials, Session, needs_leader};
 use super::{EtcdServices, LEASE_COST_BYTES, gather};
-use crate::answers::Meter;
 use crate::auth::Access;
 use crate::command::Command;
 use crate::consensus::{Consensus, LeasesElsewhere, read_status};
 use crate::error::EtcdError;
 use crate::leases::Renewal;
+use crate::limits::responses::Meter;
 use crate::mvcc::state::Keyspace;
 
 /// etcd's limit. Larger TTLs overflow the clocks of some clients.

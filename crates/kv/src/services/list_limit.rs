@@ -13,9 +13,9 @@ use tonic::{Code, Status};
 
 use super::gather;
 use super::session::Session;
-use crate::answers::Meter;
 use crate::auth::authorize_txn;
 use crate::error::ResponseError;
+use crate::limits::responses::Meter;
 use crate::mvcc::range::cost;
 use crate::mvcc::state::Keyspace;
 

@@ -21,11 +21,11 @@ use tower::Service;
 
 use super::session::Session;
 use super::{EtcdServices, gather, success};
-use crate::answers::{Meter, ResponseAborted, Rest};
 use crate::auth::Access;
 use crate::check;
 use crate::consensus::Consensus;
 use crate::error::{EtcdError, Fault};
+use crate::limits::responses::{Meter, ResponseAborted, Rest};
 use crate::mvcc::list::{self, Sink};
 use crate::mvcc::state::Keyspace;
 

@@ -48,14 +48,14 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Request, Response, Status};
 
-use crate::answers::Meter;
 use crate::check::Limits;
 use crate::command::{Command, decode_reply};
 use crate::consensus::{Consensus, LeasesElsewhere, propose_status, read_status};
 use crate::error::{EtcdError, Fault, ResponseError, outcome};
+use crate::idempotency_key::IdempotencyKey;
 use crate::keyspace::Directory;
+use crate::limits::responses::Meter;
 use crate::mvcc::state::Keyspace;
-use crate::write_id::IdempotencyKey;
 
 /// The etcd version whose behaviour we implement. Clients check it: etcd's own may reject older servers from 3.7 on,
 /// kubeadm needs at least 3.5.24, and Kubernetes requests watch progress only from some versions.

@@ -8,11 +8,11 @@ use tonic::{Request, Response, Status};
 use super::list_limit::Left;
 use super::session::Session;
 use super::{EtcdServices, blocking};
-use crate::answers::ResponseCharge;
 use crate::auth::Access;
 use crate::check;
 use crate::consensus::Consensus;
 use crate::error::EtcdError;
+use crate::limits::responses::ResponseCharge;
 use crate::mvcc::parts::{Part, Parts};
 
 /// A part ends with the key at which it reaches this size. That is large enough to amortize calls and frames,

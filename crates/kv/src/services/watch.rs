@@ -6,7 +6,7 @@
 //! handled alike, and a slow client slows no other.
 //!
 //! A client that never reads must cost little. New events are queued for it while its memory budget allows
-//! ([`StreamMemory`](crate::answers::StreamMemory)), and are otherwise reread later. While a stream catches up, only
+//! ([`StreamMemory`](crate::limits::responses::StreamMemory)), and are otherwise reread later. While a stream catches up, only
 //! one response is in flight. So no client waits for one that does not read.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -28,11 +28,11 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use super::leaders::leaderless_max;
 use super::session::{Credentials, needs_leader};
 use super::{EtcdServices, blocking};
-use crate::answers::ResponseCharge;
 use crate::auth::Access;
 use crate::check::check_key_len;
 use crate::consensus::Consensus;
 use crate::error::EtcdError;
+use crate::limits::responses::ResponseCharge;
 use crate::limits::shares::{WatcherPermit, WatcherShare};
 use crate::mvcc::events;
 use crate::mvcc::hub::{Followed, Interest, Mailbox, Page, SyncedWatcher};

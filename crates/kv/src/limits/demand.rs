@@ -33,19 +33,19 @@ struct Sample {
 
 /// Counts the local demand, and holds the counts that other stores have reported.
 #[derive(Debug)]
-pub(super) struct DemandTracker {
+pub(crate) struct DemandTracker {
     asked: AtomicU64,
     served: AtomicU64,
     bytes: AtomicU64,
     last: Mutex<Sample>,
-    pub(super) watches: AtomicU64,
-    pub(super) connections: AtomicU64,
+    pub(crate) watches: AtomicU64,
+    pub(crate) connections: AtomicU64,
     /// Whether a task polls the other stores.
-    pub(super) is_asked: AtomicBool,
+    pub(crate) is_asked: AtomicBool,
 }
 
 impl DemandTracker {
-    pub(super) fn new(now: Instant) -> Self {
+    pub(crate) fn new(now: Instant) -> Self {
         Self {
             asked: AtomicU64::new(0),
             served: AtomicU64::new(0),
@@ -57,20 +57,20 @@ impl DemandTracker {
         }
     }
 
-    pub(super) fn note_asked(&self) {
+    pub(crate) fn note_asked(&self) {
         self.asked.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn note_served(&self) {
+    pub(crate) fn note_served(&self) {
         self.served.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn note_bytes(&self, bytes: usize) {
+    pub(crate) fn note_bytes(&self, bytes: usize) {
         self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
     /// Returns the recent requests and bytes per second.
-    pub(super) fn rates(&self, now: Instant) -> (u64, u64) {
+    pub(crate) fn rates(&self, now: Instant) -> (u64, u64) {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         let passed = now.saturating_duration_since(last.at);
         if passed < SAMPLING_INTERVAL {

@@ -4,26 +4,26 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 #[derive(Debug)]
-pub(super) struct TokenBucket {
+pub(crate) struct TokenBucket {
     per_second: f64,
     burst: f64,
-    pub(super) level: f64,
+    pub(crate) level: f64,
     at: Instant,
 }
 
-pub(super) fn lock(bucket: &Mutex<TokenBucket>) -> MutexGuard<'_, TokenBucket> {
+pub(crate) fn lock(bucket: &Mutex<TokenBucket>) -> MutexGuard<'_, TokenBucket> {
     bucket.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl TokenBucket {
     /// Creates a full bucket.
-    pub(super) fn new(per_second: f64, burst: f64, now: Instant) -> Self {
+    pub(crate) fn new(per_second: f64, burst: f64, now: Instant) -> Self {
         let burst = burst.max(1.0);
         Self { per_second, burst, level: burst, at: now }
     }
 
     /// Changes the rate and the burst size.
-    pub(super) fn set(&mut self, per_second: f64, burst: f64, now: Instant) {
+    pub(crate) fn set(&mut self, per_second: f64, burst: f64, now: Instant) {
         self.pass(now);
         (self.per_second, self.burst) = (per_second, burst.max(1.0));
         self.level = self.level.min(self.burst);
@@ -36,7 +36,7 @@ impl TokenBucket {
     }
 
     /// Checks that `n` tokens are available. Otherwise returns the time until they will be.
-    pub(super) fn has(&mut self, n: f64, now: Instant) -> Result<(), Duration> {
+    pub(crate) fn has(&mut self, n: f64, now: Instant) -> Result<(), Duration> {
         self.pass(now);
         if self.level >= n {
             return Ok(());
@@ -44,12 +44,12 @@ impl TokenBucket {
         Err(Duration::try_from_secs_f64((n - self.level) / self.per_second).unwrap_or(Duration::MAX))
     }
 
-    pub(super) fn take(&mut self, n: f64) {
+    pub(crate) fn take(&mut self, n: f64) {
         self.level -= n;
     }
 
     /// Caps the debt at the tokens that accrue within `longest`.
-    pub(super) fn cap_debt(&mut self, longest: Duration) {
+    pub(crate) fn cap_debt(&mut self, longest: Duration) {
         self.level = self.level.max(-self.per_second * longest.as_secs_f64());
     }
 }

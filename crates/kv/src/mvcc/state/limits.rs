@@ -12,11 +12,11 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
 use super::Keyspace;
-use super::bucket::{TokenBucket, lock};
-use super::elsewhere::{Demand, DemandTracker};
-use super::pace::{self, Served, Service, ServiceTimeLimit, Turn};
 use crate::check::Limits;
 use crate::error::outcome;
+use crate::limits::demand::{Demand, DemandTracker};
+use crate::limits::throttle::{self, Served, Service, ServiceTimeLimit, Turn};
+use crate::limits::token_bucket::{TokenBucket, lock};
 
 /// The retry delay that is suggested when a keyspace is at its limit of watchers, leases or connections. Time
 /// alone does not lift these limits: a client has to release something first.
@@ -349,7 +349,7 @@ impl Keyspace {
     /// Records that `bytes` of a long response were sent. Returns the same as [`Keyspace::note_served`].
     #[deprecated(note = "the server uses fair queueing instead of this throttle")]
     pub fn note_sent(&self, bytes: usize) -> bool {
-        let sent_micros = pace::sent_micros(bytes);
+        let sent_micros = throttle::sent_micros(bytes);
         if let Some(pace) = self.pace() {
             pace.charge(sent_micros);
         }

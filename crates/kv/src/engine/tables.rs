@@ -10,7 +10,6 @@ use bytes::Bytes;
 use pontoon_measure::works::Works;
 use pontoon_raft_core::types::GroupId;
 
-use crate::answers::ResponsePools;
 use crate::check::Limits;
 use crate::db::{self, Batch, Database, Snapshot, Table};
 use crate::engine::creation::Creation;
@@ -20,6 +19,7 @@ use crate::engine::migration;
 use crate::engine::quarantine;
 use crate::error::StoreError;
 use crate::limits::low_priority::LowPriority;
+use crate::limits::responses::ResponsePools;
 use crate::mvcc::slot::{self, SlotMeta};
 
 /// Limits of the embedded database. They hold for the store, not for each keyspace.

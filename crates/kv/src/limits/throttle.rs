@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use super::bucket::{TokenBucket, lock};
+use super::token_bucket::{TokenBucket, lock};
 
 /// The idle time for which a throttled keyspace can accumulate tokens.
 const BURST: Duration = Duration::from_millis(5);
@@ -43,7 +43,7 @@ pub struct Served {
 
 /// The atomic counters behind [`Served`].
 #[derive(Debug, Default)]
-pub(super) struct Service {
+pub(crate) struct Service {
     is_noted: AtomicBool,
     requests: AtomicU64,
     micros: AtomicU64,
@@ -53,7 +53,7 @@ pub(super) struct Service {
 
 impl Service {
     /// Adds to the counters. Returns true for the first call since [`Service::take`].
-    pub(super) fn note(&self, more: Served) -> bool {
+    pub(crate) fn note(&self, more: Served) -> bool {
         let counters = [
             (&self.requests, more.requests),
             (&self.micros, more.micros),
@@ -66,7 +66,7 @@ impl Service {
         !self.is_noted.load(Ordering::Relaxed) && !self.is_noted.swap(true, Ordering::Relaxed)
     }
 
-    pub(super) fn take(&self) -> Served {
+    pub(crate) fn take(&self) -> Served {
         // Clear the flag before reading the counters, so that a concurrent request schedules another sample.
         self.is_noted.store(false, Ordering::Relaxed);
         let take = |counter: &AtomicU64| counter.swap(0, Ordering::Relaxed);
@@ -80,13 +80,13 @@ impl Service {
 }
 
 /// Estimates the cost of sending `bytes`, in microseconds.
-pub(super) fn sent_micros(bytes: usize) -> u64 {
+pub(crate) fn sent_micros(bytes: usize) -> u64 {
     PART_MICROS + bytes as u64 / BYTES_A_MICRO
 }
 
 /// The concurrency limit of a throttled keyspace, as a token bucket of service time. Requests wait for a permit.
 #[derive(Debug)]
-pub(super) struct ServiceTimeLimit {
+pub(crate) struct ServiceTimeLimit {
     /// Tokens are microseconds of service time.
     bucket: Mutex<TokenBucket>,
     /// The FIFO queue of waiting requests.
@@ -110,14 +110,14 @@ fn pause_max(waiting: usize) -> u64 {
 }
 
 impl ServiceTimeLimit {
-    pub(super) fn new(at_a_time: f64) -> Self {
+    pub(crate) fn new(at_a_time: f64) -> Self {
         let (per_second, burst) = rates(at_a_time);
         let bucket = Mutex::new(TokenBucket::new(per_second, burst, Instant::now()));
         let (queue, pause_max) = (tokio::sync::Mutex::default(), AtomicU64::new(pause_max(1)));
         Self { bucket, queue, pause_max, mean_micros: AtomicU64::new(1000) }
     }
 
-    pub(super) fn set(&self, at_a_time: f64) {
+    pub(crate) fn set(&self, at_a_time: f64) {
         let (per_second, burst) = rates(at_a_time);
         let mut bucket = lock(&self.bucket);
         bucket.set(per_second, burst, Instant::now());
@@ -125,7 +125,7 @@ impl ServiceTimeLimit {
     }
 
     /// Charges service time, with or without a permit.
-    pub(super) fn charge(&self, micros: u64) {
+    pub(crate) fn charge(&self, micros: u64) {
         self.take(micros as f64);
     }
 
@@ -140,12 +140,12 @@ impl ServiceTimeLimit {
     }
 
     /// The time to wait before checking the limit again; `None` if the keyspace may continue.
-    pub(super) fn pause(&self) -> Option<Duration> {
+    pub(crate) fn pause(&self) -> Option<Duration> {
         lock(&self.bucket).has(0.0, Instant::now()).err().map(|after| after.min(POLL_INTERVAL))
     }
 
     /// Waits until one more request may be served.
-    pub(super) async fn turn(self: Arc<Self>) -> Turn {
+    pub(crate) async fn turn(self: Arc<Self>) -> Turn {
         let queue = self.queue.lock().await;
         while let Some(pause) = self.pause() {
             tokio::time::sleep(pause).await;
