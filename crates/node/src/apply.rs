@@ -4,7 +4,7 @@
 //! restores go through one worker, in the order in which the shard requested them. The queue holds index ranges
 //! rather than entries, so a lagging state machine costs no memory: its backlog stays in the log. A large backlog is
 //! applied in batches, round-robin with the worker's other groups. State machines that share an engine combine the
-//! writes of one round. A slow state machine is offloaded to a second thread (`apply/aside.rs`).
+//! writes of one round. A slow state machine is offloaded to a second thread (`apply/slow_thread.rs`).
 //!
 //! **Snapshots.** When a follower needs compacted entries, the core emits `InstallSnapshot`. The worker takes a
 //! snapshot without blocking writes, and the transport streams it: at most two at a time from one store, and one at a
@@ -13,8 +13,8 @@
 //! (`Work::Activate`). After a crash between the last two steps, `Node::prepare` completes the activation. Until the
 //! transfer ends, the sender retains its log from the snapshot's index.
 
-mod aside;
 mod entries;
+mod slow_thread;
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -28,17 +28,17 @@ use pontoon_raft_core::GroupMap;
 use pontoon_raft_core::types::{EntryId, GroupId, LogIndex, ReplicaId, SnapshotMeta, Term};
 use pontoon_storage::LogStore;
 
-use self::aside::Offloaded;
-pub(crate) use self::aside::SlowCallCounter;
 use self::entries::{ApplyBatch, Applying, Remainder};
-use crate::digest::LogDigest;
+use self::slow_thread::Offloaded;
+pub(crate) use self::slow_thread::SlowCallCounter;
 use crate::error::StopReason;
-use crate::link_timers::LinkTimers;
-use crate::proposals::EntryIds;
+use crate::monitoring::latency::NodeTimes;
+use crate::monitoring::log_digest::LogDigest;
+use crate::peers::link_timers::LinkTimers;
+use crate::repair::failure_monitor::FailureMonitor;
+use crate::requests::proposals::EntryIds;
 use crate::shared::GroupShared;
 use crate::state_machine::{MachineError, SnapshotReader, SnapshotSink, StateMachine};
-use crate::times::NodeTimes;
-use crate::vitals::FailureMonitor;
 
 /// The maximum number of queued work items that a worker handles before it applies the next batch of a
 /// lagging group's committed entries.
@@ -69,7 +69,7 @@ pub(crate) struct Applier {
 pub(crate) struct Restore {
     pub(crate) meta: SnapshotMeta,
     /// The local proposals that were in flight when the snapshot arrived, and that it may therefore include;
-    /// see [`Waiters::give_up`](crate::proposals::Waiters::give_up).
+    /// see [`Waiters::give_up`](crate::requests::proposals::Waiters::give_up).
     pub(crate) attempts: Vec<(EntryId, u64)>,
 }
 
@@ -152,7 +152,7 @@ impl ApplyPool {
             times: times.clone(),
         };
         for (n, work) in works.into_iter().enumerate() {
-            let (aside, thread) = aside::start(format!("apply-aside-{n}"), applying.clone())?;
+            let (aside, thread) = slow_thread::start(format!("apply-aside-{n}"), applying.clone())?;
             pool.threads.push(thread);
             let worker = Worker {
                 applying: applying.clone(),

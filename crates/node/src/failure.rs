@@ -1,9 +1,12 @@
 //! Failure injection, which lets tests crash or disturb a running process at its most delicate points. The names are
-//! those of ovsdb's `cluster/failure-test`, and `injected.rs` implements the effects. In addition, a multi-step
+//! those of ovsdb's `cluster/failure-test`, and `failure/effects.rs` implements the effects. In addition, a multi-step
 //! operation can be crashed at each of its steps ([`CrashPoint`]).
 //!
 //! Nothing can be armed unless the process enables it ([`Failures::new`]). Each injection point costs one load of a
 //! byte.
+
+pub(crate) mod crash_points;
+mod effects;
 
 use std::fmt;
 use std::io::Write as _;
@@ -15,7 +18,7 @@ use std::time::{Duration, Instant};
 use pontoon_raft_core::types::{Configuration, LogIndex};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
-use crate::crash_points::{CrashPoint, DriverStep};
+use self::crash_points::{CrashPoint, DriverStep};
 
 /// The minimum time between arming a crash and aborting, so that the client that armed it gets its response. A busy
 /// store reaches some points within microseconds.

@@ -9,6 +9,9 @@
 //! follower states), [`Gate::passes`] for each waiting command, [`GroupFlow::plan`] (send credits), the
 //! core's `ready`, and [`GroupFlow::end`] (appended and sent entries).
 
+mod tokens;
+pub(crate) mod wait_queue;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
@@ -26,7 +29,7 @@ use pontoon_raft_core::types::{Entry, GroupId, LogIndex, ReplicaId, StoreId, Ter
 use pontoon_storage::{GroupLog, LogStore};
 use pontoon_transport::{FEATURE_REPORTS, Report};
 
-use crate::line::WaitQueue;
+use self::wait_queue::WaitQueue;
 use crate::shared::GroupShared;
 
 /// A group whose commands wait for flow-control tokens is woken when tokens are returned, and also polls at

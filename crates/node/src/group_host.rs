@@ -14,14 +14,14 @@ use pontoon_transport::{ReceivePermit, RelayedProposal};
 use tokio::sync::oneshot;
 
 use crate::apply::Restore;
+use crate::elections::leader_transfer::HandOver;
 use crate::failure::MemberSteps;
 use crate::flow::GroupFlow;
-use crate::hand_over::HandOver;
-use crate::line::QueueSlot;
-use crate::lost_state::LostState;
-use crate::readers::ReadResult;
+use crate::flow::wait_queue::QueueSlot;
+use crate::repair::lost_state::LostState;
+use crate::requests::readers::ReadResult;
+use crate::shard::timers::Timer;
 use crate::shared::GroupShared;
-use crate::timers::Timer;
 
 /// [`LogSize`] records the running total of log bytes at intervals of this many bytes. The interval bounds
 /// both the number of these marks and the error of a compaction point that is computed from them.
@@ -85,7 +85,7 @@ pub(crate) struct GroupHost {
     pub(crate) synced_total: u64,
     /// Outgoing snapshots and their indexes. The log after each index is retained for the receiver.
     pub(crate) sending: Vec<(ReplicaId, LogIndex)>,
-    /// Followers that have received a snapshot and still lag; see `catch_up.rs`.
+    /// Followers that have received a snapshot and still lag; see `retention/catch_up.rs`.
     pub(crate) catching_up: Vec<CatchUp>,
     pub(crate) election: Option<Box<Election>>,
     /// The leader or the application has asked this replica to take over leadership, and it has not

@@ -49,18 +49,29 @@
 //! - A *quiesced* group is idle and has stopped its timers. A *dormant* replica has not been opened since the start.
 //! - A replica is *in doubt* if a crash may have cost its log a record that it had acknowledged.
 //!
+//! # Modules
+//! | topic | modules |
+//! |---|---|
+//! | the API | `store` (high level), `node` (low level), `state_machine`, `config`, `status`, `error` |
+//! | the event loop | `shard`; `group_host` and `shared` (the state of one group); `clock` |
+//! | requests and their results | `requests`, `flow` (flow control), `apply` |
+//! | other stores | `peers`, `lineage` (fencing of wiped or copied directories), `meta` (the registry) |
+//! | leadership, compaction, lazy loading | `elections`, `retention`, `dormant` |
+//! | failures | `repair`, `recovery` (from quorum loss), `failure` (injection for tests) |
+//! | metrics and logging | `monitoring` |
+//!
 //! # The path of a command
 //! 1. [`Node::propose`] reserves space in the store's proposal budget, or rejects the command. It generates an entry
 //!    id, registers the caller as its waiter, and notifies the group's shard.
-//! 2. The shard looks up the leader (`routing.rs`). If that is on another store, the shard forwards (*relays*) the
+//! 2. The shard looks up the leader (`shard/routing.rs`). If that is on another store, the shard forwards (*relays*) the
 //!    command together with the leader's term, and the caller keeps waiting on this store. Without a leader, the shard
 //!    retries every 50 ms, and as soon as one is elected.
 //! 3. The leader's store proposes only commands that carry its current term. It rejects others with `NotLeader`, and
 //!    all with `Overloaded` while the group has 64 MiB of uncommitted entries. Flow control admits a regular command
 //!    when a quorum's stores have tokens, and an elastic one when the stores of all live followers do. Until then the
-//!    command waits in its group, and waiting groups are served round-robin (`line.rs`).
+//!    command waits in its group, and waiting groups are served round-robin (`flow/wait_queue.rs`).
 //! 4. The core appends the command to its in-memory log. `Group::ready` returns what to write, send and apply.
-//! 5. At the end of the round, the shard combines the writes of all its groups into one batch (`round.rs`).
+//! 5. At the end of the round, the shard combines the writes of all its groups into one batch (`shard/round.rs`).
 //!    `LogStore::submit` makes the entries readable and returns, and the shard then sends the messages. Followers
 //!    thus receive the entries while the leader is still writing them (Raft thesis 10.2.1).
 //! 6. A follower's core holds back its acknowledgement until the write is durable.
@@ -71,77 +82,49 @@
 //! 9. Every store applies every entry. The store that has a waiter for the entry's id returns the reply, even if the
 //!    leader has changed meanwhile.
 
-mod activity;
 mod apply;
-mod beats;
-mod budget;
-mod catch_up;
 mod clock;
 pub mod config;
-mod crash_points;
 mod deprecated;
-mod digest;
 mod dormant;
-mod doubts;
+mod elections;
 pub mod error;
 mod failure;
-mod features;
 mod flow;
 mod group_host;
-mod hand_over;
-mod hosting;
-mod inbound;
-mod injected;
-mod introduction;
-mod lags;
-mod leases;
-mod line;
 pub mod lineage;
-mod link_timers;
-mod lost_state;
-mod membership;
 pub mod meta;
+mod monitoring;
 mod node;
-mod outgoing;
-mod proposals;
-mod readers;
+mod peers;
 pub mod recovery;
-mod regain;
+mod repair;
+mod requests;
 mod retention;
-mod round;
-mod routing;
 mod shard;
 mod shared;
-mod starting;
 pub mod state_machine;
 pub mod status;
 mod store;
-mod store_news;
-mod timers;
-mod times;
-mod tokens;
-mod vitals;
-mod waking;
-mod work_class;
 
-pub use activity::ChangedGroups;
 pub use config::NodeConfig;
-pub use crash_points::{CrashPoint, DriverStep, UnknownCrashPoint};
-pub use digest::LogDigest;
 pub use dormant::Need;
 pub use error::{
     ChangeMembersError, ControlError, OpenGroupError, ProposeError, ReadError, StartError, StopReason,
 };
+pub use failure::crash_points::{CrashPoint, DriverStep, UnknownCrashPoint};
 pub use failure::{FailureTest, Failures, FailuresForbidden, Injection, UnknownFailureTest};
-pub use features::Lacking;
 pub use flow::FlowView;
-pub use lags::Lag;
 pub use lineage::{create_joining_lineage, create_lineage};
+pub use monitoring::activity::ChangedGroups;
+pub use monitoring::lags::Lag;
+pub use monitoring::log_digest::LogDigest;
 pub use node::{Load, Node, Opening};
+pub use peers::features::Lacking;
+pub use requests::work_class::with_class;
 pub use state_machine::{Committed, MachineError, SnapshotReader, SnapshotSink, StateMachine};
 pub use status::GroupStatus;
 pub use store::{COMMAND_BYTES_MAX, CommandError, MemoryState, Replica, Store, StoreBuilder, StoreError};
-pub use work_class::with_class;
 
 // Types and crates that appear in this crate's API, so that an application needs no other Pontoon dependency.
 pub use bytes::Bytes;

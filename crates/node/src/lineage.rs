@@ -61,6 +61,8 @@
 //! has. Its replicas declare that they are in doubt, and do not count in elections or towards commits until a leader
 //! has restored everything that they may have lost (`doubt.rs` in `pontoon_raft_core`).
 
+mod lost_stores;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -72,9 +74,7 @@ use pontoon_storage::{LogStore, NoteError};
 use pontoon_transport::{Claim, Identity, PeerRejected};
 use tokio::sync::watch;
 
-mod given_up;
-
-pub use given_up::give_up_stores;
+pub use lost_stores::give_up_stores;
 
 /// The key under which the log store keeps this data directory's own record: its id and its start counter.
 const OWN_RECORD_KEY: &str = "lineage";
@@ -320,7 +320,7 @@ impl Lineages {
         if let Some(FenceMark { reason, removed }) = own.fenced {
             return Err(LineageError::Fenced { reason, removed });
         }
-        let given_up = given_up::read(log)?;
+        let given_up = lost_stores::read(log)?;
         let in_doubt = log.in_doubt();
         // If the log may have lost its last record, that record may have been the previous increment of this
         // counter. Add 2, so that no start number is used twice.
@@ -591,7 +591,7 @@ impl Lineages {
     /// [`pontoon_transport::Inbound::removed`].
     pub(crate) fn removed(&self, store: StoreId) -> Option<String> {
         if self.given_up.contains(&store) {
-            return Some(given_up::REASON.to_owned());
+            return Some(lost_stores::REASON.to_owned());
         }
         self.removed.lock().unwrap_or_else(PoisonError::into_inner).get(&store).cloned()
     }

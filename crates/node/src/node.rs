@@ -1,12 +1,14 @@
 //! [`Node`], the handle through which the application proposes commands, reads, and manages groups.
 
+mod bulk_open;
 mod control;
-mod failed;
-mod founding;
-mod lagging;
-mod many;
+mod failures;
+mod handshake;
+mod lazy_loading;
+mod membership;
 mod opening;
 mod start;
+mod stats;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -22,30 +24,30 @@ use tokio::sync::{broadcast, oneshot};
 use tokio::task::JoinHandle;
 use tracing::Instrument as _;
 
-use crate::activity::Activity;
 use crate::apply::{ApplyHandle, ApplyPool};
-use crate::budget::Budget;
 use crate::clock::Clock;
 use crate::config::NodeConfig;
 use crate::dormant::Dormant;
-use crate::doubts::DoubtTracker;
+use crate::elections::first_elections::RequestedGroups;
 use crate::error::{ProposeError, ReadError, StopReason};
 use crate::failure::{Failures, FailuresForbidden, Injection};
-use crate::features::{Features, Lacking};
 use crate::flow::{Flow, FlowView};
-use crate::leases::Leases;
 use crate::lineage::Lineages;
 use crate::meta::{META_GROUP, Registry};
-use crate::proposals::{EntryIds, Waiter};
+use crate::monitoring::activity::Activity;
+use crate::monitoring::latency::{NodeTimes, Timed};
+use crate::peers::features::{Features, Lacking};
+use crate::repair::doubts::DoubtTracker;
+use crate::repair::failure_monitor::FailureMonitor;
+use crate::requests::budget::Budget;
+use crate::requests::proposals::{EntryIds, Waiter};
+use crate::requests::read_leases::Leases;
+use crate::requests::work_class;
 use crate::shard::Input;
 use crate::shared::GroupShared;
-use crate::starting::RequestedGroups;
 use crate::status::GroupStatus;
-use crate::times::{NodeTimes, Timed};
-use crate::vitals::FailureMonitor;
-use crate::work_class;
 
-pub use founding::Opening;
+pub use bulk_open::Opening;
 pub(crate) use opening::Creation;
 
 /// A running store: shards, apply workers, and the groups that they own. Cheap to clone.

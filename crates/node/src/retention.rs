@@ -5,6 +5,8 @@
 //! entries of idle groups are copied once. A leader that retains its log for an unavailable follower needs most of
 //! each segment, so the log store keeps those segments in place, up to a limit.
 
+pub(crate) mod catch_up;
+
 use pontoon_raft_core::types::{LogIndex, SnapshotMeta};
 
 use crate::config::NodeConfig;

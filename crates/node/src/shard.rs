@@ -7,7 +7,15 @@
 //! inbox is unbounded because each of its sources is bounded: proposals and reads by the node's budgets, messages by
 //! the transport's receive budget, and completions by the shard's own requests.
 
-mod relays;
+pub(crate) mod event_queue;
+mod forwarded;
+mod heartbeats;
+mod hosting;
+pub(crate) mod outgoing;
+mod round;
+pub(crate) mod routing;
+mod store_events;
+pub(crate) mod timers;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,29 +33,29 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::sync::{broadcast, oneshot};
 use tokio::time::Instant;
 
-use crate::activity::Activity;
+use self::event_queue::StoreEventQueue;
+use self::outgoing::Outgoing;
+use self::timers::Timers;
 use crate::apply::{ApplyHandle, Done, Work};
-use crate::catch_up;
 use crate::clock::Clock;
 use crate::config::NodeConfig;
-use crate::digest::LogDigest;
 use crate::dormant::Dormant;
-use crate::doubts::DoubtTracker;
+use crate::elections::first_elections::{EarlyVotes, FirstElections};
+use crate::elections::leader_transfer::DiskHealth;
 use crate::error::{ControlError, ReadError, StopReason};
 use crate::failure::{FailureTest, Failures};
 use crate::flow::Flow;
 use crate::group_host::{ClosedReplica, GroupHost, MemberRequest, peers_on};
-use crate::hand_over::DiskHealth;
-use crate::lags::{self, Lags};
-use crate::leases::Leases;
-use crate::lost_state::SnapshotPermit;
-use crate::outgoing::Outgoing;
-use crate::readers::ReadResult;
-use crate::starting::{EarlyVotes, FirstElections};
+use crate::monitoring::activity::Activity;
+use crate::monitoring::lags::{self, Lags};
+use crate::monitoring::log_digest::LogDigest;
+use crate::repair::doubts::DoubtTracker;
+use crate::repair::lost_state::SnapshotPermit;
+use crate::requests::read_leases::Leases;
+use crate::requests::readers::ReadResult;
+use crate::retention::catch_up;
 use crate::state_machine::SnapshotReader;
 use crate::status::GroupStatus;
-use crate::timers::Timers;
-use crate::waking::StoreEventQueue;
 
 static SNAPSHOTS: LogDigest = LogDigest::new("sends further snapshots");
 

@@ -8,8 +8,8 @@ use pontoon_raft_core::types::{GroupId, LogIndex, StoreId};
 use tokio::sync::oneshot;
 
 use crate::error::{ProposeError, ReadError, StopReason};
-use crate::proposals::Waiters;
-use crate::readers::{ReadResult, Readers};
+use crate::requests::proposals::Waiters;
+use crate::requests::readers::{ReadResult, Readers};
 
 /// The instant from which `now_ms` counts.
 static BEGAN: LazyLock<Instant> = LazyLock::new(Instant::now);

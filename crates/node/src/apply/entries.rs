@@ -10,10 +10,10 @@ use pontoon_raft_core::types::{LogIndex, Payload};
 use pontoon_storage::LogStore;
 
 use super::{Applier, Done};
-use crate::link_timers::LinkTimers;
-use crate::proposals::EntryIds;
+use crate::monitoring::latency::NodeTimes;
+use crate::peers::link_timers::LinkTimers;
+use crate::requests::proposals::EntryIds;
 use crate::state_machine::{Committed, MachineError};
-use crate::times::NodeTimes;
 
 /// The bytes of log per call of `StateMachine::apply`: enough to amortize its fixed cost, and few enough not to delay
 /// the worker's other groups. That is about a hundred small puts, or half a millisecond.

@@ -15,9 +15,9 @@ use crate::apply::{Applier, SlowCallCounter, Work};
 use crate::error::OpenGroupError;
 use crate::flow::GroupFlow;
 use crate::group_host::{GroupHost, LogSize};
-use crate::inbound::{shard_of, worker_of};
-use crate::lost_state::{LOST, LostState};
 use crate::meta::META_GROUP;
+use crate::peers::inbound::{shard_of, worker_of};
+use crate::repair::lost_state::{LOST, LostState};
 use crate::shard::Input;
 use crate::shared::GroupShared;
 use crate::state_machine::{Admitted, MachineError, StateMachine};
@@ -141,7 +141,7 @@ impl Node {
     }
 
     /// Opens a replica that exists in the log store. `is_new` means that it was just created. With `rests`, its
-    /// election timer stays suspended until `starting.rs` schedules its election. The caller must hold the `opening`
+    /// election timer stays suspended until `elections/first_elections.rs` schedules its election. The caller must hold the `opening`
     /// lock.
     pub(super) fn open_known(
         &self,

@@ -16,7 +16,7 @@ use super::{Store, blocking};
 use crate::config::NodeConfig;
 use crate::lineage::create_lineage;
 use crate::node::Node;
-use crate::proposals::unique_u64;
+use crate::requests::proposals::unique_u64;
 
 /// Interval between checks of the TLS files for renewed certificates.
 #[cfg(feature = "tls")]

@@ -1,5 +1,5 @@
 //! Support for stores with very many groups: lazily opened replicas (`dormant.rs`) and change tracking
-//! (`activity.rs`).
+//! (`monitoring/activity.rs`).
 
 use std::collections::BTreeMap;
 use std::sync::PoisonError;
@@ -7,8 +7,8 @@ use std::sync::PoisonError;
 use pontoon_raft_core::types::{GroupId, LogIndex, StoreId};
 
 use super::Node;
-use crate::activity::ChangedGroups;
 use crate::dormant::Need;
+use crate::monitoring::activity::ChangedGroups;
 
 impl Node {
     /// Registers a replica as dormant: it stays on disk, and the application opens it only when it is

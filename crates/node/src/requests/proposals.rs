@@ -13,7 +13,7 @@ use pontoon_raft_core::types::{EntryId, Term};
 use tokio::sync::oneshot;
 
 use crate::error::ProposeError;
-use crate::line::QueueSlot;
+use crate::flow::wait_queue::QueueSlot;
 
 /// The state machine's reply, or the reason why there is none.
 pub(crate) type ProposalResult = Result<Bytes, ProposeError>;

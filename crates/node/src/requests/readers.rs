@@ -1,10 +1,10 @@
 //! Reads whose index is confirmed but not yet applied.
 //!
 //! A linearizable read starts with a read barrier. The shard batches the readers of a round and requests one read
-//! index from the core (`routing.rs`); a follower forwards that request to the leader. The leader records its commit
+//! index from the core (`shard/routing.rs`); a follower forwards that request to the leader. The leader records its commit
 //! index, and confirms its leadership with a round of heartbeats (Raft thesis 6.4). Once this store has applied that
 //! index, the reader reads a snapshot of the state, concurrently with writes. Reads depend on a clock only if leases
-//! are enabled (`leases.rs`).
+//! are enabled (`requests/read_leases.rs`).
 
 use std::collections::BTreeMap;
 

@@ -9,7 +9,7 @@ use pontoon_raft_core::types::{GroupId, StoreId};
 use tokio::sync::mpsc::unbounded_channel;
 
 use super::Node;
-use crate::lags::{Lag, Lags, add_up};
+use crate::monitoring::lags::{Lag, Lags, add_up};
 use crate::shard::Input;
 
 /// A group without a leader for this many election timeouts is no longer in a normal election.

@@ -4,7 +4,7 @@
 //! transfers leadership to its most up-to-date follower, and steps down if it still leads after twice the timeout.
 //! While the disk hangs, the replica neither campaigns nor accepts a transfer. Messages flow as usual, except that
 //! the core holds back those that depend on the sync. All of this ends when the sync completes. Quiesced groups are
-//! woken in batches (`waking.rs`), so the store ends up leading no group.
+//! woken in batches (`shard/event_queue.rs`), so the store ends up leading no group.
 //!
 //! A **full** disk accepts no new commands. The leader offers leadership to each other voter in turn: it cannot know
 //! which of them have space, but one without space declines. Commands wait meanwhile. If no voter takes over, they
@@ -23,7 +23,7 @@ use pontoon_raft_core::message::{Body, Entries};
 use pontoon_raft_core::types::{Entry, GroupId, Payload, ReplicaId, StoreId};
 use pontoon_storage::{GroupLog, LogStore, Space};
 
-use crate::digest::LogDigest;
+use crate::monitoring::log_digest::LogDigest;
 use crate::state_machine::Admitted;
 
 static REFUSED: LogDigest =
@@ -162,7 +162,7 @@ impl HandOver {
     }
 
     /// Transfers leadership to another voter if this replica leads and either lacks disk space or has `lost`
-    /// its state (`lost_state.rs`). Called each time the shard processes the group.
+    /// its state (`repair/lost_state.rs`). Called each time the shard processes the group.
     pub(crate) fn find_successor(
         &mut self,
         core: &mut Group<GroupLog>,

@@ -3,11 +3,11 @@
 
 use pontoon_raft_core::types::StoreId;
 
+use crate::elections::first_elections::has_quorum;
+use crate::elections::leader_transfer::DiskHealth;
 use crate::group_host::peers_on;
-use crate::hand_over::DiskHealth;
+use crate::shard::event_queue::{StoreEvent, lose_leader};
 use crate::shard::{Input, Shard, mark};
-use crate::starting::has_quorum;
-use crate::waking::{StoreEvent, lose_leader};
 
 /// When a shard looks for elections to start, it skips at most this many groups that lack a reachable quorum
 /// per event-loop iteration. There may be a hundred thousand of them, queued ahead of groups that have a

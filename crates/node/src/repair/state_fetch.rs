@@ -1,5 +1,5 @@
 //! The shard's side of state recovery: requests snapshots for replicas that have lost their state, and serves such
-//! requests. See `lost_state.rs`.
+//! requests. See `repair/lost_state.rs`.
 
 use pontoon_raft_core::Group;
 use pontoon_raft_core::message::{Body, Message};
@@ -9,10 +9,10 @@ use pontoon_transport::{StateWanted, Transport};
 use tokio::sync::oneshot;
 
 use crate::apply::{ApplyHandle, Restore, Work};
-use crate::digest::LogDigest;
 use crate::error::ControlError;
 use crate::group_host::GroupHost;
-use crate::lost_state::{LOST, LostState, SNAPSHOT_START_TIMEOUT_MS, SnapshotPermit};
+use crate::monitoring::log_digest::LogDigest;
+use crate::repair::lost_state::{LOST, LostState, SNAPSHOT_START_TIMEOUT_MS, SnapshotPermit};
 use crate::shard::{Shard, mark};
 
 /// The time after which a snapshot that has started to arrive is requested again. A slower transfer still continues,

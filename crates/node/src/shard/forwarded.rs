@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::{Shard, set_timer};
 use crate::error::ProposeError;
 use crate::group_host::RelayedCommand;
-use crate::routing::RETRY_MS;
+use crate::shard::routing::RETRY_MS;
 
 impl Shard {
     pub(super) fn relayed(

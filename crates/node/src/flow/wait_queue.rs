@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use pontoon_flow::{Class, LARGE_BYTES, PerClass};
 
-use crate::budget::{Budget, Permit};
+use crate::requests::budget::{Budget, Permit};
 
 /// The maximum wait of a regular command while the queue drains regularly, in milliseconds. Callers' timeouts are
 /// several seconds.

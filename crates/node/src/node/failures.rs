@@ -1,4 +1,4 @@
-//! The application's interface to failures of single replicas and of the whole store; see `vitals.rs`.
+//! The application's interface to failures of single replicas and of the whole store; see `repair/failure_monitor.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError};

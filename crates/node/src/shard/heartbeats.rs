@@ -5,11 +5,11 @@ use pontoon_raft_core::message::{Body, Message};
 use pontoon_raft_core::types::GroupId;
 use pontoon_storage::Space;
 
+use crate::elections::leader_transfer::{DiskHealth, SpaceState};
 use crate::group_host::GroupHost;
-use crate::hand_over::{DiskHealth, SpaceState};
-use crate::regain;
+use crate::repair::state_fetch;
+use crate::shard::timers::Timer;
 use crate::shard::{Shard, deadline, mark, set_timer};
-use crate::timers::Timer;
 
 impl Shard {
     /// Handles a Raft message.
@@ -51,7 +51,7 @@ impl Shard {
             host.timer = Timer::default();
             host.core.set_quiesce_after(self.config.quiesce_after_ms(self.timers.count()));
             let is_quiet = is_quiet(host, now, disk);
-            if regain::postpones_election(host, now) {
+            if state_fetch::postpones_election(host, now) {
                 // This replica has lost its state, so its election is postponed to let other replicas
                 // campaign first.
             } else if !self.failures.is_armed() || !self.failures.postpones_election(host, now) {

@@ -15,14 +15,14 @@ use pontoon_raft_core::types::{LogIndex, Role, Term};
 use pontoon_storage::{Batch, GroupWrite};
 
 use crate::apply::{Restore, Work};
-use crate::catch_up;
-use crate::digest::LogDigest;
+use crate::elections::leader_transfer::DiskHealth;
 use crate::flow::ReadyEffects;
 use crate::group_host::{Election, GroupHost};
-use crate::hand_over::DiskHealth;
-use crate::regain;
+use crate::monitoring::log_digest::LogDigest;
+use crate::repair::state_fetch;
+use crate::retention::catch_up;
 use crate::retention::{compaction, wants_sync};
-use crate::routing::{ask_relayed, finish_read, route_commands, start_reads};
+use crate::shard::routing::{ask_relayed, finish_read, route_commands, start_reads};
 use crate::shard::{Input, Shard, mark, set_timer};
 
 impl Shard {
@@ -58,7 +58,7 @@ impl Shard {
             let came = host.core.first_index() > host.begins_after.next();
             let attempts = if came { host.shared.waiters.attempts() } else { Vec::new() };
             if !self.failed {
-                regain::advance(host, &self.transport, &self.apply, &self.snapshot_permit, now);
+                state_fetch::advance(host, &self.transport, &self.apply, &self.snapshot_permit, now);
                 let lost = host.lost.is_some();
                 host.hand_over.find_successor(&mut host.core, group, now, disk, lost);
                 if host.core.are_elections_suspended()

@@ -13,8 +13,8 @@ use pontoon_raft_core::{Group, VOTE_SUPPRESSION_MS};
 use pontoon_storage::GroupLog;
 use pontoon_transport::FEATURE_VOTE_SUPPRESSION;
 
-use crate::features::Features;
 use crate::group_host::GroupHost;
+use crate::peers::features::Features;
 
 /// The lease setting of one store.
 #[derive(Debug)]

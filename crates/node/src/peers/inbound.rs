@@ -20,9 +20,9 @@ use pontoon_transport::{
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::apply::{ApplyHandle, Work};
-use crate::features::Features;
 use crate::flow::Flow;
 use crate::lineage::{Fenced, Lineages};
+use crate::peers::features::Features;
 use crate::shard::Input;
 
 /// Delivers incoming traffic to the shards.

@@ -8,11 +8,11 @@ use pontoon_raft_core::types::{Configuration, Entry, GroupId, LogIndex, Payload,
 use pontoon_storage::NoSpace;
 use pontoon_transport::{Direction, OutboundMessage, Transport};
 
-use crate::crash_points::DriverStep;
+use crate::failure::crash_points::DriverStep;
 use crate::failure::{FailureTest, Failures, MemberSteps, die};
 use crate::flow::Flow;
 use crate::group_host::GroupHost;
-use crate::routing::{RETRY_MS, route_commands};
+use crate::shard::routing::{RETRY_MS, route_commands};
 
 /// The maximum time that a crash after sending waits for the peer to read the data.
 const SEND_WAIT_MAX: Duration = Duration::from_secs(1);

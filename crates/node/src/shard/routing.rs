@@ -14,12 +14,12 @@ use pontoon_raft_core::{Proposal, ProposeError as CoreProposeError};
 use pontoon_storage::NoSpace;
 use pontoon_transport::{NotQueued, ProposalOutcome, ProposalReply, QueueFull, RelayedProposal, Transport};
 
+use crate::elections::leader_transfer::SpaceState;
 use crate::error::{ProposeError, ReadError};
+use crate::flow::wait_queue::QueuePass;
 use crate::flow::{Flow, Gate};
 use crate::group_host::{GroupHost, ReadBatch, RelayedCommand};
-use crate::hand_over::SpaceState;
-use crate::line::QueuePass;
-use crate::proposals::Waiter;
+use crate::requests::proposals::Waiter;
 
 /// The retry interval of a command or read that found no leader.
 pub(crate) const RETRY_MS: u64 = 50;

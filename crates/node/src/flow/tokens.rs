@@ -4,7 +4,7 @@
 use pontoon_raft_core::types::GroupId;
 use pontoon_transport::Report;
 
-use crate::inbound::shard_of;
+use crate::peers::inbound::shard_of;
 use crate::shard::{Input, Shard, mark};
 
 impl Shard {

@@ -3,7 +3,7 @@
 //! The state directory may be corrupt or missing, or the host may have found that a replica's state diverges.
 //! Consensus depends on none of that, so the store keeps running: the replica votes, and acknowledges durable
 //! entries. It applies nothing, serves no requests, and transfers leadership away. Meanwhile it requests a snapshot
-//! from its leader (`regain.rs`), which arrives like any other. The log is kept, and the entries after the snapshot
+//! from its leader (`repair/state_fetch.rs`), which arrives like any other. The log is kept, and the entries after the snapshot
 //! are applied from it. If the log was never compacted, a restart needs no snapshot, and applies the whole log.
 //!
 //! Only one group per store requests a snapshot at a time. Otherwise a store that has lost thousands of states would
@@ -16,7 +16,7 @@ use std::sync::{Mutex, PoisonError};
 
 use pontoon_raft_core::types::{GroupId, LogIndex, ReplicaId, SnapshotMeta};
 
-use crate::digest::LogDigest;
+use crate::monitoring::log_digest::LogDigest;
 
 /// Rate-limited, because a store may lose thousands of states at once.
 pub(crate) static LOST: LogDigest = LogDigest::new("further replicas have lost or discarded their state");

@@ -1,0 +1,5 @@
+//! The node's side of its connections to other stores.
+
+pub(crate) mod features;
+pub(crate) mod inbound;
+pub(crate) mod link_timers;
