@@ -15,19 +15,19 @@ use hdrhistogram::Histogram;
 use pontoon_cluster::one_line;
 use serde::Serialize;
 
+use dataset::Dataset;
 use load::Outcome;
-use material::Dataset;
 use pontoon_cli::tools::{Global, note, table};
 use pontoon_cli::units;
 
+mod cleanup;
+mod dataset;
 mod json;
 mod lane;
 mod load;
-mod material;
 mod preload;
 mod sink;
 mod stock;
-mod tidy;
 mod watch;
 mod wire;
 
@@ -358,11 +358,11 @@ pub fn run(command: BenchCommand, global: &Global) -> anyhow::Result<ExitCode> {
         BenchCommand::Watch(args) => return watch::run(&args, global),
         BenchCommand::Sink(args) => return sink::run(&args),
     };
-    let material = Arc::new(Dataset::new(&load)?);
-    let leftovers = preload::run(&load, &material, global)?;
-    let outcome = load::run(&load, &material, global);
+    let dataset = Arc::new(Dataset::new(&load)?);
+    let leftovers = preload::run(&load, &dataset, global)?;
+    let outcome = load::run(&load, &dataset, global);
     // Clean up even after a failed run. A cleanup error must not hide the run's result.
-    if let Err(error) = leftovers.remove(&material, global) {
+    if let Err(error) = leftovers.remove(&dataset, global) {
         note(&format!("cannot delete all of the benchmark's data: {}", one_line(&error)));
     }
     let outcome = outcome?;

@@ -17,8 +17,8 @@ use pontoon_proto::metadata::KEYSPACE;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::LocalSet;
 
+use super::dataset::{Dataset, Random};
 use super::lane::{Caller, Lane};
-use super::material::{Dataset, Random};
 use super::{LATENCY_US_MAX, Load};
 use pontoon_cli::tools::Dialer;
 use pontoon_cli::tools::Global;
@@ -78,7 +78,7 @@ impl Outcome {
 struct Shared {
     load: Load,
     global: Global,
-    material: Arc<Dataset>,
+    dataset: Arc<Dataset>,
     /// Completed requests, for the progress display.
     answered: AtomicU64,
     /// Set by Ctrl-C to stop the run early.
@@ -89,13 +89,13 @@ struct Shared {
 }
 
 /// Runs the load until its duration ends or the user presses Ctrl-C.
-pub(super) fn run(load: &Load, material: &Arc<Dataset>, global: &Global) -> anyhow::Result<Outcome> {
+pub(super) fn run(load: &Load, dataset: &Arc<Dataset>, global: &Global) -> anyhow::Result<Outcome> {
     // Use at most one thread per connection. A thread without a connection would have nothing to do.
     let threads = load.args.threads.min(load.connections);
     let shared = Arc::new(Shared {
         load: load.clone(),
         global: global.clone(),
-        material: Arc::clone(material),
+        dataset: Arc::clone(dataset),
         answered: AtomicU64::new(0),
         stopped: AtomicBool::new(false),
         keyspace_header: HeaderName::from_static(KEYSPACE),
@@ -270,23 +270,23 @@ impl Client {
     }
 
     async fn request(&mut self, caller: &mut Caller<'_>, reads: bool) -> Result<(), Cow<'static, str>> {
-        let (load, material) = (&self.shared.load, &self.shared.material);
-        let keyspace = material.keyspace(&mut self.random).map(|name| (&self.shared.keyspace_header, name));
+        let (load, dataset) = (&self.shared.load, &self.shared.dataset);
+        let keyspace = dataset.keyspace(&mut self.random).map(|name| (&self.shared.keyspace_header, name));
         let serializable = load.serializable;
         if let Some(list) = &load.list {
-            for key in material.pages(list.page_size) {
-                let (range_end, limit) = (material.end(), list.page_size.map_or(0, i64::from));
+            for key in dataset.pages(list.page_size) {
+                let (range_end, limit) = (dataset.end(), list.page_size.map_or(0, i64::from));
                 let request = RangeRequest { key, range_end, limit, serializable, ..RangeRequest::default() };
                 caller.range(keyspace, &request).await?;
             }
             return Ok(());
         }
-        let key = material.key(&mut self.random);
+        let key = dataset.key(&mut self.random);
         if reads {
             let request = RangeRequest { key, serializable, ..RangeRequest::default() };
             caller.range(keyspace, &request).await
         } else {
-            let value = material.value(&mut self.random);
+            let value = dataset.value(&mut self.random);
             let request = PutRequest { key, value, ..PutRequest::default() };
             if load.renews {
                 caller.renew(keyspace, request).await

@@ -9,8 +9,8 @@ use tonic::Request;
 use tonic::metadata::{Ascii, MetadataValue};
 
 use super::Load;
-use super::material::{Dataset, Random};
-use super::tidy::Leftovers;
+use super::cleanup::Leftovers;
+use super::dataset::{Dataset, Random};
 use pontoon_cli::tools::Global;
 use pontoon_cli::tools::Progress;
 use pontoon_cli::tools::create_keyspaces;
@@ -23,18 +23,18 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// Creates missing keyspaces, and missing keys if the workload needs them. Returns what must be cleaned up after the
 /// run.
-pub(super) fn run(load: &Load, material: &Dataset, global: &Global) -> anyhow::Result<Leftovers> {
-    if material.keyspaces.is_empty() && !load.wants_keys() && load.args.keep {
+pub(super) fn run(load: &Load, dataset: &Dataset, global: &Global) -> anyhow::Result<Leftovers> {
+    if dataset.keyspaces.is_empty() && !load.wants_keys() && load.args.keep {
         return Ok(Leftovers::default());
     }
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let address = &global.endpoints[0];
         let dialer = Dialer::new(global)?;
-        let keyspaces = create_keyspaces(&dialer, address, &material.keyspaces).await?;
+        let keyspaces = create_keyspaces(&dialer, address, &dataset.keyspaces).await?;
         let mut client = KvClient::new(dialer.channel(address).await?);
         let mut leftovers = Leftovers { keyspaces, keys: false };
-        if material.keyspaces.is_empty() {
-            let there = client.range(count(material)).await;
+        if dataset.keyspaces.is_empty() {
+            let there = client.range(count(dataset)).await;
             leftovers.keys =
                 there.map_err(|status| refusal(&dialer, address, &status))?.into_inner().count == 0;
         }
@@ -46,18 +46,18 @@ pub(super) fn run(load: &Load, material: &Dataset, global: &Global) -> anyhow::R
         }
         let mut random = Random::new(load.args.seed, u64::MAX - 1);
         let mut names: Vec<Option<MetadataValue<Ascii>>> = Vec::new();
-        for name in &material.keyspaces {
+        for name in &dataset.keyspaces {
             names.push(Some(name.parse()?));
         }
         if names.is_empty() {
             names.push(None);
         }
-        let (mut progress, keys) = (Progress::new(), material.keys.len());
+        let (mut progress, keys) = (Progress::new(), dataset.keys.len());
         let all = (names.len() * keys) as u64;
         for (nth, name) in names.iter().enumerate() {
             let mut written =
                 |n: usize| progress.at((nth * keys + n) as u64, all, "writing the keys to be read");
-            fill(&mut client, material, name.as_ref(), &mut random, &mut written)
+            fill(&mut client, dataset, name.as_ref(), &mut random, &mut written)
                 .await
                 .map_err(|status| refusal(&dialer, address, &status))
                 .context("writing the keys to be read")?;
@@ -67,10 +67,10 @@ pub(super) fn run(load: &Load, material: &Dataset, global: &Global) -> anyhow::R
 }
 
 /// Returns a request that counts the benchmark's keys.
-fn count(material: &Dataset) -> RangeRequest {
+fn count(dataset: &Dataset) -> RangeRequest {
     RangeRequest {
         key: "bench/".into(),
-        range_end: material.end(),
+        range_end: dataset.end(),
         count_only: true,
         ..RangeRequest::default()
     }
@@ -79,22 +79,22 @@ fn count(material: &Dataset) -> RangeRequest {
 /// Writes all keys of one keyspace, unless it already has that many. Reports progress to `written`.
 async fn fill(
     client: &mut KvClient<Line>,
-    material: &Dataset,
+    dataset: &Dataset,
     keyspace: Option<&MetadataValue<Ascii>>,
     random: &mut Random,
     written: &mut impl FnMut(usize),
 ) -> Result<(), tonic::Status> {
-    let there = client.range(in_keyspace(count(material), keyspace)).await?.into_inner().count;
-    if usize::try_from(there).is_ok_and(|there| there >= material.keys.len()) {
+    let there = client.range(in_keyspace(count(dataset), keyspace)).await?.into_inner().count;
+    if usize::try_from(there).is_ok_and(|there| there >= dataset.keys.len()) {
         return Ok(());
     }
-    let value_size = material.value(random).len().max(1);
+    let value_size = dataset.value(random).len().max(1);
     let batch = (BATCH_BYTES_MAX / value_size).clamp(1, BATCH_OPS_MAX);
-    for (nth, keys) in material.keys.chunks(batch).enumerate() {
+    for (nth, keys) in dataset.keys.chunks(batch).enumerate() {
         written(nth * batch);
         let put = |key: &bytes::Bytes, random: &mut Random| PutRequest {
             key: key.clone(),
-            value: material.value(random),
+            value: dataset.value(random),
             ..PutRequest::default()
         };
         let success =

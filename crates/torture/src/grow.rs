@@ -16,8 +16,8 @@ use super::args::GrowArguments;
 use super::cluster::{Cluster, STORES};
 use super::metrics::counter;
 use super::weather::Verdict;
-use super::weather::field::{admin, make_keyspaces};
 use super::weather::load::{Figures, Load, Plan};
+use super::weather::proxied_cluster::{admin, make_keyspaces};
 
 /// The polling interval for replica moves.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -21,12 +21,12 @@ use tokio::task::JoinSet;
 use tonic::transport::{Channel, Endpoint};
 
 use super::args::{LeasesArguments, Loss};
+use super::client_proxies::ClientProxies;
 use super::cluster::{Cluster, STORES};
-use super::doors::ClientProxies;
 use super::failover::leader_of;
 use super::random::SplitMix64;
 use super::weather::Verdict;
-use super::weather::field::ProxiedCluster;
+use super::weather::proxied_cluster::ProxiedCluster;
 
 /// The back-off of etcd's clients after a stream fails.
 const STREAM_PAUSE: Duration = Duration::from_millis(500);

@@ -15,7 +15,7 @@
 //! | `containers`, `engine` | stores in containers: partitioned, paused, killed, replaced, added and removed |
 //! | `rolling`, `upgrade` | rolling restarts; two builds in one cluster |
 //! | `failover` | write unavailability after the leader is killed |
-//! | `leases`, `doors` | short leases under leader failures; proxies for forwarded requests |
+//! | `leases`, `client_proxies` | short leases under leader failures; proxies for forwarded requests |
 //! | `grow`, `scale` | rebalancing of many groups; the cost of thousands of keyspaces |
 //! | `zones` | recovery from the loss of a zone or a store |
 //! | `memory` | the stores' memory while one follower is stopped |
@@ -25,9 +25,9 @@
 
 mod args;
 mod client;
+mod client_proxies;
 mod cluster;
 mod containers;
-mod doors;
 mod engine;
 mod failover;
 mod faults;

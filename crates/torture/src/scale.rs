@@ -18,7 +18,7 @@ use super::args::ScaleArguments;
 use super::client::Connection;
 use super::cluster::{Cluster, STORES};
 use super::metrics::is_ready;
-use super::weather::field::make_keyspaces;
+use super::weather::proxied_cluster::make_keyspaces;
 
 /// Keyspaces created per request.
 const CREATE_BATCH: usize = 500;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::super::cluster::STORES;
-use super::field::{ProxiedCluster, elections};
 use super::load::Plan;
+use super::proxied_cluster::{ProxiedCluster, elections};
 use super::{LoadArguments, Verdict};
 
 /// The throughput bounds apply only from this time after the partition.
@@ -30,7 +30,7 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
     println!("apart: {apart}");
     let after = field.leaders_at(STORES - 1).await?;
     let terms = |name: &String| {
-        let term = |leaders: &super::field::Leaders| leaders.get(name).map_or(0, |(_, term)| *term);
+        let term = |leaders: &super::proxied_cluster::Leaders| leaders.get(name).map_or(0, |(_, term)| *term);
         term(&after) - term(&at_first)
     };
     let most = plan.keyspaces.iter().map(terms).max().unwrap_or(0);

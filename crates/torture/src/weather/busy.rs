@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::field::ProxiedCluster;
+use super::proxied_cluster::ProxiedCluster;
 
 /// The cumulative CPU time of each kind of thread of each store, in milliseconds.
 #[derive(Clone, Debug)]

@@ -6,8 +6,8 @@ use std::time::Duration;
 use super::super::cluster::STORES;
 use super::LoadArguments;
 use super::busy::Busy;
-use super::field::ProxiedCluster;
 use super::load::{Figures, Plan};
+use super::proxied_cluster::ProxiedCluster;
 
 /// The sampling interval.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);

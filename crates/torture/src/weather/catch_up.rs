@@ -5,8 +5,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::busy::Busy;
-use super::field::ProxiedCluster;
 use super::load::{Figures, Load};
+use super::proxied_cluster::ProxiedCluster;
 
 /// The total lag in entries at which a store counts as caught up. Some entries are always in flight.
 const CAUGHT_UP_LAG_ENTRIES: u64 = 200;

@@ -1,9 +1,9 @@
 //! Measures regular writes while elastic (low-priority) writes saturate the cluster.
 
 use super::super::cluster::STORES;
-use super::beside::Interference;
-use super::field::ProxiedCluster;
+use super::interference::Interference;
 use super::load::Plan;
+use super::proxied_cluster::ProxiedCluster;
 use super::{LoadArguments, Verdict};
 
 /// The number of measurement rounds. It is small, because the rate limit of low-priority writes takes seconds

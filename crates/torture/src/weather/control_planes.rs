@@ -27,9 +27,9 @@ use tonic::{Status, Streaming};
 
 use super::super::args::ClusterArguments;
 use super::super::cluster::Cluster;
-use super::field::make_keyspaces;
 use super::flood::{Flood, Kind, addressed, connect, put};
 use super::load::Figures;
+use super::proxied_cluster::make_keyspaces;
 use super::{MIB, Verdict};
 
 const LEASES: u32 = 4;

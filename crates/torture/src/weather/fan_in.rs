@@ -9,8 +9,8 @@ use tokio::time::Instant;
 
 use super::super::cluster::Cluster;
 use super::disk::Disk;
-use super::field::ProxiedCluster;
 use super::load::{Figures, Load, Plan};
+use super::proxied_cluster::ProxiedCluster;
 use super::{LoadArguments, MIB, Verdict};
 
 const SENDERS: usize = 8;

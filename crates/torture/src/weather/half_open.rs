@@ -6,8 +6,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::super::cluster::STORES;
-use super::field::{Leaders, ProxiedCluster};
 use super::load::{Figures, Load, Plan};
+use super::proxied_cluster::{Leaders, ProxiedCluster};
 use super::{LoadArguments, MIB, Verdict};
 
 /// The time limit for detecting a dead link, in seconds: an election timeout plus one second until the link

@@ -2,9 +2,9 @@
 //! it, so that the other groups keep their throughput and latency, and no message is dropped.
 
 use super::super::cluster::STORES;
-use super::beside::Interference;
-use super::field::ProxiedCluster;
+use super::interference::Interference;
 use super::load::Plan;
+use super::proxied_cluster::ProxiedCluster;
 use super::{LoadArguments, Verdict};
 
 /// The hot group's value size, as a multiple of the other groups'.

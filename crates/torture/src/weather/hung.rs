@@ -6,8 +6,8 @@ use tokio::time::Instant;
 
 use super::super::cluster::{Cluster, STORES};
 use super::disk::Disk;
-use super::field::{ProxiedCluster, elections};
 use super::load::{Figures, Plan};
+use super::proxied_cluster::{ProxiedCluster, elections};
 use super::{LoadArguments, Verdict};
 
 /// The store whose disk hangs.

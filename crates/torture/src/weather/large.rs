@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use super::field::ProxiedCluster;
 use super::flood::{Flood, Kind};
 use super::load::{Load, Plan};
+use super::proxied_cluster::ProxiedCluster;
 use super::{LoadArguments, Verdict};
 
 /// The bandwidth of each link, in bytes per second.

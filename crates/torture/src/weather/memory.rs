@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use super::MIB;
-use super::field::ProxiedCluster;
+use super::proxied_cluster::ProxiedCluster;
 
 /// The memory of one store.
 #[derive(Debug)]

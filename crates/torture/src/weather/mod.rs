@@ -2,7 +2,6 @@
 //! ratios with their bounds, and exits with 1 if a bound is missed. Run them on an idle machine.
 
 mod apart;
-mod beside;
 mod busy;
 mod calm;
 mod catch_up;
@@ -11,17 +10,18 @@ mod control;
 mod control_planes;
 pub(crate) mod disk;
 mod fan_in;
-pub(crate) mod field;
 mod flood;
 mod half_open;
 mod hot;
 mod hung;
+mod interference;
 mod large;
 pub(crate) mod load;
 mod memory;
 mod neighbours;
 mod overhead;
 mod probes;
+pub(crate) mod proxied_cluster;
 pub(crate) mod proxy;
 mod quorum;
 mod reconfigure;

@@ -13,10 +13,10 @@ use pontoon_proto::v1::{KeyspaceLimits, ServiceClass, SetLimitsRequest};
 
 use super::super::args::ClusterArguments;
 use super::super::cluster::Cluster;
-use super::field::make_keyspaces;
 use super::flood::{Flood, Kind, connect};
 use super::load::{Load, Plan};
 use super::probes::Probes;
+use super::proxied_cluster::make_keyspaces;
 use super::{Verdict, median};
 
 /// The minimum fraction of its standalone throughput that a busy tenant must keep when quiet tenants run too.

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::super::cluster::STORES;
-use super::field::ProxiedCluster;
 use super::load::{Figures, Load, Plan};
+use super::proxied_cluster::ProxiedCluster;
 use super::{LoadArguments, Verdict, median};
 
 /// The flow control modes. Rounds run through them forwards and then backwards, so that a drift in the

@@ -7,8 +7,8 @@ use std::time::Duration;
 use pontoon_proto::v1::{FlowPools, KickStoreRequest, ListStoresRequest, TransferLeadershipRequest};
 use tokio::time::Instant;
 
-use super::field::{ProxiedCluster, admin};
 use super::load::{Figures, Plan};
+use super::proxied_cluster::{ProxiedCluster, admin};
 use super::{LoadArguments, MIB, Verdict};
 
 /// The store that gives up its leaderships.

@@ -5,8 +5,8 @@ use std::time::Duration;
 use super::super::cluster::STORES;
 use super::busy::Busy;
 use super::catch_up;
-use super::field::ProxiedCluster;
 use super::load::{Figures, Load, Plan};
+use super::proxied_cluster::ProxiedCluster;
 use super::{LoadArguments, MIB, Verdict};
 
 /// The store that is down.

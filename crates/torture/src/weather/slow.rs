@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use super::super::cluster::STORES;
 use super::catch_up;
-use super::field::ProxiedCluster;
 use super::load::{Figures, Load, Plan};
 use super::memory::Memory;
+use super::proxied_cluster::ProxiedCluster;
 use super::proxy::UNLIMITED;
 use super::{LoadArguments, MIB, Verdict};
 

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use super::super::cluster::STORES;
-use super::field::{ProxiedCluster, elections};
 use super::load::{Figures, Load, Plan};
+use super::proxied_cluster::{ProxiedCluster, elections};
 use super::{LoadArguments, Verdict};
 
 /// The store that is stopped.

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::field::ProxiedCluster;
 use super::load::Plan;
 use super::memory::Memory;
+use super::proxied_cluster::ProxiedCluster;
 use super::{LoadArguments, MIB, Verdict};
 
 const LEADER: usize = 0;

@@ -4,7 +4,7 @@ use anyhow::Context as _;
 use pontoon_proto::etcdserverpb::DeleteRangeRequest;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 
-use super::material::{Dataset, key};
+use super::dataset::{Dataset, key};
 use pontoon_cli::tools::Global;
 use pontoon_cli::tools::Progress;
 use pontoon_cli::tools::{Dialer, refusal};
@@ -24,7 +24,7 @@ pub(super) struct Leftovers {
 
 impl Leftovers {
     /// Deletes the keyspaces and keys.
-    pub(super) fn remove(&self, material: &Dataset, global: &Global) -> anyhow::Result<()> {
+    pub(super) fn remove(&self, dataset: &Dataset, global: &Global) -> anyhow::Result<()> {
         if self.keyspaces.is_empty() && !self.keys {
             return Ok(());
         }
@@ -37,7 +37,7 @@ impl Leftovers {
                 return Ok(());
             }
             let mut client = KvClient::new(dialer.channel(address).await?);
-            let (mut progress, all) = (Progress::new(), material.keys.len());
+            let (mut progress, all) = (Progress::new(), dataset.keys.len());
             for begin in (0..all).step_by(DELETED_MAX) {
                 let end = (begin + DELETED_MAX).min(all);
                 let request = DeleteRangeRequest {
