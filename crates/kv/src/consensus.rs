@@ -53,7 +53,7 @@ pub struct MemberInfo {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MoveLeaderError {
     /// The target is not a voter of the group.
-    #[error("the target is no voter of the group")]
+    #[error("the target is not a voter of the group")]
     BadTarget,
     /// The leader changed, or the target did not take over in time.
     #[error("the leadership was not transferred in time")]
@@ -88,7 +88,7 @@ pub enum MemberChangeError {
     #[error("the peer address belongs to another store")]
     AddressExists,
     /// The store is already a voter.
-    #[error("the store is no learner")]
+    #[error("the store is not a learner")]
     NotLearner,
     /// The learner has not caught up.
     #[error("the learner is not in sync with the leader")]
@@ -239,7 +239,7 @@ pub(crate) fn propose_status(e: &ProposeError) -> Status {
         ProposeError::Dropped | ProposeError::NotLeader { .. } => {
             Status::unavailable("etcdserver: leader changed")
         }
-        ProposeError::NoReplica { .. } => Status::unavailable(format!("pontoon: {e}; ask another store")),
+        ProposeError::NoReplica { .. } => Status::unavailable(format!("pontoon: {e}; try another store")),
     };
     if e.status().executed() == Some(false) { outcome::mark(status, outcome::NOT_EXECUTED) } else { status }
 }
@@ -250,6 +250,6 @@ pub(crate) fn read_status(e: &ReadError) -> Status {
         ReadError::Overloaded { .. } => outcome::too_many_requests(),
         ReadError::TimedOut => Status::unavailable("etcdserver: request timed out"),
         ReadError::Stopped { .. } => Status::unavailable("etcdserver: server stopped"),
-        ReadError::NoReplica { .. } => Status::unavailable(format!("pontoon: {e}; ask another store")),
+        ReadError::NoReplica { .. } => Status::unavailable(format!("pontoon: {e}; try another store")),
     }
 }

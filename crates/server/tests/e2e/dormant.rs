@@ -42,7 +42,7 @@ async fn kill(cluster: &mut Cluster, stores: &[usize]) {
     for i in stores {
         cluster.range(*i, "filler/", false).await;
     }
-    // No dirty pages: the engine has checkpointed.
+    // An empty write buffer means that the engine has written a checkpoint.
     until_metric(cluster, stores, "pontoon_state_write_buffer_bytes", 0).await;
     stores.iter().for_each(|i| cluster.signal(*i, "STOP"));
     stores.iter().for_each(|i| cluster.kill(*i));
@@ -126,7 +126,7 @@ async fn a_keyspace_with_a_lease_is_opened_without_being_asked() {
     .await;
 }
 
-/// A dormant group has no leader that could detect the lagging replica.
+/// While no replica of a group is loaded, it has no leader that could detect a lagging replica.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_that_has_missed_something_catches_up_though_all_are_dormant() {
     let mut cluster = filled().await;

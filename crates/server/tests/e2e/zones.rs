@@ -86,7 +86,7 @@ async fn keyspaces_outlive_a_zone_and_a_lost_store_is_rebuilt_without_a_command(
     let (code, out, _) = pontoon(&cluster, &["store", "can-stop", "n2"]);
     assert!(code == Some(1) && out.contains("n5 does not answer"), "{out}");
 
-    // With one store of the zone back, the other is rebuilt on it.
+    // Once one store of the lost zone is back, the replicas of its other store are rebuilt on it.
     cluster.extra_mut().push("--zone=c".into());
     cluster.restart(4);
     until("full replication", &cluster, &["keyspace", "list"], |list| tenants(list).all(is_spread)).await;
@@ -345,7 +345,7 @@ async fn an_alias_never_leads_a_client_to_another_tenant() {
     let (code, _, err) = pontoon(&cluster, &["keyspace", "create", "shop"]);
     assert!(code == Some(1) && err.contains("has the alias shop.db.example"), "{err}");
 
-    // One connection throughout, since the fast path caches what a connection's headers mean.
+    // Use one connection throughout, because the fast path caches the keyspace that its headers select.
     let kv = KvClient::new(dial(&cluster, "shop.db.example").await);
     let read = async || {
         let range = RangeRequest { key: "k".into(), ..RangeRequest::default() };
