@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Installs the Helm chart in a real single-node Kubernetes cluster, then restarts, scales and wipes its pods.
-#     kubelet.sh PONTOON
+#     kubelet.sh PONTOON [PONTOON-OPERATOR]
+# With the controller's binary, it also applies Keyspace resources and scales down.
 # Needs Docker on cgroup v1, gcc, openssl, helm, coredns, containerd, runc, the Kubernetes binaries in one directory, and the CNI
 # plugins in CNI_PATH (default: /usr/lib/cni). The images are built from PONTOON, and the cluster's own etcd is a Pontoon store too.
 # The node is a container without a network, which sees this machine's programs read-only. KEEP=1 keeps the logs.
@@ -12,6 +13,7 @@ chart=$repository/deploy/helm/pontoon
 if [[ ${1-} != --inside ]]; then
   pontoon=$(realpath "${1:?give the path of the pontoon binary}")
   work=$(mktemp -d)
+  [[ -z ${2-} ]] || strip -o "$work/pontoon-operator" "$2"
   name=pontoon-kubelet-$$
   clean_up() {
     docker rm --force "$name" >/dev/null 2>&1 || true
@@ -121,8 +123,9 @@ END
   echo 'int pause(void); int main(void) { pause(); }' | gcc -static -x c -o pause/pause -
   import_image pause pause:local '{"Entrypoint": ["/pause"]}'
   strip -o pontoon/pontoon "$pontoon"
+  [[ ! -e pontoon-operator ]] || cp pontoon-operator pontoon/
   # A dynamically linked binary needs its libraries.
-  for library in $(ldd "$pontoon" | grep -o '/[^ ]*' || true); do install -D "$library" "pontoon$library"; done
+  for library in $(ldd pontoon/* | grep -o '\s/[^ ]*' || true); do install -D "$library" "pontoon$library"; done
   # The settings of deploy/Dockerfile.
   import_image pontoon pontoon:local '{"User": "65532:65532", "Entrypoint": ["/pontoon"], "Env": ["PONTOON_DATA_DIR=/data",
     "PONTOON_LISTEN_CLIENT=0.0.0.0:2379", "PONTOON_LISTEN_PEER=0.0.0.0:2380", "PONTOON_METRICS_LISTEN=0.0.0.0:2381"]}'
@@ -144,7 +147,7 @@ start_kubernetes() {
   } >/dev/null
   eventually kubectl get --raw /readyz
   kube-controller-manager --kubeconfig kubeconfig --leader-elect=false --service-account-private-key-file accounts.key \
-    >controller-manager.log 2>&1 &
+    --root-ca-file pki/apiserver.crt >controller-manager.log 2>&1 &
   kube-scheduler --kubeconfig kubeconfig --leader-elect=false >scheduler.log 2>&1 &
   # The connection tracking settings are not namespaced; zero leaves them alone.
   kube-proxy --kubeconfig kubeconfig --proxy-mode nftables --conntrack-max-per-core 0 --conntrack-tcp-timeout-established 0 \
@@ -210,7 +213,7 @@ step() {
 prepare_node
 start_containerd
 start_kubernetes
-for volume in 1 2 3 4 5; do add_volume $volume; done
+for volume in 1 2 3 4 5 6; do add_volume $volume; done
 
 step "helm install"
 install_chart
@@ -251,4 +254,39 @@ is_replaced() {
 eventually is_replaced
 in_pod 0 store list
 [[ $(through_service get kept --keyspace tenant) == yes ]] || fail "the key is lost"
+
+if [[ -e pontoon-operator ]]; then
+  step "Keyspace resources"
+  install_chart --set replicas=4,operator.enabled=true
+  kubectl create namespace team
+  # Applies the resource $1 with the spec $2, and writes its Secret to the directory $1.
+  add_keyspace() {
+    printf 'apiVersion: pontoon.dev/v1alpha1\nkind: Keyspace\nmetadata: {name: %s}\nspec: %s\n' "$1" "$2" |
+      kubectl apply --namespace team --filename -
+    eventually kubectl wait --namespace team --for condition=Ready "keyspace/$1"
+    mkdir "$1"
+    for file in endpoints ca.crt tls.crt tls.key; do
+      kubectl get secret --namespace team "$1-etcd-client" --output "go-template={{index .data \"$file\" | base64decode}}" >"$1/$file"
+    done
+    local service
+    service=$(kubectl get --namespace team "keyspace/$1" --output 'jsonpath={.status.keyspaceName}')
+    echo "$(kubectl get service "$service" --output 'jsonpath={.spec.clusterIP}') $service.db.svc" >>hosts
+  }
+  with_secret() {
+    "$pontoon" "${@:2}" --endpoints "$(<"$1/endpoints")" --cacert "$1/ca.crt" --cert "$1/tls.crt" --key "$1/tls.key"
+  }
+  add_keyspace first '{quota: 1Gi}'
+  eventually with_secret first put kept yes
+  add_keyspace copy '{source: {clone: {name: first}}}'
+  kubectl get keyspaces --namespace team
+
+  step "scale down to three stores, and out again"
+  install_chart --set replicas=3,operator.enabled=true
+  eventually is_healthy 3
+  install_chart --set replicas=4,operator.enabled=true
+  eventually is_healthy 4
+  eventually with_secret copy get kept
+  [[ $(<last.log) == yes ]] || fail "the clone's key is lost"
+  kubectl delete namespace team --timeout 240s
+fi
 step "passed"
