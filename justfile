@@ -43,6 +43,12 @@ console *flags:
     cargo build --locked -p pontoon-server
     crates/console/tests/browser/run {{flags}}
 
+# The Helm chart and the Keyspace controller in a real kube-apiserver: all scenarios, then 200 resources. See `--help`.
+operator *flags:
+    cargo build --release --locked -p pontoon-server
+    cargo build --locked --manifest-path operator/Cargo.toml
+    operator/e2e/run.py target/release/pontoon operator/target/debug/pontoon-operator {{flags}}
+
 # The alerts and the dashboard, by a real Prometheus at real stores that get into trouble.
 alerts:
     cargo build -p pontoon-server --bin pontoon
