@@ -1,5 +1,14 @@
 //! `pontoon keyspace`: creates, lists and describes keyspaces. The other subcommands have their own modules.
 
+pub(crate) mod bulk;
+pub(crate) mod certificates;
+mod credentials;
+mod deletion;
+pub(crate) mod limits;
+mod list_file;
+mod move_replica;
+pub(crate) mod settings;
+
 use std::path::PathBuf;
 
 use anyhow::{Context as _, bail};
@@ -13,19 +22,18 @@ use pontoon_proto::v1::{
 };
 use serde::Serialize;
 
-use super::Global;
-use super::backup::{KeyspaceRestoreArgs, RewindArgs, print_restored, restore_one, rewind, session};
-use super::connect::{Repeat, ask, ask_any};
-use super::export::ExportArgs;
-use super::health::Names;
-use super::import::ImportArgs;
-use super::limits::{LimitArgs, Limits, Taken};
-use super::output::or_dash;
-use super::placed::Placed;
-use super::saved::definition::DefinitionArgs;
-use super::status::Size;
-use super::{certificates, credentials};
-use super::{deletion, export, import, limits, many, relocate, saved};
+use self::limits::{LimitArgs, Limits, Taken};
+use crate::Global;
+use crate::backup::{KeyspaceRestoreArgs, RewindArgs, print_restored, restore_one, rewind, session};
+use crate::connect::{Repeat, ask, ask_any};
+use crate::export::{self, ExportArgs};
+use crate::health::Names;
+use crate::import::{self, ImportArgs};
+use crate::output::or_dash;
+use crate::placed::Placed;
+use crate::saved;
+use crate::saved::definition::DefinitionArgs;
+use crate::status::Size;
 
 /// The subcommands of `keyspace`.
 #[derive(Debug, Subcommand)]
@@ -48,7 +56,7 @@ pub(crate) enum KeyspaceCommand {
         limits: LimitArgs,
     },
     /// Change a keyspace's replica count, leader zone, automatic compaction, host name aliases, quota or limits
-    Set(Box<crate::settings::SetArgs>),
+    Set(Box<settings::SetArgs>),
     /// Change a keyspace's quota, rate limits or service class
     Limit {
         /// The keyspace's name
@@ -130,7 +138,7 @@ pub(crate) enum KeyspaceCommand {
     #[command(visible_alias = "rm")]
     Delete(deletion::DeleteArgs),
     /// Move a replica to another store
-    Move(relocate::MoveArgs),
+    Move(move_replica::MoveArgs),
     /// Recover a deleted keyspace during its grace period
     Undelete(deletion::UndeleteArgs),
 }
@@ -204,7 +212,7 @@ pub(crate) async fn run(command: KeyspaceCommand, global: &Global) -> anyhow::Re
                 closed,
                 ..NewKeyspace::default()
             };
-            many::create(&from, flags, global).await
+            bulk::create(&from, flags, global).await
         }
         KeyspaceCommand::Create { name, replicas, closed, limits, .. } => {
             let name = name.unwrap_or_default();
@@ -216,7 +224,7 @@ pub(crate) async fn run(command: KeyspaceCommand, global: &Global) -> anyhow::Re
         }
         KeyspaceCommand::Set(args) => {
             let name = args.name.clone();
-            crate::settings::set(*args, global).await?;
+            settings::set(*args, global).await?;
             describe(name, global).await
         }
         KeyspaceCommand::Limit { name, limits } => limits::limit(name, limits, global).await,
@@ -226,7 +234,7 @@ pub(crate) async fn run(command: KeyspaceCommand, global: &Global) -> anyhow::Re
         KeyspaceCommand::Certificates(command) => certificates::run(command, global).await,
         KeyspaceCommand::List { deleted: false } => list(global).await,
         KeyspaceCommand::List { deleted: true } => deletion::list(global).await,
-        KeyspaceCommand::Describe { name: None, from: Some(from) } => many::describe(&from, global).await,
+        KeyspaceCommand::Describe { name: None, from: Some(from) } => bulk::describe(&from, global).await,
         KeyspaceCommand::Describe { name, .. } => describe(name.unwrap_or_default(), global).await,
         KeyspaceCommand::Save { name, to, format, user } => {
             saved::save(&name, &to, format, user.as_deref(), global).await
@@ -244,7 +252,7 @@ pub(crate) async fn run(command: KeyspaceCommand, global: &Global) -> anyhow::Re
         KeyspaceCommand::Import(args) => import::import(*args, global).await,
         KeyspaceCommand::Export(args) => export::export(*args, global).await,
         KeyspaceCommand::Delete(args) => deletion::delete(args, global).await,
-        KeyspaceCommand::Move(args) => relocate::run(args, global).await,
+        KeyspaceCommand::Move(args) => move_replica::run(args, global).await,
         KeyspaceCommand::Undelete(args) => deletion::undelete(args, global).await,
     }
 }

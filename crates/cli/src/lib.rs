@@ -1,7 +1,19 @@
-//! The commands of `pontoon`, one module each.
+//! The commands of `pontoon`.
 //!
 //! [`parse`] reads the command line and [`Cli::run`] executes it. The caller supplies `serve` and `bench`, because those need an optimised
 //! build and this crate does not.
+//!
+//! | module | job |
+//! |---|---|
+//! | `args` | configuration from flags, the environment and a file; help, completions and the command reference |
+//! | `client` | connections to stores, logins, and failover between endpoints |
+//! | `terminal` | tables, JSON output, colours, progress bars and prompts |
+//! | `keys`, `log` | reading and writing keys and log entries |
+//! | `keyspace`, `store`, `access` | managing keyspaces, stores and operators |
+//! | `status`, `top`, `tuning` | monitoring, and changing a running store's settings |
+//! | `setup`, `dev` | preparing a new cluster; running a local one |
+//! | `backup`, `import`, `export` | backups, and migration from and to etcd |
+//! | `offline`, `recover` | commands for the data directories of stopped stores |
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -14,80 +26,48 @@ use futures_util::future::LocalBoxFuture;
 use pontoon_cluster::{Endpoint, UsageError};
 use pontoon_node::{Failures, Injection};
 
-use layers::Sources;
+use args::config::Sources;
 use output::OutputFormat;
 
-mod audit;
-mod backlog;
+mod access;
+mod args;
 mod backup;
-mod certificates;
-mod check_cluster;
-mod connect;
-mod consent;
-mod credentials;
-mod definitions;
-mod deletion;
+mod client;
 mod dev;
-mod drain;
 mod etcd;
-mod explain;
 mod export;
-mod failure;
-mod flow;
-mod health;
-mod help;
-mod identity;
 mod import;
-mod init;
-mod inspect;
-mod key_files;
 mod keys;
 mod keyspace;
 mod keyspace_restore;
-mod layers;
-mod leadership;
-mod limits;
 mod log;
-mod log_level;
-mod login;
-mod made;
-mod many;
-mod members;
-mod memory;
-mod operator;
+mod offline;
 pub mod outlet;
-mod output;
-mod paint;
-mod password;
 mod placed;
-mod prepare;
-mod probe;
-mod progress;
 mod recover;
-mod reference;
-mod relocate;
-mod roster;
-mod rotation;
 mod saved;
-mod screen;
-mod settings;
+mod setup;
 mod source;
 mod status;
 mod store;
 pub mod telemetry;
-mod text;
-mod told;
+mod terminal;
 mod top;
+mod tuning;
 pub mod units;
 
-pub use layers::{Layer, Setting};
+pub use args::config::{Layer, Setting};
 pub use output::report_error;
+
+// Most commands need these modules, so they have short paths.
+use self::client::{connect, health, login};
+use self::terminal::{consent, output, paint, progress, screen};
 
 /// Helpers for commands that other crates implement.
 pub mod tools {
     pub use crate::Global;
+    pub use crate::client::temp_keyspaces::{Made, create_keyspaces, delete_keyspaces};
     pub use crate::connect::{Dialer, Line, refusal};
-    pub use crate::made::{Made, create_keyspaces, delete_keyspaces};
     pub use crate::output::{OutputFormat, note, table};
     pub use crate::progress::Progress;
 }
@@ -232,10 +212,10 @@ enum Command<S: Args, B: Subcommand> {
     Serve(Box<S>),
     /// Print a shell completion script
     #[command(after_help = "Example: source <(pontoon completions bash)")]
-    Completions(definitions::CompletionsArgs),
+    Completions(args::completions::CompletionsArgs),
     /// Write manual pages to a directory
     #[command(hide = true)]
-    Man(definitions::ManArgs),
+    Man(args::completions::ManArgs),
     /// Print the command reference as Markdown
     #[command(hide = true)]
     Reference,
@@ -248,37 +228,37 @@ enum Command<S: Args, B: Subcommand> {
     Bench(B),
 }
 
-/// The commands that do not run a store. `help.rs` assigns them to the groups of `--help`.
+/// The commands that do not run a store. `args/help.rs` assigns them to the groups of `--help`.
 #[derive(Debug, Subcommand)]
 enum Tool {
     /// Generate certificates and configuration for a new cluster
-    Init(init::InitArgs),
+    Init(setup::init::InitArgs),
     /// Prepare a data directory for a new one-store cluster
-    CreateCluster(prepare::CreateArgs),
+    CreateCluster(setup::data_dir::CreateArgs),
     /// Prepare a data directory that joins an existing cluster
-    JoinCluster(prepare::JoinArgs),
+    JoinCluster(setup::data_dir::JoinArgs),
     /// Show the contents of a stopped store's data directory
-    Inspect(inspect::InspectArgs),
+    Inspect(offline::inspect::InspectArgs),
     /// Verify Raft's invariants on the logs of stopped stores
-    CheckCluster(check_cluster::CheckArgs),
+    CheckCluster(offline::check_cluster::CheckArgs),
     /// Recover from the permanent loss of a quorum
     #[command(subcommand)]
     Recover(recover::RecoverCommand),
     /// Show the cluster's health, its problems and their fixes
     Status(status::StatusArgs),
     /// Diagnose a keyspace that is unavailable or slow
-    Explain(explain::ExplainArgs),
+    Explain(status::explain::ExplainArgs),
     /// Check the local store without a login, for container probes
-    Probe(probe::ProbeArgs),
+    Probe(setup::probe::ProbeArgs),
     /// List, add and remove stores
     #[command(subcommand, visible_alias = "member")]
     Store(store::StoreCommand),
     /// Make the contacted store leave the cluster permanently
-    Leave(members::LeaveArgs),
+    Leave(store::removal::LeaveArgs),
     /// Remove a store permanently, whether it runs or not
-    Kick(members::KickArgs),
+    Kick(store::removal::KickArgs),
     /// List the replicas that are moving between stores
-    Moves(members::MovesArgs),
+    Moves(store::removal::MovesArgs),
     /// Back up the cluster, or list or verify a backup
     Backup(backup::BackupArgs),
     /// Restore a one-off or a continuous backup
@@ -291,25 +271,25 @@ enum Tool {
     Log(log::LogCommand),
     /// Manage operators (admin API users) and their tokens
     #[command(subcommand)]
-    Operator(operator::OperatorCommand),
+    Operator(access::operator::OperatorCommand),
     /// Show the audit log
-    Audit(audit::AuditArgs),
+    Audit(access::audit::AuditArgs),
     /// Transfer a group's leadership to another store
-    TransferLeadership(leadership::TransferArgs),
+    TransferLeadership(tuning::leadership::TransferArgs),
     /// Make the contacted store the leader of a group
-    TakeLeadership(leadership::TakeArgs),
+    TakeLeadership(tuning::leadership::TakeArgs),
     /// Change a group's election timeout, at most doubling it
-    ChangeElectionTimer(leadership::TimerArgs),
+    ChangeElectionTimer(tuning::leadership::TimerArgs),
     /// Change a store's send queue limits until it restarts
-    SetBacklogThreshold(backlog::BacklogArgs),
+    SetBacklogThreshold(tuning::backlog::BacklogArgs),
     /// Change a store's flow control until it restarts
-    SetFlowControl(flow::FlowArgs),
+    SetFlowControl(tuning::flow::FlowArgs),
     /// Monitor stores, latency and the busiest keyspaces
     Top(top::TopArgs),
     /// Change a store's log filter until it restarts
-    LogLevel(log_level::LogLevelArgs),
+    LogLevel(tuning::log_level::LogLevelArgs),
     /// Trigger a failpoint in the contacted store, for tests
-    FailureTest(failure::FailureArgs),
+    FailureTest(tuning::failpoint::FailureArgs),
     /// Print the cluster's id
     Cid,
     /// Print the contacted store's id
@@ -396,16 +376,16 @@ pub fn parse_translated<S: Args, B: Subcommand>(
         ));
     }
     let definition = Cli::<S, B>::definition();
-    let mut settings = layers::read(&definition, &Sources { args: given, env }, aliases)?;
+    let mut settings = args::config::read(&definition, &Sources { args: given, env }, aliases)?;
     let args = &translate(args.to_vec(), &mut settings)?[..];
     let given = args.get(1..).unwrap_or_default();
-    let (command, origins) = layers::apply(definition, settings);
-    let mut command = help::grouped(command);
+    let (command, origins) = args::config::apply(definition, settings);
+    let mut command = args::help::grouped(command);
     let mut matches = command.clone().try_get_matches_from(args);
     if let Ok(first) = &matches {
-        let passwords = password::obtain(&command, first)?;
+        let passwords = args::password::obtain(&command, first)?;
         if !passwords.is_empty() {
-            command = password::supply(command, &passwords);
+            command = args::password::supply(command, &passwords);
             matches = command.try_get_matches_from(args);
         }
     }
@@ -432,7 +412,7 @@ pub fn parse_translated<S: Args, B: Subcommand>(
     let typed: Vec<_> = typed.filter_map(|arg| arg.to_str()?.strip_prefix("--")?.split('=').next()).collect();
     if matches!(cli.command, Command::Serve(_)) {
         let serve = S::augment_args(clap::Command::new("serve"));
-        cli.warnings = layers::unused_by_serve(&serve, &origins, &typed);
+        cli.warnings = args::config::unused_by_serve(&serve, &origins, &typed);
     } else if typed.contains(&"cert") && cli.global.cacert.is_none() {
         // Not clap's `requires`, which does not count a value from the file or the environment.
         return Err(Stop::Usage("--cert is given without --cacert, which turns TLS on; give both".into()));
@@ -471,7 +451,7 @@ fn one_line(error: &clap::Error) -> String {
 impl<S: Args, B: Subcommand> Cli<S, B> {
     /// All commands and flags, including the flags that are added at run time.
     fn definition() -> clap::Command {
-        password::with_file_flags(Self::command())
+        args::password::with_file_flags(Self::command())
     }
 
     /// The logging configuration.
@@ -500,11 +480,13 @@ impl<S: Args, B: Subcommand> Cli<S, B> {
             Command::Serve(args) => serve(*args, self.global.failure_test),
             Command::Dev(args) => dev::run(args, &self.global),
             Command::Completions(args) => {
-                definitions::completions(Self::definition(), &args).map(|()| ExitCode::SUCCESS)
+                args::completions::completions(Self::definition(), &args).map(|()| ExitCode::SUCCESS)
             }
-            Command::Man(args) => definitions::man(Self::definition(), &args).map(|()| ExitCode::SUCCESS),
+            Command::Man(args) => {
+                args::completions::man(Self::definition(), &args).map(|()| ExitCode::SUCCESS)
+            }
             Command::Reference => {
-                output::print_text(&reference::markdown(Self::definition())).map(|()| ExitCode::SUCCESS)
+                output::print_text(&args::reference::markdown(Self::definition())).map(|()| ExitCode::SUCCESS)
             }
             Command::Version => {
                 let version = env!("CARGO_PKG_VERSION");
@@ -522,41 +504,41 @@ impl<S: Args, B: Subcommand> Cli<S, B> {
 
 fn run(tool: Tool, global: &Global) -> anyhow::Result<ExitCode> {
     match tool {
-        Tool::Init(args) => init::run(&args, global),
-        Tool::CreateCluster(args) => prepare::create(args, global),
-        Tool::JoinCluster(args) => prepare::join(args, global),
-        Tool::Inspect(args) => inspect::run(&args, global),
-        Tool::CheckCluster(args) => check_cluster::run(&args, global),
+        Tool::Init(args) => setup::init::run(&args, global),
+        Tool::CreateCluster(args) => setup::data_dir::create(args, global),
+        Tool::JoinCluster(args) => setup::data_dir::join(args, global),
+        Tool::Inspect(args) => offline::inspect::run(&args, global),
+        Tool::CheckCluster(args) => offline::check_cluster::run(&args, global),
         Tool::Recover(command) => recover::run(command, global),
         Tool::Status(args) => answering(status::run(args, global)),
-        Tool::Explain(args) => answering(explain::run(args, global)),
-        Tool::Probe(args) => online(probe::run(args, global)),
+        Tool::Explain(args) => answering(status::explain::run(args, global)),
+        Tool::Probe(args) => online(setup::probe::run(args, global)),
         Tool::Store(command) => online(store::run(command, global)),
-        Tool::Leave(args) => online(members::leave(args, global)),
-        Tool::Kick(args) => online(members::kick(args, global)),
-        Tool::Moves(args) => online(members::moves(args, global)),
+        Tool::Leave(args) => online(store::removal::leave(args, global)),
+        Tool::Kick(args) => online(store::removal::kick(args, global)),
+        Tool::Moves(args) => online(store::removal::moves(args, global)),
         Tool::Backup(args) => online(backup::backup(args, global)),
         Tool::Restore(args) => online(backup::restore(args, global)),
         Tool::Keyspace(command) => online(keyspace::run(command, global)),
         Tool::Log(command) => online(log::run(command, global)),
-        Tool::Operator(command) => online(operator::run(command, global)),
-        Tool::Audit(args) => online(audit::run(args, global)),
-        Tool::TransferLeadership(args) => online(leadership::transfer(args, global)),
-        Tool::TakeLeadership(args) => online(leadership::take(args, global)),
-        Tool::ChangeElectionTimer(args) => online(leadership::change_timer(args, global)),
-        Tool::SetBacklogThreshold(args) => online(backlog::run(args, global)),
-        Tool::SetFlowControl(args) => online(flow::run(args, global)),
+        Tool::Operator(command) => online(access::operator::run(command, global)),
+        Tool::Audit(args) => online(access::audit::run(args, global)),
+        Tool::TransferLeadership(args) => online(tuning::leadership::transfer(args, global)),
+        Tool::TakeLeadership(args) => online(tuning::leadership::take(args, global)),
+        Tool::ChangeElectionTimer(args) => online(tuning::leadership::change_timer(args, global)),
+        Tool::SetBacklogThreshold(args) => online(tuning::backlog::run(args, global)),
+        Tool::SetFlowControl(args) => online(tuning::flow::run(args, global)),
         Tool::Top(args) => online(top::run(args, global)),
-        Tool::LogLevel(args) => online(log_level::run(args, global)),
-        Tool::FailureTest(args) => online(failure::run(args, global)),
+        Tool::LogLevel(args) => online(tuning::log_level::run(args, global)),
+        Tool::FailureTest(args) => online(tuning::failpoint::run(args, global)),
         Tool::Get(args) => answering(keys::get(args, global)),
         Tool::Put(args) => answering(keys::put(args, global)),
         Tool::Del(args) => answering(keys::del(args, global)),
         Tool::Watch(args) => answering(keys::follow(args, global)),
         Tool::History(args) => answering(keys::history::run(args, global)),
-        Tool::Cid => online(identity::cid(global)),
-        Tool::Sid => online(identity::sid(global)),
-        Tool::Memory => online(memory::run(global)),
+        Tool::Cid => online(store::identity::cid(global)),
+        Tool::Sid => online(store::identity::sid(global)),
+        Tool::Memory => online(tuning::memory::run(global)),
     }
 }
 

@@ -6,7 +6,7 @@ use serde::Serialize;
 use super::Global;
 use super::health::Names;
 use super::output::{Hex, or_dash, table};
-use super::settings::Settings;
+use crate::keyspace::settings::Settings;
 
 /// Parses an id that is always hexadecimal.
 pub(super) fn hex_id(text: &str) -> Result<u64, String> {

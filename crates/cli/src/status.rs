@@ -16,15 +16,16 @@ use serde::Serialize;
 
 use self::connection::{ConnectionDocument, connection_table};
 use self::flow::FlowDocument;
-use super::Global;
-use super::connect::{Repeat, ask};
-use super::health::{Names, health};
-use super::output::{Hex, OutputFormat, print_text, table};
-use super::paint::Paint;
-use super::units;
+use crate::Global;
+use crate::connect::{Repeat, ask};
+use crate::health::{Names, health};
+use crate::output::{Hex, OutputFormat, print_text, table};
+use crate::paint::Paint;
+use crate::units;
 
 mod backup;
 mod connection;
+pub(crate) mod explain;
 mod flow;
 mod group;
 mod groups;

@@ -1,5 +1,9 @@
 //! `pontoon store`: lists, adds, drains and removes stores.
 
+mod drain;
+pub(crate) mod identity;
+pub(crate) mod removal;
+
 use clap::Subcommand;
 use pontoon_cluster::{HostPort, UsageError};
 use pontoon_node::meta::DEFAULT_NAME;
@@ -11,11 +15,10 @@ use serde::Serialize;
 use tonic::Request;
 use tonic::metadata::MetadataValue;
 
-use super::Global;
-use super::connect::{Repeat, ask, ask_any};
-use super::drain;
-use super::output::Hex;
-use super::status::{StoreRow, store_table};
+use crate::Global;
+use crate::connect::{Repeat, ask, ask_any};
+use crate::output::Hex;
+use crate::status::{StoreRow, store_table};
 
 /// The subcommands of `store`.
 #[derive(Debug, Subcommand)]
@@ -25,7 +28,7 @@ pub(crate) enum StoreCommand {
     List,
     /// Remove a store permanently, whether it runs or not; the same as `pontoon kick`
     #[command(visible_alias = "rm")]
-    Remove(super::members::KickArgs),
+    Remove(removal::KickArgs),
     /// Announce a new store, so that it may join a cluster that has an admin; `kick` withdraws the announcement
     Add {
         /// The new store's --advertise-peer
@@ -45,7 +48,7 @@ pub(crate) enum StoreCommand {
         store: String,
     },
     /// Create a short-lived token with which one new store may join
-    Token(super::operator::JoinTokenArgs),
+    Token(crate::access::operator::JoinTokenArgs),
 }
 
 #[derive(Serialize)]
@@ -61,9 +64,9 @@ pub(crate) async fn run(command: StoreCommand, global: &Global) -> anyhow::Resul
         StoreCommand::Drain(args) => drain::drain(args, global).await,
         StoreCommand::Undrain { store } => drain::undrain(store, global).await,
         StoreCommand::CanStop { store } => drain::can_stop(&store, global).await,
-        StoreCommand::Remove(args) => super::members::kick(args, global).await,
+        StoreCommand::Remove(args) => removal::kick(args, global).await,
         StoreCommand::Add { peer_address } => add(&peer_address, global).await,
-        StoreCommand::Token(args) => super::operator::join_token(args, global).await,
+        StoreCommand::Token(args) => crate::access::operator::join_token(args, global).await,
     }
 }
 

@@ -36,17 +36,17 @@ mod backups;
 mod calls;
 mod etcd;
 mod keyspace;
+mod latency;
 mod limits;
 mod metrics;
 mod probes;
 mod process;
 mod replication;
 mod space;
-mod times;
 
 pub(crate) use keyspace::KeyspaceEndpoint;
+pub use latency::Measured;
 pub use metrics::resident_bytes;
-pub use times::Measured;
 
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 

@@ -11,10 +11,10 @@ use pontoon_cluster::Endpoint;
 use tonic::Status;
 
 use crate::Global;
+use crate::client::work_report::WorkReporter;
 use crate::connect::{Dialer, refusal};
 use crate::login::Login;
 use crate::output::note;
-use crate::told::Told;
 
 /// The stores of `--endpoints`, or the members of an etcd.
 pub(crate) struct Endpoints {
@@ -49,13 +49,14 @@ pub(crate) fn session(global: &Global) -> anyhow::Result<Session> {
     if token_id.is_some() || global.cert.is_some() {
         session = session.credentials(token_id);
     }
-    let (global, running) = (global.clone(), Mutex::new(HashMap::<Operation, Told>::new()));
+    let (global, running) = (global.clone(), Mutex::new(HashMap::<Operation, WorkReporter>::new()));
     Ok(session.on_event(move |event| {
         let running = || running.lock().unwrap_or_else(PoisonError::into_inner);
         match event {
             Event::Note(text) => note(text),
             Event::Progress { operation, done, total, unit } => {
-                let begin = || Told::begin(&global, operation.kind, &operation.keyspace, &operation.location);
+                let begin =
+                    || WorkReporter::begin(&global, operation.kind, &operation.keyspace, &operation.location);
                 running().entry(operation.clone()).or_insert_with(begin).at(done, total, unit);
             }
             Event::Finished(operation) => drop(running().remove(operation)),

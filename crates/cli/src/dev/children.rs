@@ -13,7 +13,7 @@ use tokio::process::{Child, ChildStdin, Command};
 use tokio::time::Instant;
 
 use super::plan::{Plan, StorePlan};
-use crate::layers::ENV_PREFIX;
+use crate::args::config::ENV_PREFIX;
 
 /// Delay before the first restart; doubled each time until the store has run for [`STABLE_UPTIME`].
 const RESTART_DELAY_MIN: Duration = Duration::from_millis(200);

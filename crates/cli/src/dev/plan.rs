@@ -11,7 +11,7 @@ use pontoon_cluster::{HostPort, UsageError};
 
 use super::{DevArgs, Global};
 use crate::connect::Dialer;
-use crate::init::{self, Setup};
+use crate::setup::init::{self, Setup};
 
 /// The lifetime of the certificates of `--secure`. Each run issues new ones.
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(365 * 86_400);

@@ -10,8 +10,8 @@ use pontoon_proto::etcdserverpb::RangeRequest;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 
 use super::plan::{Plan, StorePlan};
+use crate::client::temp_keyspaces::create_keyspaces;
 use crate::connect::Dialer;
-use crate::made::create_keyspaces;
 use crate::output::note;
 
 /// The delay between two readiness checks, short compared with an election.

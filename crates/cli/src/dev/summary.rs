@@ -8,8 +8,9 @@ use pontoon_cluster::HostPort;
 use serde::Serialize;
 
 use super::plan::{DEFAULT_BASE_PORT, Plan};
+use crate::outlet;
 use crate::output::{OutputFormat, or_dash, table};
-use crate::{init, outlet};
+use crate::setup::init;
 
 #[derive(Serialize)]
 struct Summary<'a> {

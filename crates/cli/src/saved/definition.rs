@@ -5,7 +5,7 @@ pub(crate) use pontoon_archive::KeyspaceSpec as Wanted;
 use pontoon_archive::Overrides;
 use pontoon_proto::v1::NewKeyspace;
 
-use crate::limits::LimitArgs;
+use crate::keyspace::limits::LimitArgs;
 
 /// The flags that override a saved definition.
 #[derive(Args, Clone, Copy, Debug)]

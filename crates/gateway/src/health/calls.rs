@@ -9,7 +9,7 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 
-use super::times::histogram;
+use super::latency::histogram;
 use crate::protocol::methods::GrpcMethod;
 use crate::telemetry::calls::{CODES, Calls, Counters};
 

@@ -1,0 +1,115 @@
+//! `pontoon reference`: the manual's page of all commands and flags, generated from their definitions.
+
+use std::fmt::Write as _;
+
+use clap::{Arg, Command};
+
+use crate::args::help;
+
+const INTRODUCTION: &str = "\
+# Commands and flags
+
+<!-- Generated from the command definitions. Update it with: REWRITE=1 cargo test --workspace --test e2e command_reference -->
+
+`pontoon help COMMAND` prints the same text.
+
+Every flag can also be set by an environment variable (`--data-dir` is `PONTOON_DATA_DIR`) or in the TOML file of
+`--config` (`data_dir`). A flag overrides the environment, which overrides the file. An empty variable counts as unset.
+
+| value | examples |
+|---|---|
+| duration (`D`) | `500ms`, `2s`, `1m30s`, `24h` |
+| size | `512`, `64KiB`, `500Mi`, `1.5GiB` (powers of 1024); `1GB`, `500M` (powers of 1000) |
+| id | 16 hex digits, such as `000000000000002a` |
+
+The exit code is 0 on success, 1 after a runtime failure, and 2 for invalid usage, configuration or data directories.
+";
+
+/// The page, in Markdown.
+pub(crate) fn markdown(pontoon: Command) -> String {
+    let mut page = INTRODUCTION.to_owned();
+    page.push_str("\n## Global options\n");
+    arguments(&mut page, &pontoon);
+    for (title, commands) in help::groups(&pontoon) {
+        let _ = writeln!(page, "\n## {title}");
+        for command in commands {
+            section(&mut page, "pontoon", command);
+        }
+    }
+    page.trim_end().to_owned()
+}
+
+fn section(page: &mut String, parent: &str, command: &Command) {
+    let path = format!("{parent} {}", command.get_name());
+    let _ = writeln!(page, "\n### {path}");
+    let about = command.get_long_about().or_else(|| command.get_about());
+    for text in about.into_iter().chain(command.get_after_help()) {
+        let _ = writeln!(page, "\n{}.", escaped(text.to_string().trim_end_matches('.')));
+    }
+    for alias in command.get_visible_aliases() {
+        let _ = writeln!(page, "\nAlias: `{parent} {alias}`.");
+    }
+    arguments(page, command);
+    for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
+        section(page, &path, subcommand);
+    }
+}
+
+fn arguments(page: &mut String, command: &Command) {
+    let visible: Vec<_> = command.get_arguments().filter(|argument| !argument.is_hide_set()).collect();
+    if !visible.is_empty() {
+        page.push_str("\n| argument | description |\n|---|---|\n");
+    }
+    for argument in visible {
+        let [spelling, description] =
+            [spelling(argument), description(argument)].map(|cell| cell.replace('|', "\\|"));
+        let _ = writeln!(page, "| {spelling} | {description} |");
+    }
+}
+
+fn spelling(argument: &Arg) -> String {
+    let value = match argument.get_value_names() {
+        Some(names) => names.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "),
+        None => argument.get_id().as_str().to_uppercase(),
+    };
+    let Some(long) = argument.get_long() else { return format!("`{value}`") };
+    let value = if argument.get_action().takes_values() { format!(" {value}") } else { String::new() };
+    let short = argument.get_short().map(|short| format!("`-{short}`"));
+    let aliases =
+        argument.get_visible_aliases().unwrap_or_default().into_iter().map(|alias| format!("`--{alias}`"));
+    let spellings: Vec<_> =
+        std::iter::once(format!("`--{long}{value}`")).chain(short).chain(aliases).collect();
+    spellings.join(", ")
+}
+
+fn description(argument: &Arg) -> String {
+    let help =
+        argument.get_long_help().or_else(|| argument.get_help()).map(ToString::to_string).unwrap_or_default();
+    let mut text = escaped(&help.split_whitespace().collect::<Vec<_>>().join(" "));
+    if argument.get_action().takes_values() {
+        let values = argument.get_possible_values();
+        let values: Vec<_> =
+            values.iter().filter(|value| !value.is_hide_set()).map(|value| value.get_name()).collect();
+        if !values.is_empty() && !argument.is_hide_possible_values_set() {
+            let _ = write!(text, " \\[values: `{}`]", values.join("`, `"));
+        }
+        let defaults: Vec<_> =
+            argument.get_default_values().iter().map(|value| value.to_string_lossy()).collect();
+        if !defaults.is_empty() && !argument.is_hide_default_value_set() {
+            let _ = write!(text, " \\[default: `{}`]", defaults.join(","));
+        }
+    }
+    if argument.is_required_set() && argument.get_long().is_some() {
+        text.push_str(" \\[required]");
+    }
+    text
+}
+
+/// Escapes the characters that Markdown would interpret outside code spans.
+fn escaped(text: &str) -> String {
+    let part = |(index, part): (usize, &str)| match index % 2 {
+        0 => part.replace('<', "\\<").replace('[', "\\[").replace('*', "\\*"),
+        _ => part.to_owned(),
+    };
+    text.split('`').enumerate().map(part).collect::<Vec<_>>().join("`")
+}

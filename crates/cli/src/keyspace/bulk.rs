@@ -1,0 +1,229 @@
+//! Bulk commands: `keyspace create`, `delete`, `undelete` and `describe` with `--from`. An interrupted command can be run again.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use pontoon_proto::metadata::ALLOW_FEWER_STORES;
+use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
+use pontoon_proto::v1::{CreateManyRequest, DescribeManyRequest, KeyspaceOutcome, NewKeyspace};
+use serde::Serialize;
+use tonic::metadata::MetadataValue;
+use tonic::{Code, Request, Response, Status, Streaming};
+
+use crate::Global;
+use crate::connect::{Line, Repeat, ask_any};
+use crate::health::Names;
+use crate::keyspace::limits::Limits;
+use crate::keyspace::list_file;
+use crate::output::{Hex, note};
+use crate::placed::Placed;
+use crate::progress::Progress;
+
+mod deletion;
+
+pub(crate) use deletion::{delete, undelete};
+
+/// Names per request. Progress is reported after each response.
+const BATCH: usize = 500;
+/// The timeout of one response. It is long because a store may be opening thousands of replicas.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Consecutive retries, and the delay before each.
+const RETRIES_MAX: u32 = 10;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The number of failures that are printed on standard error.
+const FAILURES_SHOWN_MAX: usize = 10;
+
+/// Streams requests until each has a response. Resumes on a new stream after a transient failure.
+pub(crate) async fn send_all<A: Clone + Send + 'static, B>(
+    global: &Global,
+    requests: &[A],
+    call: impl AsyncFn(Line, tokio_stream::Iter<std::vec::IntoIter<A>>) -> Result<Response<Streaming<B>>, Status>,
+    mut answered: impl FnMut(B),
+) -> anyhow::Result<()> {
+    let (mut done, mut tries) = (0, 0);
+    while done < requests.len() {
+        let rest = &requests[done..];
+        let mut answers = ask_any(global, Repeat::Harmless, async |line| {
+            call(line, tokio_stream::iter(rest.to_vec())).await
+        })
+        .await?;
+        let broken = loop {
+            match tokio::time::timeout(RESPONSE_TIMEOUT, answers.message()).await {
+                Ok(Ok(Some(answer))) => {
+                    answered(answer);
+                    (done, tries) = (done + 1, 0);
+                }
+                Ok(Ok(None)) if done == requests.len() => return Ok(()),
+                Ok(Ok(None)) => break Status::unavailable("the store has ended the stream"),
+                Ok(Err(status)) => break status,
+                Err(_elapsed) => {
+                    break Status::unavailable(format!("no response within {RESPONSE_TIMEOUT:?}"));
+                }
+            }
+        };
+        let is_transient = matches!(
+            broken.code(),
+            Code::Unavailable
+                | Code::DeadlineExceeded
+                | Code::ResourceExhausted
+                | Code::Unknown
+                | Code::Cancelled
+        );
+        tries += 1;
+        if !is_transient || tries > RETRIES_MAX {
+            bail!("{}; run the command again to resume", broken.message());
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+    Ok(())
+}
+
+/// The outcome of a bulk change.
+#[derive(Default, Serialize)]
+struct Summary {
+    changed: usize,
+    unchanged: usize,
+    failed: Vec<Failed>,
+    keyspaces: Vec<Row>,
+}
+
+#[derive(Serialize)]
+struct Failed {
+    name: String,
+    error: String,
+}
+
+#[derive(Serialize)]
+struct Row {
+    name: String,
+    id: Hex,
+}
+
+impl Summary {
+    fn add(&mut self, outcomes: Vec<KeyspaceOutcome>) {
+        for KeyspaceOutcome { name, id, unchanged, error } in outcomes {
+            if !error.is_empty() {
+                self.failed.push(Failed { name, error });
+                continue;
+            }
+            *(if unchanged { &mut self.unchanged } else { &mut self.changed }) += 1;
+            if id != 0 {
+                self.keyspaces.push(Row { name, id: Hex(id) });
+            }
+        }
+    }
+
+    fn count(&self) -> usize {
+        self.changed + self.unchanged + self.failed.len()
+    }
+
+    /// Prints the summary, and fails if any keyspace failed. `changed` and `unchanged` describe the two counts.
+    fn finish(self, global: &Global, [changed, unchanged]: [&str; 2]) -> anyhow::Result<()> {
+        let noun = if self.changed == 1 { "keyspace" } else { "keyspaces" };
+        global.output.print(&self, |summary| match summary.unchanged {
+            0 => format!("{} {noun} {changed}", summary.changed),
+            count => format!("{} {noun} {changed}, {count} {unchanged}", summary.changed),
+        })?;
+        for Failed { name, error } in self.failed.iter().take(FAILURES_SHOWN_MAX) {
+            note(&format!("{name}: {error}"));
+        }
+        if !self.failed.is_empty() {
+            bail!(
+                "{} of {} keyspaces failed; `--output json` lists them all",
+                self.failed.len(),
+                self.count()
+            );
+        }
+        Ok(())
+    }
+}
+
+/// Collects the outcomes of a bulk change and shows its progress.
+struct Tally {
+    summary: Summary,
+    progress: Progress,
+    total: usize,
+}
+
+impl Tally {
+    fn new(total: usize) -> Self {
+        Self { summary: Summary::default(), progress: Progress::new(), total }
+    }
+
+    fn add(&mut self, outcomes: Vec<KeyspaceOutcome>) {
+        self.summary.add(outcomes);
+        let (count, total) = (self.summary.count(), self.total);
+        self.progress.at(count as u64, total as u64, &format!("{count} of {total} keyspaces"));
+    }
+
+    fn finish(self, global: &Global, words: [&str; 2]) -> anyhow::Result<()> {
+        drop(self.progress);
+        self.summary.finish(global, words)
+    }
+}
+
+/// Creates the keyspaces of a list. `flags` has the settings for entries that do not have their own.
+pub(crate) async fn create(from: &Path, flags: NewKeyspace, global: &Global) -> anyhow::Result<()> {
+    let entries = list_file::read(from)?;
+    let allow_fewer_stores = entries.iter().all(|entry| entry.is_output);
+    let requests = entries.chunks(BATCH).map(|batch| CreateManyRequest {
+        keyspaces: batch.iter().map(|entry| entry.definition(&flags)).collect(),
+    });
+    let requests: Vec<_> = requests.collect();
+    let call = async |line, requests| {
+        let mut request = Request::new(requests);
+        if allow_fewer_stores {
+            request.metadata_mut().insert(ALLOW_FEWER_STORES, MetadataValue::from_static("1"));
+        }
+        KeyspacesClient::new(line).create_many(request).await
+    };
+    let mut tally = Tally::new(entries.len());
+    send_all(global, &requests, call, |response| tally.add(response.outcomes)).await?;
+    tally.finish(global, ["created", "existed already"])
+}
+
+#[derive(Serialize)]
+struct Described {
+    keyspaces: Vec<DescribedRow>,
+    missing: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct DescribedRow {
+    #[serde(flatten)]
+    keyspace: Placed,
+    limits: Limits,
+}
+
+/// Describes the keyspaces of a list.
+pub(crate) async fn describe(from: &Path, global: &Global) -> anyhow::Result<()> {
+    let names: Vec<_> = list_file::read(from)?.into_iter().map(|keyspace| keyspace.name).collect();
+    let mut described = Described { keyspaces: Vec::new(), missing: Vec::new() };
+    for names in names.chunks(BATCH) {
+        let mut pages = ask_any(global, Repeat::Harmless, async |line| {
+            KeyspacesClient::new(line)
+                .max_decoding_message_size(usize::MAX)
+                .describe_many(DescribeManyRequest { names: names.to_vec() })
+                .await
+        })
+        .await?;
+        while let Some(page) = pages.message().await.context("the store ended the stream")? {
+            described.missing.extend(page.missing);
+            described.keyspaces.extend(page.keyspaces.into_iter().map(|one| DescribedRow {
+                keyspace: one.keyspace.unwrap_or_default().into(),
+                limits: one.limits.unwrap_or_default().into(),
+            }));
+        }
+    }
+    let stores = Names::ask(global).await;
+    global.output.print(&described, |all| {
+        let missing = all.missing.iter().map(|name| format!("\nthere is no keyspace {name:?}"));
+        Placed::keyspace_list(all.keyspaces.iter().map(|row| &row.keyspace), &stores)
+            + &missing.collect::<String>()
+    })?;
+    match described.missing.len() {
+        0 => Ok(()),
+        missing => bail!("{missing} of {} keyspaces do not exist", names.len()),
+    }
+}

@@ -1,0 +1,239 @@
+//! `pontoon keyspace delete`, `undelete` and `list --deleted`.
+
+use std::path::PathBuf;
+use std::time::{Duration, UNIX_EPOCH};
+
+use anyhow::bail;
+use clap::Args;
+use pontoon_cluster::{UsageError, keyspace_name};
+use pontoon_proto::v1::admin_client::AdminClient;
+use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
+use pontoon_proto::v1::{
+    DeleteKeyspaceRequest, DescribeKeyspaceRequest, DescribeKeyspaceResponse, ListRetiredRequest,
+    RetireRequest, RetireResponse, RetiredKeyspace, UndeleteRequest,
+};
+use serde::Serialize;
+use tonic::Code;
+
+use crate::Global;
+use crate::connect::{Repeat, ask, ask_any};
+use crate::consent;
+use crate::keyspace::bulk;
+use crate::output::{Hex, table};
+use crate::placed::{Placed, TypedId, typed_id};
+use crate::units;
+
+/// The default grace period, during which a deleted keyspace can be undeleted.
+const GRACE: Duration = Duration::from_secs(24 * 3600);
+
+/// Flags of `delete`.
+#[derive(Args, Debug)]
+pub(crate) struct DeleteArgs {
+    /// The keyspace's name
+    #[arg(required_unless_present = "from")]
+    name: Option<String>,
+    /// The same name again, which skips the confirmation prompt
+    #[arg(value_name = "NAME")]
+    again: Option<String>,
+    /// Skip the confirmation prompt
+    #[arg(long)]
+    yes: bool,
+    /// Delete the keyspace only if it has this id, which protects a newer keyspace of the same name; skips the prompt
+    #[arg(long, value_name = "ID", value_parser = typed_id)]
+    id: Option<TypedId>,
+    /// The period during which `undelete` works; 0 removes the data at once [default: 24h]
+    #[arg(long, value_name = "D", value_parser = units::grace)]
+    grace: Option<Duration>,
+    /// Delete the keyspaces listed in this file (names, CSV or JSON); `-` is standard input
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["name", "again", "id"])]
+    from: Option<PathBuf>,
+}
+
+/// Flags of `undelete`.
+#[derive(Args, Debug)]
+pub(crate) struct UndeleteArgs {
+    /// The deleted keyspace's name
+    #[arg(required_unless_present = "from")]
+    name: Option<String>,
+    /// The keyspace's id, if several deleted keyspaces have this name
+    #[arg(long, value_name = "ID", value_parser = typed_id)]
+    id: Option<TypedId>,
+    /// Undelete it under this name, for example because the old name is in use
+    #[arg(long = "as", value_name = "NAME", value_parser = keyspace_name)]
+    new_name: Option<String>,
+    /// Undelete the keyspaces listed in this file (names, CSV or JSON); `-` is standard input
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["name", "id", "new_name"])]
+    from: Option<PathBuf>,
+}
+
+#[derive(Serialize)]
+struct Deleted {
+    name: String,
+    deleted: bool,
+    id: Hex,
+    /// The end of the grace period; `null` if the data is being removed.
+    until: Option<String>,
+}
+
+fn time(ms: u64) -> String {
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms)).to_string()
+}
+
+fn period(duration: Duration) -> String {
+    let hours = duration.as_secs() / 3600;
+    if duration == Duration::from_secs(hours * 3600) && hours <= 72 {
+        return format!("{hours}h");
+    }
+    humantime::format_duration(duration).to_string()
+}
+
+/// The text of the confirmation prompt.
+fn question(name: &str, found: &DescribeKeyspaceResponse, grace: Duration) -> String {
+    let keyspace = found.keyspace.clone().unwrap_or_default();
+    let has = match found.revision {
+        0 => String::new(),
+        revision => format!(
+            " It is at revision {revision} and has {}.",
+            units::bytes(found.size.map_or(found.db_size_bytes, |size| size.logical_bytes))
+        ),
+    };
+    let then = if grace.is_zero() {
+        "Its data is removed at once and cannot be recovered.".to_owned()
+    } else {
+        format!(
+            "For {} `pontoon keyspace undelete {name}` can bring it back, then its data is gone.",
+            period(grace)
+        )
+    };
+    format!(
+        "The keyspace {name} (id {}) is about to be deleted. It stops serving clients.{has}\n{then}\nType its name to \
+         delete it:",
+        Hex(keyspace.id)
+    )
+}
+
+/// Deletes a keyspace after confirmation.
+pub(crate) async fn delete(args: DeleteArgs, global: &Global) -> anyhow::Result<()> {
+    let DeleteArgs { name, again, yes, id, grace, from } = args;
+    // `--from` may come from the environment or a configuration file, where it must not override a name on the command line.
+    if let Some(from) = from.filter(|_| name.is_none()) {
+        return bulk::delete(&from, yes, grace, global).await;
+    }
+    let name = name.unwrap_or_default();
+    if let Some(again) = again.as_ref().filter(|again| **again != name) {
+        bail!(UsageError::new(format!(
+            "{name:?} and {again:?} differ: nothing is deleted; give the same name twice"
+        )));
+    }
+    let is_certain = yes || again.is_some() || id.is_some();
+    if !is_certain && !consent::can_ask() {
+        bail!(UsageError::new(format!(
+            "deleting {name:?} needs confirmation, and there is no terminal; in scripts give the name twice, or --yes, or the \
+             keyspace's --id"
+        )));
+    }
+    // With --id, leave the default grace period to the store, so that the command also works on a cluster too
+    // old to have one.
+    let requested_grace = grace.or_else(|| id.is_none().then_some(GRACE));
+    let id = match id.and_then(TypedId::certain) {
+        Some(id) => id,
+        None => {
+            let request = DescribeKeyspaceRequest { name: name.clone() };
+            let found =
+                ask(global, Repeat::Harmless, async |client| client.describe_keyspace(request.clone()).await)
+                    .await?;
+            if !is_certain {
+                consent::have_typed(
+                    &question(&name, &found, requested_grace.unwrap_or(GRACE)),
+                    &name,
+                    "nothing is deleted",
+                )?;
+            }
+            let present = found.keyspace.unwrap_or_default().id;
+            id.map_or(present, |id| id.given(Some(present)))
+        }
+    };
+    let answer = retire(&name, id, requested_grace, global).await?;
+    let deleted = Deleted { name, deleted: true, id: Hex(id), until: answer.until_ms.map(time) };
+    global.output.print(&deleted, |d| match &d.until {
+        Some(until) => format!(
+            "keyspace {} is deleted; until {until} `pontoon keyspace undelete {}` can bring it back",
+            d.name, d.name
+        ),
+        None => format!("keyspace {} is deleted with all its data", d.name),
+    })
+}
+
+async fn retire(
+    name: &str,
+    id: u64,
+    grace: Option<Duration>,
+    global: &Global,
+) -> anyhow::Result<RetireResponse> {
+    let grace_ms = grace.map(|grace| u64::try_from(grace.as_millis()).unwrap_or(u64::MAX));
+    ask_any(global, Repeat::MightDoItTwice, async |channel| {
+        let request = RetireRequest { name: name.to_owned(), id, grace_ms };
+        let answer = KeyspacesClient::new(channel.clone()).retire(request).await;
+        let is_older = answer.as_ref().is_err_and(|status| status.code() == Code::Unimplemented);
+        if !is_older || grace_ms.is_some_and(|grace| grace > 0) {
+            return answer;
+        }
+        // Fall back to `DeleteKeyspace` for an older store that lacks `Retire`. It has no grace period.
+        let request = DeleteKeyspaceRequest { name: name.to_owned(), id };
+        let answer = AdminClient::new(channel).delete_keyspace(request).await;
+        answer.map(|answer| answer.map(|_| RetireResponse { until_ms: None }))
+    })
+    .await
+}
+
+/// Undeletes a keyspace.
+pub(crate) async fn undelete(args: UndeleteArgs, global: &Global) -> anyhow::Result<()> {
+    let UndeleteArgs { name, id, new_name, from } = args;
+    if let Some(from) = from.filter(|_| name.is_none()) {
+        return bulk::undelete(&from, global).await;
+    }
+    let request = UndeleteRequest {
+        name: name.unwrap_or_default(),
+        id: id.map_or(0, |id| id.given(None)),
+        new_name: new_name.unwrap_or_default(),
+    };
+    let answer = ask_any(global, Repeat::MightDoItTwice, async |channel| {
+        KeyspacesClient::new(channel).undelete(request.clone()).await
+    })
+    .await?;
+    Placed::from(answer.keyspace.unwrap_or_default()).print_ready("keyspace", global)
+}
+
+#[derive(Serialize)]
+struct Retired {
+    deleted: Vec<RetiredRow>,
+}
+
+#[derive(Serialize)]
+struct RetiredRow {
+    name: String,
+    id: Hex,
+    at: String,
+    until: String,
+}
+
+impl From<RetiredKeyspace> for RetiredRow {
+    fn from(retired: RetiredKeyspace) -> Self {
+        let RetiredKeyspace { name, id, at_ms, until_ms } = retired;
+        Self { name, id: Hex(id), at: time(at_ms), until: time(until_ms) }
+    }
+}
+
+/// Lists the keyspaces that can be undeleted.
+pub(crate) async fn list(global: &Global) -> anyhow::Result<()> {
+    let answer = ask_any(global, Repeat::Harmless, async |channel| {
+        KeyspacesClient::new(channel).list_retired(ListRetiredRequest {}).await
+    })
+    .await?;
+    let retired = Retired { deleted: answer.keyspaces.into_iter().map(RetiredRow::from).collect() };
+    global.output.print(&retired, |retired| {
+        let row =
+            |row: &RetiredRow| [row.name.clone(), row.id.to_string(), row.at.clone(), row.until.clone()];
+        table(&["name", "id", "deleted", "recoverable until"], retired.deleted.iter().map(row))
+    })
+}

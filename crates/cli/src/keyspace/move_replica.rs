@@ -1,0 +1,68 @@
+//! `pontoon keyspace move`.
+
+use std::time::Duration;
+
+use clap::Args;
+use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
+use pontoon_proto::v1::{DescribeKeyspaceRequest, MoveRequest};
+use serde::Serialize;
+
+use crate::Global;
+use crate::connect::{Repeat, ask, ask_any};
+use crate::health::Names;
+use crate::output::{Hex, note};
+
+/// The polling interval for the move's completion.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The number of polls after which the command reports that the move is still running.
+const POLLS_BEFORE_NOTE: u32 = 25;
+
+/// Flags of `move`.
+#[derive(Args, Debug)]
+pub(crate) struct MoveArgs {
+    /// The keyspace's name
+    name: String,
+    /// The destination store: its name, its peer address or the first digits of its id
+    #[arg(long, value_name = "STORE")]
+    to: String,
+    /// The source store [default: the store with the most replicas among those that hold the keyspace]
+    #[arg(long, value_name = "STORE", default_value = "", hide_default_value = true)]
+    from: String,
+}
+
+#[derive(Serialize)]
+struct Moved {
+    name: String,
+    from: Hex,
+    to: Hex,
+}
+
+/// Moves a replica, and waits for the move to complete.
+pub(crate) async fn run(args: MoveArgs, global: &Global) -> anyhow::Result<()> {
+    let MoveArgs { name, to, from } = args;
+    let request = MoveRequest { name: name.clone(), to, from };
+    let decided = ask_any(global, Repeat::Harmless, async |line| {
+        KeyspacesClient::new(line).r#move(request.clone()).await
+    })
+    .await?;
+    let request = DescribeKeyspaceRequest { name: name.clone() };
+    for polls in 0_u32.. {
+        let found =
+            ask(global, Repeat::Harmless, async |client| client.describe_keyspace(request.clone()).await)
+                .await?;
+        let replicas = found.keyspace.unwrap_or_default().replicas;
+        if replicas.contains(&decided.to) && !replicas.contains(&decided.from) {
+            break;
+        }
+        if polls == POLLS_BEFORE_NOTE {
+            note("the new replica is catching up; the move continues even if you interrupt this command");
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    let names = Names::ask(global).await;
+    let moved = Moved { name, from: Hex(decided.from), to: Hex(decided.to) };
+    global.output.print(&moved, |moved| {
+        let (from, to) = (names.name(moved.from), names.name(moved.to));
+        format!("keyspace {} has moved from {from} to {to}", moved.name)
+    })
+}

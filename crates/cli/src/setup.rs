@@ -1,0 +1,7 @@
+//! Commands for deploying a cluster: certificates, configuration files, data directories and container probes.
+
+pub(crate) mod ca_rotation;
+pub(crate) mod data_dir;
+pub(crate) mod init;
+pub(crate) mod key_files;
+pub(crate) mod probe;

@@ -1,0 +1,394 @@
+//! `pontoon init`: writes the CAs, certificates and configuration files of a secure cluster. It calls no store.
+//!
+//! ```text
+//! DIR/ca/            ca.pem ca.key peer-ca.pem peer-ca.key
+//! DIR/stores/NAME/   pontoon.toml ca.pem store.pem store.key peer-ca.pem peer.pem peer.key
+//! DIR/admin/         pontoon.toml ca.pem admin.pem admin.key
+//! ```
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use clap::Args;
+use pontoon_cluster::{HostPort, UsageError, random_u64, store_name};
+use pontoon_tls::issue::{Ca, LIFETIME_MAX};
+use serde::Serialize;
+
+use crate::setup::ca_rotation::{self, Step, ca_name};
+use crate::setup::key_files::{read, write, write_pair};
+use crate::{Global, units};
+
+/// The name of the first admin, and the common name of its certificate.
+const ADMIN: &str = "admin";
+/// The name of each configuration file.
+pub(crate) const CONFIG: &str = "pontoon.toml";
+/// The configuration directory and the data directory on a store's machine.
+const INSTALL_DIR: &str = "/etc/pontoon";
+const DATA_DIR: &str = "/var/lib/pontoon";
+const CLIENT_PORT: u16 = 2379;
+
+/// Arguments of `init`.
+#[derive(Args, Debug)]
+pub(crate) struct InitArgs {
+    /// The stores. PORT is the client port [default: 2379]; peers use the next one, and metrics the one after that
+    #[arg(value_name = "NAME=HOST[:PORT]", required = true, value_delimiter = ',', value_parser = store)]
+    stores: Vec<Store>,
+    /// Write the files to this new directory
+    #[arg(long, value_name = "DIR", default_value = "pontoon-cluster")]
+    out_dir: PathBuf,
+    /// Let clients name keyspaces by host: the certificates also cover *.NAME.DOMAIN and *.DOMAIN
+    #[arg(long, value_name = "DOMAIN", value_parser = domain)]
+    domain: Option<String>,
+    /// Further host names or IP addresses by which clients reach the stores, such as a load balancer's
+    #[arg(long, value_name = "HOST,..", value_delimiter = ',', value_parser = host)]
+    san: Vec<String>,
+    /// The lifetime of the stores' and the admin's certificates; the CAs last ten years
+    #[arg(long, value_name = "D", default_value = "365d", value_parser = lifetime)]
+    valid_for: Duration,
+    /// Replace the certificates in an existing --out-dir, and keep its CAs and configuration files
+    #[arg(long)]
+    renew: bool,
+    /// Replace the CAs of an existing --out-dir without downtime: run each step in turn, and copy the stores' files after each
+    #[arg(long, value_name = "STEP", value_enum)]
+    rotate_ca: Option<Step>,
+}
+
+impl InitArgs {
+    /// Whether the directory holds a cluster already.
+    fn renews(&self) -> bool {
+        self.renew || self.rotate_ca.is_some()
+    }
+}
+
+fn host(text: &str) -> Result<String, String> {
+    let text = text.trim().trim_matches(['[', ']']).to_ascii_lowercase();
+    let is_label =
+        |label: &str| !label.is_empty() && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
+    if text.parse::<IpAddr>().is_ok() || text.trim_start_matches("*.").split('.').all(is_label) {
+        return Ok(text);
+    }
+    Err("a host is a name, `*.DOMAIN` or an IP address, without a scheme or a port".into())
+}
+
+/// One store of the cluster.
+#[derive(Clone, Debug)]
+pub(crate) struct Store {
+    pub(crate) name: String,
+    pub(crate) client: HostPort,
+}
+
+impl Store {
+    fn port(&self, offset: u16) -> HostPort {
+        self.client.with_port(self.client.port() + offset)
+    }
+}
+
+fn store(text: &str) -> Result<Store, String> {
+    let (name, address) =
+        text.split_once('=').ok_or("a store is NAME=HOST or NAME=HOST:PORT; the `=` is missing")?;
+    let client = match address.trim_matches(['[', ']']).parse::<IpAddr>() {
+        Ok(ip) => HostPort::of_ip(ip, CLIENT_PORT),
+        Err(_) if address.contains(':') => address.parse()?,
+        Err(_) => format!("{address}:{CLIENT_PORT}").parse()?,
+    };
+    if client.is_unspecified() || client.port() > u16::MAX - 2 {
+        return Err("give the address that other stores dial, with a client port of at most 65533".into());
+    }
+    let name = store_name(name)?;
+    if name.contains('/') || name.starts_with('.') {
+        return Err("the name is also that of a directory: it has no `/` and does not begin with `.`".into());
+    }
+    Ok(Store { name, client })
+}
+
+pub(crate) fn domain(text: &str) -> Result<String, String> {
+    let text = text.trim().trim_start_matches("*.").trim_end_matches('.').to_ascii_lowercase();
+    let is_label =
+        |label: &str| !label.is_empty() && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
+    if text.contains('.') && text.split('.').all(is_label) {
+        return Ok(text);
+    }
+    Err("a domain has at least two labels, such as db.example; TLS clients refuse wildcards for fewer".into())
+}
+
+pub(crate) fn lifetime(text: &str) -> Result<Duration, String> {
+    let lifetime = units::positive_duration(text)?;
+    if lifetime > LIFETIME_MAX {
+        Err("a certificate lasts at most ten years; give at most 3650d".into())
+    } else {
+        Ok(lifetime)
+    }
+}
+
+/// The files of one cluster.
+#[derive(Debug)]
+pub(crate) struct Setup<'a> {
+    /// An absolute path.
+    pub(crate) dir: &'a Path,
+    pub(crate) stores: &'a [Store],
+    pub(crate) domain: Option<&'a str>,
+    /// Additional subject alternative names for every store's client-facing certificate.
+    pub(crate) more_hosts: &'a [String],
+    pub(crate) lifetime: Duration,
+}
+
+/// A TOML string.
+fn quoted(text: impl std::fmt::Display) -> toml::Value {
+    text.to_string().into()
+}
+
+impl Setup<'_> {
+    /// The directory of a store's files within the cluster's directory.
+    pub(crate) fn store_dir(dir: &Path, name: &str) -> PathBuf {
+        dir.join("stores").join(name)
+    }
+
+    /// The directory of the admin's files within the cluster's directory.
+    pub(crate) fn admin_dir(dir: &Path) -> PathBuf {
+        dir.join(ADMIN)
+    }
+
+    /// Opens a CA, creating it if needed. Also returns its trust bundle, which has a second CA during a
+    /// rotation.
+    fn ca(&self, name: &str) -> anyhow::Result<(Ca, String)> {
+        let (dir, common_name) = (self.dir.join("ca"), ca_name(name));
+        let file = |extension| dir.join(format!("{name}.{extension}"));
+        if !file("pem").exists() {
+            write_pair(&dir, name, &Ca::create(&common_name)?)?;
+        }
+        Ok((Ca::open(&common_name, &read(&file("key"))?)?, ca_rotation::bundle(&dir, name)?))
+    }
+
+    /// Issues all certificates, with the directory's CAs if it has some.
+    pub(crate) fn write_certificates(&self) -> anyhow::Result<()> {
+        let ((clients, client_pem), (peers, peer_pem)) = (self.ca("ca")?, self.ca("peer-ca")?);
+        for store in self.stores {
+            // The `store:` prefix ensures that a store's common name never equals an operator's, whatever the
+            // store is called.
+            let (dir, common_name) =
+                (Self::store_dir(self.dir, &store.name), format!("store:{}", store.name));
+            let mut hosts = vec![store.client.host().to_owned()];
+            write_pair(&dir, "peer", &peers.issue(&common_name, &hosts, self.lifetime)?)?;
+            hosts.extend(store.client.is_loopback().then(|| "localhost".to_owned()));
+            let wildcards = |domain| [format!("*.{}.{domain}", store.name), format!("*.{domain}")];
+            hosts.extend(self.domain.into_iter().flat_map(wildcards));
+            hosts.extend_from_slice(self.more_hosts);
+            write_pair(&dir, "store", &clients.issue(&common_name, &hosts, self.lifetime)?)?;
+            write(&dir.join("ca.pem"), &client_pem)?;
+            write(&dir.join("peer-ca.pem"), &peer_pem)?;
+        }
+        write_pair(&Self::admin_dir(self.dir), ADMIN, &clients.issue(ADMIN, &[], self.lifetime)?)?;
+        write(&Self::admin_dir(self.dir).join("ca.pem"), &client_pem)
+    }
+
+    /// The security settings of a store whose files are in `dir`, as flags of `serve` with their values.
+    pub(crate) fn settings(dir: &Path) -> Vec<(&'static str, Option<String>)> {
+        let file = |name: &str| Some(dir.join(name).display().to_string());
+        vec![
+            ("tls-cert", file("store.pem")),
+            ("tls-key", file("store.key")),
+            ("tls-ca", file("ca.pem")),
+            ("tls-client-auth", None),
+            ("tls-peer-cert", file("peer.pem")),
+            ("tls-peer-key", file("peer.key")),
+            ("tls-peer-ca", file("peer-ca.pem")),
+            ("initial-admin", Some(ADMIN.to_owned())),
+            ("close-new-keyspaces", None),
+            ("cors", Some("none".to_owned())),
+        ]
+    }
+
+    /// Writes the configuration file of `pontoon` commands that log in as the admin.
+    pub(crate) fn write_admin_config(&self) -> anyhow::Result<()> {
+        let dir = Self::admin_dir(self.dir);
+        let endpoints: Vec<_> = self.stores.iter().map(|store| quoted(&store.client)).collect();
+        let file = |name: &str| quoted(dir.join(name).display());
+        let text = format!(
+            "# Logs in as the first admin: pontoon --config THIS_FILE status\nendpoints = {}\ncacert = {}\ncert = {}\nkey = {}\n",
+            toml::Value::from(endpoints),
+            file("ca.pem"),
+            file("admin.pem"),
+            file("admin.key")
+        );
+        // `keyspace credentials` reads `domain` from this file to build its endpoints.
+        let domain = self.domain.map(|domain| format!("domain = {}\n", quoted(domain))).unwrap_or_default();
+        write(&dir.join(CONFIG), &(text + &domain))
+    }
+
+    /// The directory that a store reads its files from. A store on a loopback address runs on this machine, so nothing is copied.
+    fn install_dir(&self, store: &Store) -> PathBuf {
+        if store.client.is_loopback() { Self::store_dir(self.dir, &store.name) } else { INSTALL_DIR.into() }
+    }
+
+    fn write_store_configs(&self) -> anyhow::Result<()> {
+        let members: Vec<_> =
+            self.stores.iter().map(|s| quoted(format!("{}={}", s.name, s.port(1)))).collect();
+        let token = format!("{:016x}", random_u64()?);
+        for store in self.stores {
+            let (is_local, dir) = (store.client.is_loopback(), self.install_dir(store));
+            let listen = |offset| match store.port(offset) {
+                address if is_local => address.to_string(),
+                address if address.host().contains(':') => format!("[::]:{}", address.port()),
+                address => format!("0.0.0.0:{}", address.port()),
+            };
+            let data_dir = if is_local { dir.join("data") } else { DATA_DIR.into() };
+            let mut settings = vec![
+                ("name", quoted(&store.name)),
+                ("data-dir", quoted(data_dir.display())),
+                ("listen-client", quoted(listen(0))),
+                ("advertise-client", quoted(&store.client)),
+                ("listen-peer", quoted(listen(1))),
+                ("advertise-peer", quoted(store.port(1))),
+                ("metrics-listen", quoted(HostPort::loopback(store.port(2).port()))),
+                ("initial-cluster", members.clone().into()),
+                ("cluster-token", quoted(&token)),
+            ];
+            settings.extend(
+                Self::settings(&dir)
+                    .into_iter()
+                    .map(|(flag, value)| (flag, value.map_or_else(|| true.into(), quoted))),
+            );
+            let lines: Vec<_> = settings
+                .iter()
+                .map(|(flag, value)| format!("{} = {value}\n", flag.replace('-', "_")))
+                .collect();
+            let text = format!("# pontoon serve --config {}\n{}", dir.join(CONFIG).display(), lines.concat());
+            write(&Self::store_dir(self.dir, &store.name).join(CONFIG), &text)?;
+        }
+        Ok(())
+    }
+}
+
+/// Checks the arguments against each other and against the directory.
+fn check(args: &InitArgs, setup: &Setup<'_>) -> Result<(), UsageError> {
+    let (mut names, mut addresses) = (BTreeSet::new(), BTreeSet::new());
+    for store in &args.stores {
+        if !names.insert(&store.name) {
+            return Err(UsageError::new(format!(
+                "the store {} is given twice; give each store its own name",
+                store.name
+            )));
+        }
+        if let Some(taken) =
+            (0..3).map(|offset| store.port(offset).to_string()).find(|a| !addresses.insert(a.clone()))
+        {
+            return Err(UsageError::new(format!(
+                "two stores would use {taken}; each takes three ports in a row; give {} another host or port",
+                store.name
+            )));
+        }
+    }
+    let dir = setup.dir.display();
+    if !args.renews() {
+        return match fs::read_dir(setup.dir).is_ok_and(|mut entries| entries.next().is_some()) {
+            true => Err(UsageError::new(format!(
+                "--out-dir {dir} is not empty; give a new directory, or --renew to replace the certificates in it"
+            ))),
+            false => Ok(()),
+        };
+    }
+    let cas = ["ca/ca.pem", "ca/peer-ca.pem"].map(|file| setup.dir.join(file));
+    match cas
+        .into_iter()
+        .chain(args.stores.iter().map(|store| Setup::store_dir(setup.dir, &store.name)))
+        .find(|path| !path.exists())
+    {
+        Some(missing) => Err(UsageError::new(format!(
+            "--renew and --rotate-ca need {}; give the --out-dir and the stores of the first `pontoon init`",
+            missing.display()
+        ))),
+        None => Ok(()),
+    }
+}
+
+#[derive(Serialize)]
+struct Written {
+    ca_dir: PathBuf,
+    admin_config: PathBuf,
+    stores: Vec<WrittenStore>,
+}
+
+#[derive(Serialize)]
+struct WrittenStore {
+    name: String,
+    client: HostPort,
+    dir: PathBuf,
+    install_dir: PathBuf,
+}
+
+/// Writes the files and prints the next steps.
+pub(crate) fn run(args: &InitArgs, global: &Global) -> anyhow::Result<ExitCode> {
+    let dir = std::path::absolute(&args.out_dir).context("--out-dir")?;
+    let setup = Setup {
+        dir: &dir,
+        stores: &args.stores,
+        domain: args.domain.as_deref(),
+        more_hosts: &args.san,
+        lifetime: args.valid_for,
+    };
+    check(args, &setup)?;
+    if let Some(step) = args.rotate_ca {
+        step.apply(&dir.join("ca"))?;
+    }
+    setup.write_certificates()?;
+    if !args.renews() {
+        setup.write_store_configs()?;
+        setup.write_admin_config()?;
+    }
+    let stores = args.stores.iter().map(|store| WrittenStore {
+        name: store.name.clone(),
+        client: store.client.clone(),
+        dir: Setup::store_dir(setup.dir, &store.name),
+        install_dir: setup.install_dir(store),
+    });
+    let written = Written {
+        ca_dir: dir.join("ca"),
+        admin_config: Setup::admin_dir(setup.dir).join(CONFIG),
+        stores: stores.collect(),
+    };
+    global.output.print(&written, |written| {
+        let step = |store: &WrittenStore| {
+            let (from, to) = (store.dir.display(), store.install_dir.display());
+            let copy = (store.dir != store.install_dir).then(|| format!("copy {from}/* to {to} on {}", store.client.host()));
+            let last = match args.renews() {
+                true => "the store reloads the certificates by itself".to_owned(),
+                false => format!("run `pontoon serve --config {to}/{CONFIG}`"),
+            };
+            format!("  {}: {}{last}\n", store.name, copy.map(|copy| copy + "; ").unwrap_or_default())
+        };
+        if let Some(rotated) = args.rotate_ca {
+            let stores: String = written.stores.iter().map(step).collect();
+            return format!("The stores:\n{stores}\nWait 5 seconds for the reload. {}", rotated.next());
+        }
+        format!(
+            "Keep {} private: its keys can issue any credential.\n\nThe stores:\n{}\nThen, as the admin:\n  export PONTOON_CONFIG={}\n  \
+             pontoon status",
+            written.ca_dir.display(),
+            written.stores.iter().map(step).collect::<String>(),
+            written.admin_config.display()
+        )
+    })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_store_is_a_name_and_a_host_with_an_optional_port() {
+        let client = |text| store(text).map(|store| store.client.to_string());
+        assert_eq!(client("n1=10.0.0.1").as_deref(), Ok("10.0.0.1:2379"));
+        assert_eq!(client("n1=db1.example:4000").as_deref(), Ok("db1.example:4000"));
+        assert_eq!(client("n1=fd00::1").as_deref(), Ok("[fd00::1]:2379"));
+        assert_eq!(client("n1=[fd00::1]:4000").as_deref(), Ok("[fd00::1]:4000"));
+        for bad in ["10.0.0.1", "n1=", "n1=0.0.0.0", "n1=h:65534", "..=h", "=h"] {
+            assert!(client(bad).is_err(), "{bad}");
+        }
+    }
+}

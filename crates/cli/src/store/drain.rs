@@ -1,0 +1,136 @@
+//! `pontoon store drain`, `undrain` and `can-stop`.
+
+use std::time::{Duration, Instant};
+
+use anyhow::bail;
+use clap::Args;
+use pontoon_proto::v1::placement_client::PlacementClient;
+use pontoon_proto::v1::{CheckStopRequest, CheckStopResponse, DrainStoreRequest, DrainStoreResponse};
+use serde::Serialize;
+
+use crate::Global;
+use crate::connect::{Repeat, ask_any};
+use crate::output::note;
+use crate::units;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The flags of `store drain`.
+#[derive(Args, Debug)]
+pub(crate) struct DrainArgs {
+    /// The store: its name, its peer address or the first digits of its id
+    store: String,
+    /// Return once the drain has started
+    #[arg(long)]
+    detach: bool,
+    /// How long to wait for the drain; it continues afterwards
+    #[arg(long, value_name = "D", default_value = "10m", value_parser = units::positive_duration)]
+    wait: Duration,
+}
+
+#[derive(Serialize)]
+struct Drained {
+    name: String,
+    /// `draining`, `drained` or `member`.
+    state: &'static str,
+    /// The replicas that cannot move.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    replicas_left: Option<u64>,
+}
+
+async fn set_draining(store: String, undo: bool, global: &Global) -> anyhow::Result<DrainStoreResponse> {
+    let request = DrainStoreRequest { store, undo };
+    ask_any(global, Repeat::Harmless, async |line| {
+        PlacementClient::new(line).drain_store(request.clone()).await
+    })
+    .await
+}
+
+async fn check(store: &str, global: &Global) -> anyhow::Result<CheckStopResponse> {
+    let request = CheckStopRequest { store: store.to_owned() };
+    ask_any(global, Repeat::Harmless, async |line| {
+        PlacementClient::new(line).check_stop(request.clone()).await
+    })
+    .await
+}
+
+pub(crate) async fn drain(args: DrainArgs, global: &Global) -> anyhow::Result<()> {
+    let name = set_draining(args.store.clone(), false, global).await?.name;
+    if args.detach {
+        let draining = Drained { name, state: "draining", replicas_left: None };
+        return global.output.print(&draining, |it| format!("store {} is draining", it.name));
+    }
+    let (start, mut noted) = (Instant::now(), Instant::now());
+    let replicas_left = loop {
+        let found = check(&args.store, global).await?;
+        let leaders = found.leaders.saturating_sub(found.sole_voter);
+        if found.movable_replicas == 0 && leaders == 0 {
+            break Some(found.replicas);
+        }
+        let progress = format!("{} replicas and {leaders} leaders are still to move", found.movable_replicas);
+        if start.elapsed() >= args.wait {
+            bail!(
+                "store {name} is not drained yet: {progress}; the drain continues, and `pontoon status` shows what blocks it"
+            );
+        }
+        if noted.elapsed() >= PROGRESS_INTERVAL {
+            note(&progress);
+            noted = Instant::now();
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    };
+    global.output.print(&Drained { name, state: "drained", replicas_left }, |it| {
+        format!(
+            "store {0} is drained; it keeps {1} of its replicas, which no other store can take\n\
+             check `pontoon store can-stop {0}` before you stop it, and run `pontoon store undrain {0}` afterwards",
+            it.name,
+            it.replicas_left.unwrap_or(0)
+        )
+    })
+}
+
+pub(crate) async fn undrain(store: String, global: &Global) -> anyhow::Result<()> {
+    let name = set_draining(store, true, global).await?.name;
+    let member = Drained { name, state: "member", replicas_left: None };
+    global.output.print(&member, |it| format!("store {} takes replicas and leaders again", it.name))
+}
+
+pub(crate) async fn can_stop(store: &str, global: &Global) -> anyhow::Result<()> {
+    #[derive(Serialize)]
+    struct Verdict {
+        name: String,
+        safe: bool,
+        /// The number of groups that would lose their quorum, and some of their names.
+        unavailable: u64,
+        groups: Vec<String>,
+        reasons: Vec<String>,
+    }
+    let found = check(store, global).await?;
+    let sample = found.unavailable.unwrap_or_default();
+    let verdict = Verdict {
+        name: found.name,
+        safe: sample.count == 0,
+        unavailable: sample.count,
+        groups: sample.names,
+        reasons: found.unfit,
+    };
+    global.output.print(&verdict, |verdict| {
+        if verdict.safe {
+            return format!("yes: every group keeps its quorum without {}", verdict.name);
+        }
+        let more = if verdict.unavailable > verdict.groups.len() as u64 { ", ..." } else { "" };
+        let groups = format!(
+            "no: groups that need {}: {} ({}{more})",
+            verdict.name,
+            verdict.unavailable,
+            verdict.groups.join(", ")
+        );
+        let reasons = verdict.reasons.iter().map(|reason| format!("  - {reason}"));
+        std::iter::once(groups).chain(reasons).collect::<Vec<_>>().join("\n")
+    })?;
+    if !verdict.safe {
+        bail!("store {} cannot stop safely now; wait for the other stores, or drain it first", verdict.name);
+    }
+    Ok(())
+}

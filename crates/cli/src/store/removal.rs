@@ -1,0 +1,294 @@
+//! `pontoon leave`, `kick` and `moves`: remove stores, and show the resulting replica moves.
+
+use std::io::IsTerminal as _;
+use std::time::{Duration, Instant};
+
+use anyhow::bail;
+use clap::Args;
+use pontoon_cluster::{Endpoint, HostPort};
+use pontoon_proto::v1::{
+    IdentityRequest, KickStoreRequest, LeaveRequest, ListMovesRequest, ListStoresRequest, ListStoresResponse,
+    MemberPhase, Move, StoreState, StoreSummary,
+};
+use serde::Serialize;
+
+use crate::Global;
+use crate::connect::{Repeat, ask};
+use crate::consent;
+use crate::output::{Hex, note, table};
+use crate::progress::Progress;
+use crate::units;
+
+/// The default replica count of a keyspace.
+const REPLICAS_DEFAULT: usize = 3;
+/// The polling interval for replica moves.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Flags that control the wait for a store's removal.
+#[derive(Args, Debug)]
+pub(crate) struct WaitArgs {
+    /// Return once the removal has started; `pontoon moves` and `store list` show its progress
+    #[arg(long)]
+    detach: bool,
+
+    /// How long to wait for the removal to complete
+    #[arg(long, value_name = "D", default_value = "10m", value_parser = units::positive_duration)]
+    wait: Duration,
+}
+
+/// Flags of `leave`.
+#[derive(Args, Debug)]
+pub(crate) struct LeaveArgs {
+    /// Skip the confirmation prompt
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    wait: WaitArgs,
+}
+
+/// Flags of `kick`.
+#[derive(Args, Debug)]
+pub(crate) struct KickArgs {
+    /// The store: its name, its peer address or the first digits of its id
+    store: String,
+    /// Skip the confirmation prompt
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    wait: WaitArgs,
+}
+
+/// Flags of `moves`.
+#[derive(Args, Debug)]
+pub(crate) struct MovesArgs {
+    /// Keep printing the list until all moves have finished
+    #[arg(long)]
+    watch: bool,
+}
+
+#[derive(Serialize)]
+struct Removed {
+    store: Hex,
+    name: String,
+    /// `left`, `kicked`, or with --detach `leaving`.
+    state: &'static str,
+}
+
+/// Removes the contacted store from the cluster.
+pub(crate) async fn leave(args: LeaveArgs, global: &Global) -> anyhow::Result<()> {
+    // List the other stores first: the leaving store cannot report the end of its own removal.
+    let stores = stores(global).await?;
+    if !args.yes && consent::can_ask() {
+        let own =
+            ask(global, Repeat::Harmless, async |client| client.identity(IdentityRequest {}).await).await?;
+        have_agreed(&stores.stores, |store| store.store == own.store)?;
+    }
+    let answer =
+        ask(global, Repeat::MightDoItTwice, async |client| client.leave(LeaveRequest {}).await).await?;
+    let others = stores.stores.iter().filter(|s| s.store != answer.store);
+    // Keep `--endpoints` too, because the advertised client addresses may be unreachable from this machine.
+    let known = others.filter_map(|s| s.client.parse::<HostPort>().ok()).map(Endpoint::from);
+    let endpoints = known.chain(global.endpoints.iter().cloned()).collect();
+    let others = Global { endpoints, ..global.clone() };
+    let left = Removed { store: Hex(answer.store), name: answer.name, state: "left" };
+    gone(left, args.wait, global, &others).await
+}
+
+async fn stores(global: &Global) -> anyhow::Result<ListStoresResponse> {
+    ask(global, Repeat::Harmless, async |client| client.list_stores(ListStoresRequest {}).await).await
+}
+
+/// Describes the effect of removing the matching store, and asks for confirmation. If no store matches, the removal call reports
+/// the error.
+fn have_agreed(stores: &[StoreSummary], matches: impl Fn(&StoreSummary) -> bool) -> anyhow::Result<()> {
+    match stores.iter().find(|store| matches(store)) {
+        Some(store) => consent::have_agreed(&removal_prompt(store, stores), "nothing is changed"),
+        None => Ok(()),
+    }
+}
+
+/// The text of the confirmation prompt for a store's removal.
+fn removal_prompt(store: &StoreSummary, stores: &[StoreSummary]) -> String {
+    let stay = stores.iter().filter(|s| s.store != store.store && s.state() == StoreState::Member).count();
+    let runs = if store.alive { "runs" } else { "does not answer" };
+    let replicas = match store.replicas {
+        0 => "It has no replicas.".to_owned(),
+        n if stay >= REPLICAS_DEFAULT => format!("Its {n} replicas move to the {stay} others."),
+        // Too few stores remain: each already holds a replica of a default-sized keyspace, so there is
+        // nowhere to move one.
+        n => format!(
+            "It has {n} replicas, and {stay} other stores are left: keyspaces with a replica on every store will lose one."
+        ),
+    };
+    format!(
+        "The store {} ({}) at {}, which {runs}, will be removed permanently: its data directory cannot \
+         rejoin.\n{replicas}\nContinue?",
+        store.name,
+        Hex(store.store),
+        store.address
+    )
+}
+
+/// Removes a store.
+pub(crate) async fn kick(args: KickArgs, global: &Global) -> anyhow::Result<()> {
+    if !args.yes && consent::can_ask() {
+        let id = args.store.to_ascii_lowercase();
+        let matches = |s: &StoreSummary| {
+            s.name == args.store || s.address == args.store || Hex(s.store).to_string().starts_with(&id)
+        };
+        have_agreed(&stores(global).await?.stores, matches)?;
+    }
+    let request = KickStoreRequest { store: args.store };
+    let answer =
+        ask(global, Repeat::MightDoItTwice, async |client| client.kick_store(request.clone()).await).await?;
+    let kicked = Removed { store: Hex(answer.store), name: answer.name, state: "kicked" };
+    gone(kicked, args.wait, global, global).await
+}
+
+/// Waits for a store's removal unless `--detach` is set, and prints the result.
+async fn gone(mut gone: Removed, wait: WaitArgs, global: &Global, asked: &Global) -> anyhow::Result<()> {
+    if wait.detach {
+        gone.state = "leaving";
+    } else {
+        let name = if gone.name.is_empty() { gone.store.to_string() } else { gone.name.clone() };
+        wait_until_gone(&name, gone.store.0, wait.wait, asked).await?;
+    }
+    global.output.print(&gone, |g| format!("{} ({}): {}", g.name, g.store, g.state))
+}
+
+async fn wait_until_gone(name: &str, store: u64, wait: Duration, global: &Global) -> anyhow::Result<()> {
+    let started = Instant::now();
+    let mut progress = RemovalProgress::default();
+    loop {
+        let request = ListMovesRequest { store };
+        let answer = ask(global, Repeat::Harmless, async |client| client.list_moves(request).await).await;
+        let answer = match answer {
+            Ok(answer) if !answer.known => {
+                return Ok(());
+            }
+            Ok(answer) => Some(answer),
+            // Elections and restarts cause transient errors, so an error is fatal only after the timeout.
+            Err(error) if started.elapsed() >= wait => {
+                return Err(error);
+            }
+            Err(_) => None,
+        };
+        if let Some(answer) = answer {
+            progress.show(name, answer.replicas);
+            if started.elapsed() >= wait {
+                bail!(
+                    "{name} still has {} replicas after {wait:?}; the removal continues in the background; `pontoon moves` shows \
+                     what is left",
+                    answer.replicas
+                );
+            }
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// The progress of a store's removal: a bar on a terminal, and otherwise one line per change.
+#[derive(Default)]
+struct RemovalProgress {
+    bar: Progress,
+    /// The highest replica count seen.
+    total: u64,
+    remaining: Option<u64>,
+}
+
+impl RemovalProgress {
+    fn show(&mut self, name: &str, remaining: u64) {
+        self.total = self.total.max(remaining);
+        let has_changed = self.remaining.replace(remaining) != Some(remaining);
+        let (done, total) = (self.total - remaining, self.total);
+        if std::io::stderr().is_terminal() {
+            self.bar.at(done, total, &format!("{done}/{total} replicas moved from {name}"));
+        } else if has_changed {
+            note(&format!("{name}: {remaining} of {total} replicas left"));
+        }
+    }
+}
+
+#[derive(PartialEq, Eq, Serialize)]
+struct MoveRow {
+    group: String,
+    group_id: u64,
+    store: Hex,
+    name: String,
+    phase: &'static str,
+}
+
+impl From<Move> for MoveRow {
+    fn from(m: Move) -> Self {
+        let phase = match m.phase() {
+            MemberPhase::Remove => "remove",
+            _ => "catch-up",
+        };
+        Self { group: m.group, group_id: m.group_id, store: Hex(m.store), name: m.name, phase }
+    }
+}
+
+#[derive(Serialize)]
+struct Moves {
+    moves: Vec<MoveRow>,
+}
+
+/// Lists the replica moves in progress.
+pub(crate) async fn moves(args: MovesArgs, global: &Global) -> anyhow::Result<()> {
+    let mut shown: Option<Vec<MoveRow>> = None;
+    loop {
+        let request = ListMovesRequest { store: 0 };
+        let answer = ask(global, Repeat::Harmless, async |client| client.list_moves(request).await).await?;
+        let rows: Vec<_> = answer.moves.into_iter().map(MoveRow::from).collect();
+        let is_idle = rows.is_empty();
+        if shown.as_ref() != Some(&rows) {
+            let moves = Moves { moves: rows };
+            global.output.print(&moves, moves_table)?;
+            shown = Some(moves.moves);
+        }
+        if is_idle || !args.watch {
+            return Ok(());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn moves_table(moves: &Moves) -> String {
+    if moves.moves.is_empty() {
+        return "no replicas are moving".to_owned();
+    }
+    let rows = moves.moves.iter().map(|m| {
+        vec![
+            m.group.clone(),
+            Hex(m.group_id).to_string(),
+            m.name.clone(),
+            m.store.to_string(),
+            m.phase.to_owned(),
+        ]
+    });
+    table(&["group", "id", "store", "store id", "phase"], rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_prompt_describes_the_effect_on_replicas() {
+        let store = |id: u64| StoreSummary {
+            store: id,
+            name: format!("n{id}"),
+            address: format!("10.0.0.{id}:2380"),
+            state: StoreState::Member.into(),
+            replicas: 7,
+            alive: id != 2,
+            ..StoreSummary::default()
+        };
+        let stores: Vec<_> = (1..=4).map(store).collect();
+        let prompt = removal_prompt(&stores[1], &stores);
+        assert!(prompt.contains("n2 (0000000000000002) at 10.0.0.2:2380, which does not answer"), "{prompt}");
+        assert!(prompt.contains("Its 7 replicas move to the 3 others."), "{prompt}");
+        let prompt = removal_prompt(&stores[0], &stores[..3]);
+        assert!(prompt.contains("2 other stores are left"), "{prompt}");
+    }
+}
