@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use futures_util::future::join_all;
 use pontoon_cluster::{dormant, reached, restart, vitals};
 use pontoon_gateway::health::resident_bytes;
-use pontoon_gateway::lately::{Lately, millis};
+use pontoon_gateway::recent::{RecentStats, millis};
 use pontoon_gateway::{Caller, Tls, files};
 use pontoon_kv::{DiskUsage, Keyspace, Limits};
 use pontoon_node::meta::{GroupKind, GroupRecord, Registry, StoreRecord, StoreState};
@@ -39,12 +39,12 @@ pub struct HealthFacts {
     data_dir: PathBuf,
     tls: Tls,
     limits: Limits,
-    lately: Arc<Lately>,
+    lately: Arc<RecentStats>,
 }
 
 impl HealthFacts {
     /// Creates the inputs for a store that starts now.
-    pub fn new(data_dir: PathBuf, limits: Limits, tls: Tls, lately: Arc<Lately>) -> Self {
+    pub fn new(data_dir: PathBuf, limits: Limits, tls: Tls, lately: Arc<RecentStats>) -> Self {
         Self { started: Instant::now(), data_dir, tls, limits, lately }
     }
 }

@@ -7,8 +7,8 @@ use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use super::dataset::{Dataset, key};
 use pontoon_cli::tools::Global;
 use pontoon_cli::tools::Progress;
+use pontoon_cli::tools::{CreatedKeyspace, delete_keyspaces};
 use pontoon_cli::tools::{Dialer, refusal};
-use pontoon_cli::tools::{Made, delete_keyspaces};
 
 /// Maximum keys per delete request, so that one request does not stall the store.
 const DELETED_MAX: usize = 5_000;
@@ -17,7 +17,7 @@ const DELETED_MAX: usize = 5_000;
 #[derive(Debug, Default)]
 pub(super) struct Leftovers {
     /// The keyspaces that the run created.
-    pub(super) keyspaces: Vec<Made>,
+    pub(super) keyspaces: Vec<CreatedKeyspace>,
     /// Whether to delete the benchmark's keys in the endpoint's default keyspace.
     pub(super) keys: bool,
 }

@@ -14,7 +14,7 @@ use super::dataset::{Dataset, Random};
 use pontoon_cli::tools::Global;
 use pontoon_cli::tools::Progress;
 use pontoon_cli::tools::create_keyspaces;
-use pontoon_cli::tools::{Dialer, Line, refusal};
+use pontoon_cli::tools::{Dialer, StoreChannel, refusal};
 
 /// Puts in one transaction: below etcd's limit of 128.
 const BATCH_OPS_MAX: usize = 100;
@@ -78,7 +78,7 @@ fn count(dataset: &Dataset) -> RangeRequest {
 
 /// Writes all keys of one keyspace, unless it already has that many. Reports progress to `written`.
 async fn fill(
-    client: &mut KvClient<Line>,
+    client: &mut KvClient<StoreChannel>,
     dataset: &Dataset,
     keyspace: Option<&MetadataValue<Ascii>>,
     random: &mut Random,

@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{Figures, LATENCY_US_MAX, millis, rate, value_size};
-use pontoon_cli::tools::{Dialer, Global, Line};
+use pontoon_cli::tools::{Dialer, Global, StoreChannel};
 use pontoon_cli::tools::{note, table};
 use pontoon_cli::units;
 
@@ -206,7 +206,7 @@ struct Puts {
 /// the prefix of its value.
 async fn put(
     args: &WatchArgs,
-    writers: &[KvClient<Line>],
+    writers: &[KvClient<StoreChannel>],
     keys: u32,
     origin: Instant,
 ) -> anyhow::Result<Puts> {
@@ -246,7 +246,7 @@ struct Watching {
 }
 
 /// Opens a stream and its watchers.
-async fn open(channel: Line, keys: &[u32]) -> anyhow::Result<Watching> {
+async fn open(channel: StoreChannel, keys: &[u32]) -> anyhow::Result<Watching> {
     let (requests, sent) = mpsc::channel(16);
     let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
     let first = |number: u32| {

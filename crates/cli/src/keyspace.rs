@@ -22,10 +22,10 @@ use pontoon_proto::v1::{
 };
 use serde::Serialize;
 
-use self::limits::{LimitArgs, Limits, Taken};
+use self::limits::{LimitArgs, LimitUsage, Limits};
 use crate::Global;
 use crate::backup::{KeyspaceRestoreArgs, RewindArgs, print_restored, restore_one, rewind, session};
-use crate::connect::{Repeat, ask, ask_any};
+use crate::connect::{Retry, ask, ask_any};
 use crate::export::{self, ExportArgs};
 use crate::health::Names;
 use crate::import::{self, ImportArgs};
@@ -163,7 +163,7 @@ struct Description {
     restore: Option<UnfinishedRow>,
     limits: Limits,
     /// Its usage on the store that responded.
-    r#use: Option<Taken>,
+    r#use: Option<LimitUsage>,
     certificates: Vec<certificates::Row>,
 }
 
@@ -186,15 +186,15 @@ impl From<UnfinishedRestore> for UnfinishedRow {
 impl std::fmt::Display for UnfinishedRow {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         if self.given_up {
-            return f.write_str("given up; run `keyspace restore` again, or delete the keyspace");
+            return f.write_str("aborted; run `keyspace restore` again, or delete the keyspace");
         }
         if self.follows {
-            return f.write_str("follows an etcd; `keyspace import` goes on, and opens it with --cut-over");
+            return f.write_str("follows an etcd; `keyspace import` resumes it, and --cut-over finishes it");
         }
         write!(
             f,
-            "not finished, {} pieces are in; nobody is served before it is; if it does not go on, run `keyspace restore` \
-             again",
+            "not finished, {} pieces are in; clients are rejected until it finishes; if it has stopped, run \
+             `keyspace restore` again",
             self.pieces
         )
     }
@@ -270,7 +270,7 @@ async fn create(
     }
     let request = CreateKeyspaceRequest { name, replicas };
     let answer =
-        ask(global, Repeat::MightDoItTwice, async |client| client.create_keyspace(request.clone()).await)
+        ask(global, Retry::IfNotConnected, async |client| client.create_keyspace(request.clone()).await)
             .await?;
     Placed::from(answer.keyspace.unwrap_or_default()).print_ready("keyspace", global)
 }
@@ -290,24 +290,24 @@ async fn create_closed(
             closed: true,
             ..NewKeyspace::default()
         };
-        return create_whole(new, global).await;
+        return create_closed_with_limits(new, global).await;
     }
     let request = CreateClosedKeyspaceRequest { name, replicas };
-    let answer = ask_any(global, Repeat::MightDoItTwice, async |line| {
-        OperatorsClient::new(line).create_closed_keyspace(request.clone()).await
+    let answer = ask_any(global, Retry::IfNotConnected, async |channel| {
+        OperatorsClient::new(channel).create_closed_keyspace(request.clone()).await
     });
     Placed::from(answer.await?.keyspace.unwrap_or_default()).print_ready("keyspace", global)
 }
 
 /// Creates a closed keyspace with limits. If a setting is rejected, no keyspace is created.
-async fn create_whole(new: NewKeyspace, global: &Global) -> anyhow::Result<()> {
+async fn create_closed_with_limits(new: NewKeyspace, global: &Global) -> anyhow::Result<()> {
     let name = new.name.clone();
     let request = CreateManyRequest { keyspaces: vec![new] };
-    let mut answers = ask_any(global, Repeat::MightDoItTwice, async |line| {
-        KeyspacesClient::new(line).create_many(tokio_stream::iter([request.clone()])).await
+    let mut answers = ask_any(global, Retry::IfNotConnected, async |channel| {
+        KeyspacesClient::new(channel).create_many(tokio_stream::iter([request.clone()])).await
     })
     .await?;
-    let answer = answers.message().await?.context("the store has ended its answer")?;
+    let answer = answers.message().await?.context("the store ended the stream")?;
     for outcome in answer.outcomes {
         if !outcome.error.is_empty() {
             bail!("{name}: {}", outcome.error);
@@ -317,7 +317,7 @@ async fn create_whole(new: NewKeyspace, global: &Global) -> anyhow::Result<()> {
         }
     }
     let request = DescribeKeyspaceRequest { name };
-    let made = ask(global, Repeat::Harmless, async |client| client.describe_keyspace(request.clone()).await);
+    let made = ask(global, Retry::Always, async |client| client.describe_keyspace(request.clone()).await);
     Placed::from(made.await?.keyspace.unwrap_or_default()).print_ready("keyspace", global)
 }
 
@@ -328,8 +328,8 @@ async fn close(name: String, open: bool, global: &Global) -> anyhow::Result<()> 
         closed: bool,
     }
     let request = CloseKeyspaceRequest { name, open };
-    ask_any(global, Repeat::Harmless, async |line| {
-        OperatorsClient::new(line).close_keyspace(request.clone()).await
+    ask_any(global, Retry::Always, async |channel| {
+        OperatorsClient::new(channel).close_keyspace(request.clone()).await
     })
     .await?;
     global.output.print(&Access { name: request.name, closed: !open }, |access| {
@@ -344,7 +344,7 @@ async fn close(name: String, open: bool, global: &Global) -> anyhow::Result<()> 
 
 async fn list(global: &Global) -> anyhow::Result<()> {
     let answer =
-        ask(global, Repeat::Harmless, async |client| client.list_keyspaces(ListKeyspacesRequest {}).await)
+        ask(global, Retry::Always, async |client| client.list_keyspaces(ListKeyspacesRequest {}).await)
             .await?;
     let answer = Keyspaces { keyspaces: answer.keyspaces.into_iter().map(Placed::from).collect() };
     let names = Names::ask(global).await;
@@ -356,7 +356,7 @@ async fn describe(name: String, global: &Global) -> anyhow::Result<()> {
     let certificates = certificates::of(&name, global).await?;
     let request = DescribeKeyspaceRequest { name };
     let answer =
-        ask(global, Repeat::Harmless, async |client| client.describe_keyspace(request.clone()).await).await?;
+        ask(global, Retry::Always, async |client| client.describe_keyspace(request.clone()).await).await?;
     let description = Description {
         keyspace: answer.keyspace.unwrap_or_default().into(),
         revision: answer.revision,
@@ -367,7 +367,7 @@ async fn describe(name: String, global: &Global) -> anyhow::Result<()> {
         applied: answer.applied,
         restore: answer.restore.map(UnfinishedRow::from),
         limits: limits.limits.unwrap_or_default().into(),
-        r#use: limits.r#use.map(Taken::from),
+        r#use: limits.r#use.map(LimitUsage::from),
         certificates,
     };
     let names = Names::ask(global).await;

@@ -66,10 +66,18 @@ use self::terminal::{consent, output, paint, progress, screen};
 /// Helpers for commands that other crates implement.
 pub mod tools {
     pub use crate::Global;
-    pub use crate::client::temp_keyspaces::{Made, create_keyspaces, delete_keyspaces};
-    pub use crate::connect::{Dialer, Line, refusal};
+    pub use crate::client::temp_keyspaces::{CreatedKeyspace, create_keyspaces, delete_keyspaces};
+    pub use crate::connect::{Dialer, StoreChannel, refusal};
     pub use crate::output::{OutputFormat, note, table};
     pub use crate::progress::Progress;
+
+    /// The former name of [`StoreChannel`].
+    #[deprecated(note = "renamed to `StoreChannel`")]
+    pub type Line = StoreChannel;
+
+    /// The former name of [`CreatedKeyspace`].
+    #[deprecated(note = "renamed to `CreatedKeyspace`")]
+    pub type Made = CreatedKeyspace;
 }
 
 const AFTER_HELP: &str = "\

@@ -16,7 +16,7 @@ use serde::Serialize;
 use tonic::Status;
 
 use super::Global;
-use super::connect::{Dialer, Repeat, StreamEnd, ask, follow};
+use super::connect::{Dialer, Retry, StreamEnd, ask, follow};
 use super::health::Names;
 use super::output::{OutputFormat, or_dash, print_text};
 use super::placed::{Placed, TypedId, print_deleted, typed_id};
@@ -181,13 +181,13 @@ pub(crate) async fn run(command: LogCommand, global: &Global) -> anyhow::Result<
 async fn create(name: String, replicas: Option<u32>, global: &Global) -> anyhow::Result<()> {
     let request = CreateLogRequest { name, replicas: replicas.unwrap_or(0) };
     let answer =
-        ask(global, Repeat::MightDoItTwice, async |client| client.create_log(request.clone()).await).await?;
+        ask(global, Retry::IfNotConnected, async |client| client.create_log(request.clone()).await).await?;
     Placed::from(answer.log.unwrap_or_default()).print_ready("log", global)
 }
 
 async fn list(global: &Global) -> anyhow::Result<()> {
     let answer =
-        ask(global, Repeat::Harmless, async |client| client.list_logs(ListLogsRequest {}).await).await?;
+        ask(global, Retry::Always, async |client| client.list_logs(ListLogsRequest {}).await).await?;
     let answer = Logs { logs: answer.logs.into_iter().map(Placed::from).collect() };
     let names = Names::ask(global).await;
     global.output.print(&answer, |answer| Placed::list(&answer.logs, &names))
@@ -196,7 +196,7 @@ async fn list(global: &Global) -> anyhow::Result<()> {
 async fn describe(name: String, global: &Global) -> anyhow::Result<()> {
     let request = DescribeLogRequest { name };
     let answer =
-        ask(global, Repeat::Harmless, async |client| client.describe_log(request.clone()).await).await?;
+        ask(global, Retry::Always, async |client| client.describe_log(request.clone()).await).await?;
     let description = Description {
         log: answer.log.unwrap_or_default().into(),
         first: answer.first,
@@ -242,7 +242,7 @@ async fn append(
     };
     let request =
         AppendLogRequest { name, id: id_bytes(id), prerequisite: prereq.map(id_bytes), data: data.into() };
-    let answer = ask(global, Repeat::Harmless, async |client| client.append_log(request.clone()).await)
+    let answer = ask(global, Retry::Always, async |client| client.append_log(request.clone()).await)
         .await
         .with_context(|| format!("entry {id} may not have been appended; retry safely with --id {id}"))?;
     let appended = Appended { id: id_text(&answer.id), index: answer.index, repeated: answer.repeated };
@@ -257,8 +257,7 @@ async fn read(name: String, mut from: u64, global: &Global) -> anyhow::Result<()
     let mut all = Vec::new();
     loop {
         let request = ReadLogRequest { name: name.clone(), from, entries_max: 0 };
-        let page =
-            ask(global, Repeat::Harmless, async |client| client.read_log(request.clone()).await).await?;
+        let page = ask(global, Retry::Always, async |client| client.read_log(request.clone()).await).await?;
         let rows = page.entries.into_iter().map(EntryRow::from);
         match global.output {
             OutputFormat::Json => all.extend(rows),
@@ -331,13 +330,12 @@ async fn delete(name: String, id: TypedId, global: &Global) -> anyhow::Result<()
         None => {
             let request = DescribeLogRequest { name: name.clone() };
             let described =
-                ask(global, Repeat::Harmless, async |client| client.describe_log(request.clone()).await)
-                    .await;
+                ask(global, Retry::Always, async |client| client.describe_log(request.clone()).await).await;
             id.given(described.ok().and_then(|described| Some(described.log?.id)))
         }
     };
     let request = DeleteLogRequest { name: name.clone(), id };
-    ask(global, Repeat::MightDoItTwice, async |client| client.delete_log(request.clone()).await).await?;
+    ask(global, Retry::IfNotConnected, async |client| client.delete_log(request.clone()).await).await?;
     print_deleted(name, global)
 }
 

@@ -47,7 +47,7 @@ pub fn flush() {
 }
 
 /// Installs a panic hook that writes through the queue. The default hook would block on a stalled reader.
-pub fn tell_panics() {
+pub fn install_panic_hook() {
     std::panic::set_hook(Box::new(|panic| {
         let thread = thread::current();
         let backtrace = std::backtrace::Backtrace::capture();
@@ -59,6 +59,12 @@ pub fn tell_panics() {
         // The panic may be about to end the process.
         stderr().flush(Instant::now() + FLUSH_MAX / 10);
     }));
+}
+
+/// The former name of [`install_panic_hook`].
+#[deprecated(note = "renamed to `install_panic_hook`")]
+pub fn tell_panics() {
+    install_panic_hook();
 }
 
 /// Writes a prefix of the bytes and returns its length.

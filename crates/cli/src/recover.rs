@@ -12,7 +12,7 @@ use pontoon_proto::v1::ListRecoveriesRequest;
 use serde::Serialize;
 
 use super::Global;
-use super::connect::{Repeat, ask};
+use super::connect::{Retry, ask};
 use super::output::{note, or_dash, table};
 
 /// The subcommands of `recover`.
@@ -164,7 +164,7 @@ struct History {
 
 async fn history(global: &Global) -> anyhow::Result<()> {
     let answer =
-        ask(global, Repeat::Harmless, async |client| client.list_recoveries(ListRecoveriesRequest {}).await)
+        ask(global, Retry::Always, async |client| client.list_recoveries(ListRecoveriesRequest {}).await)
             .await?;
     let row = |recovery: pontoon_proto::v1::Recovery| HistoryRow {
         at_ms: recovery.at_ms,

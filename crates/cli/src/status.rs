@@ -17,7 +17,7 @@ use serde::Serialize;
 use self::connection::{ConnectionDocument, connection_table};
 use self::flow::FlowDocument;
 use crate::Global;
-use crate::connect::{Repeat, ask};
+use crate::connect::{Retry, ask};
 use crate::health::{Names, health};
 use crate::output::{Hex, OutputFormat, print_text, table};
 use crate::paint::Paint;
@@ -263,7 +263,7 @@ async fn group_status(group: &str, global: &Global) -> anyhow::Result<GroupStatu
 
 async fn view(group: &str, global: &Global) -> anyhow::Result<Option<View>> {
     let request = StatusRequest { group: group.to_owned() };
-    let answer = ask(global, Repeat::Harmless, async |client| client.status(request.clone()).await).await?;
+    let answer = ask(global, Retry::Always, async |client| client.status(request.clone()).await).await?;
     Ok(answer.view)
 }
 

@@ -16,7 +16,7 @@ use tonic::Request;
 use tonic::metadata::MetadataValue;
 
 use crate::Global;
-use crate::connect::{Repeat, ask, ask_any};
+use crate::connect::{Retry, ask, ask_any};
 use crate::output::Hex;
 use crate::status::{StoreRow, store_table};
 
@@ -82,12 +82,12 @@ async fn add(address: &HostPort, global: &Global) -> anyhow::Result<()> {
         ))
         .into());
     }
-    let added = ask_any(global, Repeat::MightDoItTwice, async |line| {
+    let added = ask_any(global, Retry::IfNotConnected, async |channel| {
         let peer_ur_ls = vec![format!("http://{address}")];
         let mut request = Request::new(MemberAddRequest { peer_ur_ls, is_learner: false });
         // The endpoint's host name might name another keyspace.
         request.metadata_mut().insert(KEYSPACE, MetadataValue::from_static(DEFAULT_NAME));
-        ClusterClient::new(line).member_add(request).await
+        ClusterClient::new(channel).member_add(request).await
     });
     let store = Hex(added.await?.member.unwrap_or_default().id);
     global.output.print(&Announced { store, address: address.to_string() }, |announced| {
@@ -97,7 +97,7 @@ async fn add(address: &HostPort, global: &Global) -> anyhow::Result<()> {
 
 async fn list(global: &Global) -> anyhow::Result<()> {
     let answer =
-        ask(global, Repeat::Harmless, async |client| client.list_stores(ListStoresRequest {}).await).await?;
+        ask(global, Retry::Always, async |client| client.list_stores(ListStoresRequest {}).await).await?;
     let answer = Stores {
         cluster: Hex(answer.cluster),
         stores: answer.stores.into_iter().map(StoreRow::from).collect(),

@@ -20,7 +20,7 @@ use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::Global;
-use super::connect::{Repeat, ask};
+use super::connect::{Retry, ask};
 use super::health::health;
 use super::output::{Hex, OutputFormat, or_dash, table};
 use super::paint::{Paint, Tone};
@@ -310,7 +310,7 @@ fn text(page: &Page) -> String {
 
 async fn fetch_sample(global: &Global) -> anyhow::Result<Sample> {
     let request = StatusRequest::default();
-    let answer = ask(global, Repeat::Harmless, async |client| client.status(request.clone()).await).await?;
+    let answer = ask(global, Retry::Always, async |client| client.status(request.clone()).await).await?;
     match answer.view {
         Some(status_response::View::Cluster(status)) => Ok(Sample { at: Instant::now(), status }),
         _ => bail!("unexpected response from the store; it probably runs a different version"),
@@ -318,8 +318,7 @@ async fn fetch_sample(global: &Global) -> anyhow::Result<Sample> {
 }
 
 async fn asked(global: &Global) -> anyhow::Result<String> {
-    let answer =
-        ask(global, Repeat::Harmless, async |client| client.identity(IdentityRequest {}).await).await?;
+    let answer = ask(global, Retry::Always, async |client| client.identity(IdentityRequest {}).await).await?;
     Ok(answer.name)
 }
 

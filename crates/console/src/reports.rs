@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use pontoon_gateway::health::resident_bytes;
-use pontoon_gateway::lately::millis;
+use pontoon_gateway::recent::millis;
 use pontoon_gateway::{Caller, Effect, RequestTimes};
 use pontoon_kv::{Engine, Keyspace, Limits};
 use pontoon_measure::works::State;

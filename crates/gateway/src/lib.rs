@@ -20,6 +20,8 @@ pub mod files;
 mod forward;
 pub mod health;
 mod json;
+#[deprecated(note = "renamed to `recent`")]
+pub mod lately;
 mod listener;
 mod protocol;
 mod telemetry;
@@ -27,17 +29,37 @@ mod tenancy;
 mod tls;
 
 pub use access::audit::{Audited, Auditor, Record};
-pub use access::audit_log::{AuditLines, Trail, TrailWriter};
+pub use access::audit_log::{AuditLines, AuditLog, AuditLogWriter};
 pub use access::callers::{Caller, Relay};
 pub use access::exposure::Exposure;
 pub use access::forwarded_identity::keep_secret;
 #[doc(hidden)]
 pub use json::fuzzing::exercise as exercise_json;
 pub use listener::connections::serve_peers;
-pub use listener::server::{ClientServer, Door, Inside, Listener, Served};
+pub use listener::server::{ClientServer, ClientServices, InternalKv, Listener, ListenerConfig};
 pub use listener::stage::{Stage, Stages};
 pub use telemetry::latency::{Effect, Method, RequestTimes};
-pub use telemetry::recent as lately;
+pub use telemetry::recent;
 pub use telemetry::traces::Traces;
 pub use tenancy::FairQueue;
 pub use tls::{Side, StoreDialer, Tls, TlsConfig};
+
+/// The former name of [`AuditLog`].
+#[deprecated(note = "renamed to `AuditLog`")]
+pub type Trail = AuditLog;
+
+/// The former name of [`AuditLogWriter`].
+#[deprecated(note = "renamed to `AuditLogWriter`")]
+pub type TrailWriter = AuditLogWriter;
+
+/// The former name of [`ListenerConfig`].
+#[deprecated(note = "renamed to `ListenerConfig`")]
+pub type Door = ListenerConfig;
+
+/// The former name of [`ClientServices`].
+#[deprecated(note = "renamed to `ClientServices`")]
+pub type Served = ClientServices;
+
+/// The former name of [`InternalKv`].
+#[deprecated(note = "renamed to `InternalKv`")]
+pub type Inside = InternalKv;

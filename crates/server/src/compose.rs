@@ -23,10 +23,10 @@ use pontoon_cluster::{
 use pontoon_console::{Console, Options, Own, Parts, Reach};
 use pontoon_gateway::files::Files;
 use pontoon_gateway::health::Measured;
-use pontoon_gateway::lately::Lately;
+use pontoon_gateway::recent::RecentStats;
 use pontoon_gateway::{
-    ClientServer, Door, Exposure, FairQueue, Relay, RequestTimes, Served, Stage, Stages, Tls, Traces, Trail,
-    TrailWriter, health, keep_secret,
+    AuditLog, AuditLogWriter, ClientServer, ClientServices, Exposure, FairQueue, ListenerConfig, Relay,
+    RequestTimes, Stage, Stages, Tls, Traces, health, keep_secret,
 };
 use pontoon_kv::{Engine, EtcdServices, MaintenanceStats};
 use pontoon_node::lineage::{Fenced, LineageError};
@@ -92,7 +92,7 @@ struct Store {
     stages: Stages,
     links: Option<ClientTls>,
     exposure: Exposure,
-    trail: Arc<Trail>,
+    trail: Arc<AuditLog>,
     tasks: Tasks,
     stop: CancellationToken,
     peers: PeerServer,
@@ -155,7 +155,7 @@ impl Store {
         // Register the peers before the peer listener starts. Otherwise a store that dials early is refused as unknown, and backs
         // off.
         reconciler.dial(&known);
-        let (trail, writer) = Trail::begin(
+        let (trail, writer) = AuditLog::begin(
             config.audit_log.clone(),
             |line| outlet::stdout().line(line),
             header.name.clone(),
@@ -166,7 +166,7 @@ impl Store {
         let membership = MembershipService::new(node.clone(), registry.clone(), header.cluster)
             .replacing(downtime.clone())
             .with_tls(tls.peers.clone(), tls.clients.clone())
-            .audited_by(Arc::<Trail>::clone(&trail));
+            .audited_by(Arc::<AuditLog>::clone(&trail));
         let store = Self {
             peers: PeerServer::start(
                 &node,
@@ -247,17 +247,17 @@ impl Store {
 
     fn serve_clients(
         &self,
-        clients: Vec<Door>,
+        clients: Vec<ListenerConfig>,
         (metrics, console): (Option<TcpListener>, Option<TcpListener>),
         tls: Tls,
         files: Files,
         directory: Arc<KeyspaceDirectory>,
-        writer: TrailWriter,
+        writer: AuditLogWriter,
     ) -> anyhow::Result<()> {
         let (node, engine, config) = (&self.node, &self.engine, &self.config);
         let upkeep = Arc::new(MaintenanceStats::default());
         let times = RequestTimes::with_fair_queue(FairQueue::new(config.fair_queueing));
-        let lately = Lately::new(node.clone(), times.clone());
+        let lately = RecentStats::new(node.clone(), times.clone());
         self.background(Arc::clone(&lately).watch());
         let measured = Measured {
             node: node.clone(),
@@ -322,7 +322,7 @@ impl Store {
         let own = Own::new(node.clone(), engine.clone(), self.registry.clone(), config.limits);
         self.background(own.watch(times.clone(), config.data_dir.join("log")));
         let etcd = EtcdServices::new(consensus, Arc::<KeyspaceDirectory>::clone(&directory), config.limits);
-        let served = Served {
+        let served = ClientServices {
             node: node.clone(),
             registry: self.registry.clone(),
             directory,
@@ -335,7 +335,7 @@ impl Store {
         let server = ClientServer::new(served, &tls).timed_by(times);
         let server = server.allowing(config.access.cors.clone(), config.access.host_whitelist.clone());
         let server = server.with_keyspace_metrics(config.keyspace_metrics.then_some(config.limits));
-        let server = server.traced_by(self.traces()?).audited_by(Arc::<Trail>::clone(&self.trail));
+        let server = server.traced_by(self.traces()?).audited_by(Arc::<AuditLog>::clone(&self.trail));
         self.background(writer.run(server.inside(AUDIT_NAME)));
         let page = self.console(&server, &tls);
         let serve = |listener, tls, pages| {
@@ -352,7 +352,7 @@ impl Store {
         }
         self.background(tls.watch());
         self.background(self.exposure.clone().log_token_expiry());
-        self.background(server.share_out());
+        self.background(server.run_distributed_limits());
         for door in clients {
             self.spawn(self.tasks.lasting(server.clone().run(door, self.stop.clone())));
         }

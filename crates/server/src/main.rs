@@ -24,7 +24,7 @@ fn main() -> ExitCode {
     // Disable transparent huge pages: the first byte touched commits a whole page. With thousands of keyspaces that wastes a
     // quarter of a store's memory, with no gain in speed. If the kernel does not support the call, the only cost is that memory.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
-    outlet::tell_panics();
+    outlet::install_panic_hook();
     privacy::keep_new_files_private();
     let code = answer();
     outlet::flush();

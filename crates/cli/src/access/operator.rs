@@ -18,7 +18,7 @@ use pontoon_proto::v1::{
 use serde::Serialize;
 
 use crate::Global;
-use crate::connect::{Repeat, Unanswered, ask_any};
+use crate::connect::{Retry, Unanswered, ask_any};
 use crate::output::{Hex, note, print_text, table};
 use crate::placed::hex_id;
 use crate::units;
@@ -231,8 +231,8 @@ impl<'a> PendingToken<'a> {
     async fn print_or_revoke(&self, text: &str, global: &Global) -> anyhow::Result<()> {
         let revoke = RevokeTokenRequest { id: self.token.id(), lock_out: true };
         let undo = async |global: &Global| {
-            let revoked = ask_any(global, Repeat::Harmless, async |line| {
-                OperatorsClient::new(line).revoke_token(revoke).await
+            let revoked = ask_any(global, Retry::Always, async |channel| {
+                OperatorsClient::new(channel).revoke_token(revoke).await
             });
             revoked.await.map(drop)
         };
@@ -357,8 +357,8 @@ async fn add(args: AddArgs, global: &Global) -> anyhow::Result<()> {
         open_to_all: args.open_to_all,
     };
     // Idempotent: a retry carries the same token.
-    let answer = ask_any(global, Repeat::Harmless, async |line| {
-        OperatorsClient::new(line).add_operator(request.clone()).await
+    let answer = ask_any(global, Retry::Always, async |channel| {
+        OperatorsClient::new(channel).add_operator(request.clone()).await
     });
     let answer = answer.await.map_err(|error| match &pending {
         Some(pending) => pending.failed(error),
@@ -375,8 +375,8 @@ async fn add(args: AddArgs, global: &Global) -> anyhow::Result<()> {
     // Set `open_to_all`, because the operator to remove may be the first and only admin.
     let remove = RemoveOperatorRequest { name: request.name.clone(), open_to_all: true };
     let undo = async |global: &Global| {
-        let removed = ask_any(global, Repeat::Harmless, async |line| {
-            OperatorsClient::new(line).remove_operator(remove.clone()).await
+        let removed = ask_any(global, Retry::Always, async |channel| {
+            OperatorsClient::new(channel).remove_operator(remove.clone()).await
         });
         removed.await.map(drop)
     };
@@ -384,8 +384,8 @@ async fn add(args: AddArgs, global: &Global) -> anyhow::Result<()> {
 }
 
 async fn list(global: &Global) -> anyhow::Result<Operators> {
-    let answer: ListOperatorsResponse = ask_any(global, Repeat::Harmless, async |line| {
-        OperatorsClient::new(line).list_operators(ListOperatorsRequest {}).await
+    let answer: ListOperatorsResponse = ask_any(global, Retry::Always, async |channel| {
+        OperatorsClient::new(channel).list_operators(ListOperatorsRequest {}).await
     })
     .await?;
     let operators = answer.operators.into_iter().map(OperatorRow::from).collect();
@@ -431,8 +431,8 @@ async fn remove(name: String, open_to_all: bool, global: &Global) -> anyhow::Res
         removed: bool,
     }
     let request = RemoveOperatorRequest { name, open_to_all };
-    ask_any(global, Repeat::MightDoItTwice, async |line| {
-        OperatorsClient::new(line).remove_operator(request.clone()).await
+    ask_any(global, Retry::IfNotConnected, async |channel| {
+        OperatorsClient::new(channel).remove_operator(request.clone()).await
     })
     .await?;
     let removed = Removed { name: request.name, removed: true };
@@ -450,8 +450,8 @@ async fn new_token(name: String, args: &TokenArgs, global: &Global) -> anyhow::R
     }
     let pending = PendingToken::make(args)?;
     let request = AddTokenRequest { operator: name, token: Some(pending.request()) };
-    let done = ask_any(global, Repeat::Harmless, async |line| {
-        OperatorsClient::new(line).add_token(request.clone()).await
+    let done = ask_any(global, Retry::Always, async |channel| {
+        OperatorsClient::new(channel).add_token(request.clone()).await
     });
     done.await.map_err(|error| pending.failed(error))?;
     let made = Made { operator: request.operator, token: pending.row() };
@@ -465,8 +465,8 @@ pub(crate) async fn join_token(args: JoinTokenArgs, global: &Global) -> anyhow::
     let args = TokenArgs { expires_in: Some(args.expires_in), save_token: args.save_token };
     let pending = PendingToken::make(&args)?;
     let request = AddJoinTokenRequest { token: Some(pending.request()) };
-    let done = ask_any(global, Repeat::Harmless, async |line| {
-        CredentialsClient::new(line).add_join_token(request.clone()).await
+    let done = ask_any(global, Retry::Always, async |channel| {
+        CredentialsClient::new(channel).add_join_token(request.clone()).await
     });
     done.await.map_err(|error| pending.failed(error))?;
     let text = global.output.text(&pending.row(), |row| {
@@ -482,8 +482,8 @@ async fn revoke(id: u64, lock_out: bool, global: &Global) -> anyhow::Result<()> 
         operator: Option<String>,
     }
     let request = RevokeTokenRequest { id, lock_out };
-    let answer = ask_any(global, Repeat::Harmless, async |line| {
-        OperatorsClient::new(line).revoke_token(request).await
+    let answer = ask_any(global, Retry::Always, async |channel| {
+        OperatorsClient::new(channel).revoke_token(request).await
     })
     .await?;
     let revoked = Revoked { id: Hex(id), operator: Some(answer.operator).filter(|name| !name.is_empty()) };

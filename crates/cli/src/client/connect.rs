@@ -36,7 +36,7 @@ pub(crate) fn endpoint(text: &str) -> Result<Endpoint, String> {
 }
 
 /// A channel that adds the operator's token to every request.
-pub type Line = InterceptedService<Channel, Login>;
+pub type StoreChannel = InterceptedService<Channel, Login>;
 
 /// The settings for connecting to stores.
 #[derive(Clone, Debug)]
@@ -105,7 +105,7 @@ impl Dialer {
     ///
     /// # Errors
     /// The connection times out or is refused, or the TLS handshake fails.
-    pub async fn channel(&self, address: &Endpoint) -> anyhow::Result<Line> {
+    pub async fn channel(&self, address: &Endpoint) -> anyhow::Result<StoreChannel> {
         let connecting = async {
             match address {
                 Endpoint::Network(address) => {
@@ -158,12 +158,12 @@ impl Dialer {
 
 /// Whether a call may be retried at another store after a timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Repeat {
+pub(crate) enum Retry {
     /// The call is idempotent.
-    Harmless,
+    Always,
     /// The call is not idempotent, and the first store may have executed it. The next store is tried only if
     /// the connection fails.
-    MightDoItTwice,
+    IfNotConnected,
 }
 
 /// No store responded to a call, which may still have been executed. Holds the reason for each store.
@@ -184,12 +184,12 @@ impl Error for Unanswered {}
 /// No endpoint responds, or the one that does rejects the call.
 pub(crate) async fn ask<T>(
     global: &Global,
-    repeat: Repeat,
-    call: impl AsyncFn(&mut AdminClient<Line>) -> Result<Response<T>, Status>,
+    retry: Retry,
+    call: impl AsyncFn(&mut AdminClient<StoreChannel>) -> Result<Response<T>, Status>,
 ) -> anyhow::Result<T> {
     // Lift tonic's response size limit, because the list of all groups can be arbitrarily large.
     let client = |channel| AdminClient::new(channel).max_decoding_message_size(usize::MAX);
-    ask_any(global, repeat, async |channel| call(&mut client(channel)).await).await
+    ask_any(global, retry, async |channel| call(&mut client(channel)).await).await
 }
 
 /// Calls any service of the first endpoint that answers.
@@ -198,8 +198,8 @@ pub(crate) async fn ask<T>(
 /// As for [`ask`].
 pub(crate) async fn ask_any<T>(
     global: &Global,
-    repeat: Repeat,
-    call: impl AsyncFn(Line) -> Result<Response<T>, Status>,
+    retry: Retry,
+    call: impl AsyncFn(StoreChannel) -> Result<Response<T>, Status>,
 ) -> anyhow::Result<T> {
     let answer = OnceCell::new();
     let (call, answered) = (&call, &answer);
@@ -211,15 +211,15 @@ pub(crate) async fn ask_any<T>(
         };
         Box::pin(asking) as LocalBoxFuture<'_, _>
     };
-    ask_each(global, repeat, &once).await?;
+    ask_each(global, retry, &once).await?;
     answer.into_inner().context("the call returned no response")
 }
 
 /// Calls each endpoint in turn until one responds. Not generic over the response type, so that it is compiled only once.
 async fn ask_each<'a>(
     global: &Global,
-    repeat: Repeat,
-    call: &'a dyn Fn(Line) -> LocalBoxFuture<'a, Result<(), Status>>,
+    retry: Retry,
+    call: &'a dyn Fn(StoreChannel) -> LocalBoxFuture<'a, Result<(), Status>>,
 ) -> anyhow::Result<()> {
     let dialer = Dialer::new(global)?;
     failover(&dialer, &global.endpoints, async |address, channel| {
@@ -228,7 +228,7 @@ async fn ask_each<'a>(
             Ok(Err(status)) => status,
             Err(_elapsed) => Status::unavailable(format!("no answer within {:?}", global.timeout)),
         };
-        if repeat == Repeat::Harmless && matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded) {
+        if retry == Retry::Always && matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded) {
             return Ok(Attempt::TryNext(with_cause(&dialer, &status)));
         }
         Err(refusal(&dialer, address, &status))
@@ -250,7 +250,7 @@ pub(crate) enum Attempt<T> {
 pub(crate) async fn failover<T>(
     dialer: &Dialer,
     endpoints: &[Endpoint],
-    mut attempt: impl AsyncFnMut(&Endpoint, Line) -> anyhow::Result<Attempt<T>>,
+    mut attempt: impl AsyncFnMut(&Endpoint, StoreChannel) -> anyhow::Result<Attempt<T>>,
 ) -> anyhow::Result<T> {
     let mut failures = Vec::new();
     for address in endpoints {
@@ -279,7 +279,7 @@ pub(crate) enum StreamEnd {
 pub(crate) async fn follow(
     dialer: &Dialer,
     endpoints: &[Endpoint],
-    mut stream: impl AsyncFnMut(Line, &mut bool) -> anyhow::Result<StreamEnd>,
+    mut stream: impl AsyncFnMut(StoreChannel, &mut bool) -> anyhow::Result<StreamEnd>,
 ) -> anyhow::Result<()> {
     let mut is_established = false;
     loop {

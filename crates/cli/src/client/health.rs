@@ -10,7 +10,7 @@ use pontoon_proto::v1::{
 use tonic::{Code, Response};
 
 use crate::Global;
-use crate::connect::{Repeat, ask};
+use crate::connect::{Retry, ask};
 use crate::output::{Hex, OutputFormat};
 
 /// Returns the stores' health reports, collected by the first store that responds. A non-empty `group` adds that group's
@@ -20,7 +20,7 @@ use crate::output::{Hex, OutputFormat};
 /// No store responds, or there is no such group.
 pub(crate) async fn health(global: &Global, group: &str) -> anyhow::Result<HealthResponse> {
     let request = HealthRequest { alone: false, group: group.to_owned() };
-    let answer = ask(global, Repeat::Harmless, async |client| match client.health(request.clone()).await {
+    let answer = ask(global, Retry::Always, async |client| match client.health(request.clone()).await {
         Ok(answer) => Ok(Response::new(Some(answer.into_inner()))),
         Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
         Err(status) => Err(status),
@@ -30,7 +30,7 @@ pub(crate) async fn health(global: &Global, group: &str) -> anyhow::Result<Healt
     }
     // The store predates the `Health` call. Its `Status` response has the most important facts.
     let request = StatusRequest::default();
-    let answer = ask(global, Repeat::Harmless, async |client| client.status(request.clone()).await).await?;
+    let answer = ask(global, Retry::Always, async |client| client.status(request.clone()).await).await?;
     match answer.view {
         Some(View::Cluster(status)) => Ok(of_status(status)),
         _ => anyhow::bail!("unexpected response from the store; it probably runs a different version"),
@@ -77,8 +77,7 @@ impl Names {
             return Self::default();
         }
         let answer =
-            ask(global, Repeat::Harmless, async |client| client.list_stores(ListStoresRequest {}).await)
-                .await;
+            ask(global, Retry::Always, async |client| client.list_stores(ListStoresRequest {}).await).await;
         answer.map_or_else(|_| Self::default(), |answer| Self::of(&answer.stores))
     }
 

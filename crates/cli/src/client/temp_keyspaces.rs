@@ -12,7 +12,7 @@ use pontoon_proto::v1::{
 };
 use tonic::Code;
 
-use crate::connect::{Dialer, Line, refusal};
+use crate::connect::{Dialer, StoreChannel, refusal};
 use crate::progress::Progress;
 
 /// Keyspaces per request of the stream.
@@ -24,7 +24,7 @@ const CONCURRENT_CALLS_MAX: usize = 32;
 
 /// A keyspace that was created.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Made {
+pub struct CreatedKeyspace {
     name: String,
     id: u64,
 }
@@ -34,7 +34,7 @@ pub async fn create_keyspaces(
     dialer: &Dialer,
     address: &Endpoint,
     names: &[String],
-) -> anyhow::Result<Vec<Made>> {
+) -> anyhow::Result<Vec<CreatedKeyspace>> {
     if names.is_empty() {
         return Ok(Vec::new());
     }
@@ -53,7 +53,7 @@ pub async fn create_keyspaces(
         }
         Err(status) => return Err(refusal(dialer, address, &status)),
     };
-    let (mut progress, mut made, mut done) = (Progress::new(), Vec::new(), 0);
+    let (mut progress, mut created, mut done) = (Progress::new(), Vec::new(), 0);
     while done < names.len() {
         let response = tokio::time::timeout(RESPONSE_TIMEOUT, responses.message()).await;
         let response =
@@ -68,7 +68,7 @@ pub async fn create_keyspaces(
             }
             done += 1;
             if !unchanged {
-                made.push(Made { name, id });
+                created.push(CreatedKeyspace { name, id });
             }
         }
         progress.at(
@@ -77,24 +77,24 @@ pub async fn create_keyspaces(
             &format!("{done} of {} keyspaces are created", names.len()),
         );
     }
-    Ok(made)
+    Ok(created)
 }
 
 async fn create_singly(
     dialer: &Dialer,
     address: &Endpoint,
-    channel: Line,
+    channel: StoreChannel,
     names: &[String],
-) -> anyhow::Result<Vec<Made>> {
+) -> anyhow::Result<Vec<CreatedKeyspace>> {
     let client = AdminClient::new(channel);
     let create = |name: &String| {
         let (mut client, name) = (client.clone(), name.clone());
         async move {
             let request = CreateKeyspaceRequest { name: name.clone(), replicas: 0 };
             match tokio::time::timeout(dialer.timeout(), client.create_keyspace(request)).await {
-                Ok(Ok(made)) => {
-                    let id = made.into_inner().keyspace.map_or(0, |keyspace| keyspace.id);
-                    Ok(Some(Made { name, id }))
+                Ok(Ok(created)) => {
+                    let id = created.into_inner().keyspace.map_or(0, |keyspace| keyspace.id);
+                    Ok(Some(CreatedKeyspace { name, id }))
                 }
                 Ok(Err(status)) if status.code() == Code::AlreadyExists => Ok(None),
                 Ok(Err(status)) => {
@@ -106,24 +106,28 @@ async fn create_singly(
             }
         }
     };
-    let (mut progress, mut made) = (Progress::new(), Vec::new());
+    let (mut progress, mut created) = (Progress::new(), Vec::new());
     let mut responses = stream::iter(names).map(create).buffer_unordered(CONCURRENT_CALLS_MAX);
     let mut done = 0;
     while let Some(response) = responses.next().await {
-        made.extend(response?);
+        created.extend(response?);
         done += 1;
         progress.at(done, names.len() as u64, &format!("{done} of {} keyspaces are created", names.len()));
     }
-    Ok(made)
+    Ok(created)
 }
 
 /// Deletes the keyspaces that [`create_keyspaces`] created.
-pub async fn delete_keyspaces(dialer: &Dialer, address: &Endpoint, made: &[Made]) -> anyhow::Result<()> {
-    if made.is_empty() {
+pub async fn delete_keyspaces(
+    dialer: &Dialer,
+    address: &Endpoint,
+    created: &[CreatedKeyspace],
+) -> anyhow::Result<()> {
+    if created.is_empty() {
         return Ok(());
     }
     let client = AdminClient::new(dialer.channel(address).await?);
-    let delete = |Made { name, id }: &Made| {
+    let delete = |CreatedKeyspace { name, id }: &CreatedKeyspace| {
         let (mut client, request) = (client.clone(), DeleteKeyspaceRequest { name: name.clone(), id: *id });
         async move {
             let deleted = tokio::time::timeout(dialer.timeout(), client.delete_keyspace(request)).await?;
@@ -132,12 +136,16 @@ pub async fn delete_keyspaces(dialer: &Dialer, address: &Endpoint, made: &[Made]
         }
     };
     let mut progress = Progress::new();
-    let mut responses = stream::iter(made).map(delete).buffer_unordered(CONCURRENT_CALLS_MAX);
+    let mut responses = stream::iter(created).map(delete).buffer_unordered(CONCURRENT_CALLS_MAX);
     let mut done = 0;
     while let Some(response) = responses.next().await {
         response?;
         done += 1;
-        progress.at(done, made.len() as u64, &format!("{done} of {} keyspaces are deleted", made.len()));
+        progress.at(
+            done,
+            created.len() as u64,
+            &format!("{done} of {} keyspaces are deleted", created.len()),
+        );
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::Global;
-use crate::connect::{Repeat, ask_any};
+use crate::connect::{Retry, ask_any};
 
 /// The interval between reports, which also serve as heartbeats: a store considers a command dead after 15 seconds without one.
 /// A command that ends within one interval is never reported.
@@ -79,7 +79,7 @@ async fn report_loop(global: &Global, id: u64, mut updates: watch::Receiver<Work
 
 async fn report(global: &Global, id: u64, work: Option<Work>) -> bool {
     let request = ReportRequest { id, work };
-    let call = ask_any(global, Repeat::Harmless, async |channel| {
+    let call = ask_any(global, Retry::Always, async |channel| {
         ConsoleClient::new(channel).report(request.clone()).await
     });
     matches!(timeout(REPORT_TIMEOUT, call).await, Ok(Ok(_)))

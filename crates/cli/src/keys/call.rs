@@ -15,13 +15,13 @@ use tonic::{Code, Request, Response, Status};
 
 use super::KeyspaceArgs;
 use crate::Global;
-use crate::connect::{Attempt, Dialer, Line, Unanswered, failover, refusal};
+use crate::connect::{Attempt, Dialer, StoreChannel, Unanswered, failover, refusal};
 
 /// The client does not limit the size of responses; stores do.
 const RESPONSE_BYTES_MAX: usize = usize::MAX;
 
-fn kv(line: Line) -> KvClient<Line> {
-    KvClient::new(line).max_decoding_message_size(RESPONSE_BYTES_MAX)
+fn kv(channel: StoreChannel) -> KvClient<StoreChannel> {
+    KvClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
 }
 
 /// Calls one keyspace.
@@ -64,35 +64,37 @@ impl KeyspaceClient {
     pub(super) async fn read<T: Clone, R>(
         &self,
         message: T,
-        rpc: impl AsyncFn(KvClient<Line>, Request<T>) -> Result<Response<R>, Status>,
+        rpc: impl AsyncFn(KvClient<StoreChannel>, Request<T>) -> Result<Response<R>, Status>,
     ) -> anyhow::Result<R> {
-        self.call(Kind::Read, message, async |line, request| rpc(kv(line), request).await).await
+        self.call(Kind::Read, message, async |channel, request| rpc(kv(channel), request).await).await
     }
 
     /// Calls the `Inspect` service, at any store that responds.
     pub(super) async fn inspect<T: Clone, R>(
         &self,
         message: T,
-        rpc: impl AsyncFn(InspectClient<Line>, Request<T>) -> Result<Response<R>, Status>,
+        rpc: impl AsyncFn(InspectClient<StoreChannel>, Request<T>) -> Result<Response<R>, Status>,
     ) -> anyhow::Result<R> {
-        self.call(Kind::Read, message, async |line, request| rpc(InspectClient::new(line), request).await)
-            .await
+        self.call(Kind::Read, message, async |channel, request| {
+            rpc(InspectClient::new(channel), request).await
+        })
+        .await
     }
 
     /// Writes at most once.
     pub(super) async fn write<T: Clone, R>(
         &self,
         message: T,
-        rpc: impl AsyncFn(KvClient<Line>, Request<T>) -> Result<Response<R>, Status>,
+        rpc: impl AsyncFn(KvClient<StoreChannel>, Request<T>) -> Result<Response<R>, Status>,
     ) -> anyhow::Result<R> {
-        self.call(Kind::Write, message, async |line, request| rpc(kv(line), request).await).await
+        self.call(Kind::Write, message, async |channel, request| rpc(kv(channel), request).await).await
     }
 
     async fn call<T: Clone, R>(
         &self,
         kind: Kind,
         message: T,
-        rpc: impl AsyncFn(Line, Request<T>) -> Result<Response<R>, Status>,
+        rpc: impl AsyncFn(StoreChannel, Request<T>) -> Result<Response<R>, Status>,
     ) -> anyhow::Result<R> {
         let result = failover(&self.dialer, &self.endpoints, async |address, channel| {
             tracing::debug!(trace = self.trace, %address, "sending the request");
@@ -129,7 +131,7 @@ impl KeyspaceClient {
     }
 
     /// Builds a request with the keyspace, the trace id and the user's token.
-    pub(super) async fn request<T>(&self, channel: &Line, message: T) -> Result<Request<T>, Status> {
+    pub(super) async fn request<T>(&self, channel: &StoreChannel, message: T) -> Result<Request<T>, Status> {
         let mut request = Request::new(message);
         if let Ok(parent) = format!("00-{}-{}-01", self.trace, &self.trace[16..]).parse() {
             request.metadata_mut().insert("traceparent", parent);
@@ -154,7 +156,7 @@ impl KeyspaceClient {
     /// Logs in and returns the token; `None` if the keyspace has authentication disabled.
     async fn log_in(
         &self,
-        channel: &Line,
+        channel: &StoreChannel,
         name: &str,
         password: &str,
     ) -> Result<Option<MetadataValue<Ascii>>, Status> {

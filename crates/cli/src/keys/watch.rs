@@ -16,7 +16,7 @@ use super::call::KeyspaceClient;
 use super::show::KeyRow;
 use super::{Encoding, KeyspaceArgs, range};
 use crate::Global;
-use crate::connect::{Line, StreamEnd, follow};
+use crate::connect::{StoreChannel, StreamEnd, follow};
 use crate::output::OutputFormat;
 
 /// Arguments of `watch`.
@@ -75,7 +75,7 @@ pub(super) async fn run(args: WatchArgs, global: &Global) -> anyhow::Result<()> 
 }
 
 impl Watcher {
-    async fn watch(&mut self, channel: Line, is_established: &mut bool) -> anyhow::Result<StreamEnd> {
+    async fn watch(&mut self, channel: StoreChannel, is_established: &mut bool) -> anyhow::Result<StreamEnd> {
         let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(self.request.clone())) };
         // Keep the request stream open, because closing it would end the watch.
         let requests = futures_util::StreamExt::chain(

@@ -12,7 +12,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::Global;
-use crate::connect::{Line, Repeat, ask_any};
+use crate::connect::{Retry, StoreChannel, ask_any};
 use crate::health::Names;
 use crate::keyspace::limits::Limits;
 use crate::keyspace::list_file;
@@ -38,14 +38,17 @@ const FAILURES_SHOWN_MAX: usize = 10;
 pub(crate) async fn send_all<A: Clone + Send + 'static, B>(
     global: &Global,
     requests: &[A],
-    call: impl AsyncFn(Line, tokio_stream::Iter<std::vec::IntoIter<A>>) -> Result<Response<Streaming<B>>, Status>,
+    call: impl AsyncFn(
+        StoreChannel,
+        tokio_stream::Iter<std::vec::IntoIter<A>>,
+    ) -> Result<Response<Streaming<B>>, Status>,
     mut answered: impl FnMut(B),
 ) -> anyhow::Result<()> {
     let (mut done, mut tries) = (0, 0);
     while done < requests.len() {
         let rest = &requests[done..];
-        let mut answers = ask_any(global, Repeat::Harmless, async |line| {
-            call(line, tokio_stream::iter(rest.to_vec())).await
+        let mut answers = ask_any(global, Retry::Always, async |channel| {
+            call(channel, tokio_stream::iter(rest.to_vec())).await
         })
         .await?;
         let broken = loop {
@@ -171,12 +174,12 @@ pub(crate) async fn create(from: &Path, flags: NewKeyspace, global: &Global) -> 
         keyspaces: batch.iter().map(|entry| entry.definition(&flags)).collect(),
     });
     let requests: Vec<_> = requests.collect();
-    let call = async |line, requests| {
+    let call = async |channel, requests| {
         let mut request = Request::new(requests);
         if allow_fewer_stores {
             request.metadata_mut().insert(ALLOW_FEWER_STORES, MetadataValue::from_static("1"));
         }
-        KeyspacesClient::new(line).create_many(request).await
+        KeyspacesClient::new(channel).create_many(request).await
     };
     let mut tally = Tally::new(entries.len());
     send_all(global, &requests, call, |response| tally.add(response.outcomes)).await?;
@@ -201,8 +204,8 @@ pub(crate) async fn describe(from: &Path, global: &Global) -> anyhow::Result<()>
     let names: Vec<_> = list_file::read(from)?.into_iter().map(|keyspace| keyspace.name).collect();
     let mut described = Described { keyspaces: Vec::new(), missing: Vec::new() };
     for names in names.chunks(BATCH) {
-        let mut pages = ask_any(global, Repeat::Harmless, async |line| {
-            KeyspacesClient::new(line)
+        let mut pages = ask_any(global, Retry::Always, async |channel| {
+            KeyspacesClient::new(channel)
                 .max_decoding_message_size(usize::MAX)
                 .describe_many(DescribeManyRequest { names: names.to_vec() })
                 .await

@@ -16,7 +16,7 @@ use tonic::{Code, Response, Status};
 
 use crate::Global;
 use crate::access::operator::time;
-use crate::connect::{Line, Repeat, ask_any};
+use crate::connect::{Retry, StoreChannel, ask_any};
 use crate::output::table;
 
 /// The subcommands of `keyspace certificates`.
@@ -117,9 +117,9 @@ pub(crate) struct Described {
 }
 
 /// Describes these keyspaces, or all if none is named.
-async fn describe(line: Line, names: &[&str]) -> Result<Response<Vec<Described>>, Status> {
+async fn describe(channel: StoreChannel, names: &[&str]) -> Result<Response<Vec<Described>>, Status> {
     let request = DescribeManyRequest { names: names.iter().map(|name| (*name).to_owned()).collect() };
-    let mut client = KeyspacesClient::new(line).max_decoding_message_size(usize::MAX);
+    let mut client = KeyspacesClient::new(channel).max_decoding_message_size(usize::MAX);
     let (mut pages, mut found) = (client.describe_many(request).await?.into_inner(), Vec::new());
     while let Some(page) = pages.message().await? {
         found.extend(page.keyspaces.into_iter().map(|one| {
@@ -131,7 +131,7 @@ async fn describe(line: Line, names: &[&str]) -> Result<Response<Vec<Described>>
 }
 
 async fn describe_any(names: &[&str], global: &Global) -> anyhow::Result<Vec<Described>> {
-    ask_any(global, Repeat::Harmless, async |line| describe(line, names).await).await
+    ask_any(global, Retry::Always, async |channel| describe(channel, names).await).await
 }
 
 /// Describes a keyspace; `None` if there is none of this name.
@@ -152,7 +152,7 @@ fn rows(keyspace: &Described) -> Vec<Row> {
 
 /// Returns the certificates of one keyspace; none if the store is too old to have `DescribeMany`.
 pub(crate) async fn of(name: &str, global: &Global) -> anyhow::Result<Vec<Row>> {
-    let found = ask_any(global, Repeat::Harmless, async |line| match describe(line, &[name]).await {
+    let found = ask_any(global, Retry::Always, async |channel| match describe(channel, &[name]).await {
         Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(Vec::new())),
         described => described,
     });
@@ -161,8 +161,8 @@ pub(crate) async fn of(name: &str, global: &Global) -> anyhow::Result<Vec<Row>> 
 
 /// Makes a keyspace accept certificates.
 pub(crate) async fn add(request: AddCertificatesRequest, global: &Global) -> anyhow::Result<()> {
-    let added = ask_any(global, Repeat::Harmless, async |line| {
-        CredentialsClient::new(line).add_certificates(request.clone()).await
+    let added = ask_any(global, Retry::Always, async |channel| {
+        CredentialsClient::new(channel).add_certificates(request.clone()).await
     });
     added.await.map(drop)
 }
@@ -174,8 +174,8 @@ pub(crate) async fn revoke(
     global: &Global,
 ) -> anyhow::Result<()> {
     let request = RevokeCertificateRequest { name: name.to_owned(), certificate: Some(certificate.clone()) };
-    let revoked = ask_any(global, Repeat::Harmless, async |line| {
-        CredentialsClient::new(line).revoke_certificate(request.clone()).await
+    let revoked = ask_any(global, Retry::Always, async |channel| {
+        CredentialsClient::new(channel).revoke_certificate(request.clone()).await
     });
     revoked.await.map(drop)
 }

@@ -19,7 +19,7 @@ use pontoon_tls::issue::{Issued, pinned};
 use serde::Serialize;
 
 use crate::Global;
-use crate::connect::{Repeat, ask, ask_any};
+use crate::connect::{Retry, ask, ask_any};
 use crate::keyspace::certificates::{self, Row};
 use crate::output::note;
 use crate::setup::init;
@@ -199,7 +199,7 @@ async fn ensure_keyspace(args: &CredentialsArgs, global: &Global) -> anyhow::Res
         )),
         None if args.create => {
             let request = CreateClosedKeyspaceRequest { name: name.clone(), replicas: 0 };
-            let created = ask_any(global, Repeat::MightDoItTwice, async |line| {
+            let created = ask_any(global, Retry::IfNotConnected, async |line| {
                 OperatorsClient::new(line).create_closed_keyspace(request.clone()).await
             });
             created.await?;
@@ -221,7 +221,7 @@ pub(crate) async fn run(args: CredentialsArgs, global: &Global) -> anyhow::Resul
         std::fs::read_to_string(ca_file).with_context(|| format!("cannot read {}", ca_file.display()))?;
     let ca = only_certificates(&ca);
     ensure_keyspace(&args, global).await?;
-    let stores = ask(global, Repeat::Harmless, async |client| client.list_stores(ListStoresRequest {}).await);
+    let stores = ask(global, Retry::Always, async |client| client.list_stores(ListStoresRequest {}).await);
     let endpoints = endpoints(&stores.await?.stores, &args);
 
     let user =

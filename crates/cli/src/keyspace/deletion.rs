@@ -16,7 +16,7 @@ use serde::Serialize;
 use tonic::Code;
 
 use crate::Global;
-use crate::connect::{Repeat, ask, ask_any};
+use crate::connect::{Retry, ask, ask_any};
 use crate::consent;
 use crate::keyspace::bulk;
 use crate::output::{Hex, table};
@@ -140,7 +140,7 @@ pub(crate) async fn delete(args: DeleteArgs, global: &Global) -> anyhow::Result<
         None => {
             let request = DescribeKeyspaceRequest { name: name.clone() };
             let found =
-                ask(global, Repeat::Harmless, async |client| client.describe_keyspace(request.clone()).await)
+                ask(global, Retry::Always, async |client| client.describe_keyspace(request.clone()).await)
                     .await?;
             if !is_certain {
                 consent::have_typed(
@@ -171,7 +171,7 @@ async fn retire(
     global: &Global,
 ) -> anyhow::Result<RetireResponse> {
     let grace_ms = grace.map(|grace| u64::try_from(grace.as_millis()).unwrap_or(u64::MAX));
-    ask_any(global, Repeat::MightDoItTwice, async |channel| {
+    ask_any(global, Retry::IfNotConnected, async |channel| {
         let request = RetireRequest { name: name.to_owned(), id, grace_ms };
         let answer = KeyspacesClient::new(channel.clone()).retire(request).await;
         let is_older = answer.as_ref().is_err_and(|status| status.code() == Code::Unimplemented);
@@ -197,7 +197,7 @@ pub(crate) async fn undelete(args: UndeleteArgs, global: &Global) -> anyhow::Res
         id: id.map_or(0, |id| id.given(None)),
         new_name: new_name.unwrap_or_default(),
     };
-    let answer = ask_any(global, Repeat::MightDoItTwice, async |channel| {
+    let answer = ask_any(global, Retry::IfNotConnected, async |channel| {
         KeyspacesClient::new(channel).undelete(request.clone()).await
     })
     .await?;
@@ -226,7 +226,7 @@ impl From<RetiredKeyspace> for RetiredRow {
 
 /// Lists the keyspaces that can be undeleted.
 pub(crate) async fn list(global: &Global) -> anyhow::Result<()> {
-    let answer = ask_any(global, Repeat::Harmless, async |channel| {
+    let answer = ask_any(global, Retry::Always, async |channel| {
         KeyspacesClient::new(channel).list_retired(ListRetiredRequest {}).await
     })
     .await?;

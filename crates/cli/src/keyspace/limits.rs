@@ -11,7 +11,7 @@ use serde::Serialize;
 use tonic::Code;
 
 use crate::Global;
-use crate::connect::{Repeat, ask_any};
+use crate::connect::{Retry, ask_any};
 use crate::output::table;
 use crate::units;
 
@@ -134,7 +134,7 @@ impl From<KeyspaceLimits> for Limits {
 
 /// A keyspace's usage on the store that responded.
 #[derive(Serialize)]
-pub(crate) struct Taken {
+pub(crate) struct LimitUsage {
     storage_bytes: u64,
     watches: u64,
     leases: u64,
@@ -144,7 +144,7 @@ pub(crate) struct Taken {
     bytes_per_second: u64,
 }
 
-impl From<KeyspaceUse> for Taken {
+impl From<KeyspaceUse> for LimitUsage {
     fn from(usage: KeyspaceUse) -> Self {
         let KeyspaceUse {
             storage_bytes,
@@ -161,9 +161,10 @@ impl From<KeyspaceUse> for Taken {
 
 impl Limits {
     /// A table row for each limit that is set.
-    pub(crate) fn rows(&self, usage: Option<&Taken>) -> Vec<(&'static str, String)> {
-        let count =
-            |of: fn(&Taken) -> u64| usage.map(|usage| format!(" ({} now)", of(usage))).unwrap_or_default();
+    pub(crate) fn rows(&self, usage: Option<&LimitUsage>) -> Vec<(&'static str, String)> {
+        let count = |of: fn(&LimitUsage) -> u64| {
+            usage.map(|usage| format!(" ({} now)", of(usage))).unwrap_or_default()
+        };
         let burst = |burst: Option<String>| burst.map(|burst| format!(", burst {burst}")).unwrap_or_default();
         let rows = [
             (
@@ -209,7 +210,7 @@ pub(crate) async fn create(
     global: &Global,
 ) -> anyhow::Result<Keyspace> {
     let request = CreateWithinRequest { name, replicas, limits: Some(args.into()) };
-    let answer = ask_any(global, Repeat::MightDoItTwice, async |channel| {
+    let answer = ask_any(global, Retry::IfNotConnected, async |channel| {
         LimitsClient::new(channel).create_within(request.clone()).await
     })
     .await?;
@@ -218,7 +219,7 @@ pub(crate) async fn create(
 
 /// Returns a keyspace's limits and usage. Both are empty if the store predates limits.
 pub(crate) async fn of(name: &str, global: &Global) -> anyhow::Result<GetLimitsResponse> {
-    ask_any(global, Repeat::Harmless, async |channel| {
+    ask_any(global, Retry::Always, async |channel| {
         let request = GetLimitsRequest { name: name.to_owned() };
         match LimitsClient::new(channel).get_limits(request).await {
             Err(status) if status.code() == Code::Unimplemented => {
@@ -233,7 +234,7 @@ pub(crate) async fn of(name: &str, global: &Global) -> anyhow::Result<GetLimitsR
 /// Changes a keyspace's limits and returns the resulting limits.
 pub(crate) async fn set(name: &str, args: LimitArgs, global: &Global) -> anyhow::Result<KeyspaceLimits> {
     let request = SetLimitsRequest { name: name.to_owned(), change: Some(args.into()) };
-    let answer = ask_any(global, Repeat::Harmless, async |channel| {
+    let answer = ask_any(global, Retry::Always, async |channel| {
         LimitsClient::new(channel).set_limits(request.clone()).await
     })
     .await?;

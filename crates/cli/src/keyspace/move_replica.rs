@@ -8,7 +8,7 @@ use pontoon_proto::v1::{DescribeKeyspaceRequest, MoveRequest};
 use serde::Serialize;
 
 use crate::Global;
-use crate::connect::{Repeat, ask, ask_any};
+use crate::connect::{Retry, ask, ask_any};
 use crate::health::Names;
 use crate::output::{Hex, note};
 
@@ -41,14 +41,14 @@ struct Moved {
 pub(crate) async fn run(args: MoveArgs, global: &Global) -> anyhow::Result<()> {
     let MoveArgs { name, to, from } = args;
     let request = MoveRequest { name: name.clone(), to, from };
-    let decided = ask_any(global, Repeat::Harmless, async |line| {
-        KeyspacesClient::new(line).r#move(request.clone()).await
+    let decided = ask_any(global, Retry::Always, async |channel| {
+        KeyspacesClient::new(channel).r#move(request.clone()).await
     })
     .await?;
     let request = DescribeKeyspaceRequest { name: name.clone() };
     for polls in 0_u32.. {
         let found =
-            ask(global, Repeat::Harmless, async |client| client.describe_keyspace(request.clone()).await)
+            ask(global, Retry::Always, async |client| client.describe_keyspace(request.clone()).await)
                 .await?;
         let replicas = found.keyspace.unwrap_or_default().replicas;
         if replicas.contains(&decided.to) && !replicas.contains(&decided.from) {

@@ -9,7 +9,7 @@ use pontoon_proto::v1::{AutoCompaction, KeyspaceSettings, SetKeyspaceRequest};
 use serde::Serialize;
 
 use crate::Global;
-use crate::connect::{Repeat, ask_any};
+use crate::connect::{Retry, ask_any};
 use crate::keyspace::limits::{self, LimitArgs};
 use crate::units;
 
@@ -121,8 +121,8 @@ pub(crate) async fn set(args: SetArgs, global: &Global) -> anyhow::Result<()> {
         .into());
     }
     if has_settings {
-        let call = async |line| PlacementClient::new(line).set_keyspace(request.clone()).await;
-        ask_any(global, Repeat::Harmless, call).await?;
+        let call = async |channel| PlacementClient::new(channel).set_keyspace(request.clone()).await;
+        ask_any(global, Retry::Always, call).await?;
     }
     if !limits.are_none() {
         limits::set(&name, limits, global).await?;

@@ -9,7 +9,7 @@ use pontoon_proto::v1::{CheckStopRequest, CheckStopResponse, DrainStoreRequest, 
 use serde::Serialize;
 
 use crate::Global;
-use crate::connect::{Repeat, ask_any};
+use crate::connect::{Retry, ask_any};
 use crate::output::note;
 use crate::units;
 
@@ -41,16 +41,16 @@ struct Drained {
 
 async fn set_draining(store: String, undo: bool, global: &Global) -> anyhow::Result<DrainStoreResponse> {
     let request = DrainStoreRequest { store, undo };
-    ask_any(global, Repeat::Harmless, async |line| {
-        PlacementClient::new(line).drain_store(request.clone()).await
+    ask_any(global, Retry::Always, async |channel| {
+        PlacementClient::new(channel).drain_store(request.clone()).await
     })
     .await
 }
 
 async fn check(store: &str, global: &Global) -> anyhow::Result<CheckStopResponse> {
     let request = CheckStopRequest { store: store.to_owned() };
-    ask_any(global, Repeat::Harmless, async |line| {
-        PlacementClient::new(line).check_stop(request.clone()).await
+    ask_any(global, Retry::Always, async |channel| {
+        PlacementClient::new(channel).check_stop(request.clone()).await
     })
     .await
 }

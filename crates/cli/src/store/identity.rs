@@ -4,7 +4,7 @@ use pontoon_proto::v1::{IdentityRequest, IdentityResponse};
 use serde::Serialize;
 
 use crate::Global;
-use crate::connect::{Repeat, ask};
+use crate::connect::{Retry, ask};
 use crate::output::Hex;
 
 #[derive(Serialize)]
@@ -21,7 +21,7 @@ struct StoreIdentity {
 }
 
 async fn identity(global: &Global) -> anyhow::Result<IdentityResponse> {
-    ask(global, Repeat::Harmless, async |client| client.identity(IdentityRequest {}).await).await
+    ask(global, Retry::Always, async |client| client.identity(IdentityRequest {}).await).await
 }
 
 /// Prints the cluster's id.

@@ -13,7 +13,7 @@ use pontoon_proto::v1::{
 use serde::Serialize;
 
 use crate::Global;
-use crate::connect::{Repeat, ask};
+use crate::connect::{Retry, ask};
 use crate::consent;
 use crate::output::{Hex, note, table};
 use crate::progress::Progress;
@@ -80,11 +80,11 @@ pub(crate) async fn leave(args: LeaveArgs, global: &Global) -> anyhow::Result<()
     let stores = stores(global).await?;
     if !args.yes && consent::can_ask() {
         let own =
-            ask(global, Repeat::Harmless, async |client| client.identity(IdentityRequest {}).await).await?;
+            ask(global, Retry::Always, async |client| client.identity(IdentityRequest {}).await).await?;
         have_agreed(&stores.stores, |store| store.store == own.store)?;
     }
     let answer =
-        ask(global, Repeat::MightDoItTwice, async |client| client.leave(LeaveRequest {}).await).await?;
+        ask(global, Retry::IfNotConnected, async |client| client.leave(LeaveRequest {}).await).await?;
     let others = stores.stores.iter().filter(|s| s.store != answer.store);
     // Keep `--endpoints` too, because the advertised client addresses may be unreachable from this machine.
     let known = others.filter_map(|s| s.client.parse::<HostPort>().ok()).map(Endpoint::from);
@@ -95,7 +95,7 @@ pub(crate) async fn leave(args: LeaveArgs, global: &Global) -> anyhow::Result<()
 }
 
 async fn stores(global: &Global) -> anyhow::Result<ListStoresResponse> {
-    ask(global, Repeat::Harmless, async |client| client.list_stores(ListStoresRequest {}).await).await
+    ask(global, Retry::Always, async |client| client.list_stores(ListStoresRequest {}).await).await
 }
 
 /// Describes the effect of removing the matching store, and asks for confirmation. If no store matches, the removal call reports
@@ -140,7 +140,7 @@ pub(crate) async fn kick(args: KickArgs, global: &Global) -> anyhow::Result<()> 
     }
     let request = KickStoreRequest { store: args.store };
     let answer =
-        ask(global, Repeat::MightDoItTwice, async |client| client.kick_store(request.clone()).await).await?;
+        ask(global, Retry::IfNotConnected, async |client| client.kick_store(request.clone()).await).await?;
     let kicked = Removed { store: Hex(answer.store), name: answer.name, state: "kicked" };
     gone(kicked, args.wait, global, global).await
 }
@@ -161,7 +161,7 @@ async fn wait_until_gone(name: &str, store: u64, wait: Duration, global: &Global
     let mut progress = RemovalProgress::default();
     loop {
         let request = ListMovesRequest { store };
-        let answer = ask(global, Repeat::Harmless, async |client| client.list_moves(request).await).await;
+        let answer = ask(global, Retry::Always, async |client| client.list_moves(request).await).await;
         let answer = match answer {
             Ok(answer) if !answer.known => {
                 return Ok(());
@@ -238,7 +238,7 @@ pub(crate) async fn moves(args: MovesArgs, global: &Global) -> anyhow::Result<()
     let mut shown: Option<Vec<MoveRow>> = None;
     loop {
         let request = ListMovesRequest { store: 0 };
-        let answer = ask(global, Repeat::Harmless, async |client| client.list_moves(request).await).await?;
+        let answer = ask(global, Retry::Always, async |client| client.list_moves(request).await).await?;
         let rows: Vec<_> = answer.moves.into_iter().map(MoveRow::from).collect();
         let is_idle = rows.is_empty();
         if shown.as_ref() != Some(&rows) {

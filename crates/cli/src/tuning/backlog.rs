@@ -5,7 +5,7 @@ use pontoon_proto::v1::SetBacklogThresholdRequest;
 use serde::Serialize;
 
 use crate::Global;
-use crate::connect::{Repeat, ask};
+use crate::connect::{Retry, ask};
 
 /// Flags of `set-backlog-threshold`.
 #[derive(Args, Debug)]
@@ -31,7 +31,7 @@ pub(crate) async fn run(args: BacklogArgs, global: &Global) -> anyhow::Result<()
     let BacklogArgs { messages, bytes } = args;
     let request = SetBacklogThresholdRequest { messages, bytes };
     let answer =
-        ask(global, Repeat::Harmless, async |client| client.set_backlog_threshold(request).await).await?;
+        ask(global, Retry::Always, async |client| client.set_backlog_threshold(request).await).await?;
     let (messages_before, bytes_before) = (answer.messages_before, answer.bytes_before);
     global.output.print(&Backlog { messages, bytes, messages_before, bytes_before }, |now| {
         format!(

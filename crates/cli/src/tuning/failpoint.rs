@@ -7,7 +7,7 @@ use pontoon_proto::v1::FailureTestRequest;
 use serde::Serialize;
 
 use crate::Global;
-use crate::connect::{Repeat, ask};
+use crate::connect::{Retry, ask};
 
 /// Arguments of `failure-test`.
 #[derive(Args, Debug)]
@@ -32,7 +32,7 @@ struct Armed {
 /// Arms the failpoint on the contacted store.
 pub(crate) async fn run(args: FailureArgs, global: &Global) -> anyhow::Result<()> {
     let request = FailureTestRequest { test: args.test };
-    ask(global, Repeat::MightDoItTwice, async |client| client.failure_test(request.clone()).await).await?;
+    ask(global, Retry::IfNotConnected, async |client| client.failure_test(request.clone()).await).await?;
     global.output.print(&Armed { test: request.test }, |armed| match armed.test.as_str() {
         "clear" => "all failpoints are disarmed".to_owned(),
         test => format!("{test} is armed; `clear` disarms it"),

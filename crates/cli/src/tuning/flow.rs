@@ -5,7 +5,7 @@ use pontoon_proto::v1::{FlowControl, SetFlowControlRequest};
 use serde::Serialize;
 
 use crate::Global;
-use crate::connect::{Repeat, ask};
+use crate::connect::{Retry, ask};
 
 /// Flags of `set-flow-control`.
 #[derive(Args, Debug)]
@@ -70,7 +70,7 @@ pub(crate) async fn run(args: FlowArgs, global: &Global) -> anyhow::Result<()> {
         forced_limit_bytes: args.forced,
     };
     let answer =
-        ask(global, Repeat::Harmless, async |client| client.set_flow_control(request.clone()).await).await?;
+        ask(global, Retry::Always, async |client| client.set_flow_control(request.clone()).await).await?;
     let changed = Changed { before: answer.before.into(), now: answer.now.into() };
     global
         .output

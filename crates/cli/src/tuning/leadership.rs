@@ -7,7 +7,7 @@ use pontoon_proto::v1::{ChangeElectionTimerRequest, TakeLeadershipRequest, Trans
 use serde::Serialize;
 
 use crate::Global;
-use crate::connect::{Repeat, ask};
+use crate::connect::{Retry, ask};
 use crate::output::Hex;
 
 /// Flags of `transfer-leadership`.
@@ -63,7 +63,7 @@ pub(crate) async fn transfer(args: TransferArgs, global: &Global) -> anyhow::Res
     let TransferArgs { group, store } = args;
     let request = TransferLeadershipRequest { group: group.clone(), store: store.unwrap_or_default() };
     let answer =
-        ask(global, Repeat::MightDoItTwice, async |client| client.transfer_leadership(request.clone()).await)
+        ask(global, Retry::IfNotConnected, async |client| client.transfer_leadership(request.clone()).await)
             .await?;
     Leader { group, leader: Hex(answer.leader), term: answer.term }.print(global)
 }
@@ -73,7 +73,7 @@ pub(crate) async fn take(args: TakeArgs, global: &Global) -> anyhow::Result<()> 
     let group = args.group;
     let request = TakeLeadershipRequest { group: group.clone() };
     let answer =
-        ask(global, Repeat::MightDoItTwice, async |client| client.take_leadership(request.clone()).await)
+        ask(global, Retry::IfNotConnected, async |client| client.take_leadership(request.clone()).await)
             .await?;
     Leader { group, leader: Hex(answer.leader), term: answer.term }.print(global)
 }
@@ -85,7 +85,7 @@ pub(crate) async fn change_timer(args: TimerArgs, global: &Global) -> anyhow::Re
     let request = ChangeElectionTimerRequest { group: group.clone(), election_timer_ms };
     // Idempotent: a retry finds the timeout already set.
     let answer =
-        ask(global, Repeat::Harmless, async |client| client.change_election_timer(request.clone()).await)
+        ask(global, Retry::Always, async |client| client.change_election_timer(request.clone()).await)
             .await?;
     let timer = Timer { group, before_ms: answer.before_ms, election_timer_ms: answer.election_timer_ms };
     global.output.print(&timer, |now| {

@@ -5,7 +5,7 @@ use pontoon_proto::v1::SetLogFilterRequest;
 use serde::Serialize;
 
 use crate::Global;
-use crate::connect::{Repeat, ask};
+use crate::connect::{Retry, ask};
 
 /// Arguments of `log-level`.
 #[derive(Args, Debug)]
@@ -25,7 +25,7 @@ struct Changed {
 pub(crate) async fn run(args: LogLevelArgs, global: &Global) -> anyhow::Result<()> {
     let request = SetLogFilterRequest { filter: args.filter };
     let answer =
-        ask(global, Repeat::MightDoItTwice, async |client| client.set_log_filter(request.clone()).await)
+        ask(global, Retry::IfNotConnected, async |client| client.set_log_filter(request.clone()).await)
             .await?;
     let changed = Changed { filter: answer.filter, before: answer.before };
     global.output.print(&changed, |c| format!("the log filter is {}, was {}", c.filter, c.before))

@@ -26,7 +26,7 @@ use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tonic::Status;
 
 use crate::access::audit::{self, Audited, Auditor, Record};
-use crate::listener::server::Inside;
+use crate::listener::server::InternalKv;
 use format::{Class, Stage};
 
 mod first_admin;
@@ -57,7 +57,7 @@ const JOIN: &str = "/pontoon.peer.v1.Membership/Join";
 
 /// The audit log of one store.
 #[derive(Debug)]
-pub struct Trail {
+pub struct AuditLog {
     queue: mpsc::Sender<Audited>,
     /// The start of the current rate-limit window, and its counts of rejected calls: `[unauthenticated,
     /// authenticated]`.
@@ -73,8 +73,8 @@ struct Log {
     store: String,
     node: Node,
     registry: watch::Receiver<Arc<Registry>>,
-    /// The KV service of the audit keyspace, while the [`TrailWriter`] runs.
-    inside: Mutex<Option<Inside>>,
+    /// The KV service of the audit keyspace, while the [`AuditLogWriter`] runs.
+    inside: Mutex<Option<InternalKv>>,
     /// Records that were dropped since the last one that was written.
     lost: AtomicU64,
     written: AtomicU64,
@@ -82,7 +82,7 @@ struct Log {
     trim: Notify,
 }
 
-impl Auditor for Trail {
+impl Auditor for AuditLog {
     fn note(&self, audited: Audited) {
         let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
         if refusals.0.elapsed() >= MINUTE {
@@ -125,7 +125,7 @@ fn join_call(attempt: &JoinAttempt) -> Audited {
     Audited::new(None, attempt.from, JOIN, attempt.request.encode_to_vec().into())
 }
 
-impl JoinAudit for Trail {
+impl JoinAudit for AuditLog {
     fn refused(&self, attempt: JoinAttempt, reason: &str) {
         let mut audited = join_call(&attempt);
         audited.end(&Status::unauthenticated(reason));
@@ -189,12 +189,12 @@ impl AuditLines {
 /// The background task of the audit log. It connects the log to its keyspace, writes the queued records of
 /// rejected calls, and applies retention.
 #[derive(Debug)]
-pub struct TrailWriter {
+pub struct AuditLogWriter {
     refused: mpsc::Receiver<Audited>,
     log: Arc<Log>,
 }
 
-impl Trail {
+impl AuditLog {
     /// Creates the audit log of the named store, and its background task. `lines` is the destination for log
     /// collectors, and `stdout` writes one line to standard output.
     #[must_use]
@@ -204,7 +204,7 @@ impl Trail {
         store: String,
         node: Node,
         registry: watch::Receiver<Arc<Registry>>,
-    ) -> (Arc<Self>, TrailWriter) {
+    ) -> (Arc<Self>, AuditLogWriter) {
         let (queue, refused) = mpsc::channel(QUEUED_MAX);
         let log = Arc::new(Log {
             lines,
@@ -218,14 +218,14 @@ impl Trail {
             writes: Semaphore::new(WRITES_MAX),
             trim: Notify::new(),
         });
-        let trail = Self { queue, refusals: Mutex::new((Instant::now(), [0; 2])), log: Arc::clone(&log) };
-        (Arc::new(trail), TrailWriter { refused, log })
+        let audit_log = Self { queue, refusals: Mutex::new((Instant::now(), [0; 2])), log: Arc::clone(&log) };
+        (Arc::new(audit_log), AuditLogWriter { refused, log })
     }
 }
 
-impl TrailWriter {
+impl AuditLogWriter {
     /// Runs the task until the future is dropped. Records are written through the given KV service.
-    pub fn run(mut self, inside: Inside) -> BoxFuture<'static, ()> {
+    pub fn run(mut self, inside: InternalKv) -> BoxFuture<'static, ()> {
         *self.log.inside.lock().unwrap_or_else(PoisonError::into_inner) = Some(inside);
         async move { self.work().await }.boxed()
     }
@@ -254,7 +254,7 @@ impl TrailWriter {
     }
 }
 
-impl Drop for TrailWriter {
+impl Drop for AuditLogWriter {
     /// Drops the KV service and its references to keyspaces, so that the store can close its engine.
     fn drop(&mut self) {
         *self.log.inside.lock().unwrap_or_else(PoisonError::into_inner) = None;
@@ -266,7 +266,7 @@ impl Log {
         self.registry.borrow().operators.ask_for_login()
     }
 
-    fn client(&self) -> Option<KvClient<Inside>> {
+    fn client(&self) -> Option<KvClient<InternalKv>> {
         self.inside.lock().unwrap_or_else(PoisonError::into_inner).clone().map(KvClient::new)
     }
 

@@ -18,7 +18,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use tokio::sync::watch;
 
 use crate::telemetry::latency::RequestTimes;
-use crate::telemetry::recent::Lately;
+use crate::telemetry::recent::RecentStats;
 use crate::tls::Tls;
 
 /// The exponents of the buckets' upper bounds, from 2^7 microseconds (128) to 2^24 (17 seconds).
@@ -37,7 +37,7 @@ pub struct Measured {
     /// The request latencies.
     pub requests: RequestTimes,
     /// The statistics of the last minute.
-    pub lately: Arc<Lately>,
+    pub lately: Arc<RecentStats>,
     /// The certificates of the listeners.
     pub tls: Tls,
 }

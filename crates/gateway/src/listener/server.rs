@@ -64,7 +64,7 @@ const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The services and state behind a store's client listeners.
 #[derive(Debug)]
-pub struct Served {
+pub struct ClientServices {
     /// The store.
     pub node: Node,
     /// The current registry.
@@ -106,7 +106,7 @@ impl From<UnixListener> for Listener {
 
 /// A client listener and its settings.
 #[derive(Debug)]
-pub struct Door {
+pub struct ListenerConfig {
     /// The socket.
     pub listener: Listener,
     /// The keyspace that the listener is bound to.
@@ -116,7 +116,7 @@ pub struct Door {
 }
 
 /// A KV service for callers in this process.
-pub type Inside = BoxCloneService<Request<Body>, Response<Body>, Infallible>;
+pub type InternalKv = BoxCloneService<Request<Body>, Response<Body>, Infallible>;
 
 /// The state that all client listeners of a store share.
 #[derive(Clone, Debug)]
@@ -144,8 +144,8 @@ pub struct ClientServer {
 
 impl ClientServer {
     /// Creates the server of one store.
-    pub fn new(served: Served, tls: &Tls) -> Self {
-        let Served { node, registry, directory, stages, etcd, services, pages, places } = served;
+    pub fn new(served: ClientServices, tls: &Tls) -> Self {
+        let ClientServices { node, registry, directory, stages, etcd, services, pages, places } = served;
         let signer = IdentitySigner::new(registry.clone());
         let certificates = CertificateLayer(signer.clone());
         let guard = GuardLayer::new(node.clone(), registry.clone(), signer.clone());
@@ -206,7 +206,7 @@ impl ClientServer {
     /// Returns the KV service of one keyspace for the store's own use, wherever its replicas are. It skips
     /// authorization.
     #[must_use]
-    pub fn inside(&self, keyspace: &'static str) -> Inside {
+    pub fn inside(&self, keyspace: &'static str) -> InternalKv {
         let select_keyspace = move |mut request: Request<Body>| {
             request.headers_mut().insert(KEYSPACE, HeaderValue::from_static(keyspace));
             request.extensions_mut().insert(Admitted::to(keyspace));
@@ -245,17 +245,23 @@ impl ClientServer {
 
     /// Runs distributed rate limiting, which divides each keyspace's cluster-wide limits among the stores,
     /// until the future is dropped.
-    pub fn share_out(&self) -> impl Future<Output = ()> + Send + use<> {
+    pub fn run_distributed_limits(&self) -> impl Future<Output = ()> + Send + use<> {
         self.forward.run_distributed_limits()
     }
 
-    /// Serves one listener until `stop` is cancelled.
-    pub fn run(self, door: Door, stop: CancellationToken) -> BoxFuture<'static, ()> {
-        self.serve(door, stop).boxed()
+    /// The former name of [`Self::run_distributed_limits`].
+    #[deprecated(note = "renamed to `run_distributed_limits`")]
+    pub fn share_out(&self) -> impl Future<Output = ()> + Send + use<> {
+        self.run_distributed_limits()
     }
 
-    async fn serve(self, door: Door, stop: CancellationToken) {
-        let Door { listener, keyspace: bound, has_admin } = door;
+    /// Serves one listener until `stop` is cancelled.
+    pub fn run(self, config: ListenerConfig, stop: CancellationToken) -> BoxFuture<'static, ()> {
+        self.serve(config, stop).boxed()
+    }
+
+    async fn serve(self, config: ListenerConfig, stop: CancellationToken) {
+        let ListenerConfig { listener, keyspace: bound, has_admin } = config;
         let etcd = self.etcd;
         // Base64 adds a third, and JSON may contain a lot of white space.
         let json_bytes_max = 2 * etcd.message_bytes_max();

@@ -47,7 +47,7 @@ struct Progress {
 
 /// Samples the statistics of one store periodically.
 #[derive(Debug)]
-pub struct Lately {
+pub struct RecentStats {
     node: Node,
     requests: RequestTimes,
     samples: Mutex<VecDeque<Sample>>,
@@ -57,7 +57,7 @@ pub struct Lately {
     changed: ChangedGroups,
 }
 
-impl Lately {
+impl RecentStats {
     /// Creates the sampler and takes the first sample.
     pub fn new(node: Node, requests: RequestTimes) -> Arc<Self> {
         let (now, changed) = (Instant::now(), node.changed_groups());

@@ -11,7 +11,7 @@ use pontoon_cluster::{
     Endpoint, Granted, HostPort, JoinNote, Patience, UsageError, ask_with_token, dialable, establish,
     identity, may_be_bound_later, random_id, random_u64, states,
 };
-use pontoon_gateway::{Door, Tls};
+use pontoon_gateway::{ListenerConfig, Tls};
 use pontoon_kv::{Engine, EngineOptions};
 use pontoon_node::DriverStep;
 use pontoon_node::meta::{Registry, RegistryMachine, StoreRecord};
@@ -24,7 +24,7 @@ use crate::config::Config;
 
 /// The store's listeners. They are bound before anything is opened, so that a port conflict changes nothing on disk.
 pub(super) struct Listeners {
-    pub(super) clients: Vec<Door>,
+    pub(super) clients: Vec<ListenerConfig>,
     pub(super) peer: TcpListener,
     pub(super) metrics: Option<TcpListener>,
     pub(super) console: Option<TcpListener>,
@@ -36,7 +36,7 @@ impl Listeners {
         for listener in &config.listen_client {
             let bound = bind("--listen-client", &listener.address.to_string(), patience).await?;
             let keyspace = listener.keyspace.clone();
-            clients.push(Door {
+            clients.push(ListenerConfig {
                 listener: bound.into(),
                 keyspace,
                 has_admin: config.listen_admin.is_empty(),
@@ -49,7 +49,7 @@ impl Listeners {
                 }
                 Endpoint::Unix(path) => bind_local(path, patience).await?.into(),
             };
-            clients.push(Door { listener, keyspace: None, has_admin: true });
+            clients.push(ListenerConfig { listener, keyspace: None, has_admin: true });
         }
         let peer = bind("--listen-peer", &config.listen_peer.to_string(), patience).await?;
         let metrics = match &config.metrics_listen {

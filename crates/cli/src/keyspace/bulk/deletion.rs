@@ -17,7 +17,7 @@ use pontoon_proto::v1::{
 use tonic::{Code, Response, Status};
 
 use super::{BATCH, RESPONSE_TIMEOUT, Tally, send_all};
-use crate::connect::{Line, Repeat, ask, ask_any};
+use crate::connect::{Retry, StoreChannel, ask, ask_any};
 use crate::keyspace::list_file::{self, Entry};
 use crate::output::Hex;
 use crate::{Global, consent};
@@ -118,10 +118,10 @@ impl Plan {
 
 async fn ids_by_name(global: &Global) -> anyhow::Result<BTreeMap<String, Ids>> {
     let live =
-        ask(global, Repeat::Harmless, async |client| client.list_keyspaces(ListKeyspacesRequest {}).await)
+        ask(global, Retry::Always, async |client| client.list_keyspaces(ListKeyspacesRequest {}).await)
             .await?;
-    let deleted = ask_any(global, Repeat::Harmless, async |line| {
-        KeyspacesClient::new(line)
+    let deleted = ask_any(global, Retry::Always, async |channel| {
+        KeyspacesClient::new(channel)
             .max_decoding_message_size(usize::MAX)
             .list_retired(ListRetiredRequest {})
             .await
@@ -142,10 +142,10 @@ async fn call_each(
     keyspaces: Vec<(String, u64)>,
     tally: &mut Tally,
     global: &Global,
-    call: impl AsyncFn(KeyspacesClient<Line>, String, u64) -> Result<(), Status>,
+    call: impl AsyncFn(KeyspacesClient<StoreChannel>, String, u64) -> Result<(), Status>,
 ) -> anyhow::Result<()> {
-    let line = ask_any(global, Repeat::Harmless, async |line| Ok(Response::new(line))).await?;
-    let (client, call) = (&KeyspacesClient::new(line), &call);
+    let channel = ask_any(global, Retry::Always, async |channel| Ok(Response::new(channel))).await?;
+    let (client, call) = (&KeyspacesClient::new(channel), &call);
     let calls = stream::iter(keyspaces).map(|(name, id)| async move {
         let response = tokio::time::timeout(RESPONSE_TIMEOUT, call(client.clone(), name.clone(), id)).await;
         let timed_out = |_| Err(Status::unavailable(format!("no response within {RESPONSE_TIMEOUT:?}")));
@@ -204,7 +204,7 @@ pub(crate) async fn delete(
     let requests =
         plan.by_name.chunks(BATCH).map(|batch| RetireManyRequest { names: batch.to_vec(), grace_ms });
     let requests: Vec<_> = requests.collect();
-    let call = async |line, requests| KeyspacesClient::new(line).retire_many(requests).await;
+    let call = async |channel, requests| KeyspacesClient::new(channel).retire_many(requests).await;
     send_all(global, &requests, call, |response| tally.add(response.outcomes)).await?;
     call_each(plan.by_id, &mut tally, global, async |mut client, name, id| {
         client.retire(RetireRequest { name, id, grace_ms }).await.map(drop)

@@ -14,7 +14,7 @@ use pontoon_proto::v1::{self as api, AddOperatorRequest};
 use pontoon_transport::FEATURE_OPERATORS;
 use prost::Message as _;
 
-use super::Trail;
+use super::AuditLog;
 use crate::access::audit::{self, Audited};
 
 const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -31,7 +31,7 @@ fn is_needed(registry: &Registry, name: &str) -> bool {
     !has_audit_log && (!operators.ask_for_login() || is_unfinished)
 }
 
-impl Trail {
+impl AuditLog {
     /// Adds an admin that logs in with client certificates of common name `name`, and makes the keyspace
     /// `default` private. Does nothing if the cluster has or once had an admin. Retries until it succeeds.
     pub async fn add_first_admin(&self, name: &str) {

@@ -13,7 +13,7 @@ use pontoon_transport::FEATURE_LIMITS;
 use tonic::Status;
 
 use super::format::{Class, key_at};
-use crate::listener::server::Inside;
+use crate::listener::server::InternalKv;
 
 /// The keyspace's own quota. A full log would block every change, so `--quota-backend-bytes` must not apply; retention bounds the size.
 const STORAGE_BYTES: u64 = 1 << 40;
@@ -80,7 +80,7 @@ fn range(class: Class, age_min: Duration, now: SystemTime) -> [String; 3] {
 }
 
 /// Deletes the records that retention no longer covers.
-pub(super) async fn trim(client: &mut KvClient<Inside>) -> Result<(), Status> {
+pub(super) async fn trim(client: &mut KvClient<InternalKv>) -> Result<(), Status> {
     for (class, kept, age_min) in RETENTION {
         let [start, end, cutoff] = range(class, age_min, SystemTime::now());
         let all = RangeRequest { key: start.into(), range_end: end.into(), ..RangeRequest::default() };
