@@ -193,7 +193,8 @@ class Rig:
 
     def helm(self, verb: str, *values: str) -> None:
         flags = [f"--set={value}" for value in values] + (["--reuse-values"] if verb == "upgrade" else [])
-        run("helm", verb, "pontoon", CHART, f"--namespace={STORES}", *flags)
+        chart = [] if verb == "rollback" else [CHART]
+        run("helm", verb, "pontoon", *chart, f"--namespace={STORES}", *flags)
 
     def write_secret(self, namespace: str, name: str, directory: Path) -> dict[str, str]:
         data = decode(self.api.call("GET", f"/api/v1/namespaces/{namespace}/secrets/{name}"))
@@ -267,18 +268,20 @@ class Rig:
         self.controller.kill()
         self.controller = self.new_controller()
 
-    def run_job(self, name: str) -> int:
-        """Waits for a Job, runs it, and records its result. Returns its exit code."""
+    def run_job(self, name: str) -> None:
+        """Waits for a Job, runs it, and records its result."""
         path = f"/apis/batch/v1/namespaces/{STORES}/jobs/{name}"
         job = until(f"the Job {name}", lambda: (job := self.api.call("GET", path))["status"] == {} and job or None)
         spec = job["spec"]["template"]["spec"]
-        code = self.container(name, spec, spec["containers"][0])().child.wait(PATIENCE_SECONDS)
+        start = self.container(name, spec, spec["containers"][0])
+        code = 1
+        for _ in range(job["spec"]["backoffLimit"] + 1):
+            code = code and start().child.wait(PATIENCE_SECONDS)
         now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
         kinds = ["FailureTarget", "Failed"] if code else ["SuccessCriteriaMet", "Complete"]
         status: Object = {"failed": 1} if code else {"succeeded": 1, "completionTime": now}
         status |= {"startTime": now, "conditions": [{"type": kind, "status": "True"} for kind in kinds]}
         self.api.call("PATCH", f"{path}/status", {"status": status})
-        return code
 
     def pontoon(self, *command: str) -> Object:
         """Runs a command on the first store's admin socket, as `kubectl exec` would."""

@@ -20,7 +20,7 @@ from functools import partial
 from pathlib import Path
 
 import scenarios
-from rig import STORES, ApiServer, Process, Rig, run, until
+from rig import STORES, ApiServer, Object, Process, Rig, run, until
 from tenant import API, Client, manifest
 
 # Used unless --kamaji-crd names the real one.
@@ -60,7 +60,6 @@ def install(rig: Rig, kamaji_crd: Path | None, resync: str) -> None:
 
 def show(rig: Rig, count: int) -> None:
     """Applies resources one by one and in bulk, then starts a second API server. A Secret is usable once a put with it succeeds."""
-    rig.api.call("POST", "/api/v1/namespaces", {"metadata": {"name": "show"}})
     usable: dict[str, float] = {}
     pool = ThreadPoolExecutor(8)
 
@@ -85,11 +84,15 @@ def show(rig: Rig, count: int) -> None:
         until("all Secrets", lambda: len(usable) == before + len(names), 0.01)
         return [usable[name] - began for name in names]
 
+    def ready_statuses() -> list[Object] | None:
+        statuses = [item["status"] for item in rig.api.call("GET", f"{API}/namespaces/show/keyspaces")["items"]]
+        ready = [it for status in statuses for it in status["conditions"] if (it["type"], it["status"]) == ("Ready", "True")]
+        return statuses if len(ready) == count else None
+
     threading.Thread(target=watch, daemon=True).start()
     times = apply([f"bulk-{n}" for n in range(count)], kills=True)
     print(f"  {count} in one kubectl apply, with a kill -9 midway: first {min(times):.2f} s, last {max(times):.2f} s")
-    run("kubectl", "wait", "keyspaces", "--all", "--namespace=show", "--for=condition=Ready", "--timeout=120s")
-    statuses = [item["status"] for item in rig.api.call("GET", f"{API}/namespaces/show/keyspaces")["items"]]
+    statuses = until("all to be ready", ready_statuses, 0.5)
     names = {status["keyspaceName"] for status in statuses}
     assert len(names) == count and names == {name for name in scenarios.keyspace_names(rig) if name.startswith("show-")}
     certificates = rig.pontoon("keyspace", "certificates", "list")["certificates"]
@@ -143,7 +146,8 @@ def main() -> None:
                 if scenario.__name__ in args.only:
                     timed(scenario.__name__, partial(scenario, rig))
             if "show" in args.only:
-                rig.helm("upgrade", "operator.resync=60s")
+                rig.api.call("POST", "/api/v1/namespaces", {"metadata": {"name": "show"}})
+                rig.helm("upgrade", "operator.resync=60s", "operator.namespaces={show}")
                 rig.controller.kill()
                 rig.start_controller()
                 timed("show", partial(show, rig, args.count))

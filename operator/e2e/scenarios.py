@@ -271,6 +271,14 @@ def scaling(rig: Rig) -> None:
         rig.sync_stores()
         until(f"{replicas} stores", lambda: [store["state"] for store in stores().values()] == ["member"] * replicas)
 
+    def shrink(verb: str, *values: str) -> None:
+        with ThreadPoolExecutor() as pool:
+            helm = pool.submit(rig.helm, verb, *values)
+            rig.run_job("pontoon-scale-down")
+            helm.result()
+        rig.sync_stores()
+        assert list(stores()) == sorted(rig.stores) == ["pontoon-z0-0", "pontoon-z1-0", "pontoon-z2-0"]
+
     grow(5)
     resource = Keyspace(rig, "single", replicas=1)
     client = resource.client()
@@ -279,14 +287,21 @@ def scaling(rig: Rig) -> None:
     name = resource.status()["keyspaceName"]
     if resource.describe()["replicas"] != [stores()["pontoon-z1-1"]["store"]]:
         until("the move", lambda: rig.pontoon("keyspace", "move", name, "--to=pontoon-z1-1"))
-    with ThreadPoolExecutor() as pool:
-        upgrade = pool.submit(rig.helm, "upgrade", "replicas=3")
-        assert rig.run_job("pontoon-scale-down") == 0
-        upgrade.result()
+
+    # With two of five stores down, removing a third would cost the registry its quorum.
+    down = ["pontoon-z0-1", "pontoon-z2-0"]
+    for pod in down:
+        rig.stores.pop(pod).kill()
+    until("two dead stores", lambda: [name for name, store in stores().items() if not store["alive"]] == down)
+    assert is_refused(lambda: shrink("upgrade", "replicas=3"), "pre-upgrade hooks failed")
+    assert "cannot go now" in (rig.directory / "pontoon-scale-down.log").read_text()
     rig.sync_stores()
-    assert list(stores()) == sorted(rig.stores) == ["pontoon-z0-0", "pontoon-z1-0", "pontoon-z2-0"]
+    until("five stores", lambda: [store["alive"] for store in stores().values()] == [True] * 5)
+
+    shrink("upgrade", "replicas=3")
     assert until("the key", lambda: client.get("k")) == "v"
     grow(4)
+    shrink("rollback")
 
 
 ALL = [settings, renewal, deletion, replaced_keyspace, tenancy, layouts, clone_and_backup, import_etcd]
