@@ -76,7 +76,7 @@ mod tests {
     fn the_first_lines_are_logged_and_the_rest_are_counted_once() {
         static DIGEST: LogDigest = LogDigest::with_period("something happened", Duration::from_millis(50));
         let logged = (0..10_000).filter(|_| DIGEST.should_log()).count() as u64;
-        assert!((LINES_MAX..10_000).contains(&logged), "{told}");
+        assert!((LINES_MAX..10_000).contains(&logged), "{logged}");
         // The timer thread ends the period and resets the count.
         while DIGEST.state.lock().expect("not poisoned").1 > 0 {
             thread::yield_now();
