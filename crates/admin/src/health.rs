@@ -110,7 +110,7 @@ impl AdminService {
         let (began, asked_at) = (Instant::now(), now_ms());
         let query = self.relay.own(query.clone()).await;
         match tokio::time::timeout(REPORT_TIMEOUT, client.health(query)).await {
-            Err(_) => Err(silent(format!("no answer within {ANSWER_MAX:?}"), false)),
+            Err(_) => Err(silent(format!("no answer within {REPORT_TIMEOUT:?}"), false)),
             Ok(Err(refused)) if refused.code() == Code::Unimplemented => {
                 Err(silent("its version does not know this question".to_owned(), true))
             }
