@@ -38,8 +38,9 @@ bench-backup *arguments:
     cargo build --release --locked -p pontoon-server
     benches/moving/backup_cost.py {{arguments}}
 
-# The web console in a real browser, on made-up clusters and on real stores; skipped where there is no Chromium.
+# The web console: type checks of its scripts (needs tsc), then tests in Chromium against a mock and against real stores.
 console *flags:
+    tsc -p crates/console/jsconfig.json
     cargo build --locked -p pontoon-server
     crates/console/tests/browser/run {{flags}}
 
@@ -120,6 +121,11 @@ bench-pair *arguments:
 bench-storage *arguments:
     cargo build --profile dist --locked -p pontoon-server
     benches/beside-etcd/storage.py {{arguments}}
+
+# `usage`: the time of `keyspace usage` for a million keys. `authors [--secure]`: the cost of recording authors.
+bench-inspection *arguments:
+    cargo build --release --locked -p pontoon-server
+    benches/beside-etcd/inspection.py {{arguments}}
 
 # Every schedule of small groups of the real consensus core, each model for so many seconds at most.
 explore seconds="120" *models:
