@@ -1,9 +1,7 @@
 //! The flags that override a keyspace's saved definition.
 
 use clap::Args;
-pub(crate) use pontoon_archive::KeyspaceSpec as Wanted;
 use pontoon_archive::Overrides;
-use pontoon_proto::v1::NewKeyspace;
 
 use crate::keyspace::limits::LimitArgs;
 
@@ -33,10 +31,5 @@ impl DefinitionArgs {
             closed: (self.closed || self.open).then_some(self.closed),
             limits: (!self.limits.are_none()).then(|| self.limits.into()),
         }
-    }
-
-    /// Applies the flags to a saved definition, or to the default one.
-    pub(crate) fn apply(self, name: &str, saved: Option<NewKeyspace>) -> anyhow::Result<Wanted> {
-        Ok(self.overrides().apply(name, saved))
     }
 }
