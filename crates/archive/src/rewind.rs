@@ -88,20 +88,17 @@ struct Keyspace<'a> {
 }
 
 impl<'a> Keyspace<'a> {
-    /// Logs in at the first store that responds. Returns the keyspace's current revision too.
-    async fn connect(name: &'a str, user: Option<&str>, session: &Session) -> anyhow::Result<(Self, i64)> {
-        let attempt = async |store: Store| {
-            let token = match user {
-                Some(user) => store.log_in(name, user).await?,
-                None => None,
-            };
-            let keyspace = Self { store, name, token, cluster: 0 };
-            let count = RangeRequest { key: "\0".into(), count_only: true, ..RangeRequest::default() };
-            let counted = keyspace.store.in_time(keyspace.client().range(keyspace.request(count)?)).await;
-            let header = counted.map_err(|status| keyspace.refusal(&status))?.header.unwrap_or_default();
-            Ok((Self { cluster: header.cluster_id, ..keyspace }, header.revision))
+    /// Logs in at a store. Returns the keyspace's current revision too.
+    async fn log_in(store: Store, name: &'a str, user: Option<&str>) -> anyhow::Result<(Self, i64)> {
+        let token = match user {
+            Some(user) => store.log_in(name, user).await?,
+            None => None,
         };
-        session.with_failover(attempt).await
+        let keyspace = Self { store, name, token, cluster: 0 };
+        let count = RangeRequest { key: "\0".into(), count_only: true, ..RangeRequest::default() };
+        let counted = keyspace.store.in_time(keyspace.client().range(keyspace.request(count)?)).await;
+        let header = counted.map_err(|status| keyspace.refusal(&status))?.header.unwrap_or_default();
+        Ok((Self { cluster: header.cluster_id, ..keyspace }, header.revision))
     }
 
     fn client(&self) -> KvClient<crate::session::Channel> {
@@ -144,10 +141,11 @@ pub async fn rewind(session: &Session, name: &str, options: &RewindOptions) -> R
 
 async fn run(session: &Session, name: &str, args: &RewindOptions) -> anyhow::Result<RewindReport> {
     let (prefix, user) = (args.prefix.as_deref().unwrap_or_default().as_bytes(), args.user.as_deref());
-    let (keyspace, _) = Keyspace::connect(name, user, session).await?;
+    let (keyspace, _) =
+        session.with_failover(async |store| Keyspace::log_in(store, name, user).await).await?;
     let (to_revision, mut old) = old_state(args, prefix, &keyspace).await?;
-    // The download may have outlasted the token.
-    let (keyspace, current_revision) = Keyspace::connect(name, user, session).await?;
+    // The download may have outlasted the token. The connection is reused, because a second one could exceed the keyspace's limit.
+    let (keyspace, current_revision) = Keyspace::log_in(keyspace.store, name, user).await?;
     let from_revision = args.from_revision.unwrap_or(current_revision);
     let (mut edits, mut leased) = (Vec::new(), Vec::new());
     let mut compare = |then: Option<KeyValue>, now: Option<KeyValue>| {

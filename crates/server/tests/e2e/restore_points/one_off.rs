@@ -103,6 +103,10 @@ async fn author_records_give_the_revision_of_a_time() {
     let compact = cli.request("shop", CompactionRequest { revision: 5, physical: true });
     cluster.kv(0).await.compact(compact).await.expect("compacts");
     cli.refused(&["keyspace", "rewind", "shop", "--to", &times[0]], "--backup");
+
+    // A rewind needs only one of the keyspace's connections.
+    cli.done(&["keyspace", "create", "narrow", "--connections=1"]);
+    cli.done(&["keyspace", "rewind", "narrow", "--to=1"]);
 }
 
 /// The admin of a cluster from `pontoon init` has a certificate and no token, so a restore must not require a saved token.
