@@ -86,6 +86,11 @@ scale *flags:
     cargo build --release --locked -p pontoon-server -p pontoon-torture
     target/release/pontoon-torture scale {{flags}}
 
+# Six stores in three zones and 2,000 keyspaces under load: the recovery from a lost zone and a lost store.
+zones *flags:
+    cargo build --release --locked -p pontoon-server -p pontoon-torture
+    target/release/pontoon-torture zones {{flags}}
+
 # Another commit and this one in one cluster: a rolling upgrade under a checked workload.
 mixed commit *flags:
     deploy/mixed-build {{commit}} {{flags}}

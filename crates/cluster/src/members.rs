@@ -361,7 +361,7 @@ impl Members {
             }
             // Another store changed the registry first.
             Ok(reply) => {
-                tracing::debug!(?change, error = reply.error, "a registry change was refused as stale")
+                tracing::debug!(?change, error = reply.error, "a registry change was refused as stale");
             }
             Err(error) => tracing::debug!(?change, %error, "the registry cannot be changed now"),
         }

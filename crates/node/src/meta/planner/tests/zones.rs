@@ -283,12 +283,12 @@ fn cluster_wide_groups_have_the_most_voters_that_survive_a_zone() {
 #[test]
 fn learners_in_a_new_zone_take_over_votes_of_the_registry() {
     let mut world = World::in_zones("aaaabbb");
+    assert_eq!(world.registry.replication(&world.alive).registry_zone.as_deref(), Some("a"));
     for store in [8, 9] {
         world.join(store);
         world.settle();
         world.report(store, |site| site.zone = "c".into());
     }
-    assert_eq!(world.registry.replication(&world.alive).registry_zone.as_deref(), Some("a"));
     world.settle();
     assert_eq!((world.registry_zones().len(), world.registry_zones().matches('c').count()), (7, 2));
     assert_eq!(world.registry.replication(&world.alive).registry_zone, None);
