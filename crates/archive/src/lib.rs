@@ -31,6 +31,7 @@
 //! - `format`: the names, encodings and checksums of objects.
 //! - `continuous`: the uploader in each store, its checks of the bucket, and pruning.
 //! - `reader`: finds a restore point in a backup of any release, and assembles a group from its pieces.
+//! - `migration`: live import from and export to an etcd.
 //! - [`session`], [`snapshot`]: the connection to a cluster; snapshots and files of single groups.
 //! - `backup`, `restore`, `rewind`, `inspect`: the operations.
 
@@ -39,6 +40,7 @@ mod continuous;
 mod error;
 mod format;
 mod inspect;
+mod migration;
 mod reader;
 mod restore;
 mod rewind;
@@ -54,6 +56,9 @@ pub use format::catalogue::{Catalogue, GoneGroup, GroupKind, SavedGroup};
 pub use format::history::{History, current_history, histories};
 pub use format::piece::{Kind, Piece};
 pub use inspect::{BackupListing, ListedGroup, ListedRange, list_backup, verify_backup};
+pub use migration::{
+    CutOverOptions, EtcdCluster, ExportOptions, ExportReport, ImportOptions, ImportReport, export, import,
+};
 pub use reader::assembly::{AssemblyError, assemble};
 pub use reader::download::{Download, locate, plan};
 pub use reader::location::BackupLocation;

@@ -21,8 +21,6 @@ use tower::{BoxError, Service, ServiceExt as _};
 
 use crate::error::Error;
 
-pub mod migration;
-
 type Call = BoxFuture<'static, Result<http::Response<Body>, Status>>;
 
 /// A type-erased gRPC channel to one store. It adds the caller's credentials to each request.

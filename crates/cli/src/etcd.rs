@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use pontoon_archive::session::migration::EtcdCluster;
+use pontoon_archive::EtcdCluster;
 use pontoon_cluster::{Endpoint, UsageError};
 
 use super::backup::Endpoints;

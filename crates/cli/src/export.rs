@@ -1,7 +1,7 @@
 //! `pontoon keyspace export`: mirrors a keyspace to an etcd. The logic is in `pontoon_archive`.
 
 use clap::Args;
-use pontoon_archive::session::migration::ExportOptions;
+use pontoon_archive::ExportOptions;
 use pontoon_cluster::keyspace_name;
 
 use super::Global;
@@ -39,8 +39,7 @@ pub(crate) struct ExportArgs {
 pub(super) async fn export(args: ExportArgs, global: &Global) -> anyhow::Result<()> {
     let ExportArgs { name, to, access, user, without_users, once } = args;
     let (etcd, options) = (access.cluster(to, global.timeout)?, ExportOptions { user, without_users, once });
-    let report =
-        pontoon_archive::session::migration::export(&session(global)?, &name, &etcd, &options).await?;
+    let report = pontoon_archive::export(&session(global)?, &name, &etcd, &options).await?;
     global.output.print(&report, |report| {
         format!("the etcd has all of the keyspace {}, up to revision {}", report.keyspace, report.revision)
     })

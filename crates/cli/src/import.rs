@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use futures_util::FutureExt as _;
-use pontoon_archive::session::migration::{CutOverOptions, ImportOptions};
+use pontoon_archive::{CutOverOptions, ImportOptions};
 use pontoon_cluster::keyspace_name;
 use tokio::sync::oneshot;
 
@@ -70,9 +70,7 @@ pub(super) async fn import(args: ImportArgs, global: &Global) -> anyhow::Result<
     let (etcd, trigger) = (access.cluster(from, global.timeout)?, (!cut_over).then(|| enter_key().boxed()));
     let cut_over = CutOverOptions { fence, quiet_for, watch_for };
     let options = ImportOptions { prefix, without_users, overrides: definition.overrides(), cut_over };
-    let report =
-        pontoon_archive::session::migration::import(&session(global)?, &name, &etcd, &options, trigger)
-            .await?;
+    let report = pontoon_archive::import(&session(global)?, &name, &etcd, &options, trigger).await?;
     global.output.print(&report, |report| {
         format!(
             "keyspace {} with id {} takes over at revision {}, {} ms after the last check of the etcd",

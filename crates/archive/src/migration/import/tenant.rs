@@ -13,7 +13,7 @@ use pontoon_proto::etcdserverpb::RangeRequest;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::v1::{Change, LookResponse, Place};
 
-use crate::session::migration::client::Etcd;
+use crate::migration::client::Etcd;
 
 /// The amount by which the cut-over raises the keyspace's revision above the source's. It covers the revisions that clients
 /// still see in the source until they are switched.

@@ -17,8 +17,8 @@ use super::attempt::Attempt;
 use super::feed::Feed;
 use super::tenant::{self, Tenant};
 use super::{BATCH_BYTES, RETRY_DELAY};
-use crate::session::migration::client::Etcd;
-use crate::session::migration::watch::{Compacted, position};
+use crate::migration::client::Etcd;
+use crate::migration::watch::{Compacted, position};
 use crate::session::{Session, Store, addressed};
 
 /// The interval at which the source's leases are polled.

@@ -15,9 +15,9 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::{BATCH_BYTES, RETRY_DELAY};
+use crate::migration::client::Etcd;
+use crate::migration::watch::{Compacted, Watch, position};
 use crate::session::Session;
-use crate::session::migration::client::Etcd;
-use crate::session::migration::watch::{Compacted, Watch, position};
 use crate::snapshot::Scratch;
 
 /// After this long without a change, the member is probed: a hung one keeps its watch open.

@@ -13,7 +13,7 @@ use pontoon_proto::v1::Change;
 use tokio::time::{Instant, timeout_at};
 
 use super::follower::Follower;
-use crate::session::migration::watch::position;
+use crate::migration::watch::position;
 
 /// The default quiet period. It is longer than the 10 s interval at which kubelets renew their leases.
 const QUIET_DEFAULT: Duration = Duration::from_secs(15);
