@@ -56,6 +56,8 @@ pub(super) struct Cli {
     /// The binary that runs the commands. In an upgrade test it is the old release until all stores are
     /// upgraded.
     pub(super) program: Mutex<PathBuf>,
+    /// The binary for `backup` and `restore`. It is always the new one, because an old one cannot read what upgraded stores upload.
+    backup_program: PathBuf,
     endpoints: Vec<String>,
     calls: AtomicUsize,
     recorder: Arc<Recorder>,
@@ -67,11 +69,12 @@ impl Cli {
     pub(super) fn new(
         launcher: Launcher,
         program: PathBuf,
+        backup_program: PathBuf,
         endpoints: Vec<String>,
         recorder: Arc<Recorder>,
     ) -> Self {
         let (calls, changes) = (AtomicUsize::new(0), Mutex::default());
-        Self { launcher, program: Mutex::new(program), endpoints, calls, recorder, changes }
+        Self { launcher, program: Mutex::new(program), backup_program, endpoints, calls, recorder, changes }
     }
 
     /// Runs a command once and returns its JSON output. Each call contacts a different store first.
@@ -92,7 +95,8 @@ impl Cli {
             "{line} --config cluster/admin/pontoon.toml --output json --endpoints {}",
             endpoints.join(",")
         );
-        let program = lock(&self.program).clone();
+        let reads_backups = line.starts_with("backup ") || line.starts_with("restore ");
+        let program = if reads_backups { self.backup_program.clone() } else { lock(&self.program).clone() };
         let output = self.launcher.output(&program, &full).await.inspect_err(|error| {
             let (command, text) =
                 (line.split(' ').take(2).collect::<Vec<_>>().join(" "), format!("{error:#}"));

@@ -161,7 +161,8 @@ async fn prepare(
     flags.extend(STORE_FLAGS.map(str::to_owned).into_iter().chain(arguments.store_flag.clone()));
     let stores = Stores::prepare(launcher.clone(), &first, flags, simulated_disks).await?;
     let recorder = Arc::new(Recorder::new());
-    let cli = Cli::new(launcher, first.path, stores.addresses.clone(), Arc::clone(&recorder));
+    let cli =
+        Cli::new(launcher, first.path, binary.path.clone(), stores.addresses.clone(), Arc::clone(&recorder));
     let (dir, tenants, backup_may_lag) = (dir.to_owned(), Vec::new(), AtomicBool::new(false));
     let context = Context {
         dir,
