@@ -50,6 +50,16 @@ operator *flags:
     cargo build --locked --manifest-path operator/Cargo.toml
     operator/e2e/run.py target/release/pontoon operator/target/debug/pontoon-operator {{flags}}
 
+# Vault with its default settings, while each store is killed in turn; needs root, vault and etcdctl.
+vault:
+    cargo build --locked -p pontoon-server
+    crates/server/tests/foreign/vault.sh target/debug/pontoon
+
+# The Helm chart in a real single-node Kubernetes cluster; the script lists what it needs.
+kubelet:
+    cargo build --locked -p pontoon-server
+    crates/server/tests/foreign/kubelet.sh target/debug/pontoon
+
 # The alerts and the dashboard, by a real Prometheus at real stores that get into trouble.
 alerts:
     cargo build -p pontoon-server --bin pontoon
