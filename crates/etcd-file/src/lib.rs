@@ -14,7 +14,7 @@
 //! Files are untrusted input: every length, offset and key order is validated before use.
 //!
 //! Modules: `page` page layout · `read` and `write` trees · `error` errors · `schema` etcd's records · `open` files, directories
-//! and their checks · `wal` and `unapplied` the changes that a killed member's database lacks ·
+//! and their checks · `wal` the changes that a killed member's database lacks ·
 //! `latest` each key's latest revision · `hash` etcd's key hash.
 
 mod error;
@@ -24,7 +24,6 @@ mod open;
 mod page;
 mod read;
 pub mod schema;
-mod unapplied;
 mod wal;
 mod write;
 

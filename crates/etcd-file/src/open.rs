@@ -14,7 +14,9 @@ use rustix::fs::{FlockOperation, flock};
 use crate::error::FileError;
 use crate::read::{Database, Entry};
 use crate::schema::{self, Lease, Revision};
-use crate::{unapplied, wal};
+use crate::wal;
+
+mod unapplied;
 
 /// Every page size is a multiple of this, so the remainder of a file's length is the trailing checksum.
 const BLOCK_BYTES: u64 = 512;

@@ -16,8 +16,8 @@ use pontoon_proto::mvccpb::KeyValue;
 use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
 
+use super::EtcdFile;
 use crate::error::FileError;
-use crate::open::EtcdFile;
 
 /// The fields of etcd's `InternalRaftRequest` that change keys or leases. Commands of the v2 API fail to decode.
 #[derive(Clone, PartialEq, Message)]
@@ -51,7 +51,7 @@ fn changes_auth(mut command: Bytes) -> bool {
 
 /// Counts the commands that would change the database. The count is exact only in whether it is zero, because no command sees
 /// the effects of the earlier ones. A write that etcd refused for its permissions or its quota counts too.
-pub(crate) fn count(file: &EtcdFile, commands: Vec<Bytes>) -> Result<usize, FileError> {
+pub(super) fn count(file: &EtcdFile, commands: Vec<Bytes>) -> Result<usize, FileError> {
     let (mut changes, mut writes) = (0, Vec::new());
     // Whether each lease exists after its last command.
     let mut leases = BTreeMap::new();
