@@ -58,7 +58,8 @@ vault:
 # The Helm chart in a real single-node Kubernetes cluster; the script lists what it needs.
 kubelet:
     cargo build --locked -p pontoon-server
-    crates/server/tests/foreign/kubelet.sh target/debug/pontoon
+    cargo build --locked --manifest-path operator/Cargo.toml
+    crates/server/tests/foreign/kubelet.sh target/debug/pontoon operator/target/debug/pontoon-operator
 
 # The alerts and the dashboard, by a real Prometheus at real stores that get into trouble.
 alerts:
