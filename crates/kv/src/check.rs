@@ -115,7 +115,7 @@ pub(crate) fn check_txn(r: &TxnRequest, ops_max: usize) -> Result<(), EtcdError>
 
 fn check_ops(r: &TxnRequest, ops_max: usize) -> Result<(), EtcdError> {
     let ops = r.compare.len().max(r.success.len()).max(r.failure.len());
-    // A nested transaction may have as many operations as this one leaves of the limit.
+    // The operations of this transaction count against the limit. A nested transaction may use the remainder.
     let left = ops_max.checked_sub(ops).ok_or(EtcdError::TooManyOps)?;
     if r.compare.iter().any(|c| c.key.is_empty()) {
         return Err(EtcdError::EmptyKey);

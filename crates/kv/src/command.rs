@@ -33,7 +33,8 @@ const KIND_AUTO_COMPACT: u8 = 12;
 const KIND_AUTH: u8 = 13;
 const KIND_RESTORE: u8 = 14;
 /// A wrapper: the writer's identity and time (`mvcc/author.rs`) with a length prefix, followed by a complete
-/// command, which may be of [`KIND_OF_USER`]. Proposed only if all stores have `FEATURE_AUTHORS`.
+/// command, which may itself be wrapped in [`KIND_OF_USER`]. Proposed only if all stores can decode it
+/// (`FEATURE_AUTHORS`).
 const KIND_AUTHORED: u8 = 20;
 
 const REPLY_OK: u8 = 0;
@@ -184,7 +185,7 @@ pub enum RestoreStep {
     },
     /// A chunk of records.
     Piece {
-        /// Counts from 0. Repeating a chunk that is already applied has no effect.
+        /// The chunk's sequence number, from 0. Repeating a chunk that is already applied has no effect.
         number: u64,
         /// Complete records in the snapshot format of `mvcc/frames.rs`.
         frames: Bytes,
@@ -201,8 +202,8 @@ pub enum RestoreStep {
         /// The number of chunks that the caller saw. A restore that has progressed since then is not aborted.
         pieces: u64,
     },
-    /// Marks the end of the chunks in an import that then replicates the live changes of its source. This
-    /// step and the next need `FEATURE_FOLLOWS` on all stores.
+    /// Marks the end of the snapshot chunks in a live import, which then replicates the ongoing changes of
+    /// its source. This step and `Follow` need all stores to support live imports (`FEATURE_FOLLOWS`).
     GoOn {
         /// The number of chunks.
         pieces: u64,
@@ -310,8 +311,8 @@ pub(crate) fn with_author(author: &[u8], command: &[u8]) -> Bytes {
     out.into()
 }
 
-/// Decodes a log entry's command, without its idempotency key, into its author (empty if it has none), its caller and the
-/// command itself.
+/// Decodes a log entry's command, whose idempotency key is already stripped. Returns the writer's recorded
+/// identity and time (empty if there is none), the authenticated user, and the command itself.
 pub(crate) fn decode_wrapped(command: &Bytes) -> Result<(Bytes, Caller, Command), EtcdError> {
     let (author, (caller, command)) = match &command[..] {
         [FORMAT, KIND_AUTHORED, rest @ ..] => {

@@ -96,7 +96,7 @@ pub enum MemberChangeError {
     /// The cluster cannot operate without the store.
     #[error("{0}")]
     Last(String),
-    /// The registry cannot be changed now.
+    /// The change could not be committed to the registry, the Raft group that holds the cluster's metadata.
     #[error(transparent)]
     Propose(#[from] ProposeError),
 }
@@ -122,8 +122,8 @@ pub trait Consensus: Send + Sync + 'static {
     /// The stores that hold the group.
     fn members(&self, group: GroupId) -> Vec<MemberInfo>;
 
-    /// Changes the cluster's membership, and returns the affected store once the registry has the change. Replicas move
-    /// later.
+    /// Changes the cluster's membership. Returns the affected store once the change is committed to the
+    /// cluster's metadata. The replicas of groups move later.
     fn change_members(
         &self,
         change: MemberChange,
@@ -149,24 +149,27 @@ pub trait Consensus: Send + Sync + 'static {
         std::future::ready(None)
     }
 
-    /// Returns the history that automatic compaction retains in a keyspace, given the store's default. `None` turns it off.
+    /// Returns the history that automatic compaction retains in a keyspace, given the store's default. `None`
+    /// turns automatic compaction off.
     fn retention(&self, group: GroupId, default: Option<crate::Retention>) -> Option<crate::Retention> {
         let _ = group;
         default
     }
 
-    /// Checks that every store of the cluster supports the restore steps that follow a live source.
+    /// Checks that every store of the cluster supports live imports: the restore steps that replicate the
+    /// ongoing changes of a running source.
     ///
     /// # Errors
-    /// Names a store that may not.
+    /// A store may be too old. The error names it.
     fn all_follow(&self) -> Result<(), Lacking> {
         Ok(())
     }
 
-    /// Checks that every store of the cluster can apply transactions that are nested more than 49 levels deep.
+    /// Checks that every store of the cluster can apply transactions that are nested more than 49 levels
+    /// deep.
     ///
     /// # Errors
-    /// Names a store that may be too old.
+    /// A store may be too old. The error names it.
     fn all_decode_deep_txns(&self) -> Result<(), Lacking> {
         Ok(())
     }
@@ -174,13 +177,14 @@ pub trait Consensus: Send + Sync + 'static {
     /// Checks that every store of the cluster can read key versions that record who wrote them.
     ///
     /// # Errors
-    /// Names a store that may be too old.
+    /// A store may be too old. The error names it.
     fn all_know_authors(&self) -> Result<(), Lacking> {
         Ok(())
     }
 
-    /// Records durably that a keyspace is about to hold versions with authors. From then on, a store of a release that cannot
-    /// read them can neither join the cluster nor open its data directory.
+    /// Records durably that a keyspace is about to hold key versions that record who wrote them. From then
+    /// on, a store of a release that cannot read those versions can neither join the cluster nor open its
+    /// data directory.
     fn require_authors(&self, _group: GroupId) -> impl Future<Output = Result<(), Status>> + Send {
         std::future::ready(Ok(()))
     }
@@ -227,8 +231,8 @@ pub trait LeasesElsewhere: Send + Sync + 'static {
     ) -> Result<LeaseTimeToLiveResponse, Status>;
 }
 
-/// Converts an error to the status that etcd's clients expect. They decide on retries by its message; our clients use
-/// the metadata.
+/// Converts an error to the gRPC status that etcd's clients expect. They decide on retries by its message;
+/// Pontoon's clients use its gRPC metadata.
 pub(crate) fn propose_status(e: &ProposeError) -> Status {
     let status = match e {
         ProposeError::Overloaded { .. } => outcome::too_many_requests(),

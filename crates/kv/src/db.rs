@@ -181,14 +181,15 @@ impl Database {
         self.wake();
     }
 
-    /// Starts to clean all segments that are at least a sixteenth garbage. Calls `done` when the garbage of
-    /// all commits so far has left the disk, except in segments with less than that.
+    /// Starts to rewrite all segment files that are at least a sixteenth garbage. Calls `done` when the
+    /// garbage of all commits so far has left the disk, except in segments below that threshold.
     pub(crate) fn reclaim(&self, done: impl FnOnce(Result<(), StoreError>) + Send + 'static) {
         self.shared.requests().reclaims.push(Box::new(done));
         self.wake();
     }
 
-    /// Reports the free space of the database's file system to the log store from now on.
+    /// From now on, reports the free space of the database's file system to the Raft log store through
+    /// `report`.
     pub(crate) fn report_space_to(&self, report: SpaceReport) {
         self.shared.requests().space_report = Some(report);
         self.wake();

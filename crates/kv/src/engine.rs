@@ -51,7 +51,7 @@ struct Inner {
     next_slot: Mutex<u64>,
     /// The slots (key prefixes) that may hold snapshots received from a leader, by group.
     images: Mutex<BTreeSet<(GroupId, u64)>>,
-    /// The states that were not opened at startup, with their sizes.
+    /// The keyspaces and logs that were not opened at startup, with their sizes in bytes.
     dormant: Mutex<BTreeMap<GroupId, u64>>,
     /// The keyspaces that have leases.
     leased: Mutex<BTreeMap<GroupId, Weak<Keyspace>>>,
@@ -138,8 +138,8 @@ impl Engine {
         Ok(quarantine::clear_marker(dir)?)
     }
 
-    /// Whether the engine has failed since it was opened, in a way that damage could explain. Only the next start
-    /// checks the files and has damaged ones replaced.
+    /// Whether the engine has failed since it was opened, in a way that damaged files could explain. The
+    /// files are not verified, or replaced if damaged, until the next start.
     #[must_use]
     pub fn is_suspect(&self) -> bool {
         self.tables().db.health().is_suspect()
@@ -224,7 +224,7 @@ impl Engine {
         }
     }
 
-    /// The groups that have a state here.
+    /// The groups whose state machine data is in this engine.
     ///
     /// # Errors
     /// The engine fails.
@@ -247,7 +247,8 @@ impl Engine {
         self.tables().db.disk_usage()
     }
 
-    /// Makes the free space that the engine needs part of the log store's [`space`](pontoon_storage::LogStore::space).
+    /// Reports the engine's free disk space to the Raft log store from now on, so that
+    /// [`space`](pontoon_storage::LogStore::space) also reflects the engine's needs.
     pub fn report_space_to(&self, report: SpaceReport) {
         self.tables().db.report_space_to(report);
     }

@@ -14,12 +14,14 @@ pub mod outcome {
 
     /// This attempt had no effect and will have none; another one may succeed.
     pub const NOT_EXECUTED: &str = "not-executed";
-    /// As [`NOT_EXECUTED`], because the write's `pontoon-eid` is outside the keyspace's deduplication window. Earlier
-    /// attempts with it may have been executed. If there were none, retry with a new key.
+    /// This attempt was not executed, because the write's idempotency key (`pontoon-eid`) is older than the
+    /// keyspace's deduplication window. Earlier attempts with that key may have been executed. If there were
+    /// none, retry with a new key.
     pub const EXPIRED: &str = "expired";
-    /// The keyspace rejected the write, and no attempt with this `pontoon-eid` had any other outcome.
+    /// The keyspace rejected the write, and no attempt with this idempotency key (`pontoon-eid`) had any
+    /// other outcome.
     pub const REFUSED: &str = "refused";
-    /// An attempt with this `pontoon-eid` was executed, but its response is not available.
+    /// An attempt with this idempotency key (`pontoon-eid`) was executed, but its response is not available.
     pub const EXECUTED: &str = "executed";
 
     /// Adds the metadata to a status.
@@ -29,8 +31,8 @@ pub mod outcome {
         status
     }
 
-    /// The error for overload: RESOURCE_EXHAUSTED with etcd's message, and a suggested retry delay. The
-    /// conditions that delay commands take about half a second to change.
+    /// The error for overload: RESOURCE_EXHAUSTED with etcd's message. It suggests a retry after half a
+    /// second, which is about the time that the causes of overload take to change.
     #[must_use]
     pub fn too_many_requests() -> Status {
         let mut status = Status::resource_exhausted("etcdserver: too many requests");
@@ -482,7 +484,8 @@ pub(crate) enum ResponseError {
     TooLarge { bytes_max: usize },
     /// The response would exceed its keyspace's limit on response size.
     OverLimit { bytes_max: usize },
-    /// The pool is empty. A retry should first wait for `wanted` bytes.
+    /// The memory budget for responses is exhausted for now. A retry should first wait until `wanted` bytes
+    /// are free.
     Full { wanted: usize },
 }
 

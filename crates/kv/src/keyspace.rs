@@ -44,8 +44,8 @@ pub enum HostMeaning {
     Keyspace(Arc<str>),
 }
 
-/// A request extension: the client's certificate selects its keyspace at every store, so the member list may use the advertised
-/// addresses.
+/// A request extension: the client's certificate selects its keyspace, whichever address it dials. The member
+/// list may therefore return the stores' advertised addresses unchanged.
 #[derive(Clone, Copy, Debug)]
 pub struct AnyAddress;
 
@@ -173,10 +173,12 @@ pub fn names_one(headers: &HeaderMap, extensions: &Extensions) -> bool {
         || selected_by_host(extensions).is_some()
 }
 
-/// Returns the address that the member list must use for the client to reach the same keyspace: the host if that selects the
-/// keyspace, or the host and port if a bound listener does. Returns `None` if any address works.
+/// Returns the address that the member list must use for the client to reach the same keyspace. That is the
+/// dialled host if the host name selects the keyspace, or the host and port if the listener is bound to the
+/// keyspace. Returns `None` if any address works.
 ///
-/// Otherwise, clients that sync their endpoints from the member list would end up in [`DEFAULT_KEYSPACE`].
+/// With other addresses, clients that sync their endpoints from the member list would end up in
+/// [`DEFAULT_KEYSPACE`].
 #[must_use]
 pub fn dialled_address(headers: &HeaderMap, extensions: &Extensions) -> Option<String> {
     if let Some(passed_on) = headers.get(DIALLED_METADATA) {

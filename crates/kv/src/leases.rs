@@ -49,7 +49,8 @@ pub(crate) struct Leases {
     /// The term in which an import from etcd finished. The leader of that term keeps the imported deadlines,
     /// because no earlier leader can have renewed a lease.
     taken_over: Option<Term>,
-    /// Notified of events that may resolve a [`Renewal::Ending`].
+    /// Notified when a lease is revoked or the leader changes. That wakes renewals that wait for the outcome
+    /// of a proposed expiry ([`Renewal::Ending`]).
     changes: Arc<Notify>,
 }
 
@@ -118,8 +119,9 @@ impl Leases {
         ids
     }
 
-    /// Records that this store leads in `term`. On becoming leader it gives every lease its full TTL, because the
-    /// previous leader may just have renewed it. Imported leases keep their deadlines if there was no previous leader.
+    /// Records that this store leads in `term`. On becoming leader it gives every lease its full TTL, because
+    /// the previous leader may just have renewed it. Leases imported from etcd keep their deadlines if the
+    /// import finished in this term.
     pub(crate) fn lead(&mut self, term: Term, now: Instant) {
         if self.leading == Some(term) {
             return;

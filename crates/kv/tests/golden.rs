@@ -7,7 +7,7 @@ use pontoon_kv::{Engine, EngineOptions};
 use pontoon_node::state_machine::StateMachine as _;
 use pontoon_raft_core::types::GroupId;
 
-/// An empty directory that the test creates, because git does not store those.
+/// The name of an empty subdirectory that the test must create, because git does not store empty directories.
 const EMPTY: &str = "tables";
 
 fn copy(from: &Path, to: &Path) {

@@ -351,7 +351,7 @@ async fn the_progress_interval_is_configurable() {
     let quiet = w.create(one("b")).await;
     let id = w.create(WatchCreateRequest { progress_notify: true, ..one("a") }).await;
     kv(&server).await.put(put("other", "1")).await.unwrap();
-    // At the default interval this would take over a minute.
+    // At the default progress interval, 15 notifications would take over a minute.
     let many = async {
         for _ in 0..15 {
             let r = w.next().await;

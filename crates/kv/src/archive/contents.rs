@@ -1,4 +1,5 @@
-//! Compares saved keyspaces by what clients can read, independently of compaction and of the store that wrote them.
+//! Compares saved keyspaces (serialized snapshots) by the data that clients can read. The result does not
+//! depend on compaction, or on which store saved the keyspace.
 
 use std::collections::HashMap;
 use std::io;
@@ -22,7 +23,8 @@ pub fn change_hash(key: &[u8], value: &[u8], is_deletion: bool) -> u64 {
 pub struct Contents {
     /// A hash of the live keys with their values, revisions and leases. `None` if the revision is compacted or in the future.
     pub keys: Option<u64>,
-    /// A hash of users, roles and the authentication switch. `None` if there are none and it is off.
+    /// A hash of the users, the roles and whether authentication is enabled. `None` if there are no users or
+    /// roles and authentication is disabled.
     pub users: Option<u64>,
     /// The keyspace was never written to, and has no leases, users or roles.
     pub is_blank: bool,
@@ -40,17 +42,17 @@ pub struct ContentsHasher {
 }
 
 impl ContentsHasher {
-    /// Ignores changes after `revision`.
+    /// Creates a hasher that ignores changes after `revision`.
     #[must_use]
     pub fn new(revision: i64) -> Self {
         let (parser, control) = (Parser::default(), Control::default());
         Self { revision, parser, live: HashMap::new(), control, has_leases: false }
     }
 
-    /// Takes the next bytes.
+    /// Consumes the next bytes of the saved keyspace.
     ///
     /// # Errors
-    /// They are damaged.
+    /// The bytes are corrupt.
     pub fn feed(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.parser.feed(bytes);
         self.parser.header()?;

@@ -1,4 +1,5 @@
-//! Converts a saved keyspace into a full backup piece, so that a one-off backup has the format of a continuous one.
+//! Converts a saved keyspace (a serialized snapshot) into a full backup file, so that a one-off backup has
+//! the same format as a continuous one.
 
 use std::io;
 
@@ -21,8 +22,9 @@ pub struct SavedPosition {
     pub compact_revision: i64,
 }
 
-/// A streaming filter that keeps versions, leases, users and roles. It drops the records that a restore derives or ignores:
-/// lease attachments, idempotency records and alarms.
+/// A streaming filter that turns a saved keyspace into a full backup file. It keeps key versions, leases,
+/// users and roles. It drops the records that a restore derives or ignores: the attachments of keys to
+/// leases, idempotency records and alarms.
 #[derive(Debug, Default)]
 pub struct FullCopy {
     parser: Parser,
@@ -32,7 +34,7 @@ pub struct FullCopy {
 }
 
 impl FullCopy {
-    /// Consumes the next bytes of the saved keyspace, and returns the next bytes of the piece.
+    /// Consumes the next bytes of the saved keyspace, and returns the next bytes of the backup file.
     ///
     /// # Errors
     /// The input is corrupt.
@@ -65,13 +67,13 @@ impl FullCopy {
         Ok(out.freeze())
     }
 
-    /// The position from the input's header, once that has arrived.
+    /// The log position and revisions from the input's header. `None` until the header has been consumed.
     #[must_use]
     pub fn position(&self) -> Option<SavedPosition> {
         self.position
     }
 
-    /// Returns the last bytes of the piece.
+    /// Returns the last bytes of the backup file.
     ///
     /// # Errors
     /// The input is truncated.

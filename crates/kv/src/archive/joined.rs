@@ -1,4 +1,5 @@
-//! Joins the pieces of a keyspace into one saved state, which any store can restore.
+//! Merges a keyspace's backup files ("pieces": a full backup, then incremental ones) into one snapshot, which
+//! any store can restore.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{self, Write};
@@ -17,10 +18,11 @@ use crate::mvcc::writer::{attached_record, lease_of_record, lease_record};
 /// The size of the write buffer.
 const WRITTEN_BYTES: usize = 256 * 1024;
 
-/// The TTL of a lease that was granted and ended within one piece, so that no piece records its own.
+/// The TTL that a restored lease gets if its real TTL is unknown. A lease that was granted and ended between
+/// two incremental backups is recorded in neither.
 const UNKNOWN_TTL_SECONDS: i64 = 60;
 
-/// Users and roles, as records.
+/// The encoded records of users and roles, by record key.
 type Users = BTreeMap<Vec<u8>, Vec<u8>>;
 
 fn is_auth_enabled(users: &Users) -> io::Result<bool> {
@@ -29,31 +31,35 @@ fn is_auth_enabled(users: &Users) -> io::Result<bool> {
     Ok(control.auth.is_enabled())
 }
 
-/// Builds a saved state from pieces. It streams the values, and keeps only the keys with a lease in memory.
+/// Builds a keyspace snapshot from a sequence of backup files (pieces). It streams the values, and keeps only
+/// the keys with a lease in memory.
 #[derive(Debug)]
 pub struct Joined<W> {
     out: W,
     buffer: BytesMut,
     frames: u64,
     crc: u32,
-    /// The revision of the resulting state.
+    /// The revision of the resulting snapshot.
     revision: i64,
     /// The revision of the last version written.
     last: Revision,
-    /// The parser of the current piece.
+    /// The parser of the current backup file.
     parser: Parser,
     leases: BTreeMap<i64, i64>,
     users: Users,
-    /// The leases that the current piece replaces or removes, and the users at its start if it changes them.
+    /// The state from before the current backup file: the leases that the file replaces or removes, and the
+    /// earlier users and roles if the file changes them.
     previous: (BTreeMap<i64, i64>, Option<Users>),
-    /// The state lies before the end of the last piece, where leases and users are not recorded.
+    /// Whether the restore point is before the end of the last backup file. A file records leases and users
+    /// only as of its end, so their state at that point is unknown.
     is_mid_piece: bool,
     /// The lease of each key that has one.
     attached: HashMap<Vec<u8>, i64>,
 }
 
 impl<W: Write> Joined<W> {
-    /// Begins a state at `revision`, compacted to `compact_revision` (-1 if it was never compacted). Later versions are omitted.
+    /// Begins a snapshot at `revision`, compacted to `compact_revision` (-1 if it was never compacted). Key
+    /// versions after `revision` are omitted.
     pub fn new(out: W, revision: i64, compact_revision: i64) -> Self {
         let mut buffer = BytesMut::new();
         Header { revision, compact_revision: compact_revision.min(revision), ..Header::default() }
@@ -74,7 +80,8 @@ impl<W: Write> Joined<W> {
         }
     }
 
-    /// Begins the next piece. If it `is_complete`, it has all leases and users, and otherwise the changes to them.
+    /// Begins the next backup file. `is_complete` means that the file has all leases and users, and not only
+    /// the changes to them.
     pub fn begin(&mut self, is_complete: bool) {
         self.parser = Parser::default();
         self.previous = if is_complete {
@@ -84,12 +91,13 @@ impl<W: Write> Joined<W> {
         };
     }
 
-    /// Declares that the state lies before the end of the last piece, even if that piece has no later versions.
+    /// Declares that the restore point is before the end of the last backup file, even if that file has no
+    /// key versions after the target revision.
     pub fn set_mid_piece(&mut self) {
         self.is_mid_piece = true;
     }
 
-    /// Consumes the next bytes of the current piece.
+    /// Consumes the next bytes of the current backup file.
     ///
     /// # Errors
     /// The bytes are corrupt, or the output cannot be written.
@@ -104,10 +112,10 @@ impl<W: Write> Joined<W> {
         Ok(())
     }
 
-    /// Ends the current piece.
+    /// Ends the current backup file.
     ///
     /// # Errors
-    /// The piece is truncated.
+    /// The file is truncated.
     pub fn end(&mut self) -> io::Result<()> {
         if self.parser.ended() && self.parser.rest().is_empty() {
             Ok(())
@@ -120,7 +128,7 @@ impl<W: Write> Joined<W> {
         let (key, value) = (frame.key(), frame.value());
         match frame.tag {
             TAG_VERSION => {
-                // Two leaders may have uploaded the same version.
+                // Skip duplicates: the backup files of two leaders may contain the same key version.
                 let revision = keys::revision_of(key).map_err(bad)?;
                 self.is_mid_piece |= revision.main > self.revision;
                 if revision <= self.last || revision.main > self.revision {
@@ -151,7 +159,8 @@ impl<W: Write> Joined<W> {
         Ok(())
     }
 
-    /// Returns the users, after saving their state at the start of the current piece.
+    /// Returns the users and roles for modification. First saves them as they were before the current backup
+    /// file.
     fn users_mut(&mut self) -> &mut Users {
         self.previous.1.get_or_insert_with(|| self.users.clone());
         &mut self.users
@@ -177,11 +186,13 @@ impl<W: Write> Joined<W> {
         let mut leases = std::mem::take(&mut self.leases);
         if self.is_mid_piece {
             let (previous_leases, previous_users) = std::mem::take(&mut self.previous);
-            // A key's lease may have ended by the end of the piece. Without it, the key would never expire.
+            // A key's lease may have ended between the restore point and the end of the backup file. Add the
+            // lease back, or the key would never expire.
             for id in self.attached.values() {
                 leases.entry(*id).or_insert_with(|| *previous_leases.get(id).unwrap_or(&UNKNOWN_TTL_SECONDS));
             }
-            // Authentication was disabled at an unknown point of the piece: keep the stricter state.
+            // If authentication was disabled at an unknown time within the last backup file, keep the
+            // stricter state: the earlier users and roles, with authentication enabled.
             if let Some(previous_users) = previous_users
                 && is_auth_enabled(&previous_users)?
                 && !is_auth_enabled(&self.users)?

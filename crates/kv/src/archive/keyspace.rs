@@ -1,5 +1,5 @@
-//! Cuts a keyspace into backup pieces. A piece has the container of `mvcc/frames.rs`. It holds the versions since the previous
-//! piece, and either all leases and users or the changes to them.
+//! Produces a keyspace's backup files ("pieces"), in the snapshot format of `mvcc/frames.rs`. Each holds the
+//! key versions since the previous file, and either all leases and users or the changes to them.
 
 use std::sync::Arc;
 use std::vec::IntoIter;
@@ -23,7 +23,8 @@ use crate::mvcc::records::{Revision, Version};
 use crate::mvcc::state::Keyspace;
 use crate::mvcc::writer::{lease_of_record, lease_record};
 
-/// A frame of incremental pieces that removes a lease, user or role. Its key is the record's key, its value the record's tag.
+/// The tag of a record in an incremental backup that removes a lease, user or role. Its key is the key of the
+/// removed record, and its value is the tag of the removed record.
 pub(super) const TAG_REMOVED: u8 = 0x80;
 
 /// The position up to which a keyspace has been backed up.
@@ -37,17 +38,18 @@ pub struct KeyspaceMark {
     pub others: Option<u64>,
 }
 
-/// A reader of one full or incremental backup piece of a keyspace.
+/// A reader that produces one full or incremental backup file of a keyspace.
 pub struct Shipment {
-    /// The position at which this piece ends.
+    /// The position in the keyspace's history at which this backup ends.
     pub mark: KeyspaceMark,
     /// The keyspace's compacted revision, or -1 if it was never compacted.
     pub compact_revision: i64,
-    /// Whether this is a full backup, which needs no earlier piece.
+    /// Whether this is a full backup, which needs no earlier backup file.
     pub is_whole: bool,
-    /// Whether the piece has all leases and users. Otherwise it has their changes since its start mark.
+    /// Whether this backup has all leases and users. Otherwise it has only their changes since the previous
+    /// backup.
     pub is_complete: bool,
-    /// Whether the piece has any content to upload.
+    /// Whether this backup has any content to upload.
     pub is_needed: bool,
     reader: SnapshotEncoder<Records>,
 }
@@ -71,7 +73,7 @@ impl Shipment {
     }
 }
 
-/// The records of a piece.
+/// The records of one backup file: key versions, then leases, users and roles.
 struct Records {
     versions: Iter,
     others: IntoIter<Other>,
@@ -91,14 +93,16 @@ impl Source for Records {
     }
 }
 
-/// A tag, a key and a value.
+/// The record of a lease, user or role: its type tag, key and value.
 type Other = (u8, Vec<u8>, Vec<u8>);
 
-/// Reads the leases, users and roles, in order. Lease attachments are omitted, because the versions imply them.
+/// Reads the records of leases, users and roles, sorted. The records that attach keys to leases are omitted,
+/// because each key version names its lease.
 fn others(read_snapshot: &ReadSnapshot<'_>, control: &Control) -> Result<Vec<Other>, StoreError> {
     let ReadSnapshot { snapshot, slot, .. } = read_snapshot;
     let mut found = Vec::new();
-    // Lease records share a prefix, and sort before the attachment records.
+    // Scan only the lease records. They share a first byte, and sort before the records that attach keys to
+    // leases.
     let (any, _) = lease_record(0, 0);
     let prefix = [&keys::slot_prefix(*slot)[..], &any[..1]].concat();
     for item in snapshot.prefix(Table::Lease, prefix) {
@@ -113,12 +117,13 @@ fn others(read_snapshot: &ReadSnapshot<'_>, control: &Control) -> Result<Vec<Oth
     Ok(found)
 }
 
-/// The leases, users and roles of a [`Cut`], from which the next piece takes the difference. Cheap to clone.
+/// The leases, users and roles of a keyspace snapshot ([`Cut`]). The next incremental backup is compared with
+/// them, and stores only the difference. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct SideRecords(Arc<[Other]>);
 
 impl SideRecords {
-    /// Returns the frames that turn `before` into these records. Both are sorted.
+    /// Returns the removals and updates that turn `before` into these records. Both inputs are sorted.
     fn difference(&self, before: &Self) -> Vec<Other> {
         let removed = before.0.iter().filter(|record| self.value_of(record).is_none());
         let removed = removed.map(|(tag, key, _)| (TAG_REMOVED, key.clone(), vec![*tag]));
@@ -132,7 +137,8 @@ impl SideRecords {
     }
 }
 
-/// A read snapshot of a keyspace. An incremental piece and a full copy of one cut end at the same moment.
+/// A read snapshot of a keyspace, from which backups are produced. An incremental and a full backup of the
+/// same snapshot end at the same log position.
 pub struct Cut {
     tables: Arc<Tables>,
     snapshot: Snapshot,
@@ -149,7 +155,7 @@ impl std::fmt::Debug for Cut {
 }
 
 impl Cut {
-    /// The position of the snapshot.
+    /// The log position and revision of the snapshot.
     #[must_use]
     pub fn mark(&self) -> KeyspaceMark {
         self.mark
@@ -161,14 +167,15 @@ impl Cut {
         self.side.clone()
     }
 
-    /// Returns a full copy.
+    /// Returns a full backup of the snapshot.
     #[must_use]
     pub fn full(&self) -> Shipment {
         self.shipment(None, true, self.side.0.to_vec())
     }
 
-    /// Returns the changes since a mark, or `None` if a compaction has removed some of them. With `side`, the side records
-    /// at that mark, the piece has only the leases and users that have changed.
+    /// Returns an incremental backup with the changes since the position `mark`, or `None` if a compaction
+    /// has removed some of them. If `side` gives the leases and users at `mark`, the backup has only those
+    /// that have changed since.
     #[must_use]
     pub fn since(&self, mark: &KeyspaceMark, side: Option<&SideRecords>) -> Option<Shipment> {
         if !self.retains(mark) {
@@ -182,7 +189,8 @@ impl Cut {
         Some(self.shipment(Some(mark.revision), side.is_none(), others))
     }
 
-    /// Whether every version after the mark is still there. A compaction beyond it may have removed a deletion.
+    /// Whether the snapshot still has every key version after the position `mark`. A compaction beyond that
+    /// position may have removed a deletion.
     fn retains(&self, mark: &KeyspaceMark) -> bool {
         (self.header.cursor.main..=self.header.revision).contains(&mark.revision)
     }
@@ -206,7 +214,8 @@ impl Cut {
         }
     }
 
-    /// Returns the changes since a mark, with all side records or none, or a full copy.
+    /// Returns an incremental backup since the position `since` if possible, and otherwise a full one. The
+    /// incremental backup has all leases and users if any of them has changed, and otherwise none.
     fn since_or_full(&self, since: Option<&KeyspaceMark>) -> Shipment {
         let changes = |mark: &KeyspaceMark| {
             self.since(mark, Some(&self.side).filter(|_| mark.others == self.mark.others))
@@ -235,25 +244,29 @@ impl Keyspace {
         Moment { term: self.term().0, index: self.applied().0 }
     }
 
-    /// Returns the changes since a mark, or a full copy if there is no mark or a compaction has overtaken it.
+    /// Returns an incremental backup with the changes after the position `since`. Returns a full backup if
+    /// `since` is `None`, or if compaction has removed some of those changes.
     ///
     /// # Errors
-    /// The engine fails, the state was lost and is not back yet, or a restore into the keyspace is unfinished.
+    /// The engine fails, this replica lost its state and has not fetched it again yet, or a restore into the
+    /// keyspace is unfinished.
     pub fn shipment(&self, since: Option<&KeyspaceMark>) -> Result<Shipment, StoreError> {
         Ok(self.cut()?.since_or_full(since))
     }
 
-    /// Takes a snapshot for backup pieces.
+    /// Takes a read snapshot from which backups can be produced.
     ///
     /// # Errors
     /// As for [`Self::shipment`].
     pub fn cut(&self) -> Result<Cut, StoreError> {
         let (cut, is_restoring) = self.unchecked_cut()?;
-        // A restore sets the final revision first. A piece cut now would claim versions that are not there yet.
+        // A restore sets the keyspace's final revision before it writes the data. A backup taken during a
+        // restore would claim to cover key versions that are not there yet.
         if is_restoring { Err(StoreError::withheld()) } else { Ok(cut) }
     }
 
-    /// Returns the [`change_hash`] of the last change, which belongs to `revision`; 0 if there is no such change.
+    /// Returns a hash of the key and value ([`change_hash`]) of the keyspace's last change. Returns 0 if
+    /// there is no change, or if the last one is not at `revision`.
     pub(crate) fn last_change_hash(&self, revision: i64) -> std::io::Result<u64> {
         let before = KeyspaceMark { moment: Moment::default(), revision: revision - 1, others: None };
         let mut shipment =
@@ -274,7 +287,7 @@ impl Keyspace {
         Ok(hash)
     }
 
-    /// Returns a cut, and whether a restore is unfinished in it.
+    /// Takes a read snapshot for backups. Also returns whether a restore into the keyspace is unfinished.
     fn unchecked_cut(&self) -> Result<(Cut, bool), StoreError> {
         let read_snapshot = self.read_snapshot()?;
         let control = Control::open(&read_snapshot.snapshot, read_snapshot.slot)?;

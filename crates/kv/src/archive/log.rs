@@ -1,4 +1,5 @@
-//! Backup pieces of a log, in the format of `pontoon backup`: a sequence of entries.
+//! Produces the backup files of a plain replicated log, in the format of `pontoon backup`: a sequence of
+//! entries.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Keyspaces and logs for backups: full states, incremental pieces, and the code that joins and compares them.
+//! Backup formats of keyspaces and logs: full and incremental backup files ("pieces"), and the code that
+//! merges and compares them.
 
 mod contents;
 mod full_copy;
@@ -26,6 +27,7 @@ pub use saved::SavedState;
 pub struct Moment {
     /// The term of the last entry that was applied.
     pub term: u64,
-    /// Its index. For a log, the index of its own last entry.
+    /// The index of that entry. For a plain replicated log, the index of the last entry that a client
+    /// appended.
     pub index: u64,
 }

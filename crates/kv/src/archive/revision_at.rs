@@ -1,4 +1,5 @@
-//! Finds the revision that a keyspace had at a time, from the write times in its author records.
+//! Finds the revision that a keyspace had at a given time. It uses the write time that is stored with each
+//! key version if the keyspace records the authors of writes.
 
 use std::io;
 
@@ -51,8 +52,8 @@ impl RevisionAt {
         Ok(())
     }
 
-    /// Returns the revision, or `None` if the history does not determine it: the next write has no author record, or was
-    /// compacted away.
+    /// Returns the revision, or `None` if the history does not determine it: the next write has no recorded
+    /// time, or was compacted away.
     ///
     /// # Errors
     /// The saved keyspace is truncated.

@@ -1,4 +1,5 @@
-//! A keyspace in the file format of `pontoon keyspace save`: its image, zeros up to a multiple of 512 bytes, and a SHA-256.
+//! A keyspace in the file format of `pontoon keyspace save`: its encoded snapshot, zero padding up to a
+//! multiple of 512 bytes, and a SHA-256 checksum.
 
 use std::io;
 
@@ -11,10 +12,10 @@ use crate::mvcc::state::Keyspace;
 
 const BLOCK_BYTES: u64 = 512;
 
-/// Reads a snapshot of a keyspace once.
+/// A reader that streams one snapshot of a keyspace in the format of `pontoon keyspace save`.
 pub struct SavedState {
     image: Box<dyn SnapshotReader>,
-    /// `None` after the checksum has been returned.
+    /// The running SHA-256. `None` after the checksum has been returned.
     sum: Option<Context>,
     bytes: u64,
 }
@@ -49,7 +50,7 @@ impl Keyspace {
     /// Takes a snapshot of the applied state. The caller checks permissions.
     ///
     /// # Errors
-    /// The engine fails, or the state was lost and is not back yet.
+    /// The engine fails, or this replica lost its state and has not fetched it again yet.
     pub fn saved(&self) -> Result<SavedState, StoreError> {
         Ok(SavedState { image: Box::new(self.image()?), sum: Some(Context::new(&SHA256)), bytes: 0 })
     }

@@ -30,7 +30,7 @@ fn apply(machine: &mut KeyspaceMachine, command: &Command) {
     decode_reply::<AuthDisableResponse>(reply).unwrap().unwrap();
 }
 
-/// A backup piece and its metadata.
+/// One full or incremental backup file, and its metadata.
 struct Piece {
     mark: KeyspaceMark,
     compact_revision: i64,
@@ -138,7 +138,7 @@ fn pieces_make_the_state_that_was_shipped_last() {
     restore(&join(&pieces, machine.keyspace().revision()), &mut restored);
     assert_same(&restored, &machine);
 
-    // A duplicate piece from a second leader has no effect, and any earlier revision can be restored.
+    // A duplicate backup file from a second leader has no effect, and any earlier revision can be restored.
     let again = ship(&machine, Some(&KeyspaceMark { others: None, ..pieces[3].mark })).unwrap();
     pieces.push(again);
     for revision in [2, 9, 31] {
@@ -169,7 +169,7 @@ fn a_past_that_is_compacted_away_is_shipped_anew() {
     let second = ship(&machine, None).unwrap();
     apply(&mut machine, &put(80, 0));
     assert!(!ship(&machine, Some(&second.mark)).unwrap().is_whole);
-    // A truncated piece is rejected.
+    // A truncated backup file is rejected.
     let mut joined = Joined::new(Vec::new(), 9, -1);
     joined.begin(true);
     joined.feed(&second.bytes[..second.bytes.len() - 1]).unwrap();

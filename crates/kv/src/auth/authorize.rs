@@ -42,7 +42,8 @@ pub(crate) fn authorize_command(
 fn put(auth: &AuthStore, caller: &Caller, r: &PutRequest, keys_of: KeysOf<'_>) -> Result<(), Fault> {
     auth.permit(caller, Access::Write, &r.key, &[])?;
     if r.lease != 0 {
-        // Revoking a lease deletes its keys, so attaching a key needs write permission on all of them.
+        // Revoking a lease deletes its keys, so attaching a key to a lease needs write permission on all keys
+        // that the lease already has.
         lease_keys(auth, caller, r.lease, keys_of)?;
     }
     if r.prev_kv {

@@ -39,7 +39,7 @@ pub enum AuthChange {
     RoleDelete(AuthRoleDeleteRequest),
     /// Grants a role a permission on a range.
     RoleGrantPermission(AuthRoleGrantPermissionRequest),
-    /// Revokes such a permission.
+    /// Revokes a role's permission on a range.
     RoleRevokePermission(AuthRoleRevokePermissionRequest),
 }
 

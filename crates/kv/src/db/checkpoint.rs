@@ -15,9 +15,9 @@ use super::snapshot::State;
 use super::table::Table;
 use crate::engine::creation::sync;
 
-/// A checkpoint with at least this many dirty bytes writes the pages of values to separate segments. They
-/// outlive the other pages, so mixed segments would all have to be cleaned. A smaller checkpoint uses one
-/// file, which saves a sync.
+/// A checkpoint with at least this many dirty bytes of values writes their pages to separate segment files.
+/// Those pages outlive the others, so segments that mixed both kinds would all have to be cleaned. A smaller
+/// checkpoint uses one file, which saves a sync.
 const SEPARATE_VALUES_BYTES: u64 = 256 << 10;
 
 /// Bytes of stored pages that the trees no longer refer to, by segment.
@@ -53,8 +53,9 @@ impl<'a> Checkpoint<'a> {
         Self { frozen, writer, written: HashMap::new(), buffer: Vec::new() }
     }
 
-    /// Writes and syncs the segments and the new manifest, but does not rename it. `before` is the usage at the previous
-    /// checkpoint, and `released` what has been released between the two.
+    /// Writes and syncs the segment files and the new manifest, but does not rename the manifest into place.
+    /// `before` is each segment's usage at the previous checkpoint, and `released` the bytes that have become
+    /// garbage since then.
     pub(super) fn write(
         &mut self,
         dir: &Path,

@@ -41,7 +41,7 @@ pub(super) fn is_behind(segments: &BTreeMap<u64, Usage>) -> bool {
     garbage > live / 4 * 3 + 4 * SLACK_BYTES
 }
 
-/// Picks the segments for the next routine pass; none if the garbage is within bounds.
+/// Picks the segments for the next pass of routine background cleaning; none if there is little garbage.
 pub(super) fn routine_victims(
     segments: &BTreeMap<u64, Usage>,
     is_eligible: impl Fn(u64) -> bool,
@@ -97,8 +97,9 @@ fn emptiest(
     victims
 }
 
-/// One walk over the branches of all tables that finds the pages in the victim segments. Branches are less than a
-/// hundredth of the data, and subtrees that are older than all victims are skipped.
+/// One cleaning pass: a walk over the branch pages of all tables that finds the live pages in the segments
+/// being cleaned (`victims`). Branch pages are less than a hundredth of the data, and subtrees that are older
+/// than all those segments are skipped.
 pub(super) struct Pass {
     pub(super) victims: BTreeSet<u64>,
     /// The position of the walk: an index into [`Table::ALL`], and a key.

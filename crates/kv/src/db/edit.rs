@@ -12,15 +12,17 @@ use super::segments::{Caching, Segments};
 use super::table::Table;
 use crate::error::StoreError;
 
-/// A branch is split beyond this many children, or beyond [`BRANCH_KEY_BYTES_MAX`] if it has four or more.
+/// A branch page is split when it has more children than this. It is also split when its keys exceed
+/// [`BRANCH_KEY_BYTES_MAX`] and it has four or more children.
 const CHILDREN_MAX: usize = 64;
 const BRANCH_KEY_BYTES_MAX: usize = 8 << 10;
 
 /// A branch with fewer children is merged with a sibling, if both fit into one.
 const CHILDREN_MIN: usize = CHILDREN_MAX / 8;
 
-/// A leaf of values that is already on disk is appended to only while it is below this size. Otherwise a
-/// store with thousands of active keyspaces would rewrite the last leaf of each at every checkpoint.
+/// In the table that holds the values, a leaf that is already on disk is appended to only while it is below
+/// this size. Otherwise a store with thousands of active keyspaces would rewrite the last leaf of each at
+/// every checkpoint.
 const STORED_APPEND_BYTES_MAX: usize = 1 << 10;
 
 /// The new right siblings of a page that was split, in order, each with its lower bound.

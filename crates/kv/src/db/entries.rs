@@ -110,7 +110,7 @@ impl Entries {
         self.bytes -= self.spans.drain(range).map(|span| span.record().len()).sum::<usize>();
     }
 
-    /// Moves the records from `at` on into a new value. Both halves get a buffer of their own.
+    /// Moves the records from `at` on into a new `Entries`. Both halves get a buffer of their own.
     pub(super) fn split_off(&mut self, at: usize) -> Self {
         let spans = self.spans.split_off(at);
         let bytes = spans.iter().map(|span| span.record().len()).sum();

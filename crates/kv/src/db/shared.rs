@@ -56,7 +56,7 @@ pub(super) struct Shared {
     pub(super) is_worker_idle: AtomicBool,
     /// The last checkpoint failed because the disk is full.
     pub(super) is_out_of_space: AtomicBool,
-    /// The disk usage as of the last checkpoint, without the read and write counters.
+    /// The disk usage as of the last checkpoint. Its `read_bytes` and `written_bytes` are not filled in.
     pub(super) usage: Mutex<DiskUsage>,
 }
 

@@ -1,4 +1,5 @@
-//! The free space of the database's file system, and the ballast file that lets deletions through when it is full.
+//! Tracks the free space of the database's file system. Also manages the ballast file, which reserves space
+//! so that deletions still work on a full disk.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -18,7 +19,8 @@ const RESERVE_BYTES: u64 = 64 << 20;
 /// With less free space than this, followers stop accepting entries.
 const CRITICAL_FREE_BYTES: u64 = 32 << 20;
 
-/// Writes resume only with this much more than the reserve, so that a store at the limit does not flap.
+/// Writes resume only when the free space exceeds the reserve by this much, so that a store at the limit does
+/// not flap.
 const HYSTERESIS_BYTES: u64 = 16 << 20;
 
 /// The disk usage of a store's key-value engine.

@@ -33,8 +33,8 @@ impl Table {
         }
     }
 
-    /// Whether the table holds the values. Each keyspace appends to such a table, and never overwrites a
-    /// record.
+    /// Whether the table holds the values of clients' keys. Each keyspace appends to that table, and never
+    /// overwrites a record.
     pub(super) fn holds_values(self) -> bool {
         self == Self::History
     }

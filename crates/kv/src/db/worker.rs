@@ -43,7 +43,7 @@ const RELEASED_BYTES_MAX: u64 = 64 << 20;
 /// garbage piles up.
 const CLEANING_PAUSE: Duration = Duration::from_millis(5);
 
-/// One cleaning pass copies a sixteenth of the live bytes at most, but at least this much.
+/// One segment cleaning pass may copy a sixteenth of the live bytes, or this many bytes if that is more.
 const PASS_BYTES_MIN: u64 = 32 << 20;
 
 /// A full cleaning starts only after a pause of this multiple of the previous one's duration, so that a
@@ -196,7 +196,8 @@ impl Worker {
         let is_busy =
             !requests.reclaims.is_empty() || self.thorough.is_some() || self.space.level != Space::Enough;
         drop(requests);
-        // Set before the check, so that a concurrent commit either is seen here or sees the flag.
+        // Set the idle flag before checking for changes. Then either this check sees a concurrent commit, or
+        // that commit sees the flag and wakes the worker.
         self.shared.is_worker_idle.store(true, Ordering::SeqCst);
         if is_busy || !self.retired.is_empty() || self.has_changes() {
             self.shared.is_worker_idle.store(false, Ordering::SeqCst);

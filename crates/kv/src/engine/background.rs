@@ -35,7 +35,8 @@ pub(crate) trait Job: fmt::Debug + Send {
         false
     }
 
-    /// Whether new work arrives before the old is done. Then the job gets the shortest pause.
+    /// Whether the job's backlog is growing: new work arrives before the old is done. The job then gets the
+    /// shortest pause between steps.
     fn is_behind(&self) -> bool {
         false
     }

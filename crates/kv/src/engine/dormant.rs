@@ -31,9 +31,10 @@ fn slots_in(snapshot: &Snapshot, table: Table) -> Result<BTreeSet<u64>, StoreErr
 }
 
 impl Engine {
-    /// Calls `stays_closed` with the applied index of each state that has no pending work, and leaves it dormant if
-    /// that returns true. Such a state has no lease, alarm, unfinished restore or compaction, and nothing to compact
-    /// under `keep`. Call it before any state is opened.
+    /// Selects the keyspaces and logs that stay dormant (unopened until first use). Calls `stays_closed` with
+    /// the applied index of each one that has no pending work, and leaves it dormant if that returns true.
+    /// Pending work is a lease, an alarm, an unfinished restore or compaction, or history to compact under
+    /// `keep`. Call this before any keyspace or log is opened.
     ///
     /// # Errors
     /// The engine fails. The decisions made so far remain.
@@ -65,14 +66,16 @@ impl Engine {
         Ok(())
     }
 
-    /// [`Keyspace::size_bytes`](crate::Keyspace::size_bytes) of each state that was left dormant and not opened since.
+    /// The size ([`Keyspace::size_bytes`](crate::Keyspace::size_bytes)) of each keyspace or log that has not
+    /// been opened since startup.
     #[must_use]
     pub fn dormant_sizes(&self) -> BTreeMap<GroupId, u64> {
         self.dormant().clone()
     }
 
-    /// [`Keyspace::hash_at`](crate::Keyspace::hash_at) of a dormant state, without opening it. `None` if it is not
-    /// dormant.
+    /// Computes the hash for comparing replicas ([`Keyspace::hash_at`](crate::Keyspace::hash_at)) of a
+    /// dormant group, one that has not been opened since startup. Does not open it. `None` if the group is
+    /// not dormant.
     ///
     /// # Errors
     /// The engine fails.

@@ -61,7 +61,8 @@ fn copy(dir: &Path, last_batch: Option<u64>, limits: db::Options) -> Result<(), 
             return Err(StoreError::damaged(format!("its table {} is missing", table.name())));
         }
         let source = old.keyspace(table.name(), Default::default)?;
-        // fjall syncs its journal before it flushes a table.
+        // fjall syncs its journal before it flushes a table, so a table that is ahead of the journal means
+        // lost writes.
         if last_batch.is_some() && source.tree.get_highest_persisted_seqno() > last_batch {
             return Err(StoreError::damaged(
                 "its journal ends before its tables do: the disk lost synced writes",

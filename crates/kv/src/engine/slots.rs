@@ -27,10 +27,10 @@ pub(crate) fn live_or_new(engine: &Engine, group: GroupId) -> Result<(u64, SlotM
     Ok((slot, meta))
 }
 
-/// Whether an entry is the next one for a state; `false` if it was applied before the restart.
+/// Whether the log entry at `index` is the next one to apply; `false` if it was applied before the restart.
 ///
 /// # Errors
-/// Entries are missing.
+/// Entries before `index` are missing.
 pub(crate) fn is_next(meta: &SlotMeta, index: LogIndex) -> Result<bool, StoreError> {
     let next = meta.applied.next();
     if index > next {
@@ -61,7 +61,8 @@ pub(crate) fn reset_to_empty(
     Ok((slot, meta))
 }
 
-/// Discards a group's staged snapshots that its live state, at `applied`, has overtaken.
+/// Discards the snapshots that a group has received but not activated, if its live state has already applied
+/// their last entry. `applied` is the live state's applied index.
 pub(crate) fn discard_overtaken(
     engine: &Engine,
     group: GroupId,

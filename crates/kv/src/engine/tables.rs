@@ -38,9 +38,10 @@ pub struct EngineOptions {
     /// The shortest pause between two background steps, in milliseconds. Default 2. Skipped while a client waits for a
     /// physical compaction.
     pub background_pause_ms: u64,
-    /// The memory for large responses (more than 64 KiB), and so the size of the largest one; responses of transactions
-    /// get as much again. Default 512 MiB, at least 1 MiB. Encoding a response takes up to three times its size. If it is
-    /// too small, long lists are rejected or wait for each other.
+    /// The memory budget for large responses (more than 64 KiB), which also limits the size of one response.
+    /// Responses of transactions have a second budget of the same size. Default 512 MiB, at least 1 MiB.
+    /// Encoding a response takes up to three times its size. If the budget is too small, long lists are
+    /// rejected or wait for each other.
     pub answers_bytes_max: u64,
 }
 

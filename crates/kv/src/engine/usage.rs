@@ -20,7 +20,8 @@ pub struct KeyspaceUsage {
     pub logical_bytes: u64,
     /// The bytes of the state's pages, on disk or not yet checkpointed, plus `reclaimable_bytes`.
     pub physical_bytes: u64,
-    /// Its share of the engine's garbage. Keyspaces share files, so the garbage is divided in proportion to their pages.
+    /// This replica's share of the engine's garbage. Keyspaces share files, so the garbage is divided in
+    /// proportion to their pages.
     pub reclaimable_bytes: u64,
 }
 
@@ -38,7 +39,8 @@ fn usage(read_snapshot: &ReadSnapshot<'_>) -> Result<KeyspaceUsage, StoreError> 
 }
 
 impl Engine {
-    /// The sizes of a group's state, open or dormant, in logarithmic time; `None` if it has none here.
+    /// Returns the sizes of a keyspace or log, whether or not it is open, in logarithmic time; `None` if the
+    /// group has no data on this store.
     ///
     /// # Errors
     /// The engine fails.
@@ -68,7 +70,7 @@ impl Keyspace {
     /// The sizes of this replica's state.
     ///
     /// # Errors
-    /// The engine fails, or the state was lost and is not back yet.
+    /// The engine fails, or this replica lost its state and has not fetched it again yet.
     pub fn usage(&self) -> Result<KeyspaceUsage, StoreError> {
         usage(&self.read_snapshot()?)
     }

@@ -18,7 +18,7 @@ use crate::mvcc::{author, keys};
 /// A page ends after reading this many bytes of versions, which happens only with large values.
 const READ_BYTES_MAX: usize = 32 << 20;
 
-/// After every revision.
+/// A revision that sorts after every real one.
 const END: Revision = Revision { main: i64::MAX, sub: u32::MAX };
 
 /// Returns one page. `request` has been validated, and has a limit. The page ends once its encoding exceeds `bytes_max`.
@@ -41,7 +41,8 @@ pub(crate) fn page(
         let stored = keys::history_key(read_snapshot.slot, revision);
         let Some(record) = read_snapshot.snapshot.get(Table::History, stored)? else { break };
         let version = Version::decode(&record)?;
-        // The second condition holds only for a malformed restored file. It must not expose another key's value.
+        // `version.key` differs from `key` only after a restore from a malformed file. Stop then, so that
+        // another key's value is not exposed.
         if version.deletion && revision.main < compacted || version.key != key {
             break;
         }
@@ -82,7 +83,8 @@ fn index_key(read_snapshot: &ReadSnapshot<'_>, key: &[u8], revision: Revision) -
     out
 }
 
-/// Finds a version from which at most sixteen steps lead to the newest one older than `before`.
+/// Finds the version of `key` at which to start walking backwards through its history. The newest version
+/// older than `before` is at most sixteen versions back from it.
 fn start(read_snapshot: &ReadSnapshot<'_>, key: &[u8], before: i64) -> Result<Option<Revision>, StoreError> {
     let later =
         index_key(read_snapshot, key, Revision { main: before, sub: 0 })..index_key(read_snapshot, key, END);

@@ -30,7 +30,7 @@ pub(crate) struct Budgets {
     pub(crate) keys: Budget,
     pub(crate) versions: Budget,
     pub(crate) writes: Budget,
-    /// The records of `current` that are read to count live bytes exactly.
+    /// The most keys that are read to count live bytes exactly. Beyond that, the bytes are estimated.
     pub(crate) counted_keys: u64,
 }
 
@@ -90,7 +90,8 @@ pub(crate) fn usage(
     }));
 
     let size_bytes = meta.written_bytes.saturating_sub(compaction::cursor(snapshot, *slot)?.freed_bytes);
-    // Two standard deviations of a proportion are at most 1 / sqrt(n).
+    // The margin of error is two standard deviations. For a proportion estimated from n samples, that is at
+    // most 1 / sqrt(n).
     let margin =
         if is_complete { 0.0 } else { size_bytes as f64 / (versions.extent.size.max(1) as f64).sqrt() };
     Ok(UsageResponse {

@@ -52,15 +52,17 @@ pub(super) fn draw<T>(
         return Ok(Weighted { items, extent: Sample { size: population, population } });
     }
     let (first, length) = (measure.of(snapshot.totals(table, ..start)?), measure.of(totals));
-    // A sample with as many draws as records would be taken for a complete one.
+    // Draw fewer samples than there are records. Callers treat a sample whose size equals the population as
+    // an exact count.
     let draws = budget.draws.min((population / 4 + 1).next_power_of_two());
     let mut bytes = 0;
     for n in 0..draws {
         if bytes > budget.bytes {
             break;
         }
-        // Strata are visited in bit-reversed order, so a sample that ends early still covers the range evenly. The random
-        // offset within a stratum avoids aliasing with periodic writers. As a fraction of 2^64:
+        // Strata are visited in bit-reversed order, so a sample that ends early still covers the range
+        // evenly. The random offset within a stratum avoids aliasing with periodic writers. `fraction` is the
+        // position in the range, scaled to 2^64.
         let fraction = n.reverse_bits() + xxh3_64(&n.to_le_bytes()) / draws;
         let offset = ((u128::from(fraction) * u128::from(length)) >> 64) as u64;
         let Some((key, value)) = snapshot.record_at(table, measure, first + offset)? else { continue };

@@ -183,7 +183,8 @@ fn a_large_keyspace_is_estimated_within_the_stated_margin() {
     world.write(b"/registry/tiny/one", Some(5), None);
     for n in 0..6000 {
         world.write(format!("/registry/pods/ns{}/p{n}", n % 500).as_bytes(), Some(100), None);
-        // The period of these writers divides the size of a stratum.
+        // These writes repeat with a period that divides the sampling stride, which would bias a sampler that
+        // used fixed offsets.
         world.write(b"/registry/leases/node", Some(200), None);
         if n % 300 == 0 {
             world.write(format!("/registry/secrets/s{n}").as_bytes(), Some(50_000), None);

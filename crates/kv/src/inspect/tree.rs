@@ -18,15 +18,17 @@ use crate::mvcc::keys;
 use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::records::Current;
 
-/// Separators beyond this length do not begin a level. Bounds the memory of samples and the size of the response.
+/// The longest prefix in a report: a separator later in a key starts no new level of the prefix tree. Bounds
+/// the memory of samples and the size of the response.
 pub(crate) const PREFIX_BYTES_MAX: usize = 1024;
 /// The most prefixes in a report. Deeper levels are left out first.
 const PREFIXES_MAX: usize = 2000;
-/// The steps of the skip scan below one prefix, and in a whole report.
+/// The step limits of the scan that finds child prefixes by seeking past each one: for one parent prefix, and
+/// for a whole report.
 const SCAN_STEPS_MAX: usize = 256;
 const ALL_SCAN_STEPS_MAX: usize = 16 << 10;
 
-/// The tree that a client asks for.
+/// The root, depth, fan-out and separator of the prefix tree that a client asks for.
 #[derive(Clone, Debug)]
 pub(crate) struct Shape {
     pub(crate) prefix: Bytes,
@@ -60,7 +62,7 @@ impl Observation {
         })
     }
 
-    /// The sum of its shares of the keys, bytes and writes of `total`.
+    /// Ranks a prefix: returns the sum of its fractions of the keys, the bytes and the writes in `total`.
     fn share_of(&self, total: &Self) -> f64 {
         let share = |part: f64, all: f64| if all > 0.0 { part / all } else { 0.0 };
         share(self.keys, total.keys)
@@ -194,7 +196,8 @@ impl Builder<'_> {
         children.iter().try_for_each(|child| self.add(child, depth + 1))
     }
 
-    /// Adds children of `parent` that no sample has hit, until there are `wanted`. Seeks past each child that it meets.
+    /// Scans for child prefixes of `parent` that sampling missed, and adds them to `children` until that has
+    /// `wanted` entries. Seeks past the keys of each child that it finds.
     fn skip_scan(
         &mut self,
         parent: &[u8],

@@ -47,7 +47,7 @@ fn start() -> Option<Sender<Work>> {
     let (queue, work) = channel();
     let runtime = Handle::try_current().ok();
     let serve = move || {
-        // A read may start another one, which may need the runtime.
+        // Enter the tokio runtime on this thread, because a job may start another read that needs it.
         let _entered = runtime.as_ref().map(Handle::enter);
         serve(&work);
     };

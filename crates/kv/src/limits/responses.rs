@@ -63,7 +63,7 @@ pub(crate) struct ResponsePools(Arc<Pools>, GroupId);
 struct Pools {
     /// The memory pool for responses to reads, and for all responses while they are sent.
     reads: Arc<SharedPool>,
-    /// The memory pool for responses to commands, until they are sent.
+    /// The memory pool for responses to writes, from the time they are applied until sending starts.
     applied: Arc<SharedPool>,
     /// The memory pool for data queued on streams.
     streams: Arc<SharedPool>,
@@ -387,7 +387,7 @@ impl Meter {
         self.used = self.used.saturating_sub(bytes);
     }
 
-    /// Builds the response, which keeps the charge.
+    /// Builds the response, which holds the memory charge until it is dropped.
     pub(crate) fn respond<M>(self, message: M) -> Response<M> {
         let mut response = Response::new(message);
         if let Some(charge) = self.charge {

@@ -127,7 +127,8 @@ impl SharedPool {
         self.share(Holder::keyspace(holder.keyspace), self.keyspace_units)
     }
 
-    /// Returns the connection's share and the units to take from it. A response that exceeds the share takes all of it.
+    /// Returns the semaphore for the connection's share of the pool, and the permits to take from it. A
+    /// response that is larger than the share takes the whole share.
     fn connection_share(&self, holder: Holder, held: usize, units: u32) -> Option<(Arc<Semaphore>, u32)> {
         let size = self.keyspace_units / CONNECTION_DIVISOR;
         let left = u32::try_from(size.saturating_sub(held)).unwrap_or(u32::MAX);

@@ -35,7 +35,7 @@ pub struct Served {
     pub requests: u64,
     /// The sum of their latencies, in microseconds.
     pub micros: u64,
-    /// The number that were slower than the baseline.
+    /// The number of requests that took longer than the baseline latency.
     pub slow: u64,
     /// The additional time spent sending long responses, in microseconds.
     pub sent_micros: u64,

@@ -35,7 +35,7 @@ pub struct LogMachine {
     broken: bool,
     /// The snapshot that is being received, if any.
     staging: Option<StagingFlag>,
-    /// The commit of the database that holds all applied entries.
+    /// The number of the database commit that includes all applied entries.
     last_commit: u64,
 }
 
@@ -180,7 +180,8 @@ impl LogMachine {
         Ok(())
     }
 
-    /// Replaces the state with an empty one. It is not published: readers wait for the state that is fetched next.
+    /// Replaces the state with an empty one. Readers do not see the empty state: they wait until the state
+    /// has been fetched again from another replica.
     fn reset_to_empty(&mut self) -> Result<(), StoreError> {
         if let Some(staging) = self.staging.take() {
             staging.cancel();

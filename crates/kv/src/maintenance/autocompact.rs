@@ -52,7 +52,8 @@ impl Retention {
 pub(crate) struct AutoCompact {
     /// The time and revision of each sample.
     samples: VecDeque<(Instant, i64)>,
-    /// The time of the last attempt to compact, or of the first check.
+    /// The time of the last attempt to compact. Before any attempt, the time of the first call of
+    /// `due_revision`.
     last: Option<Instant>,
     /// The previous value of `last`, restored if the attempt fails.
     before: Option<Instant>,

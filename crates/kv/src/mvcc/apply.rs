@@ -229,8 +229,8 @@ impl KeyspaceMachine {
                 // The response is stored for retries, which makes it part of the replicated state. Every
                 // replica therefore builds it, even if no client waits there.
                 let answer = self.execute(&command, entry, true)?;
-                // Some stores may lack the memory for a large response. The state stays identical, because no
-                // store keeps a response of that size.
+                // Some stores may lack the memory to build a large response. The replicas still stay
+                // identical, because no store keeps a response of that size for retries.
                 let left_out = self.writer.reply.left_out;
                 self.writer.remember(id, entry.index, if left_out { &NOT_KEPT } else { &answer });
                 self.writer.commit_soon |= self.writer.once.is_large();
@@ -415,7 +415,8 @@ impl KeyspaceMachine {
         Ok(())
     }
 
-    /// Replaces the state with an empty one. It is not published: readers wait for the state that is fetched next.
+    /// Replaces the state with an empty one. Readers do not see the empty state: they wait until the state
+    /// has been fetched again from another replica.
     fn reset_to_empty(&mut self) -> Result<(), StoreError> {
         if let Some(staging) = self.staging.take() {
             staging.cancel();

@@ -127,7 +127,7 @@ pub(crate) fn between(slot: u64, after: Revision, upto: i64) -> (Bound<ShortKey>
 #[derive(Debug)]
 pub(crate) struct Removal {
     physical: Arc<CompactionProgress>,
-    /// The compaction that started it.
+    /// The revision of the compaction that started this job.
     revision: i64,
 }
 

@@ -45,11 +45,12 @@ pub(crate) struct Restore {
     pub(crate) revision: i64,
     /// Its compacted revision, or -1 if it was never compacted.
     pub(crate) compact_revision: i64,
-    /// Distinguishes attempts, whose chunks must not be mixed.
+    /// The id of this restore attempt. It keeps the chunks of different attempts from being mixed.
     pub(crate) attempt: u64,
     /// The restore was aborted and accepts no more steps. The keyspace is about to be deleted.
     pub(crate) given_up: bool,
-    /// The saved state is complete, and live changes of the source are being applied.
+    /// Set in a live import once the initial snapshot is complete, and the source's ongoing changes are being
+    /// applied.
     pub(crate) follows: bool,
 }
 
@@ -203,7 +204,7 @@ impl Control {
         self.alarms.iter().any(|((kind, _), raised)| *kind == nospace && *raised == Raised::ByQuota)
     }
 
-    /// The alarms of a kind; of every kind for `None`.
+    /// The alarms of one type, or all alarms if `kind` is `AlarmType::None`.
     pub(crate) fn alarms(&self, kind: i32) -> Vec<AlarmMember> {
         let all = kind == i32::from(AlarmType::None);
         let alarms = self.alarms.keys().filter(|(alarm, _)| all || *alarm == kind);

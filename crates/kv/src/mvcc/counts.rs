@@ -15,7 +15,7 @@ const LISTS_MAX: usize = 16;
 /// Counts are not cached for ranges whose keys are longer than this, to save memory.
 const KEYS_BYTES_MAX: usize = 1 << 10;
 
-/// A page that a client will probably request.
+/// The next page of a paginated list, which a client will probably request.
 struct Expected {
     slot: u64,
     revision: i64,
@@ -24,7 +24,7 @@ struct Expected {
     count: i64,
 }
 
-/// The counts of the expected next pages.
+/// A cache for paginated lists: for each expected next request, the number of keys left in its range.
 #[derive(Default)]
 pub(crate) struct Counts(Mutex<VecDeque<Expected>>);
 

@@ -17,14 +17,15 @@ use crate::mvcc::{compaction, keys};
 /// The size of one page of events that is read for all up-to-date watchers.
 const PAGE_BYTES: usize = 512 << 10;
 
-/// A page for watchers that catch up ends after skipping this many bytes of other keys' changes. That bounds the time
-/// of one read.
+/// A read for lagging watchers ends after skipping this many bytes of changes to unwatched keys. That bounds
+/// the time of one read.
 const SKIPPED_BYTES_MAX: usize = 8 << 20;
 
 /// Replaces `SKIPPED_BYTES_MAX` when [`next_change`] can use the index to jump to the next matching change.
 const SKIPPED_BYTES_MAX_WITH_INDEX: usize = 128 << 10;
 
-/// With more watchers than this, a page is not filtered: testing each change against all of them would cost more.
+/// With more watchers than this, events are read without filtering by key: testing each change against all
+/// watchers would cost more than it saves.
 const FILTERS_MAX: usize = 128;
 
 impl Keyspace {

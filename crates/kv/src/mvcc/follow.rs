@@ -1,4 +1,5 @@
-//! Applies the changes that a live source, another keyspace or an etcd, made after the restored state.
+//! Applies the ongoing changes of a live import: the writes that its source, another keyspace or an etcd,
+//! made after the initial snapshot.
 //!
 //! Changes keep their revisions, so duplicates from any sender are ignored. A change that arrives before its
 //! predecessor is rejected.

@@ -41,7 +41,8 @@ pub(crate) const TAG_VERSION: u8 = 1;
 pub(crate) const TAG_LEASE: u8 = 2;
 pub(crate) const TAG_ONCE: u8 = 3;
 pub(crate) const TAG_CONTROL: u8 = 4;
-/// An entry of a plain log. A snapshot has either these or the tags above.
+/// The tag of an entry of a plain replicated log. A log's snapshot has only these records; a keyspace's has
+/// those with the tags above.
 pub(crate) const TAG_LOG_ENTRY: u8 = 5;
 
 /// No valid frame is larger, so a greater length means corruption.

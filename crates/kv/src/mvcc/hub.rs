@@ -273,7 +273,7 @@ impl Hub {
 struct Share {
     follower: Arc<SyncedWatcher>,
     events: Vec<Event>,
-    /// False if the memory limit dropped some events.
+    /// False if some of the watcher's events were left out because of the memory limit.
     is_whole: bool,
 }
 

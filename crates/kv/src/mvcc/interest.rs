@@ -157,7 +157,8 @@ impl<T> Interests<T> {
     }
 }
 
-/// Sets each root's end to the greatest of its subtree. The recursion depth is logarithmic.
+/// Treats `ends[first..behind]` as a balanced tree rooted at its middle, and sets each node to the greatest
+/// range end in its subtree. Returns the root's index. The recursion depth is logarithmic.
 fn reach(ends: &mut [End], first: usize, behind: usize) -> Option<usize> {
     if first == behind {
         return None;

@@ -47,7 +47,8 @@ const HELD_BYTES_MIN: usize = 2 << 10;
 /// The memory charged per key before its record is read.
 const WANTED_BYTES: usize = size_of::<Revision>() + size_of::<u32>() + size_of::<Bytes>();
 
-/// The body of a `RangeResponse`, without its header. Its records have not been read yet.
+/// The body of a `RangeResponse`, without its header. The keys have been found, but their values have not
+/// been read yet.
 pub(crate) struct List {
     snapshot: Snapshot,
     slot: u64,
@@ -110,7 +111,8 @@ pub(crate) fn suits(r: &RangeRequest) -> bool {
     by_key && bounds == [0; 4] && !r.range_end.is_empty() && !r.keys_only && !r.count_only
 }
 
-/// Finds the versions for a request that [`suits`]. `past` is its validated revision, unless that is the current one.
+/// Finds the key versions that a range request returns. The request must be one that this module can serve
+/// ([`suits`]). `past` is the validated revision to read at, or `None` for the current one.
 ///
 /// # Errors
 /// The response exceeds the memory budget, or the engine fails.

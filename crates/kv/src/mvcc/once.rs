@@ -43,7 +43,7 @@ const GENERATION_BYTES_MAX: u64 = 16 << 20;
 /// must use the same value.
 const RESPONSE_BYTES_MAX: usize = 4096;
 
-/// The bytes of responses after which a batch is committed early.
+/// A write batch is committed early once it holds this many bytes of stored responses.
 const ADDED_BYTES_MAX: usize = 4 << 20;
 
 /// The length of a record's database key without the keyspace's prefix.
@@ -103,7 +103,7 @@ fn record_key(slot: u64, generation: u64, id: IdempotencyKey) -> Vec<u8> {
     key
 }
 
-/// The prefix of a generation's keys.
+/// The database key prefix of one generation of deduplication records.
 fn generation_key(slot: u64, generation: u64) -> Vec<u8> {
     let mut key = Vec::with_capacity(9 + SUFFIX_BYTES);
     key.extend_from_slice(&keys::slot_prefix(slot));
@@ -133,7 +133,7 @@ pub(crate) struct Once {
     changed: bool,
     /// The bytes of the responses in `added`.
     added_bytes: usize,
-    /// Generations that can be removed.
+    /// The generations of deduplication records that have left the window, and can be removed.
     forgotten: Option<Range<u64>>,
 }
 
@@ -211,7 +211,7 @@ impl Once {
         self.changed = true;
     }
 
-    /// Adds the window to the batch, just before it is committed.
+    /// Adds the updated bounds of the deduplication window to the batch, just before it is committed.
     pub(crate) fn finish(&mut self, batch: &mut Batch) {
         if std::mem::take(&mut self.changed) {
             batch.insert(Table::Once, &keys::slot_prefix(self.slot)[..], self.window.encode());
@@ -289,7 +289,7 @@ pub(crate) fn restore(batch: &mut Batch, slot: u64, suffix: &[u8], value: &[u8])
     Ok(())
 }
 
-/// Removes the records of expired generations.
+/// A background job that removes the deduplication records that have left the window.
 #[derive(Debug)]
 pub(crate) struct ExpiredRecords {
     from: Vec<u8>,

@@ -24,7 +24,8 @@ pub(crate) struct Revision {
     pub(crate) sub: u32,
 }
 
-/// The longest key. Its escaped form in `index` is at most twice as long, which still fits the 64 KiB of older stores.
+/// The longest key. Its escaped form in the table `index` is at most twice as long, which still fits the 64
+/// KiB key limit of older releases.
 pub(crate) const KEY_BYTES_MAX: usize = 32 * 1024 - 64;
 
 /// The size that the database key of each version counts towards the keyspace's size. It is a constant so
@@ -85,7 +86,8 @@ impl Current {
 
 const FLAG_DELETION: u8 = 1;
 const FLAG_SUPERSEDES: u8 = 2;
-/// Releases without `FEATURE_AUTHORS` reject a record with this flag.
+/// Marks a version that records who wrote it. Releases without `FEATURE_AUTHORS` reject a record with this
+/// flag.
 const FLAG_AUTHOR: u8 = 4;
 
 /// One change of one key, as stored in `history`.

@@ -18,7 +18,7 @@ use crate::mvcc::follow;
 use crate::mvcc::frames::{self, TAG_CONTROL, TAG_LEASE, TAG_VERSION};
 use crate::mvcc::writer::{self, Writer};
 
-/// Executes a step. Returns true if it finishes the restore.
+/// Executes one step of a restore. Returns true if it finishes the restore.
 pub(crate) fn execute(w: &mut Writer, step: &RestoreStep) -> Result<bool, Fault> {
     let under_way = w.control.restore();
     match (step, under_way) {

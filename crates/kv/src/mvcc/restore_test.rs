@@ -378,7 +378,7 @@ fn an_import_applies_each_live_change_of_its_source_once() {
     assert_eq!(apply(&mut copy, &follow(before.last, &disordered, false)), Err(EtcdError::RestorePiece));
     assert_eq!(apply(&mut copy, &put("k1", "mine", 0)), Err(EtcdError::Restoring));
 
-    // The followed changes survive a restart.
+    // The changes that were replicated from the live source survive a restart.
     drop((engine, copy));
     let (_engine, mut copy) = open(dirs[1].path());
     // The leases' remaining times do not survive a restart, so the importer sends them again.

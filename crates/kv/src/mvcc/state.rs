@@ -64,7 +64,7 @@ pub struct Keyspace {
     pub(crate) hub: LazyLock<Box<Hub>>,
     /// The log index at which the state is to be compared with other replicas.
     pub(crate) mark: Mark,
-    /// The cached counts of paginated lists.
+    /// The cached key counts of paginated lists.
     counts: LazyLock<Box<Counts>>,
     ended: Observable<bool>,
     /// The keyspace is soft-deleted: clients cannot reach it, and its state is frozen.
@@ -162,8 +162,8 @@ impl Keyspace {
         self.withheld_until.store(until.0, Ordering::Release);
     }
 
-    /// Resets the applied index when the state is discarded. The published revision stays, because the next state is
-    /// newer.
+    /// Resets the applied index when this replica discards its state. The revision that readers see stays,
+    /// because the state that replaces it is newer.
     pub(crate) fn forget_applied(&self) {
         self.applied.store(0, Ordering::Release);
     }
@@ -180,7 +180,7 @@ impl Keyspace {
         self.group
     }
 
-    /// The store's registry of long-running operations.
+    /// The store's list of long-running operations, such as backups.
     pub(crate) fn works(&self) -> &Works {
         &self.tables.works
     }
@@ -238,7 +238,8 @@ impl Keyspace {
         self.control().alarms(AlarmType::None.into())
     }
 
-    /// Streams a snapshot of the current state, from which [`RestoreStep`](crate::command::RestoreStep)s are made.
+    /// Streams a snapshot of the current state. A restore splits such a stream into
+    /// [`RestoreStep`](crate::command::RestoreStep) commands.
     pub(crate) fn image(&self) -> Result<SnapshotEncoder<KeyspaceSource>, StoreError> {
         KeyspaceSource::image(&self.read_snapshot()?)
     }
@@ -299,7 +300,8 @@ impl Keyspace {
         self.tables.answers.of(self.group)
     }
 
-    /// Reports an engine error to the damage check, because a read may be the first to find damage.
+    /// If `result` is an engine error that indicates damaged files, makes the next start verify them. A read
+    /// may be the first to find damage.
     fn noted<T>(&self, result: Result<T, Fault>) -> Result<T, Fault> {
         if let Err(Fault::Store(error)) = &result {
             self.tables.suspect(error);
@@ -323,7 +325,8 @@ impl Keyspace {
         Ok(RangeResponse { header, kvs, more, count })
     }
 
-    /// Finds the versions for a request that is [eligible](list::suits) for streaming.
+    /// Finds the key versions that a range request returns, without reading their values. The request must be
+    /// [eligible](list::suits) for streaming.
     pub(crate) fn find_list(&self, r: &RangeRequest, meter: &mut Meter) -> Result<List, Fault> {
         self.reads.fetch_add(1, Ordering::Relaxed);
         let mut found = || {

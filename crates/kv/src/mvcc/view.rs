@@ -52,8 +52,8 @@ pub(crate) struct Committed<'a> {
 
 type Bounds = (Bound<Vec<u8>>, Bound<Vec<u8>>);
 
-/// Truncates a bound to the maximum key length, and returns whether it did. The same stored keys lie before and after
-/// the truncated bound.
+/// Truncates a range bound to the maximum key length, and returns whether it did. No stored key is longer, so
+/// none lies between the truncated and the original bound.
 fn cut(key: &[u8]) -> (&[u8], bool) {
     if key.len() > KEY_BYTES_MAX { (&key[..KEY_BYTES_MAX], true) } else { (key, false) }
 }

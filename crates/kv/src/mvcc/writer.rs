@@ -52,7 +52,7 @@ pub(crate) struct Writer {
     /// The deadlines of leases imported by a restore. They are not replicated state: a leader that lacks them gives
     /// each lease its full TTL.
     pub(crate) lease_deadlines: Vec<(i64, Instant)>,
-    /// The commit of the database that holds all changes of this writer.
+    /// The number of the database commit that includes all changes of this writer.
     pub(crate) last_commit: u64,
 }
 
@@ -371,7 +371,7 @@ impl Writer {
         }
     }
 
-    /// Returns the control state to publish to readers, if it has changed.
+    /// Returns the alarms, users, roles and restore progress to publish to readers, if they have changed.
     pub(crate) fn take_changed_control(&mut self) -> Option<Arc<Control>> {
         std::mem::take(&mut self.control_changed).then(|| Arc::clone(&self.control))
     }
@@ -416,7 +416,7 @@ impl Writer {
         self.pending.get_or_insert_default().batch.insert(Table::Lease, key, value);
     }
 
-    /// Copies a record of `control` from a saved keyspace.
+    /// Copies a record of users, roles or authentication settings from a saved keyspace.
     pub(crate) fn restore_control(&mut self, suffix: &[u8], value: &[u8]) -> Result<(), StoreError> {
         self.control_mut().load(suffix, value)?;
         self.write_control(vec![(suffix.to_vec(), Some(value.to_vec()))]);

@@ -159,7 +159,7 @@ impl<C: Consensus> EtcdServices<C> {
     }
 }
 
-/// The address that the client dialled, if it selects the keyspace.
+/// The address that the client dialled, if that address determines the request's keyspace.
 fn dialled<T>(request: &Request<T>) -> Option<String> {
     dialled_address(request.metadata().as_ref(), request.extensions())
 }

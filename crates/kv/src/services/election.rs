@@ -29,12 +29,13 @@ fn leader_of(request: Option<LeaderKey>) -> Result<LeaderKey, Status> {
     request.ok_or_else(|| Status::unknown("\"leader\" field must be provided"))
 }
 
-/// Follows the leaders of one election.
+/// Watches one election of the etcd Election API, and reports each value that its leaders publish.
 struct Observer<C> {
     services: EtcdServices<C>,
     keyspace: Session,
     name: bytes::Bytes,
-    /// The last leader that was reported, and the first revision that has not been scanned.
+    /// The key of the election leader that was last reported, and the first revision that has not been
+    /// scanned for changes to it.
     following: Option<(KeyValue, i64)>,
 }
 
@@ -43,7 +44,7 @@ impl<C: Consensus> Observer<C> {
         LeaderResponse { header: self.services.header(&self.keyspace, kv.mod_revision), kv: Some(kv) }
     }
 
-    /// Waits for the next value of a leader.
+    /// Waits for the next value that the election's current or next leader publishes.
     async fn next(&mut self) -> Result<LeaderResponse, Status> {
         let mut revisions = self.keyspace.subscribe();
         loop {
@@ -68,7 +69,8 @@ impl<C: Consensus> Observer<C> {
         }
     }
 
-    /// Returns the leader's next value, if it has published one. Leaves `following` empty if the leader is gone.
+    /// Returns the election leader's next value, if it has published one. Leaves `following` empty if that
+    /// leader is gone.
     async fn follow(&mut self, leader: KeyValue, mut from: i64) -> Result<Option<KeyValue>, Status> {
         while from <= self.keyspace.revision() {
             let page = blocking(&self.keyspace.keyspace, move |keyspace| {

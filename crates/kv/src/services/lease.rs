@@ -36,7 +36,8 @@ use crate::mvcc::state::Keyspace;
 /// etcd's limit. Larger TTLs overflow the clocks of some clients.
 const TTL_SECONDS_MAX: i64 = 9_000_000_000;
 
-/// The number of retries with a new random id, when the server chooses the id. The first nearly always succeeds.
+/// The number of retries with a new random lease id, when the server chooses the id and it is already taken.
+/// The first attempt nearly always succeeds.
 const ID_RETRIES_MAX: usize = 8;
 
 /// The interval at which a keep-alive for an expiring lease rechecks that this store leads.

@@ -313,8 +313,8 @@ impl<C: Consensus> EtcdServices<C> {
         decode_reply(reply).map_err(|e| Status::internal(e.to_string()))
     }
 
-    /// Builds the response to a command. For an idempotent write it includes the log position for the client's next
-    /// key.
+    /// Builds the response to a command. For an idempotent write it includes the current log position, from
+    /// which the client builds its next idempotency key.
     async fn answer<M: Message>(
         &self,
         keyspace: &Keyspace,

@@ -19,7 +19,8 @@ use crate::mvcc::parts::{Part, Parts};
 /// and small enough for many clients to read at once.
 const PART_BYTES: usize = 1 << 20;
 
-/// The part size of a stream that starts while the memory budget for parts is exhausted. Such parts are not charged.
+/// The size of each response message of a stream that starts while the memory budget for streams is
+/// exhausted. Messages of this size are not charged to the budget.
 const SMALL_PART_BYTES: usize = 32 << 10;
 
 /// The memory charged for a stream with full-size parts: one part, plus the key that ends it.

@@ -90,7 +90,8 @@ impl<C: Consensus> EtcdServices<C> {
         }
     }
 
-    /// Checks that all stores support the steps that follow a live source.
+    /// Checks that all stores support live imports: the restore steps that replicate the ongoing changes of a
+    /// running source.
     fn permit_following(&self) -> Result<(), Status> {
         self.consensus()
             .all_follow()

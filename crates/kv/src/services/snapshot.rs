@@ -39,7 +39,7 @@ const STALL_MAX: Duration = Duration::from_secs(60);
 /// The stream's length without the hash is a multiple of this.
 pub(super) const BLOCK_BYTES: u64 = 512;
 
-/// The size of one message of an etcd database.
+/// The size of one gRPC message when the snapshot is sent as an etcd database.
 const BLOB_BYTES: usize = 256 * 1024;
 
 type Piece = Result<SnapshotResponse, Status>;

@@ -457,7 +457,8 @@ impl<C: Consensus> Stream<C> {
         if self.lagging.is_empty() { self.keyspace.hub.settled(&self.mailbox, wanted) } else { None }
     }
 
-    /// Responds to a progress request once no watcher lags. Only then does the revision hold for all of them.
+    /// Responds to a progress request once no watcher lags. The response carries one revision for the whole
+    /// stream, so every watcher must have reached it.
     async fn answer_progress(&mut self) -> Result<(), Gone> {
         if self.watchers.is_empty() {
             self.progress_requested = None;

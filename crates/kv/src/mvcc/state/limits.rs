@@ -142,7 +142,8 @@ impl Limited {
         Some(Arc::clone(self.pace.as_ref()?).turn().await)
     }
 
-    /// Whether the keyspace's writes have low priority (the elastic class), and so yield to all others.
+    /// Whether the keyspace is in the background service class, whose writes have low priority and yield to
+    /// all others.
     #[must_use]
     pub fn is_background(&self) -> bool {
         self.limits.class() == ServiceClass::Background
@@ -214,7 +215,8 @@ impl Limited {
 /// The limits and usage of one keyspace on this store.
 #[derive(Debug, Default)]
 pub(crate) struct LimitState {
-    /// Set by fair queueing for a keyspace whose scans compete with other keyspaces.
+    /// Whether the keyspace's long reads run on the low-priority thread. Fair queueing sets this for a
+    /// keyspace whose scans compete with other keyspaces.
     is_low_priority: AtomicBool,
     records_authors: AtomicBool,
     is_limited: AtomicBool,
