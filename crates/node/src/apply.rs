@@ -229,11 +229,13 @@ struct Worker {
     /// together once the work that is already queued for other groups is done.
     prepared: Vec<(GroupId, ApplyBatch)>,
     aside: Sender<Offloaded>,
-    /// The worker's own queue. The reference is weak, so that the worker does not keep the queue open.
+    /// The worker's own queue: the queues of all workers, and this worker's index among them. The reference
+    /// is weak, so that the worker does not keep the queue open.
     home: (Weak<[Sender<Work>]>, usize),
     /// The groups whose state machines are on the slow-apply thread, and the work deferred until they return.
     offloaded: GroupMap<Vec<Work>>,
-    /// The fast state machine that last applied entries, and when; see `LIGHT_IDLE_TIMEOUT`.
+    /// The group whose state machine last applied entries without being classed as slow, and when; see
+    /// `LIGHT_IDLE_TIMEOUT`.
     light_at: Option<(GroupId, Instant)>,
     /// The worker is stopping: it exits as soon as the slow-apply thread has returned all its state machines.
     stops: bool,

@@ -23,8 +23,8 @@ pub struct NodeConfig {
     /// The election timeout of new groups, in milliseconds (100 to 600,000). Existing groups keep the value in their
     /// logs. Default: 1000.
     pub election_timer_ms: u64,
-    /// The timeout of a proposal. It is extended while a remote leader reports the command as in progress. Default: 7
-    /// s, which is etcd's 5 s plus two election timeouts.
+    /// The timeout of a proposal. It is extended while a remote leader reports the command as in progress.
+    /// Default: 7 s, which is etcd's 5 s plus two election timeouts.
     pub propose_timeout: Duration,
     /// The timeout of a linearizable read. Default: 7 s.
     pub read_timeout: Duration,

@@ -62,7 +62,8 @@ struct State {
     kept_bytes: u64,
 }
 
-/// The dormant replicas of a store, and those that were woken and are not open yet.
+/// The replicas that a store has left unopened on disk (dormant), including those that were woken and are not
+/// open yet.
 #[derive(Debug, Default)]
 pub(crate) struct Dormant {
     state: Mutex<State>,

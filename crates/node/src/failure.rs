@@ -261,7 +261,7 @@ impl Failures {
 pub(crate) struct MemberSteps {
     /// The configuration before the next change.
     pub(crate) before: Configuration,
-    /// The last change that this leader appended.
+    /// The log index and the kind of the last membership change that this leader appended.
     pub(crate) entry: Option<(LogIndex, DriverStep)>,
 }
 

@@ -47,16 +47,17 @@ pub(crate) struct Flow {
     pools: Mutex<Pools>,
     /// A copy of the flow-control mode in `pools`, which can be read without taking the lock.
     mode: AtomicU8,
-    /// The number of completed client writes. The next three fields hold their total latency in microseconds,
-    /// and both values as of the last call of `pass`. Those two copies change only under the lock of `pools`.
+    /// The number of completed client writes; `answered_micros` is their total latency in microseconds.
+    /// `passed` and `passed_micros` hold both values as of the last call of `pass`, and change only under the
+    /// lock of `pools`.
     answered: AtomicU64,
     answered_micros: AtomicU64,
     passed: AtomicU64,
     passed_micros: AtomicU64,
     /// The time at which `pass` last updated the rate limit of background writes.
     passed_at: AtomicU64,
-    /// The time by which `pass` must be called again, or `u64::MAX` for never. Copied from `pools`, to be
-    /// read without the lock.
+    /// The time by which `pass` must next update the rate limit of background writes, or `u64::MAX` for
+    /// never. Copied from `pools`, to be read without the lock.
     next_pass: AtomicU64,
     /// The peer stores that support flow control, and so report how much of a leader's log they have
     /// absorbed.
@@ -132,7 +133,7 @@ impl Flow {
         pools.take_wakes()
     }
 
-    /// Returns the time by which a shard must call `pass` again.
+    /// Returns the time by which a shard must next call `pass` to update the rate limit of background writes.
     pub(crate) fn next_pass(&self) -> Option<u64> {
         Some(self.next_pass.load(Ordering::Relaxed)).filter(|at| *at != u64::MAX)
     }
@@ -203,7 +204,8 @@ pub(crate) struct GroupFlow {
     poll_at: Option<u64>,
     /// The log index of the group configuration that `controller` was last given.
     configured_at: LogIndex,
-    /// Enables a fast path: since `begin`, nothing has happened that the controller needs to know.
+    /// Enables a fast path: nothing that affects flow control has happened since the shard began to process
+    /// the group (`begin`).
     is_unchanged: bool,
     /// Limits the large commands in flight, so that they do not block small ones.
     berths: LargeCommandWindow,
@@ -237,8 +239,9 @@ impl GroupFlow {
         }
     }
 
-    /// Returns whether a read must trigger heartbeats even under a leader lease, because
-    /// [`GroupFlow::announce_commit`] relies on them to spread the commit index.
+    /// Returns whether a read must trigger heartbeats even under a leader lease. That is the case while large
+    /// entries are in flight, because followers then learn the commit index from heartbeats
+    /// ([`GroupFlow::announce_commit`]).
     pub(crate) fn needs_heartbeats(&self) -> bool {
         self.berths.is_busy()
     }
@@ -250,7 +253,8 @@ impl GroupFlow {
         }
     }
 
-    /// Prepares to admit the waiting commands of one origin: this store's callers, or other stores.
+    /// Starts a scan of the waiting commands of one origin (this store's callers, or other stores), to decide
+    /// which of them fit in the window for large commands.
     pub(crate) fn scan_queue(&mut self, from: Origin) -> QueueScan {
         self.berths.look(from)
     }
@@ -439,7 +443,8 @@ impl GroupFlow {
     }
 
     /// The last flow-control step when a shard processes the group. On a follower, returns the report to send
-    /// to the leader, if one is due. Adds the groups that returned tokens unblock to `wakes`.
+    /// to the leader, if one is due. If tokens return to the pools, adds the groups that were waiting for
+    /// them to `wakes`.
     pub(crate) fn end(
         &mut self,
         core: &Group<GroupLog>,
@@ -493,7 +498,8 @@ impl GroupFlow {
 #[derive(Debug, Default)]
 pub(crate) struct Gate {
     commit: LogIndex,
-    /// The bytes that may still be admitted per class, or `None` before the controller was consulted.
+    /// The bytes that may still be admitted for each class of writes (regular or elastic). `None` until the
+    /// group's flow controller has been asked.
     room: PerClass<Option<u64>>,
 }
 

@@ -79,7 +79,8 @@ pub(crate) struct GroupHost {
     /// Entries up to this index are in the log store's oldest segments, which it is about to recycle.
     /// Compacting these entries is cheaper than having the log store copy them.
     pub(crate) expiring: LogIndex,
-    /// The value of `expiring` when the state machine was last asked to sync.
+    /// The value of `expiring` (the last entry in segments that are about to be recycled) when the state
+    /// machine was last asked to sync.
     pub(crate) synced_for: LogIndex,
     /// The running total of log bytes when the state machine was last asked to sync.
     pub(crate) synced_total: u64,
@@ -105,7 +106,8 @@ pub(crate) struct GroupHost {
     pub(crate) relayed_upto: LogIndex,
     /// The last term in which failure injection transferred this leadership.
     pub(crate) failure_handed_over: Term,
-    /// Tracks membership steps for crash points. Only set if failure injection is enabled.
+    /// Tracks the steps of membership changes, so that failure injection can crash the process at one of
+    /// them. Only set if failure injection is enabled.
     pub(crate) failure_members: Option<Box<MemberSteps>>,
     /// The group is idle (quiesced), and has released its spare buffer capacity.
     is_shrunk: bool,
@@ -143,8 +145,8 @@ const LEDGERS_MAX: usize = 16;
 /// command arrived. There is one ledger per sending process, least recently used first.
 #[derive(Debug)]
 pub(crate) struct Ledgers {
-    /// The ledgers do not cover terms up to this one, in which an earlier run of this store may have accepted
-    /// commands.
+    /// The last term in which an earlier run of this store may have accepted forwarded commands. The
+    /// in-memory records in `ledgers` say nothing about the terms up to this one.
     restored: Term,
     ledgers: Vec<((StoreId, u64), Ledger)>,
 }

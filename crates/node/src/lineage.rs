@@ -86,7 +86,8 @@ const REMOVED: u8 = 2;
 /// The delay before a store first logs that it waits for its first-start handshake. Stores that start together have
 /// connected by then.
 const FIRST_WAIT_LOG_DELAY: Duration = Duration::from_secs(2);
-/// The interval at which that message is repeated.
+/// The interval at which a store logs again that it still waits for the other stores to accept its first
+/// start.
 const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The identity records of the data directory cannot be read or written, or they forbid this start.
@@ -144,9 +145,10 @@ struct PeerRecord {
     lineage: u64,
     /// The highest start counter seen from that store.
     start: u64,
-    /// The random id of the process that made that start, or 0 if the start is known only from the registry.
+    /// The random id of the process that ran with that start counter, or 0 if the counter is known only from
+    /// the cluster's metadata (the registry).
     incarnation: u64,
-    /// The last batch that the store reported as durable.
+    /// The last log batch that the store reported as durable.
     reached: u64,
 }
 
@@ -289,15 +291,16 @@ pub fn create_lineage(log: &LogStore, random: u64) -> Result<(), LineageError> {
     Ok(())
 }
 
-/// Returns whether the directory was made for a new cluster and has not yet been accepted by all other
-/// initial members. Such a directory has never voted or acknowledged anything.
+/// Returns whether the data directory was made for a new cluster and has not yet been accepted by all other
+/// initial members. Until then, its store has never voted or acknowledged anything.
 #[must_use]
 pub fn awaits_introduction(log: &LogStore) -> bool {
     matches!(read_own(log), Ok(Some(own)) if !own.introduced)
 }
 
-/// Like [`create_lineage`], for a store that joins an existing cluster; returns the lineage. Such a store needs no
-/// first-start handshake: its id is new, and the registry binds that id to this lineage.
+/// Gives the new data directory of a store that joins an existing cluster its id (lineage), like
+/// [`create_lineage`], and returns that id. A joining store need not wait for all others to accept its first
+/// start: its store id is new, and the registry binds it to this directory id.
 ///
 /// # Errors
 /// The record cannot be read or written.
@@ -499,7 +502,8 @@ impl Lineages {
         self.accepted_by.send_if_modified(|stores| stores.insert(by));
     }
 
-    /// Returns whether the first-start handshake has completed.
+    /// Returns whether all other initial stores have accepted this data directory once (the first-start
+    /// handshake).
     pub(crate) fn is_introduced(&self) -> bool {
         self.introduced.load(Ordering::Acquire)
     }

@@ -1,9 +1,11 @@
 //! Log retention: decides when and how far a group's log is compacted.
 //!
-//! Copying an entry to sled costs many times as much as writing it. The log store therefore reports the groups that
-//! still have entries in its oldest segments (`LogStore::expiring`), and busy groups compact those entries. The last
-//! entries of idle groups are copied once. A leader that retains its log for an unavailable follower needs most of
-//! each segment, so the log store keeps those segments in place, up to a limit.
+//! The log store appends entries to journal segments. Before it recycles a segment, it copies the entries
+//! that are still needed to sled, its embedded database. That copy costs many times as much as the original
+//! write. The log store therefore reports the groups that still have entries in its oldest segments
+//! (`LogStore::expiring`), and busy groups compact those entries. The last entries of idle groups are copied
+//! once. A leader that retains its log for an unavailable follower needs most of each segment, so the log
+//! store keeps those segments in place, up to a limit.
 
 pub(crate) mod catch_up;
 

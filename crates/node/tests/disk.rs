@@ -40,10 +40,12 @@ fn term(cluster: &Cluster, at: usize) -> u64 {
 async fn a_leader_with_a_full_disk_transfers_to_a_store_with_space() {
     let cluster = Cluster::start(3).await;
     let full = cluster.leader().await;
-    // The first candidate, by id, is full too. It declines, and the leader tries the other one.
+    // The follower with the lowest id has a full disk too. It declines the transfer, and the leader tries the
+    // other one.
     let also_full = usize::from(full == 0);
     let before = term(&cluster, full);
-    // The order matters: a leader transfers leadership as soon as it sees that its disk is full.
+    // Fill the follower's disk first: the leader starts a transfer as soon as it sees that its own disk is
+    // full.
     for at in [also_full, full] {
         leave(&cluster, at, 50 << 10);
         space_becomes(&cluster, at, Space::Low).await;

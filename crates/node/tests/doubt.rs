@@ -42,7 +42,8 @@ async fn a_corrupt_last_record_is_recovered_before_the_store_counts() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let (victim, other) = ((leader + 1) % 3, (leader + 2) % 3);
-    // Stop the other follower, so that the victim must acknowledge what it then loses.
+    // Stop the other follower, so that every commit depends on the victim's acknowledgement, including the
+    // record that the victim then loses.
     let kept = cluster.kill(other).await;
     for n in 0..20 {
         cluster.propose(leader, &format!("command {n}")).await;

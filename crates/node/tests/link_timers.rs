@@ -44,7 +44,8 @@ fn start(dir: &Path, run: u64) -> Node {
     let (log, _) = LogStore::open(dir, Options::default()).unwrap();
     let links = TransportConfig::new(1, StoreId(1), "n1".to_owned());
     let node = Node::start(NodeConfig::new(StoreId(1)), run, log, links).unwrap();
-    // The peer does not exist, but the state machines that reconnect to it run anyway.
+    // The peer does not exist, but the transport keeps trying to connect, so the link has a probe interval to
+    // check.
     node.transport().set_peer(StoreId(2), "127.0.0.1:1".to_owned());
     node
 }

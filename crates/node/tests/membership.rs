@@ -55,7 +55,7 @@ async fn a_replica_joins_and_votes() {
     }
     let status = cluster.stores[0].node.group_status(GROUP).await.expect("open").core;
     assert_eq!(status.configuration.voters.len(), 3);
-    // The new replicas form a quorum without the first.
+    // The new replicas form a quorum without the original one.
     cluster.kill(0).await;
     until("a command", || async { cluster.try_propose(1, "after").await.ok() }).await;
     has_all(&cluster, 2, 22).await;

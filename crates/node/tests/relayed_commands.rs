@@ -281,7 +281,8 @@ impl Fixture {
     }
 }
 
-/// The first leader responds only after the second has the command. Its late rejection must be ignored.
+/// The first leader rejects a forwarded command only after the command has been retried at the second leader.
+/// That late rejection must be ignored.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_late_response_to_an_earlier_attempt_causes_no_retry() {
     let mut fixture = Fixture::start(TIMEOUT).await;

@@ -40,8 +40,9 @@ impl StateMachine for Counter {
 const GROUPS: u64 = 20;
 const ROUNDS: u64 = 200;
 
-/// No group reaches its own compaction threshold, but together they fill the journal many times. Copying every entry
-/// to sled would cost several times as much as writing it.
+/// No group reaches its own compaction threshold, but together they fill the log store's journal many times.
+/// Copying every entry from the journal to the log store's database (sled) would cost several times as much
+/// as writing it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_small_groups_compact_before_the_journal_is_recycled() {
     let me = ReplicaId { store: StoreId(1), number: 1 };

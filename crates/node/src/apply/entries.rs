@@ -41,7 +41,8 @@ pub(super) struct ApplyBatch {
 /// The index range that remains to be applied after a batch, if any.
 pub(super) type Remainder = Option<Range<LogIndex>>;
 
-/// Replies are matched to entries by position, so a wrong count would give callers the replies of other entries.
+/// Checks that a state machine returned one reply per entry. Replies are matched to entries by position, so a
+/// wrong count would give callers the replies of other entries.
 fn check_replies(method: &str, entries: &[Committed], replies: &[Bytes]) -> Result<(), MachineError> {
     if replies.len() == entries.len() {
         return Ok(());
@@ -137,8 +138,8 @@ impl Applying {
     /// callers.
     pub(super) fn finish(&self, applier: &mut Applier, part: ApplyBatch) -> Result<Remainder, MachineError> {
         let (replies, took) = match part.prepared {
-            // One write publishes the batches of all prepared groups, so its duration is not counted for this
-            // group.
+            // One shared write makes the prepared batches of all groups visible, so its duration is not
+            // counted towards this group's apply time.
             Some(prepared) => applier.machine.publish().map(|()| prepared)?,
             None => {
                 let began = Instant::now();

@@ -2,15 +2,15 @@
 //!
 //! With thousands of groups, the election timers would expire together. Their votes, syncs and heartbeats would delay
 //! each other, and elections would time out and repeat. A replica that is opened from an existing log therefore
-//! suspends its election timer ([`Group::rest`]) until it is needed. A message resumes the timer, and a command or a
-//! read makes the replica seek a leader immediately (`Shard::finish_round`).
+//! suspends its election timer ([`Group::suspend_elections`]) until it is needed. A message resumes the timer, and a
+//! command or a read makes the replica seek a leader immediately (`Shard::finish_round`).
 //!
 //! The shard starts the remaining elections under a concurrency limit. Groups that this store led last come first,
 //! because its log is at least as up to date as any other. Groups that other stores led and have not claimed follow
 //! after a delay. Large batches of new groups are treated alike: each has a designated first leader, and the other
 //! stores campaign only if that one does not.
 //!
-//! [`Group::rest`]: pontoon_raft_core::Group::rest
+//! [`Group::suspend_elections`]: pontoon_raft_core::Group::suspend_elections
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -30,8 +30,8 @@ const CONCURRENT_ELECTIONS_MAX: usize = 256;
 /// An election that this module started is abandoned after this many election timeouts. Its replica then
 /// suspends its timer and is queued again.
 const ELECTION_DEADLINE_TIMERS: u64 = 2;
-/// Other stores leave the election of a new group to its designated first leader for this many election
-/// timeouts, counted from the last group that was opened.
+/// Each new group has a designated first leader. The other stores wait this many election timeouts, counted
+/// from the last group that they opened, before they campaign themselves.
 const NEW_GROUP_DELAY_TIMERS: u64 = 10;
 /// The interval at which a shard checks whether it can start more elections, in milliseconds.
 const POLL_INTERVAL_MS: u64 = 5;
@@ -55,7 +55,7 @@ pub(crate) struct FirstElections {
     own: VecDeque<GroupId>,
     /// Groups that another store led.
     others: VecDeque<GroupId>,
-    /// The time from which elections start for `others`.
+    /// The time from which this store starts elections for the groups that another store led (`others`).
     others_at: u64,
     /// The elections in flight, with their deadlines.
     in_flight: Vec<(GroupId, u64)>,
@@ -113,7 +113,8 @@ impl FirstElections {
         if group == META_GROUP { self.own.push_front(group) } else { self.own.push_back(group) }
     }
 
-    /// Polls again immediately, because another store has become reachable.
+    /// Makes the next check for elections to start due immediately, because another store has become
+    /// reachable.
     pub(crate) fn poll_now(&mut self) {
         self.at = 0;
     }

@@ -108,7 +108,8 @@ pub(crate) enum SpaceState {
     Refused,
 }
 
-/// A leader's search for a successor.
+/// The state of a leader's search for a replica that takes over, when its disk is full or stalled, or its
+/// state is lost.
 #[derive(Debug, Default)]
 pub(crate) struct HandOver {
     pub(crate) room: SpaceState,
@@ -188,7 +189,8 @@ impl HandOver {
         let timer = core.election_timer_ms();
         let stays = !lost && matches!(self.admission.commands, Admitted::All);
         let others = if stays { Vec::new() } else { other_voters(core) };
-        // Try the most up-to-date follower first, then each voter.
+        // Give up if there is no other voter, or all attempts have failed. The first attempt goes to the most
+        // up-to-date follower, and then one goes to each voter.
         if others.is_empty() || self.asked > others.len() {
             if !stays && self.room != SpaceState::Refused && REFUSED.should_log() {
                 let why = if lost { "its state is lost" } else { "its disk is full" };

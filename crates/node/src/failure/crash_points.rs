@@ -1,9 +1,11 @@
 //! Named steps of the multi-step operations that are driven from outside a group: adding and removing stores,
-//! creating and deleting groups, moving replicas, recoveries and restores. The process that drives one may crash at
-//! any step. To test that, it can be armed to abort right before or right after a step.
+//! creating and deleting groups, moving replicas, recoveries and restores. The process that drives such an
+//! operation may crash at any step. To test that, it can be armed to abort right before or right after a
+//! step.
 //!
-//! [`DriverStep::of`] matches exhaustively, so a new registry change must be given a step. Local steps are wrapped in
-//! `Failures::around` where they run.
+//! Steps marked "Registry" are changes to the registry, the Raft group that holds the cluster's metadata.
+//! [`DriverStep::of`] matches exhaustively, so a new registry change must be given a step. Local steps are
+//! wrapped in `Failures::around` where they run.
 
 use std::fmt;
 use std::str::FromStr;
@@ -46,7 +48,7 @@ steps! {
     ReaddressStore = "readdress-store",
     /// Registry: a store asks to leave.
     LeaveStore = "leave-store",
-    /// Registry: an operator removes a store.
+    /// Registry: an administrator forcibly removes (kicks) a store.
     KickStore = "kick-store",
     /// Registry: a store without replicas is deleted.
     ForgetStore = "forget-store",
@@ -70,8 +72,8 @@ steps! {
     ReplicaRemoved = "replica-removed",
     /// Registry: a recovery is recorded.
     RecordRecovery = "record-recovery",
-    /// Registry: the secret is replaced with which stores sign a client's identity when they forward its
-    /// request.
+    /// Registry: the signing secret is rotated. Stores use it to sign a client's identity when they forward
+    /// its request.
     ReplaceVouchSecret = "replace-vouch-secret",
     /// A group's leader is asked to add a replica.
     AskToAdd = "ask-to-add",
@@ -105,8 +107,8 @@ steps! {
     GiveUpStores = "give-up-stores",
     /// Recovery from quorum loss: the groups on a surviving store get their new configurations.
     RecoverGroups = "recover-groups",
-    /// Recovery from quorum loss: the store with the most up-to-date registry log gets its new configurations
-    /// and the record of the recovery.
+    /// Recovery from quorum loss: the store with the most up-to-date copy of the cluster's metadata (the
+    /// registry) writes its groups' new configurations, and the record of the recovery.
     RecoverRegistry = "recover-registry",
     /// Recovery from quorum loss: the recovery is written to a surviving store's audit log.
     NoteRecovery = "note-recovery",

@@ -78,7 +78,7 @@ impl WaitQueue {
 pub(crate) struct QueuePass<'a> {
     queue: &'a WaitQueue,
     now: u64,
-    /// The bytes held by the commands seen so far.
+    /// The bytes of queue capacity held by the group's commands that this pass has visited so far.
     own: PerClass<usize>,
     own_large: usize,
 }

@@ -40,7 +40,8 @@ fn restarts_are_always_accepted() {
     assert_eq!(peer.admit(X, claim(5, 9, 0xc, 30, 31)), Ok(()));
 }
 
-/// A corrupt last record loses acknowledged data. The store declares that, and is still accepted.
+/// A corrupt last log record loses acknowledged data. The store declares the possible loss in its handshake,
+/// and its peer still accepts it.
 #[test]
 fn a_store_in_doubt_is_accepted_with_a_shorter_log() {
     let in_doubt = |start, incarnation, opened_at, reached| {

@@ -1,4 +1,5 @@
-//! Registry commands, as encoded in the meta group's log, and their replies.
+//! The commands that change the registry (the cluster's metadata), as encoded in the log of its Raft group,
+//! and their replies.
 
 use prost::Message as _;
 
@@ -30,10 +31,10 @@ pub mod meta_command {
         /// Deletes a group. Name and id must both match, so that a later group with the same name is not deleted.
         #[prost(message, tag = "3")]
         DeleteGroup(DeleteGroup),
-        /// Admits a new store. The id in the record is only a proposal: the reply has the assigned id.
+        /// Admits a new store. The id in the record is only a suggestion: the reply has the assigned id.
         #[prost(message, tag = "4")]
         AddStore(super::StoreRecord),
-        /// Starts removing a store, which either leaves voluntarily or is kicked.
+        /// Starts removing a store, which either leaves voluntarily or is forcibly removed (kicked).
         #[prost(message, tag = "5")]
         RemoveStore(RemoveStore),
         /// Completes the removal of a departing store that has no replicas left.
@@ -54,8 +55,9 @@ pub mod meta_command {
         /// Records a completed recovery from quorum loss.
         #[prost(message, tag = "11")]
         RecordRecovery(super::RecoveryRecord),
-        /// Sets the secret with which stores sign forwarded identities. It replaces the current secret, so a store that missed an
-        /// earlier one (its version did not know the command) converges with the others.
+        /// Sets the secret with which stores sign a client's identity when they forward its request. It
+        /// always replaces the current secret. A store that skipped an earlier such command, because its
+        /// release did not know it, thus converges with the others.
         #[prost(message, tag = "14")]
         ReplaceVouchSecret(super::VouchSecret),
         /// Soft-deletes a group. Requires [`pontoon_transport::FEATURE_RETIRED_GROUPS`] on every store.
@@ -67,23 +69,25 @@ pub mod meta_command {
         /// Changes a group's limits. Requires [`pontoon_transport::FEATURE_LIMITS`] on every store.
         #[prost(message, tag = "22")]
         LimitGroup(LimitGroup),
-        /// Creates a group with initial limits. Requires the same feature as `LimitGroup`.
+        /// Creates a group with initial limits. Requires [`pontoon_transport::FEATURE_LIMITS`] on every
+        /// store.
         #[prost(message, tag = "23")]
         CreateGroupWithin(CreateGroupWithin),
-        /// Adds or changes an operator. This command and the next three are proposed only if every store supports them.
+        /// Adds or changes an operator (a user of the admin API). The commands on operators and their tokens
+        /// are proposed only if every store supports them.
         #[prost(message, tag = "30")]
         PutOperator(PutOperator),
-        /// Removes an operator and all of its tokens.
+        /// Removes an operator (a user of the admin API) and all of its tokens.
         #[prost(message, tag = "31")]
         RemoveOperator(RemoveOperator),
-        /// Adds a token to an operator.
+        /// Adds a login token for an operator (a user of the admin API).
         #[prost(message, tag = "32")]
         AddToken(AddToken),
         /// Revokes a token.
         #[prost(message, tag = "33")]
         RevokeToken(RevokeToken),
-        /// Creates a group that is closed (private) from the start. This command and `CloseGroup` require every store to support
-        /// operators.
+        /// Creates a group that is closed (visible only to authorized clients) from the start. This command
+        /// and `CloseGroup` require every store to support access control for the admin API.
         #[prost(message, tag = "34")]
         CreateClosedGroup(CreateGroup),
         /// Makes a group closed (private) or open (public).
@@ -98,8 +102,8 @@ pub mod meta_command {
         /// Reserves a join token for one store.
         #[prost(message, tag = "38")]
         UseJoinToken(super::super::UseJoinToken),
-        /// A store reports its placement inputs. This and the next three need [`pontoon_transport::FEATURE_PLACEMENT`] on every
-        /// store.
+        /// A store reports its zone, free space and load, from which replicas are placed. This command and
+        /// the next three need [`pontoon_transport::FEATURE_PLACEMENT`] on every store.
         #[prost(message, tag = "50")]
         ReportSite(ReportSite),
         /// Starts or ends the drain of a store.
@@ -125,7 +129,7 @@ pub mod meta_command {
         }
     }
 
-    /// A store reports its placement inputs.
+    /// A store reports its zone, free space and load, from which replicas are placed.
     #[derive(Clone, PartialEq, Eq, prost::Message)]
     pub struct ReportSite {
         /// The store.
@@ -156,7 +160,8 @@ pub mod meta_command {
         /// The change; its `name` is ignored.
         #[prost(message, required, tag = "2")]
         pub change: pontoon_proto::v1::SetKeyspaceRequest,
-        /// The settings come from a saved definition: skip the aliases that are taken, and accept a zone that has no store.
+        /// The settings are being restored from a saved keyspace definition. Aliases that are already taken
+        /// are then skipped, and a leader zone that has no store is accepted.
         #[prost(bool, tag = "3")]
         pub restores: bool,
     }
@@ -183,7 +188,7 @@ pub mod meta_command {
         pub open: bool,
     }
 
-    /// Adds or changes an operator.
+    /// Adds or changes an operator (a user of the admin API).
     #[derive(Clone, PartialEq, Eq, prost::Message)]
     pub struct PutOperator {
         /// The operator's new record.
@@ -192,7 +197,7 @@ pub mod meta_command {
         /// A token to add to this operator. The token's own `operator` field is ignored.
         #[prost(message, optional, tag = "2")]
         pub token: Option<AddToken>,
-        /// Replaces an existing operator, which keeps its tokens.
+        /// Whether an existing operator of this name may be replaced. It keeps its tokens.
         #[prost(bool, tag = "3")]
         pub replace: bool,
         /// Allows the change even if no admin can log in afterwards.
@@ -203,7 +208,7 @@ pub mod meta_command {
         pub at_ms: u64,
     }
 
-    /// Removes an operator.
+    /// Removes an operator (a user of the admin API).
     #[derive(Clone, PartialEq, Eq, prost::Message)]
     pub struct RemoveOperator {
         /// The operator's name.
@@ -260,10 +265,11 @@ pub mod meta_command {
         /// The kind of state that the group replicates.
         #[prost(enumeration = "super::super::GroupKind", tag = "2")]
         pub kind: i32,
-        /// The exact number of voters; 0 defers to `wished`.
+        /// The exact number of voters. If it is 0, `wished` applies instead.
         #[prost(uint32, tag = "3")]
         pub replicas: u32,
-        /// The target number of voters, reached once there are enough stores; 0 means one on every store.
+        /// The target number of voters, reached once there are enough stores; 0 means as many as there are
+        /// eligible stores now.
         #[prost(uint32, tag = "4")]
         pub wished: u32,
     }
@@ -336,7 +342,7 @@ pub mod meta_command {
         pub name: String,
     }
 
-    /// Starts removing a store, which either leaves voluntarily or is kicked.
+    /// Starts removing a store, which either leaves voluntarily or is forcibly removed (kicked).
     #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
     pub struct RemoveStore {
         /// The store.
@@ -394,8 +400,8 @@ pub mod meta_command {
         /// check keeps concurrent or stale plans from together removing more replicas than either would alone.
         #[prost(uint64, tag = "5")]
         pub version: u64,
-        /// For a new replica: the store whose replica is removed once this one votes; 0 lets the planner choose. Requires
-        /// [`pontoon_transport::FEATURE_MOVES`] on every store.
+        /// For a new replica: the store whose replica is removed once the new one is a voter; 0 lets the
+        /// placement planner choose. Requires [`pontoon_transport::FEATURE_MOVES`] on every store.
         #[prost(fixed64, tag = "6")]
         pub replaces: u64,
     }
@@ -416,7 +422,8 @@ pub mod meta_command {
         Removed = 4,
         /// Requests the promotion of a learner to voter.
         Promote = 5,
-        /// Requests the demotion of a voter of the meta group to learner. Needs [`pontoon_transport::FEATURE_DEMOTION`].
+        /// Requests that a voter of the meta group, which replicates the cluster's metadata, becomes a
+        /// learner. Needs [`pontoon_transport::FEATURE_DEMOTION`].
         Demote = 6,
     }
 }
@@ -447,7 +454,7 @@ pub struct MetaReply {
     /// The store that was admitted, or for which a membership is reserved.
     #[prost(fixed64, tag = "5")]
     pub store: u64,
-    /// The number of that store's replica of the meta group.
+    /// The replica number of the admitted store in the meta group, which replicates the cluster's metadata.
     #[prost(uint64, tag = "6")]
     pub number: u64,
     /// Whether the error is that the store was permanently removed.

@@ -15,10 +15,11 @@ const CAS_MAX: usize = 4;
 /// The most certificates that one keyspace lists, including CAs and revoked certificates.
 pub const KEYSPACE_CERTIFICATES_MAX: usize = 1024;
 const COMMON_NAME_BYTES_MAX: usize = 256;
-/// The group id under which revocations of deleted keyspaces are kept. They still apply to a new keyspace with the same name, and
-/// to a restored backup.
+/// The group id under which the certificate revocations of deleted keyspaces are kept. They still apply to a
+/// new keyspace with the same name, and to a restored backup.
 const GONE: u64 = 0;
-/// Revocations of deleted keyspaces that are kept. Those that expire first are dropped first.
+/// The most certificate revocations of deleted keyspaces that are kept. Those that expire first are dropped
+/// first.
 const GONE_MAX: usize = 4096;
 const JOIN_TOKENS_MAX: usize = 64;
 const JOIN_TOKEN_MS_MAX: u64 = 86_400_000;
@@ -32,7 +33,8 @@ pub struct PutCertificates {
     /// The certificates. Their own `group` is ignored.
     #[prost(message, repeated, tag = "2")]
     pub records: Vec<CertificateRecord>,
-    /// Other keyspaces may accept them too, and an existing revocation stays in force.
+    /// The certificates are being restored from a backup. They are then accepted even if another keyspace has
+    /// them too, and an existing revocation stays in force.
     #[prost(bool, tag = "3")]
     pub from_backup: bool,
     /// The time of the request, in milliseconds since 1970.
@@ -141,7 +143,7 @@ impl Registry {
         let same_key: Vec<_> = credentials.of_key(&key).into_iter().cloned().collect();
         let was_revoked = credentials.is_revoked(&key);
         if record.certificate.revoked || was_revoked && from_backup {
-            // The revocation lasts as long as any known certificate of the key.
+            // Keep the revocation until the last known certificate with this public key has expired.
             let ends_ms = same_key
                 .iter()
                 .map(|other| other.certificate.ends_ms)

@@ -19,7 +19,8 @@ pub struct CertificateRecord {
     /// The certificate.
     #[prost(message, required, tag = "2")]
     pub certificate: KeyspaceCertificate,
-    /// For a CA: the SHA-256 digests by which a handshake finds it from a certificate that it has signed.
+    /// For a CA: the SHA-256 digests under which it is indexed, so that a TLS handshake can look the CA up
+    /// from a client certificate that it has signed.
     #[prost(bytes = "vec", repeated, tag = "3")]
     pub issuer_digests: Vec<Vec<u8>>,
 }
@@ -45,7 +46,7 @@ pub struct JoinTokenRecord {
     pub lineage: u64,
 }
 
-/// All certificates of keyspaces, and all join tokens. Copies share their certificates.
+/// All certificates of keyspaces, and all join tokens. Clones share the memory of their certificates.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Credentials {
     /// The certificates, keyed by group id and the SHA-256 of the public key.
@@ -141,7 +142,8 @@ impl Credentials {
         }
     }
 
-    /// `None` if there are no credentials, so that such a registry has the encoding of earlier versions.
+    /// Returns the form in which the credentials are stored. Returns `None` if there are none, so that a
+    /// registry without credentials has the encoding of earlier releases.
     pub(super) fn to_stored(&self) -> Option<StoredCredentials> {
         (*self != Self::default()).then(|| StoredCredentials {
             certificates: self.certificates().cloned().collect(),

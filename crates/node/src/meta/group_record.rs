@@ -7,7 +7,7 @@ use pontoon_raft_core::types::{GroupId, ReplicaId, StoreId};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 pub enum GroupKind {
-    /// The registry itself.
+    /// The registry itself: the cluster's metadata.
     Meta = 0,
     /// An etcd keyspace.
     Kv = 1,
@@ -37,7 +37,8 @@ pub struct ReplicaRecord {
     /// The desired state. The group's own log holds the actual configuration.
     #[prost(enumeration = "ReplicaState", tag = "3")]
     pub state: i32,
-    /// The store whose replica is removed once this one is a voter; 0 if there is none or the planner chooses.
+    /// The store whose replica is removed once this one is a voter; 0 if this one replaces none, or if the
+    /// placement planner chooses.
     #[prost(fixed64, tag = "4")]
     pub replaces: u64,
 }
@@ -93,7 +94,8 @@ pub struct GroupRecord {
     /// The group's replicas, sorted by store.
     #[prost(message, repeated, tag = "6")]
     pub replicas: Vec<ReplicaRecord>,
-    /// The number of the next replica; 0 in records written by a version without membership changes.
+    /// The number that the group's next replica gets; 0 in records written by a release without membership
+    /// changes.
     #[prost(uint64, tag = "7")]
     pub next_number: u64,
     /// Incremented on each change to `replicas`. A planned step carries the version that it was planned against.
@@ -105,7 +107,8 @@ pub struct GroupRecord {
     /// The group's own limits, where they differ from the defaults.
     #[prost(message, optional, tag = "10")]
     pub limits: Option<KeyspaceLimits>,
-    /// Its leader zone, aliases and retention, unless all are the defaults.
+    /// The keyspace's leader zone, host name aliases and compaction retention. `None` if all are the
+    /// defaults.
     #[prost(message, optional, boxed, tag = "11")]
     pub settings: Option<Box<KeyspaceSettings>>,
 }

@@ -13,7 +13,7 @@ use super::pages::Pages;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Placement {
     is_retired: bool,
-    /// The target number of voters; 0 for a cluster-wide group.
+    /// The target number of voters; 0 if the count follows the size of the cluster.
     wished: u32,
     leader_zone: Option<String>,
     replicas: Vec<(u64, ReplicaState)>,
@@ -34,7 +34,8 @@ impl Placement {
 #[derive(Clone, Debug, Default)]
 pub struct Groups {
     records: Pages<u64, Arc<GroupRecord>>,
-    /// The groups of each distinct placement. Placements are few, because new groups rotate among the least loaded stores.
+    /// The ids of the groups, by their placement (the stores and states of their replicas). Distinct
+    /// placements are few, because new groups rotate among the least loaded stores.
     placements: BTreeMap<Placement, Pages<u64, ()>>,
     /// The number of replicas on each store.
     hosted: BTreeMap<u64, usize>,
@@ -135,7 +136,7 @@ impl Groups {
         self.ends.keys().filter_map(|(_, group)| self.get(group))
     }
 
-    /// Returns the group that has this alias, even if it is deleted.
+    /// Returns the group that has this host name alias, even if the group is soft-deleted.
     #[must_use]
     pub fn aliased(&self, host: &str) -> Option<&GroupRecord> {
         self.get(self.aliases.get(host)?)
@@ -231,7 +232,8 @@ impl Index<&u64> for Groups {
     }
 }
 
-/// The groups of one placement class; see [`Groups::sorts`].
+/// A set of groups that have the same placement: replicas in the same states on the same stores, and the same
+/// target replica count. See [`Groups::sorts`].
 #[derive(Clone, Copy, Debug)]
 pub struct Alike<'a> {
     groups: &'a Groups,
@@ -251,7 +253,7 @@ impl<'a> Alike<'a> {
     }
 }
 
-/// See [`Groups::get_mut`].
+/// A guard for modifying a group's record. Dropping it updates the indexes; see [`Groups::get_mut`].
 pub(super) struct Changing<'a> {
     groups: &'a mut Groups,
     record: Arc<GroupRecord>,

@@ -12,7 +12,7 @@ fn replace(limit: &mut Option<u64>, change: Option<u64>) {
     }
 }
 
-/// Returns the limits after `change`. A burst has no meaning without its rate.
+/// Returns the limits after `change`. A burst size is dropped if its rate limit is not set.
 fn changed(mut limits: KeyspaceLimits, change: &KeyspaceLimits) -> KeyspaceLimits {
     // Destructure exhaustively, so that a new field causes a compile error here.
     let KeyspaceLimits {
@@ -71,7 +71,8 @@ impl Registry {
 
     fn change_limits(&mut self, group: u64, change: &KeyspaceLimits) -> bool {
         let Some(mut record) = self.groups.get_mut(&group) else { return false };
-        // An earlier release cannot apply writes with authors, so it must neither join nor open this registry.
+        // An earlier release cannot apply writes that record their author. Raise the registry's format, so
+        // that such a release can neither join the cluster nor open the registry.
         self.sites.in_use |= change.record_authors == Some(true);
         let limits = changed(record.limits.unwrap_or_default(), change);
         record.limits = Some(limits).filter(|limits| *limits != KeyspaceLimits::default());

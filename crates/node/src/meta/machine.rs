@@ -22,15 +22,17 @@ use crate::state_machine::{
 
 /// The first bytes of a checkpoint. The format's version follows.
 const MAGIC: &[u8; 7] = b"PNTNREG";
-/// The checkpoint format version without operators or settings, which every release reads.
+/// The checkpoint format version of a registry without admin API users or placement settings. Every release
+/// reads it.
 const PLAIN: u8 = 1;
-/// The format version with operators or closed groups. A build without access control would admit every client, so it must refuse
-/// such a checkpoint.
+/// The format version of a registry with admin API users (operators) or private (closed) groups. A build
+/// without access control would admit every client, so it must refuse such a checkpoint.
 const WITH_OPERATORS: u8 = 2;
 /// The format version with placement inputs, keyspace settings or certificates. A build that dropped them would place new groups
 /// differently from the other stores, and would accept revoked certificates.
 const WITH_SETTINGS: u8 = 3;
-/// The format version once a voter of the registry has been demoted. A build that skipped that step in the log would diverge.
+/// The format version once a voter of the registry's own Raft group has been demoted to a learner. A build
+/// that does not know that command would skip it in the log, and diverge.
 const WITH_DEMOTIONS: u8 = 4;
 /// The checkpoint and its copy.
 const FILES: [&str; 2] = ["registry", "registry.copy"];
@@ -161,7 +163,8 @@ impl StateMachine for RegistryMachine {
         self.applied = applied;
         self.registry = registry;
         self.publish.send_replace(Arc::new(self.registry.clone()));
-        // Update the second checkpoint file too: the log no longer covers its old state.
+        // Rewrite both checkpoint files. The log was reset to the snapshot, so it could no longer bring the
+        // older copy up to date.
         self.sync().map(|_| ())
     }
 

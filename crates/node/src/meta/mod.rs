@@ -47,7 +47,7 @@ use pontoon_raft_core::types::GroupId;
 
 /// The meta group.
 pub const META_GROUP: GroupId = GroupId(0);
-/// The keyspace `default`, which always exists.
+/// The group of the keyspace named `default`, which always exists.
 pub const DEFAULT_GROUP: GroupId = GroupId(1);
 /// The name of the keyspace that holds the audit log.
 pub const AUDIT_NAME: &str = "pontoon-audit";

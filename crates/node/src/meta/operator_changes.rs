@@ -1,4 +1,5 @@
-//! Commands on operators and closed (private) groups. Each command carries its own timestamp, so all stores apply it identically.
+//! The commands on operators (the users of the admin API) and on closed groups, which only authorized clients
+//! can see. Each command carries its own timestamp, so all stores apply it identically.
 
 use super::AUDIT_NAME;
 use super::commands::{MetaReply, meta_command};
@@ -156,9 +157,10 @@ impl Registry {
                 "nobody could log in as an admin any more; add another admin first, or confirm with --open-to-all (for a token, --lock-out)",
             );
         }
-        // Without an admin, any client could open the closed groups.
+        // Refuse to remove the last admin while groups are private (closed): any client could then make them
+        // public.
         let closed = self.closed.iter().filter_map(|id| self.groups.get(id)).map(|group| group.name.as_str());
-        // The audit log cannot be opened, so it does not count.
+        // The audit log can never be made public, so it does not count.
         let closed = closed.filter(|name| *name != AUDIT_NAME);
         let closed: Vec<_> = closed.collect();
         if !changed.ask_for_login() && self.operators.ask_for_login() && !closed.is_empty() {
@@ -171,7 +173,8 @@ impl Registry {
         MetaReply::default()
     }
 
-    /// Refuses to close a group unless an admin exists: otherwise any client could open it again.
+    /// Refuses to make a group private (closed) unless an admin exists: otherwise any client could make it
+    /// public again.
     fn check_guarded(&self) -> Result<(), MetaReply> {
         let refused = "there is no admin, so any client could reopen the keyspace; add one first (`pontoon operator add`)";
         self.operators.ask_for_login().then_some(()).ok_or_else(|| MetaReply::refused(refused))
@@ -219,7 +222,7 @@ impl Registry {
             return MetaReply::missing(format!("there is no keyspace or log with the id {gone:016x}"));
         }
         let reply = self.change_operators(put.at_ms, put.locks_out, |operators| operators.put(put));
-        // Only an admin may admit stores.
+        // Only an admin may admit stores, so drop the join tokens of a user who is no longer an admin.
         if let Some(demoted) =
             put.operator.as_ref().filter(|it| reply.is_done() && it.role() != OperatorRole::Admin)
         {

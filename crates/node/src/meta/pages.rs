@@ -131,7 +131,8 @@ impl<K: Ord + Clone, V: Clone> Pages<K, V> {
         self.len += 1;
         page.insert(place, (key, value));
         if page.len() > PAGE_MAX {
-            // Keys are often inserted in ascending order. In that case, leave a full page behind.
+            // Keys are often inserted in ascending order. In that case, split so that the first page stays
+            // full.
             let appends = is_last && place + 1 == page.len();
             let rest = page.split_off(if appends { PAGE_MAX } else { PAGE_MAX / 2 });
             self.pages.insert(at + 1, Arc::new(rest));

@@ -30,7 +30,8 @@ const MOVES_MAX: usize = 16;
 /// The most steps in one plan, which the meta group commits as one batch.
 const STEPS_MAX: usize = 64;
 
-/// The meta group leader's view of the stores.
+/// What the planner knows besides the registry: the stores' liveness and the time, as seen by the leader of
+/// the registry's Raft group.
 #[derive(Clone, Debug, Default)]
 pub struct Observed {
     /// The reachable stores, including the leader's own.
@@ -105,7 +106,8 @@ impl<'a> Planner<'a> {
             {
                 *n += count;
             }
-            // A move that cannot progress must not hold up the others.
+            // Count only the replica moves that can make progress, so that a stuck one does not use up the
+            // limit on concurrent moves.
             if is(replica, &[ReplicaState::Joining]) && has_quorum && observed.alive.contains(&replica.store)
             {
                 moves += count;
@@ -175,8 +177,9 @@ impl<'a> Planner<'a> {
         replaced.or_else(|| voters().max_by_key(rank))
     }
 
-    /// Permanently deletes soft-deleted groups whose grace period has ended, or that lost their quorum with a kicked store. Such
-    /// a group cannot move its replicas, so it would block the removal of that store.
+    /// Permanently deletes soft-deleted groups whose grace period has ended, or that lost their quorum when a
+    /// store was forcibly removed. A group without a quorum cannot move its replicas, so it would block the
+    /// removal of that store.
     fn retired(&mut self) {
         let (registry, observed) = (self.registry, self.observed);
         let is_over = |group: &&GroupRecord| group.retired.is_some_and(|r| r.until_ms <= observed.now_ms);
@@ -244,7 +247,8 @@ impl<'a> Planner<'a> {
             }
         } else if good > wished {
             self.busy = true;
-            // One at a time, so that a voter that is down has left the configuration before a live one does.
+            // Remove one voter at a time, so that a voter that is down has left the configuration before a
+            // live one does.
             let is_removing = group.replicas.iter().any(|r| is(r, &[ReplicaState::Removing]));
             if !is_removing && let Some(replica) = self.surplus(group) {
                 self.remove(group, replica);

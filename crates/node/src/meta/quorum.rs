@@ -102,7 +102,7 @@ mod tests {
         assert_eq!(of(&five, &[1, 2, 3, 4], 2), Ok(()), "asked for again");
     }
 
-    /// `default` has three voters on four stores.
+    /// The keyspace named `default` has three voters in a cluster of four stores.
     #[test]
     fn a_possible_replacement_counts_towards_the_quorum() {
         let mut four = cluster(4);

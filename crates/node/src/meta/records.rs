@@ -111,7 +111,8 @@ impl RemovedStore {
     }
 }
 
-/// The meta group's state. Clones share their groups, so cloning is cheap. `wire.rs` has the encoding.
+/// The cluster's metadata: its stores, groups and access control. It is the state of the meta group. Clones
+/// share their groups, so cloning is cheap. `wire.rs` has the encoding.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Registry {
     /// The stores, by id.
@@ -133,7 +134,8 @@ pub struct Registry {
     pub removed: BTreeMap<u64, RemovedStore>,
     /// The last [`RECOVERIES_MAX`] recoveries from quorum loss, oldest first.
     pub recoveries: Vec<RecoveryRecord>,
-    /// The secrets with which stores sign forwarded identities, newest first; at most two.
+    /// The secrets with which stores sign a client's identity when they forward its request, newest first; at
+    /// most two.
     pub vouch_secrets: Vec<VouchSecret>,
     /// The users of the admin API.
     pub operators: Operators,
@@ -145,7 +147,8 @@ pub struct Registry {
     pub sites: Sites,
 }
 
-/// The current secret and its predecessor, so that a signature made just before a rotation still verifies.
+/// The number of signing secrets that are kept: the current one and its predecessor, so that a signature made
+/// just before a rotation still verifies.
 pub(super) const VOUCH_SECRETS_MAX: usize = 2;
 
 /// The length of a [`VouchSecret`], equal to the output length of the hash used for signing.
@@ -214,7 +217,8 @@ pub struct RecoveredGroup {
 }
 
 impl Registry {
-    /// Returns whether the registry holds state that only its third format version has.
+    /// Returns whether the registry holds state that needs version 3 of its checkpoint format: placement
+    /// inputs, keyspace settings or certificates.
     #[must_use]
     pub fn needs_format_3(&self) -> bool {
         self.sites.in_use || self.credentials != Credentials::default()
@@ -226,8 +230,8 @@ impl Registry {
         self.meta.is_some()
     }
 
-    /// Fills in the fields that a version without membership changes did not write. Deterministic: it depends only on the
-    /// registry.
+    /// Fills in the fields that an older release, one without membership changes, did not write.
+    /// Deterministic: it depends only on the registry.
     pub fn upgrade(&mut self) {
         if self.stores.is_empty() {
             return;
@@ -283,8 +287,8 @@ impl Registry {
         self.meta.iter().chain(self.groups.values())
     }
 
-    /// Returns the meta group and one group of each placement class ([`Groups::sorts`]). This is sufficient for any check that
-    /// depends only on replica placement.
+    /// Returns the meta group, and one representative of each set of groups with the same replica placement
+    /// ([`Groups::sorts`]). This is sufficient for any check that depends only on placement.
     pub fn group_sorts(&self) -> impl Iterator<Item = &GroupRecord> {
         self.meta.iter().chain(self.groups.sorts().map(|(first, _)| first))
     }

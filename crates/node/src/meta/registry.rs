@@ -24,7 +24,8 @@ pub fn check_group_name(name: &str) -> Result<(), String> {
         && name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')
         && !name.starts_with('-')
         && !name.ends_with('-');
-    // "0123" would read as part of an IP address; "localhost" means `default`.
+    // Reserved names: an all-digit name would read as part of an IP address, and the host "localhost" selects
+    // the keyspace named `default`.
     let reserved = name == "localhost" || name.bytes().all(|b| b.is_ascii_digit());
     if fits && !reserved {
         return Ok(());
@@ -371,7 +372,7 @@ mod tests {
         let founded = Registry::bootstrap((1..=3).map(|i| joiner(i, &format!("n{i}"), "")));
         let mut now = founded.clone();
         create(&mut now, "a", 2);
-        // The registry as a version without membership changes wrote it.
+        // The registry as an older release, one without membership changes, wrote it.
         let mut old = now.clone();
         (old.meta, old.election_timer_ms) = (None, 0);
         old.founders.clear();

@@ -38,11 +38,13 @@ impl Registry {
     #[must_use]
     pub fn replication(&self, alive: &BTreeSet<u64>) -> Replication {
         let members = self.stores.values().filter(|store| store.stays() && !store.learner).count();
-        // A cluster that has never had three stores is not short of replicas; one that has lost its third store is.
+        // Count former stores too. A cluster that has never had three stores is not under-replicated, but one
+        // that has lost its third store is.
         let former = self.stores.values().filter(|store| store.goes() && store.lineage != 0).count()
             + self.removed.values().filter(|store| store.lineage != 0).count();
         let wanted = |group: &GroupRecord| match group.is_cluster_wide() {
-            // An operator cannot lower the count of a cluster-wide group, so one store must be enough after a shrink.
+            // An administrator cannot lower the voter count of a group that follows the cluster's size. A
+            // cluster that was shrunk to one store must therefore not report it as under-replicated.
             true if members == 1 => 1,
             true => FAULT_TOLERANT_VOTERS_MIN.min(members + former),
             false => (group.wished as usize).min(members + former),
@@ -58,7 +60,8 @@ impl Registry {
         }
     }
 
-    /// Counts the groups, the registry included, that would lose their quorum if `store` stopped. Only voters on `fit` stores count.
+    /// Counts the groups, including the one for the cluster's metadata, that would lose their quorum if
+    /// `store` stopped. Only voters on the stores in `fit` count towards a quorum.
     #[must_use]
     pub fn stopped_with(&self, store: u64, fit: &BTreeSet<u64>) -> GroupSample {
         let stops = |group: &GroupRecord| group.needs(store, |other| fit.contains(&other));

@@ -63,7 +63,8 @@ impl Registry {
         Some(format!("{alias} selects the keyspace {} already; choose another name", owner.name))
     }
 
-    /// Refuses a name for `group` if another keyspace has an alias with that first label, and would get its clients.
+    /// Refuses the name `name` for `group` if another keyspace has a host name alias that begins with
+    /// `name.`. Clients that dial that host to reach `name` would get the other keyspace.
     pub(super) fn check_not_aliased(&self, name: &str, group: u64) -> Result<(), MetaReply> {
         let prefix = format!("{name}.");
         let mut aliases = self.groups.aliases_under(&prefix);
@@ -76,7 +77,8 @@ impl Registry {
         }
     }
 
-    /// Removes the aliases of an undeleted keyspace that have come to select another one.
+    /// After a keyspace is undeleted, removes its host name aliases that now conflict with another keyspace
+    /// or a store.
     pub(super) fn drop_conflicting_aliases(&mut self, group: u64) {
         let Some(record) = self.groups.get(&group) else { return };
         let aliases = record.aliases().iter().filter(|alias| self.alias_conflict(record, alias).is_none());
@@ -170,7 +172,7 @@ impl Registry {
             Ok(settings) => settings,
             Err(error) => return MetaReply::refused(error),
         };
-        // A deleted keyspace keeps its aliases until another keyspace takes them.
+        // A soft-deleted keyspace keeps its host name aliases until another keyspace takes them.
         for alias in &settings.aliases {
             let former =
                 self.groups.aliased(alias).map(|former| former.group).filter(|former| *former != group);

@@ -1,4 +1,5 @@
-//! The commands that change the stores' placement inputs, and the choice of a new group's stores.
+//! The commands that record each store's zone, free space, load and drain state, and the choice of a new
+//! group's stores from those inputs.
 
 use pontoon_raft_core::types::GroupId;
 use prost::Message as _;

@@ -14,11 +14,12 @@ pub struct Sites {
     /// The stores that have reported or are being drained, by id.
     #[prost(btree_map = "fixed64, message", tag = "1")]
     pub stores: BTreeMap<u64, Site>,
-    /// A command of registry format 3 has been applied, so earlier releases can neither replay the log nor read the checkpoint.
+    /// Set once a command has been applied that needs version 3 of the registry's format. Earlier releases
+    /// can then neither replay its log nor read its checkpoint.
     #[prost(bool, tag = "2")]
     pub in_use: bool,
-    /// A voter of the registry has been demoted, which needs registry format 4. Earlier releases would skip that step when they
-    /// replay the log.
+    /// Set once a voter of the registry's own Raft group has been demoted to a learner, which needs version 4
+    /// of the registry's format. Earlier releases would skip that command when they replay the log.
     #[prost(bool, tag = "3")]
     pub demotes: bool,
 }

@@ -9,8 +9,9 @@ use super::records::{
 const TEXT_BYTES_MAX: usize = 256;
 
 impl Registry {
-    /// Records a store's announcement. It must come from the store's original data directory, and not from an earlier start than
-    /// the latest known one: such an announcement is delayed, or comes from an old copy of the directory.
+    /// Records the name and addresses that a store announces when it starts. The announcement must come from
+    /// the store's original data directory, and its start counter must not be below the latest known one. A
+    /// lower counter means a delayed announcement, or an old copy of the directory.
     pub(super) fn announce(&mut self, mut store: StoreRecord) -> MetaReply {
         let id = store.store;
         let Some(known) = self.stores.get(&id) else {
@@ -20,7 +21,8 @@ impl Registry {
             return MetaReply { removed: removed.is_some(), ..MetaReply::missing(error) };
         };
         if store.lineage == 0 {
-            // The store's version has no data-directory ids. Keep the known values.
+            // The store runs a release without data directory ids. Keep the id and start counter that are
+            // already known.
             (store.lineage, store.start) = (known.lineage, known.start);
         } else if known.lineage != 0 && store.lineage != known.lineage {
             return MetaReply::refused(format!(

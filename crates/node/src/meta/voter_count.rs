@@ -1,7 +1,8 @@
 //! Decides how many voters a group should have.
 //!
-//! A tenant's keyspace has the count that it was given. The *cluster-wide* groups (the registry, `default` and the audit log) follow
-//! the cluster's size instead: they vote on every store, unless fewer voters let them survive the loss of a zone.
+//! A tenant's keyspace has the count that it was given. The *cluster-wide* groups (the cluster's metadata,
+//! the keyspace named `default` and the audit log) follow the cluster's size instead: they have a voter on
+//! every store, unless fewer voters let them survive the loss of a zone.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +18,8 @@ impl GroupRecord {
     /// Returns whether the group's voter count follows the size of the cluster.
     #[must_use]
     pub fn is_cluster_wide(&self) -> bool {
-        // The command that creates a group cannot express "on every store", so the audit log asks for the maximum.
+        // The command that creates a group always records a fixed voter count, so the audit log asks for the
+        // maximum to get a voter on every store.
         self.wished == 0 || (self.name == AUDIT_NAME && self.wished as usize == VOTERS_MAX)
     }
 }
@@ -28,15 +30,18 @@ impl Registry {
         self.stores.values().filter(|store| store.stays() && !store.learner)
     }
 
-    /// Returns whether the planner may demote voters of the registry: the cluster has zones, and every store can apply that step.
+    /// Returns whether the planner may demote voters of the Raft group that holds the cluster's metadata. It
+    /// may if the cluster has zones and every store supports demotions, or if one was already applied.
     pub(super) fn may_demote(&self) -> bool {
-        // A reserved store has no data directory yet, and one that is down or leaving may still replay the log.
+        // Check every store that has ever started, even one that is down or leaving, because it may still
+        // replay the log. A store that is only reserved has no data directory id (`lineage`) yet.
         let mut started = self.stores.values().filter(|store| store.lineage != 0);
         self.sites.demotes
             || (self.sites.has_zones() && started.all(|store| store.features & FEATURE_DEMOTION != 0))
     }
 
-    /// Returns the target number of voters of the cluster-wide groups, or `None` while a store has yet to report its zone.
+    /// Returns the target number of voters of the groups that follow the cluster's size, or `None` while a
+    /// store has yet to report its zone.
     fn cluster_wide_voters(&self) -> Option<usize> {
         let most = self.voting_stores().count().min(VOTERS_MAX);
         if !self.may_demote() {
@@ -46,7 +51,8 @@ impl Registry {
         for store in self.voting_stores() {
             *zone_sizes.entry(&self.sites.stores.get(&store.store)?.zone).or_default() += 1;
         }
-        // Zones are being added by a rolling restart. Shrinking now would only be undone.
+        // Some stores have no zone yet, as during a rolling restart that adds zones. Keep all voters, because
+        // a reduction would only be undone.
         if zone_sizes.contains_key("") {
             return Some(most);
         }

@@ -10,8 +10,9 @@ use pontoon_transport::{Direction, Identity, Lane, LinkErrorKind};
 use crate::lineage::{Fenced, LineageError};
 use crate::node::Node;
 
-/// A restarted store waits an election timeout plus this margin for peers that reject it. That is long enough for
-/// them to drop the dead connection of its previous process, and for one more attempt.
+/// If peers reject a restarted store's handshake, it keeps trying for an election timeout plus this margin.
+/// That is long enough for them to drop the dead connection of its previous process, and for one more
+/// attempt.
 const PEER_WAIT_MARGIN: Duration = Duration::from_secs(3);
 /// The largest election timeout that a restarted store uses to compute its wait for peers. After this long, a
 /// peer's keep-alive has detected that the store's previous process is dead.

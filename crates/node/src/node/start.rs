@@ -188,7 +188,7 @@ impl Node {
         self.inner.transport.announce(FEATURE_VOTE_SUPPRESSION);
     }
 
-    /// Waits until any lease that an earlier process of this store granted has expired.
+    /// Waits until any leader lease that an earlier process of this store granted has expired.
     pub(crate) async fn wait_for_lease_expiry(&self) {
         tokio::time::sleep_until(self.inner.clock.instant(VOTE_SUPPRESSION_MS).into()).await;
     }

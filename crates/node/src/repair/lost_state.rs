@@ -18,14 +18,15 @@ use pontoon_raft_core::types::{GroupId, LogIndex, ReplicaId, SnapshotMeta};
 
 use crate::monitoring::log_digest::LogDigest;
 
-/// Rate-limited, because a store may lose thousands of states at once.
+/// The rate limiter for log messages about lost states. A store may lose thousands of states at once.
 pub(crate) static LOST: LogDigest = LogDigest::new("further replicas have lost or discarded their state");
 
 /// The time that a leader has to start sending a requested snapshot, in milliseconds. After that, the next
 /// group on this store may request its snapshot.
 pub(crate) const SNAPSHOT_START_TIMEOUT_MS: u64 = 3_000;
-/// After this many election timeouts without a leader, a replica without state campaigns anyway, because its log may
-/// be the only one that can win. It leads until another replica has that log.
+/// After this many election timeouts without a leader, a replica that has lost its state campaigns anyway,
+/// because it may have the only log that can win. It then leads until another replica has caught up with that
+/// log.
 const LEADERLESS_TIMEOUTS_MAX: u64 = 4;
 /// The cap on a group's position in the queue to request a snapshot. The retry delay grows with the position,
 /// so this bounds it.

@@ -59,7 +59,8 @@ impl Shard {
         }
     }
 
-    /// Starts the next elections among the groups whose timers have been suspended since the start.
+    /// Starts the next elections among the groups whose election timers have been suspended since the store
+    /// started.
     pub(crate) fn start_some(&mut self, now: u64, disk: DiskHealth) {
         let has_leader = |group| match self.groups.get(&group) {
             Some(host) => host.core.leader().is_some(),

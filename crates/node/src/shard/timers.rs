@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use pontoon_raft_core::types::GroupId;
 
-/// The deadlines in order, in milliseconds of the node's clock. Each group also keeps its own, so that the many
-/// updates that change nothing need no look-up.
+/// The groups' tick deadlines in order, in milliseconds of the node's clock. Each group also keeps a copy of
+/// its own deadline, so that the many updates that change nothing need no look-up.
 #[derive(Debug, Default)]
 pub(crate) struct Timers(BTreeSet<(u64, GroupId)>);
 
@@ -14,8 +14,9 @@ pub(crate) struct Timers(BTreeSet<(u64, GroupId)>);
 pub(crate) struct Timer(Option<u64>);
 
 impl Timers {
-    /// Sets or clears a group's deadline. An earlier deadline is kept, and the caller sets the timer again when that
-    /// expires. This avoids an update for every heartbeat, each of which postpones the election.
+    /// Sets or clears a group's deadline. If the group already has an earlier deadline, that one is kept, and
+    /// the caller sets the timer again when it expires. This avoids an update for every heartbeat, each of
+    /// which postpones the election.
     pub(crate) fn set(&mut self, group: GroupId, timer: &mut Timer, deadline: Option<u64>) {
         if let (Some(old), Some(at)) = (timer.0, deadline)
             && old <= at

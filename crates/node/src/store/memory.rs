@@ -48,7 +48,8 @@ pub(super) struct Applied<S> {
 pub(super) struct SharedState<S>(Mutex<Applied<S>>);
 
 impl<S> SharedState<S> {
-    /// Ignores poisoning. Readers cannot modify the state, and a panic in `apply` leaves the index at zero.
+    /// Locks the state, and ignores mutex poisoning. That is safe: readers cannot modify the state, and a
+    /// panic in `apply` leaves the applied index at zero, so no reader accepts the state.
     pub(super) fn lock(&self) -> MutexGuard<'_, Applied<S>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

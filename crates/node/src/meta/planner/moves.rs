@@ -8,13 +8,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::super::records::{GroupRecord, ReplicaState};
 use super::{MOVES_MAX, Planner};
 
-/// A heavy group moves only if the two stores' total weights differ by more than `1 / WEIGHT_GAP_DIVISOR` of the larger total.
+/// A heavily loaded group moves between two stores only if their total weights (a measure of size and request
+/// rate) differ by more than `1 / WEIGHT_GAP_DIVISOR` of the larger total.
 const WEIGHT_GAP_DIVISOR: u64 = 4;
 
 impl Planner<'_> {
     /// The stores that could get a replica of the group now.
     pub(super) fn targets<'s>(&'s self, group: &'s GroupRecord) -> impl Iterator<Item = u64> + 's {
-        // Health probes read `default`, so even a draining or nearly full store may get a replica of it.
+        // Health probes read the keyspace named `default` (`wished == 0`), so even a draining or nearly full
+        // store may get a replica of it.
         let accepts = |store: u64| group.wished == 0 || self.registry.sites.accepts(store);
         let is_free = |store: u64| self.observed.alive.contains(&store) && group.on(store).is_none();
         self.load.keys().copied().filter(move |store| is_free(*store) && accepts(*store))
@@ -41,8 +43,9 @@ impl Planner<'_> {
         })
     }
 
-    /// Ranks the placement that results from moving the group's replica from `from` to `to`, by zone crowding and then by leader
-    /// zone. Lower is better. `from == to` ranks the current placement.
+    /// Ranks the placement that results from moving the group's replica from `from` to `to`: first by the
+    /// number of its other replicas in the target's zone, then by whether the target provides the preferred
+    /// leader zone. Lower is better. `from == to` ranks the current placement.
     fn rank(&self, group: &GroupRecord, from: u64, to: u64) -> (usize, bool) {
         (self.crowding(group, to, from), !self.hosts_leader_zone(group, to, from))
     }
@@ -93,7 +96,8 @@ impl Planner<'_> {
         voters.filter(move |from| may_move && self.rank(group, *from, to) <= self.rank(group, *from, *from))
     }
 
-    /// Balances the stores: heavy groups by weight, one at a time, then all other groups by count.
+    /// Balances the stores. First moves the heaviest groups, one at a time, to even out the stores' weights
+    /// (size and request rate). Then moves other groups to even out the replica counts.
     pub(super) fn balance(&mut self) {
         if self.busy || self.moves > 0 {
             return;
@@ -143,7 +147,8 @@ impl Planner<'_> {
 }
 
 impl<'a> Planner<'a> {
-    /// Returns the move of a heavy group that narrows the widest gap between two stores' weights without reversing it.
+    /// Picks a heavy group to move, as `(group, from, to)`. The move narrows the widest gap between two
+    /// stores' total weights (size and request rate) without reversing it.
     fn move_by_weight(
         &self,
         weights: &BTreeMap<u64, u64>,
@@ -151,7 +156,8 @@ impl<'a> Planner<'a> {
     ) -> Option<(&'a GroupRecord, u64, u64)> {
         let registry = self.registry;
         let heavy = || weights.iter().filter_map(|(id, weight)| Some((registry.groups.get(id)?, *weight)));
-        // Totals follow from the present placement. The stores' own totals would be stale for a minute after each move.
+        // Compute each store's total weight from the current placement. The totals that the stores report
+        // would be stale for a minute after each move.
         let mut totals = BTreeMap::<u64, u64>::new();
         for (group, weight) in heavy() {
             for voter in group.voters() {

@@ -65,7 +65,7 @@ impl World {
         )
     }
 
-    /// Returns the completions that the groups' leaders would report now.
+    /// Returns the confirmations of finished replica changes that the groups' leaders would send now.
     fn news(&self) -> Vec<Change> {
         self.news_of(self.registry.all_groups())
     }
@@ -527,7 +527,7 @@ fn thousands_of_groups_spread_over_six_stores() {
     }
     world.check();
     let loads = world.loads();
-    // `default` has a replica on every store.
+    // The extra replica on each store is that of the keyspace named `default`.
     assert!(loads.iter().all(|n| n.abs_diff(GROUPS / 2 + 1) <= 2), "{loads:?}");
     assert!(world.registry.groups.values().skip(1).all(|g| g.voters().count() == 3));
     assert!(world.registry.groups.sorts().count() <= 21, "few ways of three stores out of six");

@@ -1,5 +1,5 @@
-//! Chooses the voters of the meta group. Every store has a replica of it, so replicas never move: the planner promotes a learner and
-//! then demotes a voter.
+//! Chooses the voters of the meta group, which replicates the cluster's metadata. Every store has a replica
+//! of it, so replicas never move: the planner promotes a learner and then demotes a voter.
 
 use super::super::commands::meta_command::Step;
 use super::super::records::{GroupRecord, ReplicaRecord, ReplicaState, StoreRecord, StoreState};
@@ -45,7 +45,8 @@ impl Planner<'_> {
         meta.replicas.iter().filter(votes).map(|replica| replica.store).collect()
     }
 
-    /// Picks a learner if voters are missing, or if it can take the vote of a store in a more crowded zone.
+    /// Picks a learner to promote, if the group has too few voters, or if the learner can replace a voter
+    /// whose zone has more voters than its own.
     fn learner_to_promote<'r>(&self, meta: &'r GroupRecord) -> Option<&'r ReplicaRecord> {
         let (sites, voters) = (&self.registry.sites, self.meta_voters(meta));
         let crowding = |store: u64| sites.in_zone_of(store, voters.iter().copied());
@@ -80,7 +81,7 @@ impl Planner<'_> {
             let crowding = sites.in_zone_of(voter.store, voters.iter().copied());
             (self.lost.contains(&voter.store), crowding, is_down(voter), sites.is_draining(voter.store))
         })?;
-        // While another voter is down, the quorum may need this one.
+        // Do not demote a live voter while another voter is down, because the quorum may need it.
         (is_down(surplus) || !meta.voters().any(is_down)).then_some(surplus)
     }
 }

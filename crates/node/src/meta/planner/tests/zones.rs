@@ -64,7 +64,8 @@ impl World {
         self.zones(group).chars().collect::<BTreeSet<_>>().len()
     }
 
-    /// Settles, and checks that no step costs a group a zone or its quorum. Returns the number of new replicas.
+    /// Runs the planner until it has no more steps, and checks that no step costs a group a zone or its
+    /// quorum. Returns the number of new replicas.
     fn settle_safely(&mut self) -> usize {
         let mut placed = 0;
         for _ in 0..20_000 {
@@ -241,7 +242,7 @@ fn stale_or_indivisible_weights_move_nothing_back_and_forth() {
     let hosts = |world: &World| [world.on(heavy[0])[0], world.on(heavy[1])[0]];
     let placed = hosts(&world);
     assert_ne!(placed[0], placed[1]);
-    // The new host reports a moved group while the old host's report still lists it.
+    // A moved group's new store reports its weight while the old store's report still lists it.
     for (group, store) in heavy.iter().zip(placed).filter(|(_, store)| *store != 1) {
         world.report(store, |site| site.weights = [(*group, 5120)].into());
     }
