@@ -17,7 +17,8 @@ use super::cluster::STORES;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// `[from][to]`: whether data from one store to another is held back, as if TCP kept retransmitting it.
+/// A matrix indexed by `[from][to]`: whether data from one store to another is held back, as if TCP kept
+/// retransmitting it.
 type Lost = [[AtomicBool; STORES]; STORES];
 
 /// One proxy for each store.
@@ -94,7 +95,8 @@ async fn carry(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, lost: &AtomicBoo
     }
 }
 
-/// Finds the store that owns the socket with local address `from`, by the client address on its command line.
+/// Finds the store whose process owns the socket with the local address `from`. The store is identified by
+/// the client address on that process's command line.
 fn caller(from: SocketAddr, clients: &[String]) -> Option<usize> {
     let socket = PathBuf::from(format!("socket:[{}]", inode(from).ok()??));
     std::fs::read_dir("/proc").ok()?.flatten().find_map(|process| {

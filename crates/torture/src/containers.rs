@@ -221,7 +221,8 @@ impl ContainerTest {
         self.engine.run(number, &arguments).await
     }
 
-    /// The leader of the default keyspace, or a follower if `leads` is false.
+    /// Returns the number of the store that leads the default keyspace, or that of a follower if `leads` is
+    /// false.
     async fn pick(&self, leads: bool) -> anyhow::Result<usize> {
         let addresses: Vec<_> = (1..=3).map(|number| self.client(number)).collect();
         let leader = leader_of(&addresses).await?;

@@ -56,7 +56,7 @@ impl Engine {
         Err(reason.context("no network was tried")?)
     }
 
-    /// The address of the store of that number.
+    /// The IP address of the store with this number.
     pub(crate) fn ip(&self, number: usize) -> String {
         format!("{}.{}", self.subnet, 10 + number)
     }

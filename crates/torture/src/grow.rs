@@ -141,8 +141,8 @@ impl Observer {
         };
         for keyspace in list.iter().filter(|k| k.name.starts_with('w')) {
             let moving = of(&after, keyspace.id);
-            // Count a group's voters only if its pending moves were the same before and after it was listed.
-            // Otherwise the listing may be inconsistent.
+            // Count a group's voters only if its pending replica moves were the same before and after the
+            // keyspace listing. Otherwise the listing may be inconsistent.
             if of(&before, keyspace.id) == moving {
                 let votes = |store: &&u64| !moving.contains(store) && !is_dead(store);
                 self.least = self.least.min(keyspace.replicas.iter().filter(votes).count() as u64);

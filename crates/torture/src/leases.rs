@@ -216,7 +216,8 @@ impl LeaseHolder {
         }
     }
 
-    /// Resolves when the owner's store has not answered pings for a while.
+    /// Resolves when the store that this lease holder uses has been stopped for long enough that a client's
+    /// pings would time out.
     async fn until_store_unresponsive(&self) {
         let mut answered = Instant::now();
         while answered.elapsed() < PING_TIMEOUT {

@@ -21,7 +21,8 @@ const SETTLE: Duration = Duration::from_secs(10);
 /// The follower has caught up when it has the revision that the leader had this long ago.
 const LAG_MAX: Duration = Duration::from_millis(500);
 
-/// The targets: a store's growth over its baseline peak, and the throughput during the catch-up relative to the baseline.
+/// The benchmark's targets: the most that a store's memory may grow over its baseline peak, and the lowest
+/// throughput during the catch-up relative to the baseline.
 const GROWTH_MIB_MAX: f64 = 64.0;
 const THROUGHPUT_RATIO_MIN: f64 = 0.8;
 

@@ -167,7 +167,8 @@ fn summary(results: &Results, faults: &FaultLog, plan: &Plan) {
     }
 }
 
-/// The length and the start of the longest gap between consecutive times, in nanoseconds.
+/// Returns the length and the start of the longest gap between consecutive timestamps in `times`, in
+/// nanoseconds.
 pub(super) fn longest_gap(mut times: Vec<u64>) -> (f64, f64) {
     times.sort_unstable();
     let gaps = times.windows(2).map(|pair| (pair[1] - pair[0], pair[0]));

@@ -65,7 +65,8 @@ pub(crate) struct ResourceFaults {
     /// A disk for each store, if full disks are among the faults.
     disks: Vec<Disk>,
     idle: Vec<TcpStream>,
-    /// The only store whose files are damaged, so that the others can repair it.
+    /// The one store whose files get corrupted. It is always the same store, so that the others can repair
+    /// it.
     damaged: Option<usize>,
     ends: Vec<End>,
 }
@@ -215,7 +216,7 @@ impl ResourceFaults {
         prlimit(process, &format!("--{name}=1:")).await
     }
 
-    /// Opens idle connections. A store without a free slot closes them.
+    /// Opens idle client connections. A store at its connection limit closes them.
     async fn connect(&mut self, address: &str, count: usize) {
         self.ends.push(End::Clients);
         for _ in 0..count {

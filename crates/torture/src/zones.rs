@@ -26,7 +26,7 @@ const ZONES: [&str; 6] = ["a", "a", "b", "b", "c", "c"];
 const FAILING: [usize; 2] = [4, 5];
 /// Every keyspace must acknowledge a write within this time after its zone has failed.
 const RECOVERY_TARGET: Duration = Duration::from_secs(3);
-/// The stores' `--rebuild-after`. The time to full replication is reported without it.
+/// The stores' `--rebuild-after` delay. It is subtracted from the reported time to full replication.
 const REBUILD_AFTER: Duration = Duration::from_secs(3);
 /// The time under load before a fault.
 const WARM_UP: Duration = Duration::from_secs(5);

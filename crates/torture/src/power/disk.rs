@@ -89,7 +89,7 @@ enum Change {
 pub(super) struct Disk {
     rules: Rules,
     nodes: HashMap<u64, Node>,
-    /// The most recent parent directory of each node.
+    /// The most recent parent directory of each file or directory, by inode number.
     above: HashMap<u64, u64>,
     names_waiting: Vec<(u64, Naming)>,
     next_change: u64,
@@ -167,7 +167,8 @@ impl Disk {
         }
     }
 
-    /// Frees the files that are not open, have no name, and cannot get one back in a power cut.
+    /// Frees the files that are not open, have no directory entry, and cannot regain one when a power cut
+    /// undoes their removal.
     pub(super) fn free_unlinked(&mut self, is_open: impl Fn(u64) -> bool) {
         let mut named: HashSet<u64> =
             self.names_waiting.iter().flat_map(|(_, naming)| &naming.nodes).copied().collect();
@@ -296,7 +297,8 @@ impl Disk {
         steps.take_while(|at| *at != ROOT).collect()
     }
 
-    /// Makes the chosen entry changes durable, together with all earlier ones that affect the same nodes.
+    /// Makes the chosen changes of directory entries durable, together with all earlier ones that affect the
+    /// same files or directories.
     fn keep_names(&mut self, chosen: impl Fn(&Naming) -> bool) {
         let mut nodes = HashSet::new();
         let mut now = Vec::new();
@@ -385,7 +387,8 @@ impl Disk {
         }
     }
 
-    /// Keeps each entry, page and size at random. Returns the number of changes that survived.
+    /// Lets each unsynced directory entry, page and file size survive the power cut at random. Returns the
+    /// number of changes that survived.
     fn keep_some(&mut self, changes: Vec<(u64, Change)>, random: &mut SplitMix64) -> usize {
         let (mut lost, mut survived) = (HashSet::new(), 0);
         let mut sizes: HashMap<u64, u64> = HashMap::new();
@@ -432,7 +435,8 @@ impl Disk {
         survived
     }
 
-    /// Rebuilds the reachable nodes under new numbers, because the kernel caches the old ones.
+    /// After a power cut, rebuilds the reachable files and directories under new inode numbers, because the
+    /// kernel caches the old ones.
     fn start_again(&mut self) {
         let mut old = std::mem::take(&mut self.nodes);
         self.above.clear();

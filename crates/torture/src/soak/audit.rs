@@ -1,4 +1,4 @@
-//! Checks that the audit log has a record of every change that the operator made.
+//! Checks that the audit log has a record of every change that the soak test's simulated administrator made.
 
 use std::time::{Duration, SystemTime};
 
@@ -34,7 +34,7 @@ impl Expected {
     }
 }
 
-/// Returns the changes that have no record of their own.
+/// Returns the expected changes that have no audit record. Each record matches at most one change.
 pub(super) fn missing<'a>(expected: &'a [Expected], records: &[Value]) -> Vec<&'a Expected> {
     let mut unused: Vec<&Value> = records.iter().collect();
     let mut take =

@@ -111,7 +111,8 @@ impl Cli {
         retry(async || self.run(line).await).await
     }
 
-    /// Runs a command that changes the cluster once. If it succeeds, the audit log must have a `call` about `subject`.
+    /// Runs a command that changes the cluster, without retries. If it succeeds, the audit log must have a
+    /// record of the gRPC method `call` whose request contains `subject`.
     pub(super) async fn try_change(
         &self,
         call: &'static str,

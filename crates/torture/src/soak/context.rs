@@ -1,4 +1,5 @@
-//! The state that the operator, the faults and the checks share.
+//! The state that the soak test's simulated administrator (the operator), its fault injection and its checks
+//! share.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -27,7 +28,7 @@ pub(super) struct Context {
     pub(super) bucket: Server,
     /// The stores reach the bucket through this proxy.
     pub(super) bucket_proxy: Proxy,
-    /// True from the start of a bucket outage until the backup has caught up.
+    /// True from the start of an object storage outage until the continuous backup has caught up.
     pub(super) backup_may_lag: AtomicBool,
     /// No fault or operator action starts after this time.
     pub(super) end: Duration,

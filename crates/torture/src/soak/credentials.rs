@@ -74,7 +74,8 @@ async fn add_user(session: &mut Session, name: &str, password: &str, role: &str)
     auth!(session, user_grant_role, AuthUserGrantRoleRequest { user: name.into(), role: role.into() })
 }
 
-/// Creates the private keyspace and the owner of tenant number `index`. The login methods alternate.
+/// Creates the private keyspace of tenant number `index`, and the admin API user that owns it. Tenants take
+/// turns among the login methods.
 pub(super) async fn create_tenant(
     context: &Context,
     index: usize,

@@ -60,11 +60,13 @@ fn names_problem(status: &Value, names: &[&str], store: Option<usize>) -> bool {
     })
 }
 
-/// Whether `status --problems` shows nothing worse than a note. Two problems also depend on the test machine's speed:
+/// Whether `status --problems` shows nothing worse than a note. Two problems also depend on the test
+/// machine's speed:
 ///
 /// - `disk-slow` is ignored.
-/// - `store-silent` means no response within a second. Every store must meet that, but not all in the same call: `silent` holds
-///   the stores that have not met it in any call so far, and is updated.
+/// - `store-silent` means that a store did not respond within a second. Every store must respond in time at
+///   least once, but not all in the same call. `silent` holds the stores that have not done so in any call so
+///   far, and is updated.
 fn is_healthy(status: &Value, backup_may_lag: bool, silent: &mut Vec<usize>) -> bool {
     let Some(problems) = status["problems"].as_array() else { return false };
     let is_harmless = |problem: &Value| {
@@ -140,7 +142,7 @@ pub(super) struct Schedule<'a> {
     pub(super) faults: &'a [Fault],
     /// If the stores run an older binary, one of them is upgraded to this one after each fault.
     pub(super) binary: &'a Binary,
-    /// From this time on no fault restarts the first store, so that a leak can accumulate in it.
+    /// From this time on no fault restarts the first store, so that a resource leak has time to show in it.
     pub(super) spare_first_from: Duration,
     pub(super) seed: u64,
 }

@@ -75,7 +75,8 @@ pub(super) async fn operate(
     Ok(())
 }
 
-/// The lowest request limit is close to the tenant's demand, so that the stores refuse some requests.
+/// Returns random limits for a tenant that sends `rate` requests per second. The lowest request limit is
+/// close to the tenant's demand, so that the stores refuse some requests.
 pub(super) fn random_limits(rate: u32, random: &mut SplitMix64) -> Limits {
     Limits {
         requests: (u64::from(rate) + 10) * [2, 10, 50][random.below(3)],
@@ -84,8 +85,8 @@ pub(super) fn random_limits(rate: u32, random: &mut SplitMix64) -> Limits {
     }
 }
 
-/// Creates, uses and deletes a keyspace. It reuses the name of the previous one, and must be empty and
-/// private nonetheless.
+/// Creates, uses and deletes a scratch keyspace. Each one reuses the name of the previous scratch keyspace,
+/// and must still start empty and private.
 async fn create(context: &Context, tenant: &Tenant) -> anyhow::Result<()> {
     const NAME: &str = "scratch";
     let cli = &context.cli;
@@ -133,8 +134,9 @@ async fn limit(context: &Context, tenant: &Tenant, limits: Limits) -> anyhow::Re
     .await
 }
 
-/// Moves a replica to the first store from index `first` on that has none. Each attempt chooses again, because the planner and
-/// store replacements move replicas too.
+/// Moves one of a tenant's replicas to the first store, from index `first` on, that has no replica of it.
+/// Each attempt chooses the store again, because automatic placement and store replacements move replicas
+/// too.
 async fn move_replica(context: &Context, tenant: &Tenant, first: usize) -> anyhow::Result<()> {
     let (cli, keyspace) = (&context.cli, &tenant.name);
     retry(async || {

@@ -42,8 +42,9 @@ impl Metric {
         }
     }
 
-    /// The allowed growth from the middle third of the run to the last: a factor, and a constant in the metric's unit.
-    /// Growth at a constant rate from zero has the factor 1.67.
+    /// The growth that a metric may have from the middle third of the run to the last third: a factor, plus a
+    /// constant in the metric's unit. For comparison, a steady leak that starts from zero grows by the factor
+    /// 1.67.
     fn allowance(self) -> Option<(f64, f64)> {
         match self {
             Self::Writes => None,

@@ -43,7 +43,8 @@ pub(super) async fn from_random_point(
 ) -> anyhow::Result<()> {
     let back = i64::try_from(random.below(RECENT_REVISIONS))?;
     let (first, last) = retry(async || newest_range(context, tenant).await).await.context(Check::Restores)?;
-    // Accept any limits that the tenant has had, because the backup of keyspace definitions may lag too.
+    // Accept any limits that the tenant has had, because the backup's copy of the keyspace's settings may lag
+    // behind too.
     let limits = lock(&tenant.limits).clone();
     from_revision(context, tenant, (last - back).max(first), &limits).await
 }
@@ -122,7 +123,8 @@ async fn restore(context: &Context, tenant: &Tenant, source: &str, limits: &[Lim
             .recorder
             .violate(Check::Restores, format!("{name} had {limits:?}, and its copy is {description}"));
     }
-    // A renamed copy has no owners, and authentication stays enabled.
+    // A keyspace that is restored under a new name has no owner, and its etcd authentication stays enabled.
+    // Both of these callers must therefore be refused.
     let owner = Credentials { user: None, ..lock(&tenant.identity).clone() };
     let without_login = has_users.then(|| admin(context)).transpose()?;
     for (caller, credentials) in

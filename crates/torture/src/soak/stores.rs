@@ -24,7 +24,7 @@ const ZONES: [&str; STORES] = ["zone-a", "zone-b", "zone-c", "zone-a", "zone-b"]
 #[derive(Clone, Debug)]
 pub(super) struct Binary {
     pub(super) path: PathBuf,
-    /// Whether `serve` has `--zone`.
+    /// Whether this binary's `pontoon serve` accepts `--zone`.
     pub(super) has_zones: bool,
 }
 

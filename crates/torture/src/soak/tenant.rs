@@ -32,7 +32,7 @@ pub(super) enum Login {
     Token,
 }
 
-/// The limits that the operator varies.
+/// The keyspace limits that the simulated administrator changes during the run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Limits {
     pub(super) requests: u64,

@@ -47,8 +47,8 @@ fn change(tenant: &Tenant, event: &Event) -> Change {
     }
 }
 
-/// Checks a response without events. Every revision changes a watched key, so a progress notification may not be ahead of
-/// the events.
+/// Checks a watch response without events. Every revision changes a watched key, so a progress notification
+/// must not report a revision whose events have not arrived yet.
 fn check_eventless(response: &WatchResponse, next: i64) -> Result<(), String> {
     let (at, compacted) = (revision(response.header.as_ref()), response.compact_revision);
     if compacted != 0 && compacted <= next {
@@ -99,7 +99,8 @@ impl Watch {
                 }
                 Ok(Ok(None)) | Err(_) => return,
             };
-            // A refused watch and a notification for the whole stream have the id -1.
+            // Skip the watches that only add traffic. Responses with the id -1 are checked: they are a
+            // refused watch, or a notification for the whole stream.
             if response.watch_id > CHECKED_WATCH {
                 continue;
             }

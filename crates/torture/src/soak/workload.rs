@@ -32,7 +32,8 @@ const PODS: &str = "/registry/pods/";
 const WRITER_RATE: u32 = 5;
 /// Live pods for each writer.
 const PODS_PER_WRITER: usize = 8;
-/// The window of live pods advances by one pod at this interval. That keeps each key's history short for the checker.
+/// The clients write a sliding window of pod keys, which advances by one pod at this interval. That keeps
+/// each key's history short for the linearizability checker.
 const POD_INTERVAL: Duration = Duration::from_secs(3);
 const LEASE_TTL: Duration = Duration::from_secs(3);
 const LIST_INTERVAL: Duration = Duration::from_secs(2);
@@ -73,7 +74,7 @@ impl Workload {
             this.tasks.spawn(client(writers).list());
             this.tasks.spawn(client(writers + 1).hold_leases());
             this.tasks.spawn(client(writers + 2).probe(tenants[(index + 1) % tenants.len()].name.clone()));
-            // The other tenants rely on automatic compaction.
+            // Every other tenant compacts its own keyspace. The rest rely on automatic compaction.
             if index % 2 == 0 {
                 this.tasks.spawn(client(writers + 3).compact());
             }
@@ -227,7 +228,7 @@ impl Client {
         }
     }
 
-    /// Lists all keys at one store after another, and deletes the pods that have left the window.
+    /// Lists all keys at one store after another, and deletes the pod keys that the writers no longer use.
     async fn list(mut self) {
         while self.pause(LIST_INTERVAL).await {
             self.session.switch_to(self.session.store + 1);
@@ -331,7 +332,8 @@ impl Client {
         let mut store = 0;
         while self.pause(LIST_INTERVAL).await {
             store = (store + 1) % self.tenant.addresses.len();
-            // A password login would be refused before the read is sent, so the probe uses the tenant's current token.
+            // Use the tenant's current token and not its password. A password login to the other keyspace
+            // would be refused before the read is sent.
             let mut credentials = lock(&self.tenant.identity).clone();
             credentials.user = None;
             let mut session = self.tenant.session_as(&credentials.shared(), &other);

@@ -15,7 +15,8 @@ const PRINT_INTERVAL_SECONDS: usize = 15;
 /// The number of threads that are printed.
 const THREADS_PRINTED: usize = 8;
 
-/// Returns the figures of each second, and the duration in seconds, which is infinite if it exceeded `most`.
+/// Waits until `store` has caught up. Returns the clients' results for each second of the wait, and its
+/// duration in seconds, which is infinite if it exceeded `most`.
 pub(crate) async fn watch(
     load: &mut Load,
     field: &ProxiedCluster,

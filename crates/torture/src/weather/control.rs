@@ -27,8 +27,8 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(10);
 const DELAY_MAX: Duration = Duration::from_millis(25);
 /// A group with small entries, which shares the connection for log entries with the groups that saturate it.
 const SMALL_GROUP: GroupId = GroupId(100);
-/// The bound on a small entry's delay, as a fraction of an oversized entry's transfer time. It waits for the data in
-/// flight, and for its round-robin slot.
+/// The bound on a small entry's delay, as a fraction of an oversized entry's transfer time. The small entry
+/// has to wait for the data in flight, and for its group's turn on the connection.
 const SMALL_PART_MAX: f64 = 0.2;
 
 /// The size of the entries that saturate the link.
@@ -206,7 +206,7 @@ async fn beat(a: &End, b: &End, length: Duration, full: bool) -> anyhow::Result<
     Ok(delays)
 }
 
-/// Creates two ends, and waits until their links are up.
+/// Creates the two transports at the ends of the test link, and waits until they are connected.
 async fn linked(entries: Entries) -> anyhow::Result<(End, End)> {
     let (a, b) = (end(A, entries).await?, end(B, entries).await?);
     a.transport.set_peer(B, b.proxy.address.to_string());

@@ -21,9 +21,9 @@ const HANG_DURATION: Duration = Duration::from_millis(4500);
 const PAUSE_BETWEEN_HANGS: Duration = Duration::from_millis(500);
 /// The sampling interval of the unprocessed bytes.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
-/// Each group has nine replicas, so more groups would overload this machine.
+/// The most groups in the test. Each has nine replicas, so more would overload this machine.
 const GROUPS_MAX: u64 = 90;
-/// Small values would not fill the budget.
+/// The size of each value. Small values would not fill the slow store's budget for received data.
 const VALUE_BYTES: usize = 64 << 10;
 /// The store's receive budget in bytes: `TransportConfig::receive_bytes_max`.
 const BUDGET_BYTES: f64 = 64.0 * MIB;

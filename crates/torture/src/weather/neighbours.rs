@@ -147,7 +147,8 @@ fn millis(time: Duration) -> f64 {
 }
 
 impl NeighbourArguments {
-    /// Returns the rows, and the number of keyspaces that they need. Each row has fresh busy keyspaces after the quiet ones.
+    /// Returns the test case for each row of the table, and the total number of keyspaces that they need. The
+    /// quiet tenants use the first keyspaces, and each row's busy tenants get fresh ones after those.
     fn cases(&self) -> (Vec<Case>, u64) {
         let floods = if self.floods.is_empty() { Kind::value_variants() } else { &self.floods[..] };
         let mut keyspaces = self.neighbours.iter().copied().max().unwrap_or(0);

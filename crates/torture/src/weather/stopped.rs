@@ -42,7 +42,8 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
     field.cluster.resume(STOPPED)?;
     let back = print_seconds("it is back", load.watch_seconds(length).await);
     load.end().await;
-    // The stopped store's leaderships have moved, and are rebalanced from there.
+    // Some of the written groups may have a new leader: the stopped store's groups were taken over, and
+    // leaders are then rebalanced.
     let moved = elections(&at_first, &after, &plan.keyspaces);
     println!(
         "{moved} of the groups that are written to have another leader\nall healthy: {before}\nstopped: \

@@ -34,7 +34,8 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
     let lagging = load.watch(length).await;
     println!("it gets a tenth of that: {lagging}");
     let backlog = needed * 0.9 * lagging.seconds;
-    // Enough bandwidth for new writes, and twice as much for the backlog.
+    // Give the lagging follower three times the bandwidth that new writes need: one part for them, and two
+    // for its backlog.
     let rate = 3.0 * needed;
     field.wires[LAGS].set_rate(rate as u64);
     let mut memory = Memory::of(&field, &[LEADER]).await?;
