@@ -70,7 +70,7 @@ impl Dataset {
         self.keys[random.below(self.keys.len())].clone()
     }
 
-    /// Returns the exclusive end of the key range; `0` is the byte after `/`.
+    /// Returns the exclusive end of the range of keys with the prefix `bench/`. In ASCII, `0` follows `/`.
     pub(super) fn end(&self) -> Bytes {
         Bytes::from_static(b"bench0")
     }

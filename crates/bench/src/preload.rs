@@ -76,7 +76,8 @@ fn count(dataset: &Dataset) -> RangeRequest {
     }
 }
 
-/// Writes all keys of one keyspace, unless it already has that many. Reports progress to `written`.
+/// Writes all benchmark keys to one keyspace, unless it already has at least that many. Reports progress to
+/// `written`.
 async fn fill(
     client: &mut KvClient<StoreChannel>,
     dataset: &Dataset,

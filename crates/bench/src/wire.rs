@@ -42,7 +42,8 @@ pub(super) struct Connection {
 
 #[derive(Debug)]
 struct State {
-    /// Incremented on each reconnection. A client that saw an older generation fail just uses the current one.
+    /// Incremented on each reconnection. A client whose call failed on an older connection uses the current
+    /// one, and does not reconnect again.
     generation: u64,
     sender: Option<SendRequest<Bytes>>,
     last_failure: Option<(Instant, String)>,
@@ -56,7 +57,8 @@ impl Connection {
         Ok(Self { address: address.clone(), dialer: dialer.clone(), state })
     }
 
-    /// Returns a sender newer than generation `broken`, with its generation. Reconnects if necessary.
+    /// Returns the sender of a connection newer than `broken`, the generation (reconnection count) that the
+    /// caller saw fail. Also returns the sender's generation. Reconnects if necessary.
     async fn sender(&self, broken: u64) -> Result<(u64, SendRequest<Bytes>), String> {
         let mut state = self.state.lock().await;
         if state.generation <= broken {
