@@ -60,7 +60,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest time that a store delays its `ready` line while it cannot complete its peer handshakes or announce its addresses.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The interval at which a joining store checks whether it has become the meta group's leader.
+/// The interval at which a joining store checks whether it leads the meta group, the Raft group that holds
+/// the cluster's metadata.
 const LEADERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs a store until shutdown.
@@ -106,11 +107,11 @@ struct StartupSteps {
     reconciler: Reconciler,
     machine: RegistryMachine,
     registry_lost: bool,
-    /// The registry as it was at start-up.
+    /// The cluster's metadata (the registry) as this store knew it at start-up.
     known: Arc<Registry>,
     /// The peers for the start-up handshake, which must complete before this store participates.
     others: BTreeMap<StoreId, String>,
-    /// For a joining store, its assigned replica of the meta group.
+    /// For a joining store, its assigned replica of the meta group, which holds the cluster's metadata.
     joins_as: Option<ReplicaId>,
 }
 
@@ -218,7 +219,8 @@ impl Store {
         self.tasks.spawn(task);
     }
 
-    /// Returns the peers for the start-up handshake and, for a joining store, its replica of the meta group.
+    /// Returns the peers for the start-up handshake. For a joining store, also returns its assigned replica
+    /// of the meta group, which holds the cluster's metadata.
     fn handshake_peers(
         &self,
         known: &Registry,
@@ -608,8 +610,9 @@ fn announce_ready(header: &Header, config: &Config) {
     ));
 }
 
-/// Waits until this store leads the meta group and has applied all committed changes. A joining store can become leader before
-/// the registry records it as a member, and then only this store can record that.
+/// Waits until this store leads the meta group, which replicates the cluster's metadata (the registry), and
+/// has applied all committed changes. A joining store can become that leader before the registry records it
+/// as a member, and then only this store can record that.
 async fn leads_meta(node: &Node) {
     let leads = || node.leads(META_GROUP);
     while !leads() || node.read_barrier(META_GROUP).await.is_err() {
@@ -617,7 +620,8 @@ async fn leads_meta(node: &Node) {
     }
 }
 
-/// Opens the meta group: as an initial voter or, with `joining`, as the replica that was assigned on admission.
+/// Opens this store's replica of the group that holds the cluster's metadata: as an initial voter or, with
+/// `joining`, as the replica that the cluster assigned when it admitted the store.
 async fn open_meta(
     node: &Node,
     registry: &Registry,

@@ -261,7 +261,8 @@ pub(crate) struct Config {
     pub(crate) tls: TlsConfig,
 }
 
-/// Returns the first `StateDirectory=` of the systemd unit. Unlike a flag in the unit, it does not override the configuration file.
+/// Returns the first `StateDirectory=` of the systemd unit, as the default data directory. A `--data-dir`
+/// flag in the unit would override the configuration file; a default does not.
 fn state_directory() -> Option<&'static str> {
     static FIRST: LazyLock<Option<String>> = LazyLock::new(|| {
         let all = std::env::var("STATE_DIRECTORY").ok()?;
@@ -270,7 +271,7 @@ fn state_directory() -> Option<&'static str> {
     FIRST.as_deref()
 }
 
-/// Parses the URL of a collector.
+/// Parses the URL of an OpenTelemetry collector.
 fn collector(text: &str) -> Result<String, String> {
     let text = text.trim();
     let bare = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');

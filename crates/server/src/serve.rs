@@ -25,8 +25,9 @@ pub(crate) fn run(args: ServeArgs, failure_test: Option<Injection>) -> anyhow::R
         exit_with_parent()?;
     }
     let config = Config::from_args(args)?;
-    // A restore from the console needs temporary files, and a container's root file system is often read-only. The files are unnamed,
-    // so none is left in the data directory. The override fails only if an empty TMPDIR has already been replaced.
+    // Fall back to the data directory for temporary files. A restore from the web console needs them, and a
+    // container's root file system is often read-only. The files are unnamed, so none is left behind. The
+    // override fails only if the temporary directory was already overridden because `TMPDIR` is empty.
     if tempfile::tempfile().is_err() {
         let _ = tempfile::env::override_temp_dir(&config.data_dir);
     }
@@ -45,7 +46,8 @@ pub(crate) fn run(args: ServeArgs, failure_test: Option<Injection>) -> anyhow::R
     vitals::count_panics();
     let began = Instant::now();
     let served = runtime.block_on(async {
-        // Run `release_free_memory` on this thread too: it reads the log at start-up, and the allocator's pages are per thread.
+        // Run `release_free_memory` on this thread too. This thread reads the log at start-up, and the
+        // allocator keeps its pages per thread.
         let served = tokio::select! {
             served = compose::serve(config) => served,
             never = release_free_memory() => match never {},

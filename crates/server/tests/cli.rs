@@ -48,7 +48,8 @@ fn help_and_version_succeed() {
     }
 }
 
-/// `REWRITE=1 cargo test --workspace --test e2e command_reference` updates the page.
+/// Checks that `docs/src/commands.md` matches the binary.
+/// `REWRITE=1 cargo test --workspace --test e2e command_reference` updates that page.
 #[test]
 fn the_command_reference_is_current() {
     let output = pontoon(&["reference"], &[]);

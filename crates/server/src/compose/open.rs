@@ -127,7 +127,8 @@ impl Prepared {
     }
 }
 
-/// Gets a joining store admitted, and determines the advertised client address. Returns `None` if shutdown was requested.
+/// If the store is joining a cluster, asks the cluster to admit it. Also determines the advertised client
+/// address. Returns `None` if shutdown was requested.
 pub(super) async fn join(
     config: &mut Config,
     log: LogStore,
@@ -202,7 +203,8 @@ pub(super) struct Opened {
     pub(super) own: StoreRecord,
     /// The cluster's join response, if the store is joining a running cluster.
     pub(super) granted: Option<Granted>,
-    /// Whether the local registry was lost and must be fetched from another store.
+    /// Whether the local copy of the cluster's metadata (the registry) was lost, and must be fetched from
+    /// another store.
     pub(super) registry_lost: bool,
 }
 
@@ -319,7 +321,8 @@ impl Opened {
     }
 }
 
-/// Returns a placeholder for a lost registry. It has the addresses of the peers from which the real one is fetched.
+/// Returns a placeholder for a lost copy of the cluster's metadata (the registry). It has the addresses of
+/// the peers from which the real one is fetched.
 fn lost_registry(config: &Config, header: &Header) -> anyhow::Result<Registry> {
     let named = Config { name: Some(header.name.clone()), ..config.clone() };
     if config.initial_cluster.is_empty() {
@@ -334,7 +337,8 @@ fn lost_registry(config: &Config, header: &Header) -> anyhow::Result<Registry> {
     Ok(founding_registry(&named.bootstrap()?, config.election_timeout))
 }
 
-/// Returns whether `--initial-cluster` lists current members of a cluster that was bootstrapped with this token but other names.
+/// Returns whether `--initial-cluster` describes this cluster after its membership has changed: the cluster
+/// token matches the one that it was bootstrapped with, and every listed name is a current member.
 fn names_a_grown_cluster(config: &Config, header: &Header, registry: &Registry) -> bool {
     let mut founders: Vec<_> = registry.founders.iter().map(|store| store.name.as_str()).collect();
     founders.sort_unstable();

@@ -40,7 +40,8 @@ pub(super) fn begin_rejoin(config: &Config, log: &LogStore) -> Option<anyhow::Er
     }
 }
 
-/// Finishes the rejoin that [`begin_rejoin`] started in the previous process.
+/// If the cluster rejected this data directory and the previous process asked to rejoin as a new member
+/// ([`begin_rejoin`]), prepares the directory to join.
 pub(super) fn resume_rejoin(config: &Config) -> anyhow::Result<()> {
     let Some(name) = config.name.as_ref().filter(|_| !config.rejoin.is_empty()) else { return Ok(()) };
     rejoin::resume(&config.data_dir, name, &config.advertise_peer.to_string(), &config.rejoin)

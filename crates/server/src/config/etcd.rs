@@ -35,8 +35,8 @@ pub(crate) struct EtcdArgs {
     #[arg(long)]
     pub(crate) keyspace_metrics: bool,
 
-    /// `FLAG=SCHEME` for each URL that [`translate`] has reduced to an address. TLS may be configured in a file, so the schemes can
-    /// be checked only after parsing.
+    /// `FLAG=SCHEME` for each etcd-style URL that [`translate`] has reduced to an address. The schemes must
+    /// agree with the TLS settings. Those may come from a file, so that can be checked only after parsing.
     #[arg(long, hide = true)]
     etcd_url_scheme: Vec<String>,
 
@@ -141,7 +141,8 @@ pub(crate) fn translate(
             args.push(arg);
             continue;
         };
-        // `serve` has no positional arguments, so a following word is the flag's value. Go's switches have none.
+        // `serve` has no positional arguments, so a word after a flag is that flag's value. etcd's boolean
+        // flags are not followed by one.
         let next = || given.next_if(|next| !next.to_string_lossy().starts_with("--"));
         let value = inline.map(OsString::from).or_else(next);
         translated.add(name, meaning, value)?;
@@ -193,12 +194,13 @@ struct Translated {
     /// Pontoon's flags, with their values.
     flags: Vec<(String, OsString)>,
     needs_client_auth: bool,
-    /// `FLAG=SCHEME` for each URL.
+    /// `FLAG=SCHEME` for each etcd-style URL, to be checked against the TLS settings later.
     schemes: BTreeSet<String>,
     warnings: BTreeSet<String>,
 }
 
-/// Parses a switch in Go's spellings, and in those of Pontoon's other switches.
+/// Parses the value of a boolean flag. Accepts the spellings of Go's flag package, and those of Pontoon's
+/// other boolean flags.
 fn is_on(name: &str, value: Option<&str>) -> Result<bool, UsageError> {
     match value.map(str::to_ascii_lowercase).as_deref() {
         None | Some("1" | "t" | "true" | "yes" | "on") => Ok(true),
@@ -212,8 +214,9 @@ impl Translated {
         self.flags.push((flag.to_owned(), value.into()));
     }
 
-    /// Translates a setting of the environment or the file, and puts the result into its `layer`. A source with higher precedence has set
-    /// the flags in `overridden`.
+    /// Translates one etcd-style setting from the environment or the configuration file, and puts the result
+    /// into `layer`, the settings from that source. `overridden` has the flags that a source with higher
+    /// precedence has set.
     fn add_setting(
         &mut self,
         name: &str,
@@ -230,7 +233,8 @@ impl Translated {
             layer.entry("tls-client-auth".to_owned()).or_insert_with(|| with_value("true".to_owned()));
         }
         for (flag, value) in own.flags {
-            // URLs that are not used need not agree with the TLS settings.
+            // Skip the URL schemes of an overridden setting: its URLs are not used, so they need not agree
+            // with the TLS settings.
             if !overridden.contains(&flag) {
                 self.schemes.append(&mut own.schemes);
             }

@@ -138,7 +138,7 @@ impl Caller {
             request.metadata_mut().insert("pontoon-keyspace", keyspace.parse().expect("ASCII"));
         }
         if !case.token.is_empty() {
-            // A name without a saved login is sent as the literal token.
+            // If no token was saved under this name, send the name itself as the token.
             let token = self.tokens.get(&case.token).unwrap_or(&case.token);
             request.metadata_mut().insert("token", token.parse().map_err(|_| "the token is not ASCII")?);
         }

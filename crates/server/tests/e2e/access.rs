@@ -1,9 +1,11 @@
-//! The access matrix with operators and closed keyspaces: every call of the proto files, by every kind of caller, over TLS with
-//! certificates. `access.txt` holds the expected results. After an intended change,
+//! The access matrix of a cluster with admin API users (operators) and private (closed) keyspaces: every call
+//! of the proto files, by every kind of caller, over TLS with certificates. `access.txt` holds the expected
+//! results. After an intended change,
 //!
 //!     PONTOON_ACCESS=record cargo test -p pontoon-server --test e2e access
 //!
-//! rewrites it. `access/credentials.rs` adds keyspace certificates, the peer port, and expired or revoked credentials.
+//! rewrites it. `access/credentials.rs` adds keyspace certificates, the peer port, and expired or revoked
+//! credentials.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};

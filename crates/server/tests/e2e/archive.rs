@@ -106,8 +106,8 @@ pub(crate) async fn shipped(stage: &Stage, cluster: &Cluster, (kind, name): (&st
     }
 }
 
-/// Waits until the backup's manifest (catalogue) lists a keyspace or a log. The registry is uploaded every
-/// second.
+/// Waits until the backup's manifest (catalogue) lists a keyspace or a log. The store uploads the cluster's
+/// metadata to the manifest every second.
 pub(crate) async fn catalogued(stage: &Stage, name: &str) {
     let begun = Instant::now();
     loop {

@@ -191,8 +191,8 @@ fn read_text(socket: &mut Connection) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_websocket_message_of_many_requests_does_not_block_others() {
     let cluster = single_store().await;
-    // Use a moderate message, because a debug build takes too long for the largest one. The unit test in
-    // `json/requests.rs` covers that.
+    // Use a moderate message size, because a debug build takes too long for the largest one. A unit test in
+    // `json/requests.rs` covers the largest size.
     let text = "{}".repeat(40_000) + r#"{"create_request":{"key":"eA=="}}"#;
     let mut sockets: Vec<_> = (0..2).map(|_| websocket(&cluster, "/v3/watch", text.len())).collect();
     sockets.iter_mut().for_each(|socket| socket.write(&text));
@@ -223,7 +223,8 @@ async fn unfinished_websocket_messages_hold_bounded_memory() {
     assert!(read_text(&mut socket).contains("revision"), "a unary call ends with its first message");
 }
 
-/// Starts four stores, and returns one without a replica and the names of two keyspaces that it must forward.
+/// Starts four stores and creates keyspaces. Returns the cluster, one store, and the names of two keyspaces
+/// of which that store has no replica, so that it must forward their calls.
 async fn forwarding_store() -> (Cluster, usize, [String; 2]) {
     let cluster = Cluster::start(4, &[]);
     cluster.leader(&[0, 1, 2, 3]).await;

@@ -410,7 +410,7 @@ impl Cluster {
         .await
     }
 
-    /// The store that leads `default`.
+    /// The store that leads the keyspace named `default`.
     pub(crate) async fn leader(&self, among: &[usize]) -> usize {
         for _ in 0..600 {
             for &i in among {

@@ -30,7 +30,7 @@ fn expect(status: u16, (found, body): (u16, Value)) -> Value {
     body
 }
 
-/// Adds an operator, and returns its token.
+/// Adds an admin API user (operator), and returns its token.
 fn operator(cluster: &Cluster, name: &str, flags: &[&str]) -> String {
     let shown = pontoon(cluster, "", &[&["operator", "add", name][..], flags].concat());
     shown.lines().last().expect("a token").to_owned()
@@ -170,7 +170,7 @@ async fn run_job(port: u16, path: &str, token: &str, body: &Value) -> (u16, Valu
     .await
 }
 
-/// Returns whether the latest catalogue of a backup lists the keyspace as closed.
+/// Returns whether the latest manifest (catalogue) of a backup lists the keyspace as private (closed).
 async fn is_saved_as_closed(bucket: &Bucket, name: &str) -> Option<bool> {
     let history = histories(bucket).await.ok()?.pop()?;
     let catalogue = Catalogue::load(&bucket.below(&history.name), u64::MAX).await.ok()??;
@@ -259,7 +259,8 @@ async fn restores_and_rewinds_use_the_own_backup_and_the_callers_role() {
     );
     assert_eq!((&done["deleted"]["keys"], shop(&["get", "b"])), (&json!(["c"]), "good\n".to_owned()));
 
-    // The console's memory limit, at a size that a test can reach.
+    // Test the memory limit that the console puts on a rewind. Call the rewind directly, with a limit that is
+    // small enough for a test to reach.
     let session = Session::new(cluster.channel(0).await);
     pontoon(&cluster, &admin, &["keyspace", "open", "shop"]);
     let options = RewindOptions {

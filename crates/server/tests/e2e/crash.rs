@@ -137,7 +137,8 @@ async fn acknowledged_writes_survive_kill_minus_9_of_any_store_and_of_all() {
     // The second load wrote the first one's keys again, at later revisions.
     let mut all = acknowledged;
     all.extend(second);
-    // A write whose response was lost may have followed the last acknowledged write of the same key.
+    // Below, accept a later revision than the acknowledged one: a write whose response was lost may have
+    // followed the last acknowledged write of the same key.
     cluster.equal_hashes().await;
     for i in 0..3 {
         let found: BTreeMap<_, _> = cluster

@@ -36,7 +36,8 @@ async fn filled() -> Cluster {
     cluster
 }
 
-/// Kills the stores once their applied state is on disk. A graceful stop would transfer their leaderships.
+/// Kills the stores once their applied state is on disk. They are not stopped gracefully, because that would
+/// transfer their leaderships.
 async fn kill(cluster: &mut Cluster, stores: &[usize]) {
     cluster.put(stores[0], "filler/0", "x").await;
     for i in stores {
@@ -126,7 +127,7 @@ async fn a_keyspace_with_a_lease_is_opened_without_being_asked() {
     .await;
 }
 
-/// While no replica of a group is loaded, it has no leader that could detect a lagging replica.
+/// While none of a group's replicas is loaded, the group has no leader that could detect a lagging replica.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_that_has_missed_something_catches_up_though_all_are_dormant() {
     let mut cluster = filled().await;
@@ -151,7 +152,8 @@ async fn a_replica_that_has_missed_something_catches_up_though_all_are_dormant()
     cluster.kill_and_check();
 }
 
-/// A rolling update stops the next store as soon as this one is ready.
+/// A rolling update stops the next store as soon as the previous one is ready, so readiness must cover the
+/// replicas that are not loaded (dormant) too.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_store_is_ready_only_when_its_dormant_replicas_have_caught_up() {
     let mut cluster = filled().await;

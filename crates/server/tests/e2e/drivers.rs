@@ -576,7 +576,8 @@ async fn a_recovery_that_dies_at_each_step_is_done_by_the_next_one() {
         assert_eq!(cluster.range(1, "w/", false).await.kvs.len(), 1, "{point}");
         cluster.put(0, "w/b", "2").await;
         for n in 0..4 {
-            // Each keyspace either has a working leader on one or both survivors, or is placed again.
+            // After the recovery, each keyspace either has a replica on a survivor that can lead, or has none
+            // on this store until its replicas are placed again.
             let name = format!("k{n}");
             retry("it serves", || async {
                 let (code, out, err) = keyspaces::pontoon(&cluster, &["take-leadership", &name]);

@@ -119,7 +119,8 @@ fn flags_that_would_change_the_meaning_are_refused_with_a_hint() {
         ("--max-request-bytes 33554432", "1MiB to 15MiB"),
         ("--max-request-bytes 8MiB --answers-bytes-max 8MiB", "less than twice"),
         ("--max-txn-ops 5", "128 or more"),
-        // The CA file turns client authentication on, as in etcd. Otherwise `--initial-admin` would be refused first.
+        // `--trusted-ca-file` turns client authentication on, as in etcd. If it did not, the error would be
+        // about `--initial-admin`, which needs client authentication.
         ("--trusted-ca-file ca --initial-admin ann", "--tls-ca without --tls-cert"),
     ] {
         let output = serve(&directory, flags).output().expect("runs");

@@ -181,7 +181,8 @@ async fn less_common_etcdctl_commands_work() {
     let leader = cluster.leader(&[0, 1, 2]).await;
     let (at, other) = (cluster.endpoint(leader), cluster.endpoint((leader + 1) % 3));
     let (at, other) = (at.as_str(), other.as_str());
-    // As in etcd, a watch that requires a leader ends on a store that knows none yet.
+    // Wait, with a linearizable read, until the follower knows the leader. As in etcd, a watch that requires
+    // a leader ends on a store that does not know one yet.
     cluster.range((leader + 1) % 3, "old/", false).await;
 
     let mut watch = Running::start(other, &["watch", "--prefix", "w/"]);

@@ -30,8 +30,9 @@ fn refused(cluster: &mut Cluster, i: usize, why: &str) {
     }
 }
 
-/// Writes a key and waits until store `i` has it, so that the store has acknowledged more than any earlier copy. Otherwise the
-/// other two stores could commit alone, and the copy would have lost nothing.
+/// Writes a key and waits until store `i` has it, so that the store has acknowledged more than any earlier
+/// copy of its data directory holds. Without the wait, the other two stores could commit alone, and the copy
+/// would have lost nothing.
 async fn has_more(cluster: &Cluster, i: usize) {
     cluster.put(i, "written after the copy", "1").await;
     retry("has what is written", || async {
@@ -200,7 +201,8 @@ async fn an_original_that_wakes_up_behind_its_clone_stops() {
     let clone = cluster.beside("clone");
     copy(cluster.data_dir(original), &clone);
     let before: Vec<_> = others.iter().map(|i| taken(&cluster, *i, original)).collect();
-    // The clone has all acknowledged writes, and no peer can reach the original.
+    // The peers accept the clone, because it has all acknowledged writes and none of them can reach the
+    // suspended original.
     let second = cluster.spawn_elsewhere(&clone);
     for (i, before) in others.iter().zip(before) {
         while taken(&cluster, *i, original) == before {

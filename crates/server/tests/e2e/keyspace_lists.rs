@@ -49,7 +49,8 @@ fn deleting_from_a_list_never_hits_a_newer_keyspace_of_the_same_name() {
 
     let (_, newer) = keyspace(&cluster, &["create", "a"]);
     assert_eq!(counts(&cluster, &["delete", "--from", &with_ids, "--yes"]), (0, [0, 2, 0]));
-    // `b` is purged. The name `a` matches two keyspaces, so neither of them is touched.
+    // The keyspace `b` is purged. The name `a` matches both a deleted and a live keyspace, so neither of them
+    // is touched.
     assert_eq!(counts(&cluster, &["delete", "--from", &plain, "--yes", "--grace", "0"]), (1, [1, 0, 1]));
     let (_, deleted) = keyspace(&cluster, &["list", "--deleted"]);
     assert_eq!(names(&deleted["deleted"]), ["a"]);

@@ -43,7 +43,7 @@ async fn heard(cluster: &Cluster, i: usize, what: &str) {
     .await;
 }
 
-/// A stream ends when both of its halves are dropped.
+/// An open watch stream: its request sender and its responses. The stream ends when both are dropped.
 type Open = (mpsc::Sender<WatchRequest>, tonic::Streaming<WatchResponse>);
 
 async fn watch(channel: Channel, keyspace: &str) -> (Open, WatchResponse) {

@@ -1,4 +1,5 @@
-//! Logs on three real stores: idempotent and chained appends, across leader crashes.
+//! Plain replicated logs on three real stores: idempotent appends, and appends that name their predecessor,
+//! across leader crashes.
 
 use std::process::{Command, Stdio};
 use std::sync::Arc;

@@ -86,7 +86,7 @@ async fn a_cluster_grows_from_one_to_five_while_it_is_written_to() {
     json(&cluster, 0, &["keyspace", "create", "three"]);
     let load = Load::start(&cluster, 2).await;
     load.progress(50).await;
-    // The term of `default`, and how long ago this store was elected in it.
+    // Returns the term of the keyspace named `default`, and how long ago the first store won its election.
     let elected = |cluster: &Cluster| {
         let status = json(cluster, 0, &["status", "--group", "default"]);
         (status["term"].clone(), status["last_election"]["won_ms_ago"].as_u64())

@@ -117,8 +117,8 @@ async fn a_running_etcd_is_followed_until_the_cut_over() {
         .await;
     };
     follows(53).await;
-    // Changes while the import follows the source: new values, a range deletion, and leases that are granted, reassigned and
-    // revoked.
+    // Changes while the import replicates the source's live writes: new values, a range deletion, and leases
+    // that are granted, reassigned and revoked.
     etcd.put(0, "k1", "later").await;
     let range =
         DeleteRangeRequest { key: "k2".into(), range_end: "k5".into(), ..DeleteRangeRequest::default() };

@@ -1,4 +1,5 @@
-//! Operators: authorization of commands once an admin exists, and recovery of lost admin access.
+//! Admin API users (operators): authorization of commands once an admin exists, and recovery of lost admin
+//! access.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;

@@ -40,7 +40,7 @@ impl Cli {
         Self { token: token.to_owned(), ..self }
     }
 
-    /// Adds an operator, and returns a client that is logged in as it.
+    /// Adds an admin API user (operator), and returns a client that is logged in as that user.
     fn add_operator(&self, cluster: &Cluster, name: &str, flags: &[&str]) -> Self {
         let file = cluster.beside(&format!("{name}.token"));
         self.done(&[&["operator", "add", name, "--save-token", text(&file)], flags].concat());

@@ -125,7 +125,8 @@ impl Ca {
         self.authority.issue(self.directory.path(), name, uris)
     }
 
-    /// The flags of `serve` for one side: `tls` or `tls-peer`.
+    /// Returns the TLS flags of `pontoon serve` for one listener. `side` is their prefix: `tls` for clients,
+    /// or `tls-peer` for peers.
     fn flags(&self, side: &str) -> [String; 3] {
         [("cert", &self.store.chain), ("key", &self.store.key), ("ca", &self.file)]
             .map(|(flag, file)| format!("--{side}-{flag}={}", file.display()))

@@ -26,8 +26,8 @@ async fn with_other_keyspace(flags: &[&str]) -> Cluster {
     cluster
 }
 
-/// Creates up to `wanted` watchers on a new connection; their long keys make each count as 64. Returns their number, and a guard that
-/// keeps them.
+/// Creates up to `wanted` watchers on a new connection. Their keys are so long that each counts as 64 against
+/// the watcher limit. Returns the number created, and a guard that keeps them open.
 async fn watchers(cluster: &Cluster, keyspace: &str, wanted: usize) -> (usize, impl Sized + use<>) {
     let (requests, queued) = tokio::sync::mpsc::unbounded_channel();
     let mut client = WatchClient::new(cluster.channel(0).await);

@@ -70,7 +70,7 @@ async fn fill(cluster: &Cluster, keyspaces: &[&str], keys: usize, count: usize) 
     }
 }
 
-/// Deletes all keys of `default` through `store`, and compacts.
+/// Deletes all keys of the default keyspace through `store`, and compacts.
 async fn drain(cluster: &Cluster, store: usize) {
     let revision = retry("a deletion", || async {
         let all = DeleteRangeRequest { key: "k/".into(), range_end: "k0".into(), prev_kv: false };
@@ -172,7 +172,8 @@ async fn until_rejected(cluster: &Cluster) {
     .await;
 }
 
-/// Only `kv` is on the small disks, so the log's own check sees plenty of space.
+/// Only the `kv` directory is on the small disks. The Raft log has plenty of space, so the key-value engine
+/// must detect the shortage itself.
 #[tokio::test(flavor = "multi_thread")]
 async fn deleting_and_compacting_recover_from_full_disks_without_a_restart() {
     let mut cluster = Cluster::new(3, &["--memory-budget", "16MiB"]);

@@ -5,7 +5,7 @@ use serde_json::Value;
 use crate::cluster::{Cluster, retry};
 use crate::keyspaces::pontoon;
 
-/// Returns the election timeout that store `i` uses for `default`.
+/// Returns the election timeout that store `i` uses for the keyspace named `default`.
 async fn timer(cluster: &Cluster, i: usize) -> u64 {
     let endpoint = cluster.endpoint(i);
     let answer = retry("status", || async {

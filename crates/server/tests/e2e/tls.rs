@@ -314,7 +314,9 @@ async fn users_of_a_tenant_come_by_any_store(
     }
 }
 
-/// A scenario of `drivers.rs`. Only stores that require client certificates create the secret that signs forwarded identities.
+/// Crashes stores while a new cluster creates the secret that signs client identities in forwarded requests.
+/// This scenario belongs to `drivers.rs`, but is here because it needs stores that require client
+/// certificates.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_forwarding_secret_is_created_despite_crashes() {
     let authority = Authority::new("ours");

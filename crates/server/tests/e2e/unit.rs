@@ -51,8 +51,8 @@ fn permitted(unit: &str, groups: &BTreeMap<String, Vec<String>>) -> BTreeSet<Str
     permitted
 }
 
-/// A system call that the unit blocks can go unnoticed, such as the one that lowers the priority of
-/// background work.
+/// Without this test, a system call that the systemd unit blocks could go unnoticed, such as the one that
+/// lowers the priority of background work.
 #[test]
 fn the_unit_permits_every_system_call_of_a_store() {
     let (Some(groups), Some(_)) = (groups(), output("strace", &["-f", "true"])) else { return };

@@ -86,7 +86,8 @@ async fn keyspaces_outlive_a_zone_and_a_lost_store_is_rebuilt_without_a_command(
     let (code, out, _) = pontoon(&cluster, &["store", "can-stop", "n2"]);
     assert!(code == Some(1) && out.contains("n5 does not answer"), "{out}");
 
-    // Once one store of the lost zone is back, the replicas of its other store are rebuilt on it.
+    // Restart one of the two stores of the lost zone. The replicas of the store that stays down are then
+    // rebuilt on it.
     cluster.extra_mut().push("--zone=c".into());
     cluster.restart(4);
     until("full replication", &cluster, &["keyspace", "list"], |list| tenants(list).all(is_spread)).await;

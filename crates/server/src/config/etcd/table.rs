@@ -10,7 +10,8 @@ pub(super) enum Meaning {
         flag: &'static str,
         many: bool,
     },
-    /// The flag has the same name, and etcd's bare number has this unit.
+    /// `pontoon serve` has a flag of the same name that needs a unit. etcd takes a bare number, which is in
+    /// this unit.
     Unit(&'static str),
     /// `flag` is the equivalent, and `words` maps the values that it spells differently.
     Words {
@@ -19,7 +20,7 @@ pub(super) enum Meaning {
     },
     ClientAuth,
     TrustedCa,
-    /// Tuning that does not apply. The store logs the hint and starts.
+    /// A tuning flag of etcd that does not apply to Pontoon. The store logs this hint and starts.
     Ignored(&'static str),
     /// Ignoring the flag would weaken security, or start a different cluster than the user intended. The
     /// store exits with the hint.

@@ -88,8 +88,9 @@ impl World {
     }
 }
 
-/// Starts a call and waits until its headers are sent. The message follows once `go` is true. With `stays_open` the request stream
-/// does not end after it. The task returns the status that ends the call, and whether a response came before.
+/// Starts a call and waits until its headers are sent. The request message follows once `go` is true. With
+/// `stays_open`, the request stream stays open after that message. The task returns whether any response
+/// arrived, and the status that ended the call.
 async fn start(
     caller: &Caller,
     method: &MethodDescriptor,

@@ -56,7 +56,7 @@ impl Scene {
         revision
     }
 
-    /// The objects that contain a text.
+    /// Returns the paths of the bucket's objects that contain `text`.
     fn objects_with(&self, text: &str) -> Vec<PathBuf> {
         let has = |bytes: Vec<u8>| bytes.windows(text.len()).any(|window| window == text.as_bytes());
         let mut objects = files(&self.stage.server.objects().join("b"), "");

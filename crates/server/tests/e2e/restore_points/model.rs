@@ -259,7 +259,8 @@ async fn random_histories_restore_whatever_the_bucket_does() {
         }
     }
     proxy.set(Fault::None);
-    // Once a last put and a last keyspace are in the bucket, so are all earlier leases, roles and definitions.
+    // Write one last key to each keyspace, and create one last keyspace. Once those are in the bucket, so are
+    // all earlier leases, roles and keyspace settings.
     let mut definitions = Vec::new();
     for (name, model) in NAMES.iter().zip(&mut models) {
         let put = || cli.request(name, PutRequest { key: "last".into(), ..PutRequest::default() });

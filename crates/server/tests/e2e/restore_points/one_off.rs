@@ -63,7 +63,7 @@ async fn every_command_reads_a_one_off_backup() {
     assert!(code == Some(0) && warning.contains("single restore point"), "{warning}");
     assert_eq!(value(&cluster, &cli, "default").await, "v2");
 
-    // A missing copy fails the restore, instead of restoring the rest.
+    // If one keyspace's backup file is missing, the restore fails instead of restoring only the others.
     std::fs::remove_file(&files(&dir, "/copies/")[0]).expect("removed");
     cli.refused(&["backup", "verify", from, key], "not intact");
     cli.refused(&["restore", from, key], "copy of default is missing");
@@ -72,7 +72,8 @@ async fn every_command_reads_a_one_off_backup() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn single_keyspaces_come_from_the_backups_of_earlier_releases() {
-    // The id of a cluster follows from its stores' names, and the saved one had a single store.
+    // Start two stores, so that this cluster's id differs from the backup's. The id is derived from the
+    // stores' names, and the cluster that was backed up had a single store.
     let cluster = Cluster::start(2, &[]);
     let cli = Cli::at(&cluster, 0);
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/backup-2");
@@ -80,7 +81,8 @@ async fn single_keyspaces_come_from_the_backups_of_earlier_releases() {
         cli.done(&["keyspace", "restore", name, "--from", text(&golden.join(format)), "--saved-name=tenant"]);
         assert_eq!(value(&cluster, &cli, name).await, "v3");
     }
-    // `default` has the same name and group id in every cluster. Its keys must not come from another cluster by accident.
+    // The keyspace named `default` has the same name and group id in every cluster. A rewind must still
+    // reject another cluster's backup of it.
     let other = golden.join("continuous");
     cli.refused(&["keyspace", "rewind", "default", "--to=1", "--backup", text(&other)], "a different one");
 }
@@ -104,7 +106,7 @@ async fn author_records_give_the_revision_of_a_time() {
     cluster.kv(0).await.compact(compact).await.expect("compacts");
     cli.refused(&["keyspace", "rewind", "shop", "--to", &times[0]], "--backup");
 
-    // A rewind needs only one of the keyspace's connections.
+    // A rewind works on a keyspace that is limited to one connection.
     cli.done(&["keyspace", "create", "narrow", "--connections=1"]);
     cli.done(&["keyspace", "rewind", "narrow", "--to=1"]);
 }
@@ -126,7 +128,9 @@ async fn an_admin_of_the_new_cluster_restores_the_operators() {
     Cli::at(&new, 0).with_token(&old_admin.token).done(&["operator", "list"]);
 }
 
-/// Earlier releases cannot read author records. Registry format 3 keeps them from joining and from opening the data directory.
+/// Earlier releases cannot read key versions that record who wrote them. Restoring such versions must raise
+/// the format of the cluster's metadata to 3, which keeps those releases from joining and from opening the
+/// data directory.
 #[tokio::test(flavor = "multi_thread")]
 async fn restored_author_records_keep_earlier_releases_out() {
     let source = Cluster::start(1, &[]);
@@ -136,7 +140,8 @@ async fn restored_author_records_keep_earlier_releases_out() {
     for name in ["with", "without"] {
         cli.done(&["put", "k", "v", "--keyspace", name]);
     }
-    // The setting is off in the saved definition, so only the records reveal the need.
+    // Turn the recording of authors off before the backup. The restore must then detect the authors from the
+    // key versions alone, not from the keyspace's settings.
     cli.done(&["keyspace", "limit", "with", "--record-authors=false"]);
     let dir = source.beside("backup");
     cli.done(&["backup", text(&dir)]);

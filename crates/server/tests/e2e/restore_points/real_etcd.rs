@@ -38,7 +38,7 @@ async fn pair() -> (Cluster, Member, KvClient<Channel>) {
     (cluster, etcd, kv)
 }
 
-/// The number of leaves is one more than a branch page holds.
+/// The saved bbolt file has 124 leaf pages, one more than a branch page can hold.
 #[tokio::test(flavor = "multi_thread")]
 async fn etcd_compacts_a_saved_keyspace_with_124_leaves() {
     if !is_available() {
@@ -128,7 +128,8 @@ async fn the_directory_of_a_killed_member_has_its_last_write_or_is_refused() {
         };
         written.expect("writes");
         etcd.stop("KILL");
-        // The revision, the leases and the roles add up to 3 before the write, and to 4 after it.
+        // Compute one number that each kind of write raises: the revision plus the counts of leases and
+        // roles. It is 3 before the write, and 4 after it.
         let sum = |file: EtcdFile| {
             file.revision() as usize
                 + file.leases().expect("leases").count()
@@ -138,7 +139,7 @@ async fn the_directory_of_a_killed_member_has_its_last_write_or_is_refused() {
             Ok(file) => assert_eq!(sum(file), 4, "{write}"),
             Err(error) => assert!(matches!(error, FileError::Behind { changes: 1 }), "{write}: {error}"),
         }
-        // The error's advice works.
+        // Follow the error's advice: after a start and a clean stop of etcd, its directory has the write.
         etcd.start().await;
         etcd.stop("TERM");
         assert_eq!(sum(EtcdFile::open(&etcd.directory).expect(write)), 4, "{write}");
@@ -199,7 +200,7 @@ async fn an_export_revokes_a_lease_with_more_keys_than_a_transaction_has_operati
     cluster.put(0, "first", "").await;
     let mut leases = LeaseClient::new(cluster.channel(0).await);
     leases.lease_grant(LeaseGrantRequest { id: 7, ttl: 600 }).await.expect("grants");
-    // Keys without the lease lie between the others, so no range covers them.
+    // Attach every second key to the lease, so that no single range deletion can express its revocation.
     for first in [0, 100, 200] {
         let put =
             |n: i64| PutRequest { key: format!("k{n:03}").into(), lease: n % 2 * 7, ..PutRequest::default() };

@@ -22,7 +22,8 @@ fn json(cli: &Cli, args: &[&str]) -> Value {
     serde_json::from_str(&cli.run(&[args, &["--output=json"]].concat())).expect("JSON")
 }
 
-/// The user, operator and certificate of each version, oldest first. `null` for a version without an author.
+/// Returns the recorded author of each key version, oldest first: its etcd user, admin API user (operator)
+/// and certificate. `null` for a version without an author.
 fn authors(history: &Value) -> Value {
     let versions =
         history["versions"].as_array().expect("versions").iter().rev().map(|version| &version["author"]);
@@ -111,7 +112,8 @@ async fn the_author_is_the_verified_client_through_any_store() {
     viewer.run(&["history", "k", "--keyspace=open"]);
     admin.record("History", "open", "Allowed").await;
 
-    // A clone keeps the setting and the recorded authors, but does not mark them as verified.
+    // A cloned keyspace still records authors and keeps the recorded ones, but marks those as restored and so
+    // unverified.
     admin.run(&["keyspace", "clone", "shop", "copy"]);
     let copy = json(&admin, &["history", "a/k", "--keyspace=copy"]);
     assert_eq!(authors(&copy), json!(expected));

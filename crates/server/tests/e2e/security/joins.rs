@@ -67,7 +67,7 @@ async fn with_an_admin_only_an_announced_store_joins() {
     admin.record("MemberAdd", &address, "Ok").await;
     admin.record("Membership/Join", "n2", "Ok").await;
 
-    // The announcement admitted one store at one address, and cannot be used again.
+    // The admin's `MemberAdd` admitted one store at one address, and cannot be used for a second join.
     assert_needs_credential(&join(peer_port).await.expect("a reply"));
     assert!(!admin.run(&["store", "list"]).contains("intruder"));
 }

@@ -203,8 +203,8 @@ impl Model {
         self.history = self.history.split_off(&revision);
     }
 
-    /// Reduces the model to what an import of the first tenant has, which opened at `revision`. The keyspace may have more of
-    /// the source's leases than its keys need.
+    /// Reduces the model to the contents of a keyspace that imported only the first tenant, and began to
+    /// serve at `revision`. That keyspace may have more of the source's leases than its keys need.
     pub(super) async fn keep_first_tenant(&mut self, keyspace: &Server, revision: i64) {
         for keys in self.history.values_mut() {
             keys.retain(|key, _| key.starts_with(TENANTS[0].as_bytes()));

@@ -55,7 +55,7 @@ impl Member {
                 format!("--initial-cluster={}", all.join(",")),
                 format!("--initial-advertise-peer-urls={}", peers[n]),
             ];
-            // A single member only waits for its own election.
+            // Shorten the timeouts of a single-member etcd, whose start only waits for its own election.
             let flags =
                 if count == 1 { vec!["--heartbeat-interval=5", "--election-timeout=50"] } else { Vec::new() };
             Self { url: clients[n].clone(), directory, identity, peer: peers[n].clone(), flags, child: None }

@@ -20,7 +20,7 @@ enum Fault {
     KillMember,
     HangMember,
     KillStore,
-    /// Compacts the source while the command is down.
+    /// Compacts the source etcd while the import command is not running.
     CompactUnseen,
     Compact,
     ChangeUser,
@@ -56,7 +56,8 @@ impl Run {
             .expect("a file");
         let mut command = Command::new(env!("CARGO_BIN_EXE_pontoon"));
         command.arg("keyspace").args(&self.args).args(more);
-        // The timeout is also the time to detect a hung member. If it is too short for a busy machine, the command is run again.
+        // `--timeout` is also the time that the command needs to detect a hung etcd member. If it is too
+        // short for a busy machine, the command fails and the test runs it again.
         command.args(["--timeout=3s", "--endpoints", &self.cluster.endpoint(0)]);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().expect("runs")
     }
@@ -96,10 +97,12 @@ impl Run {
         }
     }
 
-    /// Kills or stops a random member or the store, or kills the command. Returns the member, and a healthy one.
+    /// Injects a fault: kills or suspends a random etcd member, restarts the store, or kills the import or
+    /// export command. Returns the index of the member that was hit, if any, and a connection to a healthy
+    /// member.
     async fn inject(&mut self, fault: Fault) -> (Option<usize>, Server) {
         eprintln!("{fault:?}");
-        // Mostly the first member, which the command prefers.
+        // Mostly hit the first etcd member, because the command prefers to use that one.
         let (count, victim) = (self.members.len(), self.random.below(5).saturating_sub(2));
         let is_hit = count > 1 && [Fault::KillMember, Fault::HangMember].contains(&fault);
         match fault {
@@ -134,7 +137,7 @@ impl Run {
         model.change_user(&source, &mut self.random).await;
         let prefix = if is_tenant { &["--prefix", TENANTS[0]][..] } else { &[] };
         self.set_command(&[&["import", KEYSPACE, "--storage=100MiB"], prefix, &["--from"]].concat());
-        // The first fault meets the copy of the snapshot.
+        // Do not wait for the import, so that the first fault hits it while it copies the initial snapshot.
         self.command = Some(self.spawn(&[]));
         let faults = [KillCommand, KillMember, HangMember, KillStore, CompactUnseen, Compact, ChangeUser];
         let describe = |run: &Self| Cli::at(&run.cluster, 0).run(&["keyspace", "describe", KEYSPACE]).1;
@@ -168,7 +171,7 @@ impl Run {
         use Fault::{Compact, HangMember, KillCommand, KillMember, KillStore};
         self.set_command(&["export", KEYSPACE, "--to"]);
         for fault in shuffled(&[KillCommand, KillMember, HangMember, KillStore, Compact], &mut self.random) {
-            // The fault meets the export of these writes.
+            // Write before injecting the fault, so that it hits while these writes are being exported.
             model.write(&self.keyspace().await, &mut self.random).await;
             let (victim, etcd) = self.inject(fault).await;
             model.write(&self.keyspace().await, &mut self.random).await;
@@ -201,7 +204,8 @@ async fn round_trip(seed: u64) {
     let mut run = Run { cluster, members, random: Random(seed), args: Vec::new(), command: None };
     let mut model = run.import(is_tenant).await;
     if is_tenant {
-        // The source has the other tenant's keys, so the way back starts from a saved file.
+        // The source etcd still has the other tenant's keys, so export to a new etcd that is restored from a
+        // saved file of the keyspace.
         let (file, mut etcd) = (run.cluster.beside("saved"), Member::single(&run.cluster.beside("target")));
         Cli::at(&run.cluster, 0).done(&["keyspace", "save", KEYSPACE, "--format=etcd", "--to", text(&file)]);
         etcd.restore(&file, &[]);
@@ -209,7 +213,8 @@ async fn round_trip(seed: u64) {
         run.members = vec![etcd];
     }
     run.export(&mut model).await;
-    // Running the command again must not be what hides a wrong result.
+    // The test reruns the command after a failure, which could hide a wrong result. Check that no run
+    // reported one.
     let log = run.log();
     assert!(!["other changes than", "another etcd", "panicked"].iter().any(|error| log.contains(error)));
     eprintln!(

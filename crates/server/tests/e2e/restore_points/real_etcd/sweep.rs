@@ -26,11 +26,11 @@ use crate::restore_points::text;
 
 /// A value of this size fills a leaf.
 const LEAF_VALUE_BYTES: usize = 3000;
-/// The most leaves of revisions below one branch level, and below two. A branch has room for 123 children, and passes its last
-/// one on when it is full.
+/// The most leaf pages of key revisions that fit under one level of branch pages, and under two. A branch
+/// page has room for 123 children. When it is full, its last child moves to the next branch page.
 const ONE_LEVEL_MAX: usize = 123;
 const TWO_LEVELS_MAX: usize = 123 * 122 + 1;
-/// More leases than fit in a leaf.
+/// The number of leases that the test revokes: more than fit in one leaf page.
 const LEASES_REVOKED: usize = 150;
 
 /// The contents of a file.
@@ -123,8 +123,8 @@ impl Shape {
     }
 }
 
-/// For each number of pages that `shape` may have more than at size 1, returns the smallest shape with that many, and the
-/// largest one with fewer.
+/// Finds the sizes at which a file grows by a page. For each `n` in `more_pages`, returns the smallest shape
+/// whose file has `n` more pages than that of `shape(1)`, and the largest shape that has fewer.
 fn boundaries(shape: fn(usize) -> Shape, more_pages: RangeInclusive<u64>) -> Vec<Shape> {
     let mut sizes = Vec::new();
     for pages in more_pages.map(|more| shape(1).pages() + more) {
@@ -144,8 +144,9 @@ fn boundaries(shape: fn(usize) -> Shape, more_pages: RangeInclusive<u64>) -> Vec
 }
 
 fn all_shapes() -> Vec<Shape> {
-    // The compaction frees about as many pages as there are leaves. One freelist page holds 510 ids, and beyond 65,534 the
-    // count moves out of the page header.
+    // Also cover the boundaries of bbolt's freelist. The compaction frees about as many pages as there are
+    // leaves. One freelist page holds 510 page ids, and beyond 65,534 ids their count moves out of the page
+    // header.
     let leaves = (1..=2 * ONE_LEVEL_MAX + 4)
         .chain(500..=515)
         .chain(TWO_LEVELS_MAX - 1..=TWO_LEVELS_MAX + 2)
@@ -154,9 +155,10 @@ fn all_shapes() -> Vec<Shape> {
     shapes.extend(boundaries(Shape::small_keys, 1..=4));
     shapes.extend(boundaries(Shape::large_values, 1..=10));
     shapes.push(Shape::large_values(1536 << 10));
-    // A branch holds 170 leaves of leases.
+    // In the bucket of leases, a branch page has room for 170 leaves.
     shapes.extend([1..=4, 170..=173].into_iter().flat_map(|pages| boundaries(Shape::leases, pages)));
-    // Up to three branch levels; and branches that have overflow pages themselves.
+    // Long role names give trees with up to three branch levels, and branch pages that need overflow pages
+    // themselves.
     shapes.extend(
         (1..=40)
             .map(|roles| Shape::roles(roles, 1000))
@@ -224,7 +226,8 @@ async fn etcd_works_with_files_on_both_sides_of_each_page_boundary() {
     if !is_available() {
         return;
     }
-    // A leaf more adds a page. At a boundary it also adds a branch to each level, and a new root.
+    // One more leaf adds one page. When the tree is full, it also adds a branch page to each level, and a new
+    // root.
     let step = |leaves| Shape::leaves(leaves + 1).pages() - Shape::leaves(leaves).pages();
     assert_eq!([step(ONE_LEVEL_MAX - 1), step(ONE_LEVEL_MAX)], [1, 3]);
     let shapes = if std::env::var("PONTOON_SWEEP").is_ok_and(|sweep| sweep == "all") {
