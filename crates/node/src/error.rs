@@ -46,10 +46,11 @@ pub enum ProposeError {
         /// The limit that was reached.
         what: &'static str,
     },
-    /// The leader's disk is full and no other store took over; nothing was proposed. Retry after freeing space.
+    /// There is no space for the command, and nothing was proposed. Either the leader's disk is full and no other store
+    /// took over, or the command does not fit in one transport message. A retry fails until the cause is removed.
     #[error("{what}")]
     NoSpace {
-        /// The file system, the violated limit and the remedy.
+        /// The violated limit and the remedy.
         what: Arc<str>,
     },
     /// The command was not applied and never will be: it never reached a leader, or its entry was overwritten.

@@ -209,8 +209,8 @@ impl Node {
     }
 
     /// Replicates a command and returns the reply of this store's state machine. Forwards the command to the leader,
-    /// and waits through an election. The command is applied at most once. It must fit in one transport message
-    /// ([`message_bytes_max`](pontoon_transport::Limits::message_bytes_max)).
+    /// and waits through an election. The command is applied at most once. It is rejected unless it fits in one
+    /// transport message ([`message_bytes_max`](pontoon_transport::Limits::message_bytes_max)).
     ///
     /// The timeout is `NodeConfig::propose_timeout`. It is extended while a remote leader reports the command as in
     /// progress. The call times out earlier if that leader is reachable but reports nothing about the command for two
@@ -235,6 +235,14 @@ impl Node {
         let shared = self.shared(group).ok_or(ProposeError::NoReplica { group })?;
         if let Some(reason) = inner.stopped(&shared) {
             return Err(ProposeError::Stopped { reason });
+        }
+        let (bytes, bytes_max) = (data.len(), inner.transport.command_bytes_max());
+        if bytes > bytes_max {
+            let what = format!(
+                "the command has {bytes} bytes, and a message between stores holds at most {bytes_max}; split the \
+                 command, or raise `message_bytes_max` on all stores"
+            );
+            return Err(ProposeError::NoSpace { what: what.into() });
         }
         let _permit = inner
             .proposals

@@ -107,3 +107,14 @@ async fn a_wrong_number_of_replies_stops_the_replica() {
         node.shutdown().await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_command_that_no_follower_could_receive_is_rejected() {
+    let node = start(MemoryDisk::new(), Echo::default()).await;
+    let replied = node.propose(GROUP, vec![0; 16 << 20].into()).await.map(|reply| reply.len());
+    let error = replied.expect_err("it exceeds one message");
+    assert!(error.to_string().contains("raise `message_bytes_max`"), "{error}");
+    assert_eq!(error.status().executed(), Some(false));
+    assert_eq!(node.propose(GROUP, "a".into()).await, Ok("a".into()));
+    node.shutdown().await;
+}

@@ -28,7 +28,7 @@ use crate::log_limit::LogLimit;
 use crate::outbound::lane::OutboundLane;
 use crate::outbound::lane_task;
 use crate::send_queue::{Item, QueueLimits};
-use crate::shared::{FRAME_SLACK_BYTES, Peer, Shared};
+use crate::shared::{ENTRY_SLACK_BYTES, FRAME_SLACK_BYTES, Peer, Shared};
 use crate::snapshot;
 use crate::snapshot_io::SnapshotReader;
 use crate::status::{Lane, LinkStatus};
@@ -188,6 +188,13 @@ impl Transport {
         if !log.is_empty() {
             let _ = peer.log.queue.push(log);
         }
+    }
+
+    /// Returns the size of the largest command that fits in one message as a log entry. A leader must not append a
+    /// larger one: no follower could receive it, and the group would commit nothing after it.
+    #[must_use]
+    pub fn command_bytes_max(&self) -> usize {
+        self.shared.config.limits.message_bytes_max.saturating_sub(FRAME_SLACK_BYTES + ENTRY_SLACK_BYTES)
     }
 
     /// Forwards a proposal to the leader's store, on the connection that carries log entries.
