@@ -98,7 +98,8 @@ fn what_a_killed_member_had_not_written_yet_is_missed() {
         fs::copy(of_etcd(from), to).expect("copied");
     }
     match EtcdFile::open(dir.path()) {
-        Err(FileError::Behind { changes: 2 }) => {}
+        // The WAL ends with a transaction whose executed branch is empty, and a put.
+        Err(FileError::Behind { changes: 1 }) => {}
         other => panic!("{other:?}"),
     }
     // Opening the database file directly skips the WAL check.
