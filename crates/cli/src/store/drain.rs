@@ -81,11 +81,14 @@ pub(crate) async fn drain(args: DrainArgs, global: &Global) -> anyhow::Result<()
         tokio::time::sleep(POLL_INTERVAL).await;
     };
     global.output.print(&Drained { name, state: "drained", replicas_left }, |it| {
+        let kept = match it.replicas_left.unwrap_or(0) {
+            0 => String::new(),
+            left => format!("; it keeps {left} of its replicas, which no other store can take"),
+        };
         format!(
-            "store {0} is drained; it keeps {1} of its replicas, which no other store can take\n\
+            "store {0} is drained{kept}\n\
              check `pontoon store can-stop {0}` before you stop it, and run `pontoon store undrain {0}` afterwards",
-            it.name,
-            it.replicas_left.unwrap_or(0)
+            it.name
         )
     })
 }
