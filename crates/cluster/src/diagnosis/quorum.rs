@@ -10,7 +10,13 @@ pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
     let missing = facts.missing();
     let members = facts.members().count();
     let led = facts.health.groups_without_leader == 0;
-    if !missing.is_empty() && missing.len() * 2 >= members {
+    // Not every store votes, so half of the stores may be down while every group still has a quorum. `registry_zone` is set only
+    // while the registry has one.
+    let has_quorum = facts.health.replication.as_ref().is_some_and(|replication| {
+        replication.registry_zone.is_some()
+            || (led && replication.unavailable.as_ref().is_some_and(|sample| sample.count == 0))
+    });
+    if !missing.is_empty() && missing.len() * 2 >= members && !has_quorum {
         problems.push(without_quorum(facts, &missing, members));
     } else {
         if !led {

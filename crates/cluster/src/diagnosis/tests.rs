@@ -90,6 +90,15 @@ fn one_of_three_down_is_a_risk_and_two_are_an_outage() {
 }
 
 #[test]
+fn half_of_the_stores_down_is_no_outage_while_the_registry_has_a_quorum() {
+    let mut health = cluster(4);
+    kill(&mut health, &[1, 2]);
+    assert_eq!(names(&health), ["no-quorum"]);
+    health.replication.get_or_insert_default().registry_zone = Some("b".into());
+    assert_eq!(names(&health), ["store-down", "store-down"]);
+}
+
+#[test]
 fn with_five_stores_one_less_is_no_danger_yet() {
     let mut health = cluster(5);
     kill(&mut health, &[3]);

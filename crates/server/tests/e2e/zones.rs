@@ -180,6 +180,8 @@ async fn four_stores_in_three_zones_outlive_the_zone_that_has_two() {
     for name in ["default", "late"] {
         put(&cluster, 3, name, "without zone a").await;
     }
+    let (_, out, _) = pontoon_at(&cluster, 2, &["status", "--problems"]);
+    assert!(out.contains("store-down") && !out.contains("no quorum: 2 of 4"), "{out}");
     retry("readiness", || async {
         page(&cluster.endpoint(2), "/readyz")
             .and_then(|(code, body)| if code == 200 { Ok(()) } else { Err(body) })
