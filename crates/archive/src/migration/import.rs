@@ -44,6 +44,7 @@ mod attempt;
 mod cut_over;
 mod feed;
 mod follower;
+mod owners;
 mod tenant;
 
 /// The largest batch of changes in one log entry.
@@ -186,9 +187,11 @@ impl<'a> Import<'a> {
         let snapshot =
             tokio::task::spawn_blocking(move || Source::open_prefix(&path, users.is_some(), prefix))
                 .await??;
-        let kept = match stale {
-            Some(request) => Some(self.abort(request).await?),
-            None => None,
+        let (owners, kept) = match stale {
+            Some(request) => {
+                (owners::names(&session.connect().await?, name).await?, Some(self.abort(request).await?))
+            }
+            None => (Vec::new(), None),
         };
         let (copied, Attempt(attempt)) = (snapshot.revision(), Attempt::new(source, users, random_id()?));
         session.note(&format!("filling the keyspace {name} with revision {copied}"));
@@ -198,6 +201,14 @@ impl<'a> Import<'a> {
         let Some(found) = store.look(name).await?.filter(is_following) else {
             bail!("the keyspace {name} was deleted by another command, or its import was aborted");
         };
+        owners::assign(&store, name, &owners).await.map_err(|status| store.refusal(&status)).with_context(
+            || {
+                format!(
+                    "assign the keyspace {name} to its owners {} again, then repeat the import",
+                    owners.join(", ")
+                )
+            },
+        )?;
         // After a failover, the snapshot may come from a member that lagged.
         if copied < watched_from {
             return self.resume(etcd, store, &found).await;

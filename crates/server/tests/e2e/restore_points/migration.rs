@@ -140,6 +140,23 @@ async fn an_import_survives_a_hung_member_and_a_compaction_during_the_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_import_that_starts_over_keeps_the_access_rules_and_the_owners() {
+    let (etcd, cluster, cli) = pair().await;
+    let cli = cli.add_operator(&cluster, "ann", &["--role=admin"]);
+    Import::start(&cli, "copy", &etcd.endpoint(0), &["--closed"]).until_it_says("follows from");
+    let owner = cli.add_operator(&cluster, "tess", &["--role=owner", "--owns=copy"]);
+    for value in ["second", "third"] {
+        etcd.put(0, "k", value).await;
+    }
+    etcd.kv(0).await.compact(CompactionRequest { revision: 4, physical: true }).await.expect("compacts");
+    let flags = ["--cut-over", "--quiet-for=100ms", "--watch-for=100ms"];
+    let (code, notes) = Import::start(&cli, "copy", &etcd.endpoint(0), &flags).finish();
+    assert!(code == Some(0) && notes.contains("starting over"), "{code:?} {notes}");
+    assert_eq!(cli.definition("copy")[0], true);
+    owner.done(&["keyspace", "describe", "copy"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_import_is_closed_from_the_start_and_an_export_does_not_drop_users_silently() {
     let (etcd, cluster, cli) = pair().await;
     crate::backup::guard(&cluster, "default").await;
