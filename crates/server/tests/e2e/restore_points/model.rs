@@ -296,6 +296,9 @@ async fn random_histories_restore_whatever_the_bucket_does() {
     assert!(!cli.done(&["keyspace", "list"]).to_string().contains("doomed"));
     cli.done(&["restore", &url, "--keyspace=doomed", "--at", &before_deletion]);
     assert_eq!(read(&other, &cli, "doomed").await.1, doomed.keys);
+    let last = doomed.revision().to_string();
+    cli.done(&["restore", &url, "--keyspace=doomed", "--rename=by-revision", "--at", &last]);
+    assert_eq!(read(&other, &cli, "by-revision").await.1, doomed.keys);
     let owner = cli.clone().with_token(&owner.token);
     for name in NAMES {
         assert_eq!(
