@@ -42,6 +42,8 @@ pub struct RestoreOptions {
     pub without_operators: bool,
     /// Restores closed (private) keyspaces as open.
     pub open: bool,
+    /// Restores open keyspaces as closed, for a caller that knows of a later state than the backup's. [`Self::open`] overrides it.
+    pub close: bool,
     /// `NAME:PASSWORD`, to compare a keyspace that has authentication enabled. An admin needs none.
     pub user: Option<String>,
 }
@@ -161,6 +163,7 @@ async fn run(
     }
     let operators = backup.operators.take().filter(|_| args.keyspace.is_none() && !args.without_operators);
     let operators = OperatorRestore::new(operators.unwrap_or_default(), session).await?;
+    backup.groups.iter_mut().for_each(|(group, _)| group.is_closed |= args.close && !group.is_log);
     check_access(&mut backup, args.open, operators.has_admin(), session).await?;
     // An admin must exist before a keyspace can be closed.
     operators.add_all_but_owners(session).await?;

@@ -52,7 +52,8 @@ pub(crate) struct RestoreArgs {
 pub(crate) async fn restore(args: RestoreArgs, global: &Global) -> anyhow::Result<()> {
     let RestoreArgs { from, keyspace, rename, without_operators, open, user, access, at, history } = args;
     let (from, at) = (access.open(from)?, at.unwrap_or_default());
-    let options = RestoreOptions { keyspace, rename, at, history, without_operators, open, user };
+    let options =
+        RestoreOptions { keyspace, rename, at, history, without_operators, open, close: false, user };
     report(&pontoon_archive::restore(&session(global)?, &from, &options).await?, global)
 }
 

@@ -2,8 +2,7 @@
 
 use std::path::Path;
 
-use pontoon_archive::{Catalogue, RewindOptions, Session, Until, histories, rewind};
-use pontoon_bucket::Bucket;
+use pontoon_archive::{RewindOptions, Session, Until, rewind};
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::{
     AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, CompactionRequest, PutRequest,
@@ -210,9 +209,6 @@ async fn restores_and_rewinds_use_the_own_backup_and_the_callers_role() {
         post(port, "keyspace/restore", &olga, &json!({"from": "shop", "name": "copy", "backup": backup})),
     );
     retry("the restore", || async {
-        if is_saved_as_closed(&stage.bucket("console"), "shop").await != Some(true) {
-            return Err("the backup lags".to_owned());
-        }
         let (status, result) = run_job(port, "keyspace/restore", &olga, &restore).await;
         if status == 200 { Ok(()) } else { Err(result.to_string()) }
     })
@@ -220,6 +216,23 @@ async fn restores_and_rewinds_use_the_own_backup_and_the_callers_role() {
     assert_eq!(pontoon(&cluster, &admin, &["get", "a", "--keyspace=copy"]), "good\n");
     assert_eq!(expect(200, ask(port, "keyspace?keyspace=copy", &admin))["closed"], true);
     expect(409, post(port, "keyspace/restore", &olga, &restore));
+    // The backup knows the deleted `cafe` only as open. The live keyspace of that name decides.
+    pontoon(&cluster, &admin, &["keyspace", "create", "cafe"]);
+    pontoon(&cluster, &admin, &["put", "a", "old", "--keyspace=cafe"]);
+    let restore = json!({"from": "cafe", "name": "cafe-open", "at": {"revision": 2}});
+    retry("the restore", || async {
+        let (status, result) = run_job(port, "keyspace/restore", &olga, &restore).await;
+        if status == 200 { Ok(()) } else { Err(result.to_string()) }
+    })
+    .await;
+    let before = json!({"time_ms": pontoon_cluster::now_ms()});
+    pontoon(&cluster, &admin, &["keyspace", "delete", "cafe", "--yes", "--grace=0s"]);
+    pontoon(&cluster, &admin, &["keyspace", "create", "cafe", "--closed"]);
+    let restore = json!({"from": "cafe", "name": "cafe-closed", "at": before});
+    expect(200, run_job(port, "keyspace/restore", &olga, &restore).await);
+    for (name, closed) in [("cafe-open", false), ("cafe-closed", true)] {
+        assert_eq!(expect(200, ask(port, &format!("keyspace?keyspace={name}"), &admin))["closed"], closed);
+    }
 
     let (plan, apply) = ("keyspace/rewind/plan?keyspace=shop", "keyspace/rewind/apply");
     let to_3 = json!({"id": id_of("shop"), "to": {"revision": 3}});
