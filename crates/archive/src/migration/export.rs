@@ -299,9 +299,11 @@ impl Follower {
         if self.revision == revision { Ok(()) } else { Err(Diverged { revision: self.revision }.into()) }
     }
 
-    /// Checks that the etcd made the same changes at this transaction's revision. Checks only the first ones of a large transaction.
+    /// Checks that the etcd made the same changes at this transaction's revision. Checks only the first keys of a large transaction.
     async fn compare(&self, transaction: &[Change]) -> anyhow::Result<()> {
-        for change in transaction.iter().take(TXN_OPS_DEFAULT) {
+        // Only a key's last change is visible. The cut-over of `import --prefix` puts and deletes a key in one transaction.
+        let last_changes: BTreeMap<_, _> = transaction.iter().map(|change| (&change.key, change)).collect();
+        for change in last_changes.into_values().take(TXN_OPS_DEFAULT) {
             let revision = position(change).revision;
             let request = RangeRequest { key: change.key.clone(), revision, ..RangeRequest::default() };
             let mut client = KvClient::new(self.etcd.channel()).max_decoding_message_size(usize::MAX);

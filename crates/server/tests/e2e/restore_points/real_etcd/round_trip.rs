@@ -230,8 +230,10 @@ async fn random_histories_survive_an_import_and_an_export_under_faults() {
     if !is_available() {
         return;
     }
-    let setting = |name| std::env::var(name).map_or(1, |number| number.parse::<u64>().expect("a number"));
-    for seed in (setting("PONTOON_SEED")..).take(setting("PONTOON_SEEDS") as usize) {
+    let setting = |name, default| {
+        std::env::var(name).map_or(default, |number| number.parse::<u64>().expect("a number"))
+    };
+    for seed in (setting("PONTOON_SEED", 1)..).take(setting("PONTOON_SEEDS", 2) as usize) {
         eprintln!("PONTOON_SEED={seed}");
         round_trip(seed).await;
     }
