@@ -104,6 +104,9 @@ impl Registry {
                 }
             }
             (Step::Demote, Some(at)) => {
+                if self.join_delays_demotion() {
+                    return MetaReply::exists("a store has begun to join since this step was planned");
+                }
                 let replica = &mut record.replicas[at];
                 if group != META_GROUP.0 || replica.state() != ReplicaState::Voter || !others {
                     return MetaReply::refused(format!(

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use pontoon_transport::FEATURE_DEMOTION;
 
 use super::AUDIT_NAME;
-use super::records::{GroupRecord, Registry, StoreRecord, VOTERS_MAX};
+use super::records::{GroupRecord, Registry, StoreRecord, StoreState, VOTERS_MAX};
 
 /// The fewest voters that tolerate a failure.
 pub(super) const FAULT_TOLERANT_VOTERS_MIN: usize = 3;

@@ -328,6 +328,21 @@ fn no_voter_is_demoted_while_a_store_is_down_old_or_without_a_zone() {
 }
 
 #[test]
+fn a_planned_demotion_is_refused_after_an_old_store_has_joined() {
+    let mut world = World::new(4);
+    for (store, zone) in (1..).zip("aabc".chars()) {
+        world.report(store, |site| site.zone = zone.to_string());
+    }
+    let is_demotion =
+        |change: &Change| matches!(change, Change::MoveReplica(it) if it.step() == Step::Demote);
+    let demotion = world.plan().into_iter().find(is_demotion).expect("a demotion");
+    let mut apply = |change| world.registry.apply(&MetaCommand { change: Some(change) }.to_bytes());
+    assert!(apply(Change::AddStore(StoreRecord { features: 0, ..store(5) })).is_done());
+    assert!(!apply(demotion).is_done());
+    assert!(!world.registry.sites.demotes);
+}
+
+#[test]
 fn a_tenant_with_seven_replicas_is_not_mistaken_for_the_audit_log() {
     let mut world = World::new(7);
     world.create("pontoon-audit", 7);
