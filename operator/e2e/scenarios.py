@@ -127,6 +127,12 @@ def tenancy(rig: Rig) -> None:
     services = f"/api/v1/namespaces/{STORES}/services"
     service = {"metadata": {"name": "granted"}, "spec": {"selector": {"app": "other"}, "ports": [{"port": 80}]}}
     before = rig.api.call("POST", services, service)
+    # The Service stands for a resource of another namespace. A second adopter must neither configure nor delete the keyspace.
+    second = Keyspace(rig, "second", "team-b", source={"existing": {"keyspaceName": "granted"}}, deletionPolicy="Delete")
+    second.wait("NameConflict")
+    assert "keyspaceId" not in second.status()
+    second.delete()
+    assert "granted" in keyspace_names(rig)
     granted = Keyspace(rig, "granted", "team-b", source={"existing": {"keyspaceName": "granted"}})
     granted.wait("NameConflict")
     assert rig.api.call("DELETE", f"{services}/granted")["spec"] == before["spec"]

@@ -11,6 +11,7 @@ use serde_json::Value;
 use crate::cluster::{Described, TLS_FILES};
 use crate::failure::{Failure, Result};
 use crate::jobs::{Invocation, State};
+use crate::objects::Owned;
 use crate::pass::Pass;
 use crate::resource::{Backup, Etcd, Keyspace, Reference, Source};
 use crate::units;
@@ -132,6 +133,8 @@ async fn adopt(pass: &mut Pass<'_>) -> Result<Described> {
         let message = format!("the resource {} has the keyspace {}", holder.name(), pass.keyspace);
         return Err(Failure::new("InUse", message));
     }
+    // The list covers only this namespace. A granted keyspace may have a resource in another, which then owns the Service.
+    Owned::service(&pass.shared.kube, &pass.resource, &pass.shared.config.store_namespace).get().await?;
     pass.resource.status.keyspace_id = Some(described.id());
     if let Err(failure) = pass.save_status().await {
         // The claim must not be written later, without the lock.
