@@ -4,6 +4,7 @@ import os
 import pathlib
 import re
 import subprocess
+import time
 
 import production
 from playwright.sync_api import Browser, Locator, Page, expect
@@ -103,6 +104,10 @@ def issue_and_revoke_credentials(it: Session) -> None:
 
 def rewind_and_restore(it: Session) -> None:
     good = it.put("/app/replicas", "3")
+    # The pauses keep the time clear of the writes around it.
+    time.sleep(3)
+    good_time = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime())
+    time.sleep(3)
     for key, value in [("/app/mode", "broken"), ("/app/replicas", "0"), ("/app/stray", "x"), ("/other/kept", "y")]:
         it.put(key, value)
     it.button("Rewind…").click()
@@ -134,6 +139,15 @@ def rewind_and_restore(it: Session) -> None:
     expect(it.page.locator("h1")).to_have_text("shop-restored")
     expect(it.page.locator(".access")).to_contain_text("Closed: only operators")
     assert [it.value(key, "shop-restored") for key in ["/app/mode", "/app/replicas"]] == ["broken", "3"]
+
+    it.open("keyspace?name=shop")
+    expect(it.page.locator("h1")).to_have_text("shop")
+    it.button("Rewind…").click()
+    it.submit("Dry run", {"Revision or time": good_time, "Key prefix": "/app/"})
+    expect(it.dialog.locator("h2")).to_have_text(f"Rewind shop to revision {good}")
+    it.submit("Rewind", {"to confirm": "shop"})
+    it.button("Done").click()
+    assert it.value("/app/replicas") == "3"
 
 
 def drain(it: Session) -> None:

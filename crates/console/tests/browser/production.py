@@ -77,6 +77,8 @@ class Production:
         key.write_text(secrets.token_hex(32))
         self.files = directory / "cluster"
         run(pontoon, "init", *(f"{name}=127.0.0.1:{port}" for name, port in self.ports.items()), "--out-dir", self.files)
+        # As in a container with a read-only root file system, the stores have no temporary directory.
+        self.environment["TMPDIR"] = str(directory / "missing")
         self.stores = {}
         for name, port in self.ports.items():
             flags = [f"--zone={ZONES[name]}", f"--listen-console=127.0.0.1:{port + 3}", "--cluster-name=prod-eu"]
