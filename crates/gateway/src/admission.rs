@@ -35,12 +35,12 @@ use connections::Slot;
 /// every request is a proposal.
 const POOL_BYTES: usize = 256 << 20;
 
-/// A connection that holds at most this many bytes counts as *light* (see `admission/pool.rs`). This fits the
-/// largest request, both as JSON and as protobuf.
+/// A connection that holds at most this many bytes counts as *light*, and may exceed its tenant's usual share
+/// (see `admission/pool.rs`). This fits the largest request, both as JSON and as protobuf.
 const LIGHT_BYTES: usize = 4 << 20;
 
-/// Requests and responses up to this size are not charged by their bytes. The request slots bound their total, and a store that
-/// is out of memory for large requests still serves them.
+/// Requests and responses up to this size are not charged to the memory pools. The limit on concurrent
+/// requests bounds their total size, and a store that is out of memory for large requests still serves them.
 pub(crate) const SMALL_BYTES: usize = 8 << 10;
 
 /// The memory for request bodies, over all client listeners of the process.
@@ -51,7 +51,8 @@ pub(crate) static REQUEST_BYTES: LazyLock<Arc<Pool>> =
 pub(crate) static RESPONSE_BYTES: LazyLock<Arc<Pool>> =
     LazyLock::new(|| Pool::new(POOL_BYTES, LIGHT_BYTES, &metrics::RESPONSE_BYTES));
 
-/// A connection with at most this many watchers counts as *light* (see `admission/pool.rs`).
+/// A connection with at most this many watchers counts as *light*, and may exceed its tenant's usual share
+/// (see `admission/pool.rs`).
 const LIGHT_WATCHERS: usize = 64;
 
 /// Returns the pool for the watchers of clients. It leaves 1/32 of the store's limit to the console.
@@ -66,8 +67,8 @@ pub(crate) struct Tenant(u64);
 impl Tenant {
     /// The request is not routed yet.
     const UNASSIGNED: Self = Self(u64::MAX);
-    /// Requests for keyspaces that do not exist or that the client may not use. They share one tenant, so a client gains nothing
-    /// by inventing names and cannot use up the share of a closed keyspace.
+    /// Requests for keyspaces that do not exist or that the client may not use. They share one tenant, so a
+    /// client gains nothing by inventing names and cannot use up the share of a private keyspace.
     pub(crate) const UNKNOWN: Self = Self(u64::MAX - 1);
     /// The admin API and the console.
     pub(crate) const OPERATORS: Self = Self(u64::MAX - 2);
@@ -144,7 +145,8 @@ impl Account {
         }
     }
 
-    /// Bills this request's connection to the request's keyspace, unless it is billed already. Returns `false` if that exceeds a share.
+    /// Bills this request's connection to the request's keyspace, unless the connection is billed already.
+    /// Returns `false` if the keyspace or the client address would exceed its share of the connection pool.
     pub(crate) fn claim_connection(&self) -> bool {
         let slot = self.parent.as_ref().and_then(|connection| connection.slot.as_ref());
         slot.zip(self.keyspace()).is_none_or(|(slot, keyspace)| slot.claim(keyspace.into()))

@@ -268,8 +268,9 @@ impl Shared {
                     settled => return settled,
                 }
                 self.ask_for(name);
-                // The directory outlives this call. Poll as well, because it does not signal when a replica has re-fetched a
-                // lost state.
+                // `changed` cannot fail, because the keyspace directory outlives this call. Poll as well,
+                // because the directory sends no notification when a replica has fetched its lost state from
+                // another store.
                 let _ = tokio::time::timeout(POLL_INTERVAL, changes.changed()).await;
             }
         };

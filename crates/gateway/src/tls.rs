@@ -197,7 +197,8 @@ fn check<B>(request: &Request<B>, registry: &pontoon_node::meta::Registry) -> Re
     if path.starts_with("/pontoon.") && !path.starts_with(pontoon_proto::keyspace::PATH_PREFIX) {
         return refused("the admin API covers all keyspaces".to_owned());
     }
-    // These are addressed like requests to a keyspace, but concern all tenants. Without an admin no other check applies.
+    // etcd's membership calls are addressed like requests to a keyspace, but affect all tenants. In a cluster
+    // without an admin, no other check would reject them.
     if rights::of_call(path).is_some() {
         return refused("a membership change affects all keyspaces".to_owned());
     }
@@ -210,8 +211,9 @@ fn check<B>(request: &Request<B>, registry: &pontoon_node::meta::Registry) -> Re
     })?
 }
 
-/// Returns the request's certificate user: the common name, unless the request comes through a proxy. etcd recognizes its
-/// HTTP gateway by the same header. A forwarding store marks the request, and signs the original user.
+/// Returns the user that the client certificate identifies: its common name. A request from the JSON gateway
+/// has none, and is recognized by the same header as in etcd. For a forwarded request, it is the original
+/// user that the forwarding store has signed.
 fn user<B>(request: &Request<B>, signer: &IdentitySigner) -> Option<CertificateUser> {
     let headers = request.headers();
     if headers.contains_key(FORWARDED) {

@@ -55,11 +55,12 @@ pub struct Record {
     pub(crate) audited: Audited,
     /// Distinguishes the records of one store within a millisecond.
     pub(crate) number: u64,
-    /// The encoded response of a bulk call, which has an outcome for each name.
+    /// The encoded response of a bulk call, which has an outcome for each keyspace that the call names.
     pub(crate) response: Option<Bytes>,
     /// The keyspace that an operator accessed; `None` if the record describes a change to the cluster.
     pub(crate) keyspace: Option<String>,
-    /// Whether a `Pending` version of this record may already be stored.
+    /// Whether a `Pending` version of this record (written before the change is executed) may already be
+    /// stored.
     pub(crate) is_begun: bool,
 }
 

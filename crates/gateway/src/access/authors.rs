@@ -25,7 +25,8 @@ use crate::access::policy::Policy;
 
 const HEADER: &str = "pontoon-identity";
 
-/// The signed bytes. They include the keyspace, so a header is valid for no other one.
+/// Returns the bytes to sign for a forwarded client identity. They include the keyspace's name, so the header
+/// is not valid for any other keyspace.
 fn statement(keyspace: &str, names: &str, end: u64) -> Vec<u8> {
     [b"pontoon-identity v1", &end.to_le_bytes()[..], keyspace.as_bytes(), b"\n", names.as_bytes()].concat()
 }
@@ -34,7 +35,8 @@ fn non_empty(name: &str) -> Option<Arc<str>> {
     (!name.is_empty()).then(|| name.into())
 }
 
-/// Adds a [`ClientIdentity`] to a request if its keyspace records authors. Must run before operator tokens are removed.
+/// Adds a [`ClientIdentity`] to a request if its keyspace records the author of each write. Must run before
+/// operator tokens are removed from the request.
 pub(crate) fn identify(head: &mut Request<()>, policy: &Policy) {
     let identity = with_name(head.headers(), head.extensions(), |keyspace| {
         let limits = policy.registry.borrow().group_named(keyspace)?.limits?;
@@ -69,7 +71,8 @@ fn of_connection(head: &Request<()>, policy: &Policy) -> ClientIdentity {
 /// Signs the [`ClientIdentity`] of a request that is being forwarded, if it has one.
 pub(crate) async fn sign<B>(request: &mut Request<B>, keyspace: &str, signer: &IdentitySigner) {
     request.headers_mut().remove(HEADER);
-    // A cluster has a secret only if it has client certificates or an admin. Otherwise there is no identity to wait for.
+    // Do not wait for the signing secret. A cluster has one only if it has client certificates or an admin,
+    // and without those there is no identity to sign.
     let identity = request.extensions().get::<ClientIdentity>().filter(|_| !signer.lacks_secret());
     let Some(ClientIdentity { operator, certificate, .. }) = identity else { return };
     let names = [operator, certificate].map(|name| name.as_deref().unwrap_or_default()).join("\n");

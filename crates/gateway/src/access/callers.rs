@@ -36,7 +36,7 @@ pub struct Caller {
     pub name: Arc<str>,
     /// The operator's role.
     pub role: OperatorRole,
-    /// The sorted ids of the groups that an owner owns.
+    /// For a caller with the owner role, the sorted ids of the groups (keyspaces and logs) that it owns.
     owns: Arc<[u64]>,
 }
 
@@ -144,8 +144,9 @@ pub(crate) fn identify(
             Authentication::Operator(Caller::operator(operator))
         });
     }
-    // A tenant may choose its certificate's common name, and a forwarded name may come from such a certificate. A forwarded
-    // operator has a signed identity, which is handled above.
+    // Do not match the common name against operators if the certificate is bound to keyspaces, because a
+    // tenant may choose that name. The same holds for a forwarded request, whose user may come from such a
+    // certificate. A real operator's forwarded request has a signed identity, which is handled above.
     let certificate =
         extensions.get::<ConnectionInfo>().and_then(|connection| connection.certificate.as_deref());
     if certificate.is_some_and(|certificate| !certificate.keyspaces.is_empty())

@@ -33,11 +33,11 @@ use crate::admission::receiving::ReceivingLayer;
 
 /// The most bytes of a rejected request that are read for its audit record.
 const REFUSED_BYTES_MAX: usize = 8 << 10;
-/// The maximum number of changes in flight on one store. They outlive their callers, so the limit on requests
-/// does not bound them.
+/// The maximum number of cluster changes in flight on one store. A change keeps running after its caller
+/// disconnects, so the limit on concurrent requests does not bound them.
 const CHANGES_MAX: usize = 1024;
-/// The pipeline depth of a bulk stream: the next message is replicated while the keyspaces of the previous
-/// one are being opened.
+/// The most messages of a bulk call's request stream that are executed concurrently. One message is
+/// replicated while the keyspaces that the previous one created are being opened.
 const STREAM_MESSAGES_MAX: usize = 2;
 
 /// Runs audited calls.

@@ -21,7 +21,7 @@ const WARNING_MS_MAX: u64 = 30 * 86_400_000;
 /// The maximum number of expiring keyspace certificates to list by name, earliest first. The others are only
 /// counted.
 const NAMED_MAX: usize = 5;
-/// The end of the year 9999: later times cannot be formatted.
+/// The end of the year 9999, in Unix milliseconds. Later times cannot be formatted.
 const TIME_MS_MAX: u64 = 253_402_300_799_000;
 
 /// `expires at TIME` or `expired at TIME`; `None` if no warning is due.

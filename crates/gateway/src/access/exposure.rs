@@ -40,7 +40,8 @@ impl Exposure {
         }
     }
 
-    /// Adds the store's certificates and its peer port; `None` if it listens on the loopback interface.
+    /// Adds the store's TLS settings and the address of its peer port. `address` is `None` if that port
+    /// listens on the loopback interface.
     #[must_use]
     pub fn with_peer_port(self, address: Option<String>, tls: &Tls) -> Self {
         Self { peer_port: address, tls: tls.clone(), ..self }

@@ -42,8 +42,8 @@ const SIGNATURE_TTL_SECONDS: u64 = 300;
 /// The limit on a signed value. It is generous: the standard limits a certificate's common name to 64 bytes.
 const SIGNED_BYTES_MAX: usize = 4096;
 
-/// How long the other stores wait for the meta group's leader to create the secret before they try
-/// themselves.
+/// How long the other stores wait for the leader of the meta group (the Raft group that replicates the
+/// registry) to create the signing secret, before they try themselves.
 const LEADER_GRACE: Duration = Duration::from_secs(5);
 
 /// The interval at which a store checks whether it should create the secret.
@@ -185,8 +185,9 @@ impl IdentitySigner {
     }
 }
 
-/// Ensures that the cluster has a secret. The meta group's leader creates it. If the leader does not, because its version
-/// may predate secrets, any store does.
+/// Ensures that the cluster has a secret for signing forwarded identities. The leader of the meta group (the
+/// Raft group that replicates the registry) creates it. That leader may run a version without secrets, so any
+/// other store creates one after a grace period.
 pub async fn keep_secret(node: Node, mut registry: watch::Receiver<Arc<Registry>>) {
     loop {
         // A secret in the local registry is committed, so all stores get it.
@@ -291,7 +292,8 @@ mod tests {
         assert_eq!(ours.sign_user_at("tenant-a", &long, 1000), None);
     }
 
-    /// Otherwise every call between stores would take half a second longer in a cluster without operators.
+    /// Waiting for the secret each time would add half a second to every call between stores in a cluster
+    /// without operators.
     #[tokio::test(start_paused = true)]
     async fn a_missing_secret_is_awaited_only_once() {
         let (_registry, known) = watch::channel(Arc::default());

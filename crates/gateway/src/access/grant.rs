@@ -40,7 +40,8 @@ pub(crate) struct Grant {
     refusal: OnceLock<Status>,
 }
 
-/// The conditions under which the last decision still holds.
+/// The last successful authorization check holds while the registry is this version and the token has not
+/// expired.
 struct Confirmed {
     /// Weak, so that an idle stream does not keep an old registry in memory.
     registry: Weak<Registry>,
@@ -51,8 +52,9 @@ impl Grant {
     /// Creates the grant of a request that was authorized against `registry` or a later version of it.
     pub(crate) fn new(policy: Arc<Policy>, registry: Weak<Registry>, head: &Request<()>) -> Arc<Self> {
         let (mut head, now) = (head.clone(), policy.registry());
-        // Pin the keyspace's name. An owner's token can select a keyspace implicitly, and would select a
-        // different one after it is revoked or changed.
+        // Pin the keyspace's name in the saved headers. A request without a name goes to the only keyspace
+        // that its token's operator owns, and would resolve to another keyspace after that token is revoked
+        // or changed.
         let named = with_name(head.headers(), head.extensions(), |name| {
             (HeaderValue::from_str(name).ok(), now.group_named(name).map(|group| group.id()))
         });
@@ -81,7 +83,8 @@ impl Grant {
             return Ok(confirmed.until_ms);
         }
         let (registry, checked_ms) = (self.policy.registry(), now_ms());
-        // The policy looks keyspaces up by name, and a deleted one has lost its name while its replicas may still serve.
+        // Check for a deleted private keyspace by id. The policy looks keyspaces up by name, and a deleted
+        // keyspace no longer has its name, although its replicas may still serve requests.
         let is_deleted = |group: GroupId| {
             registry.is_closed(group) && registry.group(group).is_none_or(|g| g.retired.is_some())
         };

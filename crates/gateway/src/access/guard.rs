@@ -110,8 +110,9 @@ impl GuardLayer {
         Self { changes: Some(Arc::new(changes)), ..self }
     }
 
-    /// Returns whether a KV call may take the fast path: its keyspace is public, and it has no operator credential that
-    /// could imply another keyspace. The result holds only now: a message that arrives later needs another check.
+    /// Returns whether a KV call may take the fast path. If the cluster has operators, the keyspace must be
+    /// public, and the call must have no token or client certificate, which could select another keyspace.
+    /// The result holds only now: a message that arrives later needs another check.
     pub(crate) fn passes<B>(&self, request: &Request<B>, keyspace: GroupId) -> bool {
         let registry = self.shared.policy.registry.borrow();
         let has_certificate = || {
@@ -146,7 +147,8 @@ pub(crate) struct Guard<S> {
 }
 
 impl Shared {
-    /// Returns whether the local registry may be missing operators, and the call needs it to be current.
+    /// Returns whether a call that needs `right` must wait for the local registry to catch up. That is so if
+    /// the call changes the registry, and the local copy requires no login but may be stale.
     fn may_lack_operators(&self, right: Right) -> bool {
         let requires_login = self.policy.registry.borrow().operators.ask_for_login();
         !requires_login
@@ -238,11 +240,12 @@ impl Shared {
         if self.policy.enter(head).is_ok() {
             return Ok(());
         }
-        // Without a quorum, fall back to the local registry.
+        // The token is unknown, but may be new, so catch up with the registry and check again. Without a
+        // quorum, use the local registry as it is.
         let _ = self.lookups.catch_up().await;
         let is_unknown = self.policy.enter(head).is_err();
-        // The unknown token may have been meant to select the caller's keyspace. Falling back to `default`
-        // would put the caller's data where other clients can read it.
+        // The request names no keyspace, so the unknown token may have been meant to select one. Falling back
+        // to the keyspace `default` would put the caller's data where other clients can read it.
         if is_unknown && !names_one(head.headers(), head.extensions()) && head.uri().path() != LOGIN {
             return Err(bad_token());
         }

@@ -15,14 +15,17 @@ pub(crate) fn keyspace(registry: &Registry, host: &str) -> Option<String> {
     }
 }
 
-/// Adds [`HostMeaning`] and [`AnyAddress`] to the request's extensions where they apply.
+/// Adds up to two request extensions: [`HostMeaning`] if the dialled host is an alias or a store's own name,
+/// and [`AnyAddress`] if member lists may use the stores' advertised addresses because the client certificate
+/// selects the keyspace.
 pub(crate) fn resolve<B>(request: &mut Request<B>, registry: &Registry) {
     let Some(DialledHost(authority)) = request.extensions().get().cloned() else { return };
     let host = authority.host();
     if let Some(meaning) = meaning(registry, host) {
         request.extensions_mut().insert(meaning);
     }
-    // A certificate that is bound to one closed keyspace selects it at any store's own address.
+    // A certificate that is bound to exactly one closed (private) keyspace selects that keyspace, whichever
+    // store's address the client dials.
     let certificate = request.extensions().get::<ConnectionInfo>().and_then(|info| info.certificate.clone());
     let Some(certificate) = certificate.filter(|certificate| certificate.keyspaces.len() == 1) else {
         return;

@@ -62,7 +62,8 @@ impl Policy {
         Arc::clone(&self.registry.borrow())
     }
 
-    /// Signals each change of operators, closed keyspaces or certificates.
+    /// Returns a receiver that is notified whenever operators, closed (private) keyspaces or certificates
+    /// change.
     pub(crate) fn changes(&self) -> watch::Receiver<()> {
         self.rights.changes(&self.registry)
     }
@@ -135,8 +136,8 @@ impl Policy {
         self.check_certificate(head)?;
         if let Some(right) = self.right(head.uri().path()) {
             let now = self.admit(head, right)?;
-            // The service filters its results by the caller's original rights, so an owner must still own
-            // every group that it could access then.
+            // The service filters its results by the rights that the caller had when the call began. So a
+            // caller that now has the owner role must still own every group that it could access then.
             let has_lost_rights = |first: &Caller| {
                 now.role == OperatorRole::Owner
                     && (first.role != OperatorRole::Owner || !first.owned().iter().all(|id| now.owns(*id)))

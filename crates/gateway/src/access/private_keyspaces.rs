@@ -44,7 +44,8 @@ fn statement(keyspace: &str, end: u64) -> Vec<u8> {
     bytes
 }
 
-/// The prefix of a signed admission. An operator's signed identity has its role in this position.
+/// The prefix of the signed header which states that another store has admitted a request to a private
+/// keyspace. The same header can carry an operator's identity, which has the role in place of `admitted`.
 const PREFIX: &str = "v1.admitted.";
 
 impl Admitted {
@@ -71,7 +72,8 @@ pub(crate) fn admitted_to(signer: &IdentitySigner, headers: &HeaderMap) -> Optio
     signer.read(signed, statement)
 }
 
-/// Returns the keyspace's name if `groups` has exactly one group and that is a closed keyspace.
+/// Returns the keyspace's name if `groups` has exactly one group, and that group is a closed (private)
+/// keyspace.
 fn only<'a>(registry: &'a Registry, mut groups: impl Iterator<Item = &'a GroupRecord>) -> Option<&'a str> {
     let group = groups.next().filter(|_| groups.next().is_none())?;
     (group.kind() == GroupKind::Kv && registry.is_closed(group.id())).then_some(group.name.as_str())
@@ -124,7 +126,7 @@ pub(crate) fn name_by_certificate<B>(request: &mut Request<B>, signer: &Identity
     }
 }
 
-/// Hides a closed keyspace from a request whose sender may not use it.
+/// Hides a closed (private) keyspace from a request whose sender may not use it.
 ///
 /// # Errors
 /// The request's token is unknown to this store.
@@ -173,7 +175,8 @@ pub(crate) fn enter<B>(
 #[derive(Debug)]
 pub(crate) struct UnknownToken;
 
-/// Reports an unknown token whether or not the keyspace exists, so that timing does not reveal a closed keyspace.
+/// Reports an unknown token whether or not the keyspace exists, so that timing does not reveal a private
+/// keyspace.
 fn check_token(authentication: &Authentication) -> Result<(), UnknownToken> {
     if *authentication == Authentication::BadToken { Err(UnknownToken) } else { Ok(()) }
 }

@@ -41,7 +41,8 @@ pub(crate) fn is_long_lived(path: &str) -> bool {
 pub(crate) struct RightsWatcher(OnceLock<watch::Receiver<()>>);
 
 impl RightsWatcher {
-    /// Fires when operators, closed keyspaces or certificates change, which is rare compared with other changes of the registry.
+    /// Returns a receiver that is notified when operators, closed (private) keyspaces or certificates change.
+    /// That is rare compared with other changes of the registry.
     pub(crate) fn changes(&self, registry: &watch::Receiver<Arc<Registry>>) -> watch::Receiver<()> {
         self.0.get_or_init(|| spawn_notifier(registry.clone())).clone()
     }

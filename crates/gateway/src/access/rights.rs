@@ -23,7 +23,8 @@ pub(crate) enum Owners {
     No,
     /// Owners may make the call for their own groups. The service hides all other groups from them.
     Own,
-    /// Owners may make the call if it addresses one of their keyspaces, selected as for an etcd call.
+    /// Owners may make the call if it addresses one of their keyspaces. The call selects its keyspace as an
+    /// etcd call does, for example by metadata or host name.
     Addressed,
 }
 
@@ -118,7 +119,8 @@ impl Right {
     }
 }
 
-/// Returns the permission that a call requires; `None` if its keyspace decides, or if it requires none.
+/// Returns the permission that a call requires. Returns `None` if the call is public, or if the users and
+/// roles of its keyspace authorize it.
 pub(crate) fn of_call(path: &str) -> Option<Right> {
     if !path.starts_with("/pontoon.") && !path.starts_with("/etcdserverpb.Cluster/") {
         return None;

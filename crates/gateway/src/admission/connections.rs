@@ -11,7 +11,8 @@ use pontoon_tls::Tenure;
 
 use super::{Account, Charge, Pool, Tenant, metrics};
 
-/// A client address with at most this many connections to a keyspace counts as *light* (see `pool.rs`).
+/// A client address with at most this many connections to a keyspace counts as *light*, and may exceed the
+/// keyspace's usual share (see `pool.rs`).
 const LIGHT_CONNECTIONS: usize = 4;
 
 /// Returns the pool for listeners that hold at most `connections_max` connections together.

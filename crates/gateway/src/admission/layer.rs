@@ -19,7 +19,8 @@ use crate::admission::{Account, Charge, Pool, Tenant, metrics};
 /// The slots that only operators and probes may use, in addition to those for all requests.
 const RESERVED_SLOTS: usize = 2_000;
 
-/// A connection that holds at most this many request slots counts as *light* (see `pool.rs`).
+/// A connection that holds at most this many request slots counts as *light*, and may exceed its tenant's
+/// usual share (see `pool.rs`).
 const LIGHT_SLOTS: usize = 16;
 
 /// A request takes one extra slot per this many bytes of headers, because HPACK lets a client repeat large
@@ -114,10 +115,12 @@ fn rejection() -> Status {
     outcome::mark(outcome::too_many_requests(), outcome::NOT_EXECUTED)
 }
 
-/// Bills the running request to `tenant`, unless it belongs to a reserved class or did not come through a listener.
+/// Bills the running request to `tenant`, unless it is a probe or an operator's request (which may use the
+/// reserved slots), or did not come through a listener.
 ///
 /// # Errors
-/// The tenant has used up its share of the request slots, or the tenant or the client its share of the connections.
+/// The tenant has used up its share of the request slots, or the tenant or the client address has used up its
+/// share of the connections.
 pub(crate) fn assign_tenant<B>(request: &Request<B>, tenant: impl FnOnce() -> Tenant) -> Result<(), Status> {
     let Some(slots) = request.extensions().get::<SlotsHandle>().and_then(|handle| handle.0.upgrade()) else {
         return Ok(());

@@ -17,15 +17,16 @@ use std::sync::{Arc, Mutex, PoisonError};
 use super::metrics::PoolStats;
 use super::{Account, Tenant};
 
-/// A tenant may hold this multiple of what is free.
+/// A tenant may hold at most this many times the pool's remaining free capacity.
 const TENANT_FACTOR: usize = 7;
-/// Replaces `TENANT_FACTOR` for a charge from a light connection.
+/// Replaces `TENANT_FACTOR` for a charge from a light connection, which is one that holds at most
+/// `Pool::light`.
 const LIGHT_TENANT_FACTOR: usize = 31;
 
 #[derive(Debug)]
 pub(crate) struct Pool {
     capacity: usize,
-    /// A connection that holds at most this amount is light.
+    /// A connection that holds at most this amount is *light*: it may raise its tenant above the usual share.
     light: usize,
     usage: Mutex<Usage>,
     stats: &'static PoolStats,

@@ -194,9 +194,10 @@ impl Error for NotRead {}
 pub(crate) struct Sent<B> {
     body: B,
     large: Option<LargeResponse>,
-    /// The account for the first frame, which is all of a unary response. `pontoon_kv` charges the later frames of streams.
+    /// The account to which the first frame is charged. A unary response has only that frame, and
+    /// `pontoon_kv` charges the later frames of streams.
     account: Option<Arc<Account>>,
-    /// Held until the connection asks for the next frame.
+    /// The memory charge for the first frame, held until the connection asks for the next frame.
     first_frame: Option<Charge>,
 }
 

@@ -19,8 +19,9 @@ use crate::tls::StoreDialer;
 /// The receive window of one stream: hyper's default, which [`StoreDialer`] keeps.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 
-/// The maximum number of streams on one connection. It is well below the other store's limit of 10,000, and
-/// below the share of request slots that a connection still gets there while one tenant uses its full share.
+/// The maximum number of streams on one connection. It is well below the other store's limit of 10,000. It is
+/// also below the number of requests that the other store's admission control still allows one connection
+/// while one tenant uses its full share.
 const STREAMS_MAX: usize = 1_000;
 
 /// Forwarded client calls and this store's own calls use separate connections.

@@ -56,7 +56,8 @@ impl LeaderLeases {
             request.metadata_mut().insert(OPERATOR, identity);
         }
         request.metadata_mut().insert(AS_LEADER, MetadataValue::from_static("1"));
-        // Older versions ignore `AS_LEADER`. This hop count keeps them from forwarding the request.
+        // Older versions ignore the `AS_LEADER` metadata. A hop count above the maximum keeps them from
+        // forwarding the request.
         request.metadata_mut().insert(FORWARDED, MetadataValue::from(u16::from(HOPS_MAX) + 1));
         Ok(request)
     }

@@ -1,11 +1,12 @@
 //! Decides whether an unknown keyspace name does not exist, or has not reached this store's registry yet.
 //!
-//! `keyspace create` returns when the registry has the keyspace and one store serves it; the other stores follow shortly. So
-//! before a store returns NOT_FOUND, it runs a read barrier on the meta group that starts after the request arrived. The
+//! `keyspace create` returns when the registry has the keyspace and one store serves it; the other stores
+//! learn of it shortly afterwards. So before a store returns NOT_FOUND, it runs a read barrier on the meta
+//! group (the Raft group that replicates the registry). The barrier starts after the request arrived, so the
 //! local registry then has every keyspace that was created before the request.
 //!
-//! Lookups of nonexistent names are cheap at any rate: waiting lookups share the next barrier, barriers are [`BARRIER_INTERVAL`] apart,
-//! and at most [`WAITING_MAX`] lookups wait.
+//! Lookups of nonexistent names are cheap at any rate: waiting lookups share the next barrier, barriers are
+//! [`BARRIER_INTERVAL`] apart, and at most [`WAITING_MAX`] lookups wait.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -86,8 +87,9 @@ impl KeyspaceLookup {
         Self { node, registry, waiting: Semaphore::new(WAITING_MAX), barriers: SharedBarrier::default() }
     }
 
-    /// Returns whether the keyspace exists, by a registry that is at least as recent as this call. A hidden keyspace takes
-    /// as long as a nonexistent one.
+    /// Returns whether the keyspace exists, according to a registry that is at least as recent as this call.
+    /// With `is_hidden` (a private keyspace that the caller may not use), the lookup takes as long as for a
+    /// nonexistent keyspace.
     ///
     /// # Errors
     /// Too many lookups are waiting, or the registry has no quorum.

@@ -53,7 +53,8 @@ impl ForwardedBody {
     }
 }
 
-/// Runs until the stream has caught up, is charged, or is cancelled. It is a task because a lagging body is not polled.
+/// Runs until the stream has caught up, has been charged for its buffered data, or has been cancelled. It is
+/// a separate task, because the body is not polled while the client is not reading.
 async fn watchdog(state: Weak<Mutex<State>>, mut deadline: Instant) {
     loop {
         tokio::time::sleep_until(deadline).await;

@@ -6,7 +6,7 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::gauge::ConstGauge;
 
-/// Covers the continuous backups that this store uploads.
+/// Exports the metrics of the continuous backups that this store uploads.
 #[derive(Debug)]
 pub(super) struct BackupMetrics(pub(super) Engine);
 

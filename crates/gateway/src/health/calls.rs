@@ -78,7 +78,8 @@ pub(super) fn encode_latencies(
     Ok(())
 }
 
-/// The calls of the store's own clients.
+/// Exports the counters of the calls that clients send directly to this store, including those that it
+/// forwards.
 #[derive(Debug)]
 pub(super) struct CallMetrics(pub(super) Arc<Calls>);
 

@@ -47,8 +47,9 @@ impl KeyspaceEndpoint {
             Status::not_found("pontoon: keyspace metrics are off; start the stores with --keyspace-metrics")
         })?;
         let found = request.extensions().get::<FoundKeyspace>().cloned();
-        // A caller that was admitted to a closed keyspace is its tenant. Otherwise `Status` decides: it needs a login if the keyspace
-        // has users, and it reports an unknown keyspace.
+        // A caller that was admitted to a closed (private) keyspace is its tenant, and needs no further
+        // check. For any other caller, run the `Status` call: it requires a login if the keyspace has users,
+        // and it reports an unknown keyspace.
         if found.is_none() || request.extensions().get::<Admitted>().is_none() {
             let Ok(response) = services.oneshot(request).await;
             if let Some(status) =
@@ -86,7 +87,8 @@ impl Collector for Page {
         let (term, leader) = node.leadership(keyspace.group()).unwrap_or_default();
         let (committed, applied) =
             node.progress(keyspace.group()).map(|(commit, applied)| (commit.0, applied.0)).unzip();
-        // The quota applies to the logical size, so etcd's alerts on the ratio of the two predict when puts fail.
+        // Report the logical size, to which the quota applies. etcd's alerts on the ratio of size to quota
+        // then predict when puts will fail.
         let size = Some(keyspace.size_bytes());
         let quota = Some(keyspace.quota_bytes(limits)).filter(|quota| *quota > 0);
         let keys = keyspace.usage().ok().map(|usage| usage.keys);

@@ -11,7 +11,8 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::gauge::ConstGauge;
 use tokio::sync::watch;
 
-/// Covers the whole cluster. A replica counts as live if this store can reach its store.
+/// Exports replication metrics for the whole cluster. A replica counts as live if this store can reach its
+/// store.
 #[derive(Debug)]
 pub(super) struct ReplicationMetrics {
     pub(super) node: Node,

@@ -150,7 +150,7 @@ impl Schema {
     }
 }
 
-/// Builds shapes from descriptors, only for the types that a call needs.
+/// Builds the schema's message types from descriptors, only for the types that a call needs.
 #[derive(Default)]
 struct Reader<'a> {
     messages: HashMap<String, &'a descriptor::Message>,

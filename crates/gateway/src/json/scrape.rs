@@ -24,7 +24,8 @@ pub(super) fn matches_request(path: &str) -> bool {
 fn translate(request: Request<Body>) -> Result<Request<Body>, Status> {
     let (mut parts, _) = request.into_parts();
     let mut headers = metadata(&parts)?;
-    // A scraper cannot log in, so the common name of its certificate counts as its user.
+    // A scraper cannot log in, so the common name of its certificate must count as its user. Remove the
+    // metadata that marks JSON requests, because it disables that.
     headers.remove(GATEWAY_METADATA);
     // Strip `Bearer `: Prometheus always sends that scheme, and etcd's tokens have none.
     let bare = headers.get(AUTHORIZATION).and_then(|value| value.as_bytes().strip_prefix(b"Bearer "));

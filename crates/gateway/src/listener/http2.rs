@@ -77,7 +77,8 @@ pub(crate) struct Client {
 /// The parsed headers that identical calls on one connection share, and their admission state.
 pub(crate) struct Head {
     parsed: Arc<fast_path::Head>,
-    /// The account of these requests on the fast path, and the slots that each takes.
+    /// The admission account of these requests on the fast path, and the number of request slots that each
+    /// takes.
     fast_path: OnceLock<(Arc<Account>, usize)>,
 }
 
@@ -96,7 +97,8 @@ impl Budget for SharedBudget {
 }
 
 impl Client {
-    /// Takes the slots for a request on the fast path. `None` sends the request through the layers, which reject it.
+    /// Takes the admission slots for a request on the fast path. On `None`, the caller sends the request
+    /// through the layer stack, which rejects it if no slots are available.
     fn take_slots(&self, fast_path: &FastPath, head: &Head) -> Option<(Arc<Account>, Charge)> {
         let (account, slots) = match head.fast_path.get() {
             Some(known) => known,

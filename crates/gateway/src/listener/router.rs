@@ -42,7 +42,8 @@ fn queueing<B>(request: &Request<B>) -> Option<(FairQueue, FoundKeyspace, Call)>
 }
 
 impl InnerRouter {
-    /// Returns the share from which the running watch stream takes its watchers.
+    /// Returns the handle through which the current watch stream charges its watchers to its connection's and
+    /// tenant's share.
     fn watcher_share(&self) -> WatcherShare {
         let (pool, account) = (Arc::clone(&self.watchers), Account::current());
         WatcherShare::new(move |weight| {

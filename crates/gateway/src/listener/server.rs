@@ -138,7 +138,7 @@ pub struct ClientServer {
     browsers: Arc<Browsers>,
     connections: Arc<Pool>,
     watchers: Arc<Pool>,
-    /// The store's limits, if keyspaces serve their metrics.
+    /// The store's default limits; `None` if `/metrics/keyspace` is disabled.
     keyspace_metrics: Option<Limits>,
 }
 

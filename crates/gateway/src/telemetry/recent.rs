@@ -51,9 +51,10 @@ pub struct RecentStats {
     node: Node,
     requests: RequestTimes,
     samples: Mutex<VecDeque<Sample>>,
-    /// The last completed interval. Including it makes each report cover at least half a minute.
+    /// The groups that changed in the last completed interval between two samples of the commit indexes.
+    /// Including that interval makes each report cover at least half a minute.
     groups: Mutex<Progress>,
-    /// The groups that changed since that interval ended.
+    /// The groups that have changed since the interval in `groups` ended.
     changed: ChangedGroups,
 }
 

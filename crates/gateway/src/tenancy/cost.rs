@@ -12,11 +12,12 @@ use pontoon_proto::etcdserverpb::RangeRequest;
 use pontoon_proto::metadata::CLASS;
 use prost::Message as _;
 
-/// A request costs 1, plus 1 for this many bytes and 1 for this many operations of a transaction.
+/// A request costs 1, plus 1 per `BYTES_PER_COST` bytes, plus 1 per `OPS_PER_COST` operations of a
+/// transaction.
 const BYTES_PER_COST: usize = 8 << 10;
 const OPS_PER_COST: usize = 32;
-/// The base cost of a scan, whose size is unknown in advance. It equals the scheduler's threshold for a light
-/// tenant, so only one scan per tenant at a time gets a light tenant's priority.
+/// The base cost of a scan, whose size is unknown in advance. A request bypasses the queue while its tenant
+/// has less than `LIGHT_COST` outstanding, so with this cost only one scan per tenant at a time does.
 const SCAN_COST: usize = LIGHT_COST as usize;
 /// The gRPC message prefix: a compression flag and a length.
 const PREFIX_BYTES: usize = 5;
@@ -106,8 +107,9 @@ impl Call {
     }
 }
 
-/// Returns whether the client marked the request as elastic. Flow control already makes such a write yield to all others; in the
-/// fair queue its long waits would delay the regular requests of its own keyspace.
+/// Returns whether the request is a write that the client marked as elastic (low-priority background work).
+/// Flow control already makes such a write yield to all others; in the fair queue its long waits would delay
+/// the regular requests of its own keyspace.
 pub(super) fn is_elastic_write<B>(request: &Request<B>, kind: Kind) -> bool {
     matches!(kind, Kind::Write | Kind::LargeWrite)
         && request.headers().get(CLASS).is_some_and(|class| class == Class::Elastic.name())

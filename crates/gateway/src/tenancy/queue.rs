@@ -122,7 +122,8 @@ impl FairQueue {
         entered.permit().await.map(Some)
     }
 
-    /// Hands a request to the scheduler. Also returns whether its tenant is scan-heavy.
+    /// Submits a request to the scheduler. Also returns whether its tenant is scan-heavy: it recently ran
+    /// overlapping scans while other tenants were active, so its scans run at low CPU priority.
     fn enter(&self, request: fair::Request) -> (Entered, bool) {
         let mut receiver = None;
         let (mut state, now_us) = self.lock();
@@ -307,7 +308,8 @@ mod tests {
         queue.enter(fair::Request { tenant: GroupId(tenant), weight: 4, kind, cost: 1, bytes: 0 }).0
     }
 
-    /// Fills the window with requests of tenant 1. Returns their permits, and the first request that had to queue.
+    /// Starts requests of tenant 1 until the scheduler's concurrency window is full. Returns their permits,
+    /// and the first request that had to queue.
     fn fill(queue: &FairQueue, kind: Kind) -> (Vec<Permit>, Entered) {
         drop(enter(queue, 2, Kind::Write));
         let mut permits = Vec::new();

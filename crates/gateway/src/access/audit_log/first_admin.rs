@@ -23,7 +23,8 @@ const WARNING_INTERVAL: u64 = 40;
 
 fn is_needed(registry: &Registry, name: &str) -> bool {
     let operators = &registry.operators;
-    // The admin may already exist: another store ran the first step, or this store stopped between the steps.
+    // Setup is unfinished if the admin exists but the keyspace `default` is still public: another store is
+    // between those two steps, or this store stopped between them.
     let is_unfinished = operators.by_name.len() == 1
         && operators.by_name.contains_key(name)
         && !registry.is_closed(DEFAULT_GROUP);

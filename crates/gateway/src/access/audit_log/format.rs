@@ -49,7 +49,7 @@ pub(super) enum Stage {
     Done,
 }
 
-/// The first key of a class at or after this time.
+/// Returns the smallest key that a record of `class` can have if its call arrived at or after `at`.
 pub(super) fn key_at(class: Class, at: SystemTime) -> String {
     format!("{}{:016x}", class.prefix(), at.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis())
 }
@@ -60,7 +60,8 @@ pub(super) fn key(class: Class, record: &Record, store: u64, part: usize) -> Str
     if part == 0 { key } else { format!("{key}.{part:04x}") }
 }
 
-/// Splits ASCII text into parts, after a comma where possible, so that no name is split.
+/// Splits the ASCII text of a request or response into parts that each fit in one value. It splits after a
+/// comma where possible, so that a keyspace name in a list stays whole.
 fn parts(mut text: &str) -> Vec<&str> {
     let mut parts = Vec::new();
     while let Some(first) = text.get(..PART_BYTES_MAX).filter(|first| first.len() < text.len()) {
