@@ -58,8 +58,8 @@ const CONCURRENCY_MAX: usize = 4;
 const START_DELAY: Duration = Duration::from_millis(20);
 /// Timeout for a replica to reach the requested log index.
 const INDEX_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum attempts to find an index that no replica has passed and all can reach. Under heavy load it must lie ahead
-/// of the commit index.
+/// Maximum attempts to find a log index at which all replicas can hash their state: none has applied past it,
+/// and all can reach it. Under heavy load, that index must lie ahead of the commit index.
 const ATTEMPTS_MAX: usize = 8;
 /// Timeout of a hash request, so that a hung store cannot block a comparison forever.
 const HASH_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
@@ -70,7 +70,7 @@ const ALARM_MEMBER_ID: u64 = 0;
 /// The replica set and log position at a comparison. While they are unchanged, no new comparison is needed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Inputs {
-    /// The stores that have a replica, each with its start count.
+    /// The stores that have a replica, each with the number of times that its process has started.
     stores: Vec<(StoreId, u64)>,
     applied: LogIndex,
 }
@@ -122,7 +122,8 @@ struct Compared {
     at: Instant,
 }
 
-/// For each store, its start count and the registry's next group id at the time that start was observed.
+/// For each store: the number of times that it has started, and the registry's next unused group id when the
+/// latest start was observed. Groups with that id or a higher one were created after the start.
 #[derive(Debug, Default)]
 struct Starts(BTreeMap<u64, (u64, u64)>);
 
@@ -148,7 +149,7 @@ impl Starts {
 pub struct Comparer {
     /// This store's node.
     pub node: Node,
-    /// The engine that holds this store's states.
+    /// The key-value engine that holds the state-machine data of this store's replicas.
     pub engine: Engine,
     /// The registry, which lists each group's replicas.
     pub registry: watch::Receiver<Arc<Registry>>,
@@ -492,7 +493,7 @@ fn is_alarmed(keyspace: &Keyspace) -> bool {
 
 async fn own_hash(keyspace: &Arc<Keyspace>, index: LogIndex) -> Result<Option<u64>, HashMiss> {
     match keyspace.hash_at(index, INDEX_TIMEOUT).await {
-        // The state is being fetched from another store.
+        // This replica has no state to hash, because it is fetching a new copy from another store.
         Err(_) if keyspace.is_withheld() => Ok(None),
         hash => hashed(keyspace.group(), hash),
     }

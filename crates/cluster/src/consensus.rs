@@ -59,7 +59,8 @@ impl NodeConsensus {
         Self { node, registry, cluster: header.cluster, election_timeout, schemes, client_tls: None }
     }
 
-    /// Restricts the host names that member lists derive to those that the client listeners' certificate covers.
+    /// Sets the client listeners' TLS configuration. Member lists then use a per-store host name for a
+    /// keyspace only if the certificate covers it.
     #[must_use]
     pub fn with_client_tls(self, client_tls: Option<ServerTls>) -> Self {
         Self { client_tls, ..self }
@@ -90,7 +91,8 @@ impl Consensus for NodeConsensus {
     fn members(&self, group: GroupId) -> Vec<MemberInfo> {
         let registry = self.registry.borrow();
         let Some(record) = registry.groups.get(&group.0) else { return Vec::new() };
-        // `default` represents the cluster, so it lists every store, including those that have no replica of it yet.
+        // The member list of the keyspace `default` represents the whole cluster. So it has every store,
+        // including those that have no replica of that keyspace yet.
         let belongs = |store: &&StoreRecord| match store.state() {
             StoreState::Kicked => false,
             _ => group == DEFAULT_GROUP || record.on(store.store).is_some(),
@@ -205,7 +207,8 @@ impl Consensus for NodeConsensus {
         if self.registry.borrow().sites.in_use {
             return Ok(());
         }
-        // An empty settings change has one effect: it raises the registry to format 3, as turning on the recording of authors does.
+        // Propose an empty settings change. Its only effect is to upgrade the registry to format version 3,
+        // which also happens when a keyspace starts to record the authors of writes.
         let configure =
             meta_command::ConfigureGroup { group: group.0, change: Default::default(), restores: true };
         let why = match change_registry(&self.node, meta_command::Change::ConfigureGroup(configure)).await {

@@ -143,8 +143,8 @@ pub fn found(
         peer_address: bootstrap.own.address.to_string(),
         client_address: client.to_owned(),
     };
-    // Write the directory id before the header. A header without one would look like a directory from a version without
-    // such ids.
+    // Write the data directory's random id (its lineage) before the log's header. After a crash in between, a
+    // header without an id would look like the directory of an older version that had no such ids.
     pontoon_node::create_lineage(log, random_u64()?).context("cannot initialise the data directory")?;
     log.initialize(header).context("cannot initialise the data directory")?;
     Ok(registry)

@@ -5,8 +5,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
 use crate::address::HostPort;
 
-/// Returns the address to advertise for `told`. A wildcard keeps its port and gets the host of `other`, an address known to be
-/// reachable, or else this machine's outbound IP address.
+/// Returns the address to advertise for the configured address `told`. If that is a wildcard address, its
+/// port is kept. Its host is replaced by that of `other` (an address known to be reachable), or else by this
+/// machine's outbound IP address.
 pub fn dialable(flag: &str, told: &HostPort, other: Option<&HostPort>) -> HostPort {
     if !told.is_unspecified() {
         return told.clone();

@@ -11,7 +11,8 @@ use pontoon_raft_core::GroupMap;
 use pontoon_raft_core::types::{GroupId, StoreId};
 use tokio::sync::watch;
 
-/// The registry's groups, as far as this store has reconciled them.
+/// This store's view of the keyspaces and logs: which have an open replica here, and which stores serve the
+/// others. It reflects the registry as far as this store has reconciled it.
 #[derive(Debug, Default)]
 pub struct KeyspaceDirectory {
     entries: RwLock<Entries>,
@@ -25,7 +26,8 @@ pub struct KeyspaceDirectory {
 /// Tracks removed replicas that still occupy disk space on this store.
 #[derive(Debug, Default)]
 struct Leftovers {
-    /// Whether a sweep for orphaned states has completed since the process started and since the last failed destruction.
+    /// Whether a sweep for orphaned states (state-machine data without a Raft log) has completed since the
+    /// process started, and since the last failed attempt to destroy a replica.
     swept: bool,
     /// The replicas that are being destroyed, or whose destruction failed.
     destroying: BTreeSet<GroupId>,
@@ -99,12 +101,12 @@ impl KeyspaceDirectory {
         self.leftovers().destroying.remove(&group);
     }
 
-    /// Returns whether all orphaned states (those without a log) have been found.
+    /// Returns whether all orphaned states (state-machine data without a Raft log) have been found.
     pub(crate) fn is_swept(&self) -> bool {
         self.leftovers().swept
     }
 
-    /// Records whether all orphaned states (those without a log) have been found.
+    /// Records whether all orphaned states (state-machine data without a Raft log) have been found.
     pub(crate) fn set_swept(&self, swept: bool) {
         self.leftovers().swept = swept;
     }
@@ -239,7 +241,8 @@ impl KeyspaceDirectory {
     pub fn elsewhere(&self, name: &str) -> Option<Arc<[StoreId]>> {
         let entries = self.read();
         let entry = entries.by_group.get(entries.by_name.get(name)?)?;
-        // If no other store has the group, the caller must wait for the local replica.
+        // The local replica may be fetching its lost state. If no other store serves the group, the caller
+        // must wait for that.
         let comes_back = entry.serves && entry.elsewhere.is_empty();
         (entry.serving().is_none() && !comes_back).then(|| Arc::clone(&entry.elsewhere))
     }

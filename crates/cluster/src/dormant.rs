@@ -30,9 +30,10 @@ use crate::peers;
 const GROUPS_PER_REQUEST_MAX: usize = 512;
 /// Retry interval for a store that cannot be notified.
 const RETRY: Duration = Duration::from_secs(2);
-/// The time that the readiness check gives another store to compare all positions.
+/// The time that the readiness check gives another store to compare the log positions of this store's dormant
+/// replicas with its own.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Delay between waking two replicas whose positions differ.
+/// Delay after waking a dormant replica whose log position differs from that on another store.
 const WAKE_INTERVAL: Duration = Duration::from_millis(2);
 /// Maximum time that a status query waits for a woken keyspace to open and have a leader. The query then proceeds
 /// anyway.
@@ -53,7 +54,8 @@ pub fn leave(node: &Node, engine: &Engine, open_max: usize, keep: Option<Retenti
     tracing::info!(dormant = node.dormant_count(), "idle keyspaces stay dormant until they are needed");
 }
 
-/// Returns whether the local replica is dormant and has no pending membership change.
+/// Returns whether the local replica can stay dormant (unopened): it is dormant now, and has no pending
+/// membership change.
 pub(crate) fn stays(node: &Node, record: &GroupRecord) -> bool {
     record.kind() == GroupKind::Kv
         && record.replicas.iter().all(is_settled)
@@ -73,7 +75,8 @@ pub async fn awake(node: &Node, directory: &KeyspaceDirectory, group: GroupId) {
     let _ = tokio::time::timeout(WAKE_TIMEOUT, led).await;
 }
 
-/// Returns the sorted dormant groups that have no live quorum.
+/// Returns the groups that are dormant (unopened) on this store and have no quorum on the reachable stores,
+/// sorted by id.
 #[must_use]
 pub fn without_quorum(node: &Node, registry: &Registry) -> Vec<GroupId> {
     let alive = observed(node).alive;
@@ -108,7 +111,8 @@ impl Positions {
         Self { node, registry, cluster, links }
     }
 
-    /// Sends this store's positions to all other stores. Completes when each has received them or was removed.
+    /// Sends the log positions of this store's dormant replicas to all other stores. Completes when each
+    /// store has received them or was removed.
     #[must_use]
     pub fn tell_all(self) -> BoxFuture<'static, ()> {
         async move {

@@ -37,13 +37,15 @@ pub fn meaning(registry: &Registry, host: &str) -> Option<HostMeaning> {
         return Some(HostMeaning::Keyspace(name.into()));
     }
     let label = keyspace_of_host(&host).filter(|label| registry.group_named(label).is_none())?;
-    // A store's name with a search domain: pontoon-0.pontoon-peers.NAMESPACE.svc.
+    // Matches a store's host name followed by a DNS search domain, such as
+    // `pontoon-0.pontoon-peers.NAMESPACE.svc`.
     let extends = |own: &str| {
         own.contains('.')
             && host.strip_prefix(&own.to_ascii_lowercase()).is_some_and(|rest| rest.starts_with('.'))
     };
-    // `etcd.NAMESPACE.svc` means `default` only while no tenant uses such a name. Otherwise a mistyped or deleted tenant's clients
-    // would reach the shared keyspace.
+    // A Service name such as `etcd.NAMESPACE.svc` selects the keyspace `default`, but only while no alias or
+    // deleted keyspace has the same first label. Otherwise the clients of a mistyped or deleted tenant would
+    // reach that shared keyspace.
     let is_service = || {
         SERVICE_NAMES.contains(&label)
             && host.split('.').nth(2) == Some("svc")
@@ -72,8 +74,8 @@ fn sibling(registry: &Registry, keyspace: &str, host: &str, store: &StoreRecord)
     is_store.then(|| format!("{keyspace}.{}.{domain}", store.name))
 }
 
-/// Returns whether `host` is shared by all stores and two of them have the same port, so that a member list which kept `host` would
-/// repeat an address.
+/// Returns whether `host` is a name that all stores share, and two stores have the same client port. A member
+/// list that used `host` for every store would then contain the same address twice.
 #[must_use]
 pub fn is_ambiguous(registry: &Registry, keyspace: &str, host: &str) -> bool {
     let host = canonical_host(host);
@@ -84,8 +86,9 @@ pub fn is_ambiguous(registry: &Registry, keyspace: &str, host: &str) -> bool {
         && registry.stores.values().all(|store| sibling(registry, keyspace, &host, store).is_none())
 }
 
-/// Returns the address of `store` for a client that reached the keyspace through `dialled`: a host that names the keyspace, or the
-/// host and port of a bound listener. `None` if the registry knows of no address but the dialled one.
+/// Returns the address of `store` to put in the member list of a client that reached the keyspace through
+/// `dialled`. `dialled` is either a host name that selects the keyspace, or the `HOST:PORT` of a listener
+/// that is bound to it. Returns `None` if the registry knows of no address but the dialled one.
 pub(crate) fn member_address(
     registry: &Registry,
     group: &GroupRecord,
@@ -149,7 +152,8 @@ pub(crate) async fn own_host<F: Future<Output = BTreeSet<IpAddr>>>(
             continue;
         }
         let leads_here = addresses.is_subset(&resolve(advertised.trim_matches(['[', ']']).to_owned()).await);
-        // Under one wildcard record each name leads to any store, so one certificate must cover the names of all stores.
+        // With one wildcard DNS record, any of these names may lead to any store. So this store's certificate
+        // must cover the names of all stores.
         let covers_all = || {
             hosts()
                 .filter_map(|it| sibling(registry, &group.name, &candidate, it))

@@ -40,7 +40,8 @@ const LOG_EVERY_ATTEMPTS: u64 = 10;
 /// The most peer addresses to collect from responses. A join never needs more.
 const REMOTES_MAX: usize = 64;
 
-/// Retries until the cluster admits this store, and records the result in `note`.
+/// Retries until the cluster admits this store, and records the result in `note` (the contents of the `JOIN`
+/// file).
 ///
 /// # Errors
 /// A store refuses permanently (exit code 2), or the directory cannot be written.
@@ -152,7 +153,8 @@ async fn ask(
         .map_err(|_| format!("no answer within {REQUEST_TIMEOUT:?}"))?
 }
 
-/// Adds the peer addresses in `reply` to `note`, and returns whether any was new.
+/// Adds the peer addresses in `reply` to `note` (the contents of the `JOIN` file), and returns whether any
+/// was new.
 fn learn(note: &mut JoinNote, reply: &JoinReply) -> bool {
     let before = note.remotes.len();
     for store in &reply.stores {

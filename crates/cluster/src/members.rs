@@ -34,7 +34,8 @@ use crate::survey::{Survey, has_more_members};
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 /// The polling interval while the cluster is idle.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
-/// The interval between batches of handovers while leaders are on the wrong store.
+/// The interval between batches of leadership transfers while leaders are on a draining store or outside
+/// their preferred zone.
 const STEER_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The delay between this store learning that a replica is to be removed, and removing it. Meanwhile the replica's store forwards
@@ -43,7 +44,7 @@ const DRAIN_DELAY: Duration = Duration::from_secs(1);
 
 static CHANGES: LogDigest = LogDigest::new("more registry changes were applied");
 
-/// `MovePace` combined with a real clock.
+/// The throttle for membership changes: `MovePace` combined with a real clock.
 struct StepThrottle {
     origin: Instant,
     pace: MovePace,
@@ -56,7 +57,8 @@ impl StepThrottle {
         Self { origin: Instant::now(), pace: MovePace::default(), draining: BTreeMap::new() }
     }
 
-    /// Returns whether a replica that is to be removed has had time to drain; see [`DRAIN_DELAY`].
+    /// Returns whether a replica that is to be removed has had [`DRAIN_DELAY`] to finish its requests in
+    /// flight.
     fn is_drained(&mut self, group: GroupId, replica: ReplicaId) -> bool {
         self.draining.entry((group, replica)).or_insert_with(Instant::now).elapsed() >= DRAIN_DELAY
     }
@@ -207,8 +209,9 @@ impl Members {
         }
     }
 
-    /// Returns whether `meta` is the latest record of the meta group. Its replicas are both promoted and demoted under the same
-    /// number, so a step from a stale record could undo a later one.
+    /// Returns whether `meta` is the latest record of the meta group (the Raft group that replicates the
+    /// registry). A replica of that group keeps its replica number when it is promoted or demoted, so a step
+    /// based on a stale record could undo a later step.
     async fn is_current_meta(&self, meta: &GroupRecord) -> bool {
         let barrier = tokio::time::timeout(CONFIRM_TIMEOUT, self.node.read_barrier(META_GROUP));
         matches!(barrier.await, Ok(Ok(_))) && self.registry.borrow().meta.as_ref() == Some(meta)
@@ -259,7 +262,8 @@ impl Members {
             ReplicaState::Joining | ReplicaState::JoiningLearner if waits => None,
             ReplicaState::Joining => self.add(group, self.node.add_server(group.id(), id), pace).await,
             ReplicaState::JoiningLearner if id == core.id => {
-                // The next leader performs the demotion.
+                // This replica is the leader, so transfer the leadership. The next leader demotes it to a
+                // learner.
                 if core.transferring_to.is_none() {
                     let _ = self.node.transfer_leadership(group.id(), None).await;
                 }
@@ -276,7 +280,8 @@ impl Members {
             }
             ReplicaState::Removing if waits => None,
             ReplicaState::Removing if id == core.id && configuration.voters.len() > 1 => {
-                // The next leader performs the removal. If the transfer cannot start, this replica removes itself.
+                // This replica is the leader, so transfer the leadership. The next leader removes it. If the
+                // transfer cannot start, this replica removes itself.
                 match self.node.transfer_leadership(group.id(), None).await {
                     Ok(()) => None,
                     Err(_) => self.remove(group, id, pace).await,

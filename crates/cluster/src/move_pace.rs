@@ -14,9 +14,10 @@ const JUDGE_COMMANDS: u64 = 32;
 const JUDGE_MS_MAX: u64 = 1_000;
 /// The first non-zero pause between two steps.
 const PAUSE_MS_MIN: u64 = 20;
-/// The longest pause, so that moves progress however busy the clients are. A store leads hundreds of groups, an operator who adds
-/// a store waits for the moves, and on a machine of varying speed latency exceeds the baseline half of the time. A limit four
-/// times as high gives clients the same p99 for more than three times as long.
+/// The longest pause, so that moves progress however busy the clients are. It is short because a store leads
+/// hundreds of groups, and an operator who adds a store waits for their moves. Also, on a machine of varying
+/// speed, latency exceeds the baseline half of the time. With a limit four times as high, clients see the
+/// same p99, and the moves take more than three times as long.
 const PAUSE_MS_MAX: u64 = 250;
 
 /// One store's throttle for moves. See the module documentation.
@@ -34,7 +35,9 @@ pub(crate) struct MovePace {
 }
 
 impl MovePace {
-    /// Adjusts the pause if a sampling interval has ended. `counted` holds the node's cumulative counters.
+    /// Adjusts the pause if a sampling interval has ended. `counted` holds the node's cumulative number of
+    /// completed commands, and their total latency in microseconds. `moving` is whether a move is in
+    /// progress.
     pub(crate) fn pass(&mut self, now: u64, counted: (u64, u64), moving: bool) {
         self.working |= moving;
         let commands = counted.0.saturating_sub(self.counted.0);

@@ -43,7 +43,8 @@ enum Action {
 }
 
 impl Reconciler {
-    /// Runs [`Self::follow_each`] in batches. Groups that a client or a peer is waiting for go first.
+    /// Reconciles the local replicas of groups with the registry, by calling [`Self::follow_each`] in
+    /// batches. Groups that a client or a peer is waiting for go first.
     pub(crate) async fn follow_many(
         &self,
         registry: &Registry,
@@ -64,8 +65,8 @@ impl Reconciler {
         again
     }
 
-    /// Opens a batch of woken dormant replicas, and returns the groups to retry. A group that is not in the local
-    /// registry yet is opened once it appears there.
+    /// Opens a batch of the dormant (unopened) replicas that have been asked to wake, and returns the groups
+    /// to retry. A group that is not in the local registry yet is opened once it appears there.
     pub(crate) async fn open_woken(&self, registry: &Registry) -> BTreeSet<u64> {
         let woken = self.node.take_woken(BATCH_SIZE).into_iter().map(|group| group.0);
         self.follow_each(registry, woken.collect()).await
@@ -182,7 +183,8 @@ impl Reconciler {
         }
         let destroyed = self.node.log().tombstone(group);
         if destroyed.is_some_and(|destroyed| own.number <= destroyed.number) {
-            // After a restart, the local registry can be older than the actions already taken on its behalf.
+            // After a restart, the local registry can be older than the version that made this store destroy
+            // the replica.
             tracing::debug!(%group, name = record.name, "the replica is already destroyed; the local registry is behind");
             self.directory.follow(record, store);
             return Action::Done;

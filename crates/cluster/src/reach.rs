@@ -14,7 +14,8 @@ pub fn answers(link: &LinkStatus) -> bool {
 /// A store's disk counts as hanging when a sync takes longer than this. Leaderships and replicas should then avoid the store.
 const DISK_HANGS: Duration = Duration::from_secs(1);
 
-/// Returns the stores that respond on their control lane and do not report a hanging disk.
+/// Returns the stores that respond on their control lane (one of the connections to each peer) and do not
+/// report a hanging disk.
 pub fn reached(links: &[LinkStatus]) -> BTreeSet<u64> {
     let control = || links.iter().filter(|link| link.lane == Lane::Control);
     let hang: BTreeSet<_> = control().filter(|l| l.disk_waits > DISK_HANGS).map(|l| l.store.0).collect();

@@ -39,13 +39,13 @@ static REVIVED: LogDigest = LogDigest::new("reopening more replicas whose state 
 pub struct Reconciler {
     /// This store.
     pub node: Node,
-    /// The engine that holds the states of this store's replicas.
+    /// The key-value engine that holds the state-machine data of this store's replicas.
     pub engine: Engine,
     /// The directory of the groups that this store serves.
     pub directory: Arc<KeyspaceDirectory>,
     /// The registry, which holds the desired state.
     pub registry: watch::Receiver<Arc<Registry>>,
-    /// The record that this store announces.
+    /// This store's name, addresses and start counter, which it announces to the registry.
     pub own: StoreRecord,
     /// The peer address book.
     pub whereabouts: Arc<Whereabouts>,
@@ -72,7 +72,7 @@ pub struct Followed {
     left: BTreeSet<u64>,
 }
 
-/// The result of a sweep for orphaned states, which are states without a log.
+/// The result of a sweep for orphaned states: state-machine data whose replica has no Raft log.
 enum Swept {
     /// No orphaned state is left.
     All,
@@ -120,14 +120,16 @@ impl Reconciler {
         }
     }
 
-    /// Opens the replicas that were woken. Returns `false` if any group needs a retry.
+    /// Opens the dormant (unopened) replicas that have been asked to wake. Returns `false` if any group needs
+    /// a retry.
     async fn follow_woken(&mut self, registry: &Registry) -> bool {
         let left = self.open_woken(registry).await;
         self.followed.left.extend(left);
         self.followed.left.is_empty()
     }
 
-    /// Awaits `work`, which may take seconds, and meanwhile opens the replicas that are woken.
+    /// Awaits `work`, which may take seconds. Meanwhile it opens the dormant (unopened) replicas that are
+    /// asked to wake.
     async fn while_opening_woken<T>(&mut self, registry: &Registry, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         loop {
@@ -163,7 +165,8 @@ impl Reconciler {
         (complete, closed)
     }
 
-    /// Replaces a state that fails repeatedly with a copy from another replica.
+    /// For each reopened group whose state machine has failed repeatedly, replaces the local state with a
+    /// copy from another replica.
     async fn replace_bad_states(&self, opened: Vec<GroupId>) {
         for group in opened.into_iter().filter(|group| self.revivals.has_failed_again(*group)) {
             if let Err(error) = self.node.replace_state(group, "its state machine fails repeatedly").await {
@@ -192,7 +195,8 @@ impl Reconciler {
         } else if !self.directory.is_swept() {
             match self.forget_orphans(registry).await {
                 Swept::All => self.directory.set_swept(true),
-                // The sweep runs again when the registry changes, which it does when it learns of these groups.
+                // Some states belong to groups that the local registry does not have yet. Learning of them
+                // changes the registry, which triggers another sweep.
                 Swept::TooNew => {}
                 Swept::Failed => return false,
             }
@@ -235,8 +239,8 @@ impl Reconciler {
         self.followed.left.is_empty()
     }
 
-    /// Destroys the states that have no log and will not get one. They remain when the process dies while destroying or opening a
-    /// replica.
+    /// Destroys the state-machine data of replicas that have no Raft log and will not get one. Such data
+    /// remains when the process dies while destroying or opening a replica.
     async fn forget_orphans(&mut self, registry: &Registry) -> Swept {
         let engine = self.engine.clone();
         let log = self.node.log().clone();
@@ -259,7 +263,9 @@ impl Reconciler {
         for group in states {
             let log = self.node.log();
             let is_orphan = match registry.groups.get(&group.0) {
-                // The replica is about to be opened, unless it was destroyed on behalf of a newer registry.
+                // If the registry places a replica here, its state is about to be opened. The exception is a
+                // replica that this store has already destroyed, according to a newer registry than the local
+                // one.
                 Some(record) => record.on(self.node.store().0).is_none_or(|own| {
                     log.tombstone(group).is_some_and(|destroyed| own.number <= destroyed.number)
                 }),

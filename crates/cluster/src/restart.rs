@@ -85,8 +85,8 @@ impl Past {
             restarts: self.restarts + 1,
             in_a_row: in_a_row.saturating_add(1),
             announced,
-            // Pass the reason on: after an engine failure, the next process may only be able to report that opening
-            // failed.
+            // Pass the reason to the next process. After a failure of the key-value engine, that process may
+            // only be able to report that it cannot open the engine.
             reason: one_line(error),
         };
         Some((next, rest))

@@ -91,7 +91,7 @@ pub async fn fetch_registry(node: &Node) {
     if let Err(alone) =
         node.replace_state(META_GROUP, "the registry's checkpoint was missing at start-up").await
     {
-        // There is no other replica, so the local log has everything.
+        // The registry has no other replica, so the local Raft log has all of its entries.
         tracing::warn!(alone, "rebuilding the registry from this store's own log");
         return;
     }
@@ -100,9 +100,9 @@ pub async fn fetch_registry(node: &Node) {
     }
 }
 
-/// Runs background maintenance of the engine. If damage is suspected and all states have other copies, it fails the
-/// engine, so that the store restarts and checks it. It deletes quarantined files once all groups have their states
-/// again.
+/// Runs background maintenance of the key-value engine. If damage is suspected and every group's state has
+/// another copy, it marks the engine as failed, so that the store restarts and checks the engine. It deletes
+/// the quarantined files of a damaged engine once all groups have their states again.
 pub async fn look_after(engine: Engine, node: Node) {
     // Files are quarantined only at start-up, so once they are deleted this stays false.
     let mut has_quarantined_files = true;

@@ -322,7 +322,7 @@ fn waits_for_room(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
 fn unapplied(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
     let behind = |replica: &&ReplicaHealth| replica.commit.saturating_sub(replica.applied) >= UNAPPLIED_MIN;
     let late: Vec<_> = group.replicas.iter().filter(behind).collect();
-    // A lagging replica does not affect the clients of other stores.
+    // Report the replica that lags most. A lagging replica affects only the clients of its own store.
     let worst = late.iter().max_by_key(|replica| replica.commit - replica.applied)?;
     let names = facts.names(late.iter().map(|replica| replica.store));
     let what = format!("{} lag in applying the committed entries of {}", listed(&names), titled(group));
@@ -365,7 +365,8 @@ fn slow_disks(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
     )
 }
 
-/// The keyspace sends more than its share of a busy store, and its requests wait in the fair queue.
+/// Detects a keyspace that sends more than its share of a busy store's requests, so that they wait in the
+/// fair queue.
 fn queued(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
     let name = Explanation::queue_latency_name(group.group_id);
     let reports = group.stores.iter().filter_map(|id| facts.report(*id));

@@ -63,7 +63,7 @@ impl<'a> Facts<'a> {
     }
 }
 
-/// "a", "a and b", "a, b and 7 more".
+/// Joins names for a sentence: "a", "a and b", "a, b and 7 more".
 pub(super) fn listed(names: &[String]) -> String {
     match names {
         [] => "none".to_owned(),
@@ -76,7 +76,7 @@ pub(super) fn listed(names: &[String]) -> String {
     }
 }
 
-/// "1 keyspace", "2 keyspaces".
+/// Formats a count with its noun: "1 keyspace", "2 keyspaces".
 pub(super) fn counted(n: u64, one: &str) -> String {
     let mut text = format!("{n} {one}");
     if n != 1 {
@@ -85,7 +85,7 @@ pub(super) fn counted(n: u64, one: &str) -> String {
     text
 }
 
-/// "1 entry", "2 entries".
+/// Formats a count of log entries: "1 entry", "2 entries".
 pub(super) fn entries(n: u64) -> String {
     if n == 1 { "1 entry".to_owned() } else { format!("{n} entries") }
 }

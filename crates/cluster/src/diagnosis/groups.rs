@@ -11,7 +11,7 @@ pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
     let of = |judge: fn(&Facts<'_>, &GroupHealth) -> Option<Problem>| -> Vec<Problem> {
         groups.iter().filter_map(|group| judge(facts, group)).collect()
     };
-    // The response lists a limited number of groups.
+    // The health response lists a limited number of unhealthy groups, so there may be more.
     let more = facts.health.unwell_total > groups.len() as u64;
     let mut add = |problems_of, many| problems.extend(merge(problems_of, many, more));
     add(of(full), "keyspaces are full, and reject puts");

@@ -11,7 +11,8 @@ fn described(sample: &GroupSample, singular: &str, plural: &str) -> String {
     format!("{} {verb}: {}", counted(sample.count, "keyspace"), some_of(&sample.names, sample.count))
 }
 
-/// Must run after the check for stores that are down, whose problems it extends.
+/// Adds the replication problems. Must run after the check for stores that are down, because it adds evidence
+/// to their `store-down` problem.
 pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
     let Some(replication) = &facts.health.replication else { return };
     let present = |sample: &Option<GroupSample>| sample.clone().filter(|sample| sample.count > 0);
@@ -45,7 +46,8 @@ pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
             let mut zones: Vec<_> = facts.members().map(|store| &store.zone).collect();
             zones.sort_unstable();
             zones.dedup();
-            // No placement survives the loss of either of two zones, so that is a choice and not a fault.
+            // With only two zones, no placement can survive the loss of either one. That is the operator's
+            // choice and not a fault, so report only a note.
             let severity = if zones.len() > 2 { Severity::Risk } else { Severity::Note };
             Problem::new("zone-dependent", severity, what, next)
                 .because((dependent.count > 0).then_some(keyspaces))

@@ -20,7 +20,7 @@ pub struct JoinNote {
     version: u32,
     /// The store id to request.
     pub store: u64,
-    /// The data-directory id, as also recorded in the log store; 0 until the store is started.
+    /// The random id of the data directory, as also recorded in the log store; 0 until the store is started.
     pub lineage: u64,
     /// The store's name.
     pub name: String,
@@ -41,7 +41,8 @@ pub struct Granted {
     pub cluster: u64,
     /// The store's id.
     pub store: u64,
-    /// The number of the store's replica of the meta group.
+    /// The replica number that the cluster assigned to this store in the meta group (the Raft group that
+    /// replicates the registry).
     pub replica_number: u64,
     /// The stores to connect to until the registry has been replicated to this store.
     pub stores: Vec<Peer>,

@@ -107,7 +107,8 @@ impl MembershipService {
         Self { audit: Some(audit), ..self }
     }
 
-    /// Lets a store with an empty directory replace its predecessor of the same name and address, when `downtime` allows it.
+    /// Lets a store with an empty data directory replace the member of the same name and address, once
+    /// `downtime` shows that this member has been down for long enough.
     #[must_use]
     pub fn replacing(self, downtime: Downtime) -> Self {
         Self { downtime, ..self }
@@ -145,7 +146,8 @@ impl MembershipService {
             let known = if is_authorized() { self.reply() } else { JoinReply::default() };
             JoinReply { outcome: outcome.into(), reason, ..known }
         };
-        // Respond with `Retry`, so that the store joins as soon as an operator has announced it.
+        // Respond with `Retry`, so that the store joins as soon as an operator has announced its address with
+        // `pontoon store add` or `etcdctl member add`.
         let unauthorized = || {
             let cause = match token {
                 Some(_) => "the join token is unknown, expired, revoked or used",
@@ -170,7 +172,8 @@ impl MembershipService {
         let Ok(_place) = self.asking.try_acquire() else {
             return answer(JoinOutcome::Retry, "too many concurrent join requests".to_owned());
         };
-        // The local registry may lag behind the first admin, or behind a withdrawn announcement.
+        // Catch up first. The local registry may not show yet that the cluster has an admin (so that joins
+        // need a credential), or that an operator has withdrawn the announcement of this store's address.
         if !matches!(
             tokio::time::timeout(BARRIER_TIMEOUT, self.node.read_barrier(META_GROUP)).await,
             Ok(Ok(_))
@@ -220,7 +223,8 @@ impl MembershipService {
         let kick = replaced
             .map(|store| meta_command::Change::RemoveStore(meta_command::RemoveStore { store, kick: true }));
         let change = meta_command::Change::AddStore(joiner);
-        // A store whose name is taken retries every second. A dry run keeps those retries out of the audit log.
+        // A store whose name is taken retries every second. Apply the change to a copy of the registry first,
+        // so that those failing retries stay out of the audit log.
         if kick.is_some() {
             copy.apply(&MetaCommand { change: kick.clone() }.to_bytes());
         }

@@ -24,7 +24,8 @@ const OPEN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The delay before a barrier is retried.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// Returns the group that health probes read on this store: `default`, or the registry on a store without a replica of it.
+/// Returns the group that health probes read on this store: the keyspace `default`, or the registry's group
+/// if this store has no replica of that keyspace.
 #[must_use]
 pub fn probed_group(node: &Node) -> GroupId {
     if node.leadership(DEFAULT_GROUP).is_some() { DEFAULT_GROUP } else { META_GROUP }
@@ -38,7 +39,7 @@ pub fn probed_group(node: &Node) -> GroupId {
 pub struct CatchUp {
     node: Node,
     registry: watch::Receiver<Arc<Registry>>,
-    /// Finds the dormant replicas that are behind. Without it only open replicas are checked.
+    /// Finds the dormant (unopened) replicas that are behind. If `None`, only open replicas are checked.
     positions: Option<Positions>,
     /// The number of replicas that are not known to be current.
     pending: OnceLock<watch::Receiver<usize>>,
@@ -78,7 +79,8 @@ impl CatchUp {
                     Some(positions) => positions.behind().await,
                     None => BTreeSet::new(),
                 };
-                // List the open replicas second, so that none is missed because it was opened during the comparison.
+                // List the open replicas after the dormant ones, so that a replica that is opened in between
+                // is not missed.
                 groups.extend(node.groups());
                 retain_with_quorum(&mut groups, &registry.borrow(), &observed(node).alive);
                 pending.send_replace(groups.len());

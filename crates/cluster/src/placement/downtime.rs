@@ -11,8 +11,9 @@ use pontoon_node::meta::{Registry, StoreRecord};
 
 /// The default of `--rebuild-after`.
 const REBUILD_AFTER: Duration = Duration::from_secs(5 * 60);
-/// A store is replaced by an empty directory of the same name and address after this downtime, or after `--rebuild-after` if that is
-/// shorter. The delay covers a volume that is mounted late.
+/// A member may be replaced by a new store with an empty data directory and the same name and address once it
+/// has been down for this long, or for `--rebuild-after` if that is shorter. The delay covers a volume that
+/// is mounted late.
 const REPLACE_AFTER: Duration = Duration::from_secs(30);
 /// Rebuilding pauses while several stores are down and they are more than `1 / OUTAGE_DIVISOR` of the members. Such an outage is more
 /// likely a zone or network failure than lost disks, and rebuilding would add load to the surviving stores.

@@ -70,7 +70,7 @@ impl Steering {
 fn successors(registry: &Registry, group: &GroupRecord, own: u64, reached: &BTreeSet<u64>) -> Vec<u64> {
     let sites = &registry.sites;
     let is_preferred = |store: u64| group.leader_zone() == Some(sites.zone(store));
-    // A store with a full disk would ignore the offer.
+    // A store with a full disk would ignore a leadership transfer.
     let is_fit = |store: &u64| {
         reached.contains(store)
             && sites.accepts(*store)
@@ -83,7 +83,7 @@ fn successors(registry: &Registry, group: &GroupRecord, own: u64, reached: &BTre
     successors
 }
 
-/// Returns the groups that this store leads and should not, each with its candidates.
+/// Returns the groups that this store leads and should not, each with the stores that should lead it instead.
 fn misplaced(node: &Node, registry: &Registry) -> BTreeMap<GroupId, Vec<u64>> {
     let (own, reached) = (node.store().0, reached(&node.transport().links()));
     let successors = |group: &GroupRecord| successors(registry, group, own, &reached);

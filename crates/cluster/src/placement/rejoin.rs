@@ -17,7 +17,8 @@ use crate::random::random_id;
 /// The marker's file name.
 const MARKER: &str = "REJOIN";
 
-/// Marks a refused directory for [`resume`] if it has never taken part in a group. Returns whether it did.
+/// Marks a data directory that the cluster has refused, so that [`resume`] clears it at the next start. Does
+/// so only if the directory has never taken part in a group. Returns whether it wrote the marker.
 ///
 /// # Errors
 /// The marker cannot be written.

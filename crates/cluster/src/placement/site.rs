@@ -19,11 +19,13 @@ use crate::registry::change_registry;
 
 /// The interval of the free space check.
 const SPACE_INTERVAL: Duration = Duration::from_secs(10);
-/// The interval over which read and write rates are measured. Weights are reported at most this often.
+/// The interval over which read and write rates are measured. The keyspaces' weights (their size and load,
+/// for balancing) are reported at most this often.
 const WEIGHT_INTERVAL: Duration = Duration::from_secs(60);
 /// The delay after a report, or after a failed attempt.
 const PAUSE: Duration = Duration::from_millis(200);
-/// Groups below this weight are not reported, and are balanced by replica count alone.
+/// Groups below this weight are not reported, and are balanced by replica count alone. A group's weight is
+/// its size in MiB plus its load in writes per second.
 const WEIGHT_MIN: u64 = 64;
 /// This many reads weigh as much as one write: a read is served by one replica, and needs no log entry or disk sync.
 const READS_PER_WRITE: u64 = 4;
@@ -39,12 +41,13 @@ pub fn nearly_full_below(total_bytes: u64, reserve_bytes: u64) -> u64 {
     (total_bytes / NEARLY_FULL_DIVISOR).min(NEARLY_FULL_BYTES_MAX).max(2 * reserve_bytes)
 }
 
-/// Keeps this store's [`Site`] in the registry current.
+/// Keeps this store's placement inputs (its [`Site`]: zone, listeners, free space and heaviest groups)
+/// current in the registry.
 #[derive(Debug)]
 pub struct SiteReporter {
     /// This store.
     pub node: Node,
-    /// The source of its keyspaces' sizes.
+    /// The key-value engine, which provides the sizes of this store's keyspaces.
     pub engine: Engine,
     /// The registry.
     pub registry: watch::Receiver<Arc<Registry>>,
@@ -117,7 +120,8 @@ impl SiteReporter {
         tokio::task::spawn_blocking(check).await.unwrap_or(was_full)
     }
 
-    /// Returns the weights of the heaviest open keyspaces that could move. `counters` holds their counters from `elapsed` ago, and
+    /// Returns the weights of the heaviest open keyspaces that could move, because they have fewer voters
+    /// than there are stores. `counters` holds each keyspace's read and write counts from `elapsed` ago, and
     /// is updated.
     fn weigh(
         &self,

@@ -86,7 +86,8 @@ fn apply(plan: &Plan, confirm: &str, note: &str, failures: &Failures) -> anyhow:
         failures.around(DriverStep::GiveUpStores, || give_up_stores(log, &plan.lost))?;
     }
     let mut batches = batches(&plan.forced, &commands);
-    // Write the registry last, so that it records only completed work.
+    // Write the meta group's batch, which changes the registry, last. The registry then records only
+    // completed work.
     let meta = plan.forced.get(&META_GROUP).map(|forced| forced.best.replica.store);
     let last = meta.and_then(|store| Some((store, batches.remove(&store)?)));
     let last = last.map(|(store, batch)| (DriverStep::RecoverRegistry, store, batch));

@@ -97,7 +97,8 @@ impl Plan {
         &self.summary
     }
 
-    /// Whether the plan forces the meta group, and so removes the lost stores from the registry.
+    /// Whether the plan forces a new configuration on the meta group (the Raft group that replicates the
+    /// registry), and so removes the lost stores from the registry.
     #[must_use]
     pub fn changes_registry(&self) -> bool {
         self.forced.contains_key(&META_GROUP)
@@ -174,7 +175,8 @@ fn newest_registry(survivors: &BTreeMap<StoreId, Stopped>) -> anyhow::Result<Reg
     Ok(registry)
 }
 
-/// The stores to declare lost: those in `named`, or without names all whose directory is not given.
+/// Returns the stores to declare lost: those in `named` or, if `named` is empty, all stores whose data
+/// directory was not given.
 fn lost_stores<'a>(
     registry: &'a Registry,
     given: &BTreeMap<StoreId, Stopped>,
