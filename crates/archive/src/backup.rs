@@ -1,9 +1,12 @@
-//! A one-off backup: a history with a single restore point, in a directory or in object storage.
+//! A one-off backup, in a directory or in object storage. It has the layout of a continuous backup, with a
+//! single restore point.
 //!
-//! Each group becomes one full copy in `copies/`, streamed from a store. The catalogue is written last, and marks the backup as
-//! complete. An interrupted backup has no catalogue and cannot be restored; the next run keeps its finished copies.
+//! Each group becomes one full copy in `copies/`, streamed from a store. The catalogue (the backup's
+//! manifest) is written last, and marks the backup as complete. An interrupted backup has no catalogue and
+//! cannot be restored; the next run keeps its finished copies.
 //!
-//! Each group is internally consistent, but the snapshots of two groups can be as far apart as the duration of the backup.
+//! Each group is internally consistent, but the snapshots of two groups can be as far apart as the duration
+//! of the backup.
 
 use std::collections::{HashMap, HashSet};
 
@@ -52,7 +55,7 @@ pub struct BackupReport {
     pub keyspaces: usize,
     /// The number of saved logs.
     pub logs: usize,
-    /// Their total length.
+    /// The total size of the saved keyspaces and logs, in bytes.
     pub bytes: u64,
     /// The number of groups that an interrupted run had saved.
     pub kept: usize,
@@ -124,7 +127,8 @@ async fn run(session: &Session, root: &Bucket, options: &BackupOptions) -> anyho
     bucket.delete(others).await?;
     let logs = saved.iter().filter(|group| group.is_log).count();
     let report = BackupReport { cluster, directory, keyspaces: saved.len() - logs, logs, bytes, kept };
-    // The catalogue is valid from the first copy on, so that `--at` accepts every time that `backup list` shows.
+    // Date the catalogue (the manifest) at the time of the first full copy, so that `--at` accepts every time
+    // that `backup list` shows.
     let (name, catalogue) = (Catalogue::object(first_ms), build_catalogue(saved, session).await?);
     session
         .failures
@@ -133,7 +137,8 @@ async fn run(session: &Session, root: &Bucket, options: &BackupOptions) -> anyho
     Ok(report)
 }
 
-/// Returns the history of an interrupted backup of this cluster, or creates one in an empty location.
+/// Returns the history (the directory of one backup's objects) of an interrupted backup of this cluster, or
+/// creates one in an empty location.
 async fn open_history(root: &Bucket, cluster: &str) -> anyhow::Result<Bucket> {
     let refuse = |why: &str| Err(unusable(root.place(), &format!("{why}; name a new directory or prefix")));
     let complete = "it holds a complete backup, and a backup never replaces another";
@@ -217,7 +222,8 @@ async fn skip_or_fail(group: &SavedGroup, error: anyhow::Error, session: &Sessio
 
 /// Builds the catalogue of the saved groups, with the access rules that apply now, and the operators.
 async fn build_catalogue(mut groups: Vec<SavedGroup>, session: &Session) -> anyhow::Result<Catalogue> {
-    // A keyspace may have been closed and then written to between the start of the backup and its own snapshot.
+    // Read the access rules again. A keyspace may have been made private and then written to between the
+    // start of the backup and its own snapshot.
     let mut latest: HashMap<_, _> =
         list_groups(session).await?.into_iter().map(|group| (group.id, group)).collect();
     for group in &mut groups {

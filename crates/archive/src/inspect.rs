@@ -19,9 +19,10 @@ use crate::{Catalogue, History, Inventory, SavedGroup, format_time, histories, v
 #[derive(Clone, Debug, Default, Serialize)]
 #[non_exhaustive]
 pub struct BackupListing {
-    /// The keyspaces and logs, by history.
+    /// The keyspaces and logs, grouped by history (one cluster's continuous backup, or one one-off backup).
     pub groups: Vec<ListedGroup>,
-    /// One message for each damaged or missing object. A listing finds only those that names and indexes reveal.
+    /// One message for each damaged or missing object. [`list_backup`] finds only the problems that object
+    /// names and indexes reveal.
     pub problems: Vec<String>,
 }
 
@@ -29,7 +30,8 @@ pub struct BackupListing {
 #[derive(Clone, Debug, Serialize)]
 #[non_exhaustive]
 pub struct ListedGroup {
-    /// The history that has the group.
+    /// The name of the history (one cluster's continuous backup, or one one-off backup) that contains the
+    /// group.
     pub history: Option<String>,
     /// Keyspace or log.
     pub kind: GroupKind,
@@ -43,9 +45,10 @@ pub struct ListedGroup {
     pub deleted: bool,
     /// The contiguous ranges of restore points, oldest first.
     pub ranges: Vec<ListedRange>,
-    /// The number of full and incremental pieces. Groups share the objects that hold small ones.
+    /// The number of the group's full and incremental backups. It is not a count of objects, because groups
+    /// share the objects that hold small backups.
     pub objects: usize,
-    /// The total length of the pieces.
+    /// The total size of the group's full and incremental backups, in bytes.
     pub bytes: u64,
 }
 
@@ -142,7 +145,7 @@ impl BackupListing {
                     live = catalogue.groups.iter().map(|group| group.id).collect();
                     groups.extend(catalogue.groups.into_iter().map(|group| (group.id, group)));
                 }
-                // A running store has pruned it.
+                // A running store has pruned this catalogue since the listing.
                 Ok(None) => {}
                 Err(error) => self.problems.push(error.to_string()),
             }

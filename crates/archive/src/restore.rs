@@ -36,7 +36,8 @@ pub struct RestoreOptions {
     pub rename: Option<String>,
     /// The point to restore to. A revision needs [`Self::keyspace`].
     pub at: Until,
-    /// The history to use, if the backup has several.
+    /// The history (one cluster's continuous backup, or one one-off backup) to use, if the location has
+    /// several.
     pub history: Option<String>,
     /// Skips the operators.
     pub without_operators: bool,
@@ -44,7 +45,8 @@ pub struct RestoreOptions {
     pub open: bool,
     /// Restores open keyspaces as closed, for a caller that knows of a later state than the backup's. [`Self::open`] overrides it.
     pub close: bool,
-    /// `NAME:PASSWORD`, to compare a keyspace that has authentication enabled. An admin needs none.
+    /// `NAME:PASSWORD`, for comparing an existing keyspace with the backup if it has authentication enabled.
+    /// An admin needs none.
     pub user: Option<String>,
 }
 
@@ -81,7 +83,8 @@ pub struct Reached {
     pub revision: i64,
     /// A time by which that revision was committed, in RFC 3339.
     pub time: String,
-    /// Later revisions up to this one may also precede the requested time.
+    /// Later revisions up to this one may also precede the requested time, because their commit times were
+    /// not recorded.
     pub uncertain_until: Option<i64>,
     /// Whether the keyspace is closed (private).
     pub closed: bool,
@@ -94,7 +97,7 @@ impl Reached {
     }
 }
 
-/// Makes sure that no closed keyspace comes back open, unless `--open` asks for it.
+/// Makes sure that no closed (private) keyspace is restored as public, unless `--open` asks for it.
 async fn check_access(
     backup: &mut Selection,
     open: bool,
@@ -120,7 +123,8 @@ async fn check_access(
     .into())
 }
 
-/// A free name for the saved audit log. The new cluster writes its own.
+/// Returns an unused name under which to restore the backup's audit log, because the new cluster has an audit
+/// log of its own.
 fn audit_name(backup: &Selection) -> String {
     let names = (1..)
         .map(|n| if n == 1 { format!("{AUDIT_NAME}-before") } else { format!("{AUDIT_NAME}-before-{n}") });
@@ -165,7 +169,7 @@ async fn run(
     let operators = OperatorRestore::new(operators.unwrap_or_default(), session).await?;
     backup.groups.iter_mut().for_each(|(group, _)| group.is_closed |= args.close && !group.is_log);
     check_access(&mut backup, args.open, operators.has_admin(), session).await?;
-    // An admin must exist before a keyspace can be closed.
+    // Add the operators first: an admin must exist before a keyspace can be made private.
     operators.add_all_but_owners(session).await?;
     let (task, failures) = (session.begin("restore", "", &from.shown()), &session.failures);
     let (total, mut kept, mut groups) = (backup.groups.len(), 0, Vec::new());
@@ -207,7 +211,8 @@ pub struct KeyspaceRestoreOptions {
     pub saved_name: Option<String>,
     /// The point to restore to.
     pub at: Until,
-    /// The history to use, if the backup has several.
+    /// The history (one cluster's continuous backup, or one one-off backup) to use, if the location has
+    /// several.
     pub history: Option<String>,
     /// Changes to the saved definition.
     pub overrides: Overrides,
@@ -270,7 +275,7 @@ async fn keyspace(
     }
     restore_from(wanted, source, RevisionBump::default(), None, session).await?;
     match contents(name, revision, user, session).await {
-        // Its clients may have compacted it already.
+        // `keys` may be `None` because the keyspace's clients have already compacted that revision.
         Ok(existing) if existing.keys.is_some() && existing.keys != saved.keys => {
             bail!("it differs from the backup at revision {revision}; delete it, and report this as a bug")
         }

@@ -35,7 +35,8 @@ const TXN_BYTES_MAX: usize = 256 * 1024;
 /// The options of [`rewind`].
 #[derive(Clone, Debug, Default)]
 pub struct RewindOptions {
-    /// The revision or time whose state is written. Without [`Self::backup`], a time needs a keyspace that records authors.
+    /// The revision or time whose state is written. Without [`Self::backup`], a time works only if the
+    /// keyspace records the author and time of each write.
     pub to: Until,
     /// Rewinds only the keys with this prefix.
     pub prefix: Option<String>,
@@ -43,7 +44,8 @@ pub struct RewindOptions {
     pub dry_run: bool,
     /// Takes the old state from this backup instead of the keyspace's history.
     pub backup: Option<BackupLocation>,
-    /// The backup's history, if it has several or belongs to another cluster.
+    /// The name of the history (one cluster's backup) to read from [`Self::backup`]. Required if there are
+    /// several, or if it belongs to another cluster.
     pub history: Option<String>,
     /// `NAME:PASSWORD`, if the keyspace has authentication enabled.
     pub user: Option<String>,

@@ -48,7 +48,8 @@ fn log_file(group: u64, after: u64, last: u64) -> Vec<u8> {
     LOG_MAGIC.iter().copied().chain(entries).collect()
 }
 
-/// Adds the piece of a log that was cut at a second.
+/// Adds a backup of a log, taken at `second`, to the batch. It has the entries after `after` up to `last`,
+/// and is a full copy if `after` is `None`.
 fn add(batch: &mut Builder, group: u64, (after, last): (Option<u64>, u64), second: u64) {
     let (moment, at_ms) = (|index| Moment { term: 1, index }, 1000 * second);
     let (kind, revision) = (if after.is_some() { Kind::Complete } else { Kind::Whole }, last.cast_signed());
@@ -145,7 +146,8 @@ async fn pruning_levels_off_and_keeps_every_point_of_the_retention() {
             }
         }
     }
-    // The retention, the period of full copies, and the segments that the idle logs keep.
+    // The bound on the number of segments allows for the retention, the interval between full copies, and the
+    // segments that the idle logs keep from being pruned.
     assert!(counts.iter().all(|count| *count as u64 <= 2 * (KEEP + 35) / 5 + 11), "{counts:?}");
     let cold = bucket.get(&Segment { start_ms: 60_000, writer: 0, is_cold: true }.batch(0)).await;
     let cold = cold.expect("read").expect("log 5 needs it");

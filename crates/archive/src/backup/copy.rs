@@ -13,7 +13,7 @@ use crate::snapshot::download::SnapshotStream;
 use crate::snapshot::log_reader::LogReader;
 use crate::{Kind, Piece, SavedGroup, now_ms};
 
-/// The upload of one full copy in its envelope.
+/// Uploads one full copy of a group, framed by a header and a checksum.
 struct CopyWriter {
     piece: Piece,
     upload: Upload,
@@ -21,7 +21,8 @@ struct CopyWriter {
 }
 
 impl CopyWriter {
-    /// Starts the object of a state that has just been read from a store, and so was committed by now.
+    /// Starts the upload of a state that has just been read from a store. The current time is recorded as the
+    /// time by which that state was committed.
     async fn begin(
         bucket: &Bucket,
         group: u64,
@@ -49,7 +50,8 @@ impl CopyWriter {
         Ok(self.upload.write(bytes).await?)
     }
 
-    /// Completes the object, or aborts the upload if writing the payload has failed. Returns the piece and its stored length.
+    /// Completes the object, or aborts the upload if writing the payload has failed. Returns the full copy's
+    /// metadata and its stored size.
     async fn end(self, payload: anyhow::Result<()>) -> anyhow::Result<(Piece, u64)> {
         let Self { piece, mut upload, checksum } = self;
         let written = match payload {
@@ -64,7 +66,7 @@ impl CopyWriter {
     }
 }
 
-/// Saves a group. Returns its piece and the object's length.
+/// Saves a full copy of a group. Returns the copy's metadata and the object's size.
 pub(super) async fn save(
     bucket: &Bucket,
     group: &SavedGroup,
@@ -86,7 +88,8 @@ async fn save_keyspace(
 ) -> anyhow::Result<(Piece, u64)> {
     let (mut snapshot, mut copy) =
         (SnapshotStream::as_cluster(&group.name, user, session).await?, FullCopy::default());
-    // The object's name contains the position, which is in the snapshot's header.
+    // The object's name contains the snapshot's Raft position, so first read the snapshot's header, which has
+    // that position.
     let (position, first, expected_bytes) = loop {
         let (bytes, estimate) = snapshot.next().await?.context("the store sent an empty snapshot")?;
         let first = copy.feed(&bytes)?;
@@ -112,7 +115,8 @@ async fn save_keyspace(
 
 async fn save_log(bucket: &Bucket, group: &SavedGroup, session: &Session) -> anyhow::Result<(Piece, u64)> {
     let mut log = LogReader::open(&group.name, session).await?;
-    // Clients do not see a log's term. A history with one piece per group does not need it.
+    // Clients cannot see a log's Raft term. A one-off backup does not need it, because it has only one copy
+    // of each group to order.
     let (last, mut index) = (log.last(), 0);
     let mut writer =
         CopyWriter::begin(bucket, group.id, (Moment { term: 0, index: last }, last.cast_signed(), -1), 0)

@@ -25,7 +25,8 @@ mod uploader;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(400);
 /// The delay before a failed request is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The longest interval between checks that the history exists.
+/// The longest interval between checks that this cluster's backup directory (its history) still exists in the
+/// bucket.
 const IDENTITY_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10);
 /// The maximum time from a group's change to its next full copy, after which restoring its latest state no longer needs old batches.
 const REBASE_PERIOD_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -39,7 +40,7 @@ pub struct Archivist {
     pub engine: Engine,
     /// The directory in which the store's logs are looked up.
     pub directory: Arc<KeyspaceDirectory>,
-    /// The registry, from which catalogues are built.
+    /// The registry, from which the backup's catalogues (manifests of definitions and operators) are built.
     pub registry: watch::Receiver<Arc<Registry>>,
     /// The cluster's id.
     pub cluster: u64,
@@ -87,7 +88,8 @@ impl Archivist {
         }
     }
 
-    /// Finds this cluster's history. Waits until the leader of the registry has created it.
+    /// Finds this cluster's history (its backup directory in the bucket). Waits until the leader of the
+    /// registry's Raft group has created it.
     async fn attach(&self, work: &Work) -> Bucket {
         let (mut logged, begun) = (String::new(), Instant::now());
         loop {
@@ -119,11 +121,11 @@ impl Archivist {
         }
     }
 
-    /// Returns when the history has been deleted from the bucket.
+    /// Completes when this cluster's history (its backup directory) has been deleted from the bucket.
     async fn until_emptied(&self, bucket: &Bucket) {
         loop {
             tokio::time::sleep(self.check_period().min(IDENTITY_CHECK_INTERVAL_MAX)).await;
-            // Uploads report an unreachable bucket.
+            // Ignore errors here: the uploads already report an unreachable bucket.
             if matches!(history::exists(bucket).await, Ok(false)) {
                 return;
             }
@@ -140,12 +142,14 @@ impl Archivist {
         now_ms().saturating_sub(millis(self.keep))
     }
 
-    /// Whether a group is due for a full copy, given the time of the oldest hot batch that its latest state needs.
+    /// Whether a group is due for a new full copy. `hot_since_ms` is the time of the oldest data that its
+    /// latest state needs from a hot segment (a run of uploads that includes incremental changes).
     fn is_aged(&self, hot_since_ms: Option<u64>) -> bool {
         hot_since_ms.is_some_and(|ms| now_ms().saturating_sub(ms) > millis(self.keep.min(REBASE_PERIOD_MAX)))
     }
 
-    /// The age up to which hot segments must be read, with a margin. A group that needs an older one is due for a full copy.
+    /// How far back, with a margin, a store must read the hot segments (runs of uploads that include
+    /// incremental changes). A group that needs an older one is due for a full copy.
     fn window_ms(&self) -> u64 {
         millis(self.keep.min(REBASE_PERIOD_MAX) + 3 * self.check_period())
     }

@@ -1,7 +1,10 @@
-//! A store's view of the bucket: for each group, the newest full copy and the spans after it.
+//! A store's view of the bucket: for each group, the newest full copy and the runs of incremental backups
+//! (spans) after it.
 //!
-//! Loading it takes a few listings and the recent indexes, however many groups there are. Older segments can be skipped,
-//! because stores replace every chain that is older than `--backup-keep` or a day with a full copy in a cold segment or in `copies/`.
+//! Loading it takes a few listings and the recent indexes, however many groups there are. Older hot segments
+//! (runs of batches that include incremental changes) can be skipped. When a group depends on one that is
+//! older than `--backup-keep` or a day, its leader uploads a new full copy, to a cold segment (one with only
+//! full copies) or to `copies/`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,12 +37,14 @@ impl Tail {
         }
     }
 
-    /// The newest piece, unless a gap precedes it.
+    /// Returns the group's newest full or incremental backup; `None` if a gap separates that from the full
+    /// copy.
     pub(crate) fn tip(&self) -> Option<Piece> {
         Chain::new(self.full_copy.iter().chain(&self.changes).map(Span::as_piece).collect()).tip()
     }
 
-    /// The time of the oldest piece that the latest state needs from a hot segment.
+    /// The time of the oldest data that restoring the latest state needs from a hot segment (a run of batches
+    /// that includes incremental changes).
     pub(crate) fn hot_since_ms(&self) -> Option<u64> {
         let full_copy = self.full_copy?;
         let spans = self.changes.iter().chain([&full_copy]);
@@ -52,7 +57,7 @@ impl Tail {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BucketView {
     pub(crate) groups: BTreeMap<u64, Tail>,
-    /// The groups that have objects of earlier versions.
+    /// The groups that have a directory in `groups/`, the layout of earlier releases.
     pub(crate) legacy: BTreeSet<u64>,
     /// The segments without an index, and the batches of each that were read.
     pub(crate) unindexed: BTreeMap<Segment, Batches>,
@@ -61,7 +66,8 @@ pub(crate) struct BucketView {
 }
 
 impl BucketView {
-    /// Reads the cold segments, and the hot ones that were created within `window_ms` before the newest one.
+    /// Reads the summaries of all cold segments (those with only full copies), and of the other segments that
+    /// were created within `window_ms` before the newest one.
     pub(crate) async fn load(bucket: &Bucket, window_ms: u64, method: Method) -> Result<Self, BucketError> {
         let bucket_view = Self { legacy: piece::legacy_groups(bucket).await?, ..Self::default() };
         bucket_view.refresh(bucket, window_ms, method).await

@@ -14,8 +14,8 @@ use crate::now_ms;
 
 /// The number of objects that one step lists and deletes, which bounds memory.
 const BATCH: usize = 1000;
-/// The number of pieces after a full copy that must be reachable from it before older pieces are deleted. Duplicate uploads
-/// overlap by far fewer.
+/// The number of incremental backups after a full copy that must be reachable from it before older objects
+/// are deleted. Duplicate uploads overlap by far fewer.
 const SUCCESSORS_CHECKED: usize = 16;
 
 /// Deletes the pieces of a group that no restore to `before_ms` or later needs.
@@ -31,7 +31,8 @@ pub(crate) async fn group(bucket: &Bucket, group: u64, before_ms: u64) -> Result
     let mut successors: Vec<_> = successors.try_collect().await?;
     successors.extend_from_slice(&full_copies[kept..]);
     if Chain::new(successors).links.iter().any(|link| !link.is_reachable) {
-        // They may connect to an older full copy. A later one will allow pruning.
+        // The unreachable incremental backups may continue an older full copy, so keep everything. A later
+        // full copy will allow pruning.
         return Ok(());
     }
     loop {
@@ -42,11 +43,13 @@ pub(crate) async fn group(bucket: &Bucket, group: u64, before_ms: u64) -> Result
             break;
         }
     }
-    // The full copies are deleted last, so that the next pass finishes an interrupted one.
+    // Delete the full copies last, so that the next pruning pass can finish the work if this pass is
+    // interrupted.
     bucket.delete(full_copies[..kept].iter().map(|(piece, _)| piece.object(group)).collect()).await.map(drop)
 }
 
-/// Whether a group's directory has a piece that ends after `moment`.
+/// Whether a group's directory in `groups/` has a full or incremental backup that ends after the Raft
+/// position `moment`.
 pub(crate) async fn reaches_beyond(bucket: &Bucket, group: u64, moment: Moment) -> Result<bool, BucketError> {
     for kind in [Kind::Whole, Kind::Changes] {
         if list(bucket, group, kind, moment).try_next().await?.is_some() {
@@ -86,7 +89,8 @@ pub(crate) async fn gone(
     gone: &mut Vec<GoneGroup>,
     before_ms: u64,
 ) -> Result<(), BucketError> {
-    // The ids come from the bucket, because the catalogues omit groups whose grace period has ended.
+    // List the ids from the bucket, because the catalogues omit deleted groups that can no longer be
+    // undeleted.
     let ids = legacy_groups(bucket).await?.into_iter();
     let known: std::collections::HashMap<_, _> = gone.iter().map(|gone| (gone.id, gone.since_ms)).collect();
     let ids = ids.filter(|id| *id < registry.next_group && !registry.groups.contains_key(id));

@@ -1,4 +1,5 @@
-//! Reads the groups that are due, and packs their pieces into one batch. Large pieces are set aside for streaming.
+//! Reads the groups that are due for an upload, and packs their pieces (full or incremental backups) into one
+//! batch object. Large pieces are set aside to be streamed.
 
 use bytes::Bytes;
 use pontoon_bucket::{Bucket, Upload};
@@ -10,21 +11,22 @@ use crate::format::envelope::{Checksum, Header};
 use crate::format::piece::{Kind, Piece};
 use crate::format::timeline::Sample;
 
-/// A larger piece is streamed into an object of its own.
+/// A full or incremental backup of one group that is larger than this is streamed into an object of its own.
 pub(crate) const PIECE_BYTES_MAX: usize = 4 << 20;
 /// At this size a batch is full, and the next one follows without waiting for the interval.
 const BATCH_BYTES_MAX: usize = 16 << 20;
 /// A batch of this size takes no optional full copies, so that they do not delay changes.
 const OPTIONAL_BYTES_MAX: usize = 4 << 20;
-/// The largest full copy in a cold batch. It bounds the number of cold segments, which every store reads at its start.
+/// The largest full copy in a cold batch (one with only full copies). The limit bounds the number of cold
+/// segments, all of which every store reads when it starts.
 const COLD_PIECE_BYTES_MAX: u64 = 256 << 10;
 
 /// The reason for uploading a full copy in addition to the incremental piece.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rebase {
-    /// Restores would read too many pieces.
+    /// A restore would read too many incremental backups.
     Cost,
-    /// The chain keeps old segments from being pruned.
+    /// The group's latest state depends on old batches, which keeps them from being pruned.
     Age,
 }
 
@@ -46,7 +48,8 @@ pub(crate) struct Task {
     pub(crate) header: Header,
 }
 
-/// The metadata of a piece in flight, which updates the group's progress when the upload succeeds.
+/// The metadata of a piece (a full or incremental backup) that is being uploaded. It updates the group's
+/// progress when the upload succeeds.
 #[derive(Debug)]
 pub(crate) struct Receipt {
     pub(crate) leadership: Leadership,
@@ -56,7 +59,7 @@ pub(crate) struct Receipt {
     pub(crate) position: Option<Position>,
 }
 
-/// A batch with the receipts of its pieces.
+/// An encoded batch, with the metadata of each group's backup in it.
 #[derive(Debug, Default)]
 pub(crate) struct PackedBatch {
     pub(crate) batch: Builder,
@@ -92,7 +95,7 @@ impl Slots {
 pub(crate) enum Skipped {
     /// The group has no new entries, or the batch is full.
     Nothing,
-    /// A large piece of this kind needs a slot.
+    /// The group's next backup is too large for the batch, and no upload slot of this kind is free.
     NoSlot(Kind),
     Failed(UploadError),
 }
@@ -109,7 +112,8 @@ pub(crate) struct Packed {
     slots: Slots,
 }
 
-/// Reads the groups in order, with blocking I/O. The tasks have the samples up to `observed_ms`.
+/// Reads the groups of `tasks` in order and packs them into batches, with blocking I/O. The tasks include the
+/// commit times that were sampled up to `observed_ms`.
 pub(crate) fn pack(tasks: Vec<Task>, slots: Slots, observed_ms: u64) -> Packed {
     let mut packed = Packed { slots, ..Packed::default() };
     for task in tasks {
@@ -189,7 +193,8 @@ impl Packed {
 }
 
 impl Large {
-    /// Streams the piece into the object `name`: a batch of its own, or for a full copy a plain piece.
+    /// Streams this backup into the object `name`. An incremental backup is written as a batch with one
+    /// entry, and a full copy as a plain object.
     pub(crate) async fn upload(self, bucket: &Bucket, name: &str) -> (Receipt, Result<(), UploadError>) {
         let Self { mut receipt, mut header, start, rest, expected_bytes } = self;
         if receipt.piece.kind != Kind::Whole {

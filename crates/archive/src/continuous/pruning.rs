@@ -1,13 +1,14 @@
-//! Deletes the segments and full copies that no restore within `--backup-keep` needs.
+//! Deletes the segments (runs of batches) and full copies that no restore within `--backup-keep` needs.
 //!
-//! A group's *base* is its newest full copy from before the cutoff. A segment is deleted when each of its spans precedes the
-//! base of its group, or belongs to a group that had been deleted by the cutoff. The pruner holds one base per group and a few
-//! summaries in memory.
+//! A group's *base* is its newest full copy from before the cutoff. A segment is deleted when all data in it
+//! precedes the base of its group, or belongs to a group that had been deleted by the cutoff. The pruner
+//! holds one base per group and a few segment summaries in memory.
 //!
-//! An idle group would keep its cold segment for ever, so that one is rewritten without its stale copies.
+//! An idle group would keep its cold segment (one with only full copies) for ever, so such a segment is
+//! rewritten without the stale copies of other groups.
 //!
-//! One group can keep a segment alive that has stale pieces of other groups. So the object `PRUNED` records the cutoff, and
-//! readers ignore what precedes the bases of that time.
+//! One group can keep a segment alive that has stale data of other groups. So the object `PRUNED` records the
+//! cutoff, and readers ignore whatever precedes each group's base at that time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,7 +35,7 @@ struct State {
     /// The latest cutoff at which objects were deleted.
     #[prost(uint64, tag = "1")]
     cutoff_ms: u64,
-    /// The deleted groups that still have pieces.
+    /// The deleted groups that still have data in the bucket.
     #[prost(message, repeated, tag = "2")]
     gone: Vec<GoneGroup>,
 }
@@ -54,7 +55,8 @@ struct Pass<'a> {
     stored: Option<State>,
 }
 
-/// Runs one pass. `bucket_view` names the groups of the recent segments.
+/// Runs one pruning pass. `bucket_view` lists the groups that have data in the recent segments, which the
+/// pass does not read.
 pub(crate) async fn prune(
     bucket: &Bucket,
     registry: &Registry,
@@ -68,7 +70,8 @@ pub(crate) async fn prune(
     let mut pass = Pass { bucket, cutoff_ms, bases: BTreeMap::new(), gone: BTreeMap::new(), stored };
     let segments =
         segment::list(bucket).await?.into_iter().filter(|(segment, _)| segment.start_ms <= cutoff_ms);
-    // A base counts only if a listing shows that it exists.
+    // Older data is deleted only in favour of a full copy that really exists, so check each index against a
+    // listing.
     let old: Vec<_> =
         segments.map(|(segment, has_index)| (segment, Method::CheckedIndex.if_indexed(has_index))).collect();
 
@@ -94,7 +97,7 @@ pub(crate) async fn prune(
         }
         if stale == summary.spans().count() {
             pass.save(true).await?;
-            // The index goes first, so that an interrupted pass leaves none that names missing batches.
+            // Delete the index first, so that an interrupted pass leaves no index that lists missing batches.
             bucket.delete(vec![segment.index()]).await?;
             bucket.delete(summary.batches.iter().map(|number| segment.batch(number)).collect()).await?;
         } else if stale > 0 && segment.is_cold {
@@ -164,8 +167,8 @@ impl Pass<'_> {
         Ok(())
     }
 
-    /// Replaces the batch of a cold segment with one that has no stale copies. An interrupted call leaves the old index, so
-    /// the next pass repeats it.
+    /// Rewrites the only batch of a cold segment (one with only full copies) without its stale copies. An
+    /// interrupted call leaves the old index, so the next pass repeats the rewrite.
     async fn rewrite(&mut self, segment: Segment) -> Result<(), BucketError> {
         let (name, mut batch) = (segment.batch(0), Builder::default());
         let mut reader = BatchReader::open(self.bucket, &name).await?;

@@ -1,4 +1,4 @@
-//! One group as a source of pieces, and the progress of its backup.
+//! Reads one group's pieces (its full and incremental backups), and tracks the progress of its backup.
 
 use std::sync::Arc;
 
@@ -13,11 +13,13 @@ use crate::continuous::bucket_view::BucketView;
 use crate::format::piece::{Kind, Piece};
 use crate::now_ms;
 
-/// The fixed restore cost of a piece, in byte equivalents: a restore has to fetch its batch.
+/// The fixed cost of restoring one incremental backup, expressed in bytes, because a restore has to fetch the
+/// batch that holds it.
 const PIECE_COST_BYTES: u64 = 4096;
 /// The minimum restore cost of the incremental pieces that triggers a new full copy.
 const FULL_COPY_COST_BYTES_MIN: u64 = 4 << 20;
-/// A recovery without a quorum raises a group's term by this amount. The backup may have entries that the group has lost.
+/// A recovery from quorum loss raises a group's term by this amount. After such a jump, the backup may have
+/// entries that the group has lost, so it continues with a full copy.
 const RECOVERED_TERMS: u64 = 1_000_000;
 
 /// The local replica of a group.
@@ -34,7 +36,8 @@ pub(crate) enum UploadError {
     Bucket(#[from] BucketError),
     #[error("the state cannot be read: {0}")]
     Engine(String),
-    /// A transient state after an election, or at the start of a restore into the keyspace.
+    /// The replica cannot be read yet. This is transient: it happens after an election, or at the start of a
+    /// restore into the keyspace.
     #[error("this replica is behind the backup")]
     Behind,
 }
@@ -44,7 +47,8 @@ pub(crate) fn engine(error: impl std::fmt::Display) -> UploadError {
 }
 
 impl Source {
-    /// The applied position. A log has the group's current term.
+    /// Returns the Raft position that the replica has applied. For a plain log, the position uses `term`, the
+    /// group's current term.
     pub(crate) fn moment(&self, term: u64) -> Moment {
         match self {
             Self::Keyspace(keyspace) => keyspace.moment(),
@@ -100,8 +104,9 @@ impl Source {
                 (State::Log(Arc::clone(log)), mark, None)
             }
         };
-        // With one writer per term, no full copy of another store can end inside one of this store's pieces. Pruning
-        // relies on that.
+        // Upload only once an entry of this leader's term is applied. Each term then has one uploader, so no
+        // full copy from another store can end inside one of this store's incremental backups. Pruning relies
+        // on that.
         if mark.moment.term != term {
             return Err(UploadError::Behind);
         }
@@ -113,8 +118,8 @@ impl Source {
 #[derive(Clone, Debug)]
 pub(crate) struct Position {
     pub(crate) mark: KeyspaceMark,
-    /// The leases and users at that position. If `None`, the next piece includes all of them, so that it can follow any piece that
-    /// it overlaps.
+    /// The leases and users at that position. If `None`, the next incremental backup includes all leases and
+    /// users, so that it can be applied after any backup that it overlaps.
     side: Option<SideRecords>,
 }
 
@@ -199,9 +204,10 @@ impl Snapshot {
 pub(crate) struct Progress {
     /// The end of the last piece; `None` if the next one must be a full copy.
     pub(crate) last: Option<Position>,
-    /// Whether the bucket has no piece of the group yet.
+    /// Whether the bucket has no backup of the group yet.
     pub(crate) is_new: bool,
-    /// The time of the oldest piece that the latest state needs from a hot segment.
+    /// The time of the oldest data that restoring the latest state needs from a hot segment (a run of batches
+    /// that includes incremental changes).
     pub(crate) hot_since_ms: Option<u64>,
     /// The position and the length of the last full copy.
     full_copy: (Moment, u64),
@@ -240,7 +246,8 @@ impl Progress {
         self.cost_bytes > self.full_copy.1.max(FULL_COPY_COST_BYTES_MIN)
     }
 
-    /// Records a stored piece. `is_hot` if it is in a hot segment.
+    /// Records a full or incremental backup that the bucket has stored. `is_hot` is whether it is in a hot
+    /// segment (a run of batches that includes incremental changes).
     pub(crate) fn record(&mut self, piece: &Piece, bytes: u64, is_hot: bool) {
         if piece.kind == Kind::Whole && piece.at >= self.full_copy.0 {
             (self.full_copy, self.cost_bytes, self.is_new) = ((piece.at, bytes), 0, false);

@@ -1,6 +1,7 @@
-//! A batch: one object with the pieces of many groups.
+//! A batch: one object with the pieces (full or incremental backups) of many groups.
 //!
-//! It has the [envelope](crate::format::envelope) of a piece. The header lists the pieces, and their payloads follow in that order.
+//! It is framed by the same [envelope](crate::format::envelope) (a header and a checksum) as a single piece.
+//! The header lists the pieces, and their payloads follow in that order.
 
 use std::vec::IntoIter;
 

@@ -16,9 +16,11 @@ use serde::{Deserialize, Serialize};
 use crate::format::envelope::damaged;
 
 const DIRECTORY: &str = "catalogue";
-/// The encoded field 14.
+/// The first bytes of a stored catalogue: protobuf field 14 with the value 1, which marks that a checksum
+/// follows at the end.
 const OPENING: &[u8] = b"\x70\x01";
-/// The encoded field 15 up to the checksum.
+/// The bytes before a stored catalogue's SHA-256 checksum: the tag and length of protobuf field 15, and the
+/// magic string.
 const CLOSING: &[u8] = b"\x7a\x28PNSHA256";
 
 /// The kind of a group.
@@ -79,13 +81,14 @@ impl SavedGroup {
     /// Creates the entry for a keyspace with this id and definition.
     #[must_use]
     pub fn keyspace(id: u64, definition: NewKeyspace) -> Self {
-        // Without `..`: a field that is added to the definition must be saved too.
+        // Destructure without `..`, so that a new field of the definition fails to compile until it is saved
+        // too.
         let NewKeyspace { name, replicas, limits, closed, settings, certificates } = definition;
         Self { id, name, is_log: false, replicas, limits, is_closed: closed, settings, certificates }
     }
 
-    /// Applies the access rules of a later definition. Old data must not come back open if the keyspace was closed since, or
-    /// with a certificate that was revoked since.
+    /// Applies the access rules of a later definition. Old data must not be restored as public if the
+    /// keyspace has since been made private, or with a certificate that has since been revoked.
     pub(crate) fn tighten_access(&mut self, later: Self) {
         self.is_closed |= later.is_closed;
         self.certificates = later.certificates;
@@ -117,7 +120,7 @@ pub struct Catalogue {
     /// The groups that existed at that time.
     #[prost(message, repeated, tag = "1")]
     pub groups: Vec<SavedGroup>,
-    /// The deleted groups that still have pieces in `groups/`, and so are yet to be pruned.
+    /// The deleted groups that still have objects in `groups/`, and so are yet to be pruned.
     #[prost(message, repeated, tag = "2")]
     pub gone: Vec<GoneGroup>,
     /// The operators (admin API users) and their token hashes; `None` if the writer was not allowed to read them.
@@ -128,7 +131,8 @@ pub struct Catalogue {
 impl Catalogue {
     /// Builds the catalogue of a registry. The list of deleted groups stays empty.
     pub(crate) fn new(registry: &Registry) -> Self {
-        // A keyspace in its grace period is not listed. Its pieces stay until the registry drops it.
+        // A deleted keyspace is not listed, even while it can still be undeleted. Its backup data stays until
+        // the registry drops it.
         let is_live = |record: &&GroupRecord| record.retired.is_none();
         let mut groups: Vec<_> = registry
             .groups
@@ -162,7 +166,8 @@ impl Catalogue {
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (body, sum) = bytes.split_at(bytes.len().saturating_sub(SHA256_OUTPUT_LEN));
-        // One damaged byte cannot remove both marks.
+        // Older catalogues have no checksum. Either marker shows that this one does, and one damaged byte
+        // cannot remove both.
         let has_checksum = bytes.starts_with(OPENING) || body.ends_with(CLOSING);
         if has_checksum && digest(&SHA256, body).as_ref() != sum {
             return None;

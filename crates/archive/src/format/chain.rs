@@ -1,4 +1,5 @@
-//! Finds the pieces of a group that are reachable from a full copy, and the path to each.
+//! Finds the pieces (full and incremental backups) of a group that can be restored, because an unbroken
+//! sequence of pieces leads to them from a full copy. Also finds that sequence for each.
 
 use std::collections::BTreeMap;
 
@@ -6,14 +7,14 @@ use pontoon_kv::archive::Moment;
 
 use crate::format::piece::{Kind, Piece};
 
-/// A piece in a [`Chain`].
+/// A full or incremental backup in a [`Chain`], with its connection to the earlier ones.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Link {
     pub(crate) piece: Piece,
     pub(crate) bytes: u64,
-    /// A path from a full copy ends with this piece.
+    /// Whether an unbroken sequence of backups leads from a full copy to this one.
     pub(crate) is_reachable: bool,
-    /// The index of the piece before it on that path.
+    /// The index of the previous link in the sequence that leads here from a full copy.
     previous: Option<usize>,
 }
 

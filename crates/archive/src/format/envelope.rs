@@ -19,16 +19,18 @@ const MAGIC: &[u8; 4] = b"PNOB";
 const VERSION: u8 = 1;
 const PREFIX_BYTES: usize = MAGIC.len() + 1 + 4;
 const CHECK_BYTES: usize = 8;
-/// Twice the size at which a batch is full.
+/// The limit on an object's header. It is twice the size at which a batch is full.
 const HEADER_BYTES_MAX: usize = 32 << 20;
 
-/// The metadata that a piece stores in addition to its name.
+/// The header of a piece (a full or incremental backup of one group): the metadata that its object name does
+/// not hold.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct Header {
     /// The commit times of the piece's changes, in order.
     #[prost(message, repeated, tag = "1")]
     pub(crate) timeline: Vec<Sample>,
-    /// Whether this is the group's first piece in the history.
+    /// Whether this is the first backup of the group that its cluster has uploaded to this history (backup
+    /// directory).
     #[prost(bool, tag = "2")]
     pub(crate) is_first: bool,
     /// The pieces of a batch.
@@ -222,7 +224,8 @@ pub(crate) mod tests {
         let intact = object("a", &header, b"payload");
         assert_eq!(read("a", &intact).await.expect("intact"), b"payload");
         assert!(read("b", &intact).await.is_err());
-        // With a damaged magic it passes as a bare payload, whose own magic then fails.
+        // Skip the magic bytes. An object with a damaged magic is read as a payload without an envelope, and
+        // fails later, when the payload's own magic is checked.
         for at in MAGIC.len()..intact.len() {
             let mut changed = intact.clone();
             changed[at] ^= 1;

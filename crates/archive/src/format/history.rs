@@ -1,4 +1,5 @@
-//! Lists and creates the histories in a bucket, and finds the one that a cluster writes to.
+//! Lists and creates the histories in a bucket, and finds the one that a cluster writes to. A history is the
+//! directory with all objects of one cluster's continuous backup, or of one one-off backup.
 
 use std::collections::BTreeSet;
 
@@ -13,8 +14,9 @@ use crate::now_ms;
 /// The first object of a history: a [`History`] as unencrypted JSON.
 pub(crate) const IDENTITY: &str = "IDENTITY";
 const FORMAT: u32 = 1;
-/// A history without data. Earlier builds would ignore the batches and restore stale data; with this second history their
-/// `restore` stops and prints its notice. Their stores skip it, so a cluster can run mixed.
+/// The name of an empty history (backup directory) that serves as a warning. Earlier builds do not know
+/// batches, and would restore stale data. When their `restore` finds this second history, it stops and prints
+/// the name. Their stores skip it, so a cluster can run mixed versions.
 const NOTICE: &str = "NEEDS-A-NEWER-BUILD";
 
 /// The identity of a history: the directory with all objects of one cluster's continuous backup, or of one one-off backup.
@@ -60,7 +62,7 @@ pub(crate) async fn exists(history: &Bucket) -> Result<bool, BucketError> {
     Ok(history.without_key().get(IDENTITY).await?.is_some())
 }
 
-/// Writes the [`NOTICE`] if it is missing.
+/// Creates the empty history [`NOTICE`], which stops a `restore` of an earlier build, if it is missing.
 pub(crate) async fn warn_earlier_builds(bucket: &Bucket) -> Result<(), BucketError> {
     let (bucket, name) = (bucket.without_key(), format!("{NOTICE}/{IDENTITY}"));
     if bucket.get(&name).await?.is_some() {
@@ -110,7 +112,8 @@ fn known(registry: &Registry, own: u64) -> BTreeSet<String> {
     all.map(|lineage| format!("{lineage:016x}")).collect()
 }
 
-/// Returns the name of the cluster's history that has one of these lineages. If two were created concurrently, all stores choose the first.
+/// Returns the name of the cluster's history (backup directory) that records one of these data-directory ids.
+/// If two were created concurrently, all stores choose the first.
 async fn find_name(
     bucket: &Bucket,
     cluster: &str,

@@ -17,9 +17,9 @@ const COPIES: &str = "copies";
 pub enum Kind {
     /// A full copy.
     Whole,
-    /// Incremental: the new versions, and all leases and users.
+    /// Incremental: the new key versions, and all leases and users.
     Complete,
-    /// Incremental: the new versions, and the changes to leases and users.
+    /// Incremental: the new key versions, and only the changes to leases and users.
     Changes,
 }
 
@@ -107,7 +107,8 @@ impl Piece {
     /// Whether the piece can be applied to the state at `moment`.
     pub(crate) fn follows(&self, moment: Moment) -> bool {
         match self.kind {
-            // A log's position has the term in which it was uploaded, so only the index reveals a gap.
+            // Compare the index as well. A plain log's position has the term in which it was uploaded, not
+            // that of its last entry, so only the index reveals a gap.
             Kind::Whole | Kind::Complete => self.after <= moment && self.after.index <= moment.index,
             Kind::Changes => self.after == moment,
         }
@@ -144,7 +145,8 @@ pub(crate) fn list(
     after: Moment,
 ) -> BoxStream<'static, Result<(Piece, u64), BucketError>> {
     let directory = directory(group, kind);
-    // `_` sorts after the `-` that follows in names.
+    // In an object name, the end position is followed by `-`. `_` sorts after `-`, so this offset skips all
+    // objects that end at `after`.
     let offset = format!("{directory}/{:016x}-{:016x}_", after.term, after.index);
     let after = Some(offset.as_str()).filter(|_| after != Moment::default());
     let parse = |listed: Listed| ready(Ok(Piece::parse(&listed.name).map(|piece| (piece, listed.bytes))));
@@ -167,7 +169,8 @@ pub(crate) async fn pieces(
 pub(crate) mod tests {
     use super::*;
 
-    /// A piece whose revision is its index, cut at that many seconds after 1970.
+    /// Returns a test piece that ends at the index `at`. Its revision, and its time in seconds since 1970,
+    /// are `at` too.
     pub(crate) fn piece(kind: Kind, after: u64, at: u64) -> Piece {
         let moment = |index| Moment { term: 3, index };
         let after = if kind == Kind::Whole { Moment::default() } else { moment(after) };

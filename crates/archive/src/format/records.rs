@@ -6,7 +6,8 @@ use prost::Message;
 
 use crate::format::piece::{Kind, Piece};
 
-/// A [`Piece`] in headers and indexes.
+/// The protobuf form of a [`Piece`] (the metadata of a full or incremental backup), for batch headers and
+/// indexes.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(crate) struct PieceRecord {
     #[prost(uint64, tag = "1")]

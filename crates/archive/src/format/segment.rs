@@ -82,8 +82,9 @@ impl Span {
         self.first.kind == Kind::Whole
     }
 
-    /// Appends `next` to the last incremental span of `spans` if it continues that one, and as a new span otherwise.
-    /// The location of a span is valid only if all its parts are of the same segment.
+    /// Merges `next` into the last incremental span (run of contiguous backups) of `spans` if it continues
+    /// that span, and appends it otherwise. The `segment` and `batches` of a merged span are valid only if
+    /// all its parts are in the same segment.
     pub(crate) fn append(spans: &mut Vec<Self>, next: Self) {
         let is_continued = |span: &&mut Self| !span.is_full_copy() && span.last.at == next.first.after;
         match spans.last_mut().filter(is_continued).filter(|_| !next.is_full_copy()) {
@@ -150,14 +151,14 @@ impl Summary {
 pub(crate) enum Method {
     /// The index object, unchecked.
     Index,
-    /// The index, if a listing shows exactly its batches.
+    /// The index object, if the batches that it covers are exactly those that a listing of the bucket shows.
     CheckedIndex,
     /// The headers of all batches except these.
     Headers(Batches),
 }
 
 impl Method {
-    /// Chooses `self` for a segment that has an index, and the headers otherwise.
+    /// Returns `self` for a segment that has an index, and otherwise the method that reads all batch headers.
     pub(crate) fn if_indexed(self, has_index: bool) -> Self {
         if has_index { self } else { Self::Headers(Batches::default()) }
     }

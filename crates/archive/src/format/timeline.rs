@@ -5,7 +5,8 @@
 
 use prost::Message;
 
-/// Bounds the memory of a long outage. Beyond it, neighbouring samples are merged.
+/// The most samples kept per group, which bounds memory during a long outage of the bucket. Beyond it,
+/// neighbouring samples are merged.
 const SAMPLES_MAX: usize = 1024;
 
 /// A position of a group, and the time interval in which the group reached it, in milliseconds since 1970.

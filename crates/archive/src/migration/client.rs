@@ -184,7 +184,8 @@ impl Etcd {
         }
     }
 
-    /// Returns a hash that changes with the users, the roles and `auth enable`. etcd 3.4 does not reveal a changed password.
+    /// Returns a hash that changes with the users, the roles and `auth enable`. On etcd 3.4, a changed
+    /// password does not change the hash.
     pub(super) async fn users_hash(&self) -> anyhow::Result<u64> {
         let mut client = AuthClient::new(self.channel());
         match self

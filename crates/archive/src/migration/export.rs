@@ -292,7 +292,8 @@ impl Follower {
             let response = response.into_inner();
             self.revision = response.header.unwrap_or_default().revision;
             if !response.succeeded && self.revision >= revision {
-                // The next attempt checks whether that is the same transaction.
+                // The next attempt checks whether the etcd's transaction at that revision is the same as this
+                // one.
                 bail!("the etcd already has revision {revision}");
             }
         }

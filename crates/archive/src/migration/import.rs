@@ -146,7 +146,7 @@ struct Import<'a> {
     session: &'a Session,
     name: &'a str,
     options: &'a ImportOptions,
-    /// The etcd's cluster id, mixed with a hash of the prefix.
+    /// Identifies the source: the etcd's cluster id, mixed with a hash of the imported key prefix.
     source: u64,
 }
 
@@ -174,10 +174,12 @@ impl<'a> Import<'a> {
         Ok(self.follower(etcd, store, found, feed, tenant))
     }
 
-    /// Fills the keyspace with a snapshot. `stale` aborts an earlier import into it, once the new snapshot is verified.
+    /// Fills the keyspace with a snapshot of the etcd. If `stale` is set, that request aborts an earlier
+    /// import into the keyspace, once the new snapshot is verified.
     async fn copy(&self, mut etcd: Etcd, stale: Option<GiveUpRequest>) -> anyhow::Result<Follower<'a>> {
         let Self { session, name, options, source } = *self;
-        // The watch begins before the snapshot, so that the etcd may compact during the copy.
+        // Start the watch before the snapshot, so that no change is lost if the etcd compacts during the
+        // copy.
         let watched_from = etcd.revision().await?;
         let feed = Feed::start(&etcd, watched_from, session)?;
         let tenant = self.scan_tenant(&etcd, stale.is_none()).await?;
@@ -306,7 +308,8 @@ async fn has_last_change(etcd: &Etcd, restore: &UnfinishedRestore, hash: u64) ->
     let mut changes = match etcd.in_time(Watch::open(etcd, revision).await?.next()).await {
         Ok(Ok(changes)) => changes,
         Ok(Err(error)) if !error.is::<Compacted>() => return Err(error),
-        // A compaction to that very revision removes its deletions, and then nothing arrives.
+        // If the etcd was compacted to exactly that revision, the revision's deletions are gone, and the
+        // watch may deliver no event.
         _ => return Ok(true),
     };
     changes.retain(|change| position(change).revision == revision);

@@ -1,4 +1,5 @@
-//! Downloads the pieces of a restore point and joins them into one saved keyspace or log.
+//! Downloads the pieces of a restore point (a full copy and the incremental backups after it), and joins them
+//! into one saved keyspace or log.
 
 use std::io::{self, ErrorKind, Write};
 
@@ -154,7 +155,8 @@ async fn feed_all(
     point: &RestorePoint,
     joiner: &mut impl Joiner,
 ) -> Result<(), AssemblyError> {
-    // A large piece is alone in its run, so that its download does not idle behind others.
+    // Download consecutive small pieces concurrently, and each large piece alone, so that its connection does
+    // not sit idle behind the others.
     for run in point.plan.pieces.chunk_by(|a, b| a.1 <= SMALL_BYTES && b.1 <= SMALL_BYTES) {
         let open = |&(piece, _): &(Piece, u64)| async move {
             let (_, mut payload) = point.locations.open(bucket, group, &piece).await?;

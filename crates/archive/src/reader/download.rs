@@ -19,18 +19,19 @@ use crate::reader::restore_point::{self, Plan, PlanError, RestorePoint, Until};
 use crate::reader::stored::{Location, Locations, Stored, spool_error};
 
 const CONCURRENT_DOWNLOADS: usize = 16;
-/// The number of full copies, and of incremental spans, that are selected after the requested point. The first covers the point.
-/// The others are fallbacks, in case the first is an upload that was reported as failed and then repeated.
+/// The number of full copies, and of runs of incremental backups, that are selected after the requested
+/// restore point. The first covers that point. The others are fallbacks, in case the first is an upload that
+/// was reported as failed and then repeated.
 const LATER_SPANS_KEPT: usize = 3;
 
-/// The spans of one group that may be needed for a point.
+/// The full copies and spans (runs of incremental backups) of one group that a restore point may need.
 #[derive(Debug, Default)]
 struct Selection {
     /// The newest full copy before the pruning cutoff. Anything before it may have gaps.
     floor: Option<Span>,
     /// The newest full copy at or before the point.
     base: Option<Span>,
-    /// The incremental spans that begin at or before the point.
+    /// The runs of incremental backups that begin at or before the restore point.
     changes: Vec<Span>,
     later_changes: Vec<Span>,
     later_full_copies: Vec<Span>,
@@ -139,7 +140,8 @@ impl Download {
     }
 }
 
-/// As [`locate`], without the time.
+/// Returns the full and incremental backups that restore a group. It is like [`locate`], but omits the
+/// restore point's time.
 ///
 /// # Errors
 /// As for [`locate`].
@@ -224,7 +226,8 @@ async fn spool(bucket: &Bucket, selections: &BTreeMap<u64, Selection>) -> Result
     Ok(located)
 }
 
-/// The length that a plan states for a streamed piece, whose header has none.
+/// The size that a restore plan assumes for a large backup that was streamed into a batch of its own. That
+/// batch's header records no size.
 const STREAMED_BYTES_MIN: u64 = crate::continuous::packing::PIECE_BYTES_MAX as u64;
 
 /// The wanted part of a batch.

@@ -8,7 +8,8 @@ use pontoon_bucket::Bucket;
 use super::manifest::MANIFEST;
 use crate::format::history::IDENTITY;
 
-/// The location of a one-off or continuous backup: the level above its histories.
+/// The location of a one-off or continuous backup. It is the parent of the histories, which are the
+/// directories of individual clusters or backup runs.
 #[derive(Clone, Debug)]
 pub enum BackupLocation {
     /// A local directory without encryption.

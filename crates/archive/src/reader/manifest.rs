@@ -96,7 +96,7 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// Whether it records limits, and which keyspaces are closed.
+    /// Whether the manifest records the keyspaces' limits, and which keyspaces are closed (private).
     pub(crate) fn has_definitions(&self) -> bool {
         !self.catalogue.is_empty()
     }

@@ -10,9 +10,11 @@ use crate::reader::stored::{Locations, Stored};
 
 /// The precision of a restore to a time: changes committed up to this long before it may be missing without a warning.
 const RESOLUTION_MS: u64 = 1000;
-/// If a group's first sample is at most this long after the requested time, the group was new then, and that sample is restored.
+/// If a group's first recorded commit time is at most this long after the requested time, the group counts as
+/// newly created then, and its state at that commit is restored.
 const NEW_MS: u64 = 2000;
-/// Like [`NEW_MS`], for a first piece of an earlier release, which has no commit times.
+/// Like [`NEW_MS`], but for a group whose first full copy was written by an earlier release, which recorded
+/// no commit times.
 const NEW_WITHOUT_TIMES_MS: u64 = 10_000;
 
 /// The point to restore to.
@@ -38,10 +40,10 @@ impl Until {
     }
 }
 
-/// The pieces to join, beginning with a full copy.
+/// The pieces (full and incremental backups) that a restore joins, beginning with a full copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// In order, with their lengths.
+    /// The full copy and the incremental backups after it, in order, with their sizes.
     pub pieces: Vec<(Piece, u64)>,
     /// The revision to stop at.
     pub revision: i64,
@@ -57,7 +59,8 @@ pub struct RestorePoint {
     pub at_ms: u64,
     /// Later revisions up to this one may also precede the requested time: their commit times were not recorded.
     pub uncertain_until: Option<i64>,
-    /// The state lies before the end of the last piece.
+    /// Whether the state lies within the last backup of the plan, so that only part of that backup is
+    /// applied.
     pub(crate) is_mid_piece: bool,
     pub(crate) locations: Locations,
 }
@@ -70,7 +73,8 @@ impl RestorePoint {
         Self { plan, at_ms, uncertain_until: None, is_mid_piece: false, locations }
     }
 
-    /// The state at a sample of the last of these pieces. `None` if a full copy has compacted it away.
+    /// Returns the state at `sample`, a commit time recorded in the last of these pieces. Returns `None` if
+    /// that piece is a full copy in which the sample's revision is compacted.
     fn at_sample(pieces: Vec<(Piece, u64)>, sample: &Sample) -> Option<Self> {
         let (last, _) = *pieces.last()?;
         let (revision, is_mid_piece) = (sample.revision.min(last.revision), sample.index < last.at.index);
@@ -85,7 +89,8 @@ impl RestorePoint {
     }
 }
 
-/// Whether the path that ends with `piece` still has the versions of an earlier revision.
+/// Whether a restore whose last backup is `piece` still has the key versions of the earlier `revision`. A
+/// full copy lacks them if it is compacted past that revision.
 fn contains(piece: &Piece, revision: i64) -> bool {
     piece.kind != Kind::Whole || piece.compact_revision <= revision
 }
@@ -130,7 +135,8 @@ pub(crate) async fn find(stored: &Stored<'_>, until: Until) -> Result<Option<Res
         }
         (Some(first), None) => within_first(stored, *first, until).await?,
         (_, Some(start)) => Some(match from_full_copies(stored, &full_copies[start..], until).await {
-            // The incremental pieces may bypass a full copy that an earlier version uploaded concurrently with them.
+            // An earlier release could upload a full copy concurrently with incremental backups that continue
+            // the previous full copy instead. So retry from that previous copy.
             Err(PlanError::Gap { .. }) if start > 0 => {
                 from_full_copies(stored, &full_copies[start - 1..], until).await?
             }
@@ -140,7 +146,8 @@ pub(crate) async fn find(stored: &Stored<'_>, until: Until) -> Result<Option<Res
     Ok(point.map(|point| RestorePoint { locations: stored.locations.clone(), ..point }))
 }
 
-/// Finds a point before the end of the oldest full copy, in the history that the copy retains.
+/// Finds a restore point that is older than the oldest full copy, among the uncompacted revisions that the
+/// copy contains.
 async fn within_first(
     stored: &Stored<'_>,
     first: (Piece, u64),
@@ -171,7 +178,8 @@ async fn within_first(
     }
 }
 
-/// The highest revision beyond `point` that may have been committed more than the resolution before `ms`.
+/// Returns the highest revision after `point` that may have been committed more than [`RESOLUTION_MS`] before
+/// the requested time `ms`.
 fn uncertain_until(point: &RestorePoint, timeline: &[Sample], ms: u64) -> Option<i64> {
     let may_precede = |sample: &&Sample| sample.from_ms.max(point.at_ms).saturating_add(RESOLUTION_MS) < ms;
     let revision = timeline.iter().filter(may_precede).map(|sample| sample.revision).max();
@@ -187,7 +195,7 @@ async fn from_full_copies(
     let chain = stored.chain(full_copies).await?;
     let links = &chain.links;
     let precedes = |piece: &Piece| until.includes(piece);
-    // The first full copy qualifies, as the caller chose it so.
+    // The fallback of 0 is valid: the caller chose a first full copy that precedes the requested point.
     let n = links.iter().rposition(|link| link.is_reachable && precedes(&link.piece)).unwrap_or(0);
     let (base, mut point) = (links[n].piece, RestorePoint::end_of(chain.path(n)));
     let later = || (n + 1..links.len()).filter(|m| links[*m].piece.at > base.at);
@@ -223,7 +231,7 @@ async fn from_full_copies(
         Until::Now => Ok(point),
         Until::Time(ms) => {
             let Some(m) = later().next() else { return Ok(point) };
-            // An unreachable piece counts only if no reachable one ends at the same position.
+            // Of the backups that end at the same position, prefer one that is reachable from a full copy.
             let m = next.filter(|next| links[*next].piece.at == links[m].piece.at).unwrap_or(m);
             let piece = links[m].piece;
             let header = if links[m].is_reachable { stored.header(&piece).await? } else { None };
@@ -313,7 +321,7 @@ mod tests {
         assert!(found(&bucket, Until::Time(9000)).await.is_err_and(|e| e.contains("does not reach back")));
         put(&bucket, piece(Whole, 0, 40), false, &[]).await;
         assert_eq!(found(&bucket, Until::Now).await, Ok(Some((40, None))));
-        // Incremental pieces that bypass the newest full copy.
+        // These incremental backups continue an older full copy, not the newest one.
         put(&bucket, piece(Whole, 0, 45), false, &[]).await;
         put(&bucket, piece(Changes, 40, 50), false, &[]).await;
         assert_eq!(found(&bucket, Until::Now).await, Ok(Some((50, None))));

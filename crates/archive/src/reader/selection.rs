@@ -24,7 +24,8 @@ pub(crate) const CONCURRENT_LISTINGS: usize = 32;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Query<'a> {
     pub(crate) until: Until,
-    /// May be omitted if the backup has one history.
+    /// The history (one cluster's continuous backup, or one one-off backup) to read. May be omitted if the
+    /// location has only one.
     pub(crate) history: Option<&'a str>,
     /// `None` selects all keyspaces and logs.
     pub(crate) keyspace: Option<&'a str>,
@@ -34,7 +35,8 @@ pub(crate) struct Query<'a> {
 pub(crate) struct Selection {
     /// The id of the saved cluster.
     pub(crate) cluster: String,
-    /// `None` for a backup with a [`Manifest`].
+    /// The name of the selected history; `None` for a one-off backup of an earlier release, which has a
+    /// [`Manifest`] instead.
     pub(crate) history: Option<String>,
     pub(crate) operators: Option<Operators>,
     pub(crate) groups: Vec<(SavedGroup, Data)>,
@@ -48,7 +50,8 @@ pub(crate) struct Selection {
 pub(crate) enum Data {
     /// The pieces of a restore point, in the directory of a history.
     Pieces(Bucket, RestorePoint),
-    /// A file of a backup with a [`Manifest`], and the time at which that backup completed.
+    /// A file in a one-off backup of an earlier release (one with a [`Manifest`]), and the time at which that
+    /// backup completed.
     File(Bucket, FileEntry, String),
 }
 
@@ -61,7 +64,8 @@ impl Data {
         }
     }
 
-    /// See [`RestorePoint::uncertain_until`].
+    /// The highest later revision that may also precede the requested time, because its commit time was not
+    /// recorded. See [`RestorePoint::uncertain_until`].
     pub(crate) fn uncertain_until(&self) -> Option<i64> {
         match self {
             Self::Pieces(_, point) => point.uncertain_until,
@@ -148,7 +152,8 @@ pub(crate) fn no_catalogue(history: &History) -> String {
     format!("history {} has no catalogue, so nothing can be restored from it", history.name)
 }
 
-/// The error for `--history` with a backup that has a [`Manifest`].
+/// The error for `--history` with a one-off backup of an earlier release, which has a [`Manifest`] and no
+/// histories.
 pub(crate) fn no_histories(root: &Bucket) -> anyhow::Error {
     unusable(root.place(), "this backup of an earlier release has no histories; leave out --history")
 }
@@ -216,7 +221,7 @@ async fn find_catalogue(
 ) -> anyhow::Result<Option<Catalogue>> {
     let mut found = None;
     for at_ms in times.iter().rev() {
-        // A store may have pruned it since the listing.
+        // A store may have pruned this catalogue since the listing.
         let Some(catalogue) = Catalogue::read(bucket, *at_ms).await? else { break };
         let has_keyspace = found.insert(catalogue).groups.iter().any(|group| query.selects(group));
         if has_keyspace || !matches!(query.until, Until::Revision(_)) {

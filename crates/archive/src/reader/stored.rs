@@ -14,12 +14,12 @@ use crate::format::envelope::{Header, PieceReader, damaged};
 use crate::format::piece::{Kind, Piece, pieces};
 use crate::format::segment::Segment;
 
-/// The location of a piece that is not in `groups/`.
+/// The location of a full or incremental backup, unless it is in `groups/` (the layout of earlier releases).
 #[derive(Clone, Debug)]
 pub(crate) enum Location {
     /// In `copies/`.
     Copy,
-    /// Alone in a batch.
+    /// The only entry of the batch with this segment and number.
     Streamed(Segment, u8),
     /// In a local file, after its encoded header.
     Spooled { file: Arc<File>, offset: u64, header_bytes: usize },
@@ -75,7 +75,8 @@ impl Locations {
         candidates.find(|(other, ..)| other == piece).map(|(_, bytes, location)| (*bytes, location))
     }
 
-    /// The object of a piece, or a description if it shares one.
+    /// Returns the name of a piece's object for messages, or a description if the piece shares a batch object
+    /// with others.
     pub(crate) fn name(&self, group: u64, piece: &Piece) -> String {
         match self.find(piece) {
             None => piece.object(group),
@@ -114,7 +115,7 @@ pub(crate) struct Stored<'a> {
     pub(crate) bucket: &'a Bucket,
     pub(crate) group: u64,
     pub(crate) locations: Locations,
-    /// The group's directory in `groups/` is in use.
+    /// Whether a restore must also read the group's directory in `groups/`, the layout of earlier releases.
     pub(crate) has_legacy: bool,
 }
 

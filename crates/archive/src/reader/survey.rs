@@ -35,11 +35,12 @@ pub struct Survey {
     pub ranges: Vec<Range>,
     /// Whether the last range includes the newest piece.
     pub is_latest_restorable: bool,
-    /// The pieces that are objects of their own, with their lengths.
+    /// The full and incremental backups that are objects of their own, with their sizes.
     pub pieces: Vec<(Piece, u64)>,
-    /// The number of all pieces, including those in batches.
+    /// The number of the group's full and incremental backups, including those that share a batch object with
+    /// other groups.
     pub piece_count: u64,
-    /// Their total length.
+    /// The total size of the group's full and incremental backups, in bytes.
     pub bytes: u64,
     locations: Locations,
 }
@@ -68,7 +69,8 @@ pub(crate) async fn check_copy(
     assemble(bucket, group, &point, std::io::sink()).await.map(drop)
 }
 
-/// The spans of one group. Contiguous ones are merged, so that memory does not grow with the retention.
+/// One group's full copies and runs of incremental backups. Contiguous runs are merged, so that memory does
+/// not grow with the retention.
 #[derive(Debug, Default)]
 struct Spans {
     spans: Vec<Span>,
@@ -108,7 +110,7 @@ pub struct Inventory {
 }
 
 impl Inventory {
-    /// `bucket` is the directory of a history.
+    /// Reads the indexes of one backup. `bucket` is the directory of its history.
     ///
     /// # Errors
     /// The bucket cannot be read.
@@ -234,7 +236,7 @@ pub async fn verify_batches(bucket: &Bucket, group: Option<u64>) -> Result<Check
             checked.count += 1;
             match result {
                 Err(error) if error.is_unusable() => checked.damaged.push((groups_in(number), error)),
-                // A missing one was pruned after the listing.
+                // Ignore a missing batch: it was pruned after the listing.
                 Err(error) if !error.is_missing() => return Err(error),
                 _ => {}
             }

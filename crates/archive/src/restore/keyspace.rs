@@ -101,11 +101,12 @@ struct Restore<'a> {
     session: &'a Session,
 }
 
-/// Creates a keyspace from a snapshot. With `import`, an attempt id, the keyspace serves no clients yet and accepts the changes
-/// of its source.
+/// Creates a keyspace from a snapshot. If `import` is set, it is the id of an import attempt: the keyspace
+/// then serves no clients yet, and accepts the changes of the source etcd.
 ///
 /// # Errors
-/// The keyspace exists and has data, or a store rejects a call. A keyspace that this call filled only partly is deleted.
+/// The keyspace exists and has data, or a store rejects a call. A keyspace that this call filled only partly
+/// is deleted.
 pub async fn restore_keyspace(
     session: &Session,
     wanted: &KeyspaceSpec,
@@ -142,8 +143,8 @@ pub(crate) async fn create_empty(wanted: &KeyspaceSpec, session: &Session) -> an
     Restore::new(wanted, RevisionBump::default(), None, session).await?.claim().await.map(drop)
 }
 
-/// Creates a keyspace from a snapshot. With `import`, an attempt id, the keyspace serves no clients yet and accepts the changes
-/// of its source.
+/// Creates a keyspace from a snapshot. If `import` is set, it is the id of an import attempt: the keyspace
+/// then serves no clients yet, and accepts the changes of the source etcd.
 pub(crate) async fn restore_from(
     wanted: &KeyspaceSpec,
     from: Source,
@@ -225,7 +226,8 @@ impl<'a> Restore<'a> {
             if found.restore.is_none() && !found.empty {
                 return Err(taken());
             }
-            // An operator may have prepared the keyspace. Its replacement must not be more accessible.
+            // An operator may have created this empty keyspace in advance, with access rules and limits. The
+            // restored keyspace must not be more accessible.
             let described =
                 describe(&self.store, &[name]).await.map_err(|status| self.store.refusal(&status))?;
             let (_, existing) = described.into_iter().next().unwrap_or_default();
@@ -236,7 +238,8 @@ impl<'a> Restore<'a> {
                 limits.record_authors = limits.record_authors.or(records_authors);
             }
             if let Some(prepared) = existing.settings.clone() {
-                // Decoding into a message merges: the prepared settings win, and the aliases add up.
+                // Protobuf decoding merges into the message: the existing keyspace's settings override the
+                // saved ones, and the aliases of both are kept.
                 definition.settings.get_or_insert_default().merge(&prepared.encode_to_vec()[..])?;
             }
             definition.certificates.extend(existing.certificates.iter().cloned());
@@ -282,9 +285,11 @@ impl<'a> Restore<'a> {
             .context("the store ended its response early")
     }
 
-    /// Closes and limits an existing empty keyspace as the definition says.
+    /// Applies a definition to an existing empty keyspace, including its limits and whether it is closed
+    /// (private).
     async fn define(&self, definition: &NewKeyspace, existing: &NewKeyspace) -> anyhow::Result<()> {
-        // Without `..`: a field that is added to the definition must be applied too. Replicas are fixed at creation.
+        // Destructure without `..`, so that a new field of the definition fails to compile until it is
+        // applied too. The replica count is fixed at creation.
         let NewKeyspace { name, replicas: _, limits, closed, settings, certificates } = definition.clone();
         let channel = || self.store.channel.clone();
         if certificates.iter().any(|certificate| !existing.certificates.contains(certificate)) {

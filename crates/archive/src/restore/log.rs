@@ -57,7 +57,8 @@ pub(crate) async fn restore_log(
                 let append = AppendLogRequest {
                     name: name.to_owned(),
                     id: entry.id.clone(),
-                    // The prerequisite keeps the entries in order, and keeps other writers' entries out.
+                    // Append only if the previous entry is still the log's last. That keeps the entries in
+                    // order, and keeps other writers' entries out.
                     prerequisite: Some(last.clone().into()),
                     data: entry.data.clone(),
                 };

@@ -103,7 +103,8 @@ impl OperatorRestore {
         Ok(())
     }
 
-    /// Adds the owners of the restored groups, whose new names are given by their saved ids.
+    /// Adds the operators that own restored groups. The map gives each group's new name by its id in the
+    /// backup.
     pub(crate) async fn add_owners(
         &self,
         names: &HashMap<u64, String>,

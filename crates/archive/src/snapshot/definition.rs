@@ -23,7 +23,7 @@ use crate::session::Store;
 
 const MAGIC: &[u8; 7] = b"PNDEFN\0";
 const VERSION: u8 = 1;
-/// The length, the magic and the version.
+/// The size of the trailer after a definition: its length, the magic and the version.
 const END_BYTES: usize = 4 + MAGIC.len() + 1;
 /// The replica count of a keyspace that was created without one.
 const REPLICAS_DEFAULT: u32 = 3;
@@ -59,8 +59,8 @@ impl KeyspaceSpec {
     }
 }
 
-/// Whether a copy gets the default replica count. `default` and the audit log report a count that follows the number of stores,
-/// which must not become the copy's fixed count.
+/// Whether a restored keyspace gets the default replica count. The keyspace `default` and the audit log
+/// report a count that varies with the number of stores, which must not become the copy's fixed count.
 fn has_default_replicas(saved: &NewKeyspace) -> bool {
     [0, REPLICAS_DEFAULT].contains(&saved.replicas)
         || [DEFAULT_KEYSPACE, AUDIT_NAME].contains(&saved.name.as_str())

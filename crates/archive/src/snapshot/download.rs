@@ -350,7 +350,8 @@ mod tests {
     #[test]
     fn a_streamed_snapshot_is_verified_for_any_chunk_size() {
         let mut body = vec![7; 2048];
-        // The header of `frames.rs`: the revision follows two numbers.
+        // A snapshot header as in `frames.rs`: the magic and the version, two 64-bit numbers, and then the
+        // revision.
         body[..5].copy_from_slice(b"PNKV\x02");
         body[21..29].copy_from_slice(&9_i64.to_le_bytes());
         let whole = sealed(&body);

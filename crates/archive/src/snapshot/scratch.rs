@@ -33,7 +33,8 @@ impl Scratch {
         )
     }
 
-    /// Adds the advice of [`Self::trouble`] to an error of the operating system. A writer that is not a file reports other errors.
+    /// Adds advice about the temporary directory ([`Self::trouble`]) to an operating system error. Other
+    /// errors come from a writer that is not a file, and get no advice.
     pub(crate) fn write_error(error: io::Error) -> anyhow::Error {
         if error.raw_os_error().is_some() {
             anyhow::Error::new(error).context(Self::trouble())

@@ -26,7 +26,8 @@ pub enum Source {
         length: u64,
         /// The snapshot's revision.
         revision: i64,
-        /// `None` if it is the default one, or the file is of an older version.
+        /// The keyspace's saved definition; `None` if it is the default one, or the file is of an older
+        /// version.
         definition: Option<NewKeyspace>,
     },
     /// An etcd snapshot or data directory.
@@ -85,7 +86,7 @@ impl Source {
         }
     }
 
-    /// The definition that was saved with it.
+    /// The keyspace definition that was saved with the snapshot, if any.
     pub fn definition(&self) -> Option<NewKeyspace> {
         match self {
             Self::Saved { definition, .. } => definition.clone(),
@@ -93,7 +94,7 @@ impl Source {
         }
     }
 
-    /// Reads it once and summarises it.
+    /// Reads the whole snapshot once, and returns a summary of its contents for comparisons.
     pub(crate) fn contents(&self) -> anyhow::Result<Contents> {
         let (mut hasher, mut fed) = (ContentsHasher::new(self.revision()), Ok(()));
         self.read(&mut |bytes| {

@@ -1,6 +1,8 @@
-//! Uploads a catalogue whenever definitions or operators change. Only the leader of the registry does.
+//! Uploads a catalogue (the backup's manifest) whenever definitions or operators change. Only the leader of
+//! the registry's Raft group uploads them.
 //!
-//! Each catalogue is named by the time of the change, not of the upload. It waits in a queue during an outage.
+//! Each catalogue is named by the time of the change, not of the upload. It waits in a queue while the bucket
+//! is unreachable.
 
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
@@ -103,7 +105,8 @@ impl Archivist {
         }
     }
 
-    /// Prunes deleted groups. Uploads the newest catalogue again if that changes it, or if it is missing or damaged.
+    /// Prunes the data of deleted groups. Uploads the newest catalogue again if its list of deleted groups
+    /// has changed, or if the stored one is missing or damaged.
     async fn clean(
         &self,
         bucket: &Bucket,
@@ -129,14 +132,17 @@ impl Uploaded {
         if change.is_first
             && let Some(at_ms) = Catalogue::times(bucket).await?.pop()
         {
-            // Losing the list of deleted groups only delays their pruning.
+            // Take over the list of deleted groups from the stored catalogue. If that is unreadable, losing
+            // the list only delays their pruning.
             let stored = bucket.get(&Catalogue::object(at_ms)).await?;
             let gone = stored.and_then(|bytes| Catalogue::from_bytes(&bytes)).unwrap_or_default().gone;
-            // After an outage, the newest stored catalogue may come from a later leader, and this one must not supersede it.
+            // If this change was queued during an outage, the newest stored catalogue may come from a later
+            // leader. The change must then keep its own time, so that it does not supersede that catalogue.
             let is_late = now_ms().saturating_sub(change.at_ms) > 5 * RETRY_DELAY.as_millis() as u64;
             *self = Self { at_ms: if is_late { self.at_ms } else { at_ms }, gone };
         }
-        // Names ascend even if the previous leader's clock is ahead.
+        // A catalogue is named by its time. Keep the names ascending, even if the previous leader's clock is
+        // ahead.
         let at_ms = change.at_ms.max(self.at_ms + 1);
         bucket.put(&Catalogue::object(at_ms), self.encode(&change.registry).into()).await?;
         self.at_ms = at_ms;

@@ -1,4 +1,5 @@
-//! Names this store's batches, and tracks which of its segments are ready for their index.
+//! Names this store's batches (uploaded objects), and tracks which of its segments (runs of consecutive
+//! batches) are complete, so that their index can be written.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -17,7 +18,8 @@ struct Current {
 #[derive(Debug)]
 pub(super) struct Segments {
     writer: u64,
-    /// A segment is closed at this age, so that the bucket view's window covers it and it can be pruned.
+    /// A segment is closed at this age. It then stays within the period of recent segments that stores read,
+    /// and can eventually be pruned.
     age_max: Duration,
     current: Option<Current>,
     last_start_ms: u64,
@@ -55,7 +57,8 @@ impl Segments {
             }
             None => {
                 let segment = self.begin(is_cold);
-                // A cold segment has a single batch, which the pruner can rewrite in memory.
+                // A cold segment (one with only full copies) has a single batch, so that the pruner can
+                // rewrite it in memory.
                 if !is_cold {
                     self.current = Some(Current { segment, next: 1, begun: Instant::now() });
                 }
@@ -72,7 +75,7 @@ impl Segments {
         self.in_flight.retain(|_, count| *count > 0);
     }
 
-    /// Queues a segment for its index, if it is a closed one of this store.
+    /// Queues a segment to have its index written, if this store wrote the segment and has closed it.
     pub(super) fn add_unindexed(&mut self, segment: Segment) {
         if segment.writer == self.writer
             && self.current.as_ref().is_none_or(|current| current.segment != segment)

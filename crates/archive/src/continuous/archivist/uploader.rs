@@ -1,7 +1,8 @@
 //! The event loop that samples the groups this store leads and uploads their changes, one batch per interval.
 //!
-//! One shared batch is in flight at a time. It takes the groups with the oldest changes first. Large pieces are streamed
-//! concurrently, so that they do not delay the others.
+//! A *piece* is a full or incremental backup of one group, and a *batch* is one object with the pieces of
+//! many groups. One shared batch is in flight at a time. It takes the groups with the oldest changes first.
+//! Large pieces are streamed concurrently, so that they do not delay the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::PoisonError;
@@ -30,11 +31,12 @@ use maintenance::Maintenance;
 
 mod maintenance;
 
-/// Concurrent uploads of large pieces. Each takes up to 40 MiB of memory.
+/// The limits on concurrent uploads of large full copies and of large incremental backups. Each upload takes
+/// up to 40 MiB of memory.
 const SLOTS: Slots = Slots { full_copies: 2, changes: 2 };
 /// A request that has been retried for this long is reported as a failure, although its retries continue.
 const STALLED_AFTER: Duration = Duration::from_secs(15);
-/// The longest time for which a segment takes batches.
+/// The longest time for which new batches are added to one segment (a run of batches that share an index).
 const SEGMENT_AGE_MAX: Duration = Duration::from_secs(600);
 
 /// A group that this store leads.
@@ -43,16 +45,18 @@ struct Group {
     term: u64,
     leadership: u64,
     led_since: Instant,
-    /// `None` until the bucket view has been consulted.
+    /// The position up to which the group is backed up; `None` until it has been looked up in the cached
+    /// summary of the bucket.
     progress: Option<Progress>,
     timeline: Timeline,
-    /// The next piece is being read or uploaded.
+    /// The group's next piece (a full or incremental backup) is being read or uploaded.
     is_busy: bool,
     /// An additional full copy is being uploaded.
     is_copying: bool,
     /// The last check found that the group depends on old batches, and so is due for a full copy.
     is_aged: bool,
-    /// The next piece is large, and waits for an upload slot of this kind.
+    /// The group's next piece (a full or incremental backup) is too large for a shared batch, and waits for
+    /// an upload slot of this kind.
     needs_slot: Option<Kind>,
     /// The time of the oldest change that is not in the bucket.
     behind: Option<Instant>,
@@ -134,7 +138,8 @@ impl<'a> Uploader<'a> {
     pub(super) async fn run(mut self) {
         let mut ticks = tokio::time::interval(SAMPLE_INTERVAL.min(self.interval));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // Whether the groups were sampled after `next_batch`. From then on, the ticks start the next batch.
+        // Whether a sampling since `next_batch` has found nothing to upload. If so, the next tick starts a
+        // batch, and the loop does not wait for `next_batch` again.
         let mut has_polled = true;
         loop {
             let is_waiting = !has_polled && self.batch_since.is_none();
@@ -199,14 +204,16 @@ impl<'a> Uploader<'a> {
                 self.pending.remove(&id);
                 continue;
             };
-            // Read before the state, because no event follows when the remaining entries are applied.
+            // Check this before reading the group's state. No notification follows when the remaining
+            // committed entries are applied.
             let is_applied = node.progress(id).is_some_and(|(commit, applied)| commit == applied);
             let Some(source) = self.source(id) else { continue };
             if self.groups.get(&id).is_none_or(|group| group.term != term) {
                 self.begin_leadership(id, term, None);
             }
             let Some(group) = self.groups.get_mut(&id).filter(|_| source.is_readable()) else { continue };
-            // The index is read first: a revision that is newer than it only causes one more sample.
+            // Read the applied index before the revision. If a write lands in between, that only causes one
+            // more sample.
             let (index, revision) = (source.moment(term).index, source.revision());
             group.timeline.observe(Sample { from_ms, at_ms: now_ms(), revision, index });
             if group.progress.is_none() {
@@ -234,7 +241,8 @@ impl<'a> Uploader<'a> {
         due
     }
 
-    /// Starts to read the groups. Returns `false` if there are none.
+    /// Starts a job that reads the `due` groups and packs them into a batch. Returns `false` if there are
+    /// none.
     fn start_batch(&mut self, mut due: Vec<(Instant, GroupId, Source)>) -> bool {
         due.sort_unstable_by_key(|(since, id, _)| (*since, *id));
         let task = |(_, id, source): (Instant, GroupId, Source)| {
@@ -261,7 +269,8 @@ impl<'a> Uploader<'a> {
         true
     }
 
-    /// Returns the group if this store still leads it in that leadership, and has it sampled again.
+    /// Returns the group's upload state, unless this store has lost the leadership since the period that
+    /// `leadership` identifies. Also schedules the group for another sample.
     fn group(&mut self, leadership: Leadership) -> Option<&mut Group> {
         let group =
             self.groups.get_mut(&leadership.group).filter(|group| group.leadership == leadership.number)?;

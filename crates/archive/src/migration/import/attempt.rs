@@ -11,7 +11,8 @@ const WITH_USERS: u64 = 0xe7ce;
 const WITHOUT_USERS: u64 = 0xe7cd;
 const BITS_24: u64 = 0xff_ffff;
 
-/// See the [module](self).
+/// The id of one import attempt. It encodes which etcd the snapshot came from, and which users it had; the
+/// [module](self) documentation has the bit layout.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Attempt(pub(super) u64);
 

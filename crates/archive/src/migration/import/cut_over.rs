@@ -15,11 +15,13 @@ use tokio::time::{Instant, timeout_at};
 use super::follower::Follower;
 use crate::migration::watch::position;
 
-/// The default quiet period. It is longer than the 10 s interval at which kubelets renew their leases.
+/// The default time for which the etcd must get no writes before the cut-over. It is longer than the 10 s
+/// interval at which kubelets renew their leases.
 const QUIET_DEFAULT: Duration = Duration::from_secs(15);
-/// The default quiet period with `--fence`, which stops puts but not deletions.
+/// The default time without writes before the cut-over with `--fence`, which makes the etcd refuse puts but
+/// not deletions.
 const QUIET_FENCED: Duration = Duration::from_secs(1);
-/// The cut-over fails if the source still gets a write this long after it began.
+/// The cut-over fails if the source still gets a write this long after the cut-over began.
 const WRITERS_STOP_WITHIN: Duration = Duration::from_secs(10);
 
 /// The protection against lost writes during the cut-over.
@@ -56,7 +58,7 @@ fn describe(change: &Change) -> String {
 impl Follower<'_> {
     /// Opens the keyspace. Returns its revision, and the time from the last check of the source until it was open.
     pub(super) async fn cut_over(&mut self, options: CutOverOptions) -> anyhow::Result<(i64, Duration)> {
-        // Catch up before the fence goes up, so that writers are blocked only briefly.
+        // Catch up before `--fence` makes the etcd refuse puts, so that writers are blocked only briefly.
         let revision = self.source_revision().await?;
         while self.revision < revision {
             let changes = self.next_changes().await?;
@@ -84,7 +86,7 @@ impl Follower<'_> {
             }
             (checked, _) => checked?,
         };
-        // The keyspace may be open even if the call fails, so the fence stays.
+        // The keyspace may serve clients even if the call fails, so the etcd must keep refusing puts.
         let revision = self.open().await.inspect_err(|_| {
             if options.fence {
                 self.session.note("the etcd stays fenced; run the import again, or `etcdctl alarm disarm`");
@@ -193,7 +195,8 @@ impl Follower<'_> {
         }
     }
 
-    /// Describes the first change that a client made. A change that cannot be classified counts as one.
+    /// Describes the first change that a client made, as opposed to a lease expiry. A change that cannot be
+    /// classified counts as a client's.
     async fn client_write(&self, changes: &[Change]) -> Option<String> {
         if let Some(put) = changes.iter().find(|change| !change.deleted) {
             return Some(describe(put));

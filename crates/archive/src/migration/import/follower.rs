@@ -38,7 +38,8 @@ pub(super) enum Stale {
     Users,
     #[error("the import began without --without-users")]
     UnwantedUsers,
-    /// See [`Follower::is_raised`].
+    /// An interrupted cut-over has already raised the keyspace's revision above the source's
+    /// ([`Follower::is_raised`]), so the keyspace accepts no more changes.
     #[error("the etcd has changed since an interrupted cut-over")]
     Raised,
 }
@@ -62,7 +63,8 @@ pub(super) struct Follower<'a> {
     pub(super) revision: i64,
     /// `None` if the whole etcd is imported.
     pub(super) tenant: Option<Tenant>,
-    /// The keyspace's revision is raised beyond the source's, so it takes no more changes.
+    /// Whether the cut-over of a `--prefix` import has raised the keyspace's revision above the source's. The
+    /// keyspace then accepts no more changes.
     pub(super) is_raised: bool,
     /// The number of log entries that the keyspace has applied. `Restore.Open` fails if another command has added some.
     pub(super) pieces: u64,
@@ -93,7 +95,8 @@ impl Follower<'_> {
         } else {
             Stale::Users
         };
-        // This keyspace cannot be replaced, and would never serve clients if the import failed.
+        // The keyspace `default` cannot be replaced, and would never serve clients if the import failed. So
+        // only warn.
         if self.name == DEFAULT_KEYSPACE {
             self.session.note(&format!(
                 "warning: {why}; the keyspace keeps those of the snapshot, so correct them with etcdctl"

@@ -1,5 +1,5 @@
-//! The uploader's background work: it loads the bucket view, writes indexes, checks the bucket, prunes, and wakes the dormant
-//! groups that the backup needs.
+//! The uploader's background work: it loads the bucket view (a cached summary of each group's backup), writes
+//! indexes, checks the bucket, prunes, and opens the dormant (unloaded) groups that need an upload.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,7 +17,8 @@ use crate::continuous::pruning;
 use crate::continuous::source::Progress;
 use crate::format::segment::Method;
 
-/// A new leader uploads up to this many revisions a second time, rather than read the newest batches of the other stores.
+/// A new leader whose cached view of the bucket may be stale uploads up to this many revisions a second time,
+/// instead of reading the newest batches of the other stores.
 const OVERLAP_REVISIONS_MAX: i64 = 64;
 /// The longest delay of the first check, so that a store that restarts often still prunes. Also the delay after a failure.
 const FIRST_CHECK_AFTER: Duration = Duration::from_secs(600);
@@ -27,7 +28,8 @@ const WOKEN_PER_TICK: usize = 200;
 /// The result of a job, with the time at which it began.
 pub(super) enum Done {
     Refreshed(Instant, Result<BucketView, BucketError>),
-    /// Includes the positions whose uploads were confirmed when the check started.
+    /// A check of the bucket has finished. Includes the Raft positions whose uploads had been confirmed when
+    /// the check started.
     Checked(Instant, Vec<(Leadership, Moment)>, Result<BucketView, BucketError>),
     Pruned,
     Indexed,
@@ -35,7 +37,7 @@ pub(super) enum Done {
 
 #[derive(Debug)]
 pub(super) struct Maintenance {
-    /// The bucket view, and the time up to which it reflects every upload.
+    /// The cached summary of the bucket, and the time up to which it reflects every upload.
     bucket_view: Option<(Arc<BucketView>, Instant)>,
     /// A group waits for a newer bucket view.
     wants_refresh: bool,
@@ -46,7 +48,8 @@ pub(super) struct Maintenance {
     is_indexing: bool,
     /// The dormant groups that are still to be woken.
     groups_to_wake: Vec<GroupId>,
-    /// The start time, until every dormant group is known to be in the bucket or has been woken. Counts as backup lag.
+    /// The time at which the uploader started. It is cleared once every dormant (unloaded) group is known to
+    /// be in the bucket or has been opened. Until then, the elapsed time counts as backup lag.
     unverified_since: Option<Instant>,
     pub(super) trouble: Option<String>,
 }
@@ -139,7 +142,8 @@ impl Uploader<'_> {
     /// The end positions of the confirmed uploads. A check that does not find them in the bucket triggers a repair.
     fn confirmed(&self) -> Vec<(Leadership, Moment)> {
         let position = |(id, group): (&GroupId, &Group)| {
-            // A chain that is due for a full copy may begin before the bucket view's window.
+            // Skip a group that is due for a full copy. Its backup may begin in segments that are too old for
+            // the check to read.
             let progress =
                 group.progress.as_ref().filter(|progress| !self.archivist.is_aged(progress.hot_since_ms))?;
             Some((Leadership { group: *id, number: group.leadership }, progress.moment()?))
@@ -204,8 +208,9 @@ impl Uploader<'_> {
         self.pending.extend(self.groups.keys());
     }
 
-    /// Queues this store's segments without an index, and the dormant groups that are missing in the bucket or due for a full copy. Only
-    /// a leader uploads, so these groups have to be opened.
+    /// Queues this store's segments (runs of batches) that lack an index. Also queues the dormant (unloaded)
+    /// groups that are missing in the bucket or due for a full copy: only a leader uploads, so these groups
+    /// have to be opened.
     fn queue_work(&mut self, bucket_view: &BucketView) {
         bucket_view.unindexed.keys().for_each(|segment| self.segments.add_unindexed(*segment));
         let mut groups_to_wake = self.archivist.node.dormant_groups(GroupId(0), usize::MAX);
