@@ -63,7 +63,7 @@ pub(crate) struct CutOverArgs {
     watch_for: Duration,
 }
 
-/// Copies an etcd, and follows it until the cut-over.
+/// Copies an etcd into a keyspace, and applies the etcd's later changes until the cut-over to the keyspace.
 pub(super) async fn import(args: ImportArgs, global: &Global) -> anyhow::Result<()> {
     let ImportArgs { name, from, access, prefix, without_users, cut_over, safety, definition } = args;
     let CutOverArgs { fence, quiet_for, watch_for } = safety;

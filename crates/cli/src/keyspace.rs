@@ -159,10 +159,10 @@ struct Description {
     #[serde(flatten)]
     size: Option<Size>,
     applied: u64,
-    /// A restore that is not finished.
+    /// The keyspace's unfinished restore or import, if there is one.
     restore: Option<UnfinishedRow>,
     limits: Limits,
-    /// Its usage on the store that responded.
+    /// The keyspace's usage of its limits, on the store that responded.
     r#use: Option<LimitUsage>,
     certificates: Vec<certificates::Row>,
 }
@@ -172,7 +172,7 @@ struct UnfinishedRow {
     pieces: u64,
     revision: i64,
     given_up: bool,
-    /// Whether it is importing the changes of a running etcd.
+    /// Whether the keyspace is importing the changes of a running etcd.
     follows: bool,
 }
 
@@ -299,7 +299,7 @@ async fn create_closed(
     Placed::from(answer.await?.keyspace.unwrap_or_default()).print_ready("keyspace", global)
 }
 
-/// Creates a closed keyspace with limits. If a setting is rejected, no keyspace is created.
+/// Creates a closed (private) keyspace with limits. If a setting is rejected, no keyspace is created.
 async fn create_closed_with_limits(new: NewKeyspace, global: &Global) -> anyhow::Result<()> {
     let name = new.name.clone();
     let request = CreateManyRequest { keyspaces: vec![new] };

@@ -163,7 +163,7 @@ impl Shared {
     /// The writer thread's loop, which runs until the process exits.
     fn write(&self) {
         let mut reported = 0;
-        // A full disk may have accepted only part of a line.
+        // Whether the last line was written only in part, as can happen on a full disk.
         let mut is_torn = false;
         loop {
             let line = {

@@ -47,7 +47,8 @@ impl TypedId {
         }
     }
 
-    /// Returns the interpretation that equals the group's `present` id, or else the hexadecimal one, which `describe` prints.
+    /// Resolves an id that may be hexadecimal or decimal. Returns the reading that equals `present`, the
+    /// group's current id, or else the hexadecimal reading, because `describe` prints that form.
     pub(super) fn given(self, present: Option<u64>) -> u64 {
         let readings = || [self.hex, self.decimal].into_iter().flatten();
         readings().find(|id| Some(*id) == present).or_else(|| readings().next()).unwrap_or_default()

@@ -69,13 +69,14 @@ pub(crate) struct StoreRow {
     leaders: u64,
     replicas: u64,
     alive: bool,
-    /// The reason, if `state` is `fenced`.
+    /// If `state` is `fenced`, the reason why the contacted store rejects this store's process: its data
+    /// directory is empty, foreign, stale or a clone.
     fenced: Option<String>,
     #[serde(skip_serializing_if = "String::is_empty")]
     zone: String,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     draining: bool,
-    /// Present only for stores that responded.
+    /// The size of the store's data; present only for stores that responded.
     #[serde(flatten)]
     size: Option<Size>,
 }

@@ -85,7 +85,8 @@ async fn add(address: &HostPort, global: &Global) -> anyhow::Result<()> {
     let added = ask_any(global, Retry::IfNotConnected, async |channel| {
         let peer_ur_ls = vec![format!("http://{address}")];
         let mut request = Request::new(MemberAddRequest { peer_ur_ls, is_learner: false });
-        // The endpoint's host name might name another keyspace.
+        // Select the keyspace `default` explicitly, because the endpoint's host name might select another
+        // keyspace.
         request.metadata_mut().insert(KEYSPACE, MetadataValue::from_static(DEFAULT_NAME));
         ClusterClient::new(channel).member_add(request).await
     });

@@ -35,7 +35,8 @@ mod draw;
 mod keyboard;
 mod view;
 
-/// Enter the alternate screen and hide the cursor; and the reverse.
+/// The escape sequences that enter the alternate screen and hide the cursor (`ENTER`), and that undo both
+/// (`LEAVE`).
 const ENTER: &str = "\x1b[?1049h\x1b[?25l";
 const LEAVE: &str = "\x1b[?25h\x1b[?1049l";
 /// Move the cursor home; clear to the end of the line; clear to the end of the screen.
@@ -79,7 +80,7 @@ struct StoreRow {
 struct LinkRow {
     store: Hex,
     name: String,
-    /// The state of each lane's outgoing and incoming connection.
+    /// The state of the outgoing and incoming connection of each lane (class of peer traffic).
     lanes: BTreeMap<&'static str, Lane>,
     queued_bytes: u64,
     /// The number of disconnections since the contacted store started.

@@ -208,7 +208,7 @@ pub fn quota(text: &str) -> Result<Quota, String> {
 /// etcd's default quota.
 const QUOTA_DEFAULT_BYTES: u64 = 2 << 30;
 
-/// Below this, a single request could exceed the quota.
+/// The smallest allowed quota. Below this, a single request could exceed the quota.
 const QUOTA_MIN_BYTES: u64 = 2 << 20;
 
 /// A keyspace's storage quota in bytes; `None` means no quota.

@@ -105,7 +105,8 @@ pub(crate) async fn run(args: AuditArgs, global: &Global) -> anyhow::Result<()> 
     let store = Store::connect(global).await?;
     let since = args.since.and_then(|ago| SystemTime::now().checked_sub(ago));
     let since = since.and_then(|at| at.duration_since(SystemTime::UNIX_EPOCH).ok()).unwrap_or_default();
-    // Keys have the form `[CLASS/]TIME…`, so each class of records is one key range, sorted by time.
+    // Keys have the form `[CLASS/]TIME…`, where the class is the kind of record (such as a change or a
+    // rejected call). So each class is one key range, sorted by time.
     let since = format!("{:016x}", since.as_millis());
     let first_wanted = |key: &[u8]| {
         let class = key.iter().position(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
@@ -179,7 +180,7 @@ async fn follow(args: &AuditArgs, store: &Store, revision: i64, output: OutputFo
         for kv in answer.events.into_iter().filter_map(|event| event.kv).filter(|kv| !kv.value.is_empty()) {
             let call: Value =
                 serde_json::from_slice(&kv.value).context("an audit record is not valid JSON")?;
-            // Skip a pending record: it is written again with the call's outcome.
+            // Skip a record whose call is still running: the store writes it again with the call's outcome.
             if args.wants(&call) && call["outcome"] != "Pending" {
                 print_line(&call, args, output)?;
             }

@@ -372,7 +372,8 @@ async fn add(args: AddArgs, global: &Global) -> anyhow::Result<()> {
         added.token.as_ref().map_or_else(|| text.clone(), |token| format!("{text}; {token}"))
     })?;
     let Some(pending) = pending else { return print_text(&text) };
-    // Set `open_to_all`, because the operator to remove may be the first and only admin.
+    // Prepare the undo for the case that the token cannot be printed. Set `open_to_all`, because the operator
+    // to remove may be the first and only admin.
     let remove = RemoveOperatorRequest { name: request.name.clone(), open_to_all: true };
     let undo = async |global: &Global| {
         let removed = ask_any(global, Retry::Always, async |channel| {

@@ -76,7 +76,8 @@ pub(crate) fn read(
     Ok([flags.iter().chain(aliases).filter_map(from_variable).collect(), file.unwrap_or_default()])
 }
 
-/// Returns the command with the values of the environment and the file as its defaults, and the origin of each such default by long flag.
+/// Returns the command with the values of the environment and the file as its defaults. Also returns where
+/// each of those defaults came from, keyed by long flag.
 pub(crate) fn apply(
     command: Command,
     [environment, mut settings]: [Layer; 2],
@@ -120,7 +121,7 @@ pub(crate) fn unused_by_serve(
     let warning = |(flag, origin): (&String, &String)| {
         let meant = suggestion(flag, &used);
         let spelled = if origin.starts_with(ENV_PREFIX) {
-            // A shell or a container exports its variables to all commands, so warn only about those that
+            // A shell or a container exports its variables to all commands, so warn only about variables that
             // look like misnamed TLS settings.
             let meant =
                 meant.filter(|meant| *meant == "tls-cert" || *meant == "tls-key" || *meant == "tls-ca")?;

@@ -6,7 +6,8 @@ use clap::Command;
 
 use crate::paint::Paint;
 
-/// The groups and their commands, everyday ones first. A command that is not named here is listed under [`OTHER`].
+/// The sections of `--help` and their commands, everyday ones first. A command that is not named here is
+/// listed under [`OTHER`].
 const GROUPS: &[(&str, &[&str])] = &[
     ("Everyday commands", &["status", "top", "keyspace", "explain", "dev"]),
     ("Keys", &["get", "put", "del", "watch", "history"]),
@@ -34,7 +35,7 @@ const OTHER: &str = "Other commands";
 /// The column at which summaries start, unless a command name in the group is too long for it.
 const SUMMARY_COLUMN: usize = 18;
 
-/// The visible subcommands of `pontoon`, by group.
+/// The visible subcommands of `pontoon`, by section of `--help`.
 pub(crate) fn groups(pontoon: &Command) -> Vec<(&'static str, Vec<&Command>)> {
     let visible = || pontoon.get_subcommands().filter(|command| !command.is_hide_set());
     let named = |names: &[&str]| -> Vec<_> {

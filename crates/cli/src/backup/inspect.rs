@@ -64,7 +64,7 @@ fn tables(listing: &BackupListing) -> String {
     listing.groups.chunk_by(|a, b| a.history == b.history).map(history).collect::<Vec<_>>().join("\n\n")
 }
 
-/// One line of the table for each range.
+/// Returns one table row for each contiguous range of restore points of a keyspace or log.
 fn lines(row: &ListedGroup) -> Vec<Vec<String>> {
     let name = if row.deleted { format!("{} (deleted)", row.name) } else { row.name.clone() };
     let start = [row.kind.noun().to_owned(), name, if row.closed { "closed" } else { "open" }.to_owned()];

@@ -64,8 +64,9 @@ pub(crate) struct KeyspaceRestoreArgs {
     access: Access,
 }
 
-/// Splits `DIR/keyspace-NAME` into the backup and the keyspace. Backups of earlier releases have such files, and scripts that name
-/// them keep working with the current format.
+/// Splits a path `DIR/keyspace-NAME` into the backup `DIR` and the keyspace `NAME`, if no such file exists.
+/// Backups of earlier releases had one such file per keyspace, and this keeps scripts that name those files
+/// working with the current format.
 fn keyspace_in_backup(path: &Path) -> Option<(Target, String)> {
     let name = path.file_name()?.to_str()?.strip_prefix("keyspace-")?;
     let directory =

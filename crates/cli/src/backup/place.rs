@@ -41,7 +41,7 @@ pub(crate) struct Access {
 }
 
 impl Access {
-    /// These flags, with those of `other` where none is given.
+    /// Returns these flags, with each unset one taken from `other`.
     pub(super) fn or(self, other: Self) -> Self {
         Self {
             endpoint_url: self.endpoint_url.or(other.endpoint_url),

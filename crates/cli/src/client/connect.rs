@@ -265,7 +265,7 @@ pub(crate) async fn failover<T>(
     Err(Unanswered(failures.join("; ")).into())
 }
 
-/// The reason why a followed stream ended.
+/// The reason why a stream that [`follow`] runs has ended.
 pub(crate) enum StreamEnd {
     /// The command has printed all it was asked for, or standard output is closed.
     Done,
@@ -274,8 +274,9 @@ pub(crate) enum StreamEnd {
 
 /// Runs `stream` until it is done, reconnecting after transient failures.
 ///
-/// `stream` sets its flag once a store has accepted it. From then on it is retried through elections, restarts and
-/// network faults. Before that, one failed pass over the endpoints is an error.
+/// `stream` sets its `&mut bool` argument once a store has accepted the call. From then on it is retried
+/// through elections, restarts and network faults. Before that, one failed pass over the endpoints is an
+/// error.
 pub(crate) async fn follow(
     dialer: &Dialer,
     endpoints: &[Endpoint],

@@ -26,8 +26,8 @@ pub(crate) struct WorkReporter {
 }
 
 impl WorkReporter {
-    /// Starts reporting. `kind` is a value from `console.proto`. An empty `keyspace` means all keyspaces. `place` is a location
-    /// without secrets.
+    /// Starts reporting. `kind` is the kind of task, as listed in `console.proto`. An empty `keyspace` means
+    /// all keyspaces. `place` is the directory or URL that the command uses, without secrets.
     pub(crate) fn begin(global: &Global, kind: &str, keyspace: &str, place: &str) -> Self {
         let work = Work {
             kind: kind.to_owned(),

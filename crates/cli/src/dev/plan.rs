@@ -51,7 +51,7 @@ pub(super) struct StorePlan {
     pub(super) data_dir: PathBuf,
     /// The file that receives the store's standard output and standard error.
     pub(super) log: PathBuf,
-    /// The log offset at which this run's output starts. Earlier bytes are from previous runs.
+    /// The offset in the log file at which this run's output starts. Earlier bytes are from previous runs.
     pub(super) log_begin: u64,
     /// The store's command-line arguments.
     pub(super) args: Vec<String>,

@@ -114,7 +114,8 @@ fn text(plan: &Plan, summary: &Summary<'_>, took: Duration) -> String {
     };
     let tls = plan.admin_dir().map(tls).unwrap_or_default();
     line(format_args!("  ETCDCTL_API=3 etcdctl --endpoints={all}{tls} endpoint status -w table"));
-    // No certificate can cover `*.localhost`: a wildcard needs two labels after it.
+    // With TLS, a host name cannot select the keyspace, because no certificate can cover `*.localhost`: a
+    // wildcard needs two labels after it.
     let by_host = summary.admin_config.is_none();
     let hint = if by_host { "; a host name can begin with its name" } else { "" };
     line(format_args!("\nA keyspace has its own keys and revisions{hint}:"));

@@ -54,7 +54,8 @@ struct Version {
     version: i64,
     lease: String,
     value_bytes: u64,
-    /// The first bytes of the value. It is truncated if it is shorter than `value_bytes`.
+    /// The first bytes of the value. They are only a prefix if there are fewer than `value_bytes`, the full
+    /// size.
     value: JsonBytes,
     author: Option<Identity>,
 }

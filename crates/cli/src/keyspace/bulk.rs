@@ -28,7 +28,7 @@ pub(crate) use deletion::{delete, undelete};
 const BATCH: usize = 500;
 /// The timeout of one response. It is long because a store may be opening thousands of replicas.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Consecutive retries, and the delay before each.
+/// The maximum number of consecutive retries, and the delay before each.
 const RETRIES_MAX: u32 = 10;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The number of failures that are printed on standard error.
@@ -121,7 +121,8 @@ impl Summary {
         self.changed + self.unchanged + self.failed.len()
     }
 
-    /// Prints the summary, and fails if any keyspace failed. `changed` and `unchanged` describe the two counts.
+    /// Prints the summary, and fails if any keyspace failed. `changed` and `unchanged` are the words to print
+    /// after the counts of changed and unchanged keyspaces.
     fn finish(self, global: &Global, [changed, unchanged]: [&str; 2]) -> anyhow::Result<()> {
         let noun = if self.changed == 1 { "keyspace" } else { "keyspaces" };
         global.output.print(&self, |summary| match summary.unchanged {

@@ -109,7 +109,7 @@ pub(crate) fn read(path: &Path) -> Result<Vec<(Summary, Vec<u8>)>, UsageError> {
     })
 }
 
-/// The name, the access and the certificates of a keyspace.
+/// A keyspace's name, whether it is closed (private), and its certificates.
 pub(crate) struct Described {
     name: String,
     pub(crate) closed: bool,

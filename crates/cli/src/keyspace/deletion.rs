@@ -132,8 +132,8 @@ pub(crate) async fn delete(args: DeleteArgs, global: &Global) -> anyhow::Result<
              keyspace's --id"
         )));
     }
-    // With --id, leave the default grace period to the store, so that the command also works on a cluster too
-    // old to have one.
+    // With --id, send no grace period unless one was given, and let the store apply its default. The command
+    // then also works on a cluster that is too old to support grace periods.
     let requested_grace = grace.or_else(|| id.is_none().then_some(GRACE));
     let id = match id.and_then(TypedId::certain) {
         Some(id) => id,

@@ -256,7 +256,7 @@ pub(crate) async fn limit(name: String, args: LimitArgs, global: &Global) -> any
         .into());
     }
     let limits = set(&name, args, global).await?;
-    // A store of an earlier release ignores the field.
+    // A store of an earlier release silently ignores `record_authors`, so check that it took effect.
     if args.record_authors == Some(true) && !limits.record_authors() {
         anyhow::bail!("the store is of an earlier version that cannot record authors; upgrade all stores");
     }

@@ -80,7 +80,8 @@ pub(crate) fn run(args: &CheckArgs, global: &Global) -> anyhow::Result<ExitCode>
             OpenError::Group { group, .. } => Some(GroupId(*group)),
             _ => None,
         };
-        // A log that recovery rejects has usually been reported already, under the rule that it violates.
+        // A log that a store would refuse to open has usually been reported already, under the invariant that
+        // it violates.
         if violations.iter().any(|v| group.is_none_or(|group| v.group == group) && v.store == n) {
             continue;
         }

@@ -1,4 +1,4 @@
-//! The flags that override a keyspace's saved definition.
+//! The flags that override the definition (replica count, access and limits) that was saved with a keyspace.
 
 use clap::Args;
 use pontoon_archive::Overrides;

@@ -48,7 +48,8 @@ fn remove(path: &Path) -> anyhow::Result<()> {
     }
 }
 
-/// The certificates that are trusted for one CA of the directory.
+/// Returns the trust bundle of the CA named `ca` as PEM: its certificate and, during a rotation, that of its
+/// successor or predecessor.
 pub(crate) fn bundle(dir: &Path, ca: &str) -> anyhow::Result<String> {
     let files = [".pem", "-next.pem", "-old.pem"].map(|suffix| file(dir, ca, suffix));
     files.iter().filter(|path| path.exists()).map(|path| read(path)).collect()
@@ -90,7 +91,7 @@ impl Step {
         Ok(())
     }
 
-    /// The action that follows once all stores have the new files.
+    /// Returns the instruction that tells the user what to do once all stores have this step's files.
     pub(crate) fn next(self) -> &'static str {
         match self {
             Self::Trust => {

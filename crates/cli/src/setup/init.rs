@@ -128,7 +128,7 @@ pub(crate) fn lifetime(text: &str) -> Result<Duration, String> {
 /// The files of one cluster.
 #[derive(Debug)]
 pub(crate) struct Setup<'a> {
-    /// An absolute path.
+    /// The directory of the cluster's files, as an absolute path.
     pub(crate) dir: &'a Path,
     pub(crate) stores: &'a [Store],
     pub(crate) domain: Option<&'a str>,

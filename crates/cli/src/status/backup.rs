@@ -9,7 +9,8 @@ use serde::Serialize;
 /// The state of the continuous backup, from the reports of the stores that responded.
 #[derive(Debug, Serialize)]
 pub(super) struct BackupStatus {
-    /// In RFC 3339, by this machine's clock; `None` if a store without `--backup-to` leads groups.
+    /// The latest time to which the whole cluster can be restored, in RFC 3339 and by this machine's clock.
+    /// `None` if a store without `--backup-to` leads groups.
     restorable_time: Option<String>,
     /// The age of the oldest change that a store has yet to upload.
     behind_ms: u64,

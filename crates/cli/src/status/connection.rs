@@ -1,4 +1,5 @@
-//! A store's connections in `status`: one per lane and direction, with the state of its reconnect state machine.
+//! A store's peer connections in `status`, each with the state of its reconnect state machine. A peer has one
+//! connection per lane (class of traffic) and direction.
 
 use pontoon_proto::v1::{Connection, ConnectionDirection, ConnectionLane};
 use serde::Serialize;

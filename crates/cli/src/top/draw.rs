@@ -137,7 +137,7 @@ mod tests {
             alive: true,
             ..Default::default()
         };
-        // All samples are in the histogram bucket that starts at 1024 microseconds.
+        // All samples are in one histogram bucket, the one that starts at 1024 microseconds.
         let mut steps = vec![0; 37];
         steps[36] = counts;
         let latency = Latency { what: "write".into(), steps, window_ms: 60_000, ..Latency::default() };

@@ -26,14 +26,14 @@ use crate::{Global, consent};
 /// not support.
 const CALLS_IN_FLIGHT_MAX: usize = 32;
 
-/// The ids of the keyspaces that have one name.
+/// The ids of the live keyspace and of the deleted keyspaces that share one name.
 #[derive(Clone, Debug, Default)]
 struct Ids {
     live: Option<u64>,
     deleted: Vec<u64>,
 }
 
-/// The action for one entry.
+/// The action for one entry of the `--from` list.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
     /// Change the keyspace with this id.

@@ -24,7 +24,7 @@ pub(crate) struct Entry {
     settings: KeyspaceSettings,
 }
 
-/// The settings, for error messages.
+/// The names of the valid settings, for error messages.
 pub(super) const SETTINGS: &str = "name, id, replicas, closed, class, storage, requests, requests_burst, traffic, \
                                    traffic_burst, list, watches, leases, connections, record_authors, leader_zone, aliases and auto_compaction";
 
@@ -115,7 +115,7 @@ impl Entry {
                 self.settings.aliases.extend(hosts.map(str::to_owned));
             }
             "auto_compaction" => self.settings.auto_compaction = retention(value)?.0,
-            // The name is set by `named`.
+            // Nothing to do for the setting `name`: the constructor `named` has set it.
             _ => {}
         }
         Ok(())

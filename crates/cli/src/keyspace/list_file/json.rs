@@ -41,7 +41,8 @@ fn set_all(entry: &mut Entry, fields: &Map<String, Value>) -> Result<(), String>
             (Some(setting), Value::String(text)) => entry.set(setting, text)?,
             (Some(setting), value) => entry.set(setting, &value.to_string())?,
             (None, Value::Object(limits)) if field == "limits" => set_all(entry, limits)?,
-            // Output also has status fields, such as the revision. In a hand-written entry an unknown field is a typo.
+            // An entry from `--output json` also has status fields, such as the revision, which are ignored.
+            // In a hand-written entry, an unknown field is a typo.
             (None, _) if entry.is_output || matches!(field.as_str(), "leader" | "term" | "made") => {}
             (None, _) => return Err(format!("unknown field {field:?}; the fields are {SETTINGS}")),
         }
