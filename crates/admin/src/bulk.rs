@@ -20,7 +20,8 @@ use super::{AdminService, PATIENCE};
 
 /// The most keyspaces in one request.
 const NAMES_MAX: usize = 10_000;
-/// Registry changes in flight. They share commits, and the bound leaves capacity for other callers.
+/// The most registry changes in flight. Concurrent changes share Raft commits, and the limit leaves capacity
+/// for other callers.
 const CHANGES_IN_FLIGHT_MAX: usize = 1_000;
 /// Requests in flight per stream: the next request commits while the previous one's replicas are opened.
 const REQUESTS_IN_FLIGHT_MAX: usize = 2;
@@ -110,7 +111,8 @@ impl AdminService {
         if let Err(error) = checked {
             return Ok(outcome(name, 0, false, error));
         }
-        // The registry refuses `replicas` above the number of stores, and reaches `wished` as stores join.
+        // The registry rejects a `replicas` count above the number of stores. `wished` is only a target,
+        // which the group grows to as stores join.
         let (replicas, wished) = match new.replicas {
             wanted @ 1.. if allow_fewer_stores => (0, wanted),
             exact => (exact, REPLICAS_DEFAULT),
@@ -146,7 +148,8 @@ impl AdminService {
         Ok(outcome(name, group, false, error))
     }
 
-    /// An existing keyspace counts as unchanged if it matches every setting that the request specifies.
+    /// Compares a requested keyspace with the existing group of that name. The outcome is "unchanged" if the
+    /// group matches every setting that the request specifies.
     fn compare(&self, new: &api::NewKeyspace, there: &GroupRecord) -> api::KeyspaceOutcome {
         let differs = if there.kind() != GroupKind::Kv {
             Some(format!("is a {}", noun(there.kind())))

@@ -12,7 +12,7 @@ use tonic::{Request, Response, Status};
 
 use super::AdminService;
 
-/// A CA with an RSA key of 4096 bits takes about 1.5 KiB.
+/// The size limit of a CA certificate. One with an RSA key of 4096 bits takes about 1.5 KiB.
 const CA_BYTES_MAX: usize = 8 << 10;
 
 impl AdminService {
@@ -43,7 +43,8 @@ impl AdminService {
                 "this is not the certificate of a CA (basicConstraints CA:TRUE, at most 8 KiB)",
             )
         })?;
-        // In both cases the cluster's CA could validate this CA's certificates, which would then not be bound to the keyspace.
+        // Reject an intermediate CA, and the cluster's own CA. In both cases the cluster's CA could validate
+        // the certificates that this CA signs, and they would then not be bound to the keyspace.
         if !ca.is_root {
             return Err(Status::invalid_argument(
                 "this CA is an intermediate one; a keyspace's CA must be self-signed, so that no other CA vouches for it",

@@ -68,8 +68,8 @@ impl AdminService {
         record.ok_or_else(|| Status::aborted("it was deleted again in the same moment"))
     }
 
-    /// Refuses a name that belongs to a group of another kind. A soft-deleted group may share the name, so its id takes
-    /// precedence.
+    /// Fails if `name` belongs to a group of another kind (a log instead of a keyspace, or the reverse). If
+    /// `group` is the id of a soft-deleted group of that name, checks that group instead of the live one.
     pub(super) fn check_kind(&self, kind: GroupKind, name: &str, group: u64) -> Result<(), Status> {
         let registry = self.registry();
         let is_retired = registry.is_retired(name, group);
@@ -125,12 +125,13 @@ impl AdminService {
         let _ = tokio::time::timeout(CATCH_UP_MAX, self.node.read_barrier(META_GROUP)).await;
     }
 
-    /// Opens the group's local replica if it is dormant.
+    /// Opens the group's local replica if it is dormant (on disk but not loaded).
     pub(super) async fn awake(&self, group: GroupId) {
         pontoon_cluster::dormant::awake(&self.node, &self.directory, group).await;
     }
 
-    /// Waits until a group has a leader that confirms a read here, or, if it is not placed here, a quorum of stores that are up.
+    /// Waits until a group can serve requests. With a local replica, that means a read barrier succeeds.
+    /// Without one, it means that a quorum of the group's stores is up.
     pub(super) async fn wait_until_it_serves(&self, name: &str, group: GroupId) -> Result<(), Status> {
         let serves = async {
             self.awake(group).await;

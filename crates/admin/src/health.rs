@@ -29,7 +29,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 const REPLICAS_MAX: usize = 1000;
 const GROUPS_MAX: usize = 100;
 const BUSIEST_MAX: usize = 20;
-/// A refusal is reported for this long, because the refused client may still be investigating it.
+/// A listener's refusal of a connection is reported for this long, because the refused client may still be
+/// investigating it.
 const REFUSAL_TTL: Duration = Duration::from_secs(60);
 
 /// The inputs that only `Health` needs.
@@ -252,7 +253,8 @@ impl AdminService {
         (reported.collect(), total)
     }
 
-    /// Returns the health data of a local replica that is available without querying its shard.
+    /// Returns the health data of a local replica that is available without querying the shard (the worker
+    /// that runs its Raft state machine).
     fn replica(&self, group: GroupId) -> api::ReplicaHealth {
         let node = &self.node;
         let (term, leader) = node.leadership(group).unwrap_or_default();
@@ -299,7 +301,8 @@ impl AdminService {
         replica.restore = keyspace.unfinished_restore();
     }
 
-    /// Like `replica`, plus the data from the replica's shard; `None` if the replica is not on this store.
+    /// Like `replica`, plus the Raft status that must be queried from the replica's shard (the worker that
+    /// runs it); `None` if the replica is not on this store.
     async fn whole_replica(&self, group: GroupId) -> Option<api::ReplicaHealth> {
         self.awake(group).await;
         let status = self.node.group_status(group).await?;
@@ -382,7 +385,7 @@ fn merged(
     api::HealthResponse {
         reports,
         groups,
-        // Exclude the meta group.
+        // Exclude the meta group, which replicates the registry and is not a keyspace.
         keyspaces: (groups - logs).saturating_sub(1),
         logs,
         groups_without_leader: without_leader,

@@ -64,7 +64,7 @@ pub type SetLogFilter = fn(&str) -> Result<(String, String), UsageError>;
 /// Serves the admin API of one store.
 #[derive(Clone, Debug)]
 pub struct AdminService {
-    /// The store's groups.
+    /// The runtime of this store's Raft groups.
     pub node: Node,
     /// The storage engine that holds the state of the store's keyspaces and logs.
     pub engine: Engine,
@@ -105,7 +105,8 @@ impl AdminService {
         known.map_err(|lacking| Status::failed_precondition(lacking.to_string()))
     }
 
-    /// Returns the id and kind of the named group, if it is visible to the caller. Opens the group if it is dormant.
+    /// Returns the id and kind of the named group, if it is visible to the caller. Opens its local replica if
+    /// that is dormant (on disk but not loaded).
     async fn group_named(&self, caller: &Extensions, name: &str) -> Result<(GroupId, GroupKind), Status> {
         if name == META_NAME && !Caller::is_owner(caller) {
             return Ok((META_GROUP, GroupKind::Meta));
@@ -313,8 +314,9 @@ impl Admin for AdminService {
             client_address: self.client_address.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
         });
-        // Extensions are never sent over the network. The console, which calls in-process, reads its user's name and role
-        // here, and the registry that identifies the cluster's history in a backup.
+        // Attach the caller and the registry as response extensions, which are never sent over the network.
+        // The console calls in-process, and reads its user's name and role from them. It uses the registry to
+        // find this cluster's directory in a backup.
         response.extensions_mut().insert(self.registry());
         if let Some(caller) = request.extensions().get::<Caller>() {
             response.extensions_mut().insert(caller.clone());
@@ -653,7 +655,7 @@ fn recovery(record: &RecoveryRecord) -> api::Recovery {
     }
 }
 
-/// Adds the figures of this store's replica to a description.
+/// Adds the key count and sizes of this store's replica to a keyspace's description.
 fn with_figures(
     described: api::DescribeKeyspaceResponse,
     keyspace: &KvKeyspace,

@@ -42,7 +42,7 @@ impl AdminService {
         self.know_limits()
     }
 
-    /// Refuses to turn on the recording of authors unless all stores support it.
+    /// Fails if `limits` turns on the recording of each write's author, unless all stores support that.
     pub(super) fn know_authors(&self, limits: &KeyspaceLimits) -> Result<(), Status> {
         if !limits.record_authors() {
             return Ok(());

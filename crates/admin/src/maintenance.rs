@@ -13,7 +13,8 @@ use tonic::{Request, Response, Status};
 use super::AdminService;
 
 impl AdminService {
-    /// Makes a command that creates a group avoid unreachable stores and spread over zones. Other commands pass unchanged.
+    /// Adds placement inputs to a command that creates a group, so that its replicas avoid unreachable stores
+    /// and spread over zones. Other commands are returned unchanged.
     pub(super) fn with_placement(&self, change: Change) -> Change {
         if change.creates().is_none() || self.require_features(FEATURE_PLACEMENT).is_err() {
             return change;

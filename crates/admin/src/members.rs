@@ -58,7 +58,7 @@ impl AdminService {
         for group in registry.all_groups() {
             answer.replicas +=
                 group.replicas.iter().filter(|r| store != 0 && r.store == store).count() as u64;
-            // A replica that replaces another one is reported for both stores.
+            // When a replica on one store replaces a replica on another, report the move for both stores.
             let goes_here = group.replicas.iter().any(|r| concerns(r.store));
             for replica in group.replicas.iter().filter(|r| goes_here && !is_settled(r)) {
                 let phase = match replica.state() {

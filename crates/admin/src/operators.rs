@@ -62,8 +62,9 @@ fn new_token(operator: String, token: api::NewToken) -> meta_command::AddToken {
     meta_command::AddToken { operator, id, sha256: sha256.into(), ends_ms, at_ms: now_ms() }
 }
 
-/// Refuses a change that would replace, delete or throttle the audit log while the cluster has an admin. The check precedes the proposal,
-/// so that stores of every version apply the registry's log alike.
+/// Refuses a change that would replace, delete or throttle the audit log while the cluster has an admin. The
+/// check runs before the change is proposed and not when it is applied, so that stores of every version apply
+/// the registry's log alike.
 pub(super) fn protect_audit_log(registry: &Registry, change: &meta_command::Change) -> Option<MetaReply> {
     use meta_command::Change;
     let name = match change {
@@ -85,7 +86,7 @@ pub(super) fn protect_audit_log(registry: &Registry, change: &meta_command::Chan
 }
 
 impl AdminService {
-    /// If the change would create an open keyspace, creates a closed one in its place.
+    /// If the change would create an open (public) keyspace, creates a closed (private) one instead.
     pub(super) async fn create_closed_instead(
         &self,
         change: &meta_command::Change,

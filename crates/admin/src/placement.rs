@@ -9,7 +9,8 @@ use tonic::{Extensions, Status};
 
 use super::AdminService;
 
-/// The number of attempts for a move that conflicts with the planner's own steps.
+/// The number of attempts for a manual move that conflicts with the automatic placement planner's own
+/// changes.
 const TRIES: usize = 5;
 
 impl AdminService {
@@ -85,7 +86,8 @@ impl AdminService {
         )))
     }
 
-    /// Picks the voter that a new replica on `but` replaces: one in the same zone if possible, and on the fullest store.
+    /// Picks the store whose voter is replaced by a new replica on the store `but`. Prefers a store in the
+    /// same zone, and then the one with the most replicas.
     fn fullest(&self, record: &GroupRecord, but: u64) -> Result<u64, Status> {
         let registry = self.registry();
         let voters = record.voters().map(|replica| replica.store).filter(|store| *store != but);

@@ -123,7 +123,8 @@ impl AdminService {
             None => registry.is_deleted(*group),
         };
         let mut left: BTreeSet<_> = log.groups().into_iter().filter(is_gone).collect();
-        // Read this last: a replica is marked as being destroyed before its log is removed.
+        // Read the list of replicas being destroyed after the list of logs, so that none is missed: a replica
+        // is marked as being destroyed before its log is removed.
         let (destroying, all_known) = self.directory.being_destroyed();
         left.extend(destroying);
         (all_known || !left.is_empty()).then_some(left.len() as u64)

@@ -1,4 +1,5 @@
-//! `Keyspaces.Save`: reads a keyspace for a backup, as the cluster and not as one of the keyspace's clients.
+//! `Keyspaces.Save`: reads a keyspace for a backup through the admin API, so the limits and logins of the
+//! keyspace's own clients do not apply.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -76,7 +77,8 @@ impl AdminService {
             }
             Ok(())
         };
-        // Check before and after taking the snapshot, because either condition may begin or end concurrently.
+        // Check before and after taking the snapshot, because authentication may be enabled or disabled, and
+        // a restore may begin or end, concurrently.
         check()?;
         let mut saved = keyspace.saved().map_err(unreadable)?;
         check()?;
