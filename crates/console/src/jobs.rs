@@ -61,7 +61,8 @@ impl<T: Clone + Send + 'static> Jobs<T> {
     where
         F: Future<Output = Result<T, ApiError>>,
     {
-        // Tenants cannot take the last slot, which keeps them from blocking the cluster's operators.
+        // Keyspace owners cannot take the last job slot, which keeps them from blocking the cluster's
+        // operators.
         self.start_within(
             &operator.name,
             RUNNING_MAX - usize::from(operator.role == OperatorRole::Owner),

@@ -24,10 +24,12 @@ const PROXY_HEADERS: [&str; 4] = ["forwarded", "x-forwarded-for", "x-real-ip", "
 /// The exposure of a listener, compared with the client port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reach {
-    /// The same clients and certificates: everything that the admin API and the keyspaces allow is available.
+    /// The listener has the same clients and certificates as the client port. Everything that the admin API
+    /// and the keyspaces allow is available.
     AsClients,
-    /// Possibly more exposed, like the metrics listener. Without a login, keys and changes are available only from this machine. If clients
-    /// need certificates, nothing is.
+    /// The listener may be more exposed than the client port, as the metrics listener is. Without a login,
+    /// reading keys and making changes are allowed only from this machine. If the client port requires
+    /// certificates, this listener rejects every API request.
     Wider,
 }
 

@@ -47,7 +47,7 @@ mod settings;
 mod tenants;
 mod trends;
 
-/// The timeout of one request, just below the page's own.
+/// The timeout of one request, just below the timeout that the browser page applies.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// The parts of a store that the console uses.
@@ -290,7 +290,8 @@ impl Site {
         found.ok_or_else(|| Status::not_found(format!("there is no keyspace {name:?}")))
     }
 
-    /// Like [`Site::describe`], but fails if the name now belongs to another keyspace than the one with the `id` that the page showed.
+    /// Like [`Site::describe`], but fails unless the keyspace has the `id` that the page showed. The name may
+    /// belong to a newer keyspace by now.
     async fn describe_same(
         &self,
         caller: &Caller,

@@ -69,7 +69,8 @@ impl Own {
         })
     }
 
-    /// Condition, size and quota of the keyspaces that are dormant here.
+    /// Returns the condition, size and quota of the keyspaces that are dormant (on disk but not loaded) on
+    /// this store.
     fn dormant(&self) -> BTreeMap<GroupId, (KeyspaceCondition, u64, u64)> {
         let registry = Arc::clone(&self.registry.borrow());
         let leaderless = pontoon_cluster::dormant::without_quorum(&self.node, &registry);

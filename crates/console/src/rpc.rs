@@ -42,7 +42,7 @@ pub(crate) fn with_headers(service: Service, headers: HeaderMap) -> Service {
 /// The timeout of calls to other stores. It is short because the user is waiting.
 pub(crate) const REMOTE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The admin API lists 100,000 keyspaces in one message.
+/// The size limit of a response. It is large because the admin API may list 100,000 keyspaces in one message.
 const MESSAGE_BYTES_MAX: usize = 256 << 20;
 
 /// The header with the auth token of a keyspace's user.
@@ -116,7 +116,8 @@ impl Caller {
         request
     }
 
-    /// A call to a keyspace, with the token of its user if there is one. The operator's token admits it to a closed keyspace.
+    /// Builds a request to a keyspace, with the token of its etcd user if there is one. The operator's token
+    /// grants access to a closed (private) keyspace.
     pub(crate) fn keyspace<T>(&self, name: &str, message: T) -> Result<tonic::Request<T>, Status> {
         let mut request = self.admin(message);
         let named =

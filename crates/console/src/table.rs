@@ -135,7 +135,7 @@ pub(crate) struct Filter<'a> {
     /// A substring of the name, in lower case.
     pub(crate) search: &'a str,
     pub(crate) only_unwell: bool,
-    /// Only closed, or only open keyspaces.
+    /// Selects only closed (private) keyspaces if `true`, and only open ones if `false`.
     pub(crate) closed: Option<bool>,
     pub(crate) by: By,
     pub(crate) down: bool,

@@ -35,7 +35,7 @@ pub(super) fn check_confirmation(name: &str, typed: &str) -> Result<(), ApiError
 #[serde(deny_unknown_fields)]
 struct Create {
     name: String,
-    /// 0 is the cluster's default.
+    /// The replica count; 0 means the cluster's default.
     #[serde(default)]
     replicas: u32,
     #[serde(default)]
@@ -58,7 +58,7 @@ pub(super) async fn create(State(site): State<Site>, req: ApiRequest, body: Byte
     let outcome = responses.message().await?.and_then(|response| response.outcomes.into_iter().next());
     let outcome =
         outcome.ok_or_else(|| tonic::Status::internal("the store ended the stream without an outcome"))?;
-    // The audit log records the call's outcome when the stream ends.
+    // Read the stream to its end, because the audit log records the call's outcome only then.
     responses.message().await?;
     if outcome.unchanged {
         return Err(ApiError::new(
@@ -111,7 +111,8 @@ struct Delete {
     name: String,
     /// The id that the page showed. It protects a newer keyspace of the same name.
     id: String,
-    /// 0 removes the data at once, also of a keyspace that is already deleted.
+    /// The period during which the keyspace can be undeleted. 0 removes the data at once, even if the
+    /// keyspace is already deleted.
     grace_ms: u64,
     #[serde(default)]
     confirm: String,
@@ -155,7 +156,7 @@ pub(super) async fn purge(State(site): State<Site>, req: ApiRequest, body: Bytes
 struct Undelete {
     name: String,
     id: String,
-    /// Empty keeps the name.
+    /// The name to undelete the keyspace under; empty keeps its old name.
     #[serde(default)]
     new_name: String,
 }

@@ -1,6 +1,7 @@
-//! The audit log, one class of records at a time and newest first.
+//! The audit log, newest record first and one class (such as changes, or rejected calls) at a time.
 //!
-//! The log is a closed keyspace whose keys are `[CLASS/]TIME…` with the time in hex, so each class is one key range.
+//! The log is a closed (private) keyspace whose keys are `[CLASS/]TIME…` with the time in hex, so each class
+//! is one key range.
 
 use axum::extract::State;
 use pontoon_node::meta::AUDIT_NAME;
@@ -19,7 +20,8 @@ use crate::rpc;
 const PAGE: usize = 50;
 /// Range requests per page. A search that needs more returns what it has found, with a cursor.
 const READS_MAX: usize = 20;
-/// A bulk request can be hundreds of kilobytes long. `pontoon audit --wide` prints it in full.
+/// The most characters of a request to show. A bulk request can be hundreds of kilobytes long; `pontoon audit
+/// --wide` prints it in full.
 const REQUEST_CHARS_MAX: usize = 400;
 
 #[derive(Default, Serialize)]
@@ -96,7 +98,7 @@ pub(super) async fn audit(State(site): State<Site>, req: ApiRequest) -> ApiResul
         };
         let response = match rpc::kv(site.service()).range(caller.keyspace(AUDIT_NAME, request)?).await {
             Ok(response) => response.into_inner(),
-            // The stores create the keyspace for the first record.
+            // The log is empty: the stores create its keyspace only for the first record.
             Err(status) if status.code() == Code::NotFound => break,
             Err(status) => return Err(status.into()),
         };

@@ -57,7 +57,7 @@ struct Issue {
     valid_days: u32,
 }
 
-/// The certificates and the key are in PEM.
+/// A newly issued client credential. The certificates and the key are in PEM.
 #[derive(Serialize)]
 pub(super) struct Credentials {
     #[serde(flatten)]
@@ -114,7 +114,8 @@ pub(super) async fn issue(State(site): State<Site>, req: ApiRequest, body: Bytes
         return Err(ApiError::bad(format!("a certificate is valid for 1 to {days_max} days")));
     }
     site.describe_same(&req.caller, &name, &id).await?;
-    // Everything that can fail comes before the certificate is pinned, so that an error leaves no certificate without a key behind.
+    // Do everything that can fail before the certificate is added to the keyspace. Otherwise an error would
+    // leave a certificate whose private key nobody has.
     let ca = site.ca_certificates().await?;
     let mut stores = site.stores(&req.caller).await?;
     stores.retain(|store| store.state() == api::StoreState::Member && !store.client.is_empty());

@@ -13,9 +13,10 @@ use crate::rpc;
 
 #[derive(Serialize)]
 pub(super) struct Progress {
-    /// The store's replicas, not counting the registry's.
+    /// The number of the store's replicas, not counting its replica of the registry.
     replicas: u64,
-    /// The replicas that a drain still has to move. No other store can take the rest.
+    /// The number of replicas that a drain still has to move. The store's remaining replicas stay, because no
+    /// other store can take them.
     replicas_to_move: u64,
     /// The leaderships that a drain still has to transfer.
     leaders_to_move: u64,

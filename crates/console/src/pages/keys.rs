@@ -55,7 +55,8 @@ impl Site {
     }
 }
 
-/// Whether the keyspace requires a user login. Only the message distinguishes this from a missing operator login.
+/// Whether the error means that the keyspace requires the login of an etcd user. Only the error's message
+/// distinguishes this from a missing operator login.
 pub(super) fn wants_user(status: &Status) -> bool {
     let says = |words| status.message().ends_with(words);
     says("user name is empty") || says("invalid auth token") || says("revision of auth store is old")
@@ -82,7 +83,8 @@ pub(super) fn end_of(prefix: &[u8]) -> Vec<u8> {
     vec![0]
 }
 
-/// Reads linearizably, and falls back to a serializable read without a quorum. The flag is set after a fallback.
+/// Reads linearizably, and falls back to a serializable read without a quorum. The returned `bool` is `true`
+/// after that fallback, when the result may be stale.
 async fn range(
     site: &Site,
     caller: &Caller,
@@ -138,7 +140,7 @@ impl From<KeyValue> for Value {
     }
 }
 
-/// Lists a key's versions, newest first. For a deleted key it starts at `looked_at`.
+/// Lists a key's versions, newest first. For a deleted key, it starts at the revision `looked_at`.
 async fn history(
     site: &Site,
     caller: &Caller,

@@ -22,21 +22,22 @@ pub(super) struct Keyspace {
     id: String,
     /// `None` if no store could describe the keyspace.
     closed: Option<bool>,
-    /// It is the audit log, which only the stores can change.
+    /// Whether the keyspace is the audit log, which only the stores can change.
     managed: bool,
-    /// `Down` if it accepts no writes; `None` if it is healthy.
+    /// `Down` if the keyspace accepts no writes; `None` if it is healthy.
     severity: Option<Severity>,
-    /// The cause first, then what else is wrong with its stores.
+    /// The cause of the keyspace's condition first, then the other problems of its stores.
     problems: Vec<Problem>,
     leader: Option<String>,
     replicas_wanted: u32,
     replicas: Vec<Replica>,
-    /// The last entry of its log.
+    /// The index of the last entry in the keyspace's Raft log.
     last: u64,
     size: Option<u64>,
     sizes: Option<Sizes>,
     keys: Option<u64>,
-    /// Its requests that waited in fair queues during the last minute, and their highest p99 in microseconds.
+    /// The number of the keyspace's requests that waited in the stores' fair queues during the last minute,
+    /// and the highest p99 of that wait in microseconds.
     queued: (u64, u64),
     /// The highest write p99 among the stores with a replica, over all their keyspaces, in microseconds.
     write_p99: u64,
@@ -97,7 +98,7 @@ struct Replica {
     lag: Option<u64>,
     /// The time since the leader's last contact with the replica.
     silent_ms: Option<u64>,
-    /// The reason why its store does not respond.
+    /// The reason why the replica's store does not respond.
     silent: Option<String>,
     failure: String,
     snapshot: bool,

@@ -26,7 +26,7 @@ pub(super) struct Page {
     offset: usize,
     limit: usize,
     rows: Vec<Shown>,
-    /// Stores whose figures are missing.
+    /// The stores that sent no report, so that the statistics of their keyspaces are missing.
     silent: Vec<String>,
 }
 
@@ -52,9 +52,10 @@ struct Replica {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Availability {
     Available,
-    /// It has a quorum, but a replica is down, or it has fewer replicas than it wants and the cluster could hold.
+    /// The keyspace has a quorum, but a replica is down, or it has fewer replicas than its target although
+    /// the cluster has enough stores.
     UnderReplicated,
-    /// It has no leader, or no quorum.
+    /// The keyspace has no leader, or no quorum.
     Unavailable,
 }
 
@@ -101,7 +102,7 @@ pub(super) fn shown(row: &Row, stores: &[StoreSummary]) -> Shown {
             _ => "down",
         },
     };
-    // Sorted by store, so that the dots line up across rows.
+    // Sort the replicas by store, so that their dots in the table line up across rows.
     let mut replicas: Vec<_> = row.replicas.iter().map(replica).collect();
     replicas.sort_by(|a, b| a.name.cmp(&b.name));
     Shown {

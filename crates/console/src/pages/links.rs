@@ -28,7 +28,8 @@ struct Name {
 struct Peer {
     store: String,
     name: String,
-    /// The lanes that this store dialled, and those that its peer dialled.
+    /// The connections (one per lane, or class of traffic) that this store dialled, and those that its peer
+    /// dialled.
     to: Lanes,
     from: Lanes,
     disconnections: u64,

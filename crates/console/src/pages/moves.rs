@@ -56,7 +56,7 @@ struct Store {
 struct Move {
     group: String,
     group_id: String,
-    /// It is a keyspace, and has a page.
+    /// Whether the group is a keyspace, and so has a console page to link to.
     keyspace: bool,
     store: String,
     name: String,
@@ -80,7 +80,8 @@ struct Restore {
     pieces: u64,
     revision: i64,
     given_up: bool,
-    /// The initial copy is complete, and the import is following its source.
+    /// Whether this is an import that has finished its initial copy, and is now applying the source etcd's
+    /// changes.
     follows: bool,
 }
 
@@ -150,7 +151,7 @@ pub(super) async fn moves(State(site): State<Site>, req: ApiRequest) -> ApiResul
         Err(error) if error.code == StatusCode::FORBIDDEN => Moves::default(),
         cluster => cluster?,
     };
-    // A command's own report is more detailed than the restore's state.
+    // Omit an unfinished restore if its CLI command reports its own progress, which is more detailed.
     let is_reported = |name: &str| works.iter().any(|work| work.keyspace == name && work.kind != "save");
     moves.restores.retain(|restore| !is_reported(&restore.name));
     Ok(Json(Moves { works, ..moves }))

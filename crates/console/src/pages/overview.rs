@@ -47,7 +47,7 @@ struct Report {
     write_p99: u64,
     read_p99: u64,
     sync_p99: u64,
-    /// Of the requests that waited in the fair queue during the last minute.
+    /// The p99 wait of the requests that waited in the fair queue during the last minute.
     queue_p99: u64,
     restarts: u64,
     restart_reason: String,
@@ -59,7 +59,7 @@ struct Report {
 struct Backup {
     place: String,
     behind_ms: u64,
-    /// The reason why it is stalled; empty if it is not.
+    /// The reason why the backup is stalled; empty if it is not.
     trouble: String,
 }
 

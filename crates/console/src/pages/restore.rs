@@ -24,7 +24,8 @@ use super::{ApiRequest, ApiResult, Identified, Json, Site, id, json_body, parse_
 use crate::error::ApiError;
 use crate::rpc::{self, Caller};
 
-/// A rewind holds the old state in the store's memory. Larger ones are left to the command line.
+/// The memory limit of a rewind, which holds the old state in the store's memory. Larger rewinds must use the
+/// command line.
 const REWIND_BYTES_MAX: u64 = 128 << 20;
 /// The timeout of each call of a job. It allows for an election.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -41,7 +42,7 @@ enum Point {
     Revision(i64),
     /// In milliseconds since 1970.
     TimeMs(u64),
-    /// Before now, by the store's clock.
+    /// This many milliseconds ago, by the store's clock.
     AgoMs(u64),
 }
 
@@ -69,7 +70,7 @@ pub(super) enum Outcome {
     Restored {
         name: String,
         revision: i64,
-        /// For example, a setting that could not be restored.
+        /// Warnings of the restore, for example about a setting that could not be restored.
         warnings: Vec<String>,
     },
     Rewound {
@@ -79,13 +80,13 @@ pub(super) enum Outcome {
         deleted: Keys,
         leased: Keys,
         conflicts: Keys,
-        /// After a dry run: the rewind that makes its changes.
+        /// After a dry run, the rewind that makes the listed changes once the user confirms it.
         #[serde(skip)]
         confirmable: Option<Box<Rewind>>,
     },
 }
 
-/// A number of keys, and the first of them.
+/// The total number of keys with one kind of change, and the first few of them.
 #[derive(Clone, Serialize)]
 pub(super) struct Keys {
     total: usize,
@@ -132,7 +133,8 @@ impl Site {
         }
     }
 
-    /// Returns the store's backup and the name of this cluster's history in it, if the caller may read them.
+    /// Returns the location of the store's backup and the name of this cluster's directory (its history) in
+    /// it, if the caller may read them.
     async fn own_backup(&self, caller: &Caller) -> Result<(BackupLocation, String), ApiError> {
         let Identified { operator, store, registry } = self.identify(caller).await?;
         if !matches!(operator.role, OperatorRole::Admin | OperatorRole::Operator) {
@@ -205,7 +207,8 @@ pub(super) async fn restore(State(site): State<Site>, req: ApiRequest, body: Byt
             return Err(ApiError::new(StatusCode::CONFLICT, message));
         }
     }
-    // The backup lags, so it may not know yet that the original has been closed.
+    // Check the live keyspace. The backup lags, so it may not show yet that the original has been closed
+    // (made private).
     let close = match site.describe(&req.caller, &from).await {
         Ok(original) => original.keyspace.is_some_and(|keyspace| keyspace.closed),
         Err(status) if status.code() == Code::NotFound => false,
@@ -222,7 +225,7 @@ pub(super) async fn restore(State(site): State<Site>, req: ApiRequest, body: Byt
     };
     let (sender, notes) = mpsc::channel();
     let session = site.archive_session(&req.caller.without_user()).on_event(move |event| match event {
-        // The first note only counts the keyspaces.
+        // Drop the first progress note, "1 of 1: …", which only counts the keyspaces.
         Event::Note(text) if !text.starts_with("1 of 1:") => drop(sender.send(text.to_owned())),
         _ => {}
     });
@@ -250,7 +253,8 @@ struct PlanRewind {
     prefix: String,
 }
 
-/// Checks that the caller may read the keys with a prefix. Returns whether the keyspace's own history has the state at `to`.
+/// Checks that the caller may read the keys with a prefix. Returns whether the live keyspace still has the
+/// state at `to` in its uncompacted revisions.
 async fn is_retained(
     site: &Site,
     caller: &Caller,

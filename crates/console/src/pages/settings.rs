@@ -43,7 +43,7 @@ impl From<api::Keyspace> for Settings {
     }
 }
 
-/// Absent fields stay unchanged.
+/// A request to change a keyspace's settings. Absent fields stay unchanged.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Change {

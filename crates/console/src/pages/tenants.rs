@@ -18,9 +18,9 @@ pub(super) struct Tenants {
     under_replicated: usize,
     /// False until two samples have given write rates.
     has_rates: bool,
-    /// By write rate.
+    /// The keyspaces with the highest write rates.
     busiest: Vec<Shown>,
-    /// By the used share of the quota, then by size.
+    /// The keyspaces that use the largest share of their quota; ties are ranked by size.
     fullest: Vec<Shown>,
 }
 

@@ -1,4 +1,4 @@
-//! The last hour of each store, or of one.
+//! The metrics of the last hour, for all stores or for one.
 
 use axum::extract::State;
 use futures_util::future::join_all;
@@ -17,7 +17,7 @@ pub(super) struct Trends {
     silent: Vec<String>,
 }
 
-/// The oldest value of each line comes first.
+/// One store's time series, each with its oldest value first.
 #[derive(Serialize)]
 struct Store {
     id: String,

@@ -57,7 +57,9 @@ pub(crate) async fn list(State(site): State<Site>, req: ApiRequest) -> ApiResult
     let mut cursor = query.bytes("from")?.max([query.bytes("after")?, vec![0]].concat()).max(prefix.clone());
     let mut list = List { more: true, ..List::default() };
     let mut revision = 0;
-    // The number of keys from the last folder's first key on, while that folder may extend beyond the batch.
+    // Set while the last listed folder may have more keys than the batch held. It is the number of keys from
+    // that folder's first key to the end of the prefix; the folder's size is this minus the next batch's
+    // `count`.
     let mut open_folder = None;
     for read in 0..READS_MAX {
         let is_full = list.keys.len() == limit;
