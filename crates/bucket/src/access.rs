@@ -32,7 +32,8 @@ fn retries(retry_timeout: Duration) -> RetryConfig {
     RetryConfig { backoff, max_retries: usize::MAX, retry_timeout }
 }
 
-/// Two clients of one service, which differ in how long they retry.
+/// Two clients of one service. The one with a short retry timeout is used until the service has responded
+/// once, and the one with a long timeout afterwards.
 #[derive(Debug)]
 pub(crate) struct Clients {
     first: Arc<dyn ObjectStore>,
@@ -52,7 +53,8 @@ impl Clients {
         if self.has_responded.load(Ordering::Relaxed) { &*self.retrying } else { &*self.first }
     }
 
-    /// Records that the service exists, if the result shows it. From then on, an error is an outage to wait out.
+    /// Records that the service has responded, if `result` shows that. From then on, errors count as an
+    /// outage and are retried for longer.
     pub(crate) fn record<T>(&self, result: object_store::Result<T>) -> object_store::Result<T> {
         if matches!(result, Ok(_) | Err(object_store::Error::NotFound { .. })) {
             self.has_responded.store(true, Ordering::Relaxed);

@@ -79,7 +79,8 @@ impl BucketError {
         self.missing
     }
 
-    /// Whether the service has responded and the contents are at fault, so that a retry cannot help.
+    /// Whether the service has responded, but the stored data is damaged or unsupported, so that a retry
+    /// cannot help.
     #[must_use]
     pub fn is_unusable(&self) -> bool {
         self.unusable

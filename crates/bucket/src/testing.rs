@@ -181,7 +181,8 @@ pub struct Requests {
 }
 
 impl Requests {
-    /// Counts the bytes of one read from a client. Clients do not pipeline, so each request begins a read.
+    /// Counts the bytes of one socket read from a client. Clients do not pipeline, so a request line is
+    /// always at the start of a read.
     fn count(&mut self, bytes: &[u8]) {
         let line = bytes.split(|byte| *byte == b'\n').next().unwrap_or_default();
         self.bytes += bytes.len();
@@ -202,7 +203,8 @@ impl Proxy {
         url(self.port, prefix)
     }
 
-    /// Applies to all requests from now on, also on open connections. Resets [`Self::injected`].
+    /// Sets the fault for all requests from now on, including those on open connections. Resets
+    /// [`Self::injected`].
     pub fn set(&self, fault: Fault) {
         *self.fault.lock().unwrap_or_else(PoisonError::into_inner) = fault;
         self.injected.store(0, Ordering::Relaxed);

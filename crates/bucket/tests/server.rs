@@ -117,7 +117,7 @@ async fn an_outage_is_waited_out_however_many_attempts_it_takes() {
     assert_eq!(bucket.get("object").await.expect("answers"), None);
     proxy.set(Fault::Throttled);
     let put = tokio::spawn(async move { bucket.put("object", some(10)).await });
-    // The library's default is ten retries.
+    // Wait for more failures than the ten retries that `object_store` allows by default.
     while proxy.injected() < 12 && !put.is_finished() {
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     }
