@@ -18,7 +18,8 @@ use crate::wal;
 
 mod unapplied;
 
-/// Every page size is a multiple of this, so the remainder of a file's length is the trailing checksum.
+/// Every page size is a multiple of this. So a file's length modulo this is the size of its trailing
+/// checksum, if it has one.
 const BLOCK_BYTES: u64 = 512;
 
 /// One change of one key.
@@ -92,7 +93,8 @@ impl EtcdFile {
         }
         let opened = Self::new(Database::open(file, pages)?, rest > 0)?;
         let wal = path.join("member/wal");
-        // A member may keep its WAL elsewhere, in which case this check is impossible.
+        // Check for changes that are only in the WAL. That is impossible if the member keeps its WAL outside
+        // its data directory.
         if is_member && wal.is_dir() {
             let changes = unapplied::count(&opened, wal::commands_after(&wal, opened.applied()?)?)?;
             if changes > 0 {
@@ -125,7 +127,8 @@ impl EtcdFile {
             Some(entry) => revision_of(&entry)?.0.main,
             None => 1,
         };
-        // The last changes may be deletions that a compaction has removed.
+        // The latest revision is at least the compacted one, because the last changes may be deletions that
+        // the compaction has removed.
         Ok(Self { revision: last.max(compact_revision).max(1), compact_revision, database, has_checksum })
     }
 

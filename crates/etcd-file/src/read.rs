@@ -14,7 +14,7 @@ use crate::page::{
 /// The size limit of a page with its overflow pages. A value never spans more, and no etcd request is this large.
 const SPAN_BYTES_MAX: u64 = 1 << 30;
 
-/// Even with two entries per page, a deeper tree would not fit in any file.
+/// The limit on a tree's depth. Even with two entries per page, a deeper tree would not fit in any file.
 const DEPTH_MAX: usize = 48;
 
 /// A bbolt file. Pages are read on demand, so the file must not change while it is open.
@@ -282,7 +282,7 @@ impl Entries<'_> {
                 continue;
             }
             let entry = page.entry(*next - 1)?;
-            // This check also stops a cycle of pages.
+            // Keys must ascend. This check also ends the iteration if corrupt pages form a cycle.
             if self.last.as_ref().is_some_and(|last| *last >= entry.key) {
                 return Err(FileError::damaged(page.id, "its keys are not in order"));
             }

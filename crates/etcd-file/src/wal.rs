@@ -65,8 +65,8 @@ fn read_record(file: &mut impl Read) -> Result<Option<Record>, FileError> {
     Ok(Record::decode(Bytes::from(record)).ok())
 }
 
-/// Returns the commands after the entry `applied` in a member's log. The commit index in the log is no bound: etcd does not sync it,
-/// so it can be older than the last acknowledged write.
+/// Returns the commands after the entry `applied` in a member's WAL. It includes those beyond the WAL's
+/// commit index: etcd does not sync that index, so it can be older than the last acknowledged write.
 pub(crate) fn commands_after(wal: &Path, applied: u64) -> Result<Vec<Bytes>, FileError> {
     let mut files = Vec::new();
     for file in std::fs::read_dir(wal)? {

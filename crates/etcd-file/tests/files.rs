@@ -151,7 +151,7 @@ fn mutated_files_never_panic() {
     let (log, mut outcomes) = (read("killed.wal"), [0; 2]);
     for case in 0..1500 {
         let mut database = databases[below(databases.len())].clone();
-        // Without its checksum, which would catch every mutation.
+        // Strip the file's checksum, which would catch every mutation.
         database.truncate(database.len() / 4096 * 4096);
         let mut wal = if case % 4 == 0 { log.clone() } else { Vec::new() };
         for _ in 0..=below(4) {
@@ -236,7 +236,7 @@ fn branch_sizes(bytes: &[u8]) -> Vec<u16> {
     sizes
 }
 
-/// etcd panics at the first compaction below such a page.
+/// etcd panics at its first compaction of keys below a branch page that has a single child.
 #[test]
 fn no_branch_page_has_a_single_child() {
     // Each entry fills a leaf. A branch holds 123 revisions, or very few long keys: the latter gives deep trees.

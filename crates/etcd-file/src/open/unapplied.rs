@@ -37,7 +37,8 @@ struct Command {
 /// Whether a command enables or disables authentication, or changes a user or a role.
 fn changes_auth(mut command: Bytes) -> bool {
     while let Ok((tag, wire_type)) = decode_key(&mut command) {
-        // Not the reads among these fields: 1102, 1106, 1107 and 1202.
+        // These are the field numbers of the auth writes in `InternalRaftRequest`. 1102, 1106, 1107 and 1202
+        // are reads.
         let is_write = matches!(tag, 1000 | 1011 | 1100 | 1101 | 1103..=1105 | 1200 | 1201 | 1203 | 1204);
         if is_write && wire_type == WireType::LengthDelimited {
             return true;
@@ -49,8 +50,9 @@ fn changes_auth(mut command: Bytes) -> bool {
     false
 }
 
-/// Counts the commands that would change the database. The count is exact only in whether it is zero, because no command sees
-/// the effects of the earlier ones. A write that etcd refused for its permissions or its quota counts too.
+/// Counts the commands that would change the database. Each command is evaluated without the effects of the
+/// earlier ones, so the count reliably shows only whether there are any. A write that etcd refused for its
+/// permissions or its quota counts too.
 pub(super) fn count(file: &EtcdFile, commands: Vec<Bytes>) -> Result<usize, FileError> {
     let (mut changes, mut writes) = (0, Vec::new());
     // Whether each lease exists after its last command.
@@ -68,7 +70,8 @@ pub(super) fn count(file: &EtcdFile, commands: Vec<Bytes>) -> Result<usize, File
         file.leases()?.map(|lease| lease.map(|lease| lease.id)).collect::<Result<_, _>>()?;
     changes += leases.iter().filter(|(id, exists)| stored.contains(id) != **exists).count();
     let mut state = State { keys: BTreeMap::new(), leases: stored };
-    // A put may have used a lease that was revoked later.
+    // Treat every lease that the commands mention as existing, because a put may have used a lease that was
+    // revoked later.
     state.leases.extend(leases.keys());
     let mut ranges = BTreeSet::new();
     writes.iter().for_each(|write| add_ranges(write, &mut ranges));
