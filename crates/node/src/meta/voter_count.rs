@@ -40,6 +40,13 @@ impl Registry {
             || (self.sites.has_zones() && started.all(|store| store.features & FEATURE_DEMOTION != 0))
     }
 
+    /// Returns whether the first demotion must wait for a joining store, which may run an earlier release.
+    /// Admitting a store does not change the meta group's version, so the version check alone would accept
+    /// a step that was planned before the admission.
+    pub(super) fn join_delays_demotion(&self) -> bool {
+        !self.sites.demotes && self.stores.values().any(|store| store.state() == StoreState::Joining)
+    }
+
     /// Returns the target number of voters of the groups that follow the cluster's size, or `None` while a
     /// store has yet to report its zone.
     fn cluster_wide_voters(&self) -> Option<usize> {

@@ -70,6 +70,7 @@ impl Planner<'_> {
             !self.is_on_member(replica) || is(replica, &[ReplicaState::JoiningLearner])
         };
         if !self.registry.may_demote()
+            || self.registry.join_delays_demotion()
             || meta.replicas.iter().any(is_changing)
             || meta.voters().count() <= self.registry.target_voters(meta)
         {
