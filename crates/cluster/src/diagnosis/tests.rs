@@ -225,7 +225,9 @@ fn clocks_versions_limits_and_lags() {
     let mut health = cluster(3);
     health.reports[1].exposed = "the admin API is open on 10.0.0.2:2379".into();
     assert_eq!(names(&health), ["admin-api-open"]);
-    assert!(is_healthy(&problems(&health)) && problems(&health)[0].what.contains("whoever reaches n2"));
+    assert!(
+        is_healthy(&problems(&health)) && problems(&health)[0].what.contains("any client that can reach n2")
+    );
     let mut health = cluster(3);
     let usage = Usage { what: "client connections".into(), used: 95, max: 100, ..Usage::default() };
     health.reports[0].usages.push(usage);

@@ -90,7 +90,8 @@ async fn the_cause_is_found_whatever_happens() {
     );
 
     cluster.kill(2);
-    let one = becomes(&cluster, &["status", "--check"], 3, "n3 does not answer; the others go on").await;
+    let one =
+        becomes(&cluster, &["status", "--check"], 3, "n3 does not answer; the others keep serving").await;
     assert!(one.contains("next: start n3") && one.contains("DOWN"), "{one}");
     cluster.kill(1);
     let two = becomes(&cluster, &["status", "--check"], 4, "no quorum: 2 of 3 stores do not answer").await;

@@ -124,7 +124,7 @@ fn the_quota_is_used_up() {
 fn a_restore_is_not_finished() {
     let mut health = orders(3);
     group(&mut health).replicas[0].restore = Some(UnfinishedRestore { pieces: 12, ..Default::default() });
-    caused(&health, "restore-unfinished", Severity::Down, &["12 pieces are in"]);
+    caused(&health, "restore-unfinished", Severity::Down, &["12 pieces have been loaded"]);
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn all_disks_are_full() {
         &health,
         "disk-full",
         Severity::Down,
-        &["led by n1", "make room in /d/log on one of n1, n2 and n3"],
+        &["led by n1", "free space in /d/log on one of n1, n2 and n3"],
     );
 }
 
@@ -203,7 +203,7 @@ fn followers_do_not_acknowledge() {
     caused_nothing(&health, "two of three are enough");
     disk(&mut health, 3).sync_pending_ms = 3000;
     let words =
-        ["4 entries of the keyspace orders wait", "n2 was heard 5 seconds ago", "the disk of n3 hangs"];
+        ["4 entries of the keyspace orders wait", "n2 last responded 5 seconds ago", "the disk of n3 hangs"];
     caused(&health, "no-acknowledgement", Severity::Down, &words);
 }
 
@@ -217,14 +217,14 @@ fn flow_control_waits_for_a_store() {
     let leader = &mut group(&mut health).replicas[0];
     (leader.last, leader.commit, leader.applied, leader.waits_for_room) = (9000, 9000, 9000, true);
     leader.followers[0].match_index = 9000;
-    caused(&health, "waits-for-store", Severity::Risk, &["until n3 has room", "n3 is 8995 entries behind"]);
+    caused(&health, "waits-for-store", Severity::Risk, &["until n3 catches up", "n3 is 8995 entries behind"]);
 }
 
 #[test]
 fn a_state_machine_is_slow() {
     let mut health = orders(3);
     group(&mut health).replicas[1].commit = 90_000;
-    caused(&health, "apply-lags", Severity::Risk, &["n2 lags behind", "89995 entries yet to apply"]);
+    caused(&health, "apply-lags", Severity::Risk, &["n2 lags in applying", "89995 entries yet to apply"]);
 }
 
 #[test]
