@@ -5,6 +5,7 @@
 
 use std::fmt::Error;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use axum::body::Body as FullBody;
 use http::header::CONTENT_TYPE;
@@ -73,6 +74,16 @@ impl KeyspaceEndpoint {
     }
 }
 
+/// Returns the number of writes that ended as unavailable or timed out. Every transaction counts as a write.
+fn failed_writes(counters: &Counters) -> u64 {
+    const WRITES: [&str; 6] = ["Put", "DeleteRange", "Txn", "Compact", "LeaseGrant", "LeaseRevoke"];
+    let writes = counters.each().filter(|(method, _)| WRITES.contains(&method.name.as_str()));
+    let failed = writes.flat_map(|(_, counters)| {
+        [Code::Unavailable, Code::DeadlineExceeded].map(|code| counters.handled[code as usize].load(Relaxed))
+    });
+    failed.sum()
+}
+
 #[derive(Debug)]
 struct Page {
     node: Node,
@@ -124,13 +135,21 @@ impl Collector for Page {
                 )?)?;
             }
         }
-        let (name, help) = ("etcd_server_leader_changes_seen", "The Raft term, which every election raises");
-        ConstCounter::new(term).encode(encoder.encode_descriptor(
-            name,
-            help,
-            None,
-            MetricType::Counter,
-        )?)?;
+        for (name, help, value) in [
+            ("etcd_server_leader_changes_seen", "The Raft term, which every election raises", term),
+            (
+                "etcd_server_proposals_failed",
+                "Writes that timed out or found no leader",
+                failed_writes(counters),
+            ),
+        ] {
+            ConstCounter::new(value).encode(encoder.encode_descriptor(
+                name,
+                help,
+                None,
+                MetricType::Counter,
+            )?)?;
+        }
         let help = "The etcd version that this store is compatible with";
         let mut family = encoder.encode_descriptor("etcd_server_version", help, None, MetricType::Gauge)?;
         ConstGauge::new(1_i64).encode(family.encode_family(&[("server_version", ETCD_VERSION)])?)?;

@@ -144,4 +144,12 @@ async fn a_keyspace_with_users_needs_a_login_and_reports_a_lost_leader() {
         if page.contains("etcd_server_has_leader 0") { Ok(()) } else { Err(page) }
     })
     .await;
+
+    let failed =
+        || sum(&get(&cluster, 0, "/metrics/keyspace", token).1, "etcd_server_proposals_failed_total", &[]);
+    assert_eq!(failed(), 0.0);
+    let mut put = tonic::Request::new(PutRequest { key: "k".into(), ..PutRequest::default() });
+    put.metadata_mut().insert("token", token.parse().expect("ASCII"));
+    cluster.kv(0).await.put(put).await.expect_err("there is no quorum");
+    retry("a failed proposal", || async { if failed() == 1.0 { Ok(()) } else { Err(failed()) } }).await;
 }
