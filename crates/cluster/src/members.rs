@@ -250,8 +250,9 @@ impl Members {
             && !pace.is_drained(group.id(), id)
             && (id == core.id || is_responsive(core, id));
         // A change in progress completes by itself. A new one starts only when the throttle allows it.
-        let waits =
-            drains || core.server_changes.iter().any(|(changing, _)| *changing == id) || !pace.may_step();
+        let waits = drains
+            || core.server_changes.iter().any(|(changing, _)| *changing == id)
+            || !(pace.may_step() || is_repair(group, &observed(&self.node).alive));
         let configuration = &core.configuration;
         let settled = core.configuration_index <= core.commit_index && !configuration.is_joint();
         let done = match replica.state() {
@@ -422,6 +423,14 @@ fn readded_members(group: &GroupRecord, configuration: &Configuration) -> Vec<Re
     configuration.members().into_iter().filter(|member| group.has_removed(*member)).collect()
 }
 
+/// Returns whether the group has a replica on a store that is not `alive`. Its membership changes then skip the throttle: the group
+/// may be one failure away from losing its quorum, which outweighs the clients' latency. The planner still bounds their concurrency.
+fn is_repair(group: &GroupRecord, alive: &BTreeSet<u64>) -> bool {
+    let has_data =
+        |replica: &&ReplicaRecord| matches!(replica.state(), ReplicaState::Voter | ReplicaState::Removing);
+    group.replicas.iter().filter(has_data).any(|replica| !alive.contains(&replica.store))
+}
+
 /// Returns whether a replica has reached its desired state.
 pub fn is_settled(replica: &ReplicaRecord) -> bool {
     matches!(replica.state(), ReplicaState::Voter | ReplicaState::Learner)
@@ -467,5 +476,15 @@ mod tests {
             ..Configuration::default()
         };
         assert_eq!(readded_members(&group, &configuration), [replica(3, 3)]);
+    }
+
+    #[test]
+    fn only_the_replacement_of_a_replica_that_is_down_skips_the_throttle() {
+        let replicas = [(1, ReplicaState::Voter), (2, ReplicaState::Voter), (3, ReplicaState::Joining)];
+        let replicas = replicas.map(|(store, state)| ReplicaRecord::new(store, 1, state)).into();
+        let group = GroupRecord { replicas, ..GroupRecord::default() };
+        assert!(is_repair(&group, &[1, 3].into()));
+        assert!(!is_repair(&group, &[1, 2, 3].into()));
+        assert!(!is_repair(&group, &[1, 2].into()), "only the new replica is down");
     }
 }
