@@ -169,13 +169,6 @@ async fn run_job(port: u16, path: &str, token: &str, body: &Value) -> (u16, Valu
     .await
 }
 
-/// Returns whether the latest manifest (catalogue) of a backup lists the keyspace as private (closed).
-async fn is_saved_as_closed(bucket: &Bucket, name: &str) -> Option<bool> {
-    let history = histories(bucket).await.ok()?.pop()?;
-    let catalogue = Catalogue::load(&bucket.below(&history.name), u64::MAX).await.ok()??;
-    catalogue.groups.iter().find(|group| group.name == name).map(|group| group.is_closed)
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn restores_and_rewinds_use_the_own_backup_and_the_callers_role() {
     let Some(stage) = Stage::new() else { return };
