@@ -151,5 +151,6 @@ async fn a_keyspace_with_users_needs_a_login_and_reports_a_lost_leader() {
     let mut put = tonic::Request::new(PutRequest { key: "k".into(), ..PutRequest::default() });
     put.metadata_mut().insert("token", token.parse().expect("ASCII"));
     cluster.kv(0).await.put(put).await.expect_err("there is no quorum");
-    retry("a failed proposal", || async { if failed() == 1.0 { Ok(()) } else { Err(failed()) } }).await;
+    retry("a failed proposal", || async { if failed() == 1.0 { Ok(()) } else { Err(failed().to_string()) } })
+        .await;
 }
