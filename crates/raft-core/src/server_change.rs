@@ -232,7 +232,7 @@ impl From<ConfigurationError> for ServerChangeError {
             ConfigurationError::WouldLoseQuorum { reachable, voters } => {
                 Self::WouldLoseQuorum { reachable, voters }
             }
-            // These errors are temporary. The change stays queued and is retried, instead of failing.
+            // These errors are temporary, so they map to `Committing`, which the caller may retry.
             ConfigurationError::Pending { .. }
             | ConfigurationError::NotReady
             | ConfigurationError::Invalid(_) => Self::Committing,
