@@ -202,7 +202,8 @@ fn frame() -> pb::LaneFrame {
     pb::LaneFrame { messages: (0..BATCH).map(append).collect(), ..Default::default() }
 }
 
-/// Sends frames of 64 messages through the generated client and server, as fast as possible.
+/// The gRPC baseline: sends frames of 64 messages through the generated client and server, as fast as
+/// possible.
 async fn bare(time: Duration) -> Outcome<f64> {
     let count = Arc::new(AtomicU64::new(0));
     let listener = TcpListener::bind("127.0.0.1:0").await?;
@@ -220,7 +221,7 @@ async fn bare(time: Duration) -> Outcome<f64> {
     Ok(rate)
 }
 
-/// Sends the same bytes over a raw TCP socket.
+/// The TCP baseline: sends the same bytes as the gRPC baseline over a raw socket.
 async fn raw(time: Duration) -> Outcome<f64> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?;
@@ -302,7 +303,7 @@ fn heartbeats(a: &Store, b: &Store, bursts: u64, time: Duration) -> (f64, f64, f
     (rate(after.0 - before.0), rate(after.1 - before.1), (cpu_seconds() - cpu) / took)
 }
 
-/// Returns the CPU seconds that this process has used for both ends; 0 if unavailable.
+/// Returns the CPU seconds used by this process, which runs both sender and receiver; 0 if unavailable.
 fn cpu_seconds() -> f64 {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace().skip(11).take(2);

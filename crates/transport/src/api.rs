@@ -23,7 +23,7 @@ pub struct RelayedProposal {
     /// The term in which the sender believes the receiver to be leader. The receiver rejects the proposal unless it
     /// leads in exactly this term.
     pub term: Term,
-    /// The command's id; never [`EntryId::NONE`].
+    /// The id of the forwarded command, which its log entry will carry; never [`EntryId::NONE`].
     pub id: EntryId,
     /// The sequence number of this forwarding attempt, which the receiver uses for deduplication
     /// ([`Ledger`](pontoon_raft_core::relay::Ledger)).
@@ -41,11 +41,11 @@ pub struct RelayedProposal {
 /// durable, with a short enough apply backlog. The leader then releases their flow-control tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// The group.
+    /// The group whose log entries the report covers.
     pub group: GroupId,
-    /// The follower.
+    /// The follower that sends the report.
     pub from: ReplicaId,
-    /// The leader.
+    /// The leader that receives the report.
     pub to: ReplicaId,
     /// The indexes up to which the follower has admitted entries (made them durable, within its apply backlog
     /// limit).
@@ -56,11 +56,11 @@ pub struct Report {
 /// core would not send a snapshot by itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StateWanted {
-    /// The group.
+    /// The group whose snapshot is requested.
     pub group: GroupId,
-    /// The requesting replica.
+    /// The replica that requests the snapshot.
     pub from: ReplicaId,
-    /// The leader.
+    /// The leader that is asked to send the snapshot.
     pub to: ReplicaId,
     /// The minimum snapshot index. The requester's log starts after this entry, so an older snapshot is useless.
     pub at_least: LogIndex,
@@ -158,7 +158,7 @@ pub const FEATURES: u64 = FEATURE_REPORTS
 pub struct ProposalReply {
     /// The proposal's group.
     pub group: GroupId,
-    /// The proposal's id.
+    /// The id of the forwarded proposal that this reply answers.
     pub id: EntryId,
     /// The proposal's term. It identifies the attempt, because a command may be forwarded again in a later term.
     pub term: Term,
@@ -173,9 +173,9 @@ pub struct ProposalReply {
 pub enum ProposalOutcome {
     /// The leader has appended the command. It is not guaranteed to commit.
     Accepted {
-        /// The entry's index.
+        /// The log index at which the leader appended the command.
         index: LogIndex,
-        /// The leader's term.
+        /// The term in which the leader appended the command.
         term: Term,
     },
     /// The leader has received the command and is still processing it. Sent in response to a status query.
@@ -183,7 +183,7 @@ pub enum ProposalOutcome {
     /// The store does not lead the group, or never received the attempt. This attempt will never be appended, so a
     /// retry is safe.
     NotLeader {
-        /// The leader, if that store knows it.
+        /// The group's leader, if the replying store knows it.
         leader: Option<ReplicaId>,
     },
     /// The leader has too many uncommitted or waiting commands. Nothing was appended, so a retry is safe.
@@ -197,7 +197,7 @@ pub enum ProposalOutcome {
     NotSent,
     /// The leader's store has rejected the command permanently.
     Failed {
-        /// The error text.
+        /// The reason why the leader's store rejected the command.
         reason: String,
     },
 }
@@ -354,8 +354,9 @@ pub trait EntrySource: Send + Sync + 'static {
         bytes_max: u64,
     ) -> Option<Vec<Entry>>;
 
-    /// The non-blocking variant, called while a frame is built. If it returns `OnDisk`, the transport calls
-    /// [`entries`](Self::entries) on a blocking thread. The default suits a source that keeps all entries in memory.
+    /// Reads log entries without blocking, while a frame is built. If it returns `OnDisk`, the transport
+    /// calls [`entries`](Self::entries) on a blocking thread. The default suits a source that keeps all
+    /// entries in memory.
     ///
     /// # Errors
     /// The entries would have to be read from disk.

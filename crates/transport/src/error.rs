@@ -2,13 +2,13 @@
 
 use pontoon_raft_core::types::StoreId;
 
-/// A message was rejected instead of being queued.
+/// A peer's send queue rejected a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("not sent to store {to}: {why}")]
 pub struct QueueFull {
     /// The destination.
     pub to: StoreId,
-    /// The reason.
+    /// The reason why the message was not queued.
     pub why: NotQueued,
 }
 
@@ -24,7 +24,7 @@ pub enum NotQueued {
     /// The queue has reached its message limit.
     #[error("the send queue is at its limit of {max} messages; retry when the peer has caught up")]
     Messages {
-        /// The limit.
+        /// The maximum number of messages in the send queue.
         max: usize,
     },
     /// The queue has reached its byte limit.
@@ -34,7 +34,7 @@ pub enum NotQueued {
     Bytes {
         /// The size of the message, as the queue counts it.
         bytes: usize,
-        /// The limit.
+        /// The send queue's limit, in bytes.
         max: usize,
     },
     /// The message exceeds the maximum frame size.
@@ -42,7 +42,7 @@ pub enum NotQueued {
     TooLarge {
         /// The message's size.
         bytes: usize,
-        /// The limit.
+        /// The maximum size of a message, in bytes.
         max: usize,
     },
 }
@@ -62,7 +62,7 @@ pub enum Refused {
     /// The snapshot could not be written to disk.
     #[error("cannot stage the snapshot: {reason}")]
     Failed {
-        /// The error text.
+        /// The reason why the snapshot could not be written.
         reason: String,
     },
 }
@@ -84,29 +84,29 @@ pub enum WireError {
     /// The frame is not valid protobuf, or does not match the `.proto` file.
     #[error("not a well-formed frame: {reason}")]
     Malformed {
-        /// The error text.
+        /// The reason why the frame could not be decoded.
         reason: String,
     },
     /// A list is longer than any correct peer would make it.
     #[error("a frame holds more than {max} {what}")]
     TooMany {
-        /// The kind of element.
+        /// The kind of element of which the frame has too many.
         what: &'static str,
-        /// The limit.
+        /// The maximum number of such elements in a frame.
         max: usize,
     },
     /// A required field is missing, or has a variant that this version does not know.
     #[error("{what} is missing or of an unknown kind")]
     Missing {
-        /// The field.
+        /// The name of the missing or unknown field.
         what: &'static str,
     },
     /// A number is outside the range that a correct peer can produce.
     #[error("{what} is {found}, outside of {min} to {max}")]
     OutOfRange {
-        /// The field.
+        /// The name of the field that is out of range.
         what: &'static str,
-        /// Its value.
+        /// The field's value as received.
         found: u64,
         /// The minimum allowed value.
         min: u64,
@@ -116,7 +116,7 @@ pub enum WireError {
     /// The per-field lists of a coalesced heartbeat message have inconsistent lengths.
     #[error("the number of {what} is inconsistent")]
     Columns {
-        /// The name of the list.
+        /// The name of the list whose length is inconsistent.
         what: &'static str,
     },
     /// An entry's term is lower than its predecessor's, or higher than the sender's term.
@@ -124,9 +124,9 @@ pub enum WireError {
     EntryTerm {
         /// The entry's index.
         index: u64,
-        /// Its term.
+        /// The entry's term as received.
         found: u64,
-        /// The term of the entry before.
+        /// The lowest allowed term, which is that of the preceding entry.
         min: u64,
         /// The message's term.
         max: u64,
@@ -134,13 +134,13 @@ pub enum WireError {
     /// A fragment of a large message is inconsistent with the earlier fragments.
     #[error("a message fragment {why}")]
     Piece {
-        /// The violated rule.
+        /// The protocol rule that the fragment violates.
         why: &'static str,
     },
     /// A group configuration is invalid.
     #[error("a configuration {why}")]
     Configuration {
-        /// The violated rule.
+        /// The rule that the group configuration violates.
         why: &'static str,
     },
 }

@@ -50,7 +50,7 @@ pub(crate) struct Frames {
     /// The unread part of the last body chunk.
     chunk: Bytes,
     prefix: [u8; PREFIX_BYTES],
-    /// The number of prefix bytes received.
+    /// The number of bytes received of the current frame's five-byte gRPC prefix.
     prefix_len: usize,
     /// The received part of the current frame. Its capacity is the frame's length.
     frame: Vec<u8>,

@@ -21,7 +21,7 @@ pub(crate) const BEATS_MAX: usize = 1024;
 /// Approximate encoded size of one coalesced heartbeat or acknowledgement.
 pub(crate) const BEAT_BYTES: usize = 14;
 
-// The values of `Beats.kinds` in `peer.proto`.
+// The wire codes for the kinds of coalesced messages: the values of `Beats.kinds` in `peer.proto`.
 const HEARTBEAT: u32 = 0;
 const QUIESCE: u32 = 1;
 const ANSWER: u32 = 2;
@@ -83,7 +83,8 @@ impl Beat {
         })
     }
 
-    /// Returns whether this acknowledgement also serves as a flow-control report.
+    /// Returns whether this is an append acknowledgement that also serves as the follower's flow-control
+    /// report to its leader.
     pub(crate) fn admits(&self) -> bool {
         self.what == BeatKind::Accepted { admits: true }
     }
@@ -117,7 +118,8 @@ pub(crate) fn packs(features: u64, beats: &[Beat]) -> bool {
         && (features & FEATURE_ACKNOWLEDGEMENTS != 0 || !beats.iter().any(acknowledges))
 }
 
-/// Returns the flow-control report that an append acknowledgement implies if `admits` is set.
+/// Returns the follower's flow-control report that an append acknowledgement implies. Returns `None` unless
+/// `admits` marks the acknowledgement as such a report.
 pub(crate) fn report(group: GroupId, message: &Message, admits: bool) -> Option<Report> {
     match message.body {
         Body::AppendReply(AppendReply::Accepted { match_index }) if admits => Some(Report {

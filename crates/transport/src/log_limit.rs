@@ -5,11 +5,12 @@ use std::sync::Mutex;
 use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
-/// Interval between the first and second line about an event. It doubles after each line.
+/// Interval between the first and second log line about a repeating event. It doubles after each line.
 const INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum interval between two lines.
+/// Maximum interval between two log lines about a repeating event.
 const INTERVAL_MAX: Duration = Duration::from_secs(3_600);
-/// The back-off is reset after this long without an event. It is longer than the delay between connection attempts.
+/// The interval between log lines returns to its initial value after this long without an event. This is
+/// longer than the delay between connection attempts.
 const RESET_AFTER: Duration = Duration::from_secs(60);
 
 /// Allows one log line per interval, and counts the suppressed ones.

@@ -60,9 +60,9 @@ enum Phase {
     Closed,
     /// Connecting. Messages are queued until the attempt succeeds or times out.
     Opening,
-    /// The handshake is complete.
+    /// The handshake with the peer is complete, so queued messages can be sent.
     Open,
-    /// The store is no longer a peer.
+    /// The destination store is no longer a peer, so the queue is closed permanently.
     Retired,
 }
 
@@ -76,7 +76,7 @@ struct Inner {
     features: u64,
     hello: Option<Box<pb::Hello>>,
     ping: Option<u64>,
-    /// The number of the last ping.
+    /// The sequence number of the last ping that was scheduled for the peer.
     pings: u64,
     waiting: Waiting,
     fragmented: FragmentedSends,
@@ -93,10 +93,11 @@ struct Inner {
     /// Frames written to the current stream.
     sent_frames: u64,
     in_flight: InFlight,
-    /// Whether the next message must wait for an acknowledgement to free window space.
+    /// Whether the next message must wait until an acknowledgement from the peer frees space in the in-flight
+    /// window (the limit on unacknowledged bytes).
     blocked: bool,
     credit: Credit,
-    /// Whether an acknowledgement has been requested from the peer.
+    /// Whether a ping has been scheduled to make the peer acknowledge the frames in flight.
     asked: bool,
     counters: Counters,
 }
@@ -353,7 +354,8 @@ impl SendQueue {
     ) -> bool {
         let mut inner = self.lock();
         if inner.epoch != epoch {
-            // The stream has ended. The deferred message will be reported as lost with the others.
+            // The stream that this frame was built for has ended. The caller defers the large message, which
+            // is then reported as lost with the other unsent messages.
             return false;
         }
         inner.waiting.stop(group);
@@ -502,7 +504,8 @@ impl Inner {
         }
     }
 
-    /// Returns the free part of the in-flight window.
+    /// Returns how much may be sent now: the free part of the in-flight window (the limit on unacknowledged
+    /// bytes), and the remaining flow-control credit.
     fn room(&self, window: usize) -> SendCapacity {
         let credit = self.credit.left().unwrap_or(u64::MAX);
         if self.blocked {

@@ -43,7 +43,7 @@ pub(crate) struct Shared {
     pub(crate) features: AtomicU64,
     /// The number of handshakes that this process has started. It numbers the connection attempts.
     pub(crate) hellos: AtomicU64,
-    /// The origin of [`Self::now_ms`].
+    /// The time at which the transport started, which is time zero of [`Self::now_ms`].
     pub(crate) started: Instant,
     /// Whether a peer has permanently rejected this store.
     pub(crate) fenced: AtomicBool,
@@ -59,7 +59,7 @@ pub(crate) struct Shared {
     /// A partially received snapshot, kept until the sender continues with the next gRPC call or retries a
     /// failed one.
     pub(crate) snapshot_parked: Mutex<Option<Parked>>,
-    /// The id of the snapshot being received, and the token that cancels its call.
+    /// The id of the snapshot being received, and the token that cancels the gRPC call that carries it.
     pub(crate) snapshot_call: Mutex<Option<(u64, CancellationToken)>>,
     pub(crate) stop: CancellationToken,
     pub(crate) peers: RwLock<HashMap<StoreId, Arc<Peer>>>,

@@ -55,7 +55,7 @@ pub enum LinkErrorKind {
 }
 
 impl LinkErrorKind {
-    /// Returns the name used in metrics and documentation.
+    /// Returns the name of this failure category in metrics and documentation.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -84,7 +84,7 @@ pub enum WaitsFor {
 }
 
 impl WaitsFor {
-    /// Returns the name used in metrics and documentation.
+    /// Returns the name of this reason for a blocked send queue in metrics and documentation.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -111,13 +111,13 @@ pub struct LinkStatus {
     pub lane: Lane,
     /// Whether the stream is open and the handshake is complete.
     pub connected: bool,
-    /// Time since `connected` last changed.
+    /// Time since the connection last went up or down.
     pub since: Duration,
     /// Total time connected, including the current stream.
     pub connected_total: Duration,
     /// Completed connection attempts (outbound), or handshakes received (inbound).
     pub attempts: u64,
-    /// Successful attempts.
+    /// Connection attempts that completed the handshake.
     pub successes: u64,
     /// Number of established streams that broke.
     pub disconnections: u64,
@@ -153,9 +153,9 @@ pub struct LinkStatus {
     pub credit_bytes: Option<u64>,
     /// Messages written to the stream (outbound) or accepted from it (inbound).
     pub messages: u64,
-    /// Frames written or accepted.
+    /// Frames written to the stream (outbound) or accepted from it (inbound).
     pub frames: u64,
-    /// Payload bytes written or accepted.
+    /// Payload bytes written to the stream (outbound) or accepted from it (inbound).
     pub bytes: u64,
     /// Outbound: appends that were not sent because their entries had been truncated or compacted.
     pub cancelled: u64,

@@ -46,8 +46,8 @@ impl fmt::Debug for Transport {
 }
 
 impl Transport {
-    /// Starts without peers; nothing is dialed before [`Self::set_peer`]. Tasks run on `runtime` until
-    /// [`Self::shutdown`].
+    /// Starts a transport without peers; nothing is dialed before [`Self::set_peer`]. Tasks run on `runtime`
+    /// until [`Self::shutdown`].
     pub fn start(
         config: TransportConfig,
         inbound: Arc<dyn Inbound>,
@@ -168,7 +168,8 @@ impl Transport {
                 // appends arrived, and the follower would reject it if it overtook them on the control
                 // connection.
                 None if matches!(message.body, Body::AppendEntries(_)) => {
-                    // Preallocate on the first append, because a leader's batch consists mostly of appends.
+                    // At the first append, reserve space for all messages, because a leader's batch consists
+                    // mostly of appends.
                     if log.is_empty() {
                         log.reserve(at_least);
                     }
@@ -181,7 +182,8 @@ impl Transport {
             }
         }
         let Some(peer) = self.shared.peer(to) else { return };
-        // Rejected messages are reported through `Inbound::unreachable`.
+        // Ignore the results of `push`: the send queues report rejected messages through
+        // `Inbound::unreachable`.
         if !control.is_empty() {
             let _ = peer.control.queue.push(control);
         }

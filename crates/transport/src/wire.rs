@@ -65,7 +65,7 @@ pub(crate) struct Frame {
     pub(crate) pieces: Vec<pb::Piece>,
 }
 
-// Encoding.
+// The functions below encode outgoing messages.
 
 /// Converts a message to its protobuf form. If it is an append, `entries` are its entries, already read from
 /// the log.
@@ -231,7 +231,7 @@ pub(crate) fn cut(mut words: String) -> String {
     words
 }
 
-// Decoding and validation.
+// The functions below decode and validate incoming frames.
 
 fn malformed(error: &prost::DecodeError) -> WireError {
     WireError::Malformed { reason: error.to_string() }
@@ -341,7 +341,7 @@ fn with_beats(
     ends: Endpoints,
     reports: &mut Vec<Report>,
 ) -> Result<Vec<(GroupId, Message)>, WireError> {
-    // The list is already decoded, so its length is trustworthy.
+    // The frame's ordinary messages are already decoded, so their count is safe to allocate for.
     let last = listed.len() as u64;
     let mut messages = Vec::with_capacity(listed.len());
     let mut runs = beats.iter().peekable();
@@ -430,7 +430,8 @@ fn message_from_wire(
             context: r.context,
             index: r.index.map(|i| number("a read index", i)).transpose()?.map(LogIndex),
         },
-        // A `DoubtId` is a random identifier, so there is no range to check.
+        // A `DoubtId` (which marks a replica that may have lost its log tail) is random, so there is no range
+        // to check.
         Wire::DoubtCheck(c) => Body::DoubtCheck { doubt: DoubtId(c.doubt), settled: c.settled },
         Wire::DoubtSettled(doubt) => Body::DoubtSettled { doubt: DoubtId(doubt) },
     };

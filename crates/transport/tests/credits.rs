@@ -151,7 +151,8 @@ fn a_new_stream_has_credits_of_its_own() {
     eventually("the loss is reported", || sender.host.with(|log| !log.unreachable.is_empty()));
     sender.wait_up(slow.id);
     send(&sender, slow.id, 200, 400);
-    // The old stream's bytes are unprocessed, so they still use most of the credits.
+    // The bytes received on the old stream are unprocessed, so they still use most of the receiver's
+    // flow-control credit.
     assert!(held(&slow) <= CREDITS + (ENTRY_BYTES as u64 + 200));
     eventually("all of it", || {
         slow.host.with(|log| log.permits.drain(..).for_each(drop));

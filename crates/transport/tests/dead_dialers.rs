@@ -123,7 +123,8 @@ fn replies_to_a_dialer_that_never_reads_are_bounded() {
                 break;
             }
         }
-        // Only the HTTP/2 window and the channel's sixteen slots buffer replies.
+        // The store buffers unread replies only in the HTTP/2 window and in the sixteen slots of its reply
+        // channel.
         assert!(told < PINGS / 2, "{told} replies waited");
     });
 }
@@ -135,13 +136,15 @@ fn streams_without_a_handshake_are_limited_and_time_out() {
     runtime().block_on(async {
         let until = std::time::Instant::now() + TIMEOUT;
         let mut silent = Vec::new();
-        // On a busy machine the first streams time out before the last open, so open more as needed.
+        // On a busy machine the first streams hit the handshake timeout before the last are open, so keep
+        // opening streams until the store's limit is reached.
         loop {
             for _ in 0..PENDING_HANDSHAKES_MAX / STREAMS_MAX {
                 let mut client = client(b.address).await;
                 for _ in 0..STREAMS_MAX {
                     let (frames, stream) = mpsc::channel::<pb::LaneFrame>(1);
-                    // The stream is rejected once the limit is reached.
+                    // The store rejects the stream once it has reached its limit on streams without a
+                    // handshake.
                     if let Ok(replies) = client.lane(ReceiverStream::new(stream)).await {
                         silent.push((frames, replies.into_inner()));
                     }
@@ -154,7 +157,7 @@ fn streams_without_a_handshake_are_limited_and_time_out() {
             assert!(std::time::Instant::now() < until, "{ack:?}");
         }
         for (_, replies) in &mut silent {
-            // Some streams first receive the reason for their rejection.
+            // Some streams receive the reason for their rejection before they end.
             let end = async { while let Ok(Some(_)) = replies.message().await {} };
             tokio::time::timeout(TIMEOUT, end).await.expect("the stream ends");
         }

@@ -109,7 +109,8 @@ impl Fixture {
                 QUEUE_BYTES >> 10,
                 found.seen >> 10,
             );
-            // The lower bound is the probe interval. The upper bound allows for a busy machine.
+            // Detecting the failure takes at least one keep-alive probe interval. The upper bound allows for
+            // a busy machine.
             assert!(found.after > INTERVAL, "{what}: {found:?}");
             assert!(found.after < 2 * INTERVAL + Duration::from_secs(5), "{what}: {found:?}");
             assert!(found.held <= QUEUE_BYTES, "{what}: {found:?}");

@@ -62,7 +62,7 @@ fn a_flapping_link_costs_the_others_nothing() {
     c.host.wait("all of the other link's", |log| log.received.len() as u64 == rounds * GROUPS);
     assert!(a.host.with(|log| log.unreachable.iter().all(|r| r.0 == b.id)));
     assert_eq!(a.link(c.id, Lane::Log, Direction::Outbound).unwrap().disconnections, 0);
-    // Stop the resets; the link must recover.
+    // The connection resets have stopped, so the link to `b` must recover.
     let since = Instant::now();
     a.wait_up(b.id);
     b.host.with(|log| log.received.clear());

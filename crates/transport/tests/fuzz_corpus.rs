@@ -154,7 +154,7 @@ impl Random {
 #[test]
 fn no_input_panics_or_allocates_a_declared_size() {
     let inputs = inputs();
-    // The corpus must contain the seeds as this version encodes them.
+    // The fuzz corpus must contain each seed input exactly as this version encodes it.
     for (name, bytes) in seeds() {
         assert!(
             inputs.iter().any(|(known, old)| known == name && *old == bytes),
@@ -181,7 +181,7 @@ fn no_input_panics_or_allocates_a_declared_size() {
                     1 => bytes[at] = [0, 1, 0x7f, 0x80, 0xff][random.below(5)],
                     2 => bytes.truncate(at),
                     3 => bytes.insert(at, random.below(256) as u8),
-                    // Duplicate a slice.
+                    // Append a copy of a random part of the input.
                     4 => {
                         let end = at + random.below(bytes.len() - at + 1);
                         let piece = bytes[at..end].to_vec();

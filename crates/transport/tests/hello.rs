@@ -167,7 +167,7 @@ fn bad_frames_are_refused_and_the_stream_survives_some() {
             }
         }
         while !raw.over().await {}
-        // A frame over the limit ends the stream before it is read.
+        // A frame over the size limit ends the stream before the store reads its body.
         let (mut raw, _) = RawStream::greet(&b, hello(0xa, 0xb)).await;
         let data = vec![0u8; 17 << 20].into();
         let giant = pb::RelayedProposal { group: 1, id_low: 1, data, ..Default::default() };
@@ -218,7 +218,7 @@ fn a_newer_stream_replaces_the_older_one() {
         assert_eq!(ack.refusal(), pb::Refusal::Unspecified);
         assert!(first.over().await);
     });
-    // The real store, whose stream the test's client replaced, reconnects by itself.
+    // The test's client posed as store `a` and replaced its stream. Store `a` reconnects by itself.
     eventually("a's own stream", || {
         b.host.with(|log| log.received.clear());
         a.transport.send(b.id, GroupId(1), heartbeat(a.id, b.id, 1));

@@ -29,7 +29,7 @@ const GROUPS: u64 = 500;
 /// Returns the currently allocated bytes.
 fn live_bytes() -> usize {
     let stats = ALLOCATOR.stats();
-    // Reallocations are counted in both totals.
+    // The allocator includes reallocations in both totals, so they need no separate term.
     stats.bytes_allocated - stats.bytes_deallocated
 }
 
@@ -95,7 +95,8 @@ fn an_idle_link_frees_its_buffers() {
             assert_eq!((link.disconnections, link.dropped), (0, 0), "{link:?}");
         }
     }
-    // The limit applies to each of the two directions. Retaining even one frame would add 256 KiB.
+    // The limit on idle memory applies to each of the two directions. Retaining even one frame would add 256
+    // KiB.
     assert!(
         after <= before + 2 * (IDLE_BYTES_MAX + CONNECTIONS * CONNECTION_BYTES),
         "the idle connections still hold {} bytes",

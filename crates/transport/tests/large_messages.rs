@@ -287,7 +287,7 @@ fn a_hot_group_does_not_hold_up_others() {
         waits().waits_for == Some(pontoon_transport::WaitsFor::Credit) && waits().queued_messages > 100
     });
     let before = b.host.with(|log| log.received.len());
-    // Nine other groups each send a tenth as much.
+    // Nine other groups each send a tenth as many entries as the busy group.
     for group in 2..=10 {
         a.host.set_entries(GroupId(group), HOT / 10, 16 << 10);
     }

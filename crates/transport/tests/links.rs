@@ -36,7 +36,7 @@ fn messages_arrive_in_order_on_their_lanes() {
     assert_eq!(control.name, "store-11");
     let inbound = b.link(a.id, Lane::Log, Direction::Inbound).unwrap();
     assert!(inbound.connected && inbound.messages == 100 && inbound.refused_frames == 0);
-    // Responses use b's own outbound connections.
+    // Store `b` responds over its own outbound connections, not over those that `a` opened.
     b.transport.send(a.id, GroupId(1), heartbeat(b.id, a.id, 7));
     a.host.wait("the answer", |log| log.received.len() == 1);
 }
@@ -52,7 +52,7 @@ fn disk_stalls_are_reported_to_peers() {
     let heard = || b.link(a.id, Lane::Control, Direction::Inbound).map(|link| link.disk_waits.as_millis());
     says(3_000);
     eventually("the peer receives the report", || heard() == Some(3_000));
-    // A normal sync duration is not reported.
+    // A disk wait as short as a normal sync is not reported to the peer as a stall.
     says(20);
     eventually("and that it is over", || heard() == Some(0));
 }
@@ -197,7 +197,7 @@ fn a_store_that_comes_back_late_is_dialed_when_it_says_hello() {
     // Retry a few times, because a busy machine may occasionally take longer than the back-off to reconnect.
     for _ in 0..5 {
         b.kill();
-        // Wait until the attempts without back-off are used up and the back-off is long.
+        // Wait until `a` has used up its immediate reconnection attempts and its back-off is long.
         eventually("back-off", || {
             a.link(id, Lane::Control, Direction::Outbound).unwrap().backoff >= Duration::from_secs(2)
         });
@@ -258,7 +258,8 @@ fn messages_queued_on_a_broken_stream_are_reported_once() {
     a.host.with(|log| {
         assert!(log.replies.iter().all(|r| r.1.outcome == ProposalOutcome::NotSent));
         let ids: Vec<u128> = log.replies.iter().map(|r| r.1.id.0).collect();
-        // Exactly the newest proposals are reported, in order. The outcome of the older ones is unknown.
+        // Exactly the newest proposals are reported as not sent, in order. The outcome of the older ones is
+        // unknown.
         let first = u128::from(accepted) - ids.len() as u128 + 1;
         assert_eq!(ids, (first..=u128::from(accepted)).collect::<Vec<_>>());
         // The queue never drained and no new stream opened, so each group is notified of its losses only
@@ -298,7 +299,7 @@ fn a_full_log_lane_does_not_delay_the_control_lane() {
         serial += 1;
         sent.push((Instant::now(), serial));
         a.transport.send(b.id, GroupId(2), heartbeat(a.id, b.id, serial));
-        // Free the received messages.
+        // Free the messages that the receiver has recorded, to bound the test's memory.
         b.host.with(|log| log.received.clear());
         std::thread::sleep(Duration::from_millis(5));
     }
@@ -347,7 +348,7 @@ fn over_the_receive_budget_entries_wait_and_control_goes_on() {
     a.transport.send(b.id, GroupId(2), heartbeat(a.id, b.id, 99));
     b.host.wait("control", |log| log.received.iter().any(|r| r.2.term.0 == 99));
     assert!(b.transport.received_bytes_waiting() <= 1 << 20);
-    // Processing the messages frees the budget.
+    // Processing the received messages (dropping their permits) frees the receive memory budget.
     b.host.hold_permits.store(false, Ordering::Relaxed);
     b.host.with(|log| log.permits.clear());
     eventually("release", || {
@@ -395,7 +396,7 @@ fn a_removed_peer_is_refused() {
         link.last_error.is_some_and(|e| e.contains("unknown_store"))
     });
     assert!(b.transport.links().is_empty());
-    // Add the peer again.
+    // Once `b` adds `a` as a peer again, `a` can reconnect.
     b.knows(&a);
     a.wait_up(b.id);
 }

@@ -76,7 +76,7 @@ fn failed_transfers_are_reported_and_cleaned_up() {
     a.transport.send_snapshot(b.id, GroupId(1), message.clone(), image(50, 1000));
     a.host.wait("refused", |log| log.snapshots_sent.len() == 1);
     b.host.refuse_snapshots.store(false, Ordering::Relaxed);
-    // A chunk is too large.
+    // The snapshot reader returns a chunk above the size limit.
     a.transport.send_snapshot(b.id, GroupId(1), message.clone(), image(1, SNAPSHOT_CHUNK_BYTES_MAX + 1));
     a.host.wait("too large", |log| log.snapshots_sent.len() == 2);
     // The message is not an `InstallSnapshot`.
@@ -192,7 +192,7 @@ fn both_sides_abort_a_stalled_stream() {
     proxy.set(ProxyFault::BlackHole);
     a.host.wait("the transfer is aborted", |log| log.snapshots_sent == [(b.id, GroupId(1), false)]);
     b.host.wait("thrown away", |log| log.sinks_dropped == 1);
-    // Both ends accept the next snapshot.
+    // After the aborted transfer, both sender and receiver accept a new snapshot.
     proxy.set(ProxyFault::Healthy);
     common::eventually("the next one", || {
         let before = a.host.with(|log| log.snapshots_sent.len());
@@ -268,7 +268,7 @@ fn an_abandoned_partial_snapshot_is_discarded() {
     });
     drop(a);
     b.host.wait("thrown away", |log| log.sinks_dropped == 1);
-    // The receiver now accepts snapshots from other senders.
+    // With the partial snapshot discarded, the receiver accepts snapshots from other senders.
     let c = Store::start(0xc);
     b.knows(&c);
     c.knows(&b);

@@ -27,7 +27,7 @@ use crate::Error;
 const CLUSTER: u64 = 1;
 const GROUP: GroupId = GroupId(1);
 
-/// An event for the loop.
+/// An input to the store's event loop.
 enum Input {
     /// Received Raft messages. They count against the transport's receive memory budget until the permit is
     /// dropped.
@@ -172,7 +172,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Writes, sends and applies, in that order, without waiting for the disk or the network.
+    /// Handles the Raft core's output: submits log writes, sends messages and applies committed entries, in
+    /// that order, without waiting for the disk or the network.
     fn handle_ready(&mut self, permit: Option<ReceivePermit>) -> Result<(), Error> {
         let ready = self.raft.ready();
         if let Some(persist) = ready.persist {
@@ -203,7 +204,8 @@ impl Replica {
             self.raft.applied(last);
         }
         if !self.raft.is_leader() {
-            // The outcome of these commands is unknown. Their clients retry with the next leader.
+            // This store is not the leader, so the outcome of any commands that clients wait for is unknown.
+            // The clients retry with the next leader.
             self.waiters.clear();
         }
         Ok(())
@@ -262,7 +264,8 @@ impl EntrySource for TransportHost {
         bytes_max: u64,
     ) -> Option<Vec<Entry>> {
         let entries = self.log.entries(group, prev.next()..last.next(), bytes_max).ok()?;
-        // Checked after the read: another term at `last` means that the log was truncated, and the message is stale.
+        // Check the term after reading the entries: another term at `last` means that the log was truncated,
+        // and the queued append is stale.
         (self.log.term(group, last) == Some(last_term)).then_some(entries)
     }
 }

@@ -48,17 +48,17 @@ pub(crate) struct InboundLane {
     /// The random id of the peer process that opened the current or last stream. It changes when the peer
     /// restarts.
     pub(crate) incarnation: u64,
-    /// The connection attempt number from that stream's handshake, which orders the streams of one peer
-    /// process.
+    /// The connection attempt number from the handshake of the current or last stream. It orders the streams
+    /// of one peer process.
     pub(crate) attempt: u64,
     /// Whether the peer process identified its data directory in the handshake.
     pub(crate) identified: bool,
-    /// Cancels the current stream.
+    /// Cancelling this token closes the peer's current inbound stream.
     pub(crate) stop: CancellationToken,
     /// The id of the current stream; `None` between streams.
     pub(crate) stream: Option<u64>,
     pub(crate) changed: Instant,
-    /// Total duration of all earlier streams.
+    /// Total time for which this connection was up before its current stream.
     pub(crate) connected_before: Duration,
     pub(crate) hellos: u64,
     pub(crate) disconnections: u64,
@@ -111,7 +111,7 @@ impl Acceptor {
         self.duplicates.lock().unwrap_or_else(PoisonError::into_inner).insert(store, incarnation);
     }
 
-    /// Closes all streams of `store` and removes its entries.
+    /// Closes all inbound streams from `store` and removes them from the table of inbound connections.
     pub(crate) fn close(&self, store: StoreId) {
         let mut lanes = self.lock();
         for lane in [Lane::Control, Lane::Log, Lane::Snapshot] {

@@ -26,8 +26,8 @@ struct Inner {
 }
 
 impl CreditBook {
-    /// Creates the table. A quarter of the receive budget is set aside for traffic without flow-control
-    /// credit: control messages, and peers that do not support credits.
+    /// Creates the table of the inbound streams' flow-control credit. A quarter of the receive memory budget
+    /// is set aside for traffic without credit: control messages, and peers that do not support credits.
     pub(crate) fn new(receive_bytes_max: u64, message_bytes_max: u64) -> Arc<Self> {
         let credits =
             Credits::new(receive_bytes_max - receive_bytes_max / 4, INITIAL_CREDIT_BYTES, message_bytes_max);
@@ -58,7 +58,7 @@ impl Inner {
         }
     }
 
-    /// Grants credit to the streams that are waiting for it.
+    /// Grants flow-control credit to the inbound streams whose senders are waiting for it.
     fn serve(&mut self) {
         while let Some((stream, offset)) = self.credits.next_grant() {
             self.send_grant(stream, offset);
@@ -83,7 +83,7 @@ impl Drop for Account {
 }
 
 impl Account {
-    /// Records received bytes. Returns `None` if they exceed the sender's credit.
+    /// Counts received bytes against the stream's flow-control credit. Returns `None` if they exceed it.
     pub(crate) fn received(&self, bytes: u64) -> Option<Charge> {
         let allowed = self.book.lock().credits.received(self.stream, bytes);
         allowed.then(|| Charge { book: Arc::clone(&self.book), stream: self.stream, bytes })

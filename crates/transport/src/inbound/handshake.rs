@@ -29,7 +29,7 @@ pub(crate) struct AcceptedStream {
     shared: Arc<Shared>,
     pub(crate) store: StoreId,
     pub(crate) lane: Lane,
-    /// The process's data-directory identity.
+    /// What the peer process reported about its data directory in the handshake.
     pub(crate) claim: Option<Claim>,
     /// Whether the application has allowed the peer process to act as its store (`Inbound::admit`).
     pub(crate) admitted: bool,
@@ -56,7 +56,7 @@ impl Drop for AcceptedStream {
             lane.connected_before += elapsed;
             lane.changed = Instant::now();
             lane.disconnections += 1;
-            // No reason was recorded, so the underlying connection must have failed.
+            // If no reason for the stream's end was recorded, the underlying connection must have failed.
             lane.last_error = self.ended.take().or_else(|| Some("the connection broke".to_owned()));
         }
     }

@@ -69,7 +69,7 @@ pub(crate) enum Added {
 #[derive(Debug)]
 pub(crate) struct Assembler {
     partial: Vec<Partial>,
-    /// The number of the most recently started message.
+    /// The sequence number of the fragmented message that the peer started most recently.
     last: u64,
     message_bytes_max: usize,
 }
@@ -123,7 +123,7 @@ impl Assembler {
         self.partial.swap_remove(at).finish(ends)
     }
 
-    /// Starts a new message and returns its index in `partial`.
+    /// Starts reassembling a message at its first fragment, and returns its index in `partial`.
     fn begin(&mut self, piece: &pb::Piece, accounts: ChargeAccounts<'_>) -> Result<usize, WireError> {
         if piece.message <= self.last {
             return Err(bad("belongs to a finished message"));

@@ -32,7 +32,8 @@ use crate::wire::{self, Endpoints, Frame};
 /// Timeout for the handshake message (`Hello`) of a new stream.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum replies queued for a peer that is not reading them.
+/// Maximum replies (acknowledgements, ping responses and flow-control grants) queued for a peer that is not
+/// reading them.
 const REPLIES_MAX: usize = 16;
 
 /// An acknowledgement is sent after this many bytes were read. This is frequent enough to show liveness on a
@@ -119,7 +120,7 @@ async fn hello(
         credit: credit.as_mut().map(|credit| *credit.borrow_and_update()),
         ..pb::LaneReply::default()
     };
-    // The channel is new and empty.
+    // Sending the handshake response cannot block, because the reply channel is new and empty.
     let _ = replies.try_send(Ok(reply));
     match checked {
         Ok(accepted_stream) => Some((accepted_stream, credit)),
@@ -163,7 +164,8 @@ async fn serve(
                 reader.credit = Some(more);
                 continue;
             }
-            // No frame is ready, so send the pending reply.
+            // No frame from the peer is ready, so send it the pending acknowledgement, ping response or
+            // flow-control grant.
             Ok(_) = replies.reserve(), if reader.is_reply_due() => {
                 reader.reply(&replies);
                 continue;
@@ -220,7 +222,7 @@ async fn changed(credit: &mut Option<watch::Receiver<u64>>) -> u64 {
 struct Reader {
     /// Number of frames read from the stream, including the handshake.
     frames: u64,
-    /// Bytes since the last reply.
+    /// Bytes read from the stream since the last acknowledgement was sent to the peer.
     unacknowledged: usize,
     /// The number of a ping that still needs a reply.
     pong: Option<u64>,
@@ -303,7 +305,8 @@ impl Reader {
         Ok(Some(taken))
     }
 
-    /// Feeds the frame's fragments to the assembler.
+    /// Passes the frame's fragments of large messages to the assembler, and collects the messages that they
+    /// complete.
     fn assemble(
         &mut self,
         shared: &Arc<Shared>,
@@ -336,7 +339,7 @@ impl Reader {
         Ok(taken)
     }
 
-    /// Returns whether a reply is due.
+    /// Returns whether the peer is due a reply: a ping response, a flow-control grant or an acknowledgement.
     fn is_reply_due(&self) -> bool {
         self.pong.is_some() || self.credit.is_some() || self.unacknowledged >= ACKNOWLEDGE_BYTES
     }
@@ -348,7 +351,8 @@ impl Reader {
             received_frames: self.frames,
             credit: self.credit,
         };
-        // If the channel is full, the pending values are merged into a later reply.
+        // If the reply channel is full, the ping response, the flow-control grant and the acknowledgement
+        // stay pending and go into a later reply.
         if replies.try_send(Ok(reply)).is_ok() {
             self.pong = None;
             self.credit = None;

@@ -60,13 +60,13 @@ pub struct ReceivePermit {
 }
 
 impl ReceivePermit {
-    /// A permit that holds nothing, for tests of [`Inbound`](crate::Inbound) implementations.
+    /// A permit that reserves no memory, for tests of [`Inbound`](crate::Inbound) implementations.
     #[must_use]
     pub fn unlimited() -> Self {
         Self::default()
     }
 
-    /// Returns the bytes that the permit holds.
+    /// Returns the bytes that this permit reserves in the memory budget for received messages.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
@@ -74,7 +74,7 @@ impl ReceivePermit {
 }
 
 impl ReceivePermit {
-    /// Reserves `bytes` more, even if that exceeds the budget.
+    /// Reserves `bytes` more in the memory budget for received messages, even if that exceeds the budget.
     pub(crate) fn grow(&mut self, bytes: u64) {
         if let Some((budget, share)) = &self.held {
             budget.used.fetch_add(bytes, Ordering::AcqRel);
@@ -95,7 +95,7 @@ impl ReceivePermit {
 
 impl Drop for ReceivePermit {
     fn drop(&mut self) {
-        // Release the budget first, before the sender can use the freed credit.
+        // Release the memory reservation before the flow-control credit, which the sender may use at once.
         if let Some((budget, share)) = &self.held {
             budget.used.fetch_sub(self.bytes, Ordering::AcqRel);
             share.used.fetch_sub(self.bytes, Ordering::AcqRel);

@@ -39,7 +39,7 @@ pub(crate) const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 /// HTTP/2 flow-control window per connection, raised for the same reason as [`STREAM_WINDOW_BYTES`].
 pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
-/// Maximum size of a reply. Real replies are tiny.
+/// Maximum size of a peer's reply on an outbound stream, such as an acknowledgement. Real replies are tiny.
 const REPLY_BYTES_MAX: usize = 64 << 10;
 
 /// The error of a connection attempt.
@@ -68,7 +68,7 @@ pub(crate) enum DialError {
     /// The peer's cluster has removed this store.
     #[error("the peer reports that this store was removed from the cluster: {reason}")]
     Removed { reason: String },
-    /// The application did not accept the process that answered as the expected store.
+    /// The dialled process claims to be the expected store, but the local application did not accept it.
     #[error("the peer was not accepted as store {store}: {reason}")]
     NotAdmitted { store: StoreId, reason: String },
     #[error("reached store {found}, not {expected}")]
@@ -96,7 +96,7 @@ impl DialError {
     }
 }
 
-/// The path of `Peer.Lane`.
+/// The HTTP/2 path of the `Peer.Lane` RPC, the stream of Raft messages.
 const LANE_PATH: &str = "/pontoon.peer.v1.Peer/Lane";
 
 /// An open stream whose handshake is complete. Dropping it closes the socket.
@@ -108,7 +108,7 @@ pub(crate) struct Session {
     pub(crate) features: u64,
     /// The initial flow-control credit that the peer granted, in bytes; `None` if unlimited.
     pub(crate) credit: Option<u64>,
-    /// The peer's data-directory identity.
+    /// What the peer process reported about its data directory in the handshake.
     pub(crate) claim: Option<Claim>,
     _channel: Channel,
     _kill: KillOnDrop,
@@ -175,7 +175,8 @@ pub(crate) async fn open_lane(
     frames: FrameStream,
 ) -> Result<Session, DialError> {
     let (channel, kill) = open(&address, config.tls.as_ref(), None).await?;
-    // This mirrors the generated client, but substitutes a custom request body.
+    // Make the call as the generated gRPC client would, but with a request body that encodes the frames
+    // itself.
     let mut body = Some(FrameBody(frames));
     let with_body = channel.clone().map_request(move |request: http::Request<Body>| {
         request.map(|empty| body.take().map_or(empty, Body::new))

@@ -234,13 +234,13 @@ impl Stream for FrameStream {
 
 /// The result of adding an item to a frame.
 enum Added {
-    /// The item was added, or had nothing left to send.
+    /// The queued item was added to the frame, or had nothing left to send.
     Yes,
     /// The frame is full. The item, or its remainder, goes in the next one.
     NoRoom(Item),
     /// The item's group has used its byte quantum, so the item waits for the next round-robin round.
     Later(Item),
-    /// The frame ends here, because the item's entries must be read from disk.
+    /// The frame ends before this append, because its log entries must first be read from disk.
     OnDisk(Item),
 }
 
@@ -424,8 +424,8 @@ impl Builder<'_> {
         let bytes = usize::try_from(charge).unwrap_or(usize::MAX);
         let begun = self.begin_large(group, bytes, || Large {
             group,
-            // This copy is kept only to report a loss. It is cheap, because the entries have already been
-            // moved out of the message.
+            // This copy of the append is kept only to report its loss if the stream breaks. It is cheap,
+            // because the entries have already been moved out of the message.
             item: Item::Raft(group, message.clone()),
             of: pb::PieceOf::Append,
             charge,
@@ -488,7 +488,7 @@ fn read(
     Ok(reads.entries(interval, room)?.filter(follow))
 }
 
-/// Returns a new append for the part of the range that `entries` does not cover.
+/// Returns a new append for the part of `append`'s index range that follows `entries`, if there is any.
 fn remainder(append: &AppendEntries, entries: &[Entry]) -> Option<AppendEntries> {
     let Entries::Interval { last, last_term } = append.entries else { return None };
     let end = entries.last()?;

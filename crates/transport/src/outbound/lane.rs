@@ -13,7 +13,7 @@ use crate::log_limit::LogLimit;
 use crate::send_queue::{QueueLimits, QueueStatus, SendQueue};
 use crate::status::{Direction, Lane, LinkErrorKind, LinkStatus};
 
-/// Pending requests to the task that manages this connection.
+/// Pending requests to the task that manages one outbound peer connection.
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
     pub(crate) address: Option<String>,
@@ -27,9 +27,9 @@ pub(crate) struct Requests {
 /// A request to check whether the first of two processes with the same store id is alive.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Challenge {
-    /// The id of the process that is connected.
+    /// The random id (incarnation) of the peer process that is connected.
     pub(crate) first: u64,
-    /// The id of the process that appeared later.
+    /// The random id (incarnation) of the process that appeared later with the same store id.
     pub(crate) second: u64,
 }
 
@@ -45,7 +45,7 @@ pub(crate) struct PublishedStatus {
     pub(crate) disconnections: u64,
     pub(crate) backoff: Duration,
     pub(crate) probe_interval: Duration,
-    /// Total duration of all earlier streams.
+    /// Total time for which this connection was up before its current stream.
     pub(crate) connected_before: Duration,
     pub(crate) last_error: Option<(LinkErrorKind, String)>,
 }

@@ -100,7 +100,7 @@ struct Driver {
     attempt_started: Option<Instant>,
     session_started: Instant,
     pings: u64,
-    /// The number and send time of the last unanswered probe.
+    /// The ping number and send time of the last unanswered keep-alive probe.
     probed: Option<(u64, Instant)>,
     /// Set while checking whether two live processes have the same store id. Holds the number of a ping sent
     /// to the connected process, and the id of the process that appeared later. A reply to that ping proves
@@ -257,7 +257,8 @@ impl Driver {
                     // Report the peer's feature bits before any message is exchanged with it.
                     self.shared.inbound.features(self.lane.store, session.features);
                 }
-                // Open the queue before `link_up`, so that the callback can send.
+                // Open the send queue before calling `link_up`, so that this application callback can send
+                // messages.
                 self.lane.queue.opened(session.features, session.credit);
                 self.session_started = Instant::now();
                 self.reports_refusal = false;
@@ -386,7 +387,8 @@ impl Driver {
             }
             State::Connecting if moved => self.machine.graceful_reconnect(now, ATTEMPTS_WITHOUT_BACKOFF),
             State::Backoff if moved || heard.is_some() => {
-                // Disabling and enabling resets the back-off and starts an attempt immediately.
+                // Disabling and enabling the reconnect state machine resets its back-off and starts a
+                // connection attempt immediately.
                 self.machine.disable(now);
                 self.machine.set_free_tries(ATTEMPTS_WITHOUT_BACKOFF);
                 self.machine.enable(now);
@@ -413,7 +415,8 @@ impl Driver {
         }
     }
 
-    /// Applies `change` and publishes the current status.
+    /// Applies `change` to the connection's published status, and updates that status from the reconnect
+    /// state machine.
     fn publish(&self, change: impl FnOnce(&mut PublishedStatus)) {
         let stats = self.machine.stats(self.now());
         let mut published = lock(&self.lane.published);

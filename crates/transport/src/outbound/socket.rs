@@ -65,7 +65,8 @@ impl AsyncRead for PeerSocket {
         let poll = Pin::new(&mut self.tcp).poll_read(cx, buf);
         if poll.is_pending() {
             self.switch.reader.register(cx.waker());
-            // Check again: a kill between the first check and registering the waker would not wake this task.
+            // Check again that the socket is alive: a force-close between the first check and registering the
+            // waker would not wake this task.
             self.alive()?;
         }
         poll

@@ -16,12 +16,12 @@ pub(super) struct Credit {
 }
 
 impl Credit {
-    /// Creates the credit of a new stream.
+    /// Creates the flow-control state of a new stream from the peer's initial grant; `None` is unlimited.
     pub(super) fn new(granted: Option<u64>) -> Self {
         Self { granted, ..Self::default() }
     }
 
-    /// Returns the remaining credit; `None` if unlimited.
+    /// Returns the remaining flow-control credit in bytes; `None` if unlimited.
     pub(super) fn left(&self) -> Option<u64> {
         self.granted.map(|granted| granted.saturating_sub(self.charged))
     }
@@ -30,12 +30,12 @@ impl Credit {
         self.starved.is_some()
     }
 
-    /// Returns whether a credit request is pending.
+    /// Returns whether a request for more flow-control credit is waiting to be sent to the peer.
     pub(super) fn wants(&self) -> bool {
         self.wants.is_some()
     }
 
-    /// Takes the pending credit request.
+    /// Takes the pending request for more flow-control credit, to send it to the peer.
     pub(super) fn take_wants(&mut self) -> Option<u64> {
         self.wants.take()
     }
@@ -53,7 +53,8 @@ impl Credit {
     pub(super) fn sent(&mut self, charge: u64, starved: Option<u64>, beyond: u64) {
         self.charged += charge;
         let Some(needed) = starved.map(|charge| self.charged.saturating_add(charge)) else { return };
-        // Check again, because the peer may have granted more credit while the frame was being built.
+        // Request credit only if it is still too low: the peer may have granted more while the frame was
+        // being built.
         if self.granted.is_some_and(|granted| granted < needed) {
             (self.starved, self.wants) = (Some(needed), Some(needed.saturating_add(beyond)));
         }

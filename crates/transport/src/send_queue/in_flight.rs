@@ -4,7 +4,8 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// Consecutive frames share one record up to this size, so many small frames cost no more memory than a few large ones.
+/// Consecutive unacknowledged frames are tracked in one record up to this total size, so many small frames
+/// cost no more memory than a few large ones.
 const RUN_BYTES: usize = 16 << 10;
 
 /// Lower bound of the adaptive limit on unacknowledged bytes. It equals the number of bytes after which the
@@ -19,10 +20,10 @@ const QUEUEING_DELAY_MAX: Duration = Duration::from_millis(50);
 /// Consecutive unacknowledged frames that are tracked as one record.
 #[derive(Clone, Copy, Debug)]
 struct Run {
-    /// The number of its last frame.
+    /// The sequence number of the last frame in this record.
     last: u64,
     bytes: usize,
-    /// The time at which its last frame was written.
+    /// The time at which the last frame in this record was written to the stream.
     written_at: Instant,
 }
 
@@ -38,8 +39,8 @@ pub(super) struct InFlight {
     limit: usize,
     /// The minimum observed round-trip time.
     rtt_min: Duration,
-    /// The time at which the limit was last decreased. Frames written before then cannot cause another
-    /// decrease.
+    /// The time at which the limit on unacknowledged bytes was last decreased. Frames written before then
+    /// cannot cause another decrease.
     decreased_at: Option<Instant>,
 }
 

@@ -71,7 +71,7 @@ pub(crate) struct Events {
     pub(crate) not_sent: Vec<(GroupId, EntryId, Term, u64)>,
 }
 
-/// A run of items taken from the queue, in order.
+/// Messages that the frame builder has taken from the send queue, in order.
 #[derive(Debug, Default)]
 pub(crate) struct Batch {
     pub(crate) items: Vec<Item>,
@@ -84,7 +84,8 @@ pub(crate) struct Batch {
 pub(crate) enum FrameInput {
     /// The first frame of a stream.
     Hello(Box<pb::Hello>),
-    /// Any combination of a ping, items and fragments.
+    /// A frame after the handshake: any combination of a ping, queued messages and fragments of large
+    /// messages.
     Items(Content),
 }
 
@@ -96,13 +97,13 @@ pub(crate) struct Content {
     pub(crate) batch: Batch,
     /// Maximum bytes of fragments in this frame.
     pub(crate) fragment_bytes_max: usize,
-    /// The space available to this frame.
+    /// The in-flight window space and flow-control credit that this frame may use.
     pub(crate) room: SendCapacity,
     /// The peer's feature bits.
     pub(crate) features: u64,
 }
 
-/// The amount that may be written to the stream now.
+/// The number of bytes that the in-flight window and the flow-control credit allow a stream to send now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SendCapacity {
     pub(crate) bytes: usize,
@@ -115,7 +116,7 @@ pub(crate) struct SendCapacity {
 }
 
 impl SendCapacity {
-    /// Returns whether anything may be sent.
+    /// Returns whether the in-flight window (the limit on unacknowledged bytes) allows sending anything.
     pub(crate) fn any(self) -> bool {
         self.bytes > 0 || self.allows_oversized
     }
@@ -131,7 +132,7 @@ pub(crate) struct Sent {
     pub(crate) appends: Vec<GroupId>,
     /// The flow-control credit that the frame's messages consume, in bytes.
     pub(crate) charge: u64,
-    /// The credit that the next message needs, if the remaining credit did not cover it.
+    /// The flow-control credit that the next queued message needs, if the remaining credit did not cover it.
     pub(crate) starved: Option<u64>,
     /// Whether the next message is waiting for a disk read, and not for space in the in-flight window.
     pub(crate) reads: bool,
@@ -141,7 +142,7 @@ pub(crate) struct Sent {
 }
 
 impl Sent {
-    /// Resets the value for the next frame, keeping its allocations.
+    /// Resets the counts and lists for the next frame, keeping their allocations.
     pub(crate) fn clear(&mut self) {
         (self.messages, self.bytes, self.cancelled, self.charge) = (0, 0, 0, 0);
         self.starved = None;
@@ -159,7 +160,7 @@ impl Sent {
     }
 }
 
-/// Cumulative counters.
+/// The cumulative traffic counters of a send queue.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Counters {
     pub(crate) messages: u64,

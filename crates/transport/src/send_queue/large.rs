@@ -40,7 +40,7 @@ pub(crate) struct Large {
     pub(crate) of: pb::PieceOf,
     /// The flow-control credit that the message consumes, in bytes.
     pub(crate) charge: u64,
-    /// The unsent part of its encoding.
+    /// The part of the encoded message that has not been sent yet.
     pub(crate) rest: VecDeque<Bytes>,
 }
 
@@ -76,7 +76,7 @@ pub(super) struct FragmentedSends {
     /// Large forwarded commands whose first fragment has not been sent yet. Each group sends at most one at a
     /// time.
     commands: VecDeque<RelayedProposal>,
-    /// Total size of the data in `commands`.
+    /// Total payload size of the large forwarded commands that wait in `commands`.
     command_bytes: usize,
 }
 
@@ -136,7 +136,7 @@ impl FragmentedSends {
         }
     }
 
-    /// Returns the unsent bytes of the messages in progress.
+    /// Returns the unsent bytes of the large messages that are being sent in fragments.
     pub(super) fn bytes(&self) -> usize {
         self.under_way.iter().map(|large| large.total - large.sent).sum()
     }

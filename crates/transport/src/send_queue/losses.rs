@@ -32,7 +32,8 @@ impl Losses {
         self.older_until = 0;
     }
 
-    /// Records the groups that have appends in the newest frame.
+    /// Records the groups that have appends in the frame just sent, so that they can be notified of a loss if
+    /// the stream breaks.
     pub(super) fn record_in_flight(&mut self, groups: impl Iterator<Item = GroupId>) {
         self.newer.extend(groups);
     }
@@ -48,7 +49,7 @@ impl Losses {
         }
     }
 
-    /// Reports all groups with appends in flight, after the stream broke.
+    /// Records a message loss for every group with unacknowledged appends, after the stream broke.
     pub(super) fn lose_in_flight(&mut self) {
         let older = std::mem::take(&mut self.older);
         let newer = std::mem::take(&mut self.newer);

@@ -36,7 +36,7 @@ fn proposal(id: u128, bytes: usize) -> Item {
 fn take(queue: &SendQueue, epoch: u64) -> Option<usize> {
     match queue.poll_frame_input(epoch, &Context::from_waker(Waker::noop()), true) {
         Poll::Ready(Some(FrameInput::Items(Content { batch, .. }))) => {
-            // All items fit in the frame.
+            // Tell the queue that all items fit in the frame.
             queue.sent(epoch, [].into_iter(), &mut Sent::default(), false);
             Some(batch.items.len())
         }
@@ -95,7 +95,7 @@ fn a_broken_stream_reports_queued_and_in_flight_messages() {
         let mut sent = Sent { messages: 1, appends: vec![GroupId(group)], ..Sent::default() };
         queue.sent(epoch, [].into_iter(), &mut sent, true);
     };
-    // The handshake was frame 1.
+    // The handshake was frame 1, so this append is frame 2.
     sent(1);
     queue.acknowledged(2);
     sent(2);
@@ -231,7 +231,7 @@ fn an_oversized_message_requests_an_acknowledgement_and_is_sent_alone() {
         panic!("one item waits");
     };
     assert_eq!(room, SendCapacity { bytes: (100 << 10) - 48, allows_oversized: false, credit: u64::MAX });
-    // The item did not fit, so the frame was empty.
+    // Return the proposal to the queue: it did not fit in the in-flight window, so the frame was empty.
     queue.sent(epoch, items.into_iter(), &mut Sent::default(), false);
     // The peer would not acknowledge a mere 48 bytes unprompted, so the queue sends one ping to request that.
     queue.ping(5);
@@ -322,7 +322,8 @@ fn small_commands_overtake_large_ones() {
     assert_eq!((ends.len(), sent.messages), (3, 3));
     assert!(ends[0] > LARGE - FRAGMENT_BYTES_MAX && ends[2] < 2 * FRAGMENT_BYTES_MAX, "{ends:?}");
     assert_eq!((queue.status().messages, queue.status().bytes), (0, 0));
-    // A command that has not started when the stream breaks is reported as not sent.
+    // A large forwarded command whose first fragment has not been sent when the stream breaks is reported as
+    // not sent.
     queue.push([proposal(5, LARGE), proposal(6, LARGE)]).unwrap();
     let _ = queue.pieces(epoch, FRAGMENT_BYTES_MAX, &mut sent);
     queue.close();

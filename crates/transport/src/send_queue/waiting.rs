@@ -19,7 +19,8 @@ use super::item::{Batch, Item};
 /// frame.
 pub(crate) const TAKE_ITEMS_MAX: usize = 64;
 
-/// An empty queue frees its allocation above this capacity, so an idle peer costs almost no memory.
+/// An empty send queue frees its allocation if it has capacity for more items than this, so an idle peer
+/// costs almost no memory.
 pub(crate) const KEEP_CAPACITY: usize = 16;
 
 #[derive(Debug, Default)]
@@ -118,7 +119,8 @@ impl Waiting {
         }
     }
 
-    /// Returns whether the group is paused or has deferred items, behind which its other items must wait.
+    /// Returns whether the group's next items must wait, because the group is paused during a fragmented
+    /// message or has items deferred to a later round-robin round.
     fn waits(&self, group: GroupId) -> bool {
         self.deferred_counts.contains_key(&group) || self.paused.contains(&group)
     }
@@ -153,7 +155,7 @@ impl Waiting {
             }
         }
         self.deferred = stay;
-        // Deferred items go ahead of newer ones.
+        // Items deferred from an earlier round-robin round go ahead of newer ones.
         for item in first.into_iter().rev() {
             self.push_front(item);
         }
@@ -178,8 +180,8 @@ impl Waiting {
         }
     }
 
-    /// Ends a frame. The items in `first` return to the front of the queue, and those in `later` are deferred
-    /// to the next round-robin round. Returns the length of `first`.
+    /// Takes back the items that the frame builder did not send. Those in `first` return to the front of the
+    /// queue, and those in `later` are deferred to the next round-robin round. Returns the length of `first`.
     pub(super) fn built(
         &mut self,
         first: impl DoubleEndedIterator<Item = Item>,

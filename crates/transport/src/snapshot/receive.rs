@@ -24,7 +24,8 @@ use crate::snapshot_io::SNAPSHOT_CHUNK_BYTES_MAX;
 use crate::status::Lane;
 use crate::wire::{self, Endpoints, cut};
 
-/// How long a call waits for an earlier call of the same snapshot to hand over its partial data.
+/// How long an incoming gRPC call waits for an earlier call of the same snapshot transfer to hand over the
+/// partially received snapshot.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a new incoming snapshot waits for the previous one to be discarded, before it is rejected as
@@ -79,7 +80,8 @@ async fn receive(shared: &Arc<Shared>, frames: &mut Streaming<pb::SnapshotFrame>
     let ends = Endpoints { from, to: shared.config.store };
     let (image, begins) = (header.image, header.offset);
     let call = CancellationToken::new();
-    // Cancel the token on return, so that a later call does not wait for this one.
+    // Cancel this call's token on return, so that a later gRPC call of the same snapshot does not wait for
+    // this one to hand over its data.
     let _over = call.clone().drop_guard();
     // If an earlier gRPC call for this snapshot is still open, take over its partial data first. Accepting
     // the handshake below closes that call, which would otherwise discard the data.
@@ -182,8 +184,8 @@ async fn stage(
             // The sink failed or rejected the snapshot, so stop reading.
             result = &mut staging.writer.written => return Err(ended_early(result)),
             () = call.cancelled() => Err(failed("its sender has begun another call")),
-            // The token is cancelled when the peer is removed, and also when a newer connection replaces this
-            // one.
+            // The stream's `stop` token is cancelled when the peer is removed, and also when a newer
+            // connection replaces this one.
             () = accepted_stream.stop.cancelled() => Err(failed("closed here: no longer a peer")),
             part = next(frames, idle_limit) => part,
         };

@@ -24,7 +24,7 @@ pub(crate) struct Chunk {
 pub(crate) struct Position {
     /// The number of bytes before this position.
     pub(crate) offset: u64,
-    /// The CRC32C of those bytes.
+    /// The CRC32C of the snapshot's bytes before this position.
     pub(crate) crc32c: u32,
 }
 
@@ -34,15 +34,15 @@ impl Position {
     }
 }
 
-/// The sender's state.
+/// The sender's progress in one snapshot transfer, with the chunks that it may have to resend.
 #[derive(Debug, Default)]
 pub(crate) struct Outgoing {
-    /// The position up to which the receiver has acknowledged.
+    /// The position up to which the receiver has acknowledged the snapshot.
     answered: Position,
-    /// The chunks read after that position, oldest first.
+    /// The chunks that were read from the snapshot but not yet acknowledged, oldest first.
     kept: Vec<Chunk>,
     kept_bytes: u64,
-    /// Index in `kept` of the next chunk to send. `sent` is its position.
+    /// Index in `kept` of the next chunk to send. The field `sent` is that chunk's position in the snapshot.
     next: usize,
     sent: Position,
 }
@@ -55,7 +55,7 @@ impl Outgoing {
         self.answered
     }
 
-    /// Returns the next buffered chunk and its offset.
+    /// Returns the next buffered chunk to send and its offset in the snapshot, and advances past it.
     pub(crate) fn next_kept(&mut self) -> Option<(u64, Chunk)> {
         let piece = self.kept.get(self.next)?.clone();
         self.next += 1;
@@ -76,7 +76,7 @@ impl Outgoing {
         self.kept.push(piece);
     }
 
-    /// Returns the position that the current call has reached.
+    /// Returns the position up to which the current gRPC call has sent the snapshot.
     pub(crate) fn sent(&self) -> Position {
         self.sent
     }
@@ -95,13 +95,13 @@ impl Outgoing {
 pub(crate) enum Arrived {
     /// The chunk is next in sequence and must be written.
     New,
-    /// The chunk was already written in an earlier call.
+    /// The receiver already wrote this chunk during an earlier gRPC call of the transfer.
     Known,
     /// The chunk is out of sequence.
     Misplaced,
 }
 
-/// The receiver's state.
+/// The receiver's progress in one snapshot transfer.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Incoming {
     has: Position,
@@ -112,7 +112,7 @@ impl Incoming {
         self.has
     }
 
-    /// Returns whether a call can start at `offset` without leaving a gap.
+    /// Returns whether the sender can resume the snapshot at `offset` without leaving a gap.
     pub(crate) fn continues(&self, offset: u64) -> bool {
         offset <= self.has.offset
     }
@@ -157,7 +157,7 @@ mod tests {
             let (mut outgoing, mut incoming, mut staged) = (Outgoing::default(), Incoming::default(), Vec::new());
             let mut breaks = breaks.into_iter();
             loop {
-                // The call fails after `pieces_max` chunks, or its response is lost.
+                // The simulated gRPC call fails after `pieces_max` chunks, or its response is lost.
                 let (pieces_max, answer_lost) = breaks.next().unwrap_or((usize::MAX, false));
                 prop_assert!(incoming.continues(outgoing.begin().offset));
                 let (mut ended, mut broken) = (false, false);

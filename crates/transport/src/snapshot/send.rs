@@ -29,7 +29,7 @@ use crate::wire;
 /// Maximum chunks buffered between the disk and the connection.
 const CHUNKS_WAITING_MAX: usize = 2;
 
-/// Connect timeout.
+/// Timeout for opening a snapshot connection to a peer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of consecutive retries in which the receiver acknowledges no new data. With back-off they
@@ -37,7 +37,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// follower needs.
 const TRIES_MAX: u32 = 5;
 
-/// Delay before the first retry. It grows linearly with each further retry.
+/// Delay before the first retry of a failed snapshot gRPC call. It grows linearly with each further retry.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 #[derive(Debug, thiserror::Error)]
@@ -115,7 +115,7 @@ fn turns(shared: &Shared, peer: &Peer) -> Option<[OwnedSemaphorePermit; 2]> {
     Some([of_peer, of_all])
 }
 
-/// The result of a successful call.
+/// The progress of a snapshot transfer after a successful gRPC call.
 enum Progress {
     /// The receiver has written this segment of the snapshot, and more segments follow.
     More,
@@ -176,7 +176,7 @@ type ReadChunk = io::Result<(Option<Chunk>, Box<dyn SnapshotReader>)>;
 enum Source {
     Idle(Box<dyn SnapshotReader>),
     Reading(JoinHandle<ReadChunk>),
-    /// The reader has finished or failed.
+    /// The snapshot reader has reached the end or failed.
     Over,
 }
 
@@ -240,11 +240,11 @@ async fn segment(
 /// How much of the snapshot was written to one gRPC call.
 #[derive(Clone, Copy)]
 enum FeedOutcome {
-    /// The rest of the snapshot.
+    /// The call carried all the rest of the snapshot.
     Image,
-    /// A full segment; the rest of the snapshot needs further calls.
+    /// The call carried a full segment (4 MiB); the rest of the snapshot needs further calls.
     Segment,
-    /// The call ended early; its response has the reason.
+    /// The gRPC call ended before its chunks were sent; its response has the reason.
     Interrupted,
 }
 

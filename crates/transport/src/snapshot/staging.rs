@@ -12,7 +12,7 @@ use crate::error::Refused;
 use crate::snapshot::resume::Incoming;
 use crate::snapshot_io::SnapshotSink;
 
-/// Maximum chunks queued for the writer thread.
+/// Maximum chunks queued for the thread that writes an incoming snapshot to disk.
 const CHUNKS_WAITING_MAX: usize = 2;
 
 pub(crate) fn failed(reason: impl Into<String>) -> Refused {
@@ -21,7 +21,7 @@ pub(crate) fn failed(reason: impl Into<String>) -> Refused {
 
 /// An incoming snapshot that is being written to disk.
 pub(crate) struct Staging {
-    /// The transfer's id; 0 if it cannot be resumed.
+    /// The id that the sender chose for this snapshot transfer; 0 if the transfer cannot be resumed.
     pub(crate) image: u64,
     pub(crate) from: StoreId,
     pub(crate) group: GroupId,
@@ -34,10 +34,10 @@ pub(crate) struct Staging {
 /// other snapshot.
 pub(crate) struct Parked(pub(crate) Staging);
 
-/// A message to the writer thread.
+/// A message to the thread that writes an incoming snapshot to disk.
 pub(crate) enum WriterMessage {
     Chunk(Bytes),
-    /// All chunks were received and verified.
+    /// All chunks of the snapshot were received and verified, so it can be made durable.
     Finish,
 }
 

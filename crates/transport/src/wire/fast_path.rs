@@ -111,7 +111,7 @@ fn append_entries(
     if prev_term > term {
         return None;
     }
-    // The remaining fields are entries. Count them before allocating.
+    // The append's remaining fields are log entries. Count them before allocating.
     let (mut rest, mut count) = (Cursor(fields.0), 0);
     while !rest.is_empty() {
         if rest.key()? != keys::APPEND_ENTRIES {
@@ -127,7 +127,7 @@ fn append_entries(
     let (mut index, mut last_term) = (prev, prev_term);
     while !fields.is_empty() {
         fields.key()?;
-        // This cannot overflow, because both the first index and the count are bounded.
+        // The log index cannot overflow, because both the first index and the entry count are bounded.
         index += 1;
         let entry = entry(fields.bytes()?, frame, index, keep)?;
         if entry.term.0 < last_term.max(1) || entry.term.0 > term {

@@ -20,10 +20,11 @@ use crate::error::WireError;
 const ENTRY_COMMAND: u32 = 5;
 const PROPOSAL_DATA: u32 = 4;
 
-/// Data below this size is copied into the surrounding buffer, which is as cheap as a separate slice.
+/// A command below this size is copied into the encoding buffer, which is as cheap as keeping it as a
+/// separate zero-copy slice.
 const SLICE_BYTES_MIN: usize = 4096;
 
-/// An append-only list of slices.
+/// An encoded message under construction, as an append-only list of byte slices.
 #[derive(Default)]
 struct Rope {
     slices: VecDeque<Bytes>,
@@ -85,7 +86,7 @@ pub(crate) fn append(group: GroupId, message: Message, entries: &[Entry]) -> Vec
     rope.finish()
 }
 
-/// Encodes a proposal.
+/// Encodes a forwarded proposal as a list of byte slices, without copying a large command.
 pub(crate) fn proposal(mut proposal: RelayedProposal) -> VecDeque<Bytes> {
     let data = std::mem::take(&mut proposal.data);
     let mut rope = Rope::default();

@@ -18,7 +18,7 @@ pub(super) const MESSAGE_FROM: u8 = key(2, VARINT);
 pub(super) const MESSAGE_TO: u8 = key(3, VARINT);
 pub(super) const MESSAGE_TERM: u8 = key(4, VARINT);
 pub(super) const MESSAGE_APPEND: u8 = key(9, LENGTH);
-/// The only key that takes two bytes.
+/// The protobuf key of `RaftMessage.doubt`, the only key here that takes two bytes.
 pub(super) const MESSAGE_DOUBT: u64 = (18 << 3) | FIXED64 as u64;
 
 pub(super) const APPEND_PREV_INDEX: u8 = key(1, VARINT);

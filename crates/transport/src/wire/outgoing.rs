@@ -102,7 +102,7 @@ fn fixed_len(number: u64) -> usize {
     if number == 0 { 0 } else { 9 }
 }
 
-/// Returns the encoded length of a message without its body.
+/// Returns the encoded length of a Raft message's header fields, such as its group, replicas and term.
 fn head_len(group: GroupId, message: &Message) -> usize {
     number_len(group.0)
         + number_len(message.from.number)

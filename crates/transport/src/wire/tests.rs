@@ -170,7 +170,7 @@ fn report() -> impl Strategy<Value = Report> {
     )
 }
 
-/// Generates a message that can be coalesced.
+/// Generates a message that can be coalesced: a heartbeat, a heartbeat reply or an append acknowledgement.
 fn beat() -> impl Strategy<Value = (GroupId, Message)> {
     let numbers = (1..3u64, 1..3u64);
     (any::<u64>(), numbers, [0..=NUMBER_MAX, 0..=NUMBER_MAX, 0..=NUMBER_MAX], 0..4u8).prop_map(
@@ -259,7 +259,7 @@ fn messages_of(encoded: &[u8]) -> Vec<Bytes> {
     messages
 }
 
-/// Changes some bytes of an encoding.
+/// Corrupts `encoded` by applying the random mutations in `changes`.
 fn change(encoded: &mut Vec<u8>, changes: Vec<(prop::sample::Index, u8, u8)>) {
     for (at, byte, how) in changes {
         if encoded.is_empty() {

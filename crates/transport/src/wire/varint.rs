@@ -14,7 +14,7 @@ pub(super) fn take(input: &mut &[u8]) -> Option<u64> {
 fn take_multi_byte(input: &mut &[u8]) -> Option<u64> {
     let mut value = 0;
     for (i, byte) in input.iter().take(10).enumerate() {
-        // The tenth byte may hold only the 64th bit.
+        // The tenth byte of a varint may hold only the value's 64th bit.
         if i == 9 && *byte > 1 {
             return None;
         }

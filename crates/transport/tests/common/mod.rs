@@ -85,7 +85,7 @@ impl Host {
         self.changed.notify_all();
     }
 
-    /// Waits until `what` holds.
+    /// Waits until the record of the transport's callbacks satisfies `what`.
     #[track_caller]
     pub fn wait(&self, why: &str, what: impl Fn(&Log) -> bool) {
         let until = Instant::now() + TIMEOUT;
@@ -427,7 +427,7 @@ pub fn entries_of(message: &Message) -> &[Entry] {
 pub struct FakeSnapshot {
     pub left: usize,
     pub piece: Bytes,
-    /// Delay before each chunk.
+    /// Delay before each snapshot chunk is returned.
     pub pause: Duration,
 }
 
@@ -467,9 +467,9 @@ pub struct Proxy {
     pub address: SocketAddr,
     fault: Arc<AtomicU8>,
     pub accepted: Arc<AtomicUsize>,
-    /// Bytes read from the dialers.
+    /// Bytes that the proxy has read from the stores that dialled it.
     pub taken: Arc<AtomicUsize>,
-    /// Closes all connections when its value changes.
+    /// The proxy closes all its connections when this value changes.
     resets: tokio::sync::watch::Sender<u64>,
     _runtime: Runtime,
 }
@@ -521,7 +521,7 @@ async fn carry(
     mut from: tokio::net::tcp::OwnedReadHalf,
     mut to: tokio::net::tcp::OwnedWriteHalf,
     fault: Arc<AtomicU8>,
-    // Counts the dialer's bytes; `None` in the response direction.
+    // Counts the bytes read from the dialling store; `None` when forwarding responses to it.
     taken: Option<Arc<AtomicUsize>>,
 ) {
     let upward = taken.is_some();
@@ -544,8 +544,8 @@ async fn carry(
             taken.fetch_add(n, Ordering::Relaxed);
         }
         if is(ProxyFault::NeverReads) && upward {
-            // This data was read just before the fault began. Drop it, or the other side would take it as a
-            // sign of life.
+            // The proxy read this data just before the fault began. Drop it, or the receiving store would
+            // take it as a sign that the connection is alive.
             lost = true;
             continue;
         }

@@ -56,7 +56,8 @@ struct Fetched {
 }
 
 impl Fetched {
-    /// Returns the prefetched entries for `wanted`, if it is this range or an unsent suffix of it.
+    /// Returns the prefetched log entries for `wanted`, if `wanted` is the prefetched index range or an
+    /// unsent suffix of it.
     fn of(&self, wanted: Interval) -> Option<&[Entry]> {
         if (Interval { prev: self.interval.prev, ..wanted }) != self.interval {
             return None;
@@ -76,8 +77,8 @@ impl Reads {
         &*self.source
     }
 
-    /// Returns the range's entries up to `bytes_max`, but at least one. Returns `None` if the range has been
-    /// truncated or compacted.
+    /// Returns the log entries of `interval` up to `bytes_max`, but at least one. Returns `None` if they have
+    /// been truncated or compacted.
     pub(super) fn entries(
         &mut self,
         interval: Interval,
@@ -124,13 +125,14 @@ impl Reads {
         }));
     }
 
-    /// Returns `Ready` when no read is in progress.
+    /// Returns `Ready` when no prefetch of log entries from disk is in progress.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if let Some(task) = &mut self.under_way {
             match ready!(Pin::new(task).poll(cx)) {
                 Ok(fetched) => self.fetched = fetched,
                 Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-                // The runtime is shutting down, which also ends this stream.
+                // The prefetch task was cancelled because the runtime is shutting down, which also ends this
+                // stream.
                 Err(_) => return Poll::Pending,
             }
             self.under_way = None;

@@ -201,7 +201,7 @@ fn a_large_message_progresses_under_load() {
         peer.take(&fixture.next().expect("the queue is never empty under this load"));
         frames += 1;
     }
-    // There are 64 fragments, sent in every other frame.
+    // The large append has 64 fragments, which are sent in every other frame.
     assert!((64..=140).contains(&frames), "{frames}");
 }
 
@@ -280,7 +280,7 @@ fn no_fragments_are_sent_to_a_peer_without_the_feature() {
 fn groups_are_served_round_robin() {
     let sizes: Vec<_> = (1..=10).map(|group| (group, 10_000)).collect();
     let mut fixture = Fixture::new(FEATURES, &sizes);
-    // The busy group has one long range and many short ones.
+    // The busy group queues one append of 1,000 entries and many appends of one entry.
     fixture.push(1, 0, 1000);
     for n in 1000..2000 {
         fixture.push(1, n, n + 1);

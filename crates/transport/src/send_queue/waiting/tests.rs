@@ -43,12 +43,12 @@ fn a_group_that_used_its_quantum_waits_for_the_next_round() {
         if items.peek().map(name).is_some_and(|name| name.0 == 2) {
             break;
         }
-        // The busy group sends one item per round.
+        // The busy group sends one item per round-robin round.
         before += 1;
         let later: Vec<Item> = items.skip(1).collect();
         waiting.built([].into_iter(), later.into_iter());
     }
-    // The busy group got only a few rounds before the other group's item.
+    // The busy group got only a few round-robin rounds before the other group's item was sent.
     assert!(before <= 16, "{before}");
 }
 
