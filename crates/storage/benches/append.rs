@@ -65,7 +65,7 @@ trait Engine {
     fn prepare(&mut self, groups: u64, entries: u64);
     /// Submits the prepared batch. Returns once fewer than `in_flight` batches are in flight.
     fn commit(&mut self, in_flight: usize);
-    /// Bytes written so far.
+    /// Returns the bytes that the engine has written to disk so far.
     fn written(&self) -> u64 {
         0
     }
@@ -300,7 +300,8 @@ fn serve(which: &str, Load { groups, entries, in_flight }: Load, round_bytes: us
         times.clear();
         let (cpu_before, written) = (cpu(), engine.written());
         if in_flight > 1 {
-            // The first batch of a repetition only fills the pipeline.
+            // The first batch of a repetition is not timed: it only puts a write in flight before the
+            // measured ones.
             engine.prepare(groups, entries);
             engine.commit(in_flight);
         }
@@ -356,7 +357,7 @@ impl Measured {
         self.turns.push(numbers.map(Duration::from_nanos).collect());
     }
 
-    /// Discards the results so far.
+    /// Discards this engine's measurements so far.
     fn reset(&mut self) {
         (self.turns, self.cpu, self.written) = (Vec::new(), Duration::ZERO, 0);
     }

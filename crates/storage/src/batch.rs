@@ -2,7 +2,8 @@
 
 use pontoon_raft_core::types::{Entry, GroupId, HardState, LogIndex, ReplicaId, SnapshotMeta, Term};
 
-/// Sequence number of a batch. Numbers follow submission order without gaps and continue across restarts.
+/// Sequence number of a write batch. Numbers follow submission order without gaps and continue across
+/// restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BatchSeq(pub u64);
 

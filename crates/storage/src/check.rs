@@ -76,7 +76,7 @@ pub struct Violation {
     pub store: usize,
     /// The second store, if the violation was found by comparing two stores.
     pub other: Option<usize>,
-    /// The group.
+    /// The group in which the violation occurred.
     pub group: GroupId,
     /// The log index, if the violation concerns an entry.
     pub index: Option<LogIndex>,
@@ -91,7 +91,7 @@ pub struct Violation {
 pub struct Findings {
     /// Number of groups with records on at least one store.
     pub groups: usize,
-    /// Number of events in all histories.
+    /// Number of recorded events (appends, votes, commits and so on) examined, over all groups and stores.
     pub events: u64,
     /// Number of entries compared, counting each store's copy separately.
     pub entries: u64,

@@ -34,13 +34,13 @@ const CHUNK_KEYS: usize = 1024;
 /// The checkpoint rate limit is multiplied by this factor for each further segment by which the journal
 /// exceeds its size limit.
 const RATE_FACTOR_PER_SEGMENT: u32 = 4;
-/// The thread's nice value.
+/// The nice value (scheduling priority) of the checkpoint thread.
 const NICE: i32 = 10;
 
 /// The store has failed or is closing.
 struct Stopped;
 
-/// Runs until the store is closed or has failed.
+/// The checkpoint thread's main loop. Runs until the store is closed or has failed.
 pub(crate) fn run(shared: &Shared) {
     // Checkpoints are not urgent and should not take CPU from client requests. If the process may not change
     // its priority, the thread keeps the default.
@@ -91,7 +91,7 @@ struct Checkpoint<'a> {
 
 /// Rate limiter for a checkpoint's writes to sled.
 struct RateLimiter {
-    /// Time of the last write.
+    /// Time of the checkpoint's last write to sled.
     since: Instant,
     /// Delay from the last write to the next one, while the journal is within its size limit.
     rest: Duration,
@@ -264,11 +264,13 @@ impl<'a> Checkpoint<'a> {
         if !garbage.is_empty() {
             self.wait_durable()?;
         }
-        // Update the metadata before deleting entries, so that a crash in between does not look like data loss.
+        // Write the groups' metadata to sled before deleting their entries there, so that a crash in between
+        // does not look like data loss.
         if !first.is_empty() {
             self.apply(first)?;
         }
-        // Delete before copying: a copied entry may have the same index as a deleted one.
+        // Delete obsolete entries from sled before writing those copied from the journal: a copied entry may
+        // have the same index as a deleted one.
         for ColdGarbage { group, range } in garbage {
             self.remove(group, range)?;
         }

@@ -72,7 +72,7 @@ impl<'a> Change<'a> {
     reason = "a value lives for one loop iteration, and the large variant is the common one"
 )]
 pub(crate) enum Item {
-    /// Marks the start of a batch.
+    /// Marks the start of a write batch within a journal record.
     Batch,
     Group(Change<'static>),
     Note {
@@ -285,7 +285,8 @@ mod tests {
         }
     }
 
-    /// Existing data directories contain these bytes. Changing them requires a new format version.
+    /// Pins the encoding of a write batch, which existing data directories contain. Changing it requires a
+    /// new format version.
     #[test]
     fn the_bytes_are_those_of_format_1() {
         let mut bytes = Vec::new();

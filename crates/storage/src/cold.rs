@@ -34,7 +34,7 @@ const TAG_CONTENTS: u8 = b's';
 pub(crate) struct Changes {
     /// The new value of each key; `None` removes the key.
     map: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
-    /// Bytes of keys and values.
+    /// Total size of the keys and values in this batch.
     pub(crate) bytes: usize,
 }
 
@@ -61,10 +61,10 @@ impl Changes {
     }
 }
 
-/// Called with each key and value of a scan.
+/// A callback that a scan of the database calls with each key and value.
 pub(crate) type Visit<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<(), DecodeError>;
 
-/// An ordered map on disk.
+/// An ordered map on disk that holds the data checkpointed from the journal (the cold tier).
 pub(crate) trait Cold: Send + Sync + fmt::Debug {
     /// Applies `changes` atomically: after a crash, either all or none are present.
     fn apply(&self, changes: Changes) -> io::Result<()>;
@@ -78,7 +78,7 @@ pub(crate) trait Cold: Send + Sync + fmt::Debug {
     fn page(&self, after: &[u8], bytes_max: usize) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>>;
     /// Visits all keys in order.
     fn scan(&self, visit: Visit<'_>) -> io::Result<()>;
-    /// Returns the size on disk.
+    /// Returns the database's size on disk, in bytes.
     fn disk_bytes(&self) -> io::Result<u64>;
 }
 
@@ -123,7 +123,7 @@ pub(crate) fn contents_key() -> Vec<u8> {
     vec![TAG_CONTENTS]
 }
 
-/// A decoded key.
+/// A decoded key of the checkpoint database (the cold tier), which says what its value holds.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Key {
     Meta(GroupId),
@@ -218,7 +218,7 @@ impl Meta {
     }
 }
 
-/// A group that was destroyed.
+/// The stored record of a group whose local replica was destroyed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Tombstone {
     pub(crate) as_of: u64,
@@ -258,7 +258,7 @@ pub(crate) fn put_entry(changes: &mut Changes, group: GroupId, index: LogIndex, 
     }
 }
 
-/// Returns the number of chunks for an entry of this encoded length.
+/// Returns the number of chunks (database values) in which a log entry of this encoded length is stored.
 pub(crate) fn pieces(encoded_len: usize) -> u32 {
     encoded_len.div_ceil(VALUE_BYTES_MAX).max(1) as u32
 }

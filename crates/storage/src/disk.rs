@@ -237,7 +237,7 @@ fn open_with_retry(open: impl Fn() -> io::Result<File>) -> io::Result<File> {
 #[derive(Debug)]
 pub struct RealDisk {
     dir: PathBuf,
-    /// The directory itself, kept open for `sync_names`.
+    /// An open handle to the directory, which `sync_names` syncs.
     handle: File,
     read_only: bool,
 }
@@ -335,7 +335,8 @@ impl RealFile {
             let flags = i32::try_from(rustix::fs::OFlags::DIRECT.bits()).ok()?;
             let open = || OpenOptions::new().write(true).custom_flags(flags).open(&self.path);
             let file = open_with_retry(open).ok()?;
-            // The path may refer to a different file by now.
+            // After a rename the path may refer to a different file, so check that both handles have the same
+            // inode.
             let same = rustix::fs::fstat(&file).ok()?;
             let own = rustix::fs::fstat(&self.file).ok()?;
             ((same.st_dev, same.st_ino) == (own.st_dev, own.st_ino)).then_some(file)

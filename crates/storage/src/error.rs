@@ -16,7 +16,7 @@ pub enum OpenError {
         "{dir} is in use by another process (its LOCK file is held): a data directory belongs to one process; stop the other one or choose another directory"
     )]
     Locked {
-        /// The directory.
+        /// The locked data directory.
         dir: String,
     },
     /// The directory to be read contains no store.
@@ -24,7 +24,7 @@ pub enum OpenError {
         "{dir} holds no log store: there is no MARKER in it, and nothing else of a store; give the data directory of a store that has been started"
     )]
     NoStore {
-        /// The directory.
+        /// The directory in which no store was found.
         dir: String,
     },
     /// A file system operation failed.
@@ -34,7 +34,7 @@ pub enum OpenError {
     Io {
         /// The operation that failed.
         action: &'static str,
-        /// The file or directory that it was applied to.
+        /// The file or directory on which the operation failed.
         path: String,
         /// The underlying error.
         source: io::Error,
@@ -44,7 +44,7 @@ pub enum OpenError {
         "{file} has format version {found}, and this program knows up to {known}: it was written by a newer version; start that one, or wipe this data directory and rejoin as a learner"
     )]
     NewerFormat {
-        /// The file.
+        /// The file with the newer format version.
         file: String,
         /// The file's format version.
         found: u32,
@@ -56,7 +56,7 @@ pub enum OpenError {
         "{file} belongs to another store (journal {found:016x}, expected {expected:016x}): files of two stores are mixed; {REJOIN}"
     )]
     Foreign {
-        /// The file.
+        /// The file that belongs to another store.
         file: String,
         /// The journal id in the file. Each data directory has its own random journal id.
         found: u64,
@@ -66,7 +66,7 @@ pub enum OpenError {
     /// A required file is missing.
     #[error("{file} is missing: {rule}; {REJOIN}")]
     MissingFile {
-        /// The file or segment.
+        /// The missing file or journal segment.
         file: String,
         /// The reason why the file is required.
         rule: &'static str,
@@ -76,13 +76,13 @@ pub enum OpenError {
         "{file}, offset {offset}: {what}; this is corruption, not a torn write, because {evidence}; {REJOIN}"
     )]
     Damaged {
-        /// The file.
+        /// The corrupt file.
         file: String,
         /// Byte offset in the file.
         offset: u64,
-        /// The check that failed.
+        /// The integrity check that the data failed.
         what: String,
-        /// The reason why this cannot be a torn write.
+        /// The reason why the corruption cannot be a torn write.
         evidence: String,
     },
     /// The sequence numbers of the journal's write batches have a gap.
@@ -90,13 +90,13 @@ pub enum OpenError {
         "{file}, offset {offset}: expected batch {expected}, found batch {found}: batches are missing; {REJOIN}"
     )]
     SequenceGap {
-        /// The file.
+        /// The journal segment file in which the gap was found.
         file: String,
         /// Byte offset in the file.
         offset: u64,
         /// The batch number expected at this offset.
         expected: u64,
-        /// The batch number found there.
+        /// The batch number found instead of the expected one.
         found: u64,
     },
     /// The journal ends before a batch that the `MARKER` file records as durable, so acknowledged writes are
@@ -105,9 +105,9 @@ pub enum OpenError {
         "the journal ends at batch {found}, but batch {reached} was durable when MARKER was written: acknowledged writes are lost; {REJOIN}"
     )]
     ShorterThanMarker {
-        /// The last batch found.
+        /// The number of the last write batch found in the journal.
         found: u64,
-        /// The last batch known to have been durable.
+        /// The number of the last write batch that the `MARKER` file records as durable.
         reached: u64,
     },
     /// The sled database (the cold tier) lacks a checkpoint that the `MARKER` file records as complete.
@@ -127,13 +127,13 @@ pub enum OpenError {
     ColdIncomplete {
         /// Path of the sled database.
         path: String,
-        /// Number of keys found.
+        /// Number of keys found in the sled database.
         found_keys: u64,
-        /// Bytes of keys and values found.
+        /// Bytes of keys and values found in the sled database.
         found_bytes: u64,
-        /// Number of keys according to the digest.
+        /// Number of keys that the sled database should have, according to its stored digest.
         expected_keys: u64,
-        /// Bytes of keys and values according to the digest.
+        /// Bytes of keys and values that the sled database should have, according to its stored digest.
         expected_bytes: u64,
     },
     /// The sled database (the cold tier) cannot be opened or read.
@@ -149,9 +149,9 @@ pub enum OpenError {
     /// A group's log or state is inconsistent.
     #[error("group {group}: {what}; {REJOIN}")]
     Group {
-        /// The group.
+        /// The id of the inconsistent group.
         group: u64,
-        /// The violated invariant.
+        /// The invariant that the group's log or state violates.
         what: String,
     },
 }
@@ -168,7 +168,7 @@ impl OpenError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the store accepts no more writes: {reason}; restart the process when the cause is removed")]
 pub struct StoreFailed {
-    /// The first failure.
+    /// The first error that made the store fail.
     pub reason: Arc<str>,
 }
 
@@ -187,26 +187,26 @@ pub enum InitializeError {
         "this directory belongs to cluster {found_cluster:016x}, store {found_store:016x}, not to cluster {cluster:016x}, store {store:016x}: use the right directory, or an empty one"
     )]
     Foreign {
-        /// The requested cluster id.
+        /// The cluster id that the caller passed to `initialize`.
         cluster: u64,
-        /// The requested store id.
+        /// The store id that the caller passed to `initialize`.
         store: u64,
-        /// The cluster id in the existing header.
+        /// The cluster id in the directory's existing `HEADER` file.
         found_cluster: u64,
-        /// The store id in the existing header.
+        /// The store id in the directory's existing `HEADER` file.
         found_store: u64,
     },
-    /// A field is too long.
+    /// The store's name or one of its addresses is too long for the `HEADER` file.
     #[error("header field {field} has {len} bytes, at most {max} are allowed: shorten it")]
     TooLong {
-        /// The field's name.
+        /// The name of the header field that is too long.
         field: &'static str,
         /// The field's length in bytes.
         len: usize,
-        /// The limit.
+        /// The maximum length of the field, in bytes.
         max: usize,
     },
-    /// Writing the file failed.
+    /// Writing the `HEADER` file failed.
     #[error("cannot write the store's header: {0}")]
     Io(#[from] io::Error),
     /// The store has failed and accepts no writes.
@@ -223,13 +223,13 @@ pub enum NoteError {
         "a note's key may have {key_max} bytes and its value {value_max}, this one has {key} and {value}: store larger values in files"
     )]
     TooLong {
-        /// Length of the key.
+        /// Length of the rejected note's key, in bytes.
         key: usize,
-        /// Length of the value.
+        /// Length of the rejected note's value, in bytes.
         value: usize,
-        /// Maximum key length.
+        /// Maximum length of a note's key, in bytes.
         key_max: usize,
-        /// Maximum value length.
+        /// Maximum length of a note's value, in bytes.
         value_max: usize,
     },
     /// The store has failed and accepts no writes.

@@ -28,11 +28,11 @@ pub(crate) struct EntryLocation {
 
 /// Sentinel offset: a checkpoint has moved the entry from the journal to sled (the cold tier).
 const COLD: u32 = u32::MAX;
-/// Sentinel offset: recovery has not found the entry yet.
+/// Sentinel offset: recovery has not yet found the entry in the journal or in sled.
 const NOWHERE: u32 = u32::MAX - 1;
 
 impl EntryLocation {
-    /// Placeholder for an entry that recovery has not found yet.
+    /// Placeholder location of a log entry that recovery has not yet found in the journal or in sled.
     pub(crate) const MISSING: Self = Self { batch: 0, offset: NOWHERE, shape: LenAndKind::MISSING };
 
     /// A location in the journal, at `offset` within `batch`. Batches are far below 4 GiB; see `BATCH_BYTES_MAX`.
@@ -73,8 +73,8 @@ pub(crate) struct ColdGarbage {
     pub(crate) range: Range<u64>,
 }
 
-/// The index of one group. An idle group stays small: its configuration is kept encoded, and little is
-/// allocated besides the entry locations.
+/// The in-memory state of one group and the locations of its log entries. An idle group stays small: its
+/// configuration is kept encoded, and little is allocated besides the entry locations.
 #[derive(Debug)]
 pub(crate) struct GroupIndex {
     pub(crate) replica: ReplicaId,
@@ -225,7 +225,7 @@ impl GroupIndex {
     }
 
     fn push_place(&mut self, place: EntryLocation) {
-        // Grow by half: doubling could use twice the memory needed.
+        // Grow the list of entry locations by half: doubling could use twice the memory needed.
         if self.places.len() == self.places.capacity() && self.places.len() >= 64 {
             self.places.reserve_exact(self.places.len() / 2);
         }
@@ -354,7 +354,7 @@ impl GroupIndex {
         self.commit = self.commit.max(meta.index);
     }
 
-    /// Drops all entries.
+    /// Drops all of the group's log entries, and adds those that must be deleted from sled to `garbage`.
     pub(crate) fn clear(&mut self, group: GroupId, garbage: &mut Vec<ColdGarbage>) {
         self.note_garbage(group, self.first_index()..self.last_index().next(), garbage);
         self.places = VecDeque::new();
@@ -385,7 +385,8 @@ impl GroupIndex {
         }
         self.note_garbage(group, self.first_index()..meta.index.next(), garbage);
         self.places.drain(..(meta.index.0 - self.base_index.0) as usize);
-        // Compaction leaves the old capacity allocated. Shrink it if less than half is in use.
+        // Log compaction leaves the capacity of the list of entry locations unchanged. Shrink it if less than
+        // half is in use.
         if self.places.capacity() > 64 && self.places.len() < self.places.capacity() / 2 {
             self.places.shrink_to(self.places.len() + self.places.len() / 4);
         }
@@ -452,7 +453,7 @@ impl GroupIndex {
             + self.terms.capacity() * size_of::<(LogIndex, Term)>()
     }
 
-    /// Returns the index of the first entry that recovery did not find.
+    /// Returns the index of the first log entry that recovery found neither in the journal nor in sled.
     pub(crate) fn first_missing(&self) -> Option<LogIndex> {
         let at = self.places.iter().position(|p| p.is_missing())?;
         Some(self.first_index() + at as u64)

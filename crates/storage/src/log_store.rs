@@ -1,4 +1,4 @@
-//! The public handle.
+//! `LogStore`, the public handle for reading and writing the logs of all groups.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -181,8 +181,8 @@ impl LogStore {
     /// Queues a batch for the writer thread, or fails it immediately if that thread has exited.
     fn enqueue(&self, mut state: MutexGuard<'_, State>, pending: Pending) {
         if state.writer_gone {
-            // The writer thread has exited, so no earlier callbacks are outstanding. Calling this one here
-            // preserves their order.
+            // The writer thread has exited, so no earlier batch's `done` callback is outstanding. Calling
+            // this batch's callback here preserves their order.
             drop(state);
             (pending.done)(Err(closed_error()));
         } else {
@@ -470,10 +470,11 @@ impl LogStore {
 }
 
 thread_local! {
-    /// Buffer for encoding batches.
+    /// Per-thread buffer for encoding write batches.
     static SCRATCH: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
-/// Maximum capacity of `SCRATCH` that a thread retains. Typical batches are smaller.
+/// Maximum capacity of the encoding buffer `SCRATCH` that a thread retains. Typical write batches are
+/// smaller.
 const SCRATCH_BYTES_MAX: usize = 256 << 10;
 
 /// An encoded batch. Encoding happens before the store's lock is taken.

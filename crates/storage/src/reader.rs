@@ -20,7 +20,7 @@ const READ_BYTES_MAX: usize = 1 << 20;
 
 /// The location to read an entry from.
 enum Source {
-    /// Encoded, in memory.
+    /// The encoded entry, from the in-memory cache of recent write batches.
     Memory(Bytes),
     /// In the journal: segment, offset and encoded length.
     Journal(Arc<Segment>, u64, usize),

@@ -70,12 +70,12 @@ pub struct GroupRecords {
     pub entries: Vec<Entry>,
 }
 
-/// One event of a history.
+/// One event in a group's history on this store, with the write batch that recorded it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Recorded {
     /// The number of the write batch that recorded the event.
     pub batch: u64,
-    /// The event.
+    /// The change to the group's log or state.
     pub event: Event,
 }
 
@@ -86,7 +86,7 @@ pub enum Event {
     Created(ReplicaId),
     /// The group's state as a checkpoint stored it in sled. It summarizes all earlier events.
     AsOf(Box<Base>),
-    /// Term and vote.
+    /// The replica stored this term and vote.
     HardState(HardState),
     /// A snapshot replaced the entire log.
     Snapshot(Box<SnapshotMeta>),
@@ -105,16 +105,16 @@ pub enum Event {
     Leads(Term),
     /// The log was compacted up to and including this snapshot's index.
     Compact(Box<SnapshotMeta>),
-    /// The group was destroyed here.
+    /// The group's replica on this store was destroyed.
     Destroyed,
 }
 
 /// A group's state as of one write batch, as a checkpoint stored it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Base {
-    /// The replica.
+    /// The id of the group's replica on this store.
     pub replica: ReplicaId,
-    /// Term and vote.
+    /// The replica's term and vote.
     pub hard_state: HardState,
     /// The last recorded commit index.
     pub commit: LogIndex,
@@ -231,8 +231,8 @@ fn temp_place() -> String {
     std::env::temp_dir().display().to_string()
 }
 
-/// Removes the temporary copy, with retries: sled's threads may hold its files briefly after its handle is
-/// dropped.
+/// Removes the temporary copy of the sled database, with retries: sled's threads may hold its files briefly
+/// after its handle is dropped.
 fn remove(copies: tempfile::TempDir) {
     const ATTEMPTS_MAX: u32 = 100;
     let path = copies.path().to_owned();
@@ -261,7 +261,7 @@ fn no_marker(disk: &dyn Disk, has_header: bool) -> OpenError {
     }
 }
 
-/// Accumulates the group histories during reading.
+/// Collects each group's history of events while the sled database and the journal are read.
 #[derive(Default)]
 struct HistoryBuilder<'a> {
     whole: &'a [GroupId],

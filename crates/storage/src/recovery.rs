@@ -39,7 +39,7 @@ const REOPEN_AFTER_KEYS: u64 = 10_000;
 pub struct RecoveryReport {
     /// The directory was empty, and a new store was created.
     pub created: bool,
-    /// Number of groups.
+    /// Number of groups recovered.
     pub groups: usize,
     /// Number of entries in all logs.
     pub entries: u64,
@@ -63,23 +63,23 @@ pub struct RecoveryReport {
 /// The location of a torn record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornTail {
-    /// The segment file.
+    /// The journal segment file that holds the torn record.
     pub file: String,
     /// Byte offset of the record in the file.
     pub offset: u64,
     /// The number of the first write batch that the record would have held.
     pub batch: u64,
-    /// The check that the record failed.
+    /// The integrity check that the torn record failed.
     pub reason: String,
 }
 
 /// A recovered store whose threads have not started yet.
 pub(crate) struct Recovered {
     pub(crate) shared: Shared,
-    /// The segment in which the writer resumes, at `offset`.
+    /// The journal segment in which writing resumes, at `offset`.
     pub(crate) segment: Arc<Segment>,
     pub(crate) offset: u64,
-    /// The number of the next segment file.
+    /// The number to use in the name of the next new segment file.
     pub(crate) next_file: u64,
     pub(crate) report: RecoveryReport,
 }

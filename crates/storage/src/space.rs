@@ -25,7 +25,7 @@ pub enum Space {
 pub struct NoSpace {
     /// The directory of the log store, or of the state machine that lacks space.
     pub dir: String,
-    /// The configured reserve, in MiB.
+    /// The disk space that is configured to stay free, in MiB.
     pub reserve_mib: u64,
 }
 
@@ -46,7 +46,8 @@ impl AtomicSpace {
         self.0.store(space as u8, Relaxed);
     }
 
-    /// Degrades the status to at least `Low`, after a write was prevented by a lack of space.
+    /// Degrades the free-space status to `Low`, unless it is already worse, after a write was prevented by a
+    /// lack of space.
     pub(crate) fn at_best_low(&self) {
         self.0.fetch_max(Space::Low as u8, Relaxed);
     }
@@ -58,7 +59,8 @@ impl AtomicSpace {
 pub struct SpaceReport(Arc<(AtomicSpace, Mutex<Option<NoSpace>>)>);
 
 impl SpaceReport {
-    /// Reports the status of the file system of `dir`, relative to the reserve that the state machine needs there.
+    /// Reports the free-space status of the file system of `dir`, where the state machine needs
+    /// `reserve_bytes` to stay free.
     pub fn set(&self, space: Space, dir: &Path, reserve_bytes: u64) {
         let shortage = (space != Space::Enough)
             .then(|| NoSpace { dir: dir.display().to_string(), reserve_mib: reserve_bytes >> 20 });

@@ -66,9 +66,9 @@ impl LiveSegment {
         Self { segment, first_batch, batches: Vec::new() }
     }
 
-    /// Records the offset of the next batch.
+    /// Records the offset of the next write batch in this segment.
     pub(crate) fn push_batch(&mut self, offset: u32) {
-        // Grow by a quarter: doubling could use twice the memory needed.
+        // Grow the list of batch offsets by a quarter: doubling could use twice the memory needed.
         if self.batches.len() == self.batches.capacity() {
             self.batches.reserve_exact((self.batches.len() / 4).max(64));
         }
@@ -82,17 +82,18 @@ impl LiveSegment {
     }
 }
 
-/// A failure to create a spare segment.
+/// A failure to preallocate a journal segment.
 #[derive(Debug)]
 pub(crate) struct SpareError {
     pub(crate) what: String,
-    /// The writer was blocked on this segment, so the attempt was allowed to use the space reserve.
+    /// Whether the journal's writer was blocked on this segment, so that the preallocation was allowed to use
+    /// the disk space that is normally kept free.
     pub(crate) urgent: bool,
 }
 
 /// All state protected by the store's single lock. The lock is held only briefly, and never during I/O.
 pub(crate) struct State {
-    /// Boxed, so that the map's empty buckets stay small.
+    /// Each group's state and entry locations. Boxed, so that the map's empty buckets stay small.
     pub(crate) groups: GroupMap<Box<GroupIndex>>,
     pub(crate) tombs: GroupMap<TombstoneState>,
     pub(crate) notes: BTreeMap<String, Note>,
@@ -103,7 +104,7 @@ pub(crate) struct State {
     pub(crate) committing: bool,
     /// Bytes of submitted batches that are not durable.
     pub(crate) pending_bytes: u64,
-    /// The number of the next batch.
+    /// The sequence number that the next submitted write batch gets.
     pub(crate) next_batch: u64,
     /// All batches up to and including this one are durable.
     pub(crate) durable: u64,
@@ -113,7 +114,7 @@ pub(crate) struct State {
     pub(crate) kept_segments: usize,
     /// Empty segments ready for writing, in id order. Their ids follow that of the newest live segment.
     pub(crate) spares: VecDeque<Arc<Segment>>,
-    /// The writer needs a segment of at least this size.
+    /// Set while the journal's writer waits for a preallocated segment of at least this size.
     pub(crate) spare_wanted: Option<u64>,
     /// The error of the last attempt to preallocate a segment, if it failed.
     pub(crate) spare_error: Option<SpareError>,
@@ -196,7 +197,7 @@ pub(crate) struct Shared {
     pub(crate) spare_work: Signal,
     /// Wakes the checkpoint thread: a segment may be due for a checkpoint.
     pub(crate) checkpoint_work: Signal,
-    /// Notified when `durable`, `spares` or `failed` changes.
+    /// Notified when more write batches become durable, the preallocated segments change, or the store fails.
     pub(crate) progress: Signal,
 }
 
@@ -315,7 +316,7 @@ impl State {
     pub(crate) fn number(&mut self, bytes: &Bytes) -> u64 {
         let number = self.next_batch;
         self.next_batch += 1;
-        // After a failure, batches only get an error and are not cached.
+        // Once the store has failed or closed, a submitted batch only gets an error, so it is not cached.
         if self.takes_writes() {
             self.pending_bytes += bytes.len() as u64;
             self.recent.push(bytes.clone());

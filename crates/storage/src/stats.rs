@@ -1,4 +1,4 @@
-//! Counters.
+//! The log store's statistics.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -10,11 +10,11 @@ use pontoon_measure::Histogram;
 pub struct Stats {
     /// Journal syncs, one per group commit. Syncs that prepare new segments are not counted.
     pub syncs: u64,
-    /// Group commits (rounds). Each is one record and one sync.
+    /// Group commits (rounds). Each writes one or more batches with one journal record and one sync.
     pub rounds: u64,
-    /// Batches written.
+    /// Write batches written to the journal.
     pub batches: u64,
-    /// Entries written.
+    /// Log entries written to the journal.
     pub entries: u64,
     /// Bytes of records written to the journal. Excludes the overhead of block alignment: the rewritten start
     /// of a record's first block and the zero padding of its last block.
@@ -23,13 +23,13 @@ pub struct Stats {
     pub pending_bytes: u64,
     /// Bytes in the cache of recent batches, including batches that are not yet durable.
     pub cached_bytes: u64,
-    /// Number of groups.
+    /// Number of groups with a replica on this store.
     pub groups: u64,
-    /// Segments with live data, including the one being written.
+    /// Journal segments with live data, including the one being written.
     pub live_segments: u64,
-    /// Segments ready to be written.
+    /// Preallocated, empty journal segments that are ready to be written.
     pub spare_segments: u64,
-    /// Checkpoints completed. Each frees one segment.
+    /// Checkpoints completed. Each moves the live data of one journal segment to sled and frees the segment.
     pub checkpoints: u64,
     /// Entries that checkpoints moved to sled.
     pub checkpoint_entries: u64,
@@ -43,9 +43,9 @@ pub struct Stats {
     pub cold_rewrites: u64,
     /// Reads that missed the cache and went to the journal or to sled.
     pub disk_reads: u64,
-    /// Duration of the most recent sync, in microseconds.
+    /// Duration of the most recent journal sync, in microseconds.
     pub last_sync_micros: u64,
-    /// Duration of the longest sync, in microseconds.
+    /// Duration of the longest journal sync, in microseconds.
     pub sync_micros_max: u64,
     /// Time that the current group commit has been in flight, in microseconds, or 0 if there is none. A
     /// growing value indicates a stalled disk.

@@ -255,7 +255,7 @@ fn a_term_that_begins_twice() {
         rewrite(&disks[2], ENTRIES_9, |body| change_entry(body, 9, 3, 4, None));
         rewrite(&disks[2], COMMIT_9, |body| replace(body, &9u64.to_le_bytes(), &8u64.to_le_bytes()));
     };
-    // The violation is reported against both stores that have the term's entries from the other leader.
+    // The violation is reported against both stores that have the entries of term 4 from its real leader.
     let disks = good_cluster();
     corrupt(&disks);
     let found = check_recovery(&disks).violations;
@@ -267,12 +267,12 @@ fn a_term_that_begins_twice() {
 
 #[test]
 fn two_votes_in_a_term() {
-    // A second vote, after the vote for store 1 in term 1.
+    // Store 3 casts a second vote in term 1, after its vote for store 1.
     let corrupt = |disks: &[MemoryDisk; 3]| {
         rewrite(&disks[2], 4, |body| add_field(body, HAS_HARD_STATE, &hard_state_bytes(1, 2)));
     };
     finds(corrupt, Rule::OneVotePerTerm, (2, None), None, "in term 1");
-    // The vote is retracted.
+    // Store 2 retracts its vote in term 1.
     let corrupt = |disks: &[MemoryDisk; 3]| {
         let mut nobody = 1u64.to_le_bytes().to_vec();
         nobody.extend([0; 17]);
@@ -287,7 +287,7 @@ fn a_term_that_goes_down() {
         rewrite(&disks[0], TERM_2, |body| add_field(body, HAS_HARD_STATE, &hard_state_bytes(1, 1)));
     };
     finds(corrupt, Rule::TermsNeverDecrease, (0, None), None, "from 2 to 1");
-    // The hard state is older than the log.
+    // Store 1's hard state has a lower term than its log entries.
     let corrupt = |disks: &[MemoryDisk; 3]| {
         rewrite(&disks[0], 5, |body| replace(body, &hard_state_bytes(2, 2), &hard_state_bytes(1, 1)));
     };
@@ -296,12 +296,12 @@ fn a_term_that_goes_down() {
 
 #[test]
 fn logs_that_do_not_match() {
-    // A different entry with the same index and term.
+    // Store 3 has a different entry from the other stores at the same index and term.
     let corrupt = |disks: &[MemoryDisk; 3]| {
         rewrite(&disks[2], 4, |body| change_entry(body, 4, 1, 1, Some(&[7; 20])));
     };
     finds(corrupt, Rule::LogMatching, (2, Some(0)), Some(4), "two different entries");
-    // The logs share an entry but differ before it.
+    // The logs of stores 1 and 2 share entry 10 but differ before it.
     let corrupt = |disks: &[MemoryDisk; 3]| {
         rewrite(&disks[1], ENTRIES_9, |body| change_entry(body, 9, 3, 2, None));
         rewrite(&disks[1], COMMIT_9, |body| replace(body, &9u64.to_le_bytes(), &8u64.to_le_bytes()));
@@ -334,7 +334,7 @@ fn two_entries_that_are_committed_at_one_index() {
     let corrupt = |disks: &[MemoryDisk; 3]| {
         rewrite(&disks[2], ENTRIES_9, |body| change_entry(body, 9, 3, 2, None));
     };
-    // The violation is reported against both stores that committed the other entry.
+    // The violation is reported against stores 1 and 2, which committed a different entry 9 from store 3.
     let disks = good_cluster();
     corrupt(&disks);
     let found = check_recovery(&disks).violations;
@@ -367,7 +367,8 @@ fn configurations_that_do_not_follow() {
     finds(corrupt, Rule::ConfigurationChain, (2, None), Some(2), "configuration differs");
 }
 
-/// Two voters change at once. All stores have the entry, so each gets a violation.
+/// A configuration entry replaces two voters at once, without a joint configuration. All stores have the
+/// entry, so the checker reports a violation for each.
 #[test]
 fn a_configuration_that_jumps() {
     // Use fresh disks: a leftover file from another store, such as a spare segment, would not match these

@@ -132,7 +132,7 @@ fn a_long_log_that_was_compacted_opens_again_at_any_time() {
         store = LogStore::open(dir.path(), options.clone()).expect("it was closed in order").0;
         let kept = all_entries(&store, 1).len() as u64;
         assert_eq!(kept, 10 + 200 * rounds_after, "after {rounds_after} rounds");
-        // Start the next iteration without a backlog.
+        // Compact the entire log, so that the next iteration starts without old entries.
         let last = fill(&store, 0);
         compact_to(&store, 1, last);
     }
@@ -169,19 +169,19 @@ fn a_backlog_is_kept_in_the_journal_and_idle_groups_are_moved() {
         }
         last
     };
-    // Write about ten more segments.
+    // Write about ten more journal segments of uncompacted entries.
     write(&store, 80);
     settles(&store, 12);
     let stats = store.stats();
     assert!(stats.live_segments >= 9, "it is kept: {stats:?}");
     assert!((42..100).contains(&stats.checkpoint_entries), "the idle groups' entries are moved: {stats:?}");
     assert_eq!(store.expiring(1).iter().map(|(group, _)| group.0).collect::<Vec<_>>(), [1]);
-    // Exceed the retention limit.
+    // Write more uncompacted entries than the journal may retain (`kept_segments_max`).
     let last = write(&store, 160);
     settles(&store, 22);
     assert!(store.stats().checkpoint_entries > 300, "{:?}", store.stats());
     assert_eq!(all_entries(&store, 1).len() as u64, last);
-    // The follower has caught up.
+    // Compact the log, as a leader does once its lagging follower has caught up.
     compact_to(&store, 1, last);
     write(&store, 16);
     settles(&store, 4);
@@ -199,7 +199,7 @@ fn a_shrinking_backlog_is_not_checkpointed() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = LogStore::open(dir.path(), keeping(60)).unwrap();
     put(&store, (1..=GROUPS + 1).map(create).collect()).unwrap();
-    // Twenty segments, each with entries of every group.
+    // Fill twenty journal segments, each with entries of every group.
     for n in 0..80 {
         put(&store, (1..=GROUPS).map(|group| append(group, n + 1, 1, 1, 1000)).collect()).unwrap();
     }
@@ -236,7 +236,7 @@ fn writes_above_the_checkpoint_rate_are_throttled_and_the_journal_stays_bounded(
     let (store, _) = LogStore::open(dir.path(), options).unwrap();
     put(&store, vec![create(1)]).unwrap();
     let (mut most, mut beyond) = (0, 0);
-    // Write 24 MiB, which is 96 segments.
+    // Write 24 MiB, which is 96 journal segments.
     for n in 0..384 {
         put(&store, vec![append(1, n * 64 + 1, 64, 1, 1024)]).unwrap();
         let live = store.stats().live_segments;
@@ -247,7 +247,8 @@ fn writes_above_the_checkpoint_rate_are_throttled_and_the_journal_stays_bounded(
         most >= bound,
         "it was not written to fast enough to show anything: at most {most} live segments"
     );
-    // Allow some overshoot: a slow disk can delay a checkpoint, and backpressure rises only gradually.
+    // Allow the journal to overshoot its size limit somewhat: a slow disk can delay a checkpoint, and
+    // backpressure rises only gradually.
     assert!(most <= 3 * bound, "at most {most} live segments, {beyond} times beyond {bound}");
     assert_eq!(all_entries(&store, 1).len(), 64 * 384);
 }
@@ -281,7 +282,7 @@ fn ten_times_append_and_compact_stays_bounded_on_disk() {
             first += 200;
             wait_for_checkpoints();
         }
-        // Keep a few entries, as for a lagging follower.
+        // Compact all but a few entries, as a leader does for a slightly lagging follower.
         compact_to(&store, 1, first - 1 - 10);
         sizes.push(disk_bytes(dir.path()) >> 20);
     }
@@ -371,7 +372,8 @@ fn the_index_is_small_for_busy_and_for_idle_groups() {
         let bytes = (store.index_bytes() - empty) as f64 / live as f64;
         assert!(bytes <= 24.0, "{bytes} bytes for each of {live} entries");
     };
-    // Check at every size, because a table that doubles wastes the most just past a power of two.
+    // Check the index's memory per entry at every log length, because a table that doubles wastes the most
+    // just past a power of two.
     for n in 0..700 {
         put(&store, vec![append(1, n * 100 + 1, 100, 1, 0)]).unwrap();
         if n >= 2 {

@@ -91,7 +91,7 @@ fn threads_that_commit_at_once_share_rounds_and_each_waits_for_its_own() {
                 });
             }
         });
-        // Closing completes the batches that are still queued.
+        // Closing the store writes the batches that are still queued.
         let other = store.clone();
         store.close();
         let stats = other.stats();
@@ -113,7 +113,7 @@ fn ranges_are_bounded_by_bytes_and_checked() {
         put(&store, vec![create(1), append(1, 1, 10, 1, 52)]).unwrap();
         let g = GroupId(1);
         let log = store.reader(g);
-        // Each entry counts 100 bytes.
+        // Each entry counts as 100 bytes against the byte limit of a read.
         assert_eq!(log.extent(index_range(1, 11), 250), LogIndex(3));
         assert_eq!(log.entries(index_range(1, 11), 250).unwrap().len(), 2);
         assert_eq!(log.extent(index_range(4, 11), 1), LogIndex(5), "at least one");

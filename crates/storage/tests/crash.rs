@@ -24,7 +24,8 @@ const CHILD: &str = "PONTOON_CRASH_CHILD";
 const MOMENT: &str = "PONTOON_CRASH_MOMENT";
 /// Number of unacknowledged batches to keep in flight, so that group commits hold several.
 const IN_FLIGHT: u64 = 8;
-/// Log messages that the store emits at the most interesting crash points.
+/// Log messages that the store emits at critical steps. The test kills the writer process right after one of
+/// them.
 const CRASH_POINTS: [&str; 9] = [
     "checkpoint begins",
     "checkpoint copied",
@@ -45,7 +46,7 @@ fn batch(model: &mut Model, n: u64) -> Vec<pontoon_storage::GroupWrite> {
 /// In every other test round, sled is rewritten after each checkpoint.
 fn options(round: u64) -> Options {
     let mut options = if round.is_multiple_of(2) { small() } else { small_sled() };
-    // Some rounds also retain segments with much live data.
+    // Every third test round also keeps journal segments with much live data instead of checkpointing them.
     options.kept_segments_max = if round.is_multiple_of(3) { 8 } else { 0 };
     options
 }
@@ -94,7 +95,7 @@ impl tracing::Subscriber for KillAt {
         if self.micros == 0 {
             kill_self();
         }
-        // Delay the kill, so that it hits the logging thread during its next steps.
+        // Delay killing the process, so that the thread that logged the message dies during its next steps.
         let wait = Duration::from_micros(self.micros);
         thread::spawn(move || {
             thread::sleep(wait);
@@ -221,8 +222,8 @@ fn survives_kills_at_random_and_chosen_points() {
     eprintln!("{rounds} kills, {last} batches, {torn} torn tails; on purpose: {reached:?}");
     assert!(last > 100, "only {last} batches in {rounds} rounds");
     if rounds >= 24 {
-        // The two rewrite crash points may be missed: sled is large enough for a rewrite in only half of the
-        // rounds.
+        // The two crash points within a sled rewrite may be missed: sled is large enough for a rewrite in
+        // only half of the test rounds.
         assert!(reached.len() >= CRASH_POINTS.len() - 2, "{reached:?}");
     }
 }

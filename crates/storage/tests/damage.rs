@@ -52,7 +52,7 @@ fn a_last_record_torn_at_any_byte_is_truncated_and_reported() {
     let start = (0..new.len()).find(|i| old[*i] != new[*i]).unwrap() & !7;
     let end = (0..new.len()).rfind(|i| old[*i] != new[*i]).unwrap() + 1;
     for cut in start..=end {
-        // Also test the reverse: the start of the record is lost and the rest survives.
+        // Tear the record both ways: its end is lost, or its start is lost and the rest survives.
         for front_lost in [false, true] {
             let disk = after.copy();
             disk.damage(SEGMENT, |bytes| {
@@ -179,7 +179,7 @@ fn files_of_another_store_and_newer_formats_are_refused() {
     for file in ["MARKER", SEGMENT] {
         let disk = disk.copy();
         disk.damage(file, |bytes| {
-            // The format version follows the checksum and the magic.
+            // Write an unknown format version. That field follows the file's checksum and magic number.
             bytes[12] = 99;
             let end = if file == SEGMENT { 40 } else { bytes.len() };
             let crc = crc32c::crc32c(&bytes[4..end]);

@@ -126,7 +126,7 @@ fn a_disk_that_others_fill_is_noticed() {
     assert!(store.stats().space_low);
     disk.set_capacity(Some(used + (20 << 10)));
     until("half of the reserve is gone", || store.space() == Space::AlmostNone);
-    // Hysteresis: freeing just the reserve is not enough to return to `Enough`.
+    // Hysteresis: free space just above the configured reserve does not return the status to `Enough`.
     disk.set_capacity(Some(used + (70 << 10)));
     until("a little more free space", || store.space() == Space::Low);
     disk.set_capacity(Some(used + (90 << 10)));
@@ -249,7 +249,8 @@ fn a_disk_that_fills_at_any_point_loses_nothing() {
         }
         *outcomes.entry(outcome).or_insert(0) += 1;
         disk.set_capacity(None);
-        // Noticing free space takes up to a second, so check it only in some iterations.
+        // The store takes up to a second to notice that disk space is free again, so wait for that only in
+        // some iterations.
         if store.failed().is_none() && n % 4 == 0 {
             until("free space again", || store.space() == Space::Enough);
         }

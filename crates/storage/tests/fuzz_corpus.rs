@@ -108,7 +108,8 @@ fn no_input_panics_or_allocates_a_declared_size() {
         for n in 0..=changes {
             let mut bytes = bytes.clone();
             for _ in 0..if n == 0 { 0 } else { random.between(1, 4) } {
-                // Keep the first byte, which selects the input kind.
+                // Do not mutate the first byte, which selects the part of the data directory that the input
+                // replaces.
                 let Some(last) = bytes.len().checked_sub(2) else { break };
                 let at = 1 + random.between(0, last as u64) as usize;
                 match random.between(0, 4) {
@@ -122,7 +123,8 @@ fn no_input_panics_or_allocates_a_declared_size() {
             }
             runs += 1;
             opened += u64::from(hostile::exercise(&bytes));
-            // Trusting a length field would allocate up to 4 GiB.
+            // Check the peak memory: a decoder that trusted a corrupt length field would allocate up to 4
+            // GiB.
             let grown = memory_max() - before;
             assert!(grown < 256 << 20, "{name}: {grown} bytes of memory were taken");
         }

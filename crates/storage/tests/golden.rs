@@ -61,7 +61,8 @@ fn fill(store: &LogStore) {
     while store.stats().checkpoint_entries < 7 {
         std::thread::sleep(std::time::Duration::from_millis(2));
     }
-    // A log whose first entries have been moved to sled, while these are still in the journal.
+    // Extend the log of group 2. Its first entries have been moved to sled, and the new ones stay in the
+    // journal.
     let commit = GroupWrite { commit: Some(LogIndex(4)), leads: Some(Term(3)), ..append(2, 4, 2, 3, 60) };
     put(store, vec![commit, create(6), append(6, 1, 1, 1, 0)]).unwrap();
     let cut = GroupWrite { truncate_from: Some(LogIndex(5)), ..append(2, 5, 1, 4, 30) };
@@ -133,7 +134,7 @@ fn files_below(dir: &Path) -> Vec<PathBuf> {
     paths.flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path] }).collect()
 }
 
-/// Returns the golden directories of one kind, each with its expected contents.
+/// Returns the golden data directories whose names end with `kind`, each with its expected contents.
 fn versions(kind: &str) -> Vec<(PathBuf, String)> {
     let mut found: Vec<_> = std::fs::read_dir(golden())
         .unwrap()

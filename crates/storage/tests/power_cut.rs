@@ -71,7 +71,8 @@ fn run(seed: u64, batches: u64, unsynced: Option<&str>, cuts: usize) -> Vec<Stri
     }
     let mut random = Random(seed);
     let mut model = Model::default();
-    // Replay the random sequence of `record` to find the batch number of each step.
+    // Repeat the random choices that the function `record` made, to find the store's batch number after each
+    // step of the workload.
     let mut numbers = vec![0];
     let mut next = 0;
     for _ in 0..batches {
@@ -146,7 +147,8 @@ fn repeated_power_failures(seed: u64, lives: u64) -> u64 {
             });
             store.submit(of(batch), done);
             if n % 8 == 0 || n == end {
-                // Drain the queue. Group commits get several batches, and the background threads get time to run.
+                // Wait for the submitted batches to become durable only now and then, so that group commits
+                // hold several batches and the background threads get time to run.
                 while store.stats().pending_bytes > 0 {
                     assert_eq!(store.failed(), None, "seed {seed}, life {life}");
                     std::thread::yield_now();
@@ -206,7 +208,7 @@ fn a_segment_is_kept_until_the_batch_that_dropped_its_last_entry_is_durable() {
         assert_eq!(all_entries(&store, 6).len(), last, "seed {seed}: {report:?}");
     }
     disk.hang_syncs_of(None);
-    // The checkpoint completes as soon as the batch is durable.
+    // The checkpoint completes as soon as the write batch whose sync was blocked is durable.
     let began = std::time::Instant::now();
     while store.stats().checkpoints < 2 {
         assert!(began.elapsed().as_secs() < 60, "{:?}", store.stats());

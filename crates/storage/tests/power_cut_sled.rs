@@ -46,7 +46,8 @@ fn record(
             let mut found = Vec::new();
             let mut next = disk.syncs();
             while !over.load(Ordering::SeqCst) && (found.len() as u64) < cuts {
-                // Space the failures by sync count instead of time, so that a loaded machine gets just as many.
+                // Space the simulated power failures by sync count instead of time, so that a loaded machine
+                // gets just as many.
                 if disk.syncs() < next {
                     std::thread::yield_now();
                     continue;
@@ -127,7 +128,7 @@ fn seeds() -> u64 {
 fn nothing_acknowledged_is_lost_with_sled_underneath() {
     let (cuts, failures) = run(0..seeds(), None, &small_sled());
     assert!(failures.is_empty(), "{} of {cuts}: {failures:#?}", failures.len());
-    // Repeat with sled being rewritten after each checkpoint.
+    // Repeat the power failures with options that rewrite the sled database after each checkpoint.
     let (more, failures) = run(100..101 + seeds() / 2, None, &small());
     assert!(failures.is_empty(), "{} of {more}: {failures:#?}", failures.len());
     eprintln!("{} power cuts", cuts + more);

@@ -18,7 +18,7 @@ const REMEDY: &str = "wipe this data directory and rejoin as a learner";
 struct Dir {
     header: Option<Vec<u8>>,
     marker: Option<Marker>,
-    /// Records of segments 1 and 2.
+    /// The encoded records of journal segments 1 and 2.
     records: [Vec<u8>; 2],
     cold: Pairs,
     /// Raw contents of the file with the checkpointed state. If `None`, the file is built from `cold` with a
@@ -208,12 +208,12 @@ fn a_log_that_is_shorter_than_the_marker_is_named() {
 
 #[test]
 fn a_hard_state_that_is_older_than_the_log_is_named() {
-    // The stale hard state is in the journal.
+    // The journal has an entry with a higher term than the group's hard state.
     let mut dir = Dir::good();
     dir.records[1] = format::record(2, 3, &format::batch(&[more(4, &[2])]));
     let error = refused(&dir, &["group 1", "batch 3", "the log is of term 2, the hard state only of 1"]);
     assert_named!(error, OpenError::Group { group: 1, .. });
-    // The stale hard state is in the checkpointed state.
+    // The checkpointed state has a log with a higher term than the group's hard state.
     let mut dir = Dir::good();
     dir.cold[2].1 = format::cold_meta(0, (2, None), (4, 2), (6, 3));
     let error = refused(&dir, &["group 2", "the log is of term 3, the hard state only of 2"]);
@@ -309,7 +309,7 @@ fn a_cold_tier_that_lost_something_in_its_middle_is_named() {
         Dir { cold_file: Some(format::cold_file(&kept)), ..Dir::good() }
     };
     let all = Dir::good().cold;
-    // The group is gone with all its entries.
+    // A group and all its entries are missing from the checkpointed state.
     let dir = with_sum_of(&all, all[..2].to_vec());
     let error = refused(&dir, &["COLD", "2 keys", "5 keys", "lost or corrupted"]);
     assert_named!(error, OpenError::ColdIncomplete { found_keys: 2, expected_keys: 5, .. });
@@ -317,10 +317,11 @@ fn a_cold_tier_that_lost_something_in_its_middle_is_named() {
     let mut old = all.clone();
     old[2].1 = format::cold_meta(0, (3, Some((9, 1))), (4, 2), (6, 3));
     assert_named!(refused(&with_sum_of(&all, old), &["lost or corrupted"]), OpenError::ColdIncomplete { .. });
-    // The digest itself is missing.
+    // The checkpointed state lacks the digest of its contents.
     let dir = Dir { cold_file: Some(format::cold_file(&all)), ..Dir::good() };
     assert_named!(refused(&dir, &["lost or corrupted"]), OpenError::ColdIncomplete { expected_keys: 0, .. });
-    // Format 1 has no digest, so the same directory opens.
+    // Format 1 has no digest of the checkpointed state, so the same directory opens if it is marked as format
+    // 1.
     let mut dir = dir;
     dir.marker.as_mut().unwrap().format = 1;
     let disk = dir.disk();
@@ -419,7 +420,8 @@ fn a_segment_whose_header_is_damaged_is_named_by_what_it_holds() {
     let mut dir = Dir::good();
     let mut bytes = dir.disk().read("journal-00000002.seg").unwrap();
     bytes[5] ^= 1;
-    // The long file is read in windows of 1 MiB. Place the record across the boundary between two of them.
+    // Recovery reads a segment file with a corrupt header in windows of 1 MiB. Place a record across the
+    // boundary between two of them.
     let mut far = vec![0; (1 << 20) - 16];
     far.extend(&dir.records[1]);
     let mut long = bytes[..10].to_vec();

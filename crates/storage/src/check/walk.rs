@@ -62,7 +62,7 @@ pub(super) struct Facts {
     pub(super) appended: Vec<Seen>,
     /// The log at the end of the history.
     pub(super) log: Terms,
-    /// The commit index at the end of the history.
+    /// The replica's commit index at the end of its recorded history.
     pub(super) commit: LogIndex,
     /// The configurations in the final log, each with the index at which it takes effect.
     pub(super) configurations: Vec<(LogIndex, Arc<Configuration>)>,
@@ -105,7 +105,7 @@ pub(super) fn walk(store: usize, group: GroupId, history: &[Recorded], found: &m
 #[derive(Debug, Default)]
 struct ReplicaState {
     replica: Option<ReplicaId>,
-    /// The highest term so far, or `None` until the records contain one.
+    /// The replica's highest term so far, or `None` until the replayed events contain one.
     term: Option<Term>,
     votes: BTreeMap<Term, ReplicaId>,
     commit: LogIndex,
@@ -124,9 +124,9 @@ impl ReplicaState {
 /// The entries that are known to be in the log.
 #[derive(Debug, Default)]
 struct Log {
-    /// Index and term of the entry before the first one, if known.
+    /// Index and term of the entry that precedes `entries` in the log, if known.
     base: Option<(LogIndex, Term)>,
-    /// The index of the first of `entries`.
+    /// The log index of the first element of `entries`.
     first: LogIndex,
     entries: VecDeque<Option<(Term, u32)>>,
     configurations: Vec<(LogIndex, Arc<Configuration>)>,
@@ -212,7 +212,7 @@ fn runs(entries: impl Iterator<Item = (LogIndex, Option<Term>)>) -> Vec<Run> {
 struct Walk<'a> {
     group: GroupId,
     found: &'a mut Vec<Violation>,
-    /// `None` after the replica was destroyed.
+    /// The replica's state as replayed so far; `None` after the replica was destroyed.
     life: Option<ReplicaState>,
     facts: Facts,
 }
@@ -393,7 +393,8 @@ impl Walk<'_> {
 
     fn know_committed(&mut self, run: Run, known_in: Term) {
         match self.facts.committed.last_mut() {
-            // This range is already recorded as committed, which is usual for a snapshot's index.
+            // These entries are already recorded as committed, which is usual for the entry at a snapshot's
+            // index.
             Some(c)
                 if c.run.term == run.term
                     && c.run.first <= run.first
@@ -442,8 +443,8 @@ impl Walk<'_> {
             let what = format!("the commit index moves back from {} to {}", life.commit, base.commit);
             self.violated(Rule::CommitNeverMovesBack, Some(base.commit), None, what);
         }
-        // Entries seen in the journal were already checked. Only entries that predate the journal are checked
-        // here.
+        // The entries that the journal showed were checked when they were replayed. Only the checkpointed
+        // entries that predate the journal are checked here.
         let before = std::mem::replace(&mut life.log, Log::after(&base.snapshot));
         self.begins_after(&mut life, &base.snapshot);
         for (n, mark) in base.entries.iter().enumerate() {
@@ -483,7 +484,8 @@ fn follows(old: &Configuration, new: &Configuration) -> Result<(), &'static str>
         return Err("the configuration has a replica as voter and as learner");
     }
     if old.members().is_empty() {
-        // The replica joined a running group, so its log does not have the previous members.
+        // The replica joined a running group, so its log lacks the previous members and there is nothing to
+        // compare the new configuration with.
         return Ok(());
     }
     if old.is_joint() {

@@ -45,7 +45,8 @@ pub(super) fn if_bloated(shared: &Shared) -> Result<(), Failure> {
     let generation = shared.cold.generation() + 1;
     tracing::info!(disk_bytes, live_bytes, generation, "rewriting the cold tier");
     match rewrite(shared, generation) {
-        // Out of disk space. This is not fatal, because nothing depends on the new database yet.
+        // The rewrite ran out of disk space. This is not fatal, because nothing depends on the new sled
+        // database yet.
         Err(Failure::Io(what))
             if shared.disk.free_bytes().unwrap_or(0) < shared.options.space_reserve_bytes =>
         {

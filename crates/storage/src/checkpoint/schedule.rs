@@ -27,7 +27,8 @@ pub(super) struct Oldest {
 /// State of the checkpoint scheduler.
 #[derive(Default)]
 pub(super) struct Scheduler {
-    /// The last sample taken by `shrinks`: segment id, live bytes, and time.
+    /// The last measurement of the oldest segment's live data, taken by `shrinks`: segment id, live bytes,
+    /// and time.
     last: Option<(u32, usize, Instant)>,
 }
 
@@ -55,8 +56,8 @@ impl Scheduler {
             drop(state);
             let free = shared.disk.free_bytes().unwrap_or(u64::MAX);
             state = shared.lock();
-            // Check again, because the store may have been closed while the lock was released. Closing wakes
-            // only the threads that were already waiting.
+            // Check for shutdown again, because the store may have been closed while the lock was released.
+            // Closing wakes only the threads that were already waiting.
             if state.stopping || state.failed.is_some() {
                 return None;
             }

@@ -37,7 +37,7 @@ impl Kind {
 pub(crate) struct LenAndKind(u32);
 
 impl LenAndKind {
-    /// Placeholder for an entry that recovery has not found yet.
+    /// Placeholder for a log entry that recovery has not yet found in the journal or in sled.
     pub(crate) const MISSING: Self = Self((ENTRY_HEAD as u32) << 2);
 
     pub(crate) fn new(encoded_len: usize, kind: Kind) -> Self {

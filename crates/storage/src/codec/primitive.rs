@@ -8,7 +8,7 @@ use pontoon_raft_core::types::{Configuration, HardState, LogIndex, ReplicaId, Sn
 /// overflow.
 pub(crate) const INDEX_MAX: u64 = 1 << 62;
 
-/// Malformed input.
+/// The reason why stored bytes could not be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct DecodeError(pub(crate) &'static str);
@@ -65,11 +65,11 @@ impl<'a> Decoder<'a> {
     pub(crate) fn is_empty(&self) -> bool {
         self.pos == self.all.len()
     }
-    /// Number of bytes consumed.
+    /// Returns the number of input bytes decoded so far.
     pub(crate) fn pos(&self) -> usize {
         self.pos
     }
-    /// Number of bytes remaining.
+    /// Returns the number of input bytes not yet decoded.
     pub(crate) fn left(&self) -> usize {
         self.all.len() - self.pos
     }

@@ -14,7 +14,7 @@ use crate::codec::{self, DecodeError, Decoder};
 pub(crate) struct Contents {
     hash: u64,
     pub(crate) keys: u64,
-    /// Bytes of keys and values.
+    /// Total size of the keys and values that the digest covers.
     pub(crate) bytes: u64,
 }
 
@@ -47,8 +47,8 @@ impl Contents {
 
     pub(crate) fn remove(&mut self, key: &[u8], value: &[u8]) {
         self.hash = self.hash.wrapping_sub(hash(key, value));
-        // Only pairs that were added are ever removed. If a bug breaks that rule, wrap instead of panicking:
-        // the digest check reports it when the store is next opened.
+        // Only key-value pairs that were added to the digest are ever removed from it. If a bug breaks that
+        // rule, wrap instead of panicking: the digest check reports it when the store is next opened.
         self.keys = self.keys.wrapping_sub(1);
         self.bytes = self.bytes.wrapping_sub((key.len() + value.len()) as u64);
     }

@@ -11,7 +11,8 @@ use crate::codec::{self, Decoder};
 use crate::cold::{Changes, Cold, Visit};
 use crate::disk::{Disk, DiskFile};
 
-/// The file's name before the first rewrite. Each rewrite creates a new file with a numeric suffix.
+/// The initial name of the file that replaces sled in simulations. Each rewrite to reclaim space creates a
+/// new file with a numeric suffix.
 pub(crate) const FILE: &str = "COLD";
 
 #[derive(Debug)]

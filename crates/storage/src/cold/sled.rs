@@ -56,7 +56,7 @@ pub(crate) struct SledCold {
     files: Arc<dyn Disk>,
     /// The database file, for syncing.
     file: Arc<dyn DiskFile>,
-    /// Bytes applied since the last sync.
+    /// Bytes of keys and values written to sled since its file was last synced.
     unsynced: AtomicUsize,
 }
 
@@ -263,7 +263,7 @@ mod tests {
             cold.apply(changes).unwrap();
             cold.sync().unwrap();
             drop(cold);
-            // This name sorts last, so sled would choose it.
+            // Plant an unfinished sled snapshot. Its name sorts last, so sled would try to load it.
             std::fs::write(path.join("snap.FFFFFFFFFFFFFFFF.generating"), unfinished).unwrap();
             let cold = SledCold::open(&disk, "cold", &path, 1 << 20).unwrap();
             assert_eq!(cold.get(b"key").unwrap().as_deref(), Some(&b"value"[..]));

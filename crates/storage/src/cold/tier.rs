@@ -48,7 +48,7 @@ impl ColdLocation {
         self.path(generation).map_or_else(|| self.file_name(generation), |path| path.display().to_string())
     }
 
-    /// Returns whether the database with this generation number exists.
+    /// Returns whether the sled database with this generation number (its rewrite count) exists.
     pub(crate) fn has(&self, generation: u64) -> io::Result<bool> {
         match self.path(generation) {
             Some(dir) => Ok(dir.join("db").exists()),
@@ -56,7 +56,8 @@ impl ColdLocation {
         }
     }
 
-    /// Lists the generation numbers of the databases on disk, including incomplete ones.
+    /// Lists the generation numbers (rewrite counts) of the sled databases on disk, including incomplete
+    /// ones.
     pub(crate) fn generations(&self) -> io::Result<Vec<u64>> {
         let names = match self.disk.directory() {
             Some(dir) => std::fs::read_dir(dir)?
@@ -91,7 +92,7 @@ impl ColdLocation {
         }
     }
 
-    /// Opens the database with this generation number, or creates an empty one.
+    /// Opens the sled database with this generation number (its rewrite count), or creates an empty one.
     pub(crate) fn open(&self, generation: u64) -> io::Result<Arc<dyn Cold>> {
         match self.path(generation) {
             Some(dir) => {
@@ -111,7 +112,7 @@ impl ColdLocation {
         Self::new(disk, self.cache_bytes).open(0)
     }
 
-    /// Removes the database with this generation number, which must not be open.
+    /// Removes the sled database with this generation number (its rewrite count). It must not be open.
     pub(crate) fn remove(&self, generation: u64) -> io::Result<()> {
         match self.path(generation) {
             Some(dir) => std::fs::remove_dir_all(dir)?,
@@ -160,12 +161,12 @@ impl ColdTier {
         self.current.read().unwrap_or_else(PoisonError::into_inner).0
     }
 
-    /// Returns the digest of the current contents.
+    /// Returns the digest of all keys and values in the current sled database.
     pub(crate) fn contents(&self) -> Contents {
         *self.contents.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Applies `changes` and updates the contents digest in one atomic write.
+    /// Applies `changes` to the sled database and updates the digest of its contents, in one atomic write.
     pub(crate) fn apply(&self, changes: Changes) -> io::Result<()> {
         let cold = self.current();
         let mut contents = self.contents.lock().unwrap_or_else(PoisonError::into_inner);

@@ -15,7 +15,7 @@ const SECTOR: usize = 512;
 
 type FileId = u64;
 
-/// One operation in the trace.
+/// One operation in the recorded trace of a simulated disk.
 #[derive(Clone, Debug)]
 enum Op {
     Create { name: String, file: FileId },
@@ -126,7 +126,7 @@ impl Random {
 }
 
 impl MemoryDisk {
-    /// Creates an empty disk that does not record a trace.
+    /// Creates an empty disk that does not record its operations.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -144,7 +144,8 @@ impl MemoryDisk {
         self.shared.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts a new trace. The current contents count as durable.
+    /// Starts a new trace of disk operations, for simulating power failures. The current contents count as
+    /// durable.
     pub fn record(&self) {
         let mut inner = self.lock();
         inner.start = inner.now.clone();
@@ -156,7 +157,7 @@ impl MemoryDisk {
         self.lock().note(|| Op::Mark(n));
     }
 
-    /// Returns the number of operations in the trace.
+    /// Returns the number of disk operations recorded so far.
     #[must_use]
     pub fn recorded(&self) -> usize {
         self.lock().record.as_ref().map_or(0, Vec::len)

@@ -25,7 +25,7 @@ impl BatchCache {
         Self { first: next, batches: VecDeque::new(), bytes: 0 }
     }
 
-    /// Appends the next batch.
+    /// Caches the encoded write batch with the next sequence number.
     pub(crate) fn push(&mut self, batch: Bytes) {
         self.bytes += batch.len() as u64 + BATCH_OVERHEAD_BYTES;
         self.batches.push_back(batch);

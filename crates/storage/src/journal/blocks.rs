@@ -12,7 +12,7 @@ pub(crate) const BLOCK: usize = 4096;
 #[derive(Debug, Default)]
 pub(crate) struct Blocks {
     bytes: Vec<u8>,
-    /// Offset of the first aligned block in `bytes`.
+    /// Offset in `bytes` of the first block-aligned memory address, as direct I/O requires.
     start: usize,
     /// The bytes already on disk in the block where the next record starts.
     tail: Vec<u8>,
@@ -26,7 +26,7 @@ impl Blocks {
         Self { tail, ..Self::default() }
     }
 
-    /// Starts a write and reserves space for `len` new bytes.
+    /// Starts assembling a journal write, and reserves buffer space for `len` new bytes.
     pub(crate) fn begin(&mut self, len: usize) {
         self.bytes.clear();
         self.bytes.reserve(BLOCK + (self.tail.len() + len).next_multiple_of(BLOCK));
@@ -35,7 +35,7 @@ impl Blocks {
         self.bytes.extend_from_slice(&self.tail);
     }
 
-    /// Appends `bytes` to the current write.
+    /// Appends `bytes` to the journal write that is being assembled.
     pub(crate) fn push(&mut self, bytes: &[u8]) {
         debug_assert!(
             bytes.len() <= self.bytes.capacity() - self.bytes.len(),
@@ -44,7 +44,7 @@ impl Blocks {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// Returns the bytes pushed since `begin`.
+    /// Returns the new bytes of the journal write that is being assembled: those pushed since `begin`.
     pub(crate) fn pushed(&mut self) -> &mut [u8] {
         &mut self.bytes[self.start + self.tail.len()..]
     }

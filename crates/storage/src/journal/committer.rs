@@ -57,7 +57,7 @@ pub(crate) fn run(shared: &Shared, committer: &Mutex<Committer>) {
 /// Age-based eviction for the cache of recent batches.
 struct Aging {
     checked_at: Instant,
-    /// The last batch that was durable at `checked_at`.
+    /// The number of the last write batch that was durable at `checked_at`.
     upto: u64,
 }
 
@@ -177,7 +177,8 @@ impl Committer {
         outcome
     }
 
-    /// Writes and syncs one record, then publishes the locations of its batches.
+    /// Writes and syncs the batches in `round` as one journal record, then publishes their locations to
+    /// readers.
     fn write(&mut self, round: &[Pending]) -> Result<(), StoreFailed> {
         let shared = Arc::clone(&self.shared);
         let body_len: usize = round.iter().map(|pending| pending.bytes.len()).sum();
@@ -229,7 +230,7 @@ impl Committer {
         Ok(())
     }
 
-    /// Assembles the record in the write buffer.
+    /// Assembles the journal record of the batches in `round` in the write buffer.
     fn encode(&mut self, round: &[Pending], first_batch: u64, body_len: usize) {
         let blocks = &mut self.blocks;
         blocks.begin(record::stride(body_len) + HEAD_BYTES);

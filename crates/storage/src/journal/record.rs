@@ -29,9 +29,9 @@ pub(crate) struct Head {
 pub(crate) enum Found {
     /// A complete record with valid checksums and the expected segment id.
     Record(Head),
-    /// The end marker, or the end of the segment.
+    /// No more records follow: this is the all-zero end marker, or the end of the segment.
     End,
-    /// A torn, corrupt or stale record, with the reason.
+    /// A record that is torn, corrupt or left from the file's previous use, with the reason.
     Bad(&'static str),
 }
 

@@ -23,12 +23,12 @@ const FILL_BYTES: usize = 1 << 20;
 /// Number of reads after which read-ahead starts. This many single-entry reads take about as long as reading
 /// an entire segment of the default size.
 const READ_AHEAD_AFTER_READS: u32 = 128;
-/// Size of a read-ahead window.
+/// Size of the range of a segment file that one read-ahead prefetches.
 const WINDOW_BYTES: u64 = 256 << 10;
 
 /// A segment in use. When a file is recycled, a new `Segment` with a new id replaces the old one.
 pub(crate) struct Segment {
-    /// Consecutive segments have consecutive ids.
+    /// The segment's position in the journal. Consecutive segments have consecutive ids.
     pub(crate) id: u32,
     pub(crate) name: String,
     pub(crate) file: Arc<dyn DiskFile>,
@@ -164,7 +164,8 @@ pub(crate) fn make(
     };
     disk.rename(&tmp, name)?;
     disk.sync_names()?;
-    // Reopen under the final name, because `RealFile::direct` opens the file by path.
+    // Reopen the new segment under its final name, because `RealFile::direct` opens the file by path for
+    // direct I/O.
     drop(file);
     Ok(Segment::new(id, name.to_owned(), disk.open(name)?, bytes))
 }

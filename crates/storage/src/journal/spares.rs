@@ -23,7 +23,8 @@ const FILL_PAUSE: Duration = Duration::from_millis(30);
 /// deleted.
 const RETIRED_MAX: usize = 2;
 
-/// Runs until the writer has exited, because the writer may still need a segment during shutdown.
+/// The main loop of the thread that preallocates journal segments. Runs until the writer thread has exited,
+/// because the writer may still need a segment during shutdown.
 pub(crate) fn run(shared: &Shared, mut next_file: u64) {
     let mut newest = 0;
     loop {
@@ -56,7 +57,7 @@ struct Job {
     /// segments since the previous job.
     reached: Option<u64>,
     bytes: u64,
-    /// The writer is blocked until this segment exists.
+    /// Whether the journal's writer is blocked until the requested segment has been created.
     urgent: bool,
 }
 
@@ -107,7 +108,8 @@ fn make_one(shared: &Shared, job: &Job, next_file: &mut u64) {
         (small, take_retired(&mut state, job.bytes))
     };
     let made = (|| {
-        // Remove the newest first: after a crash, a gap in the ids would look like a lost segment.
+        // Remove the spare segments newest first: after a crash, a gap in the ids would look like a lost
+        // segment.
         for small in small.iter().rev() {
             shared.disk.remove(&small.name)?;
             shared.disk.sync_names()?;
@@ -143,11 +145,13 @@ fn make_new(shared: &Shared, job: &Job, id: u32, next_file: &mut u64) -> io::Res
     }
     let name = segment::file_name(*next_file);
     *next_file += 1;
-    // Throttle the zero fill until the writer needs the segment: it competes with the syncs that clients wait for.
+    // Throttle zero-filling the new segment until the writer needs it, because the fill competes with the
+    // journal syncs that clients wait for.
     let rest = || {
         let state = shared.lock();
         if !job.urgent && state.spare_wanted.is_none() && !state.stopping {
-            // Wait on the signal, so that a shutdown or a blocked writer can end the pause early.
+            // Pause on the condition variable instead of sleeping, so that a shutdown or a blocked writer can
+            // end the pause early.
             drop(shared.spare_work.wait_for(state, FILL_PAUSE));
         }
     };

@@ -10,7 +10,7 @@ pub(crate) const FILE: &str = "HEADER";
 const MAGIC: &[u8; 8] = b"PTNHEAD\0";
 /// Format version of the data directory as a whole. Opening rejects a newer version.
 pub(crate) const FORMAT: u32 = 1;
-/// Maximum length of the name and of each address.
+/// Maximum length in bytes of the store's name and of each of its addresses.
 const TEXT_BYTES_MAX: usize = 1024;
 const FILE_BYTES_MAX: u64 = 16 << 10;
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use crate::error::OpenError;
 
 const FILE: &str = "LOCK";
-/// Timeout for acquiring the lock. A process that was just killed may still be closing its files.
+/// Timeout for locking the data directory. A process that was just killed may still be closing its files.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The directory lock, held while the store is open. The OS releases it when the process exits for any reason.

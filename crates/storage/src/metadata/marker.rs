@@ -14,7 +14,7 @@ const MAGIC: &[u8; 8] = b"PTNMARK\0";
 /// contents to the database. Version 3 allows journal items that record which terms a replica led.
 pub(crate) const FORMAT: u32 = 3;
 
-/// The contents of the file.
+/// The contents of the `MARKER` file: where the journal starts, and which data must exist.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Marker {
     /// The journal's random id. Each segment and the sled database store it too, so that files of another
@@ -79,8 +79,8 @@ impl Marker {
         if format > FORMAT {
             return Err(Unreadable::Newer(format));
         }
-        // Counters need headroom to increment. At a million batches per second, a store reaches this limit
-        // after 146,000 years.
+        // Reject counters, such as batch numbers, that leave no headroom to increment. At a million batches
+        // per second, a store reaches this limit after 146,000 years.
         let number = |n: u64| {
             if n <= codec::INDEX_MAX { Ok(n) } else { Err(codec::DecodeError("a number is too large")) }
         };
@@ -130,7 +130,7 @@ impl MarkerFile {
         Self(Mutex::new(marker))
     }
 
-    /// Applies `change` and durably writes the marker if it changed.
+    /// Applies `change` to the contents of the `MARKER` file, and durably rewrites the file if they changed.
     pub(crate) fn update(&self, disk: &dyn Disk, change: impl FnOnce(&mut Marker)) -> io::Result<()> {
         let mut marker = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let mut next = marker.clone();

@@ -62,7 +62,7 @@ struct DeadGroup {
     tomb: TombstoneState,
 }
 
-/// The state of a replay in progress.
+/// The store state that recovery builds while it loads sled and replays the journal.
 #[derive(Debug, Default)]
 pub(crate) struct Replay {
     groups: GroupMap<Group>,
@@ -78,7 +78,7 @@ pub(crate) struct Replay {
     checkpoint: u64,
 }
 
-/// The result of a replay.
+/// The store state after recovery has replayed the entire journal.
 #[derive(Debug)]
 pub(crate) struct Outcome {
     pub(crate) groups: GroupMap<Box<GroupIndex>>,
@@ -132,7 +132,7 @@ impl Replay {
                 }
                 Key::Checkpoint => {
                     checkpoint = cold::decode_number(value)?;
-                    // The next checkpoint increments this number, which must not overflow.
+                    // The next checkpoint increments the stored checkpoint number, which must not overflow.
                     if checkpoint > codec::INDEX_MAX {
                         return Err(codec::DecodeError("the checkpoint's number is too large"));
                     }
@@ -216,7 +216,8 @@ impl Replay {
                 let what = "the cold tier's metadata say that the log ends before it begins".to_owned();
                 return Err(OpenError::Group { group: id.0, what });
             };
-            // Check the length before allocating: a valid checksum does not make it plausible.
+            // Check the log's length before allocating its index: a valid checksum does not make the length
+            // plausible.
             if len > entries_max {
                 let what = format!(
                     "the cold tier's metadata say that the log has {len} entries, but the store's files can hold at most {entries_max}"

@@ -14,7 +14,8 @@ use crate::metadata::marker::Marker;
 use crate::recovery::TornTail;
 use crate::state::LiveSegment;
 
-/// Window size for scanning a file with an unreadable header. Must be a multiple of eight.
+/// Bytes read at a time when searching a segment file with an unreadable header for records. Must be a
+/// multiple of eight.
 const HEADERLESS_WINDOW_BYTES: usize = 1 << 20;
 
 /// The segment files of a store.
@@ -338,7 +339,8 @@ fn replay_record(
 
 /// Files with an unreadable header are harmless only if they hold no record that is needed.
 fn check_headerless(files: &Files, marker: &Marker) -> Result<(), OpenError> {
-    // Such a file can have any size, so read it in windows. They overlap, because a header may span a boundary.
+    // A segment file with an unreadable header can have any size, so read it in windows. They overlap,
+    // because a record header may span a boundary.
     let mut window = vec![0; HEADERLESS_WINDOW_BYTES];
     for segment in &files.headerless {
         let mut at = 0;
@@ -370,7 +372,7 @@ fn heads(bytes: &[u8]) -> impl Iterator<Item = (usize, Head)> {
     (0..bytes.len()).step_by(8).filter_map(|at| Some((at, Head::decode(&bytes[at..])?)))
 }
 
-/// Segments without live data.
+/// Journal segments without live data: preallocated spares, and old segments that can be recycled.
 struct UnusedSegments {
     spares: Vec<Arc<Segment>>,
     retired: Vec<Arc<Segment>>,

@@ -1,7 +1,7 @@
 //! An independent encoder of the on-disk format, written from `docs/src/journal-format.md`. It builds
 //! directories that the store would never write, and detects when the store and the specification diverge.
 
-/// The smallest segment.
+/// The smallest size that the store allows for a journal segment.
 pub(crate) const SEGMENT_BYTES: usize = 16 << 10;
 const RECORDS_AT: usize = 4096;
 
@@ -124,7 +124,7 @@ fn snapshot(out: &mut Vec<u8>, (index, term): (u64, u64)) {
     out.extend([0; 1 + 4 * 2]);
 }
 
-/// An entry with a command.
+/// Encodes a log entry whose command is `data`.
 pub(crate) fn entry(group: u64, index: u64, term: u64, data: &[u8]) -> Vec<u8> {
     let mut rest = (data.len() as u32).to_le_bytes().to_vec();
     rest.extend(term.to_le_bytes());
@@ -139,7 +139,7 @@ pub(crate) fn entry(group: u64, index: u64, term: u64, data: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Changes of one group.
+/// The changes to one group in a write batch, for encoding into a journal record.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Group {
     pub(crate) id: u64,
@@ -147,7 +147,7 @@ pub(crate) struct Group {
     pub(crate) hard_state: Option<HardState>,
     pub(crate) truncate_from: Option<u64>,
     pub(crate) commit: Option<u64>,
-    /// First index, and the entries' terms.
+    /// Entries to append: the log index of the first, and the term of each.
     pub(crate) entries: Option<(u64, Vec<u64>)>,
 }
 
@@ -182,7 +182,7 @@ impl Group {
     }
 }
 
-/// The body of a record with one batch.
+/// Encodes the body of a journal record with one write batch.
 pub(crate) fn batch(groups: &[Group]) -> Vec<u8> {
     let mut out = vec![0];
     groups.iter().for_each(|group| group.put(&mut out));

@@ -72,7 +72,8 @@ impl Layer {
     fn contents(&self, id: FileId) -> Vec<u8> {
         let file = &self.handles[&id];
         let mut bytes = vec![0; file.metadata().unwrap().len() as usize];
-        // sled may truncate the file concurrently.
+        // Read until the end of the file instead of a fixed length, because sled may truncate it
+        // concurrently.
         let mut at = 0;
         while let Ok(n) = file.read_at(&mut bytes[at..], at as u64) {
             at += n;
@@ -156,7 +157,7 @@ impl Disk for PowerDisk {
         let mut layer = self.lock();
         let id = match layer.names.get(&full) {
             Some(id) => *id,
-            // The file was created by sled.
+            // sled created this file directly, bypassing this layer, so start tracking it now.
             None => {
                 layer.next += 1;
                 let id = layer.next;
