@@ -44,14 +44,14 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
 }
 
-/// The watcher task's observations of the session.
+/// What the watcher task has observed of the client's connection during the leadership transfers.
 #[derive(Default)]
 struct Seen {
     /// The leader after the last transfer, and the time at which the cluster confirmed it.
     leader: Option<(String, Instant)>,
     /// For each transfer, the time from its confirmation until the session was connected to the new leader.
     with_another: Vec<Duration>,
-    /// The duration of each period without any connection.
+    /// The duration of each period in which the client was connected to no store.
     without_any: Vec<Duration>,
     backoff_max_ms: u64,
 }

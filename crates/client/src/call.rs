@@ -46,12 +46,12 @@ pub(crate) struct Caller {
     pub(crate) response_bytes_max: usize,
 }
 
-/// The classification of a failed attempt.
+/// What the error of one attempt of a call says about its effect, and whether a retry is safe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
     /// The attempt had no effect, and a retry may succeed.
     NotExecuted,
-    /// Like `NotExecuted`, and this store is not the leader.
+    /// The attempt had no effect, because the connected store is not the leader.
     NotLeader,
     /// The idempotency key has expired: neither this attempt nor a later one with that key has an effect. The
     /// outcome of earlier attempts is unknown.
@@ -62,7 +62,8 @@ enum Verdict {
     Unknown,
     /// The attempt was rejected, and a retry would be rejected too.
     Refused,
-    /// Like `Refused`, and the server confirms that this is the result of all attempts with this idempotency key.
+    /// The attempt was rejected for good, and the server confirms that this is the result of all attempts
+    /// with this idempotency key.
     Settled,
 }
 
@@ -247,7 +248,7 @@ async fn back_off(
     pause: &mut Duration,
     deadline: Instant,
 ) -> bool {
-    // Retry immediately if the connection changes.
+    // End the back-off early if the session's connection changes.
     tokio::select! {
         _ = current.changed() => {}
         () = sleep(*pause) => *pause = RETRY_DELAY_MAX.min(*pause * 2),
@@ -292,7 +293,8 @@ mod tests {
             (Status::unavailable("etcdserver: no leader"), Verdict::NotExecuted),
             (Status::resource_exhausted("etcdserver: too many requests"), Verdict::NotExecuted),
             (Status::resource_exhausted("etcdserver: mvcc: database space exceeded"), Verdict::Refused),
-            // etcd also returns this for writes that it has already proposed.
+            // The outcome is unknown, because etcd also returns this error for writes that it has already
+            // proposed.
             (Status::unavailable("etcdserver: leader changed"), Verdict::Unknown),
             (Status::unavailable("etcdserver: request timed out"), Verdict::Unknown),
             (Status::deadline_exceeded("context deadline exceeded"), Verdict::Unknown),

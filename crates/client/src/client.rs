@@ -115,7 +115,8 @@ impl Client {
         Arc::clone(names.entry(keyspace.unwrap_or_default().to_owned()).or_default())
     }
 
-    /// Returns the shared session that accepts any store, starting it if needed.
+    /// Returns the shared session (set of connections) that may use any store, leader or not. Starts it if
+    /// needed.
     fn any(&self) -> Arc<Session> {
         let start = || {
             let config = Config { leader_only: false, ..self.inner.config.clone() };
@@ -124,7 +125,8 @@ impl Client {
         Arc::clone(self.inner.any.get_or_init(start))
     }
 
-    /// Returns the session to a keyspace's leader, starting one if none is in use.
+    /// Returns the session (set of connections) to the store that leads a keyspace, starting one if none is
+    /// in use.
     fn leader(&self, name: Option<&str>) -> Arc<Session> {
         let mut leaders = self.inner.leaders.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(session) = leaders.get(name.unwrap_or_default()).and_then(Weak::upgrade) {

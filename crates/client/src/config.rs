@@ -7,8 +7,8 @@ use tonic::transport::{ClientTlsConfig, Endpoint};
 
 use crate::error::ConfigError;
 
-/// Maximum channels per store. Beyond this, the store's cost in handshakes and memory outweighs the added
-/// parallelism.
+/// Maximum gRPC channels (HTTP/2 connections) per store. Beyond this, the store's cost in handshakes and
+/// memory outweighs the added parallelism.
 const CHANNELS_MAX: usize = 64;
 
 /// Store addresses, timeouts and retry settings of a [`Client`](crate::Client). Start from [`Config::new`].

@@ -14,24 +14,24 @@ pub enum ConfigError {
     /// A store address is malformed.
     #[error("remote {remote:?} is neither HOST:PORT nor an http or https URI")]
     Remote {
-        /// The address as configured.
+        /// The malformed address, as configured.
         remote: String,
-        /// The underlying error.
+        /// The error from parsing the address.
         #[source]
         source: tonic::transport::Error,
     },
     /// A store address has no port.
     #[error("remote {remote:?} names no port: write HOST:PORT")]
     Port {
-        /// The address as configured.
+        /// The address without a port, as configured.
         remote: String,
     },
-    /// The number of channels is out of bounds.
+    /// The configured number of connections per store (`channels_per_store`) is out of bounds.
     #[error("{channels} channels per store: the number must be from 1 to {max}")]
     Channels {
-        /// The configured number.
+        /// The configured number of connections per store.
         channels: usize,
-        /// The upper bound.
+        /// The maximum number of connections per store.
         max: usize,
     },
     /// A keyspace name is invalid.
@@ -75,7 +75,7 @@ pub enum CallError {
     NotExecuted {
         /// The number of times that the call was sent.
         attempts: u32,
-        /// The last error.
+        /// The error of the last attempt of the call.
         #[source]
         status: Box<Status>,
     },
@@ -86,7 +86,7 @@ pub enum CallError {
     OutcomeUnknown {
         /// The number of times that the call was sent.
         attempts: u32,
-        /// The last failure.
+        /// The error of the last attempt whose outcome is unknown.
         #[source]
         status: Box<Status>,
     },

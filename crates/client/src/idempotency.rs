@@ -35,14 +35,14 @@ enum LogPosition {
 /// The idempotency key of a write.
 #[derive(Clone, Debug)]
 pub(crate) enum IdempotencyKey {
-    /// The value to send with every attempt.
+    /// The idempotency key to send with every attempt of the write.
     Given(AsciiMetadataValue),
     /// No idempotency key is sent, because the call needs none or the server does not support them.
     None,
 }
 
 impl IdempotencyKeys {
-    /// Returns a generator for services without idempotency keys.
+    /// Returns a generator that yields no idempotency keys, for services that do not support them.
     pub(crate) fn unsupported() -> Self {
         Self(Mutex::new(LogPosition::Unsupported))
     }

@@ -27,7 +27,8 @@ pub(crate) struct Liveness {
     /// The store responded to a call with "not leader".
     is_not_leader: AtomicBool,
     changed: Notify,
-    /// Set once in-flight calls can no longer get a response.
+    /// Set once the connections to the store are declared dead, so that in-flight calls can no longer get a
+    /// response.
     dead: watch::Sender<bool>,
 }
 
@@ -45,7 +46,8 @@ impl Liveness {
     }
 
     fn mark_received(&self, connection: usize) {
-        // Fast path: the flag is usually set already, and a load is cheaper than a swap and a wake-up.
+        // Fast path: the connection's "received data" flag is usually set already, and a load is cheaper than
+        // a swap and a wake-up.
         let heard = &self.heard[connection];
         if !heard.load(Ordering::Relaxed) && !heard.swap(true, Ordering::AcqRel) {
             self.changed.notify_one();
@@ -103,7 +105,7 @@ impl Liveness {
         all
     }
 
-    /// Waits until a flag or a reason is set.
+    /// Waits for a liveness event, such as received data, a closed connection or a "not leader" response.
     pub(crate) async fn changed(&self) {
         self.changed.notified().await;
     }
@@ -113,9 +115,9 @@ impl Liveness {
         self.dead.send_replace(true);
     }
 
-    /// Waits until `mark_dead` has been called.
+    /// Waits until the connections to the store are declared dead by `mark_dead`.
     pub(crate) async fn dead(&self) {
-        // `self` owns the sender, so the wait cannot fail.
+        // `self` owns the watch channel's sender, so the wait cannot fail.
         let _ = self.dead.subscribe().wait_for(|dead| *dead).await;
     }
 }

@@ -9,19 +9,19 @@ use tonic::transport::Endpoint;
 #[derive(Debug)]
 pub(crate) struct Remotes {
     endpoints: Vec<Endpoint>,
-    /// The next index in round-robin order.
+    /// The index in `endpoints` of the next store to try in round-robin order.
     next: usize,
-    /// The store that was reported as the leader. It is tried once.
+    /// The index in `endpoints` of the store that another store named as the leader. It is tried once.
     hint: Option<usize>,
-    /// Whether the last choice followed a hint. Hints are never followed twice in a row, so that two stores
-    /// that point at each other cannot starve a third.
+    /// Whether the last connection attempt followed a leader hint. Hints are never followed twice in a row,
+    /// so that two stores that name each other as the leader cannot keep a third from being tried.
     followed: bool,
     /// Maps an etcd member id to the index of the address at which that member responded.
     members: HashMap<u64, usize>,
 }
 
 impl Remotes {
-    /// `endpoints` must not be empty.
+    /// Creates the list of stores to connect to. `endpoints` must not be empty.
     pub(crate) fn new(mut endpoints: Vec<Endpoint>, shuffle: bool) -> Self {
         if shuffle {
             // Fisher-Yates shuffle. Each `RandomState` has new keys, so its hashes serve as random numbers.

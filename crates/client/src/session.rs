@@ -28,7 +28,7 @@ use crate::remotes::Remotes;
 /// If a newly connected store knows of no leader, the connection attempt waits this long for it to learn of
 /// one. This is shorter than the connect timeout.
 const ELECTION_WAIT_MAX: Duration = Duration::from_millis(250);
-/// Polling interval during that wait.
+/// Interval at which a connection attempt asks the store for its leader while an election is in progress.
 const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The status of a session, for status pages and metrics.
@@ -127,7 +127,7 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// Returns the next channel in round-robin order.
+    /// Returns the next of the gRPC channels to the store, in round-robin order.
     pub(crate) fn channel(&self) -> Channel {
         self.channels[self.turn.fetch_add(1, Ordering::Relaxed) % self.channels.len()].clone()
     }
@@ -191,8 +191,8 @@ impl Connector for Dialer {
                     AttemptError::Connect { remote: name.clone(), reason: reasons(&error) }
                 })?;
                 if connection == 0 {
-                    // Check the store before opening the other connections, because most stores are not the
-                    // leader.
+                    // Check that the store is suitable before opening the other connections. If the session
+                    // needs the leader, most stores are not.
                     check_suitable(&channel, remote, &name, &remotes, &settings).await?;
                 }
                 channels.push(channel);
@@ -204,7 +204,8 @@ impl Connector for Dialer {
             publish.send_replace(Some(Arc::clone(&link)));
             let mut check = interval(settings.check_interval);
             check.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            // Skip the immediate first tick, because the store has just been checked.
+            // Skip the immediate first tick of the periodic leader check, because the store has just been
+            // checked.
             check.reset();
             Ok(SessionConnection {
                 link,
@@ -341,11 +342,12 @@ struct SessionConnection {
     settings: Arc<SessionSettings>,
     publish: watch::Sender<Option<Arc<Link>>>,
     check: Interval,
-    /// The leader check in flight, at most one. Aborted on drop.
+    /// The request in flight that checks whether the store is still the leader, at most one. Aborted on drop.
     checks: JoinSet<()>,
-    /// The probe in flight, with one request per channel. Aborted on drop.
+    /// The keep-alive probe in flight, with one request per gRPC channel. Aborted on drop.
     probes: JoinSet<()>,
-    /// The store is healthy, so in-flight calls may complete after the disconnect.
+    /// Whether the session is leaving a healthy store, so that in-flight calls may complete after the
+    /// disconnect.
     graceful: bool,
 }
 

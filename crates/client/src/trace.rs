@@ -8,7 +8,7 @@ use tonic::metadata::AsciiMetadataValue;
 
 use crate::idempotency::number;
 
-/// The header name.
+/// The name of the W3C Trace Context header, which carries a call's trace id.
 const HEADER_NAME: &str = "traceparent";
 /// The position of the trace id in the header value, `00-TRACEID-SPANID-FLAGS`.
 const TRACE_ID_RANGE: std::ops::Range<usize> = 3..35;
@@ -19,8 +19,8 @@ pub(crate) struct Trace(AsciiMetadataValue);
 
 impl Trace {
     pub(crate) fn new() -> Self {
-        // Neither id may be zero. The flags `01` mean "sampled": the store may export the trace if it has a
-        // collector.
+        // Neither the trace id nor the span id may be zero. The flags `01` mean "sampled": the store may
+        // export the trace if it has a collector.
         let header = format!("00-{:016x}{:016x}-{:016x}-01", number() | 1, number(), number() | 1);
         Self(header.parse().expect("hex digits are ASCII"))
     }

@@ -236,7 +236,7 @@ async fn without_a_leader_the_back_off_limits_attempts() {
     assert!(error.to_string().contains("is not the leader"), "{error}");
     let (made, allowed) = (cluster.accepted().iter().sum::<usize>() as u64, 3 + 1);
     assert_eq!(BackoffLimits::default().attempts_within(2500, 3), allowed);
-    // On a busy machine, the last attempt may miss the deadline.
+    // On a busy machine, the last connection attempt may not start before the call's deadline.
     assert!((3..=allowed).contains(&made), "three free tries, and one after a second: {made}");
 }
 
@@ -280,7 +280,7 @@ async fn a_store_that_dies() {
     write.await.unwrap().unwrap();
     assert_eq!(cluster.shared.keys.lock().unwrap()[&b"k"[..]].value, "w");
     assert_eq!(keyspace.session().remote.as_deref(), Some(&*cluster.remotes()[1]));
-    // With no store left, nothing is sent.
+    // With no store left, the write is never sent, so its outcome is "not executed".
     cluster.stores[1].kill();
     until(&keyspace, |session| session.remote.is_none()).await;
     let error = keyspace.clone().with_timeout(ms(100)).put("k", "x").await.unwrap_err();
@@ -298,7 +298,8 @@ async fn a_store_that_is_cut_off_is_found_by_probes() {
     keyspace.put("k", "v").await.unwrap();
     proxy.freeze();
     let start = Instant::now();
-    // The connections stay open and accept data, so only a probe timeout detects this. The read fails over.
+    // The frozen proxy keeps the connections open and accepts data, so only a keep-alive probe's timeout
+    // detects the failure. The read then fails over to another store.
     assert_eq!(keyspace.get("k").await.unwrap().unwrap().value, "v");
     eprintln!("cut off: found after {:?}, two probe intervals are 2 s", start.elapsed());
     let error = keyspace.session().last_error.unwrap();

@@ -31,7 +31,7 @@ pub(crate) struct Shared {
     pub(crate) strict: AtomicBool,
     /// Number of upcoming writes that are applied but get a timeout error as their response.
     pub(crate) lose_answers: AtomicUsize,
-    /// Calls never complete.
+    /// KV calls and status requests that arrive while this is set never get a response.
     pub(crate) hang: AtomicBool,
     pub(crate) keys: Mutex<BTreeMap<Vec<u8>, KeyValue>>,
     pub(crate) writes: AtomicU64,
@@ -47,7 +47,7 @@ pub(crate) struct Shared {
     pub(crate) traces: Mutex<Vec<String>>,
 }
 
-/// One store.
+/// One fake store: a gRPC server on a loopback port.
 pub(crate) struct Store {
     pub(crate) address: SocketAddr,
     pub(crate) accepted: Arc<AtomicUsize>,
