@@ -25,9 +25,9 @@ use crate::preface::PrefaceTimeout;
 use crate::reload::ServerTls;
 use crate::trust::{BoundCredential, Verifier};
 
-/// The longest that a handshake may take.
+/// The timeout for a client's TLS handshake.
 pub const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
-/// The most concurrent handshakes. Further connections wait in the kernel's accept queue.
+/// The most concurrent TLS handshakes of one listener. Further connections wait in the kernel's accept queue.
 const HANDSHAKES_MAX: usize = 1024;
 /// A handshake counts against [`HANDSHAKES_MAX`] for at most this long, so that silent clients cannot stall the listener.
 const HANDSHAKE_COUNTED_MAX: Duration = Duration::from_secs(1);
@@ -173,7 +173,7 @@ async fn accept_all(
     loop {
         let accepted = if let Some(open) = &listener {
             tokio::select! {
-                // The stream was dropped, so close the listener.
+                // The caller dropped the stream of accepted connections, so close the listener.
                 () = ready.closed() => return,
                 accepted = open.accept() => accepted,
                 () = &mut stop => {
@@ -208,7 +208,7 @@ async fn accept_all(
             }
             continue;
         };
-        // The semaphore is never closed.
+        // Acquiring a handshake permit cannot fail, because the semaphore is never closed.
         let Ok(handshake) = Arc::clone(&handshakes).acquire_owned().await else { return };
         let ((acceptor, verifier), ready, refusals) = (tls.acceptor(), ready.clone(), Arc::clone(&refusals));
         let is_for_peers = tls.is_for_peers();
@@ -239,7 +239,7 @@ async fn accept_all(
                     let mut stream = ClientStream::new(Io::Tls(Box::new(stream)), info, slot);
                     stream.expiry = left.map(|left| Box::pin(tokio::time::sleep(left)));
                     stream.revocation = watched.and_then(|(verifier, credential)| verifier.watch(credential));
-                    // Fails only when the listener is being closed.
+                    // Passing the connection to the server fails only when the listener is being closed.
                     let _ = ready.send(Ok(stream)).await;
                 }
                 Ok(Err(error)) => refusals.log(Some(remote), &error.to_string()),
@@ -306,9 +306,10 @@ fn bind(
 
 /// The time until the client's certificate or its keyspace's CA expires; `None` without a certificate.
 fn time_to_expiry(stream: &TlsStream<TcpStream>, info: &ConnectionInfo) -> Option<Duration> {
-    // Only the leaf: clients may send further certificates that the verified path does not use.
+    // Use only the leaf certificate's expiry: clients may send further certificates that the verified chain
+    // does not use.
     let leaf = stream.get_ref().1.peer_certificates()?.get(..1)?;
-    // `notAfter` names the last valid second.
+    // Add a second, because a certificate's `notAfter` names its last valid second.
     let end = Duration::from_secs(u64::try_from(validity(leaf)?.end).ok()? + 1);
     let accepted = info.bound_credential().and_then(|credential| credential.accepted_by.as_ref());
     let end = accepted.map_or(end, |accepted| end.min(accepted.expiry()));
@@ -319,7 +320,7 @@ fn time_to_expiry(stream: &TlsStream<TcpStream>, info: &ConnectionInfo) -> Optio
 #[derive(Debug)]
 struct RejectionLog {
     what: &'static str,
-    /// The start of the current period, and the number of rejections in it.
+    /// The start of the current log rate-limit period, and the number of connections rejected in it.
     counted: std::sync::Mutex<(Option<tokio::time::Instant>, u32)>,
 }
 

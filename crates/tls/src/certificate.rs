@@ -79,7 +79,8 @@ mod tests {
     fn of_several_common_names_the_last_one_counts() {
         let mut params = CertificateParams::new([]).expect("no names");
         params.distinguished_name.push(DnType::CommonName, "alice");
-        // Name the same attribute by its OID, so that rcgen treats it as a second one.
+        // Add the common name again by its OID, so that rcgen keeps both values instead of replacing the
+        // first.
         let again = DnType::CustomDnType(vec![2, 5, 4, 3]);
         params.distinguished_name.push(again, DnValue::Utf8String("bob".to_owned()));
         let certificate = params.self_signed(&KeyPair::generate().expect("a key")).expect("signs");

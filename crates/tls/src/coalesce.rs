@@ -10,7 +10,7 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// The buffer is flushed when it reaches this size.
+/// A connection's write buffer is flushed when it reaches this size.
 const BUFFER_BYTES_MAX: usize = 64 << 10;
 
 /// A write of at least this size is assumed to be part of a large response.
@@ -32,7 +32,7 @@ impl<T: AsyncWrite + Unpin> WriteBuffer<T> {
                 sent => self.sent += sent,
             }
         }
-        // An idle connection holds no memory.
+        // Free the write buffer, so that an idle connection holds no memory.
         (self.waiting, self.sent) = (Vec::new(), 0);
         Poll::Ready(Ok(()))
     }
@@ -87,7 +87,8 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Coalesced<T> {
         }
         let room = BUFFER_BYTES_MAX - buffer.waiting.len();
         let taken = buf.len().min(room);
-        // More usually follows a large write. Reserve once, or the buffer would be reallocated several times.
+        // More data usually follows a large write. Reserve the full buffer once, or it would be reallocated
+        // several times.
         if taken >= LARGE_WRITE_BYTES && taken > buffer.waiting.capacity() - buffer.waiting.len() {
             buffer.waiting.reserve_exact(room);
         }

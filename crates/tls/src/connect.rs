@@ -44,7 +44,8 @@ impl ClientTls {
         Ok(Self(Arc::new(Client { authority, certificate, now: ArcSwap::from(now) })))
     }
 
-    /// Returns a reloader for [`watch`](crate::watch).
+    /// Returns a reloader that rereads this dialer's CA, certificate and key files when they change. Pass it
+    /// to [`watch`](crate::watch).
     #[must_use]
     pub fn reloader(&self) -> Reloader {
         let client = Arc::clone(&self.0);
@@ -89,15 +90,15 @@ pub enum ConnectError {
     /// The host is not a valid server name.
     #[error("{host:?} is neither a host name nor an IP address")]
     Name {
-        /// The host.
+        /// The host that is not a valid server name.
         host: String,
     },
-    /// The handshake failed.
+    /// The TLS handshake failed.
     #[error("no TLS connection with {host}: {source}")]
     Handshake {
-        /// The host.
+        /// The host that was dialled.
         host: String,
-        /// The side that refused, and its reason.
+        /// The handshake error, which says which side refused and why.
         source: io::Error,
     },
 }

@@ -51,7 +51,7 @@ impl Places {
         })
     }
 
-    /// Returns the limit.
+    /// Returns the maximum number of concurrent connections.
     #[must_use]
     pub fn max(&self) -> usize {
         self.max

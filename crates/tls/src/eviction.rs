@@ -121,13 +121,14 @@ impl Tenure {
 #[derive(Debug)]
 pub(crate) struct Eviction {
     pub(crate) tenure: Arc<Tenure>,
-    /// `None` once the connection is evicted or protected.
+    /// Fires when the connection is evicted. `None` once that has happened or the connection is exempt from
+    /// eviction.
     signal: Option<oneshot::Receiver<()>>,
     is_evicted: bool,
 }
 
 impl Eviction {
-    /// Ready when the connection has to be closed.
+    /// Ready when the connection has been evicted to make space for a new one, and has to be closed.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if let Some(signal) = &mut self.signal {
             self.is_evicted = ready!(Pin::new(signal).poll(cx)).is_ok();

@@ -23,7 +23,7 @@ pub enum TlsError {
     /// A file is unreadable or invalid.
     #[error("{}: {what}", path.display())]
     File {
-        /// The file.
+        /// The unreadable or invalid file.
         path: PathBuf,
         /// The problem with the file.
         what: String,
@@ -35,7 +35,7 @@ pub enum TlsError {
         chain: PathBuf,
         /// The key's file.
         key: PathBuf,
-        /// The reason for the mismatch.
+        /// The reason why the certificate and the key do not match.
         what: String,
     },
 }
@@ -69,7 +69,7 @@ pub(crate) fn authorities(path: &Path) -> Result<Arc<RootCertStore>, TlsError> {
 }
 
 impl Certificate {
-    /// Reads both files and checks that they belong together.
+    /// Reads the certificate and its private key, and checks that they belong together.
     pub(crate) fn read(&self) -> Result<Arc<CertifiedKey>, TlsError> {
         let chain = certificates(&self.chain)?;
         let key = PrivateKeyDer::from_pem_file(&self.key).map_err(|error| {

@@ -25,7 +25,7 @@ fn failed(error: impl std::fmt::Display) -> IssueError {
 
 /// A certificate and its private key, in PEM.
 pub struct Issued {
-    /// The certificate.
+    /// The issued certificate, in PEM.
     pub certificate: String,
     /// The private key (PKCS #8), not encrypted.
     pub key: String,
@@ -37,7 +37,7 @@ impl std::fmt::Debug for Issued {
     }
 }
 
-/// Signs certificates.
+/// A certificate authority with its private key, which signs certificates.
 #[derive(Debug)]
 pub struct Ca(Issuer<'static, KeyPair>);
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::time::{Sleep, sleep};
 
-/// RFC 9113, section 3.4.
+/// The HTTP/2 client connection preface (RFC 9113, section 3.4).
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// The progress and deadline of an incomplete preface or header.
@@ -41,7 +41,8 @@ impl Progress {
                         Self::Preface(n + 1)
                     }
                 }
-                // Not the preface after all: count the bytes so far as a header line.
+                // The input is not the HTTP/2 preface after all: count the bytes so far as a line of an
+                // HTTP/1 header.
                 Self::Preface(n) => Self::Header { line: n }.consume(&[*byte]),
                 Self::Header { line: 0 } if *byte == b'\n' => Self::All,
                 Self::Header { .. } if *byte == b'\n' => Self::Header { line: 0 },
@@ -65,7 +66,8 @@ impl PrefaceTimeout {
         self.heard == Progress::All
     }
 
-    /// Polls the deadline. Call it when a read is pending.
+    /// Polls the deadline for the client's HTTP/2 preface or first request header. Call it when a read is
+    /// pending.
     ///
     /// # Errors
     /// The deadline has passed.
@@ -93,7 +95,7 @@ mod tests {
         assert!(!heard("GET /health HTTP/1.1\r\nhost: a\r\n"));
         assert!(heard("PROPFIND / HTTP/1.1\r\n\r\n"));
         assert!(!heard(""));
-        // The same, one byte at a time.
+        // A request header is also recognized when it arrives one byte at a time.
         let all = b"PUT / HTTP/1.1\r\n\r\n";
         let pieces = all.iter().fold(Progress::Preface(0), |heard, byte| heard.consume(&[*byte]));
         assert_eq!(pieces, Progress::All);

@@ -32,7 +32,7 @@ struct Server {
     now: ArcSwap<Loaded>,
 }
 
-/// The contents of a listener's files.
+/// A listener's TLS configuration, as loaded from its certificate, key and CA files.
 #[derive(Debug)]
 struct Loaded {
     config: Arc<ServerConfig>,
@@ -47,7 +47,8 @@ struct Loaded {
 }
 
 impl ServerTls {
-    /// Reads the files. With `client_authority`, clients must present a certificate that it has signed.
+    /// Reads a listener's certificate and key. With `client_authority`, a CA file, clients must present a
+    /// certificate that this CA has signed.
     ///
     /// # Errors
     /// A file is unreadable or invalid. The error names it.
@@ -90,7 +91,7 @@ impl ServerTls {
         self.is_for_peers
     }
 
-    /// Whether one CA is trusted for the clients of both listeners.
+    /// Whether this listener and `other` trust a common CA for client certificates.
     #[must_use]
     pub fn shares_authority_with(&self, other: &Self) -> bool {
         let others = other.server.now.load();
@@ -124,7 +125,8 @@ impl ServerTls {
         (TlsAcceptor::from(Arc::clone(&now.config)), now.verifier.clone())
     }
 
-    /// Returns a reloader for [`watch`].
+    /// Returns a reloader that rereads this listener's certificate, key and CA files when they change. Pass
+    /// it to [`watch`].
     #[must_use]
     pub fn reloader(&self) -> Reloader {
         let server = Arc::clone(&self.server);
@@ -141,7 +143,7 @@ impl ServerTls {
     }
 }
 
-/// Reads the files of a listener.
+/// Builds a listener's TLS configuration from its certificate, key and CA files.
 fn server_config(
     certificate: &Certificate,
     client_authority: Option<&PathBuf>,
@@ -177,7 +179,7 @@ fn server_config(
     Ok(Loaded { config: Arc::new(config), verifier, leaf, valid, authority_keys, authority_valid })
 }
 
-/// Reloads a set of files when they change.
+/// Reloads a TLS configuration when its certificate, key or CA files change.
 pub struct Reloader {
     files: Vec<PathBuf>,
     /// Each file's modification time and size at the last read.

@@ -23,13 +23,13 @@ pub struct Summary {
     pub key: Sha256,
     /// The subject's last common name; empty if there is none.
     pub common_name: String,
-    /// The start of the validity, in milliseconds since 1970.
+    /// The start of the certificate's validity period, in milliseconds since 1970.
     pub begins_ms: u64,
-    /// The end of the validity, in milliseconds since 1970.
+    /// The end of the certificate's validity period, in milliseconds since 1970.
     pub ends_ms: u64,
     /// The certificate may sign others.
     pub is_ca: bool,
-    /// The issuer's name is the subject's.
+    /// Whether the certificate is self-issued: its issuer name equals its subject name.
     pub is_root: bool,
     /// The keyspaces to which the certificate's alternative names restrict it.
     pub keyspaces: BTreeSet<String>,

@@ -24,7 +24,7 @@ impl Authority {
         Self(CertifiedIssuer::self_signed(params, KeyPair::generate().expect("a key")).expect("signs"))
     }
 
-    /// Writes its certificate to `ca.pem` in the directory.
+    /// Writes the CA's certificate to `ca.pem` in the directory.
     ///
     /// # Panics
     /// The file cannot be written.

@@ -28,19 +28,19 @@ const CANDIDATES_MAX: usize = 8;
 /// A client certificate or a CA that one or more keyspaces trust.
 #[derive(Clone, Debug)]
 pub struct Accepted {
-    /// The digest of its public key.
+    /// The digest of the trusted certificate's public key.
     pub key: Sha256,
-    /// Its common name.
+    /// The trusted certificate's common name.
     pub common_name: String,
-    /// Its expiry, in milliseconds since 1970.
+    /// The trusted certificate's expiry, in milliseconds since 1970.
     pub ends_ms: u64,
     /// The certificate of a CA, in DER; `None` for a client certificate.
     pub ca: Option<Vec<u8>>,
-    /// The names of the keyspaces that trust it, the oldest first.
+    /// The names of the keyspaces that trust this certificate or CA, the oldest first.
     pub keyspaces: Vec<String>,
 }
 
-/// The certificates and CAs that keyspaces accept now.
+/// Looks up the client certificates and CAs that individual keyspaces currently trust.
 pub trait KeyspaceTrust: Debug + Send + Sync + 'static {
     /// Returns up to `max` trusted certificates and CAs whose public key digest, or one of whose
     /// [`Summary::subject_digests`], equals `digest`. Revoked ones are not returned.
@@ -66,7 +66,8 @@ pub struct BoundCredential {
 
 pub(crate) type SharedTrust = Arc<OnceLock<Arc<dyn KeyspaceTrust>>>;
 
-/// The verifier of one listener.
+/// The client certificate verifier of one listener, which consults its own CAs and those that keyspaces
+/// trust.
 #[derive(Debug)]
 pub(crate) struct Verifier {
     pub(crate) listener: Arc<dyn ClientCertVerifier>,
@@ -99,7 +100,8 @@ impl Verifier {
         Ok(Some(BoundCredential { key: summary.key, accepted_by }))
     }
 
-    /// Returns a channel that receives a message when the credential is no longer accepted.
+    /// Returns a channel that receives a message when the client certificate `credential` is no longer
+    /// accepted, for example after its revocation.
     pub(crate) fn watch(&self, credential: Arc<BoundCredential>) -> Option<oneshot::Receiver<()>> {
         let trust = Arc::clone(self.trust.get()?);
         let (mut changes, (mut sender, receiver)) = (trust.changes(), oneshot::channel());

@@ -18,7 +18,7 @@ async fn listen(
     (address, accept(listener, Some(tls)))
 }
 
-/// One byte there and back, so that both sides have finished the handshake.
+/// Connects and exchanges one byte each way, so that both sides have finished the TLS handshake.
 async fn echo(
     address: &str,
     client: &ClientTls,
@@ -128,7 +128,7 @@ async fn new_files_are_reloaded_and_invalid_ones_change_nothing() {
     let _ = second.issue(directory.path(), "store", &[]);
     assert!(reloader.check().expect("usable files"));
     echo(&address, &old, &mut connections).await.expect_err("of an authority that this client does not know");
-    // The dialer reloads too. It detects a change by the file's modification time or size.
+    // The client reloads its CA file too. It detects a change by the file's modification time or size.
     let mut follows = old.reloader();
     std::fs::write(&ca, format!("{}\n", std::fs::read_to_string(&ca).expect("reads"))).expect("writes");
     assert!(follows.check().expect("usable files"));

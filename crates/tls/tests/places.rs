@@ -32,7 +32,7 @@ async fn a_connection_over_the_limit_is_closed_until_a_slot_is_free() {
         served.push(next(&mut connections).await);
     }
     let mut late = TcpStream::connect(address).await.expect("connects");
-    // The client sees either a close or a reset.
+    // The client over the connection limit sees either a close or a reset.
     let end = late.read_u8().await.expect_err("the limit is reached").kind();
     assert!(matches!(end, ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset), "{end}");
     assert_eq!((places.open(), places.refused()), (2, 1));
