@@ -17,7 +17,7 @@ pub trait Budget: Debug + Send {
 pub struct FixedBudget(pub usize);
 
 impl Default for FixedBudget {
-    /// 8 MiB, the full windows of four streams.
+    /// A limit of 8 MiB per connection, which holds the full receive windows of four streams.
     fn default() -> Self {
         Self(8 << 20)
     }

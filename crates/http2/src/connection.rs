@@ -29,7 +29,7 @@ use crate::stream::{Answer, Incoming, Shared};
 const READ_BYTES: usize = 32 << 10;
 /// The task yields to the runtime after this many reads or writes.
 const IO_CALLS_PER_POLL: usize = 4;
-/// An empty buffer with a larger capacity is freed.
+/// A connection frees an empty buffer whose capacity exceeds this size, instead of keeping it for reuse.
 const KEPT_BYTES_MAX: usize = 4 << 10;
 
 /// Maximum number of distinct request header lists in a connection's header cache. The next constant limits
@@ -45,8 +45,8 @@ pub trait Handler {
     /// The handler's parsed form of a request's headers. The connection caches it.
     type Head;
 
-    /// Processes a header list that is not in the cache. It excludes `grpc-timeout`, so that all calls of one kind share a
-    /// list.
+    /// Parses a request's header list that is not in the connection's header cache. The list excludes
+    /// `grpc-timeout`, so that all calls of one kind share a cache entry.
     fn head(&self, head: http::Request<()>) -> Self::Head;
 
     /// Starts a request. The returned future is dropped if the client resets the stream or disconnects.
@@ -133,7 +133,8 @@ where
             }
         });
         let polled = connection.poll(cx);
-        // Check the keep-alive after reading: if the process was paused, the client's response may be waiting in the socket.
+        // Check the keep-alive timeout after reading: if the process was paused, the client's response to a
+        // ping may be waiting in the socket.
         connection.keep_alive(cx, timer.as_mut())?;
         polled
     })
@@ -151,7 +152,7 @@ where
     ended
 }
 
-/// The client's keep-alive state since the last timer tick.
+/// Whether the client has sent anything since the keep-alive timer last fired, or has been pinged.
 #[derive(Clone, Copy, Debug)]
 enum KeepAlive {
     Heard,
@@ -167,7 +168,7 @@ struct Connection<Io, H: Handler> {
     handler: H,
     rules: Rules,
     shared: Shared,
-    /// The header cache, newest first.
+    /// The header cache: recent request header lists and their parsed forms, newest first.
     heads: VecDeque<CachedHead<H::Head>>,
     /// An empty buffer for newly arrived requests. The connection swaps it with the full one in the protocol
     /// state (`Session`), so that neither allocates.

@@ -11,10 +11,12 @@ use self::tables::STATIC;
 const TABLE_BYTES: usize = 4096;
 /// The overhead that HPACK adds to a field's name and value when computing its size.
 pub(crate) const FIELD_BYTES: usize = 32;
-/// The limit on the decoded size of one block. A single encoded byte can expand to an entry as large as the table.
+/// The limit on the decoded size of one header block. A single encoded byte can expand to an entry as large
+/// as the dynamic table.
 const DECODED_BYTES_MAX: usize = 128 << 10;
 
-// The prefixes of the representations: indexed field, literal with incremental indexing, and table size update.
+// The first-byte prefixes of HPACK's representations: indexed field, literal with incremental indexing, and
+// dynamic table size update.
 const INDEXED: u8 = 0x80;
 const INCREMENTAL: u8 = 0x40;
 const RESIZE: u8 = 0x20;
@@ -155,9 +157,9 @@ impl CommonField {
 pub(crate) struct Encoder {
     /// The client's dynamic table, newest first.
     remembered: Vec<CommonField>,
-    /// The client has requested a table smaller than the default, so the encoder uses none.
+    /// The client has requested a dynamic table smaller than the default, so the encoder uses none.
     has_no_table: bool,
-    /// The table size update to zero has not been sent yet.
+    /// Whether the next header block must start by telling the client that the dynamic table's size is zero.
     owes_resize: bool,
 }
 
@@ -168,7 +170,7 @@ impl Encoder {
         }
     }
 
-    /// Begins a block: response headers with their status, or trailers.
+    /// Begins a header block: response headers if `status` is given, and trailers otherwise.
     pub(crate) fn begin(&mut self, out: &mut Vec<u8>, status: Option<http::StatusCode>) {
         if std::mem::take(&mut self.owes_resize) {
             out.push(RESIZE);

@@ -24,7 +24,8 @@ pub(crate) struct PingPolicy {
 }
 
 impl PingPolicy {
-    /// Records a ping. Returns `false` if it exceeds the limit.
+    /// Records a ping from the client. Returns `false` if the client pings too often and must be
+    /// disconnected.
     pub(crate) fn ping(&mut self, now: Instant) -> bool {
         let last = self.last.replace(now);
         if std::mem::take(&mut self.answered) {

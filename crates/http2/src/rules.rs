@@ -10,7 +10,8 @@ pub struct Rules {
     /// The server pings a client that has been idle for between one and two times this duration. Default 2 hours, as in
     /// etcd.
     pub silence_max: Duration,
-    /// The connection is closed if the client sends nothing for this long after that ping. Default 20 s.
+    /// The connection is closed if the client sends nothing for this long after the server's keep-alive ping.
+    /// Default 20 s.
     pub pong_max: Duration,
     /// Whether a client that pings more than once per 5 s gets GOAWAY and is disconnected. Default true.
     pub judges_pings: bool,

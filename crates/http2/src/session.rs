@@ -32,7 +32,7 @@ const FIELDS_BYTES_MAX: usize = 16 << 10;
 /// it, no new request is in flight.
 const SHUTDOWN_PING: [u8; 8] = *b"farewell";
 
-/// A receive window.
+/// The flow-control window for receiving data on a stream or on the connection.
 #[derive(Debug)]
 struct Window {
     left: usize,
@@ -73,7 +73,7 @@ struct Stream {
     /// Whether the handler still holds the request body. If not, further data is discarded.
     is_read: bool,
     reader: Option<Waker>,
-    /// Response bytes that are not framed yet.
+    /// Response body bytes that have not been put into DATA frames yet.
     pending: Bytes,
     /// The send window relative to [`Session::initial_window`], so that a change of that setting need not update each
     /// stream.
@@ -114,7 +114,7 @@ enum Phase {
     Open,
     /// The first GOAWAY was sent. Requests in flight are still accepted.
     Draining,
-    /// No more requests are accepted.
+    /// The connection is closing, and accepts no more requests.
     Closing,
 }
 
@@ -122,13 +122,13 @@ enum Phase {
 pub(crate) struct Session {
     rules: Rules,
     phase: Phase,
-    /// The part of the preface that has not been received yet.
+    /// The part of the client's HTTP/2 connection preface that has not been received yet.
     preface: &'static [u8],
     /// The received part of an incomplete frame.
     partial: Vec<u8>,
     block: Option<Block>,
     decoder: Decoder,
-    /// The highest stream that the client has begun.
+    /// The highest stream id that the client has opened.
     last_stream: u32,
     /// The highest stream that the server has reset. The client may still have frames in flight for closed streams up to this one.
     last_reset: u32,
@@ -136,14 +136,14 @@ pub(crate) struct Session {
     window: Window,
     /// The sum of [`Stream::unread`] over all streams.
     unread_bytes: usize,
-    /// The size of the batch that the connection's task is writing.
+    /// The size of the output that the connection's task has taken and is writing to the socket.
     writing_bytes: usize,
     budget: Box<dyn Budget>,
-    /// The last amount that `budget` accepted.
+    /// The number of buffered bytes that the memory budget last accepted.
     charged_bytes: usize,
     pings: PingPolicy,
     pub(crate) arrivals: Arrivals,
-    /// Frames to be sent.
+    /// Encoded frames that wait to be written to the client.
     out: Vec<u8>,
     encoder: Encoder,
     /// The send window of the connection. The next field is the initial send window of a stream.
@@ -206,7 +206,8 @@ impl Session {
         frame::put(&mut self.out, frame::PING, 0, 0, &payload);
     }
 
-    /// Returns whether only flushing the output remains.
+    /// Returns whether the connection is closing and has no open requests, so that only flushing its output
+    /// remains.
     pub(crate) fn is_over(&self) -> bool {
         self.phase == Phase::Closing && self.streams.is_empty()
     }
@@ -216,7 +217,7 @@ impl Session {
         frame::put(&mut self.out, frame::GOAWAY, 0, 0, &payload);
     }
 
-    /// Ends all requests.
+    /// Aborts all open requests of the connection, and accepts no new ones.
     pub(crate) fn close(&mut self) {
         self.phase = Phase::Closing;
         while let Some((&id, _)) = self.streams.first_key_value() {
@@ -245,8 +246,8 @@ impl Session {
         let mut stream = self.streams.remove(&id)?;
         self.release_unread(stream.unread.len());
         [stream.reader.take(), stream.writer.take()].into_iter().flatten().for_each(Waker::wake);
-        // Remove closed streams from the queue. Otherwise a client that grants no window and resets the
-        // waiting streams would grow it without bound.
+        // Remove closed streams from the queue of streams with data to send. Otherwise a client that grants
+        // no send window and resets the waiting streams would grow that queue without bound.
         if self.ready.len() > 2 * self.streams.len() + 64 {
             self.ready.retain(|id| self.streams.contains_key(id));
         }

@@ -14,7 +14,7 @@ use crate::frame::Code;
 use crate::rules::Rules;
 use crate::session::Session;
 
-/// A session that the connection's task shares with the tasks of its requests.
+/// A connection's protocol state, which its task shares with the tasks of its requests.
 #[derive(Clone, Debug)]
 pub(crate) struct Shared(Arc<Mutex<Session>>);
 
@@ -23,7 +23,8 @@ impl Shared {
         Self(Arc::new(Mutex::new(Session::new(rules, budget))))
     }
 
-    /// Runs `work` on the session, and wakes the connection's task if there is output to send.
+    /// Runs `work` on the connection's protocol state, and wakes the connection's task if there is output to
+    /// send.
     pub(crate) fn with<T>(&self, work: impl FnOnce(&mut Session) -> T) -> T {
         let mut session = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let done = work(&mut session);
@@ -43,7 +44,7 @@ pub struct Incoming(Source);
 
 #[derive(Debug)]
 enum Source {
-    /// The complete remainder of the body.
+    /// The entire unread request body, which has already arrived.
     Whole(Bytes),
     Stream(Shared, u32),
 }

@@ -35,7 +35,7 @@ static CODES: Codes = {
 
 /// Appends the decoded bytes to `text`. Returns `None` if the input contains EOS or has invalid padding.
 pub(super) fn decode(coded: &[u8], text: &mut Vec<u8>) -> Option<()> {
-    // The lowest `have` bits of `held` are not read yet.
+    // `held` is a bit buffer, whose lowest `have` bits are input that has not been decoded yet.
     let (mut bytes, mut held, mut have) = (coded.iter(), 0_u64, 0);
     loop {
         while have < BITS_MAX

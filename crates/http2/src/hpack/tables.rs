@@ -1,6 +1,6 @@
 //! The tables of RFC 7541.
 
-/// Appendix A: the static table. Its indexes start at 1.
+/// HPACK's static table (RFC 7541, appendix A). Its indexes start at 1.
 pub(super) const STATIC: [(&str, &str); 61] = [
     (":authority", ""),
     (":method", "GET"),
@@ -65,8 +65,8 @@ pub(super) const STATIC: [(&str, &str); 61] = [
     ("www-authenticate", ""),
 ];
 
-/// Appendix B: the code length in bits of each byte, followed by that of EOS. The code is canonical, so the lengths define
-/// it.
+/// HPACK's Huffman code (RFC 7541, appendix B): the code length in bits of each byte, followed by that of
+/// EOS. The code is canonical, so the lengths define it.
 pub(super) const CODE_BITS: [u8; 257] = [
     13, 23, 28, 28, 28, 28, 28, 28, 28, 24, 30, 28, 28, 30, 28, 28, 28, 28, 28, 28, 28, 28, 30, 28, 28, 28,
     28, 28, 28, 28, 28, 28, 6, 10, 10, 12, 13, 6, 8, 11, 10, 10, 8, 11, 8, 6, 6, 6, 5, 5, 5, 6, 6, 6, 6, 6,

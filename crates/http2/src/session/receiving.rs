@@ -1,4 +1,4 @@
-//! The client's frames, and the bodies of its requests.
+//! Handles the client's frames, and buffers the bodies of its requests.
 
 use std::task::{Context, Poll};
 use std::time::Instant;
@@ -92,7 +92,8 @@ impl Session {
             (frame::GOAWAY, 0) if frame.payload.len() < 8 => {
                 Err(Fault(Code::FrameSize, "GOAWAY is too short"))
             }
-            // Nothing to do: the client closes the connection itself once it has its responses.
+            // A client's GOAWAY needs no action: the client closes the connection itself once it has its
+            // responses.
             (frame::GOAWAY, 0) => Ok(()),
             (frame::PUSH_PROMISE, _) => Err(Fault(Code::Protocol, "clients do not push")),
             (..=frame::CONTINUATION, _) => Err(Fault(Code::Protocol, "a frame is on a wrong stream")),
@@ -271,7 +272,8 @@ impl Session {
         Ok(())
     }
 
-    /// Starts a request. Returns its body if that is small and complete, or `None` if the request has been reset.
+    /// Attaches the handler's task `work` to the request on stream `id`. Returns the request's body if that
+    /// is small and complete, or `None` if the request has been reset.
     pub(crate) fn begin(&mut self, id: u32, work: AbortHandle) -> Option<Option<Bytes>> {
         let stream = self.streams.get_mut(&id)?;
         stream.work = Some(work);
@@ -297,7 +299,7 @@ impl Session {
         Poll::Ready(Some((unread.into(), is_last)))
     }
 
-    /// Discards the rest of a body.
+    /// Discards the unread and future body data of the request on stream `id`.
     pub(crate) fn discard_body(&mut self, id: u32) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         let bytes = std::mem::take(&mut stream.unread).len();

@@ -11,7 +11,7 @@ use crate::frame::{self, Code, END_STREAM, Fault, NUMBER_MAX, PAYLOAD_BYTES_MAX}
 use crate::head::is_connection_specific;
 use crate::hpack::CommonField;
 
-/// Data is framed until the output buffer has this size.
+/// Response data is put into DATA frames until the output buffer has this size.
 pub(super) const BATCH_BYTES: usize = 128 << 10;
 /// The server stops reading from the client while the output buffer has this size, because each client frame
 /// could add a response to it.
@@ -34,7 +34,8 @@ impl Session {
         self.send_fields(id, Some(status), headers, is_all);
     }
 
-    /// Ends a response that has no pending data.
+    /// Ends the response on stream `id`, with trailers if given. All its earlier data must be in frames
+    /// already.
     pub(crate) fn send_end(&mut self, id: u32, trailers: Option<&HeaderMap>) {
         if let Some(trailers) = trailers {
             self.send_fields(id, None, trailers, true);
@@ -89,7 +90,7 @@ impl Session {
         }
     }
 
-    /// Adds data to a response that has no pending data.
+    /// Queues body data for the response on stream `id`. All its earlier data must be in frames already.
     pub(crate) fn send_data(&mut self, id: u32, data: Bytes) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.pending = data;
@@ -130,10 +131,11 @@ impl Session {
         Ok(())
     }
 
-    /// Queues all streams after the initial window size has grown.
+    /// Queues all streams with unsent response data again, after the client has raised the initial window
+    /// size.
     ///
     /// # Errors
-    /// The window of a stream now exceeds the maximum (section 6.9.2).
+    /// The window of a stream now exceeds the maximum (RFC 9113, section 6.9.2).
     pub(super) fn queue_all(&mut self) -> Result<(), Fault> {
         if self.streams.values().any(|stream| self.initial_window + stream.credit > NUMBER_MAX.into()) {
             return Err(Fault(Code::FlowControl, "a window is too large"));
@@ -143,7 +145,7 @@ impl Session {
         Ok(())
     }
 
-    /// Frames pending data, as far as the windows and the buffer allow.
+    /// Puts unsent response data into DATA frames, as far as the send windows and the output buffer allow.
     pub(super) fn fill(&mut self) {
         while self.out.len() < BATCH_BYTES && self.credit > 0 {
             let Some(id) = self.ready.pop_front() else { return };
@@ -154,7 +156,8 @@ impl Session {
                 continue;
             };
             if stream.pending.len() > PAYLOAD_BYTES_MAX {
-                // Reserve once, or the buffer would be reallocated several times.
+                // Several frames follow. Reserve the full output buffer once, or it would be reallocated
+                // several times.
                 self.out.reserve(BATCH_BYTES + 2 * PAYLOAD_BYTES_MAX - self.out.len());
             }
             let bytes = stream.pending.len().min(credit).min(PAYLOAD_BYTES_MAX);
@@ -177,7 +180,8 @@ impl Session {
 }
 
 impl Stream {
-    /// Marks the stream as queued. Returns whether the caller must add it to the queue.
+    /// Marks a stream with unsent response data as queued for sending. Returns whether the caller must add it
+    /// to the send queue.
     fn mark_queued(&mut self) -> bool {
         !self.pending.is_empty() && !std::mem::replace(&mut self.is_queued, true)
     }

@@ -30,9 +30,9 @@ const ECHO: &[u8] = &[0x83, 0x86, 0x84];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
-    /// A response began, and there was no error.
+    /// The server began a response, and sent no error.
     Served,
-    /// Neither a response nor an error.
+    /// The server sent neither a response nor an error.
     Ignored,
     StreamError(u8),
     ConnectionError(u8),

@@ -16,7 +16,7 @@ pub(crate) const MESSAGE: &[u8] = b"\0\0\0\0\x02ok";
 #[derive(Default)]
 pub(crate) struct Seen {
     pub(crate) heads: AtomicUsize,
-    /// Each running call holds a clone.
+    /// Counts the running request handlers, each of which holds a clone.
     calls: Arc<()>,
 }
 
@@ -83,7 +83,7 @@ pub(crate) fn start(bytes: usize) -> (DuplexStream, Server) {
     (near, Server { seen, stop, ended })
 }
 
-/// With the clock paused, returns when all other tasks wait.
+/// Waits until all other tasks are idle. It requires tokio's paused clock, which advances only then.
 pub(crate) async fn settle() {
     tokio::time::sleep(std::time::Duration::from_millis(1)).await;
 }
