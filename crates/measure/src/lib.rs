@@ -13,18 +13,19 @@ use std::time::Duration;
 
 pub mod works;
 
-/// Buckets per power of two.
+/// Histogram buckets per power of two of the duration.
 const BUCKETS_PER_DOUBLING: usize = 4;
-/// Number of buckets. The last one starts at 117 seconds.
+/// Number of histogram buckets. The last one starts at 117 seconds.
 const BUCKETS: usize = 26 * BUCKETS_PER_DOUBLING;
-/// Number of counter shards; about the number of busy threads on a typical machine.
+/// Number of shards over which a histogram spreads its counters to avoid contention; about the number of busy
+/// threads on a typical machine.
 const SHARDS: usize = 8;
 
 /// A concurrent histogram of durations. It occupies about 7 KiB.
 #[derive(Debug, Default)]
 pub struct Histogram([Shard; SHARDS]);
 
-/// One set of counters, aligned to avoid false sharing.
+/// One shard of a histogram's counters, aligned to avoid false sharing.
 #[derive(Debug)]
 #[repr(align(128))]
 struct Shard {
@@ -38,7 +39,7 @@ impl Default for Shard {
     }
 }
 
-/// Returns the current thread's shard index.
+/// Returns the index of the histogram shard in which the current thread records.
 fn own_shard() -> usize {
     static THREADS: AtomicUsize = AtomicUsize::new(0);
     thread_local! {
@@ -52,7 +53,7 @@ fn own_shard() -> usize {
     })
 }
 
-/// Returns the bucket of a duration.
+/// Returns the index of the histogram bucket for a duration in microseconds.
 fn bucket_of(micros: u64) -> usize {
     if micros < BUCKETS_PER_DOUBLING as u64 {
         return micros as usize;
@@ -79,7 +80,7 @@ impl Histogram {
         shard.micros.fetch_add(micros, Relaxed);
     }
 
-    /// Returns a snapshot of the counts.
+    /// Returns a snapshot of the histogram, summed over its shards.
     #[must_use]
     pub fn times(&self) -> Times {
         let mut times = Times { steps: vec![0; BUCKETS], micros: 0 };
@@ -114,7 +115,7 @@ impl Times {
         &self.steps[..end]
     }
 
-    /// Returns the number of samples.
+    /// Returns the number of durations recorded in this histogram snapshot.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.steps.iter().sum()
@@ -161,7 +162,7 @@ impl Times {
         }
     }
 
-    /// Returns the sum of two snapshots.
+    /// Merges two histogram snapshots by adding their counts and total durations.
     #[must_use]
     pub fn and(mut self, other: &Self) -> Self {
         self.steps.resize(self.steps.len().max(other.steps.len()), 0);

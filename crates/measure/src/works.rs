@@ -24,11 +24,11 @@ pub struct State {
     pub kind: String,
     /// The id of the affected keyspace; 0 for all keyspaces.
     pub group: u64,
-    /// The source or destination of the data.
+    /// The location that the operation reads its data from or writes it to.
     pub place: String,
-    /// The completed amount, in `unit`.
+    /// The amount of work that the operation has completed, in `unit`.
     pub done: u64,
-    /// The total amount; 0 if it is unknown or the operation is continuous.
+    /// The operation's total amount of work, in `unit`; 0 if it is unknown or the operation is continuous.
     pub total: u64,
     /// The unit of `done` and `total`: `bytes`, `keyspaces` or `revisions`.
     pub unit: String,
@@ -42,7 +42,8 @@ pub struct State {
 struct Entry {
     state: State,
     begun: Instant,
-    /// Time of the last remote report; `None` for an operation of this process.
+    /// Time of the last progress report from the process that runs the operation; `None` for an operation of
+    /// this process.
     reported_at: Option<Instant>,
 }
 
@@ -54,7 +55,7 @@ struct All {
     remote: BTreeMap<u64, Entry>,
 }
 
-/// The list of running operations. Clones share it.
+/// The list of long-running operations in progress, such as backups and exports. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub struct Works(Arc<Mutex<All>>);
 
@@ -108,14 +109,14 @@ impl Works {
 }
 
 impl All {
-    /// Removes remote operations whose last report has expired.
+    /// Removes the operations of other processes that have sent no progress report within `HEARD_WITHIN`.
     fn remove_expired(&mut self, now: Instant) {
         self.remote
             .retain(|_, entry| entry.reported_at.is_none_or(|reported_at| now - reported_at < HEARD_WITHIN));
     }
 }
 
-/// A handle to an operation of this process.
+/// A handle through which a long-running operation of this process, such as a backup, reports its progress.
 #[derive(Debug)]
 pub struct Work {
     works: Works,
@@ -129,7 +130,7 @@ impl Work {
         }
     }
 
-    /// Sets the progress to `done` of `total` (0 if unknown).
+    /// Sets the operation's progress to `done` of `total` (0 if unknown), both in `unit`.
     pub fn at(&self, done: u64, total: u64, unit: &str) {
         self.change(|state| {
             (state.done, state.total) = (done, total);
@@ -139,7 +140,7 @@ impl Work {
         });
     }
 
-    /// Sets the lag of a continuous operation.
+    /// Sets the lag of a continuous operation: the age of the newest data at its destination.
     pub fn behind(&self, behind: Duration) {
         self.change(|state| state.behind = behind);
     }
