@@ -23,9 +23,9 @@ pub enum Heard {
     Late,
     /// Keep waiting: the leader has the command. Its result becomes known when the entry is applied locally.
     Wait,
-    /// The attempt had no effect. The command may be forwarded again under the same id.
+    /// The forwarding attempt had no effect. The command may be forwarded again under the same id.
     HandOn,
-    /// Return this status to the caller, and do not retry.
+    /// Return this status to the command's caller, and do not forward the command again.
     End(CommandStatus),
 }
 
@@ -46,13 +46,14 @@ pub enum Heard {
 pub struct Attempt(Option<Term>);
 
 impl Attempt {
-    /// Whether an attempt is in flight. If not, no earlier attempt can be applied, and the command may be forwarded.
+    /// Whether an attempt to forward the command is in flight. If not, no earlier attempt can be applied, and
+    /// the command may be forwarded.
     #[must_use]
     pub fn is_in_flight(self) -> bool {
         self.0.is_some()
     }
 
-    /// Whether the in-flight attempt was forwarded in `term`.
+    /// Whether the command's in-flight attempt was forwarded to the leader of `term`.
     #[must_use]
     pub fn is_of(self, term: Term) -> bool {
         self.0 == Some(term)
@@ -71,8 +72,8 @@ impl Attempt {
         self.0 = Some(term);
     }
 
-    /// Records that the attempt in `term` was rejected without being appended, or was definitely never sent. Returns
-    /// whether that was the in-flight attempt; if so, the command may be forwarded again.
+    /// Records that the command forwarded in `term` was rejected without being appended, or was definitely
+    /// never sent. Returns whether that was the in-flight attempt; if so, the command may be forwarded again.
     pub fn refused(&mut self, term: Term) -> bool {
         self.0.take_if(|attempt| *attempt == term).is_some()
     }
@@ -90,7 +91,8 @@ impl Attempt {
                 self.0 = None;
                 Heard::HandOn
             }
-            // An immediate retry would not help, and the entry may have been appended before the error.
+            // With these statuses, forwarding the command again immediately would not help, and its entry may
+            // have been appended before the error.
             CommandStatus::BadPrerequisite
             | CommandStatus::Overloaded
             | CommandStatus::Shutdown
@@ -99,14 +101,16 @@ impl Attempt {
         }
     }
 
-    /// The status to report when the caller stops waiting.
+    /// The command's status when its caller stops waiting: `TimedOut` if a forwarding attempt is in flight,
+    /// and otherwise `NotLeader`.
     #[must_use]
     pub fn timeout_status(self) -> CommandStatus {
         if self.is_in_flight() { CommandStatus::TimedOut } else { CommandStatus::NotLeader }
     }
 
-    /// Records that an entry of `term` was applied locally without the command having been applied first. Returns
-    /// whether this proves that the in-flight attempt failed; if so, the command may be forwarded again.
+    /// Records that an entry of `term` was applied locally without the forwarded command having been applied
+    /// first. Returns whether this proves that the in-flight forwarding attempt failed; if so, the command
+    /// may be forwarded again.
     pub fn settled(&mut self, term: Term) -> bool {
         self.0.take_if(|attempt| *attempt < term).is_some()
     }
@@ -124,7 +128,8 @@ impl Attempt {
 mod tests {
     use super::*;
 
-    /// Checks each event on an attempt of term 3, for earlier, equal and later terms.
+    /// Checks how a command that was forwarded in term 3 reacts to each event from an earlier, equal and
+    /// later term.
     #[test]
     fn a_retry_needs_proof_that_the_attempt_failed() {
         let of = |term| {
@@ -144,7 +149,8 @@ mod tests {
         assert!(!fresh.refused(Term(3)) && !fresh.settled(Term(3)) && !fresh.skipped(Term(3)));
     }
 
-    /// Checks every status as a response to the in-flight attempt and to other attempts.
+    /// Checks every command status as the leader's response to the in-flight forwarding attempt, and to
+    /// attempts of other terms.
     #[test]
     fn every_status_maps_to_an_action() {
         for status in CommandStatus::ALL {

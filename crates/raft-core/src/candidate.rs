@@ -12,7 +12,7 @@ pub(crate) struct Election {
     pub(crate) votes: VoteResponses,
 }
 
-/// One voter's response.
+/// One voter's response to a vote or pre-vote request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct VoteResponse {
     pub(crate) granted: bool,

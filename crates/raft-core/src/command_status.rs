@@ -51,7 +51,7 @@ pub enum CommandStatus {
 }
 
 impl CommandStatus {
-    /// All statuses.
+    /// All command statuses.
     pub const ALL: [Self; 9] = [
         Self::InProgress,
         Self::Success,
@@ -64,7 +64,7 @@ impl CommandStatus {
         Self::Overloaded,
     ];
 
-    /// Whether the status is final.
+    /// Whether the command's status is final, which is every status except `InProgress`.
     #[must_use]
     pub fn is_final(self) -> bool {
         self != Self::InProgress

@@ -23,7 +23,7 @@ pub struct Proposal {
 }
 
 impl Proposal {
-    /// Creates an unconditional proposal.
+    /// Creates a proposal without a prerequisite, so it is appended whatever the last command in the log is.
     pub fn new(id: EntryId, data: impl Into<Bytes>) -> Self {
         Self { id, data: data.into(), prerequisite: None }
     }
@@ -36,9 +36,10 @@ pub(crate) const PAGE_BYTES: u64 = 1 << 20;
 /// `prerequisite` equals this id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LastCommand {
-    /// The cached id.
+    /// The cached id of the last command in the log.
     Known(EntryId),
-    /// Not cached, after a start, a truncation or a snapshot. The next lookup searches the log.
+    /// The id of the log's last command is not cached, after a start, a truncation or a snapshot. The next
+    /// lookup searches the log.
     Unknown,
 }
 
@@ -69,7 +70,8 @@ fn last_command(entries: &[Entry]) -> Option<EntryId> {
     entries.iter().rev().find(|entry| matches!(entry.payload, Payload::Command(_))).map(|entry| entry.id)
 }
 
-/// Searches the log backwards in doubling steps, so that finding a recent command reads little.
+/// Searches the log backwards for its last command, in doubling steps, so that finding a recent one reads
+/// little.
 fn search(log: &Log, view: &dyn LogView) -> EntryId {
     let first = log.first();
     let (mut end, mut step) = (log.handed().next(), 16);
@@ -99,7 +101,8 @@ fn search(log: &Log, view: &dyn LogView) -> EntryId {
 pub(crate) struct Overwritten(BTreeSet<(LogIndex, Term, EntryId)>);
 
 impl Overwritten {
-    /// Records the commands at and after `from`, which are about to be truncated.
+    /// Records the commands at and after log index `from`, which are about to be truncated, so that their
+    /// outcome can be reported later.
     pub(crate) fn cut(&mut self, log: &Log, view: &dyn LogView, from: LogIndex) {
         for_each_command(log, view, from, |entry| {
             self.0.insert((entry.index, entry.term, entry.id));
@@ -126,7 +129,8 @@ impl Overwritten {
         }
         let open = self.0.split_off(&(log.commit().next(), Term::ZERO, EntryId::NONE));
         for (index, term, id) in std::mem::replace(&mut self.0, open) {
-            // The same term at the same index means that the entry was restored.
+            // If the committed entry at this index has the truncated command's term, a later leader restored
+            // the command, so it is not lost.
             if log.terms.term(index).is_some_and(|committed| committed != term) {
                 dropped.push(overwritten(id, term));
             }

@@ -14,7 +14,7 @@ pub enum MemberChange {
 }
 
 impl MemberChange {
-    /// The member that changes.
+    /// The replica that this change adds, promotes, demotes or removes.
     #[must_use]
     pub fn replica(self) -> ReplicaId {
         match self {
@@ -38,13 +38,13 @@ pub enum ConfigurationChange {
 /// The reason why a change is invalid for the current configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidChange {
-    /// No voter would be left.
+    /// The change would leave the group without a voter.
     #[error("the change would leave the group without a voter")]
     NoVoters,
-    /// Nothing would change.
+    /// The change would leave the configuration as it is.
     #[error("the change changes nothing")]
     NoChange,
-    /// One replica appears twice.
+    /// The list of membership changes names this replica twice.
     #[error("replica {0} appears twice in the change")]
     Twice(ReplicaId),
     /// The configuration is joint, so only [`ConfigurationChange::Leave`] is allowed.

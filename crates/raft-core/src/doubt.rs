@@ -89,7 +89,8 @@ pub(crate) fn election_result(
         VoteResult::Won if !in_doubt => VoteResult::Won,
         VoteResult::Won | VoteResult::Pending if is_unanimous(election, all_voters) => VoteResult::Won,
         VoteResult::Won | VoteResult::Pending => {
-            // One rejection rules out a unanimous result.
+            // A candidate that may have lost its log tail can win only unanimously, so one rejection loses
+            // the election.
             let refused =
                 in_doubt && all_voters.iter().any(|id| election.votes.contains_key(id) && !granted(id));
             if refused { VoteResult::Lost } else { VoteResult::Pending }
@@ -116,8 +117,8 @@ impl Raft {
         let first = leader.first_index;
         for (id, VoteResponse { doubt, .. }) in &election.votes {
             if let (Some(doubt), Some(progress)) = (doubt, leader.followers.get_mut(id)) {
-                // A voter recovers once it has an entry that was appended after it reported the possible
-                // loss. The term's first entry is such an entry.
+                // A voter that may have lost its log tail recovers once it has an entry that was appended
+                // after it reported that. The term's first entry is such an entry.
                 progress.doubt =
                     Some(FollowerDoubt { id: *doubt, settles_at: Some(first), unanimous, since });
             }
@@ -140,7 +141,7 @@ impl Raft {
             // carries no recovery id. It was sent either before the follower restarted, or after a recovery
             // whose end the leader has not yet learned of.
             None => false,
-            // A stale message, sent before the follower's recovery ended.
+            // A stale message, sent before the follower completed its recovery from a possibly lost log tail.
             Some(doubt) if progress.settled_doubt == Some(doubt) => false,
             Some(doubt) => {
                 let doubt = FollowerDoubt { id: doubt, settles_at: None, unanimous: false, since: now };

@@ -64,9 +64,9 @@ impl Raft {
         self.election_deadline = self.election_deadline.min(deadline);
     }
 
-    /// Returns a random delay below `width`. The range is divided into one slot per voter except the leader,
-    /// so that two voters rarely campaign at once. The order of the slots rotates with the term and with a
-    /// per-group offset, so that no store wins every group's election.
+    /// Returns a random delay below `width` before this replica campaigns. The range is divided into one slot
+    /// per voter except the leader, so that two voters rarely campaign at once. The order of the slots
+    /// rotates with the term and with a per-group offset, so that no store wins every group's election.
     fn staggered_delay(&mut self, width: u64) -> u64 {
         let leader = self.leader();
         let (mut place, mut n) = (0, 0);
@@ -99,7 +99,8 @@ impl Raft {
         let committed =
             [self.log.election_timer_ms(), self.config.election_timer_ms, ELECTION_TIMER_MS_DEFAULT];
         let timer = committed.into_iter().find(|millis| *millis > 0).unwrap_or(ELECTION_TIMER_MS_DEFAULT);
-        // A snapshot's value is untrusted. Clamp it so that deadline arithmetic cannot overflow.
+        // An election timeout that came with a snapshot is untrusted. Clamp it so that deadline arithmetic
+        // cannot overflow.
         let timer = timer.clamp(10, ELECTION_TIMER_MS_MAX);
         if timer != self.election_timer_ms {
             self.election_timer_ms = timer;

@@ -9,38 +9,38 @@ use crate::types::{EntryId, LogIndex, ReplicaId, Term};
 /// A replica cannot start from its stored state: the storage is damaged or belongs to another replica.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InitError {
-    /// The indexes contradict each other.
+    /// The stored snapshot index, applied index and last log index contradict each other.
     #[error(
         "the stored indexes contradict each other: snapshot {snapshot}, applied {applied}, last {last}; expected \
          snapshot <= applied <= last; the log lost its end, rejoin this replica as a new learner"
     )]
     Indexes {
-        /// The entry before the log's first one.
+        /// The index of the snapshot's last entry, which precedes the log's first one.
         snapshot: LogIndex,
         /// The last applied entry.
         applied: LogIndex,
-        /// The last entry.
+        /// The index of the log's last entry.
         last: LogIndex,
     },
-    /// A required entry cannot be read.
+    /// A log entry that the replica needs at startup cannot be read.
     #[error("the log cannot be read")]
     Read(#[from] LogReadError),
     /// The log has a gap or a decreasing term.
     #[error("entry {found} of term {term} was found in place of entry {expected}; the log is damaged")]
     Entries {
-        /// The expected index.
+        /// The log index that should have come next in the stored log.
         expected: LogIndex,
-        /// The index found instead.
+        /// The index of the stored entry that was found in place of the expected one.
         found: LogIndex,
-        /// The term of the entry found.
+        /// The term of the stored entry that was found in place of the expected one.
         term: Term,
     },
-    /// The log is ahead of the stored term.
+    /// The log's last entry has a higher term than the stored hard state.
     #[error("the log ends in term {log}, after the stored term {stored}; the hard state is lost")]
     TermBehindLog {
-        /// The stored term.
+        /// The term in the stored hard state.
         stored: Term,
-        /// The last entry's term.
+        /// The term of the log's last entry.
         log: Term,
     },
 }
@@ -63,7 +63,7 @@ pub enum ProposeError {
     /// A leader transfer is in progress. Retry with the new leader.
     #[error("leadership is being transferred to {to}; retry there")]
     Transferring {
-        /// The transfer's target.
+        /// The replica to which leadership is being transferred.
         to: ReplicaId,
     },
     /// The proposal was conditional on the id of the last command in the log (`Proposal::prerequisite`), and
@@ -76,7 +76,7 @@ pub enum ProposeError {
     /// The storage failed; the replica must be restarted.
     #[error("this replica's storage failed; restart it")]
     Failed,
-    /// The log has used up its indexes.
+    /// The log has reached the maximum log index.
     #[error("the log is full")]
     LogFull,
 }
@@ -102,7 +102,7 @@ pub enum ConfigurationError {
     /// The replica does not accept proposals now, for example because it is not the leader.
     #[error(transparent)]
     Propose(#[from] ProposeError),
-    /// The previous change is not committed yet. Retry later.
+    /// The previous configuration change is not committed yet. Retry later.
     #[error("the configuration at {index} is not committed yet; wait")]
     Pending {
         /// The log index of the pending configuration.
@@ -137,13 +137,14 @@ pub enum ServerChangeError {
     /// The server is not a member. The caller may treat this as a successful removal.
     #[error("the server is gone already")]
     AlreadyGone,
-    /// The same change is already in progress. Wait for its outcome.
+    /// The same server is already being added or removed, as requested. Wait for the outcome.
     #[error("in progress already: {phase}")]
     InProgress {
-        /// The current phase of that change.
+        /// The current phase of the server's addition or removal.
         phase: ServerPhase,
     },
-    /// The opposite change is already in the log and cannot be cancelled. Wait for its outcome.
+    /// The opposite membership change for this server is already in the log and cannot be cancelled. Wait for
+    /// its outcome.
     #[error("the opposite change is being committed; wait")]
     Committing,
     /// The change would remove the last voter, after which the group could never make progress.
@@ -152,9 +153,10 @@ pub enum ServerChangeError {
     /// The reachable voters would not form a quorum of the remaining voters.
     #[error("{reachable} of the {voters} voters left can be reached: the group would lose its quorum")]
     WouldLoseQuorum {
-        /// The number of remaining voters that responded within the election timeout.
+        /// The number of voters that would remain after the removal and that responded within the election
+        /// timeout.
         reachable: usize,
-        /// The number of remaining voters.
+        /// The number of voters that would remain after the removal.
         voters: usize,
     },
 }
@@ -168,22 +170,22 @@ pub enum TimerError {
     /// The timeout is outside the allowed range.
     #[error("an election timer of {millis} ms is outside {min} to {max} ms")]
     OutOfRange {
-        /// The requested timeout, in milliseconds.
+        /// The requested election timeout, in milliseconds.
         millis: u64,
-        /// The minimum, in milliseconds.
+        /// The minimum election timeout, in milliseconds.
         min: u64,
-        /// The maximum, in milliseconds.
+        /// The maximum election timeout, in milliseconds.
         max: u64,
     },
     /// One change may at most double the timeout, or followers that still use the old value would depose the leader.
     #[error("the election timer may at most double per change: {current} to {millis} ms")]
     TooFast {
-        /// The current timeout, in milliseconds.
+        /// The current election timeout, in milliseconds.
         current: u64,
-        /// The requested timeout, in milliseconds.
+        /// The requested election timeout, in milliseconds.
         millis: u64,
     },
-    /// The previous change is not committed yet. Retry later.
+    /// The previous change of the election timeout is not committed yet. Retry later.
     #[error("another change of the election timer is not committed yet; wait")]
     Pending,
 }
@@ -197,19 +199,19 @@ pub enum TransferError {
         /// The leader, if known.
         leader: Option<ReplicaId>,
     },
-    /// The target is not a voter.
+    /// The target of the leader transfer is not a voter.
     #[error("{0} is not a voter of this group")]
     NotVoter(ReplicaId),
     /// The target has not responded for an election timeout. A transfer would block proposals until it timed out.
     #[error("{0} has not responded for an election timeout")]
     Silent(ReplicaId),
-    /// No other voter is reachable.
+    /// No other voter is reachable to take over the leadership.
     #[error("no other voter can be reached")]
     Nobody,
-    /// Another transfer is in progress.
+    /// Another leader transfer is in progress.
     #[error("leadership is being transferred to {to} already")]
     InProgress {
-        /// The target of that transfer.
+        /// The target of the leader transfer that is already in progress.
         to: ReplicaId,
     },
     /// The storage failed; the replica must be restarted.
@@ -223,7 +225,7 @@ pub enum StepError {
     /// The message is addressed to another replica.
     #[error("the message is for {to}")]
     Misaddressed {
-        /// The receiver.
+        /// The replica to which the message is addressed.
         to: ReplicaId,
     },
     /// The message names its receiver as its sender.
@@ -232,7 +234,7 @@ pub enum StepError {
     /// The sender is not a member of the group, and only members may send this message type.
     #[error("{from} is not a member of this group")]
     UnknownSender {
-        /// The sender.
+        /// The non-member that sent the message.
         from: ReplicaId,
     },
     /// A term or an index is so large that incrementing it could overflow, or another value is out of range.
@@ -241,27 +243,27 @@ pub enum StepError {
     /// The message has the invalid term 0.
     #[error("the message has term 0")]
     NoTerm,
-    /// The entries are not contiguous.
+    /// The entries of the received append are not contiguous.
     #[error("the entries have a gap: expected index {expected}, found {found}")]
     Gap {
-        /// The expected index.
+        /// The log index that should have come next in the append.
         expected: LogIndex,
-        /// The index found instead.
+        /// The index of the entry that the append has in place of the expected one.
         found: LogIndex,
     },
     /// An entry's term is below its predecessor's or above the leader's.
     #[error("entry {index} has the impossible term {term}")]
     EntryTerm {
-        /// The entry's index.
+        /// The index of the received entry with the impossible term.
         index: LogIndex,
-        /// The entry's term.
+        /// The impossible term of the received entry.
         term: Term,
     },
     /// An incoming append holds only an index range (`Entries::Interval`). The sender's transport should have
     /// replaced it with the entries.
     #[error("the append refers to entries up to {last} but does not contain them")]
     Unread {
-        /// The last index of the range.
+        /// The last index of the range of entries that the append refers to.
         last: LogIndex,
     },
     /// Two leaders in one term.
@@ -269,15 +271,15 @@ pub enum StepError {
     TwoLeaders {
         /// The replica that claims to lead.
         from: ReplicaId,
-        /// The term.
+        /// The term that has two leaders.
         term: Term,
-        /// The leader of the term.
+        /// The replica that is already known to lead this term.
         leader: ReplicaId,
     },
     /// The leader's entry conflicts with a committed entry.
     #[error("entry {index} contradicts a committed entry")]
     ContradictsCommitted {
-        /// The entry's index.
+        /// The index at which the leader's entry conflicts with the committed one.
         index: LogIndex,
     },
     /// The message acknowledges an entry or a heartbeat round that was never sent.

@@ -143,7 +143,7 @@ impl Raft {
     }
 
     fn check_against_committed(&self, entry: &Entry) -> Result<(), StepError> {
-        // Compacted entries cannot be compared.
+        // Compacted entries cannot be compared with the leader's, because their terms are no longer known.
         if entry.index >= self.log.first() && self.log.terms.term(entry.index) != Some(entry.term) {
             return Err(StepError::ContradictsCommitted { index: entry.index });
         }
@@ -222,7 +222,8 @@ impl Raft {
             self.log.shrink();
             return;
         }
-        // Ignore a stale quiesce request, because a response could wake the leader.
+        // Do not respond to a stale heartbeat that asks this replica to quiesce (stop its timers), because a
+        // response could wake the idle leader.
         if heartbeat.quiesce && !fresh && self.quiesced {
             return;
         }

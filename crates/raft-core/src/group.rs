@@ -389,7 +389,7 @@ impl<L: LogView> Group<L> {
         self.raft.take_heartbeats(send)
     }
 
-    /// Whether [`Group::ready`] would contain anything.
+    /// Whether the replica has pending work for the application, which [`Group::ready`] would return.
     pub fn has_ready(&self) -> bool {
         self.raft.has_ready()
     }
@@ -489,7 +489,7 @@ impl<L: LogView> Group<L> {
         self.raft.hard_state.voted_for
     }
 
-    /// The log view that was passed to `new`.
+    /// The replica's read access to the stored log, as passed to `new`.
     pub fn log_view(&self) -> &L {
         &self.view
     }

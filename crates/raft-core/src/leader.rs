@@ -43,9 +43,9 @@ pub(crate) struct Leader {
     /// The time of the last activity, from which the idle timeout for quiescing runs. `None` if no request
     /// has arrived since the election or the last wake-up.
     busy_at: Option<u64>,
-    /// The time at which the group last quiesced.
+    /// The time at which the group last quiesced (stopped its heartbeats because it was idle).
     pub(crate) silent_at: u64,
-    /// Whether there may be messages to send.
+    /// Whether the leader may have messages to build for its followers at the next `Ready`.
     pub(crate) dirty: bool,
     /// Set if this leader took over because of a partial partition (`stand_in.rs`).
     pub(crate) stands_in: Option<Takeover>,
@@ -80,7 +80,7 @@ impl Leader {
         follower.heard_at.unwrap_or(0).max(self.since)
     }
 
-    /// Whether `commit` includes an entry of this leader's term, and is therefore up to date.
+    /// Whether the commit index `commit` covers an entry of this leader's term, and is therefore up to date.
     pub(crate) fn commits(&self, commit: LogIndex) -> bool {
         commit >= self.first_index
     }
@@ -173,7 +173,7 @@ impl Raft {
         Ok(leader)
     }
 
-    /// Appends commands, either all or none.
+    /// Appends commands to the leader's log, either all or none.
     pub(crate) fn propose(
         &mut self,
         view: &dyn LogView,

@@ -91,7 +91,8 @@ impl Raft {
         (self.now < until).then_some(until)
     }
 
-    /// Records the creation time of a heartbeat round.
+    /// Records the creation time of a heartbeat round. The leader lease runs from that time once a quorum has
+    /// acknowledged the round.
     pub(crate) fn lease_round(&mut self, round: u64) {
         if self.leases().is_none() {
             return;
@@ -100,7 +101,8 @@ impl Raft {
         let RoleState::Leader(leader) = &mut self.role else { return };
         let lease = &mut leader.lease;
         if lease.timer_index != timer_index {
-            // The election timeout changed, so discard the acknowledgements collected under the old one.
+            // The election timeout changed, so the heartbeat acknowledgements collected under the old one no
+            // longer support the leader lease. Discard them.
             lease.timer_index = timer_index;
             lease.rounds.clear();
             for progress in leader.followers.values_mut() {

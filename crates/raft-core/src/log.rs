@@ -17,9 +17,9 @@ const SPARE_ENTRIES_MAX: usize = 4096;
 pub(crate) struct TermRuns {
     /// The index and term of the entry before the log's first one.
     base: (LogIndex, Term),
-    /// The first index and the term of each run, both ascending.
+    /// The first index and the term of each run of consecutive entries with one term, both ascending.
     runs: Vec<(LogIndex, Term)>,
-    /// The last index; that of `base` if the log is empty.
+    /// The log's last index; that of `base`, the last compacted entry, if the log is empty.
     last: LogIndex,
 }
 
@@ -46,7 +46,7 @@ impl TermRuns {
         if index < self.base.0 || index > self.last {
             return None;
         }
-        // Fast path: almost every lookup is for the newest run.
+        // Fast path: almost every lookup is for an entry of the log's latest term.
         if let Some((first, term)) = self.runs.last()
             && index >= *first
         {
@@ -113,7 +113,7 @@ impl TermRuns {
         if own <= term {
             return (index, Some(own));
         }
-        // The result is the index just before the first run with a higher term.
+        // The result is the index just before the first entry with a higher term than `term`.
         let run = self.runs.partition_point(|(_, t)| *t <= term);
         let at = self.runs.get(run).map_or(index, |(first, _)| first.prev()).min(index);
         (at, self.term(at))
@@ -445,7 +445,7 @@ impl Log {
         true
     }
 
-    /// The highest index that may be delivered for applying.
+    /// The highest index that may be passed to the application for applying: committed and locally durable.
     fn deliverable(&self) -> LogIndex {
         if self.stateless { LogIndex::ZERO } else { self.commit.min(self.stable) }
     }
@@ -469,7 +469,7 @@ impl Log {
         !self.unstable.is_empty() || self.truncate_from.is_some() || self.snapshot.is_some()
     }
 
-    /// Keeps a used buffer for reuse.
+    /// Keeps a used entry buffer, to hold the next entries that are appended.
     pub(crate) fn recycle(&mut self, mut buffer: Vec<Entry>) {
         buffer.clear();
         if (self.spare.capacity()..=SPARE_ENTRIES_MAX).contains(&buffer.capacity()) {
@@ -567,7 +567,8 @@ mod properties {
         #[test]
         fn term_runs_are_a_list(steps in prop::collection::vec(step(), 1..80), asked in 0u64..30, term in 0u64..40) {
             let mut runs = TermRuns::new(LogIndex(3), Term(1));
-            // The reference model: the base index, and the terms from the base onwards.
+            // The reference model: the index of the last compacted entry, and a plain list of the terms from
+            // there on.
             let (mut base, mut terms) = (3u64, vec![1u64]);
             for step in steps {
                 match step {

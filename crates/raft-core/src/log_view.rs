@@ -28,7 +28,7 @@ pub enum LogReadError {
     /// The entry is compacted.
     #[error("entry {index} is compacted: the log begins at {first}; the reader needs a snapshot")]
     Compacted {
-        /// The requested index.
+        /// The index of the requested entry, which is compacted.
         index: LogIndex,
         /// The log's first index.
         first: LogIndex,
@@ -36,15 +36,15 @@ pub enum LogReadError {
     /// The entry is beyond the end of the log.
     #[error("entry {index} is not in the log, which ends at {last}")]
     Missing {
-        /// The requested index.
+        /// The index of the requested entry, which is beyond the end of the log.
         index: LogIndex,
         /// The log's last index.
         last: LogIndex,
     },
-    /// The storage failed.
+    /// The storage failed to read the entry.
     #[error("cannot read entry {index}: {reason}")]
     Storage {
-        /// The requested index.
+        /// The index of the entry that could not be read.
         index: LogIndex,
         /// The storage's error message.
         reason: String,

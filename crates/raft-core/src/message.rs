@@ -17,7 +17,7 @@ pub struct Message {
     /// entries and votes. The value identifies that recovery. `doubt.rs` defines how such a message counts
     /// towards quorums.
     pub doubt: Option<DoubtId>,
-    /// The content.
+    /// The message's type and arguments.
     pub body: Body,
 }
 
@@ -46,7 +46,8 @@ pub enum Body {
     Heartbeat(Heartbeat),
     /// The response to [`Body::Heartbeat`].
     HeartbeatReply {
-        /// The heartbeat's `round`, for ReadIndex (thesis 6.4) and check-quorum.
+        /// The sequence number (`round`) of the acknowledged heartbeat, for ReadIndex (thesis 6.4) and
+        /// check-quorum.
         round: u64,
     },
     /// InstallSnapshot (thesis 5.3). As an output of the core, it asks the application to stream its newest
@@ -63,7 +64,7 @@ pub enum Body {
     },
     /// The response to [`Body::ReadIndex`], sent once a quorum has confirmed the leader.
     ReadIndexReply {
-        /// The request's context.
+        /// The follower's id for its batch of reads, copied from the ReadIndex request.
         context: u64,
         /// The reads may be served once this index is applied. `None` if leadership could not be confirmed; retry.
         index: Option<LogIndex>,
@@ -73,13 +74,13 @@ pub enum Body {
     DoubtCheck {
         /// The id of the follower's recovery, as last reported to the leader.
         doubt: DoubtId,
-        /// Whether recovery is complete: the follower has every entry that it may have lost, and any lost vote is
-        /// harmless.
+        /// Whether the follower's recovery from a possibly lost log tail is complete: it has every entry that
+        /// it may have lost, and any lost vote is harmless.
         settled: bool,
     },
     /// The response to [`Body::DoubtCheck`] from a follower that has completed its recovery.
     DoubtSettled {
-        /// The id of the recovery, copied from the `DoubtCheck`.
+        /// The id of the follower's recovery from a possibly lost log tail, copied from the `DoubtCheck`.
         doubt: DoubtId,
     },
 }
@@ -96,16 +97,16 @@ pub struct VoteRequest {
     pub leadership_transfer: bool,
 }
 
-/// Entries that follow `prev_log_index`.
+/// The arguments of an append: the entries that follow `prev_log_index`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct AppendEntries {
     /// The index of the entry that precedes the new entries.
     pub prev_log_index: LogIndex,
-    /// That entry's term.
+    /// The term of the entry at `prev_log_index`.
     pub prev_log_term: Term,
     /// The leader's commit index.
     pub leader_commit: LogIndex,
-    /// The entries.
+    /// The entries to append after `prev_log_index`.
     pub entries: Entries,
 }
 
@@ -118,9 +119,9 @@ pub enum Entries {
     /// another term. By the Log Matching property, an equal term at `last` proves the whole range unchanged.
     /// If `last == prev_log_index`, there are no entries and nothing to check.
     Interval {
-        /// The last entry's index.
+        /// The index of the append's last entry.
         last: LogIndex,
-        /// The last entry's term.
+        /// The term of the append's last entry.
         last_term: Term,
     },
     /// Input to the core: contiguous entries, starting at `prev_log_index + 1`.
@@ -132,12 +133,12 @@ pub enum Entries {
 pub enum AppendReply {
     /// The follower's log durably matches the leader's up to `match_index`.
     Accepted {
-        /// The last index known to match.
+        /// The last index at which the follower's log is known to match the leader's.
         match_index: LogIndex,
     },
     /// The consistency check failed: the entry at `prev_log_index` is missing or has another term.
     Rejected {
-        /// The append's `prev_log_index`.
+        /// The `prev_log_index` of the rejected append.
         prev_log_index: LogIndex,
         /// The index to probe next: the follower's last index, or its last index whose term is at most the append's
         /// `prev_log_term`. With this hint, finding the match takes one round trip per conflicting term.

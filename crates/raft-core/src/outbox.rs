@@ -25,8 +25,8 @@ impl Outbox {
             }
             return;
         }
-        // Try to merge with every held message, not only the last: heartbeats keep arriving while a disk hangs, and the
-        // queue must stay bounded.
+        // Try to merge with every message that waits for the same disk write, not only the last: heartbeats
+        // keep arriving while a disk hangs, and the queue of their responses must stay bounded.
         let mut alike =
             self.held.iter_mut().filter(|(ticket, term, _)| (*ticket, *term) == (needs, own_term));
         if !alike.any(|(.., earlier)| merge(Some(earlier), &message)) {
@@ -40,7 +40,7 @@ impl Outbox {
         self.messages.extend(free.map(|(.., message)| message));
     }
 
-    /// Drops the held messages of older terms, which are obsolete.
+    /// Drops the messages of older terms that still wait for a disk write, because they are obsolete.
     pub(crate) fn term_changed(&mut self, term: Term) {
         self.held.retain(|(_, own, _)| *own == term);
     }

@@ -45,7 +45,7 @@ pub(crate) enum RoleState {
     Leader(Box<Leader>),
 }
 
-/// One replica.
+/// The Raft state of one replica.
 #[derive(Clone, Debug)]
 pub(crate) struct Raft {
     pub(crate) config: Config,
@@ -398,7 +398,8 @@ impl Raft {
         self.refresh_election_timer();
     }
 
-    /// Runs after the current configuration changes.
+    /// Runs after the group's configuration changes: a leader updates its set of followers, and another
+    /// replica resets its election timer.
     pub(crate) fn configuration_changed(&mut self) {
         self.state_changed = true;
         if matches!(self.role, RoleState::Leader(_)) {

@@ -78,7 +78,8 @@ impl LeaderReads {
         }
     }
 
-    /// Fails all reads. Adds local reads to `outcomes`, and returns the followers' reads for the caller to reject.
+    /// Fails the leader's pending reads. Adds local reads to `outcomes`, and returns the followers' ReadIndex
+    /// requests for the caller to reject.
     pub(crate) fn fail(&mut self, outcomes: &mut Vec<ReadOutcome>) -> Vec<(ReplicaId, u64)> {
         let rounds = std::mem::take(&mut self.rounds);
         let waiting = std::mem::take(&mut self.waiting);
@@ -121,12 +122,12 @@ struct PendingBatch {
 /// A follower's pending reads.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FollowerReads {
-    /// The id of the next batch. It starts at a random value, so that a response from before a restart matches no
-    /// batch.
+    /// The id of the follower's next batch of reads, sent in its ReadIndex request. It starts at a random
+    /// value, so that a response from before a restart matches no batch.
     next_id: u64,
-    /// The contexts (caller-chosen ids) of the reads that go into the next batch.
+    /// The contexts (caller-chosen ids) of the reads that the follower's next ReadIndex request will cover.
     gathering: Vec<u64>,
-    /// The batch whose request is outstanding.
+    /// The batch of reads whose ReadIndex request to the leader is outstanding.
     asked: Option<Box<PendingBatch>>,
 }
 
@@ -148,7 +149,8 @@ impl FollowerReads {
         self.asked.as_ref().map(|asked| asked.ask_again_at.min(asked.give_up_at))
     }
 
-    /// The time `millis` before the outstanding request times out, if there is one.
+    /// The time `millis` before the follower's outstanding ReadIndex request times out, if there is such a
+    /// request.
     pub(crate) fn before_timeout(&self, millis: u64) -> Option<u64> {
         self.asked.as_ref().map(|asked| asked.give_up_at.saturating_sub(millis))
     }
@@ -207,7 +209,7 @@ impl Raft {
             self.send(from, Body::ReadIndexReply { context, index: Some(commit) });
             return Ok(());
         }
-        // A retry of a request that is still pending needs no second response.
+        // A follower's retry of a ReadIndex request that is still pending needs no second response.
         if !leader.reads.knows(from, context) && leader.reads.remote() < REMOTE_READS_MAX {
             leader.reads.waiting.push(Waiting { context, from: Some(from), since: now });
             leader.asked(now);

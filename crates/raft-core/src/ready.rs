@@ -35,7 +35,7 @@ pub struct Ready {
 /// State that must be made durable atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Persist {
-    /// The batch's sequence number; increases by one per batch.
+    /// The sequence number of this disk write, to pass to `Group::persisted`; increases by one per `Persist`.
     pub ticket: Ticket,
     /// The new term and vote, if they changed.
     pub hard_state: Option<HardState>,
@@ -44,7 +44,7 @@ pub struct Persist {
     pub snapshot: Option<SnapshotMeta>,
     /// Truncates the log: deletes the entries at and after this index. Takes effect before `entries`.
     pub truncate_from: Option<LogIndex>,
-    /// New entries, contiguous.
+    /// New entries to append to the log, with contiguous indexes.
     pub entries: Vec<Entry>,
     /// The commit index. It needs no sync of its own; it is a hint for restarts and offline checks.
     pub commit: LogIndex,
@@ -53,7 +53,7 @@ pub struct Persist {
 /// The result of a `Group::read_index` call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadOutcome {
-    /// The context that the caller passed.
+    /// The id that the caller passed to `Group::read_index` for this read.
     pub context: u64,
     /// The read may be served from the state machine once this index is applied. `None` if leadership was lost or no
     /// leader is known; retry.
@@ -63,11 +63,12 @@ pub struct ReadOutcome {
 /// A command whose entry in this replica's log was overwritten.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Dropped {
-    /// The command's id.
+    /// The id of the overwritten command.
     pub id: EntryId,
     /// The term in which a leader appended the command. A retry with the same id in a later term is unaffected.
     pub term: Term,
-    /// [`CommandStatus::LostLeadership`]: another entry is committed at its index, so this entry will never be applied.
+    /// Always [`CommandStatus::LostLeadership`]: another entry is committed at the command's log index, so
+    /// the command's entry will never be applied.
     pub status: CommandStatus,
 }
 

@@ -40,16 +40,18 @@ use crate::types::{EntryId, Term};
 /// lower.
 pub const GAPS_MAX: u64 = 1 << 17;
 
-/// The maximum number of rejected attempts that a `Ledger` remembers. It must cover all rejections since the
-/// forwarding store's oldest pending attempt, at a few hundred thousand per second.
+/// The maximum number of rejected forwarding attempts that the leader's deduplication state (`Ledger`)
+/// remembers. It must cover all rejections since the forwarding store's oldest pending attempt, at a few
+/// hundred thousand per second.
 const REJECTIONS_MAX: usize = 1 << 20;
 
 /// The sequence number of one forwarding attempt, with the sender's lowest pending number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct RelayNumber {
-    /// The attempt's sequence number. Increases by one per attempt; 0 is invalid.
+    /// The sequence number of this attempt to forward a command. Increases by one per attempt; 0 is invalid.
     pub number: u64,
-    /// All attempts below this number have finished and will not be queried.
+    /// All of the sender's forwarding attempts below this sequence number have finished, and it will not
+    /// query their status.
     pub floor: u64,
 }
 
@@ -58,9 +60,9 @@ pub struct RelayNumber {
 struct Open {
     id: EntryId,
     term: Term,
-    /// The time of sending, or of the leader's last "in progress" response.
+    /// The time at which the command was forwarded, or of the leader's last "in progress" response to it.
     heard_at: u64,
-    /// The time of sending, or of the last query.
+    /// The time at which the command was forwarded, or at which the leader was last asked for its status.
     asked_at: u64,
 }
 
@@ -77,28 +79,28 @@ pub struct Relay {
 pub struct Due {
     /// Forwarded commands whose status should be queried, each at the leader of the given term.
     pub ask: Vec<(EntryId, Term, RelayNumber)>,
-    /// Attempts without a response for two election timeouts. If the leader has not changed, their callers get
-    /// [`CommandStatus::TimedOut`].
+    /// Forwarded commands that have had no response for two election timeouts. If the leader has not changed,
+    /// their callers get [`CommandStatus::TimedOut`].
     pub silent: Vec<(EntryId, Term)>,
 }
 
 impl Relay {
-    /// Creates a relay that continues the sequence numbers of this store's previous replica of the group. The
-    /// leader deduplicates per store, not per replica, so it would treat a reused number as an attempt that
-    /// has already finished.
+    /// Creates the tracker of forwarded commands, continuing the sequence numbers of this store's previous
+    /// replica of the group. The leader deduplicates per store, not per replica, so it would treat a reused
+    /// number as an attempt that has already finished.
     #[must_use]
     pub fn after(last: u64) -> Self {
         Self { last, ..Self::default() }
     }
 
-    /// The last sequence number assigned.
+    /// The last sequence number assigned to a forwarded command.
     #[must_use]
     pub fn last(&self) -> u64 {
         self.last
     }
 
-    /// Registers a command that is forwarded to the leader of `term`, and returns its number. `timer_ms` is the group's
-    /// election timeout.
+    /// Registers a command that is forwarded to the leader of `term`, and returns the sequence number of this
+    /// attempt. `timer_ms` is the group's election timeout.
     pub fn sent(&mut self, now: u64, id: EntryId, term: Term, timer_ms: u64) -> RelayNumber {
         self.last += 1;
         self.open.insert(self.last, Open { id, term, heard_at: now, asked_at: now });
@@ -110,7 +112,8 @@ impl Relay {
         self.open.first_key_value().map_or(self.last + 1, |(number, _)| *number)
     }
 
-    /// Records the leader's "in progress" response. Returns whether the attempt is still pending.
+    /// Records the leader's "in progress" response to a forwarded command, which extends its timeout. Returns
+    /// whether the forwarding attempt is still pending.
     pub fn in_progress(&mut self, now: u64, id: EntryId, term: Term, number: u64) -> bool {
         match self.open.get_mut(&number) {
             Some(open) if (open.id, open.term) == (id, term) => {
@@ -121,24 +124,27 @@ impl Relay {
         }
     }
 
-    /// Removes an attempt that failed or whose command completed. Optional: [`Relay::due`] also prunes finished
-    /// attempts.
+    /// Removes a forwarding attempt that failed or whose command completed. Optional: [`Relay::due`] also
+    /// prunes finished attempts.
     pub fn over(&mut self, number: u64) {
         self.open.remove(&number);
     }
 
-    /// The time at which to call [`Relay::due`] next.
+    /// The time at which to call [`Relay::due`] next, to check for forwarded commands that have had no
+    /// response.
     pub fn next_deadline(&self) -> Option<u64> {
         self.look_at
     }
 
-    /// Postpones the next check. Call it instead of `due` while no leader is known.
+    /// Postpones the next check for forwarded commands that have had no response. Call it instead of `due`
+    /// while no leader is known.
     pub fn later(&mut self, now: u64, timer_ms: u64) {
         self.look_at = (!self.open.is_empty()).then(|| now.saturating_add((timer_ms / 4).max(1)));
     }
 
-    /// Returns the queries and timeouts that are due. `is_open` returns whether a command still waits for the attempt
-    /// with that number. While no leader is known, call [`Relay::later`] instead.
+    /// Returns the forwarded commands that have had no response and must now be timed out, or whose status
+    /// must be queried at the leader. `is_open` returns whether a command still waits for the attempt with
+    /// that sequence number. While no leader is known, call [`Relay::later`] instead.
     pub fn due(&mut self, now: u64, timer_ms: u64, is_open: impl Fn(EntryId, u64) -> bool) -> Due {
         let mut due = Due::default();
         if self.look_at.is_none_or(|at| now < at) {
@@ -146,7 +152,7 @@ impl Relay {
         }
         self.open.retain(|number, open| is_open(open.id, *number));
         if self.open.is_empty() {
-            // An emptied map may keep its allocation.
+            // Replace the empty map to free its memory, because an emptied map may keep its allocation.
             self.open = BTreeMap::new();
         }
         let floor = self.floor();
@@ -162,7 +168,8 @@ impl Relay {
                 due.ask.push((open.id, open.term, RelayNumber { number: *number, floor }));
             }
         }
-        // A quarter of the timeout keeps the extra delay small, and scans of many pending attempts infrequent.
+        // Check the forwarded commands again after a quarter of the election timeout. That keeps the extra
+        // delay small, and scans of many pending attempts infrequent.
         self.look_at = (!self.open.is_empty()).then(|| now.saturating_add((timer_ms / 4).max(1)));
         due
     }
@@ -171,14 +178,14 @@ impl Relay {
 /// The leader's deduplication decision on a forwarded command, or on a status query for one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Propose the command.
+    /// Propose the forwarded command: it is not a duplicate.
     Take,
     /// Respond that the command was accepted in this term and is in the log.
     InProgress,
     /// Respond that the command was not accepted and never will be. The forwarding store may retry.
     NotTaken,
-    /// Do not respond. Either the attempt has finished, or the forwarding store will learn its outcome when
-    /// it applies an entry of a later term.
+    /// Do not respond to the forwarding store. Either its attempt has finished, or it will learn the outcome
+    /// when it applies an entry of a later term.
     Silent,
 }
 
@@ -204,11 +211,11 @@ pub struct Ledger {
     /// Whether no forwarded command has arrived since this store restarted. Any commands of `term` then
     /// arrived before the restart, and are not recorded here.
     blank: bool,
-    /// All attempts below this number have finished.
+    /// All of the peer store's forwarding attempts below this sequence number have finished.
     floor: u64,
-    /// The highest number seen.
+    /// The highest sequence number seen among the peer store's forwarding attempts.
     last: u64,
-    /// Numbers up to `last` that were not seen.
+    /// Sequence numbers up to `last` whose forwarded commands have not arrived.
     gaps: BTreeSet<u64>,
     /// Sequence numbers of attempts that were rejected, or reported as not received. Late copies of them must
     /// not be accepted.
@@ -250,8 +257,8 @@ impl Ledger {
             return Verdict::Silent;
         }
         if self.blank || term > self.term {
-            // Start the new term with an empty ledger. The message's `floor`, the sender's lowest pending
-            // number, then excludes the attempts that have already finished.
+            // Start the new term with empty deduplication state. The message's `floor`, the sender's lowest
+            // pending sequence number, then excludes the forwarding attempts that have already finished.
             *self = Self { blank: false, ..Self::after(term) };
         }
         if floor > self.floor {
@@ -261,12 +268,14 @@ impl Ledger {
             self.last = self.last.max(floor - 1);
         }
         if number < self.floor {
-            // The message was reordered: a later message has already reported this attempt as finished.
+            // The message was reordered: a later message from the forwarding store has already reported this
+            // attempt as finished.
             return Verdict::Silent;
         }
         if number > self.last {
             if self.gaps.len() as u64 + (number - self.last) > GAPS_MAX || self.void.len() >= REJECTIONS_MAX {
-                // Only a faulty peer exceeds these limits, and it gets no response.
+                // Only a faulty peer has this many missing or rejected forwarding attempts, and it gets no
+                // response.
                 return Verdict::Silent;
             }
             self.gaps.extend(self.last + 1..=number);
@@ -282,7 +291,8 @@ impl Ledger {
         if self.void.contains(&number) {
             return Verdict::NotTaken;
         }
-        // Already accepted. Only the leader of that term can say that it is still in progress.
+        // The forwarded command was already accepted. Only the leader of the term in which it was forwarded
+        // can say that it is still in progress.
         if leads { Verdict::InProgress } else { Verdict::Silent }
     }
 }
@@ -455,8 +465,8 @@ mod tests {
     /// Regression cases from the property test.
     #[test]
     fn property_test_regressions() {
-        // An attempt below the sender's lowest pending number must not be reported as "in progress" if it was
-        // never accepted.
+        // A forwarding attempt below the sender's lowest pending sequence number must not be reported as "in
+        // progress" if the leader never accepted it.
         let below_the_floor: [Step; 9] = [
             (0, 0),
             (0, 0),

@@ -64,7 +64,8 @@ impl Raft {
         self.become_follower(self.term(), None);
     }
 
-    /// Records a response from `from` and returns its progress, or `None` if this replica is not the leader.
+    /// Records that follower `from` has responded and returns its replication progress, or `None` if this
+    /// replica is not the leader.
     fn heard(&mut self, from: ReplicaId) -> Result<Option<&mut Progress>, StepError> {
         let now = self.now;
         // Ignore late responses that arrive after stepping down in the same term.
@@ -173,7 +174,8 @@ impl Raft {
             SendState::Probe { .. } => {
                 progress.state = SendState::Probe { sent_at: None, retry: false, paced: false };
             }
-            // Unacknowledged appends may be lost, so check with an empty append.
+            // Unacknowledged appends may have been lost with the old connection, so check with an empty
+            // append.
             SendState::Replicate => progress.asks = true,
         }
         if !self.quiesced {
@@ -219,8 +221,8 @@ impl Raft {
         {
             let next = if ok { index.next() } else { progress.match_index.next() };
             progress.restoring = progress.restoring.filter(|_| ok);
-            // Delay the probe: the follower may still be restoring, and a failed transfer must not be retried
-            // immediately.
+            // Delay the next probe of the follower's log: it may still be restoring the snapshot, and a
+            // failed snapshot transfer must not be retried immediately.
             progress.become_paced_probe(next, now, false);
         }
     }
@@ -260,9 +262,9 @@ struct Rejection {
 fn refused(progress: &mut Progress, log: &Log, refusal: &Rejection) -> bool {
     let &Rejection { prev, hint_index, hint_term, now, interval } = refusal;
     match progress.state {
-        // Stale: the follower has since accepted that index.
+        // A stale rejection: the follower has since acknowledged the rejected index.
         SendState::Replicate if prev <= progress.match_index => return false,
-        // Stale: another index is being probed.
+        // A stale rejection: the leader is now probing another index.
         SendState::Probe { .. } if prev.next() != progress.next_index => return false,
         // The leader has just rewound `next_index`, so this rejection is probably stale or one of a burst. If
         // it is not, the probe after the next heartbeat is rejected again.
@@ -355,7 +357,8 @@ fn next_message(
     }))
 }
 
-/// If the entries that this follower needs are compacted, switches it to the snapshot state and returns the metadata.
+/// If the entries that this follower needs are compacted, switches it to the snapshot state and returns the
+/// metadata of the snapshot to send.
 fn needs_snapshot(progress: &mut Progress, log: &Log) -> Option<SnapshotMeta> {
     if log.terms.term(progress.next_index.prev()).is_some() {
         return None;

@@ -27,12 +27,12 @@ const ROUNDS_MAX: u32 = 10;
 pub(crate) struct ServerChange {
     add: bool,
     pub(crate) phase: ServerPhase,
-    /// The catch-up round ends when the server has this entry.
+    /// The new server's current round of log catch-up ends when it has the entry at this index.
     round_end: LogIndex,
     round_started: u64,
 }
 
-/// The changes in progress, by server.
+/// The membership changes in progress at the leader, by the server that is added or removed.
 pub(crate) type ServerChanges = BTreeMap<ReplicaId, ServerChange>;
 
 impl Raft {
@@ -44,7 +44,8 @@ impl Raft {
         match leader.changes.get(&replica) {
             Some(change) if change.add => Err(ServerChangeError::InProgress { phase: change.phase }),
             Some(change) if change.phase == ServerPhase::Committing => Err(ServerChangeError::Committing),
-            // Cancel a removal that is not in the log yet.
+            // The server's removal is queued but not in the log yet, so this request to add it cancels the
+            // removal.
             Some(_) => {
                 leader.changes.remove(&replica);
                 let done = ServerChangeDone { replica, add: false, outcome: ServerChangeOutcome::Cancelled };
@@ -81,7 +82,8 @@ impl Raft {
             Some(change) if !change.add => {
                 return Err(ServerChangeError::InProgress { phase: change.phase });
             }
-            // Cancel an addition whose promotion is not in the log yet. The learner must still be removed.
+            // Cancel the server's pending addition, whose promotion to voter is not in the log yet. The
+            // learner must still be removed.
             Some(_) => cancelled = true,
             None if !member => return Err(ServerChangeError::AlreadyGone),
             None => {}
@@ -118,7 +120,7 @@ impl Raft {
         Ok(ServerPhase::Remove)
     }
 
-    /// Ends all pending changes with `LostLeadership`.
+    /// Ends all pending membership changes with the outcome `LostLeadership`.
     pub(crate) fn abandon_server_changes(&mut self) {
         let RoleState::Leader(leader) = &mut self.role else { return };
         let outcome = ServerChangeOutcome::LostLeadership;
@@ -130,8 +132,8 @@ impl Raft {
         }));
     }
 
-    /// Advances each pending change by one phase, if possible. Runs before the leader builds its messages, so it sees
-    /// all events since the last `Ready`.
+    /// Advances each pending membership change by one phase, if possible. Runs before the leader builds its
+    /// messages, so it sees all events since the last `Ready`.
     pub(crate) fn advance_server_changes(&mut self) {
         let RoleState::Leader(leader) = &self.role else { return };
         if leader.changes.is_empty() {
@@ -202,7 +204,8 @@ impl Raft {
         }
     }
 
-    /// Appends a configuration with this change if that is allowed now. Otherwise the change is retried later.
+    /// Appends a configuration with the membership change `member` if that is allowed now. Otherwise the
+    /// change is retried later.
     fn try_change(&mut self, replica: ReplicaId, member: MemberChange) {
         if self.may_propose().is_err() || !self.configuration_is_settled() {
             return;
@@ -214,7 +217,7 @@ impl Raft {
         }
         self.append_own(EntryId::NONE, Payload::Configuration(new));
         let (now, last) = (self.now, self.log.last());
-        // A sole voter may already have committed the change and stepped down.
+        // A sole voter may already have committed the membership change and stepped down.
         let RoleState::Leader(leader) = &mut self.role else { return };
         if let Some(change) = leader.changes.get_mut(&replica) {
             match member {

@@ -54,7 +54,7 @@ pub(crate) struct PartitionReports {
 pub(crate) struct Takeover {
     /// The previous leader, which could not reach all voters.
     pub(crate) instead_of: ReplicaId,
-    /// The time at which this replica requested the transfer.
+    /// The time at which this replica asked the leader to transfer leadership to it.
     since: u64,
 }
 
@@ -114,15 +114,16 @@ impl Raft {
         let votes = self.is_voter() && self.log.configuration().is_voter(from) && self.doubt.is_none();
         let RoleState::Follower(follower) = &mut self.role else { return };
         let Some(leader) = follower.leader.filter(|leader| *leader != from) else { return };
-        // Allow for a slightly late heartbeat.
+        // This follower counts as reaching the leader even if the last heartbeat is slightly late.
         let hears = now <= follower.heard_at().saturating_add(heartbeat + heartbeat / 4);
         if !self.config.stand_in || !votes || !hears {
             return;
         }
         match follower.help.asked_by {
             Some((first, at)) if first == from && now <= at.saturating_add(timer) => {
-                // Request the takeover only after the reports have lasted 1.5 heartbeat intervals. A voter
-                // that was only paused or reconnecting stops reporting when the next heartbeat arrives.
+                // Ask for the leadership only after the other voter has reported the leader as unreachable
+                // for 1.5 heartbeat intervals. A voter that was only paused or reconnecting stops reporting
+                // when the next heartbeat arrives.
                 if now >= at.saturating_add(heartbeat + heartbeat / 2) {
                     self.takeover_request = Some(Takeover { instead_of: leader, since: now });
                     self.send(leader, Body::TimeoutNow);
@@ -151,7 +152,8 @@ impl Raft {
             *id != from && voters.contains(id) && leader.heard(progress).saturating_add(timer / 2) <= now
         });
         if is_missed {
-            // Ignore errors: the obstacle (a lagging follower, another transfer) may be gone by the next request.
+            // Ignore a rejected leader transfer: the obstacle (a lagging follower, another transfer) may be
+            // gone by the follower's next request.
             let _ = self.transfer_leadership(Some(from));
         }
     }

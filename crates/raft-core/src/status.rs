@@ -29,7 +29,7 @@ pub struct Status {
     pub applied_index: LogIndex,
     /// The current configuration.
     pub configuration: Configuration,
-    /// The log index of that configuration. If it is above `commit_index`, the change is pending.
+    /// The log index of the current configuration. If it is above `commit_index`, the change is pending.
     pub configuration_index: LogIndex,
     /// The current election timeout, in milliseconds.
     pub election_timer_ms: u64,
@@ -60,7 +60,7 @@ pub enum ServerPhase {
     /// The server is being added as a learner, or is receiving the log as one. A round ends when the server has all
     /// entries that existed at the start of that round.
     CatchUp {
-        /// The number of the catch-up round, starting at 1.
+        /// The number of the new server's current round of log catch-up, starting at 1.
         round: u32,
     },
     /// The server has caught up: a catch-up round took less than an election timeout. Its promotion waits
@@ -68,9 +68,9 @@ pub enum ServerPhase {
     CaughtUp,
     /// The configuration that adds or removes the server is in the log but not yet committed.
     Committing,
-    /// The server is a voter.
+    /// The server is already a voter, so no membership change is needed.
     Stable,
-    /// The removal is queued.
+    /// The server's removal is queued at the leader and not yet in the log.
     Remove,
 }
 
@@ -89,9 +89,9 @@ impl fmt::Display for ServerPhase {
 /// The outcome of adding or removing a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServerChangeOutcome {
-    /// The change is committed.
+    /// The server's addition or removal is committed.
     Done,
-    /// The opposite change was requested before this change reached the log.
+    /// The opposite membership change for the same server was requested before this change reached the log.
     Cancelled,
     /// The new server did not catch up within ten replication rounds (thesis 4.2.1). It stays a learner.
     TooSlow,
@@ -103,11 +103,11 @@ pub enum ServerChangeOutcome {
 /// A finished membership change; see `Group::add_server`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ServerChangeDone {
-    /// The server.
+    /// The server that was to be added or removed.
     pub replica: ReplicaId,
-    /// `true` for an addition, `false` for a removal.
+    /// `true` if the server was to be added to the group, `false` if it was to be removed.
     pub add: bool,
-    /// The outcome.
+    /// The outcome of the server's addition or removal.
     pub outcome: ServerChangeOutcome,
 }
 
@@ -116,9 +116,9 @@ pub struct ServerChangeDone {
 pub enum FollowerState {
     /// One append at a time, until the leader finds where the logs diverge.
     Probe,
-    /// Appends are pipelined.
+    /// The leader pipelines appends to the follower.
     Replicate,
-    /// A snapshot is in flight.
+    /// A snapshot is in flight to the follower.
     Snapshot,
 }
 
@@ -127,15 +127,15 @@ pub enum FollowerState {
 pub struct FollowerStatus {
     /// The replica's id.
     pub id: ReplicaId,
-    /// The replication mode.
+    /// How the leader replicates to this follower: by probing, by pipelining or with a snapshot.
     pub state: FollowerState,
     /// The highest index at which the follower's log is known to match the leader's.
     pub match_index: LogIndex,
-    /// The next entry to send.
+    /// The index of the next entry that the leader will send to this follower.
     pub next_index: LogIndex,
-    /// Unacknowledged appends.
+    /// The number of appends that this follower has not yet acknowledged.
     pub inflight_messages: usize,
-    /// Unacknowledged bytes.
+    /// The bytes of the appends that this follower has not yet acknowledged.
     pub inflight_bytes: u64,
     /// Milliseconds since the follower's last response in this term, excluding the time since the group quiesced.
     pub silent_ms: Option<u64>,

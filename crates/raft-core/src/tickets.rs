@@ -24,7 +24,7 @@ impl Tickets {
         self.in_flight.shrink_to_fit();
     }
 
-    /// The sequence number that the next write will have.
+    /// The sequence number that the next disk write (`Persist`) will have.
     pub(crate) fn next(&self) -> Ticket {
         Ticket(self.issued.0 + 1)
     }

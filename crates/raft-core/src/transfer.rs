@@ -7,12 +7,12 @@ use crate::message::Body;
 use crate::raft::{Raft, RoleState};
 use crate::types::ReplicaId;
 
-/// A transfer in progress.
+/// A leader transfer in progress.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Transfer {
-    /// The target.
+    /// The replica that is to become the leader.
     pub(crate) to: ReplicaId,
-    /// The time at which the transfer is aborted and proposals are accepted again.
+    /// The time at which the leader transfer is aborted and proposals are accepted again.
     pub(crate) deadline: u64,
 }
 
@@ -30,8 +30,8 @@ impl Raft {
             }
             Some(to) if to == self.id() => return Ok(()),
             Some(to) if self.is_silent(leader, to) => {
-                // The target may have come back since the group quiesced. Resume heartbeats, so that a retry
-                // of the transfer can succeed.
+                // The target of the leader transfer may have come back since the idle group stopped its
+                // heartbeats (quiesced). Resume them, so that a retry of the transfer can succeed.
                 self.wake();
                 return Err(TransferError::Silent(to));
             }
@@ -71,8 +71,8 @@ impl Raft {
         heard.saturating_add(self.election_timer_ms) <= self.last_awake()
     }
 
-    /// The best successor: the voter with the highest match index among those that responded within the
-    /// election timeout and are not recovering from a possibly lost log tail.
+    /// The best successor to this leader: the voter with the highest match index among those that responded
+    /// within the election timeout and are not recovering from a possibly lost log tail.
     pub(crate) fn best_successor(&self) -> Option<ReplicaId> {
         self.best_successor_at(self.last_awake())
     }
@@ -91,8 +91,8 @@ impl Raft {
             .map(|(id, _)| *id)
     }
 
-    /// Sends TimeoutNow to the target once it has the whole log. Repeats with each heartbeat, because the message may
-    /// be lost.
+    /// Sends TimeoutNow to the target of the leader transfer once it has the whole log. Repeats with each
+    /// heartbeat, because the message may be lost.
     pub(crate) fn advance_transfer(&mut self) {
         let RoleState::Leader(leader) = &self.role else { return };
         let Some(transfer) = leader.transfer else { return };
@@ -111,7 +111,7 @@ impl Raft {
             RoleState::Follower(follower) if follower.leader.is_none_or(|leader| leader == from) => {
                 self.start_election(Cause::Leader);
             }
-            // The sender is not the leader, or an election is already in progress.
+            // Ignore the TimeoutNow: its sender is not the leader, or an election is already in progress.
             RoleState::Follower(_) | RoleState::Candidate(_) => {}
             RoleState::Leader(_) => self.handle_takeover_request(from),
             RoleState::PreCandidate(_) => self.start_election(Cause::Leader),

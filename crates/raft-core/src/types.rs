@@ -135,7 +135,7 @@ pub struct Entry {
     pub term: Term,
     /// The id of the command, or [`EntryId::NONE`].
     pub id: EntryId,
-    /// The content.
+    /// The entry's content: a command, a no-op, a configuration or an election timeout.
     pub payload: Payload,
 }
 
@@ -170,7 +170,7 @@ pub enum Payload {
     Configuration(Configuration),
     /// A new election timeout. Takes effect when committed.
     ElectionTimer {
-        /// The timeout in milliseconds.
+        /// The new election timeout, in milliseconds.
         millis: u64,
     },
 }
@@ -241,11 +241,11 @@ pub struct HardState {
 pub struct SnapshotMeta {
     /// The last entry that the snapshot contains.
     pub index: LogIndex,
-    /// That entry's term.
+    /// The term of the snapshot's last entry.
     pub term: Term,
-    /// The configuration as of that entry.
+    /// The group's configuration as of the snapshot's last entry.
     pub configuration: Configuration,
-    /// The election timeout as of that entry, in milliseconds.
+    /// The election timeout as of the snapshot's last entry, in milliseconds.
     pub election_timer_ms: u64,
 }
 

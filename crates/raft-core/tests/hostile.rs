@@ -7,7 +7,7 @@ fn replica(n: u64) -> ReplicaId {
     ReplicaId { store: StoreId(n), number: 1 }
 }
 
-/// Mostly small numbers, which pass validation, and some extreme ones.
+/// Generates numbers for message fields: mostly small ones, which pass validation, and some extreme ones.
 fn number() -> impl Strategy<Value = u64> {
     prop_oneof![8 => 0u64..8, 1 => Just(u64::MAX), 1 => Just(u64::MAX - 1), 1 => Just(u64::MAX >> 1), 1 => any::<u64>()]
 }

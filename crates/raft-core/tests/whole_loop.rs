@@ -14,7 +14,7 @@ struct Host {
     applied: LogIndex,
     /// A received snapshot that is not installed yet.
     staged: Option<Vec<EntryId>>,
-    /// Reads that wait until their index is applied.
+    /// Linearizable reads that wait until their read index is applied.
     readers: Vec<(LogIndex, u64)>,
     /// The responses and events reported to clients and operators.
     told: Vec<String>,
@@ -28,7 +28,8 @@ fn drive(host: &mut Host, now: u64, network: &mut VecDeque<Packet>) {
     while host.group.has_ready() {
         let Ready { persist, messages, committed, reads, dropped, server_changes, state_change } =
             host.group.ready();
-        // 1. Write, as one atomic batch. A real host submits it to its disk and continues without waiting.
+        // 1. Write the new state to disk, as one atomic batch. A real host submits it to its disk and
+        //    continues without waiting.
         let ticket = persist.as_ref().map(|persist| persist.ticket);
         if let Some(persist) = persist {
             if let Some(snapshot) = &persist.snapshot {
@@ -37,7 +38,7 @@ fn drive(host: &mut Host, now: u64, network: &mut VecDeque<Packet>) {
             }
             host.log.write(&persist);
         }
-        // 2. Send.
+        // 2. Send the messages to the other replicas.
         for mut message in messages {
             let mut state = None;
             match &mut message.body {
@@ -93,7 +94,7 @@ fn drive(host: &mut Host, now: u64, network: &mut VecDeque<Packet>) {
         if let Some(StateChange { role, term, .. }) = state_change {
             host.told.push(format!("{role} of term {term}"));
         }
-        // A real host calls this when the sync completes, or `persist_failed` if it fails.
+        // A real host calls `persisted` when the disk sync completes, or `persist_failed` if it fails.
         if let Some(ticket) = ticket {
             host.group.persisted(now, ticket);
         }

@@ -11,7 +11,7 @@ pub(crate) const COMMAND_BYTES: usize = 256;
 /// The compaction interval in entries, which keeps memory use constant.
 const COMPACT_AFTER: u64 = 20_000;
 
-/// A command of [`COMMAND_BYTES`]. It is the entry's only buffer.
+/// Returns a command payload of [`COMMAND_BYTES`] bytes. It is the only buffer that a log entry allocates.
 pub(crate) fn command() -> Vec<u8> {
     vec![b'x'; COMMAND_BYTES]
 }
@@ -19,7 +19,7 @@ pub(crate) fn command() -> Vec<u8> {
 struct Replica {
     group: Group<MemLog>,
     log: MemLog,
-    /// Kept so that its buffers are reused.
+    /// The last `Ready`, kept so that the next one reuses its buffers.
     ready: Ready,
     inbox: VecDeque<Message>,
     snapshot: SnapshotMeta,

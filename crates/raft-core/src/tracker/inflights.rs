@@ -12,10 +12,10 @@ struct Sent {
     at: u64,
 }
 
-/// A sliding window bounded in messages and in bytes.
+/// The unacknowledged appends to one follower: a sliding window bounded in messages and in bytes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Inflights {
-    /// Oldest first, with ascending indexes.
+    /// The unacknowledged appends, oldest first, with ascending indexes.
     sent: VecDeque<Sent>,
     /// The sum of the bytes in `sent`.
     bytes: u64,
@@ -31,7 +31,8 @@ impl Inflights {
         self.bytes += bytes;
     }
 
-    /// Frees the appends up to `match_index`. Returns the send time of the newest one freed.
+    /// Removes the appends that the follower has acknowledged, up to `match_index`. Returns the send time of
+    /// the newest one removed.
     pub(crate) fn free_to(&mut self, match_index: LogIndex) -> Option<u64> {
         let mut at = None;
         while let Some(oldest) = self.sent.front().filter(|oldest| oldest.last <= match_index) {
@@ -52,7 +53,8 @@ impl Inflights {
         self.sent.shrink_to_fit();
     }
 
-    /// Whether the window is full. An empty window is never full, so an entry larger than the window can still be sent.
+    /// Whether the window of unacknowledged appends is full. An empty window is never full, so an entry
+    /// larger than the window can still be sent.
     pub(crate) fn full(&self, messages_max: usize, bytes_max: u64) -> bool {
         !self.sent.is_empty() && (self.sent.len() >= messages_max || self.bytes >= bytes_max)
     }

@@ -17,7 +17,7 @@ use crate::types::{DoubtId, LogIndex};
 pub(crate) enum SendState {
     /// The point where the logs diverge is unknown, so the leader sends one append at a time.
     Probe {
-        /// The send time of the outstanding probe.
+        /// The send time of the outstanding append that probes the follower's log.
         sent_at: Option<u64>,
         /// Whether the next probe carries no entries, because the previous probe was lost or the follower is slow.
         retry: bool,
@@ -25,11 +25,11 @@ pub(crate) enum SendState {
         /// next probe, not with one that was already in flight.
         paced: bool,
     },
-    /// Optimistic: appends are pipelined within the window.
+    /// The leader pipelines appends optimistically, up to the limit on appends in flight.
     Replicate,
     /// A snapshot is being streamed to the follower; no appends are sent.
     Snapshot {
-        /// The minimum index of that snapshot.
+        /// The minimum index of the snapshot that is being streamed to the follower.
         index: LogIndex,
     },
 }
@@ -41,11 +41,11 @@ pub(crate) struct FollowerDoubt {
     /// The index of the entry that the follower must have in order to recover. It was appended after the
     /// leader learned of the possible loss. If `None`, the next heartbeat appends one.
     pub(crate) settles_at: Option<LogIndex>,
-    /// Whether every voter voted for this leader. If so, the follower recovers as soon as it has the entry at
-    /// `settles_at`, even if that entry is not committed yet.
+    /// Whether every voter voted for this leader. If so, the follower recovers from its possibly lost log
+    /// tail as soon as it has the entry at `settles_at`, even if that entry is not committed yet.
     pub(crate) unanimous: bool,
-    /// The time at which the leader learned of the possible loss. Recovery takes a few heartbeats, so
-    /// check-quorum still counts the follower for one election timeout from then.
+    /// The time at which the leader learned that the follower may have lost its log tail. Recovery takes a
+    /// few heartbeats, so check-quorum still counts the follower for one election timeout from then.
     pub(crate) since: u64,
 }
 
@@ -60,14 +60,14 @@ pub(crate) struct Progress {
     /// The highest commit index sent in an append. If that append is lost, heartbeats repeat the commit index.
     pub(crate) sent_commit: LogIndex,
     pub(crate) state: SendState,
-    /// The in-flight window; empty outside [`SendState::Replicate`].
+    /// The appends that the follower has not yet acknowledged; empty outside [`SendState::Replicate`].
     pub(crate) inflights: Inflights,
     /// The time of the follower's last response in this term.
     pub(crate) heard_at: Option<u64>,
     /// The time from which the retransmission timeout runs: the last retry, the last advance of
     /// `match_index`, or the last send while nothing was in flight.
     pub(crate) awaited_since: u64,
-    /// The retransmission timeout.
+    /// The timeout after which an unacknowledged append to this follower counts as overdue.
     pub(crate) retransmit: RetransmitTimeout,
     /// Whether to send an empty append that checks if the follower has received all earlier ones.
     pub(crate) asks: bool,
@@ -76,7 +76,7 @@ pub(crate) struct Progress {
     /// The creation time of the latest acknowledged heartbeat round that counts towards the lease (`lease.rs`), or 0 if
     /// there is none.
     pub(crate) lease_from: u64,
-    /// The first heartbeat round whose acknowledgement counts towards the lease.
+    /// The first heartbeat round whose acknowledgement by this follower counts towards the leader lease.
     pub(crate) lease_round: Option<u64>,
     /// The index of the last snapshot sent, until the follower acknowledges it. Compaction retains the entries after
     /// it.
@@ -135,7 +135,8 @@ impl Progress {
         *self = Self { heard_at, settled_doubt, doubt: Some(doubt), ..Self::new(next_index, now) };
     }
 
-    /// Records an acknowledgement up to `index`. Returns whether `match_index` advanced.
+    /// Records that the follower acknowledged the entries up to `index`. Returns whether `match_index`
+    /// advanced.
     pub(crate) fn accepted(&mut self, index: LogIndex, now: u64) -> bool {
         let news = index > self.match_index;
         if news {

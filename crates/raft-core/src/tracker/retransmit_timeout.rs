@@ -1,6 +1,7 @@
 //! The per-follower retransmission timeout.
 
-/// The maximum timeout, in heartbeat intervals. It bounds the time to detect a loss that the transport did not report.
+/// The maximum retransmission timeout of appends, in heartbeat intervals. It bounds the time to detect a loss
+/// that the transport did not report.
 const INTERVALS_MAX: u64 = 64;
 
 /// A retransmission timeout in the style of RFC 6298: it follows the measured round-trip time and doubles with each
@@ -10,7 +11,7 @@ const INTERVALS_MAX: u64 = 64;
 pub(crate) struct RetransmitTimeout {
     /// The last measured round-trip time, in milliseconds.
     took: u64,
-    /// The number of retries since the last response.
+    /// The number of retransmissions since the follower's last response to an append.
     asked: u32,
 }
 
@@ -25,7 +26,8 @@ impl RetransmitTimeout {
         self.asked = self.asked.saturating_add(1);
     }
 
-    /// Records a response: resets the back-off and, if `sent_at` is known, updates the round-trip time.
+    /// Records the follower's response to an append: resets the retransmission back-off and, if `sent_at` is
+    /// known, updates the round-trip time.
     pub(crate) fn answered(&mut self, sent_at: Option<u64>, now: u64) {
         self.asked = 0;
         self.took = sent_at.map_or(self.took, |at| now.saturating_sub(at));

@@ -13,10 +13,11 @@ const RETRY_MS: u64 = 50;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Asked {
     attempt: Attempt,
-    /// The attempt's sequence number, if it was forwarded.
+    /// The sequence number of the command's current forwarding attempt, if it was forwarded to the leader's
+    /// host.
     number: u64,
     prerequisite: Option<EntryId>,
-    /// The earliest time of the next attempt.
+    /// The earliest time at which the command is proposed or forwarded again.
     not_before: u64,
 }
 
@@ -126,7 +127,8 @@ impl Interpreter {
         [retry, host.relay.next_deadline()].into_iter().flatten().min()
     }
 
-    /// Queries or times out the forwarded commands of host `n`, if that is due.
+    /// For the commands that host `n` has forwarded without getting a response, asks the leader for their
+    /// status or times them out, if that is due.
     pub(super) fn check_forwarded(&mut self, n: u64) {
         let now = self.now;
         let Some(host) = self.hosts.get_mut(&n) else { return };
@@ -143,8 +145,8 @@ impl Interpreter {
             asked.get(&id.0).is_some_and(|asked| asked.attempt.is_in_flight() && asked.number == number)
         });
         let run = host.life;
-        // Do not query attempts of earlier terms. Applying an entry of the current term reveals their
-        // outcome.
+        // Do not ask the leader for the status of commands that were forwarded in earlier terms. Applying an
+        // entry of the current term reveals their outcome.
         for (EntryId(id), _, at) in due.ask.into_iter().filter(|(_, of, _)| *of == term) {
             let RelayNumber { number, floor } = at;
             self.tell(&format!(
@@ -187,7 +189,8 @@ impl Interpreter {
         self.waiting.push_back(Packet::Answer { from: n, to: from, answer });
     }
 
-    /// Handles a response from the leader's host at host `n`.
+    /// Handles, at the forwarding host `n`, the leader's response to a forwarded command or to a query of its
+    /// status.
     pub(super) fn answered(&mut self, n: u64, answer: Answer) {
         let now = self.now;
         let Answer { term, number, id, status } = answer;
@@ -206,8 +209,8 @@ impl Interpreter {
         }
     }
 
-    /// Handles an applied entry at host `n`: completes its command, and releases the attempts of earlier terms for a
-    /// retry.
+    /// Handles an applied entry at host `n`: completes its command, and allows a retry of the commands that
+    /// were proposed or forwarded in earlier terms.
     pub(super) fn applied_entry(&mut self, n: u64, entry: &Entry) {
         self.end(n, entry.id.0, CommandStatus::Success);
         let host = self.hosts.get_mut(&n).expect("it applies");
@@ -222,7 +225,8 @@ impl Interpreter {
         }
     }
 
-    /// Handles a snapshot at host `n` whose last entry has `term`: times out the commands that it may contain.
+    /// Handles the installation of a snapshot at host `n` whose last entry has `term`. Times out the pending
+    /// commands that the snapshot may contain, because their outcome is unknown.
     pub(super) fn skipped(&mut self, n: u64, term: Term) {
         let skipped = self.hosts[&n].asked.iter().filter(|(_, asked)| asked.attempt.skipped(term));
         for id in skipped.map(|(id, _)| *id).collect::<Vec<_>>() {

@@ -38,7 +38,7 @@ pub(super) struct Host {
 }
 
 impl Host {
-    /// Ends the process and drops its in-memory state.
+    /// Simulates the end of this host's process: drops its in-memory state.
     pub(super) fn die(&mut self) {
         self.group = None;
         self.tickets.clear();
@@ -167,7 +167,7 @@ impl Interpreter {
                 append.entries = Entries::Inline(host.log.entries(range, u64::MAX).unwrap());
             };
             let mut message = message;
-            // Write the batch first, so that this message's entries are readable.
+            // Write the `Persist` batch to the log first, so that this append's entries can be read from it.
             if let Some(persist) = &ready.persist
                 && !host.tickets.contains(&persist.ticket)
             {

@@ -80,7 +80,7 @@ enum Packet {
         to: u64,
         relayed: Relayed,
     },
-    /// The response of the leader's host.
+    /// The response of the leader's host to a forwarded command, or to a query of its status.
     Answer {
         from: u64,
         to: u64,
@@ -119,7 +119,7 @@ pub(crate) struct Interpreter {
     unlinked: BTreeSet<(u64, u64)>,
     lives: u64,
     trace: String,
-    /// The client-command events in the trace of the current script line.
+    /// The trace lines about client commands that the current script line has produced.
     told: String,
 }
 
@@ -160,7 +160,7 @@ impl Interpreter {
         writeln!(self.trace, "{line}").unwrap();
     }
 
-    /// Traces an event of a client command.
+    /// Adds a line about a client command to the trace.
     fn tell(&mut self, line: &str) {
         writeln!(self.told, "{line}").unwrap();
         self.say(line);
