@@ -7,7 +7,7 @@ const SLACK_MICROS: u64 = 250;
 /// The baseline latency of regular (non-background) commands, as a moving average over sampling intervals.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LatencyBaseline {
-    /// The baseline, in microseconds.
+    /// The baseline latency of regular commands, in microseconds; `None` before the first command.
     micros: Option<u64>,
     /// Whether any regular (non-background) command completed in the last sampling interval.
     had_commands: bool,

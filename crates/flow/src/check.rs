@@ -17,7 +17,7 @@ use crate::window::{WINDOW_BYTES_MAX, WINDOW_BYTES_MIN};
 pub struct Violation {
     /// The invariant's number in the crate documentation.
     pub invariant: &'static str,
-    /// A description of the violating state.
+    /// A description of the state that violates the flow-control invariant.
     pub what: String,
 }
 
@@ -102,7 +102,7 @@ pub fn check<'a>(
     demand(held.values().all(|held| *held == Held::default()), "I1", || format!("no pool for {held:?}"))
 }
 
-/// Prints the state and the send queue of each follower.
+/// Prints each follower's flow-control state and its backlog of unsent entries (send queue).
 impl fmt::Display for Controller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "group {} term {} next {}", self.group, self.term, self.next)?;

@@ -18,7 +18,7 @@ impl Class {
     /// Both classes.
     pub const ALL: [Self; 2] = [Self::Regular, Self::Elastic];
 
-    /// Returns the name used in metrics, documentation and the `pontoon-class` header.
+    /// Returns the priority class's name, as used in metrics, documentation and the `pontoon-class` header.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -40,7 +40,7 @@ impl fmt::Display for Class {
     }
 }
 
-/// One value per class.
+/// One value per priority class: regular and elastic (background).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct PerClass<T> {
     /// The value for regular (latency-sensitive) work.
@@ -67,11 +67,11 @@ impl<T> PerClass<T> {
     }
 }
 
-/// A byte count per class.
+/// A byte count per priority class: regular and elastic (background).
 pub type Bytes = PerClass<u64>;
 
 impl Bytes {
-    /// Zero bytes in both classes.
+    /// Zero bytes in both priority classes.
     pub const ZERO: Self = Self { regular: 0, elastic: 0 };
 
     /// Returns `bytes` in `class`, and zero in the other class.
@@ -82,13 +82,13 @@ impl Bytes {
         of
     }
 
-    /// Returns the sum of both classes.
+    /// Returns the sum of the regular and the elastic (background) bytes.
     #[must_use]
     pub const fn total(self) -> u64 {
         self.regular.saturating_add(self.elastic)
     }
 
-    /// Returns whether both counts are zero.
+    /// Returns whether both the regular and the elastic (background) byte count are zero.
     #[must_use]
     pub const fn is_zero(self) -> bool {
         self.regular == 0 && self.elastic == 0

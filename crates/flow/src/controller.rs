@@ -17,9 +17,9 @@ use crate::stream::{EntryCost, Force, Stream};
 pub enum FollowerState {
     /// The leader is searching for the follower's last matching entry, or the follower is unresponsive.
     Probe,
-    /// Appends are pipelined, starting at `next`.
+    /// The leader pipelines appends to the follower, starting at index `next`.
     Replicate {
-        /// Raft's `next_index`.
+        /// The index of the next entry to send to the follower (Raft's `next_index`).
         next: LogIndex,
     },
     /// The follower is receiving a snapshot.
@@ -55,7 +55,7 @@ pub struct Controller {
     pub(crate) next: LogIndex,
     pub(crate) configuration: Configuration,
     pub(crate) links: BTreeMap<ReplicaId, Link>,
-    /// The entries appended since the last call of `settle`.
+    /// The entries appended since the last call of `settle`, which ends a round of proposing and sending.
     fresh: Vec<EntryCost>,
     /// Estimated size of the entries that were in the log before replication to a follower began, whose real
     /// sizes are unknown.
@@ -74,7 +74,7 @@ pub struct Controller {
 }
 
 impl Controller {
-    /// Creates the controller of leader `me` in `term`, whose log ends before `next`. No follower is in
+    /// Creates the flow controller of leader `me` in `term`, whose log ends before `next`. No follower is in
     /// replicate mode yet.
     #[must_use]
     pub fn new(
@@ -101,13 +101,13 @@ impl Controller {
         }
     }
 
-    /// Returns the controller's term.
+    /// Returns the Raft term that this flow controller was created for.
     #[must_use]
     pub const fn term(&self) -> Term {
         self.term
     }
 
-    /// Returns the group configuration that the controller uses.
+    /// Returns the group's membership, as last reported to this flow controller.
     #[must_use]
     pub const fn configuration(&self) -> &Configuration {
         &self.configuration
@@ -193,7 +193,7 @@ impl Controller {
     }
 
     /// Reports that Raft sends the entries `range` to `to`. They hold send tokens until the follower reports
-    /// them as admitted.
+    /// them as admitted (durable and within its apply backlog limit).
     pub fn sent(&mut self, pools: &mut Pools, now: u64, to: ReplicaId, range: Range<LogIndex>) {
         self.settled = false;
         let range = range.start..range.end.min(self.next);
@@ -213,7 +213,8 @@ impl Controller {
         // deducted from the pool, so use those first.
         let from_grant = stream.granted.min(cost.waited);
         stream.granted -= from_grant;
-        // A single entry may be larger than the tokens that were granted.
+        // The bytes sent from the follower's backlog can exceed the tokens granted to it, because a single
+        // entry may be larger than the grant.
         let beyond = cost.waited - from_grant;
         let mut taken = cost.fresh;
         taken.elastic += beyond;
@@ -231,8 +232,9 @@ impl Controller {
         self.moved_at = now;
     }
 
-    /// Handles a follower's report of the entries that it has admitted, and returns their tokens. A report
-    /// from another term refers to another log and is ignored.
+    /// Handles a follower's report of the entries that it has admitted (durable and within its apply backlog
+    /// limit), and returns their tokens to the pools. A report from another term refers to another log and is
+    /// ignored.
     pub fn admitted(&mut self, pools: &mut Pools, now: u64, from: ReplicaId, admitted: Admitted) {
         if admitted.term != self.term {
             return;
@@ -253,8 +255,8 @@ impl Controller {
     }
 
     /// Finishes a round of proposing and sending for this group. Entries that could not be sent join their
-    /// followers' send queues, queues without tokens start to wait for them, and the next group that waits
-    /// for the same store is woken.
+    /// followers' backlogs (send queues), backlogs without flow-control tokens start to wait for them, and
+    /// the next group that waits for the same store's tokens is woken.
     pub fn settle(&mut self, pools: &mut Pools) {
         let paced = pools.mode() == Mode::All;
         for (replica, link) in &mut self.links {
@@ -331,7 +333,7 @@ impl Controller {
         self.settled && !self.has_waiting() && self.links.values().all(is_idle)
     }
 
-    /// Returns the index after the last entry known to the controller.
+    /// Returns the index after the last log entry that was reported to this flow controller.
     #[must_use]
     pub const fn next_index(&self) -> LogIndex {
         self.next
@@ -368,7 +370,8 @@ impl Controller {
         self.next_deadline().is_some_and(|at| at <= now)
     }
 
-    /// Returns the time at which the caller must next process the group, or `None` if there is no deadline.
+    /// Returns the time at which the caller must next process the group, to ask its followers for overdue
+    /// flow-control reports. `None` if no sent entries hold tokens.
     #[must_use]
     pub fn next_deadline(&self) -> Option<u64> {
         self.has_sent.then(|| self.moved_at.saturating_add(ASK_AFTER_MS))
@@ -396,13 +399,14 @@ impl Controller {
         self.settled = false;
     }
 
-    /// Returns the index at which the followers' backlogs end. Entries appended since the last `settle` are
-    /// not part of them yet.
+    /// Returns the log index at which the followers' backlogs of unsent entries end. Entries appended since
+    /// the last `settle` are not part of them yet.
     pub(crate) fn queue_end(&self) -> LogIndex {
         self.fresh.first().map_or(self.next, |entry| entry.index)
     }
 
-    /// Releases all tokens held for `replica` to the pools, and replaces its state with `link`.
+    /// Releases all flow-control tokens held for the follower `replica` to the pools, and replaces its
+    /// flow-control state with `link`.
     fn disconnect(&mut self, pools: &mut Pools, replica: ReplicaId, link: Link) {
         let Some(place) = self.links.get_mut(&replica) else { return };
         if let Link::Open(stream) = std::mem::replace(place, link) {

@@ -21,10 +21,11 @@ pub struct Credits {
     budget_bytes: u64,
     floor_bytes: u64,
     message_bytes: u64,
-    /// Streams that have requested more credit than they have, in FIFO order.
+    /// Incoming streams whose senders wait for more flow-control credit than they have, in FIFO order.
     starving: VecDeque<u64>,
     windows: BTreeMap<u64, Window>,
-    /// Unprocessed bytes of closed streams.
+    /// Bytes that were received on streams that have since closed, and are not yet processed. They still
+    /// count against the memory budget.
     draining: u64,
     next: u64,
 }
@@ -36,9 +37,11 @@ struct Window {
     granted: u64,
     /// The size of the flow-control window when credit was last granted.
     size: u64,
-    /// Whether the sender has used most of the window, or ran out before the next grant arrived.
+    /// Whether the sender has used most of its flow-control window, or ran out of credit before the next
+    /// grant arrived.
     is_limiting: bool,
-    /// The offset that the sender needs for its next message. The stream is starving if this exceeds `granted`.
+    /// The byte offset up to which the sender needs credit for its next message. The stream waits for credit
+    /// (is *starving*) while this exceeds `granted`.
     wanted: u64,
 }
 
@@ -48,12 +51,13 @@ impl Window {
     }
 }
 
-/// One stream's window is at most the budget divided by this.
+/// One stream's flow-control window is at most the receiver's memory budget divided by this.
 const WINDOW_DIVISOR: u64 = 8;
 
 impl Credits {
-    /// Creates credits for a budget of `budget_bytes`. Each stream gets at least `floor_bytes` while the budget allows.
-    /// `message_bytes` is the maximum message size.
+    /// Creates the flow-control state of a receiver with a memory budget of `budget_bytes`. Each incoming
+    /// stream gets a window of at least `floor_bytes` while the budget allows. `message_bytes` is the maximum
+    /// message size.
     #[must_use]
     pub fn new(budget_bytes: u64, floor_bytes: u64, message_bytes: u64) -> Self {
         let floor_bytes = floor_bytes.min(budget_bytes / 4).max(1);
@@ -61,7 +65,8 @@ impl Credits {
         Self { budget_bytes, floor_bytes, message_bytes, starving, windows, draining: 0, next: 0 }
     }
 
-    /// Opens a stream. Returns its id and its initial granted offset.
+    /// Opens an incoming stream. Returns its id and the byte offset up to which its sender may initially
+    /// send.
     pub fn open(&mut self) -> (u64, u64) {
         let stream = self.next;
         self.next += 1;
@@ -78,7 +83,7 @@ impl Credits {
         // signal, a receiver that processes data immediately would never see a full window, and so would
         // never enlarge it, although the sender waits for every grant.
         window.is_limiting = true;
-        // An honest sender needs at most one message beyond what it has sent.
+        // Cap the requested credit: an honest sender needs at most one message beyond what it has sent.
         let most = window.received.saturating_add(self.message_bytes.max(self.floor_bytes));
         window.wanted = window.wanted.max(offset.min(most));
         if window.wanted > window.granted && !self.starving.contains(&stream) {
@@ -86,9 +91,9 @@ impl Credits {
         }
     }
 
-    /// Grants credit to the stream that has been waiting longest, if the budget allows, and returns its id
-    /// and new offset. Call this until it returns `None` after each [`Credits::wants`],
-    /// [`Credits::processed`] and [`Credits::close`].
+    /// Grants flow-control credit to the stream that has been waiting longest, if the memory budget allows.
+    /// Returns its id and the new byte offset up to which it may send. Call this until it returns `None`
+    /// after each [`Credits::wants`], [`Credits::processed`] and [`Credits::close`].
     pub fn next_grant(&mut self) -> Option<(u64, u64)> {
         while let Some(stream) = self.starving.front().copied() {
             let (left, overdrawn) = (self.left(), self.committed_bytes() > self.budget_bytes);
@@ -108,7 +113,8 @@ impl Credits {
         None
     }
 
-    /// Records received bytes. Returns whether they were within the sender's credit.
+    /// Records that `bytes` arrived on `stream`. Returns whether they were within the sender's flow-control
+    /// credit.
     pub fn received(&mut self, stream: u64, bytes: u64) -> bool {
         let Some(window) = self.windows.get_mut(&stream) else { return false };
         let allowed = window.granted - window.received.min(window.granted);
@@ -133,7 +139,8 @@ impl Credits {
         self.grant(stream)
     }
 
-    /// Tries to extend the stream's window, for which the budget may have space now. Returns the new offset, if any.
+    /// Tries to extend the stream's flow-control window, for which the memory budget may have space now.
+    /// Returns the new byte offset up to which the sender may send, if it increased.
     pub fn grant(&mut self, stream: u64) -> Option<u64> {
         let left = self.left();
         let reserve = self.reserve();
@@ -147,8 +154,8 @@ impl Credits {
         } else {
             fair.min(floor)
         };
-        // Double a window that was too small. Growth may use at most half of the free budget, excluding the
-        // part reserved for future streams.
+        // Double a flow-control window that was too small. Growth may use at most half of the free memory
+        // budget, excluding the part reserved for future streams.
         let wanted = if window.is_limiting { window.size.saturating_mul(2) } else { window.size };
         let room = left.saturating_sub(reserve) / 2;
         let most = (window.open() + room).max(floor.min(window.open() + left));
@@ -163,20 +170,23 @@ impl Credits {
         Some(granted)
     }
 
-    /// Closes a stream. Its unprocessed bytes count against the budget until they are processed.
+    /// Closes an incoming stream. Its unprocessed bytes count against the receiver's memory budget until they
+    /// are processed.
     pub fn close(&mut self, stream: u64) {
         if let Some(window) = self.windows.remove(&stream) {
             self.draining += window.received - window.processed;
         }
     }
 
-    /// Returns the sum of all unused credit and all received but unprocessed bytes.
+    /// Returns the used part of the memory budget: the senders' unused credit plus all received but
+    /// unprocessed bytes.
     #[must_use]
     pub fn committed_bytes(&self) -> u64 {
         self.draining + self.windows.values().map(|window| window.open()).sum::<u64>()
     }
 
-    /// Returns the budget, which [`Credits::committed_bytes`] exceeds by at most one message.
+    /// Returns the receiver's memory budget for all streams, which [`Credits::committed_bytes`] exceeds by at
+    /// most one message.
     #[must_use]
     pub const fn budget_bytes(&self) -> u64 {
         self.budget_bytes
@@ -186,8 +196,8 @@ impl Credits {
         self.budget_bytes.saturating_sub(self.committed_bytes())
     }
 
-    /// Returns the part of the budget that is reserved, so that streams opened later can get their minimum
-    /// window.
+    /// Returns the part of the memory budget that is reserved, so that streams opened later can get their
+    /// minimum flow-control window.
     fn reserve(&self) -> u64 {
         let floors = self.windows.len() as u64 * self.floor_bytes;
         (self.budget_bytes / 4).saturating_sub(floors)
@@ -252,7 +262,8 @@ mod tests {
         }
     }
 
-    /// For any senders and rates, unprocessed bytes plus unused credit stay within the budget.
+    /// For any senders and rates, unprocessed bytes plus unused credit stay within the receiver's memory
+    /// budget.
     #[test]
     fn the_sum_over_all_senders_stays_within_the_budget() {
         for seed in 0..200 {
@@ -297,7 +308,8 @@ mod tests {
         }
     }
 
-    /// A receiver that processes data immediately never sees a full window, so the sender's requests must make it grow.
+    /// A receiver that processes data immediately never sees a full flow-control window, so the sender's
+    /// requests for credit must make the window grow.
     #[test]
     fn a_window_grows_to_the_bandwidth_delay_product() {
         const MESSAGE: u64 = 16 << 10;

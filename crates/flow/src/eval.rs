@@ -18,7 +18,8 @@ pub enum Verdict {
         /// The number of bytes that may be proposed; never 0.
         bytes: u64,
     },
-    /// Commands must wait. [`Pools::take_wakes`] returns the group when it should be evaluated again.
+    /// Flow control holds the group's commands back. [`Pools::take_wakes`] returns the group when the caller
+    /// should ask again whether it may propose.
     Wait,
 }
 

@@ -29,8 +29,8 @@ use window::{Baseline, Window};
 mod tests;
 mod window;
 
-/// A request is *light*, and bypasses the queue, while its tenant has less than this cost of the same kind
-/// outstanding.
+/// A request is *light*, and bypasses the fair queue, while its tenant's queued and running requests of the
+/// same kind have less than this total cost.
 pub const LIGHT_COST: u32 = 4;
 /// Health checks bypass the queue while their tenant has less than this cost of them outstanding, as other
 /// requests do below `LIGHT_COST`. The allowance is finite, so that a tenant cannot bypass the queue by
@@ -53,7 +53,7 @@ const EPOCH_US: u64 = 15_000_000;
 const SCAN_HEAVY_US: u64 = 1_000_000;
 /// Bound on the bytes of all queued requests. A tenant may queue as much as is still free, so one tenant gets half.
 pub const QUEUED_BYTES_MAX: u64 = 128 << 20;
-/// Bytes charged for each queued request in addition to its message.
+/// Bytes that each queued request counts against `QUEUED_BYTES_MAX` in addition to the size of its message.
 const QUEUED_OVERHEAD_BYTES: u64 = 1 << 10;
 
 /// The kind of a request. Each kind has its own baseline latency and its own allowance of requests that
@@ -63,7 +63,7 @@ const QUEUED_OVERHEAD_BYTES: u64 = 1 << 10;
 pub enum Kind {
     /// A health check.
     Probe,
-    /// A read of single keys that needs no other store.
+    /// A read of single keys that this store serves without contacting another store.
     LocalRead,
     /// A linearizable read of single keys.
     Read,
@@ -71,22 +71,23 @@ pub enum Kind {
     Scan,
     /// A write below [`LARGE_BYTES`](crate::LARGE_BYTES).
     Write,
-    /// Any other write.
+    /// A write of at least `LARGE_BYTES`.
     LargeWrite,
 }
 
 const KINDS: usize = Kind::LargeWrite as usize + 1;
 
-/// A request as the scheduler sees it.
+/// A client request as the fair-queueing scheduler sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// The keyspace.
+    /// The keyspace that the request is for. Each keyspace is one tenant.
     pub tenant: GroupId,
-    /// The tenant's weight; 0 counts as 1.
+    /// The tenant's weight, which sets its share of the store's concurrency under contention; 0 counts as 1.
     pub weight: u32,
-    /// The kind.
+    /// The kind of request: a health check, a read, a scan or a write.
     pub kind: Kind,
-    /// The estimated cost; it is clamped to `1..=COST_MAX`.
+    /// A rough estimate of the request's work, in the units of the store's concurrency limit. It is clamped
+    /// to `1..=COST_MAX`.
     pub cost: u32,
     /// The memory that the request holds while it is queued.
     pub bytes: u64,
@@ -100,7 +101,7 @@ pub enum Arrival {
     Started(Permit),
     /// The request waits until [`Scheduler::dispatch`] returns it or the caller cancels it.
     Queued(Ticket),
-    /// The tenant's queue is full.
+    /// The request is rejected, because its tenant's queue is full.
     Rejected,
 }
 
@@ -115,20 +116,20 @@ pub struct Permit {
     is_light: bool,
 }
 
-/// A queued request's position.
+/// Identifies a request in its tenant's queue, so that the caller can cancel it.
 #[derive(Clone, Copy, Debug)]
 pub struct Ticket {
     tenant: GroupId,
     number: u64,
 }
 
-/// The scheduler's gauges.
+/// The current load of the fair-queueing scheduler, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Load {
     /// The concurrency limit (window), in units of request cost.
     pub window: u64,
-    /// The total cost of the requests in flight that count against the window.
+    /// The total cost of the requests in flight that count against the concurrency limit (`window`).
     pub held: u64,
     /// The number of queued requests.
     pub queued: u64,
@@ -144,8 +145,8 @@ struct Held {
 }
 
 impl Held {
-    /// Stops counting requests that started before the previous interval, so that stalled requests cannot
-    /// fill the window.
+    /// Stops counting requests that started before the previous interval against the concurrency limit, so
+    /// that stalled requests cannot use it up.
     fn expire(&mut self, interval: u64) {
         if interval != self.interval {
             let previous = if interval == self.interval + 1 { self.current } else { 0 };
@@ -181,7 +182,7 @@ type Order = (u64, u64, GroupId);
 #[derive(Debug)]
 struct Tenant<W> {
     weight: u32,
-    /// Cost that is queued or in flight, by kind.
+    /// The total cost of the tenant's requests that are queued or in flight, by kind of request.
     outstanding: [u32; KINDS],
     baselines: [Baseline; KINDS],
     held: Held,
@@ -353,7 +354,8 @@ impl<W> Scheduler<W> {
         self.tenants.get(&tenant).is_some_and(|tenant| self.now_us < tenant.scan_heavy_until_us)
     }
 
-    /// Returns the gauges as of the last call.
+    /// Returns the concurrency limit, the cost in flight and the queue length, as of the last call to the
+    /// scheduler.
     #[must_use]
     pub fn load(&self) -> Load {
         Load { window: self.window_size(), held: self.held.total(), queued: self.queued }

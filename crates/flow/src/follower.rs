@@ -12,7 +12,8 @@ use crate::class::{Class, PerClass};
 /// harmless.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Admitted {
-    /// The term of the leader that sent the entries. The report says nothing about any other leader's log.
+    /// The term of the leader that sent the entries. This flow-control report says nothing about any other
+    /// leader's log.
     pub term: Term,
     /// For each priority class, the last index that is durable and within that class's apply backlog limit.
     pub upto: PerClass<LogIndex>,
@@ -22,12 +23,12 @@ pub struct Admitted {
 /// so the leader's flow-control tokens stay held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BacklogLimits {
-    /// The limit for regular (latency-sensitive) entries; default 16 MiB. If it is too small, a state machine
-    /// that writes in bursts slows its leader. If it is too large, a new leader has much to apply before it
-    /// can serve.
+    /// The apply backlog limit for regular (latency-sensitive) entries; default 16 MiB. If it is too small, a
+    /// state machine that writes in bursts slows its leader. If it is too large, a new leader has much to
+    /// apply before it can serve.
     pub regular_bytes: u64,
-    /// The limit for elastic (background) entries. The default of 4 MiB is lower, so background work stops
-    /// first.
+    /// The apply backlog limit for elastic (background) entries. The default of 4 MiB is lower than for
+    /// regular entries, so background work stops first.
     pub elastic_bytes: u64,
 }
 
@@ -55,15 +56,16 @@ pub struct LogTracker {
     /// Samples of (log index, total bytes appended up to it), taken about every [`MARK_BYTES`] after
     /// `applied`.
     marks: VecDeque<(LogIndex, u64)>,
-    /// Total bytes ever appended.
+    /// Total bytes of all entries appended to the log since this tracker was created.
     total: u64,
-    /// The total bytes appended up to `applied`, or slightly less.
+    /// The total bytes of the entries appended up to the `applied` index, or slightly less.
     applied_total: u64,
     told: Option<Admitted>,
 }
 
 impl LogTracker {
-    /// Creates a tracker for a replica that has applied up to `applied`, with an empty backlog.
+    /// Creates a flow-control tracker for a replica that has applied up to `applied`, with an empty apply
+    /// backlog.
     #[must_use]
     pub const fn new(applied: LogIndex, limits: BacklogLimits) -> Self {
         Self {
@@ -83,7 +85,7 @@ impl LogTracker {
         self.marks.shrink_to_fit();
     }
 
-    /// Records an entry appended to the log.
+    /// Records an entry appended to the replica's log, which adds `bytes` to the apply backlog.
     pub fn appended(&mut self, index: LogIndex, bytes: u64) {
         self.total = self.total.saturating_add(bytes);
         let before = self.marks.len().checked_sub(2).map_or(self.applied_total, |at| self.marks[at].1);

@@ -30,9 +30,9 @@ const WINDOW_BYTES_MAX: u64 = 64 << 20;
 /// turns, so neither starves the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// Clients of the leader's store.
+    /// The command comes from a client of the leader's store.
     Here,
-    /// Other stores, which forward their clients' commands.
+    /// Another store forwarded the command for one of its clients.
     Elsewhere,
 }
 
@@ -48,12 +48,12 @@ struct InFlight {
 /// The base latency: the commit time of a small command while no large one is in flight.
 #[derive(Clone, Copy, Debug, Default)]
 struct BaseLatency {
-    /// Index and append time of the command being measured.
+    /// Log index and append time of the small command whose commit latency is being measured.
     probe: Option<(LogIndex, u64)>,
-    /// Minimum latency in the current measurement, which has `probes` samples.
+    /// Minimum commit latency of small commands in the current measurement, which has `probes` samples.
     least: Option<u64>,
     probes: u32,
-    /// Minimum latency of the previous measurement.
+    /// Minimum commit latency of small commands in the previous measurement.
     known: u64,
 }
 
@@ -82,7 +82,8 @@ impl BaseLatency {
     }
 }
 
-/// The in-flight window for one group's large commands.
+/// An adaptive limit (window) on the bytes of one group's large commands that are proposed but not yet
+/// committed.
 #[derive(Clone, Debug)]
 pub struct LargeCommandWindow {
     in_flight: VecDeque<InFlight>,
@@ -112,7 +113,8 @@ impl Default for LargeCommandWindow {
 }
 
 impl LargeCommandWindow {
-    /// Returns the bytes in flight, including those not yet appended.
+    /// Returns the bytes of large commands in flight, including those that were permitted but are not yet in
+    /// the log.
     fn held(&self) -> u64 {
         self.begun + self.in_flight.iter().map(|one| one.bytes).sum::<u64>()
     }
@@ -123,19 +125,21 @@ impl LargeCommandWindow {
         !self.in_flight.is_empty()
     }
 
-    /// Forgets all commands in flight. Call it when the leader or the term changes.
+    /// Forgets all large commands in flight. Call it when the leader or the term changes.
     pub fn clear(&mut self) {
         self.in_flight.clear();
         self.begun = 0;
         self.way.probe = None;
     }
 
-    /// Releases the space reserved for commands that were allowed to proceed but were not appended after all.
+    /// Releases the bytes reserved in the in-flight window for large commands that were allowed to proceed
+    /// but were not appended to the log after all.
     pub fn not_begun(&mut self) {
         self.begun = 0;
     }
 
-    /// Records an entry that this leader appended.
+    /// Records an entry that this leader appended. A large one counts against the in-flight window until it
+    /// commits.
     pub fn appended(&mut self, now: u64, index: LogIndex, bytes: u64) {
         if bytes >= LARGE_BYTES {
             self.begun = self.begun.saturating_sub(bytes);
@@ -147,7 +151,8 @@ impl LargeCommandWindow {
         }
     }
 
-    /// Records that the log is committed up to `index`, and adapts the window.
+    /// Records that the log is committed up to `index`, and adapts the limit on large commands in flight to
+    /// their commit latency.
     pub fn committed(&mut self, now: u64, index: LogIndex) {
         self.way.committed(now, index);
         while let Some(one) = self.in_flight.front().copied().filter(|one| one.index <= index) {
@@ -156,8 +161,8 @@ impl LargeCommandWindow {
             self.limit = match took {
                 ..=TARGET_MS if 2 * took <= TARGET_MS => self.limit.saturating_mul(2),
                 ..=TARGET_MS => self.limit,
-                // The command took too long. Shrink the window to the bytes that would have committed within
-                // the target delay.
+                // The large command took too long to commit. Shrink the in-flight window to the bytes that
+                // would have committed within the target delay.
                 _ => one.together * TARGET_MS / took,
             }
             .clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX);
@@ -186,7 +191,7 @@ const fn other(from: Origin) -> Origin {
 #[derive(Clone, Copy, Debug)]
 pub struct QueueScan {
     from: Origin,
-    /// Bytes in flight, including the commands permitted in this scan.
+    /// Bytes of large commands in flight, including those permitted in this scan of the waiting commands.
     begins: u64,
     /// Whether large commands may still be proposed in this scan. It is false once one has had to wait, or if
     /// it is the other queue's turn (local and forwarded commands alternate).
@@ -194,7 +199,8 @@ pub struct QueueScan {
 }
 
 impl QueueScan {
-    /// Returns whether the window permits a command of `bytes`, and reserves space for it if it is large.
+    /// Returns whether a command of `bytes` may be proposed now. A small one always may. A large one must fit
+    /// in the in-flight window, where this reserves space for it.
     pub fn passes(&mut self, window: &mut LargeCommandWindow, bytes: u64) -> bool {
         if bytes < LARGE_BYTES {
             return true;
@@ -206,13 +212,14 @@ impl QueueScan {
             window.last = self.from;
             return true;
         }
-        // Large commands stay in FIFO order.
+        // Hold back all later large commands too, so that they are proposed in FIFO order.
         self.may_begin = false;
         window.waits[self.from as usize] = true;
         false
     }
 
-    /// Releases the reservation of a permitted command that is held back for another reason.
+    /// Releases the space that `passes` reserved in the in-flight window for a large command, if the caller
+    /// holds that command back for another reason.
     pub fn stays(&mut self, window: &mut LargeCommandWindow, bytes: u64) {
         if bytes >= LARGE_BYTES {
             self.begins = self.begins.saturating_sub(bytes);

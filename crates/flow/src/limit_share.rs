@@ -1,6 +1,7 @@
 //! Distributed rate limiting: divides one limit among stores in proportion to their demand.
 
-/// Fraction of the limit that is divided evenly, so a store without recent demand can still admit requests.
+/// Fraction of a shared rate limit that is divided evenly among the stores, so a store without recent demand
+/// can still admit requests.
 const EVEN_FRACTION: f64 = 0.1;
 
 /// Returns this store's fraction of a shared limit. `own` is its recent demand, and `others` is the demand at the other

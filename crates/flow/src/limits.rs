@@ -1,4 +1,4 @@
-//! Settings and constants.
+//! The settings and constants of flow control.
 
 /// Minimum configurable size of a token pool, in bytes. With less, every large entry would exhaust the pool.
 pub const POOL_BYTES_MIN: u64 = 1 << 20;
@@ -21,10 +21,11 @@ pub(crate) const GRANT_BYTES_MAX: u64 = 4 << 20;
 /// Maximum bytes granted at once to a follower's backlog of unsent entries while other groups wait for the
 /// same store. It is about one append message, so that many groups are served round-robin.
 pub(crate) const GRANT_BYTES_SHARED: u64 = 256 << 10;
-/// Maximum bytes that a group may propose at once while other groups wait for the tokens of the same stores.
+/// Maximum bytes that a group may propose at once while other groups wait for the flow-control tokens of the
+/// same stores.
 pub(crate) const CONTENDED_ROUND_BYTES_MAX: u64 = 1 << 20;
-/// Maximum payload of an append to a follower in Raft's probe mode, if its store has tokens. Such appends
-/// hold no tokens, so this must be small.
+/// Maximum payload of an append to a follower in Raft's probe mode, if its store has flow-control tokens.
+/// Such appends hold no tokens, so this must be small.
 pub(crate) const PROBE_BYTES: u64 = 4 << 10;
 
 /// Grace period in milliseconds, for which a follower without a backlog still counts towards the quorum after
@@ -50,10 +51,10 @@ pub enum Mode {
 }
 
 impl Mode {
-    /// All modes.
+    /// All flow-control modes.
     pub const ALL: [Self; 3] = [Self::Off, Self::ElasticOnly, Self::All];
 
-    /// Returns the name used in flags and documentation.
+    /// Returns the flow-control mode's name, as used in flags and documentation.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -95,7 +96,7 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// Returns the limits clamped to their allowed ranges.
+    /// Returns the flow-control token limits clamped to their allowed ranges.
     #[must_use]
     pub fn clamped(self) -> Self {
         let regular_bytes = self.regular_bytes.clamp(POOL_BYTES_MIN, POOL_BYTES_MAX);

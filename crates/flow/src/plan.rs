@@ -93,8 +93,8 @@ impl Controller {
         if self.configuration.is_joint() {
             return;
         }
-        // If backlogs are being force-sent to more followers than the quorum needs, stop for the most loaded
-        // ones.
+        // If more followers than the quorum needs are being sent their backlogs without flow-control tokens,
+        // stop that for those on the most loaded stores.
         let voters = &self.configuration.voters;
         let mut excess = contributes.intersection(voters).count().saturating_sub(quorum(voters.len()));
         let mut flushed: Vec<_> = self
@@ -117,8 +117,8 @@ impl Controller {
     }
 }
 
-/// Returns whether entries may be sent immediately. The follower's store needs at least one token for each
-/// priority class among them.
+/// Returns whether new entries may be sent to `replica` immediately. Its store needs at least one send token
+/// for each priority class among them.
 fn has_tokens(pools: &Pools, replica: ReplicaId, elastic: bool) -> bool {
     pools.send_available(replica.store, Class::Regular) > 0
         && (!elastic || pools.send_available(replica.store, Class::Elastic) > 0)

@@ -51,7 +51,8 @@ impl Pool {
 pub(crate) struct Held {
     pub(crate) eval: Bytes,
     pub(crate) send: Bytes,
-    /// The part of `send` that was sent despite a lack of tokens, because a quorum needed it.
+    /// The part of the send tokens in `send` that was taken although the store had none available, because a
+    /// quorum needed the entries.
     pub(crate) forced: u64,
 }
 
@@ -59,7 +60,7 @@ pub(crate) struct Held {
 pub(crate) struct StorePools {
     /// Tokens for proposing commands.
     pub(crate) eval: Pool,
-    /// Tokens for sending entries.
+    /// Flow-control tokens for sending entries to this store.
     pub(crate) send: Pool,
     /// An adaptive limit on the bytes of proposals in flight. While the store is slow, it is lower than the
     /// configured size of the `eval` pool.
@@ -104,13 +105,13 @@ impl StorePools {
 /// Cumulative counters of one destination store, in bytes unless noted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Tokens taken from the pool for entries that were sent.
+    /// Send tokens taken from the destination store's pool for entries that were sent to it.
     pub deducted: Bytes,
     /// Send tokens returned because the follower reported the entries as admitted (durable and within its
     /// apply backlog limit).
     pub admitted: Bytes,
     /// Send tokens returned because replication to a follower stopped before it had reported the entries as
-    /// admitted.
+    /// admitted (durable and within its apply backlog limit).
     pub disconnected: Bytes,
     /// Bytes sent without tokens because a quorum needed them.
     pub forced: u64,
@@ -118,14 +119,14 @@ pub struct Counters {
     pub waits: PerClass<u64>,
 }
 
-/// The state of one store's pools, for status output and metrics.
+/// The state of one destination store's flow-control token pools, for status output and metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreView {
-    /// The destination.
+    /// The destination store that these token pools belong to.
     pub store: StoreId,
     /// Tokens available for proposing commands; negative if overdrawn.
     pub eval_available: PerClass<i64>,
-    /// Available send tokens; negative if overdrawn.
+    /// Flow-control tokens available for sending entries to this store; negative if overdrawn.
     pub send_available: PerClass<i64>,
     /// An adaptive limit on the proposals in flight to this store. It is about what the store ingests in half
     /// a second, and exceeds the configured limits while the store is fast.
@@ -133,14 +134,15 @@ pub struct StoreView {
     /// Bytes that were sent without tokens because a quorum needed them, and that the store has not yet
     /// reported as admitted (durable and within its apply backlog limit).
     pub forced_bytes: u64,
-    /// Groups whose commands wait for tokens of this store.
+    /// The number of groups whose commands wait for this store's flow-control tokens before they can be
+    /// proposed.
     pub waiting_groups: PerClass<usize>,
     /// Groups whose backlog of unsent entries for this store waits for tokens.
     pub waiting_queues: usize,
     /// Whether the store's disk is stalled, so that background work does not wait for it
     /// ([`Pools::set_stalled`]).
     pub stalled: bool,
-    /// Cumulative counters.
+    /// Cumulative flow-control counters of this destination store.
     pub counters: Counters,
 }
 
@@ -155,24 +157,25 @@ pub struct Pools {
     unaccounted: u64,
     /// The rate limit of elastic (background) work, over all destinations.
     rate_limit: ElasticRateLimit,
-    /// The store that was served first when tokens were last handed out. The order rotates, for fairness.
+    /// The destination store whose waiters were served first when flow-control tokens were last handed out.
+    /// The order rotates, for fairness.
     first: Option<StoreId>,
 }
 
 impl Pools {
-    /// Creates full pools with the given limits.
+    /// Creates the flow-control token pools with the given limits and all tokens available.
     #[must_use]
     pub fn new(mode: Mode, limits: Limits) -> Self {
         Self { mode, limits: limits.clamped(), ..Self::default() }
     }
 
-    /// Returns the current limits.
+    /// Returns the current size limits of the token pools.
     #[must_use]
     pub const fn limits(&self) -> Limits {
         self.limits
     }
 
-    /// Returns the current mode.
+    /// Returns the current flow-control mode.
     #[must_use]
     pub const fn mode(&self) -> Mode {
         self.mode
@@ -240,9 +243,9 @@ impl Pools {
         self.rate_limit.rate()
     }
 
-    /// Takes the groups whose tokens have become available. The caller must soon call
-    /// [`Controller::settle`](crate::Controller::settle) or [`Pools::forget`] for each, because other groups
-    /// wait behind them.
+    /// Takes the waiting groups for which flow-control tokens have become available. The caller must soon
+    /// call [`Controller::settle`](crate::Controller::settle) or [`Pools::forget`] for each, because other
+    /// groups wait behind them.
     pub fn take_wakes(&mut self) -> BTreeSet<GroupId> {
         std::mem::take(&mut self.wakes)
     }
@@ -259,13 +262,15 @@ impl Pools {
         self.dispatch_all();
     }
 
-    /// Returns the bytes that were returned without having been deducted. A value other than 0 indicates a bug.
+    /// Returns the number of tokens (bytes) that were returned to a pool without having been deducted from
+    /// it. A value other than 0 indicates a bug.
     #[must_use]
     pub const fn unaccounted(&self) -> u64 {
         self.unaccounted
     }
 
-    /// Returns whether no tokens are held and nothing waits.
+    /// Returns whether all flow-control tokens are back in their pools, and no group or follower waits for
+    /// any.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.stores.values().all(|pools| {
@@ -278,7 +283,7 @@ impl Pools {
         })
     }
 
-    /// Returns the state of every store for which tokens were ever deducted.
+    /// Returns the state of the token pools of every destination store for which tokens were ever deducted.
     pub fn views(&self) -> impl Iterator<Item = StoreView> + '_ {
         self.stores.iter().map(|(store, pools)| {
             let limits = &self.limits;
@@ -344,12 +349,14 @@ impl Pools {
         self.rate_limit.spend(bytes);
     }
 
-    /// Records that background commands have tokens and are waiting only for the rate limit.
+    /// Records that background commands have flow-control tokens and are waiting only for the rate limit of
+    /// background work.
     pub(crate) fn mark_limited(&mut self) {
         self.rate_limit.mark_limited();
     }
 
-    /// Returns the bytes that may still be sent to `store` without tokens when a quorum needs them.
+    /// Returns the bytes of entries that may still be sent to `store` without flow-control tokens when a
+    /// quorum needs them.
     pub(crate) fn force_room(&self, store: StoreId) -> u64 {
         self.limits.forced_bytes.saturating_sub(self.stores.get(&store).map_or(0, |pools| pools.forced))
     }
@@ -375,7 +382,8 @@ impl Pools {
         self.give(store, Held { eval: Bytes::of(Class::Regular, regular), ..Held::default() });
     }
 
-    /// Returns to the pools the tokens of entries that the follower has reported as admitted.
+    /// Returns to the pools the tokens of entries that a follower on `store` has reported as admitted
+    /// (durable and within its apply backlog limit).
     pub(crate) fn admitted(&mut self, store: StoreId, held: Held) {
         let pools = self.of(store);
         pools.counters.admitted += held.send;
@@ -444,7 +452,7 @@ impl Pools {
         })
     }
 
-    /// Whether other groups wait for tokens of `store`.
+    /// Whether groups other than `group` wait for flow-control tokens of `store` in order to propose.
     pub(crate) fn is_contended(&self, store: StoreId, class: Class, group: GroupId) -> bool {
         self.stores.get(&store).is_some_and(|pools| {
             let waiting = pools.waiting.get(class);
@@ -465,7 +473,8 @@ impl Pools {
         }
     }
 
-    /// Removes `group` from the wait queues of `class` at all stores.
+    /// Removes `group` from every store's queue of groups that wait for tokens to propose commands of
+    /// `class`.
     pub(crate) fn leave_wait(&mut self, class: Class, group: GroupId) {
         for pools in self.stores.values_mut() {
             pools.waiting.get_mut(class).leave(group);
@@ -496,7 +505,8 @@ impl Pools {
         }
     }
 
-    /// Grants the available tokens of `store` to its waiters, in FIFO order.
+    /// Hands out the available flow-control tokens of `store`, in FIFO order, to the followers that wait to
+    /// be sent entries and the groups that wait to propose.
     pub(crate) fn dispatch(&mut self, store: StoreId) {
         let (limits, rate_limit) = (self.limits, &mut self.rate_limit);
         let pools = self.stores.entry(store).or_default();

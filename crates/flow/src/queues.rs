@@ -7,7 +7,7 @@ use pontoon_raft_core::types::{GroupId, ReplicaId};
 
 use crate::fifo::Fifo;
 
-/// One follower of one group.
+/// Identifies one follower of one group, and so its backlog of unsent entries.
 pub(crate) type StreamKey = (GroupId, ReplicaId);
 
 /// The followers whose backlog (send queue) waits for tokens, in FIFO order. Each appears at most once.
@@ -29,7 +29,8 @@ impl Queues {
         self.total = self.total.saturating_sub(before);
     }
 
-    /// Removes the follower that has waited longest, and returns it with the size of its backlog.
+    /// Removes the follower that has waited longest for send tokens, and returns it with the size of its
+    /// backlog of unsent entries.
     pub(crate) fn pop(&mut self) -> Option<(StreamKey, u64)> {
         let key = self.line.pop()?;
         Some((key, self.forget(key)))
@@ -46,7 +47,8 @@ impl Queues {
         wanted
     }
 
-    /// Returns the total size of the waiting backlogs, in bytes.
+    /// Returns the total size of the followers' backlogs of unsent entries that wait for send tokens, in
+    /// bytes.
     pub(crate) const fn bytes(&self) -> u64 {
         self.total
     }

@@ -13,25 +13,25 @@
 
 use crate::baseline::LatencyBaseline;
 
-/// Minimum sampling interval, in milliseconds.
+/// Minimum sampling interval after which the rate limit of background work is adapted, in milliseconds.
 const SAMPLE_MS_MIN: u64 = 100;
-/// A sampling interval also needs this many latency samples from regular commands, unless it reaches
-/// `SAMPLE_MS_MAX`.
+/// The rate limit of background work is adapted only after this many latency samples from regular commands,
+/// or else after `SAMPLE_MS_MAX`.
 const SAMPLE_COMMANDS_MIN: u64 = 32;
-/// Maximum sampling interval, in milliseconds.
+/// Maximum sampling interval after which the rate limit of background work is adapted, in milliseconds.
 const SAMPLE_MS_MAX: u64 = 1_000;
-/// Minimum rate while followers have a backlog, in bytes per second. 1.25 times the backlog's growth rate is
-/// added to it.
+/// Minimum rate of background work while followers have a backlog of unsent entries, in bytes per second.
+/// 1.25 times the backlog's growth rate is added to it.
 const RATE_MIN: u64 = 512 << 10;
-/// The minimum rate also includes the size of the followers' backlogs of unsent entries, divided by this
-/// time. The backlog then decays exponentially, by 63 % in each such period. A follower that lacks a GiB
-/// reduces fault tolerance, and must not do so for hours.
+/// The minimum rate of background work also includes the size of the followers' backlogs of unsent entries,
+/// divided by this time. The backlog then decays exponentially, by 63 % in each such period. A follower that
+/// lacks a GiB reduces fault tolerance, and must not do so for hours.
 const BACKLOG_SECONDS: u64 = 300;
 /// Latency of regular commands, in microseconds, above which the store counts as overloaded and close to
 /// rejecting them. Beyond it, catch-up is slowed: `BACKLOG_SECONDS` grows in proportion to the latency.
 const OVERLOAD_LATENCY_MICROS: u64 = 50_000;
-/// Maximum factor by which overload lengthens `BACKLOG_SECONDS`. A follower that never catches up is worse
-/// than slow commands.
+/// Maximum factor by which an overloaded store lengthens `BACKLOG_SECONDS`, and so slows the catch-up of
+/// followers. A follower that never catches up is worse than slow commands.
 const OVERLOAD_FACTOR_MAX: u64 = 10;
 /// A store with at most this many regular commands per second is lightly loaded. It has spare capacity, and its few
 /// latency samples are too noisy to control the rate.
@@ -39,31 +39,31 @@ const LIGHT_COMMANDS_PER_SECOND: u64 = 1_000;
 /// Minimum catch-up rate on a lightly loaded store, in bytes per second. It applies while the mean latency of
 /// regular commands stays below twice its baseline.
 const LIGHT_RATE_MIN: u64 = 48 << 20;
-/// Minimum rate while no follower has a backlog, in bytes per second, so that background commands always make
-/// some progress.
+/// Minimum rate of background work while no follower has a backlog of unsent entries, in bytes per second, so
+/// that background commands always make some progress.
 const COMMANDS_RATE_MIN: u64 = 256 << 10;
 /// Bytes counted against the rate limit for each background command, in addition to its size. Even a tiny
 /// command costs every store an event-loop iteration.
 pub(crate) const COMMAND_CHARGE_BYTES: u64 = 2 << 10;
-/// Maximum rate, in bytes per second; more than a disk can write.
+/// Maximum rate of background work, in bytes per second; more than a disk can write.
 const RATE_MAX: u64 = 1 << 30;
-/// Capacity of the token bucket, as the milliseconds that it takes to fill. It is small because many small
-/// bursts affect latency less than a few large ones.
+/// Capacity of the token bucket for background work, as the milliseconds that it takes to fill. It is small
+/// because many small bursts affect latency less than a few large ones.
 const BURST_MS: u64 = 20;
-/// Minimum capacity of the token bucket, in bytes; enough for a typical entry.
+/// Minimum capacity of the token bucket for background work, in bytes; enough for a typical log entry.
 const BURST_BYTES_MIN: u64 = 32 << 10;
-/// Refill interval while work waits for the rate limit, in milliseconds.
+/// Interval at which the token bucket is refilled while background work waits for it, in milliseconds.
 const STEP_MS: u64 = 5;
 
 /// The rate limit for background work: a token bucket whose rate adapts to the latency of regular commands.
 #[derive(Clone, Debug)]
 pub(crate) struct ElasticRateLimit {
-    /// The refill rate, in bytes per second.
+    /// The permitted rate of background work, at which the token bucket refills, in bytes per second.
     rate: u64,
-    /// The rate after the last slowdown, like TCP's slow-start threshold. The rate grows fast below it and slowly above
-    /// it.
+    /// The rate of background work after regular commands last slowed down, like TCP's slow-start threshold.
+    /// The rate grows fast below it and slowly above it.
     threshold: u64,
-    /// The bucket's balance, in bytes; negative if overdrawn.
+    /// The balance of the token bucket for background work, in bytes; negative if overdrawn.
     allowance: i64,
     refilled_at: u64,
     sampled_at: u64,
@@ -74,7 +74,7 @@ pub(crate) struct ElasticRateLimit {
     /// followers' backlogs.
     spent: u64,
     queued: u64,
-    /// Whether work had to wait for the rate limit in this sampling interval.
+    /// Whether background work had to wait for the rate limit in this sampling interval.
     short: bool,
     /// Peak size of the followers' backlogs in this sampling interval, in bytes; `None` if there were none.
     backlog: Option<u64>,
@@ -111,12 +111,12 @@ impl ElasticRateLimit {
         i64::try_from((self.rate / 1000 * BURST_MS).max(BURST_BYTES_MIN)).unwrap_or(i64::MAX)
     }
 
-    /// Returns the rate, in bytes per second.
+    /// Returns the permitted rate of background work, in bytes per second.
     pub(crate) const fn rate(&self) -> u64 {
         self.rate
     }
 
-    /// Returns the bytes that may be spent now.
+    /// Returns the bytes of background work that the rate limit allows now.
     pub(crate) fn allowance(&self) -> u64 {
         u64::try_from(self.allowance).unwrap_or(0)
     }
@@ -139,23 +139,24 @@ impl ElasticRateLimit {
         self.queued = self.queued.saturating_add(bytes);
     }
 
-    /// Records that followers have backlogs, which hold about `bytes` in total.
+    /// Records that followers have backlogs of unsent entries, which hold about `bytes` in total.
     pub(crate) fn has_queues(&mut self, bytes: u64) {
         self.backlog = self.backlog.max(Some(bytes));
     }
 
-    /// Records that work is waiting only for the rate limit.
+    /// Records that background work has flow-control tokens and is waiting only for the rate limit.
     pub(crate) fn mark_limited(&mut self) {
         self.short = true;
     }
 
-    /// Returns when the bucket should next be refilled while work waits.
+    /// Returns the time of the token bucket's next refill, for use while background work waits for it.
     pub(crate) fn next_pass(&self) -> u64 {
         self.refilled_at + STEP_MS
     }
 
-    /// Refills the bucket up to `now`, and adapts the rate at the end of an interval. `commands` regular commands have
-    /// completed since the last call, with a total latency of `micros`.
+    /// Refills the token bucket for background work up to `now`, and adapts its rate at the end of a sampling
+    /// interval. `commands` regular commands have completed since the last call, with a total latency of
+    /// `micros`.
     pub(crate) fn pass(&mut self, now: u64, commands: u64, micros: u64) {
         self.commands = self.commands.saturating_add(commands);
         self.micros = self.micros.saturating_add(micros);
@@ -173,9 +174,9 @@ impl ElasticRateLimit {
         }
     }
 
-    /// Returns the rate after `steps` periods of 100 ms in which regular commands did not slow down. A store
-    /// with few commands has longer sampling intervals, so it takes several steps at once, always at the fast
-    /// growth rate.
+    /// Returns the rate of background work after `steps` periods of 100 ms in which regular commands did not
+    /// slow down. A store with few commands has longer sampling intervals, so it takes several steps at once,
+    /// always at the fast growth rate.
     fn grown(&self, steps: u64) -> u64 {
         let fast = |rate| rate < self.threshold || self.commands < SAMPLE_COMMANDS_MIN;
         let step = |rate: u64, _| (rate + rate / if fast(rate) { 8 } else { 64 }).min(RATE_MAX);
@@ -192,14 +193,15 @@ impl ElasticRateLimit {
             if self.commands > 0 {
                 self.threshold = less;
             }
-            // Lower the rate in any case. `threshold` stays unchanged if no command completed: the commands
-            // are then either stuck or the load has stopped, and neither says which rate is safe.
+            // Lower the rate of background work in any case. The slow-start `threshold` stays unchanged if no
+            // regular command completed: the commands are then either stuck or the load has stopped, and
+            // neither says which rate is safe.
             less
         } else if self.short {
             self.grown(judged_ms / SAMPLE_MS_MIN)
         } else if self.spent == 0 && self.rate > RATE_MIN {
-            // Decay while no background work runs, because the last safe rate may be too high when it
-            // resumes.
+            // Let the rate limit decay while no background work runs, because the last safe rate may be too
+            // high when that work resumes.
             self.threshold = RATE_MAX;
             self.rate - (self.rate - RATE_MIN) / 8
         } else {
@@ -366,8 +368,8 @@ mod tests {
         }
     }
 
-    /// Returns the mean rate over a minute with 200 commands per second. `took` maps the time to their latency in
-    /// microseconds.
+    /// Returns the mean rate of background work over a minute with 200 regular commands per second. `took`
+    /// maps the time to their latency in microseconds.
     fn rate_under_light_load(took: impl Fn(u64) -> u64) -> u64 {
         let (mut limit, mut spent) = (ElasticRateLimit::default(), 0);
         (0..5_000).step_by(5).for_each(|now| limit.pass(now, 1, 1_000));

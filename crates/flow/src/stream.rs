@@ -9,12 +9,12 @@ use pontoon_raft_core::types::LogIndex;
 use crate::class::{Bytes, Class, PerClass};
 use crate::pools::Held;
 
-/// A new entry and its token cost.
+/// A newly appended log entry and its cost in flow-control tokens (one per byte).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryCost {
     /// The entry's log index.
     pub index: LogIndex,
-    /// The entry's work class.
+    /// The entry's priority class: regular or elastic (background).
     pub class: Class,
     /// The entry's size.
     pub bytes: u64,
@@ -27,11 +27,12 @@ pub(crate) struct Sent {
     pub(crate) last: LogIndex,
     pub(crate) send: u64,
     pub(crate) eval: u64,
-    /// The part of `send` that was sent despite a lack of tokens, because a quorum needed it.
+    /// The part of the send tokens in `send` that was taken although the follower's store had none available,
+    /// because a quorum needed the entries.
     pub(crate) forced: u64,
 }
 
-/// The reason for sending entries to a follower although its store has no tokens.
+/// The reason for sending entries to a follower although its store has no flow-control tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Force {
     /// Send the new entries, so that no backlog forms, because the quorum needs this follower.
@@ -54,8 +55,8 @@ pub(crate) struct Stream {
     /// Entries before this index were in the log before replication to this follower began, and hold no
     /// evaluation (proposal) tokens.
     pub(crate) initial: LogIndex,
-    /// Evaluation (proposal) tokens held for the backlog. They count as elastic, because a backlog is sent at
-    /// background priority.
+    /// Evaluation (proposal) tokens held for the follower's backlog of unsent entries. They count as elastic,
+    /// because a backlog is sent at background priority.
     pub(crate) queued: u64,
     /// Evaluation (proposal) tokens held for newly appended entries that are not yet sent, by their original
     /// priority class.
@@ -63,7 +64,7 @@ pub(crate) struct Stream {
     /// Appends that were sent but that the follower has not yet reported as admitted (durable and within its
     /// apply backlog limit), in index order.
     pub(crate) sent: PerClass<VecDeque<Sent>>,
-    /// Send tokens that were granted to the backlog and are not yet used.
+    /// Send tokens that were granted to the follower's backlog of unsent entries and are not yet used.
     pub(crate) granted: u64,
     pub(crate) force: Option<Force>,
 }
@@ -128,7 +129,7 @@ impl Stream {
         cost
     }
 
-    /// Records a sent append that ends at `last`.
+    /// Records the flow-control tokens held for an append that was sent to the follower and ends at `last`.
     pub(crate) fn note_sent(&mut self, last: LogIndex, cost: &Cost, mut forced: u64) {
         for class in Class::ALL {
             let waited = if class == Class::Elastic { cost.waited } else { 0 };
@@ -142,8 +143,8 @@ impl Stream {
         }
     }
 
-    /// Handles the follower's report that it has admitted the entries of `class` up to `index`. Returns the
-    /// tokens that they held.
+    /// Handles the follower's report that it has admitted the entries of `class` up to `index`: they are
+    /// durable and within its apply backlog limit. Returns the flow-control tokens that they held.
     pub(crate) fn admit(&mut self, class: Class, index: LogIndex) -> Held {
         let mut held = Held::default();
         let sent = self.sent.get_mut(class);
@@ -156,7 +157,8 @@ impl Stream {
         held
     }
 
-    /// Returns all tokens held for this follower, except those in `granted`.
+    /// Returns all flow-control tokens held for this follower, except those that were granted to its backlog
+    /// and are not yet used (`granted`).
     pub(crate) fn held(&self) -> Held {
         let mut held = Held { eval: self.fresh, ..Held::default() };
         held.eval.elastic += self.queued;

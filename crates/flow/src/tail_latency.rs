@@ -25,13 +25,13 @@ const BOUND_FACTOR_INITIAL: f64 = 4.0;
 /// hundred times slower than later ones.
 const BOUND_FACTOR_MAX: f64 = 16.0;
 
-/// The current estimate. Times are in microseconds.
+/// The current estimate of the requests' mean latency and tail latency (`bound`). Times are in microseconds.
 #[derive(Clone, Copy, Debug)]
 struct Estimate {
     mean: f64,
     bound: f64,
-    /// Requests since the last slow one. The estimate falls faster as this grows, because the value from a
-    /// store's first seconds is far too high.
+    /// Requests since the last one that exceeded the tail-latency estimate. The estimate falls faster as this
+    /// grows, because the value from a store's first seconds is far too high.
     within: f64,
 }
 
@@ -45,8 +45,9 @@ impl TailLatency {
         self.0.map(|Estimate { mean, bound, .. }| bound.max(BOUND_FACTOR_MIN * mean + SLACK_MICROS))
     }
 
-    /// Updates the estimate with `requests` that took `micros` in total, of which `slow` exceeded the bound. `weight`
-    /// scales the update, and is 1 when no heavy tenant is active.
+    /// Updates the tail-latency estimate with `requests` that took `micros` in total, of which `slow`
+    /// exceeded the estimate. `weight` scales the update, and is 1 when no heavy (high-load) tenant is
+    /// active.
     pub(crate) fn learn(&mut self, requests: u64, micros: u64, slow: u64, weight: f64) {
         if requests == 0 {
             return;
@@ -65,7 +66,8 @@ impl TailLatency {
         *within = if slow > 0 { 0.0 } else { *within + count * weight };
         let falls = SLOW_FRACTION_MIN * count * (1.0 + FALL_ACCELERATION * SLOW_FRACTION_MIN * *within);
         *bound *= (STEP * (slow as f64 - falls) * weight).clamp(-STEP_MAX, STEP_MAX).exp();
-        // Clamp the estimate. If it fell far below its minimum, it would take long to rise again.
+        // Clamp the tail-latency estimate. If it fell far below its minimum, it would take long to rise
+        // again.
         *bound = bound.min(BOUND_FACTOR_MAX * *mean).max(BOUND_FACTOR_MIN * *mean + SLACK_MICROS);
     }
 }
@@ -115,7 +117,7 @@ mod tests {
         let mut tail = TailLatency::default();
         (0..100).for_each(|_| tail.learn(200, 2_000_000, 1, 1.0));
         assert!(tail.slow_micros() > Some(30_000.0));
-        // Latency drops to a fifth, and the expected 1 % of requests exceed the bound.
+        // Latency drops to a fifth, and the expected 1 % of requests exceed the tail-latency estimate.
         (1..=60).for_each(|n| tail.learn(5, 10_000, u64::from(n % 20 == 0), 1.0));
         let bound = tail.slow_micros().expect("it has learnt");
         assert!(bound < 15_000.0, "{bound}");

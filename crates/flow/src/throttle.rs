@@ -30,11 +30,12 @@ const HEAVY_LOAD_MIN: f64 = 0.1;
 /// Weight of the time spent sending large responses when deciding whether a tenant is heavy. That time is all
 /// CPU work, whereas a request's latency is mostly waiting.
 const SEND_TIME_FACTOR: u64 = 3;
-/// A tenant is no longer tracked when the moving average of its load falls below this.
+/// The throttle forgets a tenant when the moving average of its load (mean requests in flight) falls below
+/// this.
 const TRACKED_LOAD_MIN: f64 = 0.001;
-/// Minimum concurrency limit, per unit of weight.
+/// Minimum concurrency limit of a throttled tenant, per unit of the tenant's weight.
 const LIMIT_MIN: f64 = 0.005;
-/// Maximum concurrency limit; a higher one would have no effect.
+/// Maximum concurrency limit of a throttled tenant; a higher one would have no effect.
 const LIMIT_MAX: f64 = 64.0;
 /// The concurrency limit when throttling starts, as a fraction of the heaviest tenant's load.
 const INITIAL_LIMIT_FRACTION: f64 = 0.05;
@@ -51,7 +52,7 @@ const STEP_MORE: f64 = 0.5;
 /// and each one shows in their p99 latency.
 const STEEP_FACTOR: f64 = 4.0;
 const STEEP_INTERVALS: u32 = 20;
-/// A request faster than this is never slow, in microseconds.
+/// Latency in microseconds below which the throttle never counts a request as slow, whatever the baseline.
 const SLOW_MICROS_MIN: f64 = 2000.0;
 /// Fraction of slow requests among light tenants at which the concurrency limit stays constant.
 const SLOW_FRACTION_TARGET: f64 = 0.012;
@@ -69,19 +70,20 @@ const TOLERATED_SLOW_FRACTION: f64 = 0.05;
 const PEER_REPORT_DELAY_INTERVALS: u32 = 10;
 /// A peer store's report of a heavy tenant expires after this many sampling intervals.
 const PEER_REPORT_TTL_INTERVALS: u32 = 20;
-/// Number of requests that the per-request moving averages cover. `SMOOTHING` is the factor of the
-/// per-interval averages.
+/// Number of requests that the throttle's per-request moving averages cover. `SMOOTHING` is the smoothing
+/// factor of the averages that are updated once per sampling interval.
 const AVERAGE_REQUESTS: f64 = 16.0;
 const SMOOTHING: f64 = 0.2;
-/// Smoothing factor of the slow moving average of the heaviest tenant's load.
+/// Smoothing factor of the long-term moving average of the heaviest tenant's load (mean requests in flight).
 const SLOW_SMOOTHING: f64 = 0.02;
 /// While a heavy tenant is active, updates of the baseline latency are scaled by this factor, so that the
 /// slowdown does not become the baseline.
 const LOADED_LEARNING_RATE: f64 = 1.0 / 32.0;
-/// A heavy tenant counts as gone after this many sampling intervals without a request.
+/// A heavy tenant (one with many requests in flight) counts as inactive after this many sampling intervals
+/// without a request.
 const HEAVY_IDLE_INTERVALS_MAX: u32 = 5;
-/// Replaces `HEAVY_IDLE_INTERVALS_MAX` while a tenant is throttled, because throttling can pause it for over
-/// a second.
+/// A throttled tenant counts as inactive after this many sampling intervals without a request. It replaces
+/// `HEAVY_IDLE_INTERVALS_MAX`, because throttling can pause the tenant for over a second.
 const THROTTLED_IDLE_INTERVALS_MAX: u32 = 15;
 /// After this many sampling intervals without requests from light tenants, the concurrency limit starts to
 /// rise.
@@ -105,15 +107,16 @@ const RESUME_LATENCY_FACTOR: f64 = 1.5;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[deprecated(note = "this throttle starves busy tenants; use `fair::Scheduler`")]
 pub struct Part {
-    /// The tenant.
+    /// The tenant (keyspace) that these request statistics belong to.
     pub group: GroupId,
-    /// The tenant's weight, at least 1.
+    /// The tenant's weight, at least 1. Its concurrency limit when throttled is proportional to it.
     pub weight: u32,
-    /// Number of completed requests.
+    /// Number of the tenant's requests that completed in the sampling interval.
     pub requests: u64,
-    /// Their total latency, in microseconds.
+    /// Total latency of the tenant's completed requests, in microseconds.
     pub micros: u64,
-    /// Number of requests slower than [`Shares::slow_micros`].
+    /// Number of the tenant's requests that exceeded the store's baseline tail latency,
+    /// [`Shares::slow_micros`].
     pub slow: u64,
     /// Additional time spent sending large responses, in microseconds.
     pub sent_micros: u64,
@@ -123,62 +126,68 @@ pub struct Part {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[deprecated(note = "this throttle starves busy tenants; use `fair::Scheduler`")]
 pub struct Waits {
-    /// Number of light tenants.
+    /// Number of light tenants: those with few requests in flight.
     pub tenants: u64,
-    /// Number of their completed requests.
+    /// Number of completed requests of the light (low-load) tenants.
     pub requests: u64,
-    /// Total latency of those requests, in microseconds.
+    /// Total latency of the light (low-load) tenants' requests, in microseconds.
     pub micros: u64,
-    /// Number of requests slower than that store's baseline tail latency.
+    /// Number of the light (low-load) tenants' requests that exceeded their store's baseline tail latency.
     pub slow: u64,
 }
 
-/// The throttle of one store. It computes a concurrency limit for each heavy tenant.
+/// The tenant throttle of one store. It computes a concurrency limit for each heavy tenant, which is one with
+/// far more requests in flight than the others.
 #[derive(Debug, Default)]
 #[deprecated(note = "this throttle starves busy tenants; use `fair::Scheduler`")]
 pub struct Shares {
     tail: TailLatency,
     /// The concurrency limit of heavy tenants, per unit of weight; `None` if unlimited.
     pace: Option<f64>,
-    /// Moving average of each tenant's load, per unit of weight. Smoothing keeps one slow request from making a tenant
-    /// heavy.
+    /// Moving average of each tenant's load (mean requests in flight), per unit of weight. Smoothing keeps
+    /// one slow request from marking a tenant as heavy, and so for throttling.
     loads: BTreeMap<GroupId, f64>,
     /// The throttled tenants.
     held: BTreeMap<GroupId, Throttled>,
-    /// Moving average of the heaviest tenant's load, per unit of weight.
+    /// Moving average of the heaviest tenant's load (mean requests in flight), per unit of weight.
     most: f64,
     /// Like `most`, the heaviest tenant's load, but averaged over seconds, because a throttled tenant is
     /// served only intermittently.
     uses: f64,
-    /// Recent fraction of slow requests among light tenants. `slow_most` is its peak since throttling began.
+    /// Recent fraction of slow requests among light (low-load) tenants. `slow_most` is its peak since
+    /// throttling began.
     slow: f64,
     slow_most: f64,
     /// The number of slow requests beyond the tolerated fraction, accumulated while no tenant is throttled.
     /// Throttling starts when it is high enough.
     evidence: f64,
-    /// Consecutive sampling intervals without requests from light tenants. The next fields count the
-    /// intervals with the limit underused, and those in which the minimum limit did not help.
+    /// Consecutive sampling intervals without requests from light (low-load) tenants. The next fields count
+    /// the intervals in which the heavy tenants' concurrency limit was underused, and those in which even its
+    /// minimum did not reduce slow requests.
     light_idle: u32,
     underused: u32,
     ineffective: u32,
-    /// Intervals since throttling began.
+    /// Sampling intervals since the throttling of heavy tenants began.
     age: u32,
-    /// Consecutive intervals at or near the minimum limit.
+    /// Consecutive sampling intervals in which the heavy tenants' concurrency limit was at or near its
+    /// minimum.
     least: u32,
-    /// Number of further intervals without a heavy tenant before the light tenants' latency counts as
-    /// unaffected by one.
+    /// Number of further sampling intervals without a heavy (high-load) tenant before the other tenants'
+    /// latency counts as unaffected by one.
     disturbed: u32,
-    /// Remaining intervals for which throttling is suspended.
+    /// Remaining sampling intervals for which tenant throttling is suspended, because it did not help.
     suspended_for: u32,
     /// Recent mean latency of light tenants, in microseconds. `latency_at_suspension` is its value when throttling was suspended.
     recent_latency: f64,
     latency_at_suspension: f64,
-    /// Cumulative statistics of this store's light tenants.
+    /// Cumulative request counts and latencies of this store's light (low-load) tenants, which peer stores
+    /// poll.
     waits: Waits,
-    /// Moving average of the load of light tenants on other stores.
+    /// Moving average of the load (mean requests in flight) of light tenants on other stores.
     elsewhere: f64,
     is_anybody_large: bool,
-    /// Remaining intervals for which a peer's report of a heavy tenant is valid.
+    /// Remaining sampling intervals for which a peer store's report that it has a heavy (high-load) tenant is
+    /// valid.
     large_elsewhere: u32,
     /// Two earlier values of the baseline latency. A peer store's report that it has a heavy tenant arrives
     /// late, when that tenant's load has already distorted the baseline. The baseline is then rolled back to
@@ -191,7 +200,7 @@ pub struct Shares {
 #[derive(Clone, Copy, Debug)]
 struct Throttled {
     weight: u32,
-    /// Consecutive intervals in which it used less than half of its limit.
+    /// Consecutive sampling intervals in which the tenant used less than half of its concurrency limit.
     underused: u32,
 }
 
@@ -202,7 +211,7 @@ impl Shares {
         !self.held.is_empty()
     }
 
-    /// Returns the latency above which a request is slow, in microseconds.
+    /// Returns the baseline tail latency, in microseconds. The throttle counts requests above it as slow.
     #[must_use]
     pub fn slow_micros(&self) -> u64 {
         // Real latencies are far too small to overflow the cast.
@@ -215,14 +224,15 @@ impl Shares {
         self.loads.iter().filter(move |(group, loads)| takes_much(group, **loads)).map(|(group, _)| *group)
     }
 
-    /// Returns whether any tenant is heavy.
+    /// Returns whether any tenant is heavy: it has far more requests in flight than the others.
     #[must_use]
     pub fn is_anybody_large(&self) -> bool {
         self.is_anybody_large
     }
 
-    /// Returns the cumulative statistics of this store's light tenants, for a polling peer. `is_beside_large` says that
-    /// the peer has a heavy tenant, so the current latency here must not become the baseline.
+    /// Returns the cumulative latency statistics of this store's light (low-load) tenants, for a peer store
+    /// that polls them. `is_beside_large` says that the peer has a heavy tenant, so the current latency here
+    /// must not become the baseline.
     pub fn waits(&mut self, is_beside_large: bool) -> Waits {
         if is_beside_large {
             if self.large_elsewhere == 0 && self.tails[1].slow_micros().is_some() {
@@ -239,7 +249,8 @@ impl Shares {
         self.pass_beside(interval_micros, parts, Waits::default())
     }
 
-    /// Like [`Shares::pass`], but also counts the light tenants of other stores.
+    /// Ends a sampling interval and returns the tenants' concurrency limits like [`Shares::pass`], but also
+    /// counts `elsewhere`, the latency statistics of the light (low-load) tenants of other stores.
     pub fn pass_beside(
         &mut self,
         interval_micros: u64,
@@ -266,7 +277,7 @@ impl Shares {
         };
         let sum = parts.iter().map(loads).sum::<f64>() + self.elsewhere;
         let is_large = |part: &&Part| {
-            // A throttled tenant stays heavy, although throttling has lowered its load.
+            // A throttled tenant still counts as heavy (high-load), although throttling has lowered its load.
             let held = self.held.contains_key(&part.group);
             held || stands_out(loads(part), sum)
         };
@@ -283,8 +294,8 @@ impl Shares {
         };
         self.waits = Waits { tenants: here.tenants, ..self.waits.and(here) };
         let seen = here.and(elsewhere);
-        // Also detect a tenant that has just started a burst, whose moving average is still low. A single
-        // slow request does not count as a burst.
+        // Also count a tenant as heavy if it has just started a burst, while the moving average of its load
+        // is still low. A single slow request does not count as a burst.
         let sum_now = parts.iter().map(size).sum::<f64>() + self.elsewhere;
         let begins =
             |part: &Part| (part.requests > 1 || part.sent_micros > 0) && stands_out(size(part), sum_now);
@@ -311,7 +322,8 @@ impl Shares {
         self.hold(seen, &large, share)
     }
 
-    /// Updates the set of throttled tenants, and returns their new or removed limits.
+    /// Updates the set of throttled tenants, and returns their new concurrency limits; `None` removes a
+    /// limit.
     fn hold(
         &mut self,
         seen: Waits,
@@ -347,8 +359,8 @@ impl Shares {
         told
     }
 
-    /// Updates the moving averages. Only requests on this store update the baseline latency, not those that
-    /// peers report.
+    /// Updates the moving averages of the light (low-load) tenants' latency. Only requests on this store
+    /// update the baseline latency, not those that peer stores report.
     fn learn(&mut self, here: Waits, seen: Waits, beside_large: bool) {
         let Waits { requests, micros, slow, .. } = seen;
         if requests == 0 {
@@ -356,8 +368,8 @@ impl Shares {
             return;
         }
         self.light_idle = 0;
-        // Latency that persists even at the minimum concurrency limit has another cause. Accept it as the
-        // baseline, or throttling would never end.
+        // If the light tenants' latency stays high even with heavy tenants at the minimum concurrency limit,
+        // it has another cause. Accept it as the baseline, or throttling would never end.
         let is_usual = self.pace.is_none() || self.least >= REBASELINE_INTERVALS || !beside_large;
         if here.requests > 0 && is_usual {
             let disturbed = self.suspended_for == 0
@@ -372,7 +384,7 @@ impl Shares {
         self.slow += (slow as f64 / count - self.slow) * (count / AVERAGE_REQUESTS).min(1.0);
     }
 
-    /// Returns the initial concurrency limit if throttling should start now.
+    /// Returns the initial concurrency limit of heavy tenants, if their throttling should start now.
     fn begin(&mut self, seen: Waits, are_there: bool) -> Option<f64> {
         let evidence = self.evidence + seen.slow_beyond(TOLERATED_SLOW_FRACTION);
         self.evidence = if self.disturbed > 0 { evidence.max(0.0) } else { 0.0 };
@@ -384,7 +396,8 @@ impl Shares {
         Some((self.most * INITIAL_LIMIT_FRACTION).clamp(LIMIT_MIN, INITIAL_LIMIT_MAX))
     }
 
-    /// Returns the next concurrency limit, or `None` to stop throttling.
+    /// Returns the heavy tenants' concurrency limit for the next sampling interval, or `None` to stop
+    /// throttling.
     fn next_limit(&mut self, before: f64, seen: Waits) -> Option<f64> {
         self.age = self.age.saturating_add(1);
         let change = if seen.requests > 0 {
@@ -399,8 +412,8 @@ impl Shares {
         } else {
             1.0
         };
-        // A limit that is not being used must not grow, or a burst that resumes after a pause would be
-        // unlimited.
+        // A concurrency limit that the throttled tenants are not using must not grow, or a burst that resumes
+        // after a pause would be unlimited.
         let grows = before < 4.0 * self.most;
         let pace = if change < 1.0 || grows { (before * change).clamp(LIMIT_MIN, LIMIT_MAX) } else { before };
         self.least = if pace > 2.0 * LIMIT_MIN { 0 } else { self.least + 1 };
@@ -420,7 +433,8 @@ impl Shares {
 }
 
 impl Waits {
-    /// Returns the increase since the store reported `before`, or zeros if its counters were reset.
+    /// Returns the increase of a store's latency counters since it reported `before`, or zeros if they were
+    /// reset.
     #[must_use]
     pub fn since(self, before: Self) -> Self {
         let new = || {
@@ -434,7 +448,8 @@ impl Waits {
         new().unwrap_or_default()
     }
 
-    /// Returns the sum of both. It saturates, because a peer can report any value.
+    /// Returns the sum of two sets of latency statistics. It saturates, because a peer store can report any
+    /// value.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         Self {
@@ -445,7 +460,7 @@ impl Waits {
         }
     }
 
-    /// Returns the number of slow requests in excess of the fraction `part`.
+    /// Returns by how many the slow requests exceed the fraction `part` of all requests.
     fn slow_beyond(self, part: f64) -> f64 {
         self.slow as f64 - part * self.requests as f64
     }

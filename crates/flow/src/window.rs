@@ -13,24 +13,26 @@ use crate::limits::POOL_BYTES_MAX;
 /// than the round-trip or sync time, throughput drops. If it is too long, commands to a slow quorum complete
 /// too late to be useful.
 pub(crate) const TARGET_MS: u64 = 500;
-/// Minimum window, in bytes. It holds a few large entries, which is enough to measure the store's rate.
+/// Minimum of the adaptive limit (window) on the proposals in flight to one store, in bytes. It holds a few
+/// large entries, which is enough to measure the store's rate.
 pub(crate) const WINDOW_BYTES_MIN: u64 = 512 << 10;
-/// Maximum window. It equals the largest configurable token pool, so at this size the window has no effect.
+/// Maximum of the adaptive limit (window) on the proposals in flight to one store. It equals the largest
+/// configurable token pool, so at this size the window has no effect.
 pub(crate) const WINDOW_BYTES_MAX: u64 = POOL_BYTES_MAX;
-/// Sampling interval, in milliseconds. It is longer than the time between two flow-control reports from a
-/// follower under load.
+/// Interval at which a destination store's ingest rate is sampled, in milliseconds. It is longer than the
+/// time between two flow-control reports from a follower under load.
 const INTERVAL_MS: u64 = 250;
 /// Number of intervals kept. The window uses their highest rate, so a short stall does not shrink it.
 const INTERVALS_KEPT: usize = 4;
 
-/// The window of one destination store.
+/// The adaptive limit on the bytes of proposals in flight to one destination store.
 #[derive(Clone, Debug)]
 pub(crate) struct Window {
     bytes: u64,
     /// Ring buffer with one value per recent sampling interval: the bytes that the store would ingest in
     /// [`TARGET_MS`] at that interval's rate.
     fits: [u64; INTERVALS_KEPT],
-    /// Index of the oldest element of `fits`.
+    /// Index of the oldest sample in the ring buffer `fits`.
     at: usize,
     /// Start time of the current sampling interval. The next field counts the bytes that the store has
     /// ingested since then.
@@ -45,7 +47,7 @@ impl Default for Window {
 }
 
 impl Window {
-    /// Returns the current size.
+    /// Returns the current limit on the proposals in flight to the store, in bytes.
     pub(crate) const fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -55,8 +57,9 @@ impl Window {
         self.admitted = self.admitted.saturating_add(bytes);
     }
 
-    /// Updates the window at `now`. `in_flight` is the number of bytes that were sent but not yet reported as
-    /// admitted. Returns whether the window grew.
+    /// Resizes the limit (window) on proposals in flight, if a sampling interval has ended by `now`.
+    /// `in_flight` is the number of bytes that were sent to the store but not yet reported as admitted
+    /// (durable and within its apply backlog limit). Returns whether the window grew.
     pub(crate) fn pass(&mut self, now: u64, in_flight: u64) -> bool {
         let passed = now.saturating_sub(self.since);
         if passed < INTERVAL_MS {
@@ -69,12 +72,14 @@ impl Window {
         self.at = (self.at + 1) % INTERVALS_KEPT;
         let before = self.bytes;
         let best = self.fits.into_iter().max().unwrap_or(0);
-        // Grow the window while the queueing delay is below half the target, which leaves headroom for
-        // bursts. Above that, size it by the measured rate.
+        // Grow the limit on proposals in flight while the queueing delay at the store is below half of
+        // `TARGET_MS`, which leaves headroom for bursts. Above that, size it by the store's measured ingest
+        // rate.
         let quick = in_flight.saturating_mul(2) <= fits;
         let bytes = match in_flight {
             _ if quick => before.saturating_mul(2).max(best),
-            // A nearly idle store reveals nothing about its capacity.
+            // A nearly idle store reveals nothing about its capacity, so keep the limit on proposals in
+            // flight.
             ..=WINDOW_BYTES_MIN => before,
             _ => best,
         };
@@ -148,7 +153,8 @@ mod tests {
             store.simulate(5_000, 4 * rate);
             store.simulate(20_000, 4 * rate);
             assert!(store.admitted >= 20 * rate / 100 * 98, "{} at {rate}", store.admitted);
-            // At low rates, the minimum window determines the delay.
+            // At a slow store, the queueing delay is the time that it needs for the minimum window of bytes
+            // in flight, which can exceed the target delay.
             let most = (3 * TARGET_MS / 2).max(WINDOW_BYTES_MIN * 1000 / rate + 2 * STEP_MS);
             assert!(store.longest_ms <= most, "{} ms at {rate}", store.longest_ms);
         }
@@ -158,7 +164,7 @@ mod tests {
     fn high_latency_costs_no_throughput() {
         for latency_ms in [1, 50, 150, 400] {
             let mut store = Store::new(30 << 20, latency_ms);
-            // Idle, then light load, then saturation.
+            // Simulate an idle store, then light load, then more load than the store can ingest.
             store.simulate(3_000, 0);
             store.simulate(3_000, 10 << 10);
             store.simulate(2_000, 40 << 20);

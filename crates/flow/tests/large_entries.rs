@@ -25,7 +25,7 @@ fn bytes_beyond_a_grant_are_charged_to_the_rate_limit() {
     let (mut sent_bytes, mut allowed_bytes) = (0.0, 0.0);
     let seconds = 20;
     for now in (0..seconds * 1000).step_by(5) {
-        // Regular commands become ten times slower, which keeps the rate limit low.
+        // Regular commands become ten times slower, which keeps the rate limit of background work low.
         pools.pass(now, 10, if now < 1000 { 10_000 } else { 100_000 });
         allowed_bytes += pools.elastic_bytes_per_second() as f64 / 200.0;
         for (controller, sent) in &mut groups {
@@ -58,7 +58,8 @@ fn bytes_beyond_a_grant_are_charged_to_the_rate_limit() {
                 let upto = PerClass { regular: LogIndex(*sent), elastic: LogIndex(*sent) };
                 controller.admitted(&mut pools, now, replica(3), Admitted { term: Term(1), upto });
             }
-            // New entries are small.
+            // Report a small mean entry size, as recent writes would, although the follower's backlog has
+            // large entries.
             controller.set_mean_entry_bytes(100);
             controller.settle(&mut pools);
         }

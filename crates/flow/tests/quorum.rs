@@ -21,7 +21,7 @@ struct Group {
     controller: Controller,
     waiting: u64,
     last: u64,
-    /// The last index sent to each follower. `matched` is the last index that it has.
+    /// The last log index sent to each follower. `matched` is the last index that each follower has.
     sent: [u64; 2],
     matched: [u64; 2],
 }
@@ -76,8 +76,8 @@ impl Group {
     }
 }
 
-/// Lets a store process one time step's worth of its received appends, and report them to their leaders as
-/// admitted.
+/// Lets a follower store process one time step's worth of its received appends, and send their leaders the
+/// flow-control reports that return the appends' tokens.
 fn work(groups: &mut [Group], pools: &mut Pools, now: u64, n: usize, backlog: &mut Backlog, left: &mut u64) {
     while let Some((at, upto)) = backlog[n].front().copied() {
         let group = &mut groups[at];
@@ -160,8 +160,8 @@ fn slow_quorum(rate: u64, length_ms: u64) {
     let round = 100 * ENTRY_BYTES;
     let most = 2 * (limits.regular_bytes + limits.forced_bytes + 2 * round);
     assert!(under_way <= most, "{under_way} bytes are in flight");
-    // Once the adaptive windows have converged, at most one second of data plus one group's batch is in
-    // flight.
+    // Once the adaptive limits on proposals in flight have converged, at most one second of data plus one
+    // group's batch of sends is in flight.
     assert!(late <= rate + round, "{late} bytes are in flight to a store that admits {rate} per second");
 }
 

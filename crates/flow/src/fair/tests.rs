@@ -47,9 +47,9 @@ fn busy(count: usize, weight: u32) -> Clients {
 #[derive(Clone, Copy)]
 struct Store {
     service_us: u64,
-    /// The delay as a function of the time.
+    /// The load-independent delay of a request after the bottleneck, as a function of the simulated time.
     delay_us: fn(u64) -> u64,
-    /// Results count from the first of these times; the run ends at the second.
+    /// The start and the end of the period in which requests are measured. The simulation stops at its end.
     measured_us: (u64, u64),
 }
 
@@ -189,8 +189,8 @@ fn the_window_opens_where_concurrency_is_free() {
 
 #[test]
 fn the_window_recovers_after_the_store_becomes_slower() {
-    // A large rise in latency shrinks the window to its minimum, where the baseline is measured again. After
-    // a small rise, the baseline is renewed only at the next periodic reset.
+    // A large rise in latency shrinks the concurrency window to its minimum, where the baseline (unloaded)
+    // latency is measured again. After a small rise, the baseline is renewed only at the next periodic reset.
     let much: fn(u64) -> u64 = |now_us| if now_us < SECOND { 2 * MS } else { 50 * MS };
     let slightly: fn(u64) -> u64 = |now_us| if now_us < SECOND { 25 * MS } else { 50 * MS };
     for (delay_us, from_us) in [(much, 3 * SECOND), (slightly, EPOCH_US + 2 * SECOND)] {

@@ -14,8 +14,9 @@
 
 use super::INTERVAL_US;
 
-/// The target latency is this percentage of the baseline, plus `TARGET_SLACK_US`. Higher values favour the throughput of busy
-/// tenants, lower ones the latency of quiet tenants.
+/// The target latency of a request is this percentage of its baseline (unloaded) latency, plus
+/// `TARGET_SLACK_US`. Higher values favour the throughput of busy tenants, lower ones the latency of quiet
+/// tenants.
 const TARGET_PERCENT: u64 = 150;
 const TARGET_SLACK_US: u64 = 1000;
 /// Request cost that is allowed in flight beyond what the target latency needs. It keeps the bottleneck busy.
@@ -43,18 +44,20 @@ pub(super) struct Window {
     generation: u64,
 }
 
-/// The measurements of one interval. Times are sums over the requests that ended, weighted by cost.
+/// The measurements of one sampling interval, from which the concurrency window is resized. Times are sums
+/// over the requests that ended, weighted by their cost.
 #[derive(Debug, Default)]
 struct Interval {
-    /// The highest total cost in flight during the interval.
+    /// The highest total cost of the requests in flight during the sampling interval.
     peak: u64,
-    /// Whether more was in flight than the minimum window allows, so that latencies are not usable as a
-    /// baseline.
+    /// Whether the requests in flight exceeded the minimum concurrency window, so that their latencies are
+    /// not usable as a baseline (unloaded) latency.
     is_loaded: bool,
-    /// The total latency of the requests that have a baseline. The next field is their total target latency.
+    /// The total latency of the requests whose baseline (unloaded) latency is known. The next field is their
+    /// total target latency.
     latency_us: u128,
     target_us: u128,
-    /// The total latency of the requests that have no baseline yet.
+    /// The total latency of the requests whose baseline (unloaded) latency is not known yet.
     unknown_us: u128,
 }
 
@@ -78,7 +81,8 @@ impl Window {
         self.current.is_loaded |= held > WINDOW_MIN && !(is_enforced && self.size == WINDOW_MIN);
     }
 
-    /// Records the latency of a successful request, and updates its baseline if the store is not loaded.
+    /// Records the latency of a successful request. If the store is not loaded, also updates `baseline`, the
+    /// unloaded latency of the tenant's requests of this kind.
     pub(super) fn observe(&mut self, cost: u32, latency_us: u64, baseline: &mut Baseline) {
         let latency_us = latency_us.max(1);
         if baseline.generation != self.generation {
@@ -99,8 +103,8 @@ impl Window {
         }
     }
 
-    /// Resizes the window at the end of a sampling interval. `held` is the cost of the requests that are
-    /// still in flight.
+    /// Resizes the concurrency window at the end of a sampling interval. `held` is the cost of the requests
+    /// that are still in flight.
     pub(super) fn end_interval(&mut self, held: u64) {
         let Interval { peak, is_loaded, latency_us, target_us, unknown_us } =
             std::mem::replace(&mut self.current, Interval { peak: held, ..Interval::default() });
@@ -115,8 +119,8 @@ impl Window {
             } else if peak >= self.size {
                 self.size = next;
             } else if latency_us > target_us {
-                // The window was not filled, so there is no evidence that a larger one is safe. Keep its size
-                // for the next burst, or shrink it if requests were too slow.
+                // The concurrency window was not filled, so there is no evidence that a larger one is safe.
+                // Keep its size for the next burst, or shrink it if requests were too slow.
                 self.size = self.size.min(next);
             }
         }

@@ -220,7 +220,8 @@ fn a_rarely_served_tenant_stays_throttled() {
     }
     for n in 0..1000 {
         let [a, b] = QUICK;
-        // The tenant is at the minimum limit, and each of its requests still slows another tenant.
+        // The throttled tenant is at the minimum concurrency limit, and each of its requests still slows
+        // another tenant.
         let parts = [a, Part { slow: 1, ..b }, part(1, 1, 2500, 0)];
         shares.pass(INTERVAL_MICROS, if n % 5 == 0 { &parts } else { &parts[..2] });
         assert!(shares.holds(), "after {n} intervals");

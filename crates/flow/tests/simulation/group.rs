@@ -86,16 +86,16 @@ pub(crate) struct Group {
     pub(crate) id: GroupId,
     pub(crate) me: ReplicaId,
     pub(crate) term: u64,
-    /// Present while this store leads the group.
+    /// The group's flow controller; present while this store leads the group.
     pub(crate) controller: Option<Controller>,
     /// Every entry of the leader's log, from index 1 on.
     pub(crate) log: Vec<(Class, u64)>,
-    /// The last index at the start of this term.
+    /// The leader's last log index at the start of its term.
     pub(crate) began: u64,
     pub(crate) progress: BTreeMap<ReplicaId, Progress>,
     pub(crate) followers: BTreeMap<ReplicaId, Follower>,
     pub(crate) configuration: Configuration,
-    /// Sizes of the waiting commands, by class.
+    /// Sizes of the commands that wait to be proposed, by priority class.
     pub(crate) commands: [VecDeque<u64>; 2],
     fresh: Vec<EntryCost>,
 }

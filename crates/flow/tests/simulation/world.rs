@@ -16,7 +16,7 @@ pub(crate) struct Profile {
     pub(crate) loss: u64,
     pub(crate) vector_loss: u64,
     pub(crate) duplicates: u64,
-    /// Rate of changes to leaders, members, limits and modes.
+    /// Rate of changes to leaders, members, and flow-control limits and modes.
     pub(crate) upheaval: u64,
     /// Rate at which old flow-control reports are delivered again.
     pub(crate) replay: u64,
@@ -461,7 +461,7 @@ impl World {
                 match group.controller.take() {
                     Some(controller) => controller.close(&mut self.pools),
                     None => {
-                        // Another leader has replaced the tail of the log meanwhile.
+                        // While this store was not the leader, another leader replaced the tail of the log.
                         let cut = self.rng.below(6).min(group.last());
                         group.log.truncate(usize::try_from(group.last() - cut).expect("small"));
                         group.log.extend((0..self.rng.below(6)).map(|n| (Class::Regular, n * 100)));
@@ -554,7 +554,7 @@ impl World {
                 group.lead();
             }
         }
-        // Long queues take many rounds, so fail only if progress stops.
+        // Followers with long backlogs need many iterations to catch up, so fail only if progress stops.
         let (mut round, mut moved_at, mut left) = (0, 0, u64::MAX);
         while round < moved_at + 1_000 {
             round += 1;
