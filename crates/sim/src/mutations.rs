@@ -24,29 +24,29 @@
 use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
-/// One replacement.
+/// One text replacement that a mutation makes in a source file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Edit {
-    /// The file's path, relative to the repository root.
+    /// The path of the source file to edit, relative to the repository root.
     pub file: String,
-    /// The text to replace, which must occur exactly once.
+    /// The source text that the mutation replaces, which must occur exactly once in the file.
     pub before: String,
-    /// The replacement.
+    /// The source text that replaces `before`.
     pub after: String,
 }
 
-/// One deliberate bug.
+/// One deliberate bug in the Raft core, which the model checker must detect.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Mutation {
     /// The mutation's file name, without the extension.
     pub name: String,
-    /// A description of the bug.
+    /// A description of the deliberate bug.
     pub story: String,
     /// The invariants of which the mutant violates at least one.
     pub breaks: Vec<String>,
-    /// The model that detects the mutant.
+    /// The name of the model whose search detects the bug.
     pub model: String,
-    /// The replacements.
+    /// The source edits that introduce the bug.
     pub edits: Vec<Edit>,
 }
 
@@ -61,11 +61,11 @@ pub enum MutationError {
     Misfit {
         /// The mutation's name.
         name: String,
-        /// The source file.
+        /// The source file that the mutation edits.
         file: String,
-        /// The text to replace.
+        /// The source text that the mutation should replace.
         before: String,
-        /// The number of occurrences.
+        /// The number of times that the text to replace occurs in the file.
         found: usize,
     },
 }

@@ -100,7 +100,8 @@ fn stale_read_is_rejected() {
 
 #[test]
 fn reads_that_run_backwards_are_rejected() {
-    // The write is still in flight, so each read alone would be valid.
+    // The second write is still in flight, so each read alone would be valid, but not the old value after the
+    // new one.
     rejects(&[put(1, 0, 1, 1), put(1, 10, 20, 2), get(2, 11, 12, Some(2)), get(3, 13, 14, Some(1))]);
 }
 
@@ -175,7 +176,8 @@ fn swap_on_the_revision_of_an_unknown_write() {
     accepts(&[first.clone(), lost.clone(), read.clone(), swap(12, written)]);
     rejects(&[first.clone(), lost.clone(), read.clone(), swap(11, written)]);
     rejects(&[first.clone(), lost.clone(), read, swap(12, seen(Some((2, 12))))]);
-    // Without a preceding read, the unknown write may have any revision after the first write's.
+    // Without a preceding read, the write with an unknown outcome may have any revision after the first
+    // write's.
     accepts(&[first.clone(), lost.clone(), swap(11, written)]);
     accepts(&[first.clone(), lost.clone(), swap(11, seen(Some((2, 12))))]);
     rejects(&[first, lost, swap(10, seen(Some((1, 10))))]);

@@ -17,7 +17,8 @@ struct Step {
     /// The time from the invocation to the linearization point; `after` is the time from there to the response.
     before: u64,
     after: u64,
-    /// 1: no response, but it took effect. 2: no response and no effect. Otherwise: completed.
+    /// The operation's outcome. 1: no response, but it took effect. 2: no response and no effect. Otherwise:
+    /// completed.
     fate: u8,
 }
 

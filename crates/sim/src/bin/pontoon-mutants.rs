@@ -124,7 +124,7 @@ fn copy_sources(root: &Path, tree: &Path) -> io::Result<()> {
     for file in ["Cargo.lock", "rust-toolchain.toml"] {
         fs::copy(root.join(file), tree.join(file))?;
     }
-    // The copy lacks some workspace members, so drop `default-members`.
+    // The copy of the sources lacks some workspace members, so drop `default-members` from its manifest.
     let manifest = fs::read_to_string(root.join("Cargo.toml"))?;
     let kept = manifest.lines().filter(|line| !line.starts_with("default-members"));
     let manifest: String = kept.flat_map(|line| [line, "\n"]).collect();
@@ -154,7 +154,7 @@ fn build(tree: &Path, target: &Path) -> Result<PathBuf, Error> {
         .args(["build", "--release", "--offline", "-p", "pontoon-sim"])
         .args(["--bin", "pontoon-explore", "--bin", "pontoon-seeds"])
         .env("CARGO_TARGET_DIR", &target)
-        // Favour build time: each build is run only briefly.
+        // Favour build time over execution speed: each mutant's binaries are run only briefly.
         .env("CARGO_PROFILE_RELEASE_LTO", "off")
         .env("CARGO_PROFILE_RELEASE_DEBUG", "0")
         .env("CARGO_PROFILE_RELEASE_INCREMENTAL", "true")

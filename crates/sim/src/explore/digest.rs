@@ -21,7 +21,7 @@ const TIMESTAMP_FIELDS: [&str; 13] = [
     "lease_from",
     "round_started",
 ];
-/// Fields that hold a deadline.
+/// The Raft core's fields that hold a deadline. They are normalized before a state is hashed.
 const DEADLINE_FIELDS: [&str; 7] = [
     "election_deadline",
     "heartbeat_due",
@@ -31,7 +31,8 @@ const DEADLINE_FIELDS: [&str; 7] = [
     "look_at",
     "unanswered_until",
 ];
-/// Fields whose absolute value does not affect behaviour.
+/// The Raft core's fields that are left out of a state's hash, because their absolute value does not affect
+/// behaviour.
 const IGNORED_FIELDS: [&str; 3] = ["now", "next_id", "seed"];
 
 /// The reference values for normalizing a replica's timestamps and disk write sequence numbers (tickets).
@@ -56,7 +57,8 @@ pub(super) struct Digester {
 }
 
 impl Digester {
-    /// The digest of `state`.
+    /// Hashes the `Debug` output of `state`, after normalizing its timestamps and write sequence numbers by
+    /// `scale`.
     pub(super) fn digest(&mut self, state: &impl Debug, scale: Scale) -> u64 {
         self.text.clear();
         write!(self.text, "{state:?}").expect("writing to a String cannot fail");
@@ -171,8 +173,8 @@ mod tests {
         }
     }
 
-    /// A timestamp field that is missing from the lists above multiplies the states to explore, and nothing
-    /// else would report that.
+    /// A timestamp field of the Raft core that is missing from the lists above is hashed without
+    /// normalization. That multiplies the states to explore, and nothing else would report it.
     #[test]
     fn the_lists_match_the_fields_of_the_core() {
         let mut names = Vec::new();

@@ -1,4 +1,4 @@
-//! The bounds of a model.
+//! The definition of a model for the model checker: a small Raft group, and bounds on the events explored.
 
 use pontoon_raft_core::{ConfigurationChange, MemberChange, ReplicaId, StoreId};
 
@@ -11,36 +11,37 @@ pub enum Sync {
     Later,
 }
 
-/// The remaining number of events of each kind, for the whole group.
+/// How many more events of each kind the model checker may apply, for the whole group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Bounds {
-    /// Election timeouts of non-leaders.
+    /// The number of election timeouts that may still fire on non-leaders.
     pub timeouts: u8,
-    /// Heartbeat rounds.
+    /// The number of heartbeat rounds that may still be triggered.
     pub heartbeats: u8,
-    /// Leader pauses, each of which advances the leader's clock by two election timeouts.
+    /// The number of leader pauses that may still occur. Each advances the leader's clock by two election
+    /// timeouts.
     pub pauses: u8,
-    /// Proposed commands.
+    /// The number of commands that may still be proposed.
     pub proposals: u8,
-    /// Power failures.
+    /// The number of power failures that may still occur.
     pub crashes: u8,
-    /// Power failures that also lose the last synced batch. The replica restarts knowing that it may have
-    /// lost its log tail (`InitialState::doubt`).
+    /// The number of power failures that may still occur and also lose the last synced disk write. The
+    /// replica restarts knowing that it may have lost its log tail (`InitialState::doubt`).
     pub losses: u8,
-    /// Duplicate deliveries of a message.
+    /// The number of times that a message may still be delivered twice.
     pub duplicates: u8,
-    /// Linearizable reads.
+    /// The number of linearizable reads that may still be requested.
     pub reads: u8,
-    /// Membership changes, taken from `Model::changes`.
+    /// The number of membership changes that may still be proposed. They are taken from `Model::changes`.
     pub changes: u8,
-    /// Log compactions up to the applied index.
+    /// The number of times that a replica may still compact its log up to its applied index.
     pub compactions: u8,
-    /// Leader transfers.
+    /// The number of leader transfers that may still be requested.
     pub transfers: u8,
 }
 
 impl Bounds {
-    /// Whether every bound is at least as high as in `other`.
+    /// Whether at least as many events of every kind remain as in `other`.
     pub(super) fn covers(&self, other: &Self) -> bool {
         let all = |bounds: &Self| {
             let Self {
@@ -79,18 +80,18 @@ impl Bounds {
 pub struct Model {
     /// The model's name on the command line.
     pub name: &'static str,
-    /// A one-line description.
+    /// A one-line description of the model.
     pub about: &'static str,
     /// The number of initial voters, which are numbered from 1.
     pub voters: u64,
     /// The number of replicas that start as non-members with an empty configuration. They are numbered after the
     /// voters.
     pub spares: u64,
-    /// A replica in this term or a later one no longer times out.
+    /// The model checker fires no election timeout on a replica in this term or a later one.
     pub term_max: u64,
     /// A leader whose log has reached this index gets no more proposals.
     pub log_max: u64,
-    /// The timing of disk syncs.
+    /// Whether disk writes are durable immediately, or each sync is a separate step of the search.
     pub sync: Sync,
     /// Drops responses from terms older than the receiver's durable term, on the assumption that the core ignores them.
     /// This removes many states that differ only in such leftovers. It would also hide a core that acts on them, so
@@ -104,22 +105,24 @@ pub struct Model {
     pub append_bytes_max: u64,
     /// The maximum number of unacknowledged appends per follower.
     pub inflight_messages_max: usize,
-    /// The maximum number of events of each kind.
+    /// The maximum number of events of each kind, such as timeouts and crashes, on any path of the search.
     pub bounds: Bounds,
-    /// Restricts duplication to snapshots.
+    /// Whether snapshots are the only messages that the network may deliver twice.
     pub only_snapshots_twice: bool,
     /// The (from, to) links that lose every message.
     pub dead_links: &'static [(u64, u64)],
-    /// The replicas that time out, in order; if empty, any replica may. All other events remain unconstrained.
+    /// The replicas whose election timers expire, in that order; if empty, any replica's may. All other
+    /// events remain unconstrained.
     pub campaigners: &'static [u64],
     /// The membership changes, in order. Within a change, `n` adds voter `n` and `-n` removes it.
     pub changes: &'static [&'static [i64]],
-    /// Whether a change stays in the joint configuration until an empty change leaves it.
+    /// Whether a membership change stays in the joint configuration until an empty change in `changes` leaves
+    /// it.
     pub explicit_joint: bool,
 }
 
 impl Model {
-    /// The defaults of most models: three voters, immediate syncs, and all bounds zero.
+    /// The default settings of most models: three voters, immediate disk syncs, and every event bound zero.
     pub const BASE: Self = Self {
         name: "",
         about: "",

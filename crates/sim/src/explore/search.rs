@@ -10,7 +10,7 @@ use super::seen::Seen;
 use super::world::{Action, DigesterPool, World};
 use crate::raft::invariants::Violation;
 
-/// The search order.
+/// The order in which the model checker visits states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Order {
     /// Breadth-first: finds the shortest counterexamples, but the frontier needs more memory.
@@ -19,7 +19,7 @@ pub enum Order {
     Depth,
 }
 
-/// The limits at which a search stops before it is complete.
+/// The limits at which the model checker stops before it has visited every state.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// The maximum number of states.
@@ -29,20 +29,21 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// No limits.
+    /// No limit on the number of states or the running time.
     pub const NONE: Self = Self { states_max: u64::MAX, time_max: None };
 }
 
-/// The statistics of a search.
+/// The statistics of one search of the model checker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
     /// The model's name.
     pub model: &'static str,
-    /// The number of distinct states, excluding those subsumed by an earlier state.
+    /// The number of distinct states visited. It excludes states that were skipped because an earlier state
+    /// allows all of their step sequences.
     pub states: u64,
-    /// The number of steps tried.
+    /// The number of state transitions that the model checker tried.
     pub transitions: u64,
-    /// The greatest depth at which a state was first reached.
+    /// The greatest number of steps from the initial state at which a state was first reached.
     pub depth: u32,
     /// Whether the search was exhaustive.
     pub complete: bool,
@@ -67,13 +68,13 @@ impl fmt::Display for Report {
 /// A sequence of steps that violates an invariant.
 #[derive(Clone, Debug)]
 pub struct Counterexample {
-    /// The statistics up to the violation.
+    /// The statistics of the search up to the invariant violation.
     pub report: Report,
     /// The violated invariant.
     pub violation: Violation,
-    /// One line per step.
+    /// The steps from the initial state to the invariant violation, one line each.
     pub steps: Vec<String>,
-    /// The status of the replicas before the last step.
+    /// The status of the replicas before the step that violates the invariant.
     pub before: String,
 }
 
@@ -103,7 +104,7 @@ struct Path {
     before: Option<Rc<Self>>,
 }
 
-/// A frontier state that has not been expanded yet.
+/// A state that the search has reached, but whose successors it has not generated yet.
 #[derive(Debug)]
 struct Open {
     world: World,

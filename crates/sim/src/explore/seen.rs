@@ -7,7 +7,7 @@ use std::hash::{BuildHasherDefault, Hasher};
 use super::model::Bounds;
 use super::world::World;
 
-/// An identity hasher, because the keys are already digests.
+/// An identity hasher for the map of visited states, because its keys are already hashes.
 #[derive(Debug, Default)]
 struct Identity(u64);
 
@@ -25,12 +25,12 @@ impl Hasher for Identity {
     }
 }
 
-/// The events that a state has left, and its messages in transit. Two states are compared on this part by
-/// inclusion instead of equality.
+/// A state's remaining event bounds and its messages in transit. Two states are compared on this part by
+/// inclusion instead of equality: one with more of both allows every step that the other does.
 #[derive(Debug)]
 struct Remaining {
     left: Bounds,
-    /// The sorted message digests.
+    /// The sorted hashes of the messages in transit.
     network: Box<[u64]>,
 }
 
@@ -75,7 +75,8 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// Compares `contains` with counting occurrences.
+        /// Tests the multiset inclusion check `contains` against a reference that counts each element's
+        /// occurrences.
         #[test]
         fn a_multiset_contains_another(
             mut most in prop::collection::vec(0u64..5, 0..8),

@@ -17,9 +17,9 @@ use crate::raft::invariants::{Invariants, Violation, violated};
 pub enum Action {
     /// Delivers a message.
     Deliver {
-        /// The message's index in the network.
+        /// The message's index in the list of messages in transit.
         place: usize,
-        /// Whether a duplicate stays in the network.
+        /// Whether a copy of the message stays in transit, to be delivered again.
         again: bool,
     },
     /// Syncs the replica's oldest unsynced batch.
@@ -42,11 +42,12 @@ pub enum Action {
     Compact(usize),
     /// The replica loses power and restarts.
     Crash(usize),
-    /// Like `Crash`, but the last synced batch is lost too.
+    /// Like `Crash`, but the replica's last synced disk write is lost too.
     Lose(usize),
 }
 
-/// One state of the model. Clones share unchanged parts.
+/// One state in the model checker's search: the replicas and the messages in transit. Clones share unchanged
+/// parts.
 #[derive(Clone, Debug)]
 pub struct World {
     replicas: Vec<Rc<Replica>>,
@@ -54,7 +55,8 @@ pub struct World {
     network: Vec<(u64, Rc<Envelope>)>,
     invariants: Rc<Invariants>,
     left: Bounds,
-    /// The number of elections so far; `commands` and `changes` count likewise.
+    /// The number of election timeouts fired so far. `commands` and `changes` count the proposed commands and
+    /// membership changes.
     elections: usize,
     commands: u128,
     changes: usize,
@@ -91,8 +93,9 @@ impl World {
         Ok(world)
     }
 
-    /// A digest of all state that can affect future steps, except the parts that are compared by inclusion: the
-    /// messages in transit ([`World::network`]) and the remaining bounds ([`World::left`]).
+    /// A hash of all state that can affect future steps, except two parts: the messages in transit
+    /// ([`World::network`]) and the remaining event bounds ([`World::left`]). Those are compared by
+    /// inclusion, because a state with more of both allows every step that one with fewer does.
     pub(super) fn digest(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         for replica in &self.replicas {
@@ -108,7 +111,7 @@ impl World {
         self.network.iter().map(|(digest, _)| *digest)
     }
 
-    /// The remaining number of events of each kind.
+    /// How many more events of each kind, such as timeouts and crashes, the search may apply from this state.
     pub(super) fn left(&self) -> &Bounds {
         &self.left
     }
@@ -127,7 +130,8 @@ impl World {
     pub fn actions(&self, model: &Model, actions: &mut Vec<Action>) {
         actions.clear();
         for place in 0..self.network.len() {
-            // Skip identical messages.
+            // Of several identical messages in transit, deliver only the first: the others lead to the same
+            // state.
             if place > 0 && self.network[place].0 == self.network[place - 1].0 {
                 continue;
             }
@@ -352,7 +356,7 @@ impl World {
                 replica.arrived.insert(machine.applied, machine.clone());
             }
             let before = replica.group.term();
-            // A rejected message is a valid outcome.
+            // Ignore the error: a replica may legitimately reject a message.
             let _ = replica.group.step(replica.now, envelope.message.clone());
             invariants.received(&envelope.message, before, replica.group.term())
         })
@@ -485,6 +489,6 @@ impl World {
     }
 }
 
-/// The digest buffers, shared by a whole search.
+/// Reusable buffers for hashing states, shared by a whole search of the model checker.
 #[derive(Debug, Default)]
 pub struct DigesterPool(Digester);

@@ -11,15 +11,15 @@ use super::shrink::{Window, shrink};
 /// A key whose history is not linearizable.
 #[derive(Clone, Debug)]
 pub struct Violation<K> {
-    /// The key.
+    /// The key whose history is not linearizable.
     pub key: K,
     /// The number of operations on this key in the whole history.
     pub operations: usize,
-    /// A minimized counterexample; empty for all but the first few keys.
+    /// A minimized counterexample for this key; empty for all but the first few keys that fail.
     pub window: Window,
 }
 
-/// The result for a whole history.
+/// The result of the linearizability check of a whole history.
 #[derive(Clone, Debug)]
 pub enum Verdict<K> {
     /// Every key's history is linearizable.
@@ -40,13 +40,13 @@ impl<K> Verdict<K> {
 /// The verdict of [`check`], with the size of the history.
 #[derive(Clone, Debug)]
 pub struct Report<K> {
-    /// The number of keys.
+    /// The number of distinct keys in the history.
     pub keys: usize,
-    /// The number of operations.
+    /// The number of operations in the history.
     pub operations: usize,
     /// The number of operations with an unknown outcome.
     pub unknown: usize,
-    /// The result.
+    /// Whether the history is linearizable.
     pub verdict: Verdict<K>,
 }
 

@@ -18,7 +18,7 @@ pub struct Operation<I, O> {
     pub client: u32,
     /// The invocation time, in nanoseconds from an arbitrary origin. All clients must use one monotonic clock.
     pub call: u64,
-    /// The request.
+    /// The request that the client sent.
     pub input: I,
     /// The response. `None` if the outcome is unknown; the operation then stays pending forever.
     pub completion: Option<Completion<O>>,

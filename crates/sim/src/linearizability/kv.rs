@@ -10,7 +10,7 @@ use super::model::Model;
 pub struct KvInput {
     /// The key, prefixed with its keyspace if the history covers several.
     pub key: Arc<str>,
-    /// The operation.
+    /// The operation on the key: a get, put, delete or compare-and-swap.
     pub action: Action,
 }
 
@@ -44,9 +44,9 @@ pub type Seen = Option<(u64, u64)>;
 pub enum KvOutput {
     /// The response to a get.
     Got {
-        /// The observed key.
+        /// The key's value and `mod_revision`, as the get returned them.
         seen: Seen,
-        /// The revision that was read.
+        /// The keyspace's revision at which the key was read.
         revision: u64,
     },
     /// The response to a put, or to a transaction whose comparison held.
@@ -63,9 +63,9 @@ pub enum KvOutput {
     },
     /// The response to a transaction whose comparison failed.
     NotSwapped {
-        /// The observed key.
+        /// The key's value and `mod_revision`, as the failed transaction read them.
         seen: Seen,
-        /// The revision that was read.
+        /// The keyspace's revision at which the failed transaction read the key.
         revision: u64,
     },
 }
@@ -120,11 +120,12 @@ struct Written {
     at: At,
 }
 
-/// The revision of a write.
+/// What is known about the revision of a write: its exact value or a lower bound.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum At {
     Exactly(u64),
-    /// Only a lower bound is known, because the write got no response or its revision was not recorded.
+    /// Only a lower bound on the write's revision is known, because the write got no response or its revision
+    /// was not recorded.
     NotBefore(u64),
 }
 
@@ -170,7 +171,8 @@ impl KvModel {
         if self.revisions == Revisions::Check { state.floor.max(revision) } else { 0 }
     }
 
-    /// Whether the comparison must hold. With an unknown revision, a revision comparison may fail.
+    /// Whether a transaction's comparison is certain to hold in `state`. If the key's revision is unknown, a
+    /// revision comparison may fail.
     fn surely_holds(state: &KvState, compare: Compare) -> bool {
         match (compare, state.value) {
             (Compare::Value(value), Some(written)) => written.value == value,
@@ -180,7 +182,8 @@ impl KvModel {
         }
     }
 
-    /// The state refined by assuming that the comparison holds, or `None` if it cannot hold.
+    /// The key's state, refined by assuming that a transaction's comparison holds, or `None` if it cannot
+    /// hold.
     fn if_holds(state: &KvState, compare: Compare) -> Option<KvState> {
         match (compare, state.value) {
             (Compare::Value(value), Some(written)) if written.value == value => Some(state.clone()),
@@ -266,7 +269,8 @@ impl Model for KvModel {
             .then(|| revision * 2 + u64::from(!output.wrote()))
     }
 
-    /// A state allows every continuation of another if its constraints on revisions are the same or weaker.
+    /// The key state `general` accepts every later history that `special` does if it has the same value, and
+    /// its constraints on revisions are the same or weaker.
     fn covers(&self, general: &KvState, special: &KvState) -> bool {
         general.floor <= special.floor
             && match (general.value, special.value) {

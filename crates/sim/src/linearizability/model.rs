@@ -7,9 +7,9 @@ use super::history::Operation;
 
 /// A sequential specification: the responses that each operation may return in each state, and the resulting state.
 pub trait Model {
-    /// A request.
+    /// The request of an operation in the history.
     type Input: Clone;
-    /// A response.
+    /// The response to an operation in the history.
     type Output: Clone;
     /// The state of one key.
     type State: Clone + Eq + Hash + Debug;
@@ -56,12 +56,12 @@ pub trait Model {
         None
     }
 
-    /// The value that the operation may write.
+    /// For single-register models, the value that the operation may write.
     fn provides(&self, _input: &Self::Input) -> Option<u64> {
         None
     }
 
-    /// The value that the state holds.
+    /// For single-register models, the value that the register holds in this state.
     fn holds(&self, _state: &Self::State) -> Option<u64> {
         None
     }

@@ -19,32 +19,33 @@ use super::model::Model as _;
 pub enum RevisionViolation {
     /// Two writes share a revision.
     Shared {
-        /// The revision.
+        /// The revision that both writes returned.
         revision: u64,
-        /// The writes.
+        /// Descriptions of the two writes that share the revision.
         operations: [String; 2],
     },
     /// An operation has too low a revision, given another that completed before it was invoked.
     Backwards {
-        /// The operation that completed first.
+        /// The operation that completed before the other was invoked.
         earlier: String,
-        /// The operation that was invoked later.
+        /// The operation that was invoked after the other had completed, and whose revision is too low.
         later: String,
     },
     /// A read does not show the latest acknowledged write up to its revision.
     Missed {
-        /// The missed write. `None` if there is no known write, so the read returned a value that was never written.
+        /// The write that the read should have shown. `None` if there is no known write, so the read returned
+        /// a value that was never written.
         write: Option<String>,
-        /// The read.
+        /// The read that does not show the write.
         read: String,
     },
     /// Two reads returned different values for the same revision of a key.
     TwoValues {
-        /// The key.
+        /// The key for which two reads returned different values.
         key: Arc<str>,
-        /// The key's `mod_revision`.
+        /// The `mod_revision` that both reads returned for the key.
         revision: u64,
-        /// The values.
+        /// The two different values that the reads returned.
         values: [u64; 2],
     },
 }
@@ -195,7 +196,7 @@ fn shown(operation: &KvOperation) -> Option<(Seen, u64)> {
     match *operation.output()? {
         Got { seen, revision } | NotSwapped { seen, revision } => Some((seen, revision)),
         Deleted { previous: None, revision } => Some((None, revision)),
-        // A delete returns the pair as of the previous revision.
+        // A delete returns the deleted key-value pair, as of the revision before its own.
         Deleted { previous, revision } => Some((previous, revision.saturating_sub(1))),
         _ => None,
     }
@@ -210,7 +211,8 @@ fn explained(written: &Written<'_>, read: &KvOperation, seen: Seen, upto: u64) -
         (None, None) => Ok(()),
         (Some((at, Some(value), _)), Some((seen, seen_at))) if at == seen_at && seen == value => Ok(()),
         (Some((_, None, _)), None) => Ok(()),
-        // The value is newer than the last known write, and comes from a write with an unknown outcome.
+        // The read is valid if its value is newer than the last acknowledged write, and comes from a write
+        // with an unknown outcome.
         (last, Some((seen, at)))
             if at <= upto
                 && last.as_ref().is_none_or(|&(last, ..)| at > last)

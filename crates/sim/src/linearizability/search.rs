@@ -27,13 +27,13 @@ pub struct Limits {
 }
 
 impl Default for Limits {
-    /// Allows on the order of ten seconds and a few hundred megabytes.
+    /// Limits the search of one key's history to about ten seconds and a few hundred megabytes.
     fn default() -> Self {
         Self { steps_max: 100_000_000, configurations_max: 4_000_000 }
     }
 }
 
-/// The result of a search.
+/// The result of the search for a linearization of one key's history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// A valid linearization, as indexes into the given slice. Omitted operations have an unknown outcome and had no
@@ -78,7 +78,7 @@ enum Cursor {
     /// An index into the list of operations with an unknown outcome, which are tried last, and the time of
     /// the first remaining return event.
     Unknown(u32, u64),
-    /// No candidates remain.
+    /// No more operations remain that could be linearized next.
     End,
 }
 
@@ -90,10 +90,10 @@ struct Frame<S> {
     chosen: Cursor,
 }
 
-/// The events of the completed operations in time order, as a doubly linked list.
+/// The call and return events of the completed operations in time order, as a doubly linked list.
 #[derive(Debug)]
 struct Events {
-    /// Per event: the operation, and whether this is its return.
+    /// Per call or return event: its operation, and whether it is the return.
     what: Vec<(u32, bool)>,
     next: Vec<u32>,
     prev: Vec<u32>,
@@ -142,7 +142,7 @@ impl Events {
         }
     }
 
-    /// Undoes the latest `remove`.
+    /// Puts an operation's call and return events back into the list, which undoes the latest `remove`.
     fn restore(&mut self, operation: u32) {
         let (call, ret) = self.places[operation as usize];
         for event in [ret, call] {
@@ -156,11 +156,13 @@ impl Events {
 /// derived from a response (`Model::rank`): lower ranks must be linearized first.
 #[derive(Debug)]
 struct Ranks {
-    /// The rank of each completed operation.
+    /// The rank (`Model::rank`) of each completed operation, if it has one. Lower ranks must be linearized
+    /// first.
     ranks: Vec<Option<u64>>,
-    /// The completed operations that have a rank, lowest first.
+    /// The completed operations that have a rank (`Model::rank`), lowest first, which is the order in which
+    /// they must be linearized.
     order: Vec<u32>,
-    /// Per completed operation: its index in `order`.
+    /// Per completed operation: its index in `order`, the list sorted by rank.
     places: Vec<usize>,
     done: Vec<bool>,
     /// All operations before this index in `order` are linearized.
@@ -179,7 +181,8 @@ impl Ranks {
         Self { done: vec![false; order.len()], ranks, order, places, low: 0 }
     }
 
-    /// Whether every operation with a lower rank is already linearized.
+    /// Whether `operation` may be linearized next, because every operation with a lower rank (`Model::rank`)
+    /// already is.
     fn allows(&self, operation: u32) -> bool {
         let rank = self.ranks[operation as usize];
         rank.is_none() || self.order.get(self.low).is_none_or(|&low| rank <= self.ranks[low as usize])
@@ -203,12 +206,14 @@ impl Ranks {
     }
 }
 
-/// Counts the remaining readers and writers of each value.
+/// Counts, for each register value, the operations not yet linearized that read it and that write it.
 #[derive(Debug, Default)]
 struct Values {
-    /// Per value: the remaining responses that return it, and the remaining operations that can write it.
+    /// Per register value, among the operations not yet linearized: how many responses return it, and how
+    /// many operations can write it.
     left: HashMap<u64, (u32, u32)>,
-    /// Per operation in the history: the value that it needs, and the value that it provides.
+    /// Per operation in the history: the value that the register must hold before it, and the value that it
+    /// may write.
     of: Vec<(Option<u64>, Option<u64>)>,
 }
 
@@ -241,7 +246,8 @@ impl Values {
         }
     }
 
-    /// Whether `value` may be overwritten: no remaining operation needs it, or one can write it again.
+    /// Whether the register's `value` may be overwritten: no operation that is not yet linearized has to
+    /// observe it, or one can write it again.
     fn may_go(&self, value: u64) -> bool {
         self.left.get(&value).is_none_or(|&(needed, provided)| needed == 0 || provided > 0)
     }
@@ -363,7 +369,7 @@ impl<'a, M: Model> Search<'a, M> {
         }
     }
 
-    /// The first candidate at or after the cursor.
+    /// The first operation at or after the cursor that is a candidate for being linearized next.
     fn candidate(&self, mut cursor: Cursor) -> Cursor {
         loop {
             match cursor {
@@ -459,7 +465,7 @@ impl<'a, M: Model> Search<'a, M> {
         }
     }
 
-    /// Undoes the latest `mark`.
+    /// Marks the operation at `chosen` as not linearized again, which undoes the latest `mark`.
     fn unmark(&mut self, chosen: Cursor, highest_done: usize) {
         self.values.restore(self.position(chosen));
         match chosen {
@@ -478,7 +484,8 @@ impl<'a, M: Model> Search<'a, M> {
         }
     }
 
-    /// Memoizes the current configuration. Returns `false` if it was visited before.
+    /// Memoizes the current set of linearized operations and the resulting state. Returns `false` if the
+    /// search has visited that pair before.
     fn remember(&mut self, state: &M::State, before_unknown: Option<&M::State>) -> bool {
         let first = self.events.first();
         // The first event is always the call of the earliest operation that is not linearized.

@@ -10,7 +10,7 @@ use super::history::Operation;
 use super::model::Model;
 use super::search::{Limits, Outcome, search};
 
-/// One operation of a [`Window`].
+/// One operation of a minimized linearizability counterexample ([`Window`]).
 #[derive(Clone, Debug)]
 pub struct WindowEntry {
     /// The client's id.
@@ -28,7 +28,7 @@ pub struct WindowEntry {
 /// A small set of operations that has no valid linearization, sorted by invocation time.
 #[derive(Clone, Debug, Default)]
 pub struct Window {
-    /// The operations.
+    /// The operations of the counterexample.
     pub entries: Vec<WindowEntry>,
 }
 
@@ -50,12 +50,12 @@ impl fmt::Display for Window {
     }
 }
 
-/// The maximum number of searches in the last phase of minimization. A counterexample only has to be
-/// readable, not minimal.
+/// The maximum number of linearizability searches in the last phase of minimizing a counterexample. It only
+/// has to be readable, not minimal.
 const TRIES_MAX: usize = 1_000;
 
-/// The step limit per search. A search that reaches it counts as linearizable, which may leave the
-/// counterexample larger than necessary, but still valid.
+/// The step limit of each search while minimizing a counterexample. A search that reaches it counts as
+/// linearizable, which may leave the counterexample larger than necessary, but still valid.
 const STEPS_MAX: u64 = 2_000_000;
 const CONFIGURATIONS_MAX: usize = 100_000;
 
@@ -80,13 +80,14 @@ pub fn shrink<M: Model>(
     let mut all: Vec<OperationOf<M>> = operations.iter().map(|&operation| operation.clone()).collect();
     all.sort_by_key(|operation| operation.call);
 
-    // Find the earliest time at which the history fails.
+    // Find the earliest time at which the history stops being linearizable.
     let mut times: Vec<u64> = all.iter().filter_map(|o| o.completion.as_ref().map(|c| c.at)).collect();
     times.sort_unstable();
     let end = first(times.len(), |index| fails(&until::<M>(&all, times[index])));
     let draft = until::<M>(&all, times.get(end).copied().unwrap_or(u64::MAX));
 
-    // Drop the reads and forget the outcomes in the longest prefix for which the history still fails.
+    // Drop the reads and make the writes' outcomes unknown, in the longest prefix for which the history is
+    // then still not linearizable.
     let forget = |draft: &Draft<M>, positions: &[usize]| {
         let mut draft = draft.clone();
         for &position in positions {
@@ -98,7 +99,8 @@ pub fn shrink<M: Model>(
     let strict = first(draft.len(), |count| !fails(&forget(&draft, &positions[..=count])));
     let mut current = forget(&draft, &positions[..strict]);
 
-    // Do the same for the remaining operations, in chunks of halving size, as in delta debugging.
+    // Try to drop the remaining reads and forget the remaining writes' outcomes too, in chunks of halving
+    // size, as in delta debugging.
     let mut kept = positions[strict..].to_vec();
     let mut size = kept.len();
     let mut tries = 0;
@@ -139,8 +141,8 @@ fn until<M: Model>(operations: &[OperationOf<M>], time: u64) -> Draft<M> {
     operations.iter().map(|operation| (operation.call <= time).then(|| known(operation))).collect()
 }
 
-/// Builds the counterexample from the draft's completed operations, and the operations with an unknown
-/// outcome that they could have observed.
+/// Builds the counterexample from the completed operations of the minimized history `draft`, and the
+/// operations with an unknown outcome that they could have observed.
 fn window<M: Model>(model: &M, original: &[OperationOf<M>], draft: &Draft<M>) -> Window {
     let answered: Vec<_> =
         draft.iter().flatten().filter(|operation| operation.completion.is_some()).collect();

@@ -12,7 +12,7 @@ use crate::linearizability::{
     Action, Compare, Completion, KvInput, KvModel, KvOperation, KvOutput, Limits, Operation, Verdict, check,
 };
 
-/// The checker's work limits per register. A typical history needs a few thousand steps.
+/// The linearizability checker's work limits per register. A typical history needs a few thousand steps.
 const LIMITS: Limits = Limits { steps_max: 20_000_000, configurations_max: 1_000_000 };
 
 /// A pending read.
@@ -35,7 +35,7 @@ pub(super) struct Clients {
     reads: BTreeMap<u64, Read>,
     /// Commands that were definitely not executed, and will be retried under the same id.
     retries: Vec<EntryId>,
-    /// A logical clock that all clients share.
+    /// A logical clock that all simulated clients share, for the call and return times in the history.
     time: u64,
 }
 
@@ -97,7 +97,7 @@ impl Clients {
         self.history[place].completion = Some(Completion { at, output });
     }
 
-    /// Queues a retry of a command whose attempt can never be executed.
+    /// Queues a retry of a command whose earlier proposal can never be executed.
     pub(super) fn retry(&mut self, id: EntryId) {
         self.retries.push(id);
     }

@@ -32,7 +32,7 @@ const RESUMED_PER_CHECK: usize = 30;
 /// because it adds its own load.
 const EVENTS_PER_GROUP: (u64, u64) = (500, 100_000);
 
-/// A scheduled event.
+/// An event that is scheduled on the simulation's clock.
 #[derive(Clone, Debug)]
 pub(super) enum Event {
     /// A replica's timer fires. Carries the deadline on the store's clock.
@@ -41,11 +41,12 @@ pub(super) enum Event {
     Flush(StoreId, GroupId, u64),
     /// The disk completes a group commit.
     Synced(StoreId, u64),
-    /// A queued append is encoded, which reads its entries from the log.
+    /// An append leaves the sender's queue and is encoded, which reads its entries from the sender's log.
     Frame(u64, GroupId, Message),
-    /// A message arrives.
+    /// A Raft message arrives at its receiver.
     Arrive(GroupId, Message),
-    /// A complete snapshot arrives.
+    /// A complete snapshot arrives at its receiver. The number is the sender's incarnation, which changes
+    /// when it restarts.
     Snapshot(u64, GroupId, Message, Box<Machine>),
     /// The sender learns the result of its snapshot transfer.
     SnapshotSent(StoreId, u64, GroupId, StoreId, bool),
@@ -56,7 +57,8 @@ pub(super) enum Event {
     Links(StoreId, u64),
     /// A store starts or restarts.
     Restart(StoreId),
-    /// A link toggles between up and down. Carries the remaining number of toggles.
+    /// A flapping network link between two stores toggles between up and down. Carries the remaining number
+    /// of toggles.
     Flap(StoreId, StoreId, u64),
     /// Clients write and read.
     Request,
@@ -82,13 +84,13 @@ pub struct Cluster {
     pub(super) network: Network,
     pub(super) stores: BTreeMap<StoreId, Store>,
     pub(super) groups: BTreeMap<GroupId, GroupState>,
-    /// The record of the run.
+    /// The fingerprint, event counts and optional event log of this simulation run.
     pub trace: Trace,
     /// The simulated time, in milliseconds since the start.
     pub now: u64,
     /// The number of events so far.
     pub events: u64,
-    /// The number of events within the current millisecond.
+    /// The number of events within the current simulated millisecond, to detect a livelock.
     events_this_ms: u64,
     queue: BinaryHeap<Reverse<(u64, u64)>>,
     /// The queued events, by sequence number.
@@ -210,7 +212,8 @@ impl Cluster {
             Event::Tick(id, ..) | Event::Flush(id, ..) | Event::LinkDown(id, _) | Event::Links(id, _) => *id,
             Event::Arrive(_, message) | Event::Snapshot(_, _, message, _) => message.to.store,
             Event::SnapshotSent(id, ..) => *id,
-            // The disk keeps running, but the paused store sees the completion late.
+            // A paused store's disk keeps running, but the store sees the completed sync only after the
+            // pause.
             Event::Synced(id, _) => *id,
             Event::Frame(..) | Event::Restart(_) | Event::Flap(..) | Event::Request | Event::Fault => {
                 return false;
@@ -261,7 +264,7 @@ impl Cluster {
                 self.act(message.to.store, group, None, |replica, now| {
                     if let Some(group) = &mut replica.group {
                         let before = group.term();
-                        // Rejected messages are expected under faults.
+                        // Ignore the error: under faults, a replica is expected to reject some messages.
                         let _ = group.step(now, message.clone());
                         terms = Some((before, group.term()));
                     }
@@ -391,9 +394,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// Randomly corrupts the last acknowledged record. No committed entry may be lost as long as fewer than a
-    /// quorum of a group's voters are affected at once. Simulation runs with membership changes skip this
-    /// fault and get only torn writes, because the quorum is harder to count there.
+    /// Randomly corrupts the store's last synced disk record, whose writes it has already acknowledged. No
+    /// committed entry may be lost as long as fewer than a quorum of a group's voters are affected at once.
+    /// Simulation runs with membership changes skip this fault and get only torn writes, because the quorum
+    /// is harder to count there.
     fn maybe_lose_last_record(&mut self, id: StoreId) {
         if self.profile.membership || !self.rng.chance(300) {
             return;

@@ -21,9 +21,9 @@ use super::machine::Machine;
 /// Entries that the Log Matching check covers, because they are durable or were sent to a peer.
 #[derive(Clone, Debug, Hash)]
 pub struct Written {
-    /// The term of the preceding entry.
+    /// The term of the log entry that precedes `entries`.
     pub prev_term: Term,
-    /// The entries.
+    /// The log entries that were synced or sent.
     pub entries: Vec<Entry>,
 }
 
@@ -45,12 +45,12 @@ pub struct Content {
     pub snapshot: SnapshotMeta,
     /// The saved state machine, at or above the snapshot's index.
     pub machine: Machine,
-    /// The log.
+    /// The log entries after the snapshot.
     pub entries: VecDeque<Entry>,
 }
 
 impl Content {
-    /// The last index.
+    /// The index of the last stored log entry, or the snapshot's index if there is none.
     pub fn last(&self) -> LogIndex {
         self.snapshot.index + self.entries.len() as u64
     }
@@ -120,16 +120,16 @@ pub struct Volume {
     cached: Content,
     /// The unsynced writes, oldest first, each with the number of its group commit.
     pending: VecDeque<(u64, Write)>,
-    /// Undo data for the last durable record, if the disk may lose it.
+    /// Undo data for the last synced group commit, if this disk can simulate losing it.
     last: Option<Last>,
 }
 
-/// The last durable record, kept so that it can be rolled back.
+/// The last synced group commit (one atomic disk record), kept so that its loss can be simulated.
 #[derive(Clone, Debug, Default)]
 struct Last {
-    /// The durable contents before this record.
+    /// The durable contents of the disk before the last synced group commit.
     before: Content,
-    /// The number of the record's group commit, or 0 if there is no record.
+    /// The sequence number of the last synced group commit, or 0 if there is none.
     round: u64,
     writes: Vec<Write>,
 }
@@ -141,7 +141,7 @@ impl Volume {
         Self { durable: content.clone(), cached: content, pending: VecDeque::new(), last: None }
     }
 
-    /// Enables the loss of the last durable record (`lose_last`).
+    /// Lets this disk simulate the loss of its last synced group commit (`lose_last`).
     #[must_use]
     pub fn forgetful(mut self) -> Self {
         self.last = Some(Last { before: self.durable.clone(), ..Last::default() });
@@ -201,7 +201,7 @@ impl Volume {
         written
     }
 
-    /// Remembers `writes` as the last durable record.
+    /// Remembers `writes` as the last synced group commit, so that `lose_last` can undo them.
     fn recorded(&mut self, round: u64, writes: Vec<Write>) {
         let Some(last) = &mut self.last else { return };
         if writes.is_empty() {
@@ -219,7 +219,8 @@ impl Volume {
         self.last.as_ref().map_or(0, |last| last.round)
     }
 
-    /// Discards the last durable record as if it were corrupt. Call it between a crash and the next start.
+    /// Discards the last synced group commit, as if its disk record were corrupt. Call it between a crash and
+    /// the next start.
     pub fn lose_last(&mut self) {
         let Some(last) = &mut self.last else { return };
         last.writes.clear();
@@ -335,7 +336,7 @@ impl Disk {
         self.0.borrow().last_round()
     }
 
-    /// Discards the last durable record; see [`Volume::lose_last`].
+    /// Discards the last synced group commit, as if its disk record were corrupt; see [`Volume::lose_last`].
     pub fn lose_last(&self) {
         self.0.borrow_mut().lose_last();
     }

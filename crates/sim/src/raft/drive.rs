@@ -31,7 +31,8 @@ impl Cluster {
         let Some(core) = &host.group else { return Ok(()) };
         let state = self.groups.get_mut(&group).expect("the group exists");
         state.invariants.stepped(replica(id), core)?;
-        // Sometimes delay the flush, so that the core batches several inputs.
+        // Sometimes delay processing the replica's `Ready`, so that the Raft core batches several inputs into
+        // it.
         if self.rng.chance(150) {
             let delay = self.rng.below(5);
             self.after(delay, Event::Flush(id, group, this));
@@ -42,7 +43,7 @@ impl Cluster {
 
     /// Processes a replica's pending work.
     pub(super) fn flush(&mut self, id: StoreId, group: GroupId) -> Result<(), Violation> {
-        // Processing a `Ready` may produce more work, for example the reads of a single voter.
+        // Processing a `Ready` may produce another one, for example with the completed reads of a sole voter.
         for round in 0.. {
             let host = self.stores.get_mut(&id).and_then(|store| store.replicas.get_mut(&group));
             let Some(core) = host.and_then(|host| host.group.as_mut()) else { return Ok(()) };
@@ -105,8 +106,9 @@ impl Cluster {
             }
         }
         for dropped in ready.dropped {
-            // Retry the command only if the overwritten entry has the term of the pending attempt. An
-            // overwritten entry from an earlier attempt with the same id says nothing about the pending one.
+            // Retry the command only if its overwritten log entry has the term in which the client last
+            // proposed it. An overwritten entry from an earlier attempt with the same id says nothing about
+            // the pending one.
             if host.waiting.get(&dropped.id) == Some(&dropped.term) {
                 host.waiting.remove(&dropped.id);
                 self.trace.count("commands retried");
@@ -127,7 +129,7 @@ impl Cluster {
             }
             core.applied(range.end.prev());
         }
-        // Reads wait until their index is applied.
+        // Serve the reads whose read index has been applied.
         while let Some((index, context)) = host.reads.first().copied()
             && index <= host.machine.applied
         {
@@ -155,7 +157,8 @@ impl Cluster {
         }
     }
 
-    /// Completes a group commit and notifies each replica in it.
+    /// Completes the disk's current group commit, and tells each replica with a write in it that the write is
+    /// durable.
     pub(super) fn synced(&mut self, id: StoreId, incarnation: u64) -> Result<(), Violation> {
         let store = self.stores.get_mut(&id).expect("the store exists");
         if store.incarnation != incarnation {
@@ -182,7 +185,8 @@ impl Cluster {
         let Some(host) = store.replicas.get_mut(&group) else { return };
         let Some(deadline) = host.group.as_ref().and_then(Group::next_deadline) else { return };
         let at = deadline.max(local);
-        // An early tick is harmless, so keep an earlier scheduled tick.
+        // If the replica's `tick` is already scheduled before this deadline, keep that: an early tick is
+        // harmless.
         if host.tick_at.is_none_or(|scheduled| scheduled > at) {
             host.tick_at = Some(at);
             let delay = store.until(now, at);

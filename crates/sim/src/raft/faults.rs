@@ -84,13 +84,14 @@ impl Cluster {
                 }
             })?;
         }
-        // An operator notices the failure and restarts the store.
+        // Simulate an operator who notices the disk failure after a while and restarts the store.
         let noticed = self.rng.between(10, 5_000);
         self.after(noticed, Event::Restart(id));
         Ok(())
     }
 
-    /// Toggles a link, in one or both directions, and schedules the next toggle.
+    /// Toggles the network link between two stores up or down, in one or both directions, and schedules the
+    /// next toggle.
     pub(super) fn flap(&mut self, a: StoreId, b: StoreId, times: u64) {
         if self.network.healed || times == 0 {
             return;
@@ -137,7 +138,7 @@ impl Cluster {
     fn partition(&mut self, ids: &[StoreId], group: GroupId) {
         self.trace.count("partitions");
         match self.rng.below(3) {
-            // Split the stores into two sides.
+            // Partition the network into two random sets of stores.
             0 => {
                 let half: Vec<_> = ids.iter().copied().filter(|_| self.rng.chance(500)).collect();
                 for a in ids {

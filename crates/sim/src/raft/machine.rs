@@ -9,18 +9,18 @@ use pontoon_raft_core::{Entry, EntryId, LogIndex, Payload};
 pub enum Command {
     /// Writes a register.
     Put {
-        /// The register.
+        /// The register to write.
         key: u8,
-        /// The new value.
+        /// The value to write to the register.
         value: u64,
     },
     /// Writes a register if it holds `expected`.
     Swap {
-        /// The register.
+        /// The register to compare and swap.
         key: u8,
-        /// The required current value.
+        /// The value that the register must hold for the swap to succeed.
         expected: u64,
-        /// The new value.
+        /// The value to write to the register if it holds `expected`.
         value: u64,
     },
 }
@@ -28,11 +28,11 @@ pub enum Command {
 /// The result of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outcome {
-    /// The register's previous value.
+    /// The value of the command's register before the command.
     pub before: Option<u64>,
-    /// Whether the command wrote.
+    /// Whether the command wrote its register; `false` for a swap whose comparison failed.
     pub wrote: bool,
-    /// The revision after the command.
+    /// The state machine's revision (its number of writes) after the command.
     pub revision: u64,
 }
 
@@ -64,7 +64,7 @@ pub struct Machine {
     pub applied: LogIndex,
     /// The commands, in the order of execution.
     pub executed: Vec<EntryId>,
-    /// The registers.
+    /// The value of each register, by key.
     pub registers: BTreeMap<u8, u64>,
     /// The number of writes, like etcd's revision.
     pub revision: u64,

@@ -11,7 +11,7 @@ use super::rng::Rng;
 /// The state of the links between stores.
 #[derive(Debug, Default)]
 pub struct Network {
-    /// The (from, to) directions that are cut.
+    /// The (from, to) pairs of stores between which the network drops all messages in that direction.
     cut: BTreeSet<(StoreId, StoreId)>,
     /// Whether fault injection has ended.
     pub healed: bool,
@@ -23,14 +23,14 @@ impl Network {
         !self.cut.contains(&(from, to))
     }
 
-    /// Cuts one direction.
+    /// Cuts the link between two stores in one direction, from `from` to `to`.
     pub fn cut(&mut self, from: StoreId, to: StoreId) {
         if from != to {
             self.cut.insert((from, to));
         }
     }
 
-    /// Restores one direction.
+    /// Restores the link between two stores in one direction, from `from` to `to`.
     pub fn join(&mut self, from: StoreId, to: StoreId) {
         self.cut.remove(&(from, to));
     }
@@ -43,8 +43,8 @@ impl Network {
     /// The delay of each delivered copy of a message; empty if the message is lost.
     pub fn arrivals(&self, rng: &mut Rng, profile: &Profile, from: StoreId, to: StoreId) -> Vec<u64> {
         if self.healed {
-            // Deliver in order, like a healthy TCP stream. Followers with small in-flight windows need that to catch
-            // up.
+            // Once fault injection has ended, deliver in order, like a healthy TCP stream. Followers with a
+            // small limit on appends in flight need that to catch up.
             return vec![2];
         }
         if !self.connected(from, to) || rng.chance(profile.loss) {

@@ -2,28 +2,30 @@
 
 use super::rng::Rng;
 
-/// The parameters of one run. Rates are per thousand.
+/// The parameters of one simulation run. Rates are per thousand.
 #[derive(Clone, Debug)]
 pub struct Profile {
     /// The number of stores, each a process with one disk and one clock.
     pub stores: u64,
-    /// The number of groups.
+    /// The number of Raft groups in the simulated cluster.
     pub groups: u64,
     /// The number of initial voters per group.
     pub voters: u64,
-    /// The number of spare replicas per group, which may be added later.
+    /// The number of replicas per group that start as non-members, and that a membership change may add
+    /// later.
     pub spares: u64,
-    /// The rate of message loss.
+    /// The rate of message loss, per thousand messages.
     pub loss: u64,
-    /// The rate of message duplication.
+    /// The rate of message duplication, per thousand messages.
     pub duplication: u64,
-    /// The rate of messages with a much longer delay, which arrive out of order.
+    /// The rate, per thousand, of messages that get a much longer delay than usual and so arrive out of
+    /// order.
     pub straggling: u64,
     /// The maximum normal message delay.
     pub delay_ms_max: u64,
     /// The maximum duration of a disk sync.
     pub sync_ms_max: u64,
-    /// The maximum interval between faults.
+    /// The maximum interval between injected faults.
     pub fault_every_ms: u64,
     /// The maximum interval between client requests.
     pub request_every_ms: u64,
@@ -46,7 +48,7 @@ pub struct Profile {
     pub inflight_messages_max: usize,
     /// The number of applied entries in the log above which it may be compacted.
     pub log_entries_max: u64,
-    /// Whether the membership changes.
+    /// Whether the run includes membership changes.
     pub membership: bool,
     /// Whether logs are compacted, so that snapshots are needed.
     pub compaction: bool,
@@ -54,7 +56,7 @@ pub struct Profile {
     pub crashes: bool,
     /// Whether links are cut, one way or both, or flap.
     pub partitions: bool,
-    /// Whether stores pause.
+    /// Whether the injected faults include process pauses of stores.
     pub pauses: bool,
     /// Whether disks hang for seconds or fail.
     pub disk_faults: bool,
@@ -78,7 +80,7 @@ pub struct Profile {
     pub leader_churn: bool,
 }
 
-/// One in this many seeds has hundreds of groups.
+/// One in this many simulation seeds generates a cluster with hundreds of Raft groups.
 pub const CROWD_EVERY: u64 = 20;
 
 impl Profile {
@@ -138,7 +140,7 @@ impl Profile {
             lease_margin_ms: None,
             brief_leases: false,
             // These options are derived from the seed itself. Drawing them from the random generator would
-            // shift its sequence, and so change what the existing regression seeds do.
+            // shift its sequence, and so change the runs of the seeds that are kept as regression tests.
             links: seed % 3 != 1,
             align_heartbeats: seed % 3 == 2,
             heartbeats_per_timer: if seed % 4 == 3 { 5 } else { 10 },

@@ -12,16 +12,16 @@ use super::invariants::{Violation, violated};
 /// a run can set (2.5 s), plus disk and network delays.
 const HEALING_MS: u64 = 60_000;
 
-/// The statistics of a successful run.
+/// The statistics of a simulation run that violated no invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// The seed.
+    /// The random seed that determines the run.
     pub seed: u64,
     /// A hash of the run's events; equal for identical runs.
     pub fingerprint: u64,
-    /// The number of groups.
+    /// The number of Raft groups that the run simulated.
     pub groups: u64,
-    /// The number of events.
+    /// The number of simulation events that the run processed.
     pub events: u64,
     /// The number of commands acknowledged to clients.
     pub acknowledged: usize,
@@ -77,7 +77,7 @@ impl fmt::Display for Totals {
 /// A run that violated an invariant.
 #[derive(Clone, Debug)]
 pub struct Failure {
-    /// The seed.
+    /// The random seed that reproduces the failed run.
     pub seed: u64,
     /// The simulated time of the violation, in milliseconds.
     pub at_ms: u64,
@@ -139,7 +139,8 @@ fn inject_faults(cluster: &mut Cluster) -> Result<(), Violation> {
 fn healing(cluster: &mut Cluster) -> Result<(), Violation> {
     cluster.network.healed = true;
     cluster.network.mend();
-    // Lower the request rate, so that followers catch up even with the smallest in-flight window.
+    // Lower the clients' request rate, so that followers catch up even with the smallest limit on appends in
+    // flight.
     cluster.profile.request_every_ms = cluster.profile.request_every_ms.max(600);
     let ids: Vec<StoreId> = cluster.stores.keys().copied().collect();
     for id in &ids {

@@ -16,11 +16,11 @@ use super::rng::Rng;
 pub struct Replica {
     /// The replica's part of the store's disk.
     pub disk: Disk,
-    /// The core; `None` while the store is down.
+    /// The replica's Raft state; `None` while the store is down.
     pub group: Option<Group<Disk>>,
     /// The state machine.
     pub machine: Machine,
-    /// The next scheduled tick, on the store's clock.
+    /// The time of the replica's next scheduled call of `Group::tick`, on the store's clock.
     pub tick_at: Option<u64>,
     /// The commands with a client waiting here, each with the term of its proposal.
     pub waiting: BTreeMap<EntryId, Term>,
@@ -28,7 +28,8 @@ pub struct Replica {
     pub reads: BTreeSet<(LogIndex, u64)>,
     /// The received snapshots that are not installed yet.
     pub arrived: BTreeMap<LogIndex, Machine>,
-    /// Whether the replica lost its last acknowledged record and has not recovered yet.
+    /// Whether the replica lost its last disk write after acknowledging it, and has not recovered from that
+    /// yet.
     pub lost: bool,
 }
 
@@ -36,34 +37,35 @@ pub struct Replica {
 /// atomic record: a torn record is discarded entirely.
 #[derive(Debug, Default)]
 pub struct StoreDisk {
-    /// The number of the group commit that accepts new batches.
+    /// The sequence number of the disk's next group commit, which new writes (`Persist` batches) join.
     open: u64,
-    /// For each group with a batch in that group commit, the ticket (write sequence number) of its latest
-    /// batch.
+    /// For each Raft group with a write in the disk's next group commit, the ticket (write sequence number)
+    /// of its latest write.
     gathered: BTreeMap<GroupId, Ticket>,
-    /// The group commit that is being written, and its batches.
+    /// The sequence number of the group commit that the disk is writing, and the ticket (write sequence
+    /// number) of each Raft group's latest write in it.
     writing: Option<(u64, BTreeMap<GroupId, Ticket>)>,
     /// The disk hangs until this time.
     pub hangs_until: u64,
     /// Whether a write has failed. The disk stays failed until the store restarts.
     pub failed: bool,
-    /// The number of the last durable group commit, or 0 if there is none.
+    /// The sequence number of the disk's last durable group commit, or 0 if there is none.
     durable: u64,
 }
 
 impl StoreDisk {
-    /// The number of the group commit that a new write joins.
+    /// The sequence number of the disk's next group commit, which a new write joins.
     pub fn round(&self) -> u64 {
         self.open
     }
 
-    /// Adds a batch to the next group commit.
+    /// Adds a replica's write (a `Persist` batch) to the disk's next group commit.
     pub fn gather(&mut self, group: GroupId, ticket: Ticket) {
         self.gathered.insert(group, ticket);
     }
 
-    /// Starts writing the next group commit if it has batches and the disk is idle. Returns whether it
-    /// started.
+    /// Starts writing the next group commit if it contains any writes and the disk is idle. Returns whether
+    /// it started.
     pub fn begin(&mut self) -> bool {
         if self.failed || self.writing.is_some() || self.gathered.is_empty() {
             return false;
@@ -73,7 +75,8 @@ impl StoreDisk {
         true
     }
 
-    /// Completes the group commit that is being written. Returns its number and its batches.
+    /// Completes the group commit that the disk is writing. Returns its sequence number, and the ticket
+    /// (write sequence number) of each Raft group's latest write in it.
     pub fn end(&mut self) -> Option<(u64, BTreeMap<GroupId, Ticket>)> {
         let written = if self.failed { None } else { self.writing.take() };
         if let Some((round, _)) = &written {
@@ -82,8 +85,8 @@ impl StoreDisk {
         written
     }
 
-    /// Simulates a power failure. Returns the number of the first group commit that is lost, and whether its
-    /// record is torn.
+    /// Simulates a power failure. Returns the sequence number of the first group commit that is lost, and
+    /// whether that commit was partly written (torn).
     fn crash(&mut self, rng: &mut Rng) -> (u64, bool) {
         let writing = self.writing.take();
         let before = writing.as_ref().map_or(self.open, |(round, _)| *round);
@@ -111,11 +114,12 @@ pub struct Store {
     clock_permille: u64,
     /// The clock's value at the start of the simulation.
     clock_origin: u64,
-    /// The connected peers, each with its incarnation number.
+    /// The peer stores that this store is connected to, each with its incarnation number, which changes when
+    /// the peer restarts.
     pub linked: BTreeMap<StoreId, u64>,
     /// The store's disk.
     pub disk: StoreDisk,
-    /// Whether the last crash left a torn record, whose contents are unknown.
+    /// Whether the last crash left a partly written (torn) record on the disk, whose contents are unknown.
     pub torn: bool,
     /// Whether replicas start in recovery mode (`InitialState::doubt`), because the last record was torn or
     /// lost and they have not all recovered yet.
@@ -142,7 +146,8 @@ impl Store {
         }
     }
 
-    /// Adds a new replica. If `forgetful` is set, it may lose its last durable record.
+    /// Adds a new replica. If `forgetful` is set, its disk can simulate the loss of its last synced group
+    /// commit.
     pub fn add(&mut self, group: GroupId, snapshot: SnapshotMeta, forgetful: bool) {
         let replica = Replica {
             disk: Disk::new(snapshot, forgetful),
@@ -234,7 +239,7 @@ impl Store {
         survived
     }
 
-    /// The groups with writes in the last durable record.
+    /// The Raft groups that have writes in the disk's last durable record (group commit).
     pub fn last_record(&self) -> Vec<GroupId> {
         let round = self.disk.durable;
         let of = |(group, replica): (&GroupId, &Replica)| {
@@ -243,7 +248,8 @@ impl Store {
         self.replicas.iter().filter_map(of).collect()
     }
 
-    /// Corrupts the last durable record, which then looks like a torn one. Call it after a crash.
+    /// Corrupts the disk's last durable record (group commit), which then looks partly written. Call it after
+    /// a crash.
     pub fn lose_last_record(&mut self) {
         for group in self.last_record() {
             if let Some(replica) = self.replicas.get_mut(&group) {

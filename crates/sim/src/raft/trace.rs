@@ -19,7 +19,7 @@ impl Trace {
         Self { hash: 0xcbf2_9ce4_8422_2325, lines: keep.then(Vec::new), counts: BTreeMap::new() }
     }
 
-    /// Adds a value to the fingerprint.
+    /// Adds a value to the hash (fingerprint) of the run's events.
     pub fn note(&mut self, value: &impl Hash) {
         value.hash(self);
     }
@@ -41,12 +41,12 @@ impl Trace {
         &self.counts
     }
 
-    /// The fingerprint so far.
+    /// The hash of the run's events so far.
     pub fn fingerprint(&self) -> u64 {
         self.hash
     }
 
-    /// The event log; empty unless it was kept.
+    /// The readable log of the run's events; empty unless the trace was created with `keep`.
     pub fn lines(&self) -> &[String] {
         self.lines.as_deref().unwrap_or_default()
     }

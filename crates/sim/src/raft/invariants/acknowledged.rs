@@ -27,7 +27,7 @@ impl Acknowledged {
         self.acknowledged.len()
     }
 
-    /// Whether nothing was acknowledged.
+    /// Whether no command was acknowledged to a client.
     pub fn is_empty(&self) -> bool {
         self.acknowledged.is_empty()
     }

@@ -7,7 +7,8 @@ use pontoon_raft_core::{Configuration, Group, LogIndex, LogView, Payload, Persis
 use super::{Violation, violated};
 use crate::raft::disk::Content;
 
-/// Checks the configuration entries of a batch. `disk` holds the readable contents before the batch.
+/// Checks that each configuration entry in `persist` legally follows the previous one. `disk` holds the
+/// readable contents before `persist` is written.
 pub(super) fn persists<L: LogView>(
     id: ReplicaId,
     group: &Group<L>,
@@ -60,7 +61,8 @@ fn before<'a>(persist: &'a Persist, disk: &'a Content) -> (LogIndex, &'a Configu
 
 fn follows(old: &Configuration, new: &Configuration) -> bool {
     if old.members().is_empty() {
-        // A joining replica has an empty configuration until it receives one.
+        // A joining replica has an empty configuration until it receives one, so any configuration may follow
+        // that.
         return true;
     }
     if new.voters.is_empty() {

@@ -15,7 +15,8 @@ struct Elected {
     /// Whether the leader was the only voter, so that no other replica knows of the election.
     alone: bool,
     last: LogIndex,
-    /// The first index and the term of each run of entries. Earlier entries are compacted.
+    /// The first index and the term of each run of entries with one term in the leader's log. Earlier entries
+    /// are compacted.
     runs: Vec<(LogIndex, Term)>,
 }
 
@@ -38,7 +39,8 @@ impl Elected {
     fn check(&self, term: Term, index: LogIndex, commit: Commit) -> Result<(), Violation> {
         let after = self.runs.partition_point(|(begin, _)| *begin <= index);
         if after == 0 {
-            // The entry is compacted and therefore committed. The state machine safety check covers its content.
+            // The elected leader had already compacted this index, so its entry there was committed. The
+            // state machine safety check covers its content.
             return Ok(());
         }
         let found = (index <= self.last).then(|| self.runs[after - 1].1);

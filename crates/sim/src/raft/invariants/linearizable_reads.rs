@@ -10,15 +10,16 @@ use super::{Violation, violated};
 /// Tracks the pending reads.
 #[derive(Clone, Debug, Default, Hash)]
 pub struct LinearizableReads {
-    /// Per context: the replica that received the request, and the highest commit index at that time.
+    /// Per id (context) of a pending read: the replica that received the request, and the group's highest
+    /// commit index at that time.
     waiting: BTreeMap<u64, (ReplicaId, LogIndex)>,
     asked: u64,
-    /// The number of reads that received an index.
+    /// The number of reads that received a read index.
     pub served: u64,
 }
 
 impl LinearizableReads {
-    /// Records a read request at replica `id`. Returns the read's context.
+    /// Records a read request at replica `id`. Returns a new id (context) for the read.
     pub fn ask(&mut self, id: ReplicaId, committed: LogIndex) -> u64 {
         self.asked += 1;
         self.waiting.insert(self.asked, (id, committed));

@@ -58,7 +58,7 @@ pub struct Invariants {
     commit_monotonicity: commit_monotonicity::CommitMonotonicity,
     /// The commands that were acknowledged to clients.
     pub acknowledged: Acknowledged,
-    /// The pending and served reads.
+    /// The checker of linearizable reads, which tracks the pending and served ones.
     pub reads: LinearizableReads,
     /// Every entry that any replica knew to be committed.
     committed: BTreeMap<LogIndex, Commit>,
@@ -147,14 +147,15 @@ impl Invariants {
         self.state_machine_safety.applies(id, entry)
     }
 
-    /// Records that a replica lost its last record after acknowledging it; `disk` holds the remaining contents. Its
-    /// lost acknowledgements and votes are no longer checked. The other invariants detect any resulting harm.
+    /// Records that a replica lost its last disk write after acknowledging it; `disk` holds the remaining
+    /// contents. Its lost acknowledgements and votes are no longer checked. The other invariants detect any
+    /// resulting harm.
     pub fn lost(&mut self, id: ReplicaId, disk: &Content) {
         self.kept_acknowledgements.lost(id);
         self.vote_durability.lost(id, disk);
     }
 
-    /// Resets the per-incarnation state of a restarted replica.
+    /// Resets what the invariant checkers remember about a replica and does not hold across its restart.
     pub fn restarted(&mut self, id: ReplicaId) {
         self.commit_monotonicity.restarted(id);
         self.pre_vote.restarted(id);

@@ -29,7 +29,7 @@ impl VoteDurability {
         let Message { from, to, term, body, .. } = message;
         let candidate = match body {
             Body::RequestVoteReply { granted: true } => *to,
-            // A candidate votes for itself.
+            // A vote request counts as the candidate's vote for itself.
             Body::RequestVote(_) => *from,
             _ => return Ok(()),
         };
