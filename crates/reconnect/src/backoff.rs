@@ -34,7 +34,7 @@ impl BackoffLimits {
         Self { min_ms, max_ms: max_ms.max(min_ms) }
     }
 
-    /// The back-off after the first failure.
+    /// The minimum back-off, which follows the first failed connection attempt.
     #[must_use]
     pub const fn min_ms(self) -> u64 {
         self.min_ms
@@ -68,13 +68,14 @@ impl BackoffLimits {
     /// Use it as the upper bound when measuring a client that cannot reach any server.
     #[must_use]
     pub fn attempts_within(self, window_ms: u64, free_tries: u64) -> u64 {
-        // The first attempt is always immediate, so `free_tries` values of 0 and 1 are equivalent.
+        // The first connection attempt never has a back-off, so `free_tries` values of 0 and 1 are
+        // equivalent.
         let mut attempts = free_tries.max(1);
         let (mut elapsed_ms, mut backoff_ms) = (0u64, 0u64);
         loop {
             backoff_ms = self.grow(backoff_ms);
             if backoff_ms == self.max_ms {
-                // From here on the interval is constant.
+                // The back-off has reached its maximum, so the remaining attempts are evenly spaced.
                 return attempts.saturating_add(window_ms.saturating_sub(elapsed_ms) / self.max_ms);
             }
             elapsed_ms = elapsed_ms.saturating_add(backoff_ms);

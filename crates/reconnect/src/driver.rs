@@ -56,8 +56,8 @@ pub trait Connector: Send {
     /// The error of a failed attempt, reported by [`Handle::last_error`].
     type Error: fmt::Display + Send;
 
-    /// Starts an attempt. This is called once per attempt, so choose the next address here if there are
-    /// several. The driver enforces the connect timeout.
+    /// Starts a connection attempt. This is called once per attempt, so choose the next address here if there
+    /// are several. The driver enforces the connect timeout.
     fn connect(&mut self) -> Attempt<Self::Connection, Self::Error>;
 }
 
@@ -114,19 +114,21 @@ pub enum Event {
 /// same time do not reconnect at the same time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Jitter {
-    /// Maximum added delay, in percent of the back-off. 0 disables jitter. Above 100, the added delay can
-    /// exceed the back-off that the statistics report.
+    /// Maximum random delay added to a back-off, in percent of that back-off. 0 disables jitter. Above 100,
+    /// the added delay can exceed the back-off that the statistics report.
     pub percent: u32,
     /// Seed of the random number generator. Use a different one for each client.
     pub seed: u64,
 }
 
-/// The event loop; see the [module documentation](self).
+/// The event loop that drives a reconnect state machine and its connection; see the [module
+/// documentation](self).
 pub struct Driver<C: Connector> {
     connector: C,
     shared: Arc<Shared>,
     jitter: Option<Jitter>,
-    /// Earliest time of the next attempt, including jitter, in milliseconds since `Shared::origin`.
+    /// Earliest time of the next connection attempt, including jitter, in milliseconds since
+    /// `Shared::origin`.
     not_before: u64,
 }
 
@@ -178,8 +180,8 @@ enum Outcome<C: Connector> {
 }
 
 impl<C: Connector> Phase<C> {
-    /// Waits for the attempt's result or a connection event. Cancel safe: the attempt resumes and no event is
-    /// lost.
+    /// Waits for the result of the connection attempt, or for an event on the open connection. Cancel safe:
+    /// the attempt resumes and no event is lost.
     async fn next(&mut self) -> Outcome<C> {
         match self {
             Self::Closed => pending().await,
@@ -220,7 +222,7 @@ impl Shared {
 }
 
 impl Handle {
-    /// Re-enables a disabled machine.
+    /// Resumes connection attempts after the reconnect state machine was disabled.
     pub fn enable(&self) {
         self.shared.update(|inner, now| inner.machine.enable(now));
     }
@@ -344,7 +346,8 @@ impl<C: Connector> Driver<C> {
         }
     }
 
-    /// One loop iteration: performs the due actions, waits for an event or the deadline, and reports the result.
+    /// One loop iteration: performs the state machine's due actions, waits for a connection event or the
+    /// deadline, and reports the result to the state machine.
     async fn iterate(&mut self, phase: &mut Phase<C>) {
         let deadline = self.perform_actions(phase);
         let sleep = async {
@@ -362,8 +365,8 @@ impl<C: Connector> Driver<C> {
         let happened = {
             let mut next = pin!(phase.next());
             let next = poll_fn(|context| {
-                // Read the clock before polling the connection, so that a response that arrives while this
-                // task is descheduled does not count as late.
+                // Read the clock before polling the connection, so that a keep-alive response that arrives
+                // while this task is descheduled does not count as late.
                 received_at = Some(shared.now());
                 next.as_mut().poll(context)
             });
@@ -381,7 +384,8 @@ impl<C: Connector> Driver<C> {
         let state = shared.lock().machine.state();
         match happened {
             None => {}
-            // A handle disabled the machine in the meantime, so discard the stale result.
+            // A `Handle` disabled the state machine during the connection attempt, so discard the attempt's
+            // result.
             Some(Outcome::Attempted(_)) if state != State::Connecting => *phase = Phase::Closed,
             Some(Outcome::Event(_)) if !state.is_connected() => {}
             Some(Outcome::Attempted(Ok(connection))) => {
@@ -408,13 +412,15 @@ impl<C: Connector> Driver<C> {
         }
     }
 
-    /// Performs the machine's actions until none is due. Returns the next deadline.
+    /// Performs the state machine's actions (connect, probe, disconnect) until none is due. Returns the next
+    /// deadline.
     fn perform_actions(&mut self, phase: &mut Phase<C>) -> Option<u64> {
         loop {
             let shared = Arc::clone(&self.shared);
             let now = shared.now();
             let mut inner = shared.lock();
-            // A handle may have disabled the machine, and possibly re-enabled it, since the last iteration.
+            // A `Handle` may have disabled the state machine, and possibly re-enabled it, since the last
+            // iteration. Drop any connection or attempt from before that.
             if matches!(inner.machine.state(), State::Void | State::Backoff) {
                 *phase = Phase::Closed;
             }
@@ -427,8 +433,8 @@ impl<C: Connector> Driver<C> {
             match inner.machine.run(now) {
                 None => {
                     let deadline = inner.machine.next_deadline(now);
-                    // Publish the state even without an action, because `run` may have advanced the machine's
-                    // clock.
+                    // Publish the connection state to its subscribers even without an action, because `run`
+                    // may have advanced the state machine's clock.
                     shared.publish(&inner);
                     return deadline;
                 }

@@ -4,7 +4,8 @@ use crate::backoff::{BackoffLimits, FLOOR_MS, connect_timeout_ms};
 use crate::state::{Action, State};
 use crate::stats::Stats;
 
-/// The default probe interval. An unresponsive peer is probed after 5 s and disconnected after 10 s.
+/// The default idle time before a keep-alive probe. An unresponsive peer is probed after 5 s and disconnected
+/// after 10 s.
 pub const DEFAULT_PROBE_INTERVAL_MS: u64 = 5000;
 
 /// Added to the Raft election timeout to get the keep-alive probe interval of a connection between replicas.
@@ -20,7 +21,8 @@ pub const JOINING_PROBE_INTERVAL_MS: u64 = 600_000 + ELECTION_RANGE_MS;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LastReceive {
     At(u64),
-    /// The caller does not report receive attempts, so probe timers do not wait for one.
+    /// The caller receives continuously and does not report when it tries to, so keep-alive timers fire
+    /// without waiting for such a report.
     Always,
 }
 
@@ -33,7 +35,7 @@ enum LastReceive {
 /// [`next_deadline`](Self::next_deadline) or the next event. The [crate documentation](crate) shows the loop.
 #[derive(Clone, Debug)]
 pub struct Reconnect {
-    /// The highest `now` seen so far.
+    /// The highest `now` that the caller has passed so far.
     clock: u64,
     state: State,
     /// The time at which `state` was entered. `enter` sets both.
@@ -42,14 +44,14 @@ pub struct Reconnect {
     /// it is 0 or if the minimum was raised later.
     backoff_ms: u64,
     limits: BackoffLimits,
-    /// 0 disables probes.
+    /// Idle time after which a keep-alive probe is sent; 0 disables probes.
     probe_interval_ms: u64,
     passive: bool,
     /// Remaining connection tries; `None` is unlimited. One is consumed by `enable`, by each disconnect, and
     /// by leaving passive mode while listening.
     max_tries: Option<u64>,
-    /// The number of consecutive attempts that may start without back-off. While it is above 1, each
-    /// disconnect decrements it and skips the back-off.
+    /// The number of consecutive connection attempts that may start without back-off. While it is above 1,
+    /// each disconnect decrements it and skips the back-off.
     free_tries: u64,
     last_receive: LastReceive,
     last_activity: u64,
@@ -91,8 +93,8 @@ impl Reconnect {
 
     // ---- Commands from the caller.
 
-    /// Enables a disabled machine, making the first attempt due immediately. Consumes one try; no-op if none
-    /// is left.
+    /// Enables a disabled machine, making the first connection attempt due immediately. Consumes one of the
+    /// tries allowed by `set_max_tries`; no-op if none is left.
     pub fn enable(&mut self, now: u64) {
         let now = self.observe(now);
         if self.state == State::Void && self.take_try() {
@@ -101,7 +103,8 @@ impl Reconnect {
         }
     }
 
-    /// Disables the machine. It requests no `Disconnect`, so the caller must close any open connection itself.
+    /// Disables the machine, which stops its connection attempts and probes. It requests no `Disconnect`, so
+    /// the caller must close any open connection itself.
     pub fn disable(&mut self, now: u64) {
         let now = self.observe(now);
         if self.state != State::Void {
@@ -129,8 +132,9 @@ impl Reconnect {
         self.force_reconnect(now);
     }
 
-    /// Allows `remotes` consecutive attempts without back-off. If currently connected, it allows one more,
-    /// because losing the current connection uses one up.
+    /// Allows `remotes` consecutive connection attempts without back-off, one for each of the caller's
+    /// addresses. If currently connected, it allows one more, because losing the current connection uses one
+    /// up.
     pub fn reset_backoff(&mut self, remotes: u64) {
         self.free_tries = remotes.saturating_add(u64::from(self.state.is_connected()));
     }
@@ -145,18 +149,19 @@ impl Reconnect {
         }
     }
 
-    /// Reports that an attempt succeeded or an incoming connection was accepted.
+    /// Reports that a connection attempt succeeded or an incoming connection was accepted.
     pub fn connected(&mut self, now: u64) {
         let now = self.observe(now);
         if !self.state.is_connected() {
-            // Pass through `Connecting`, so that this counts as an attempt whatever the previous state was.
+            // Pass through `Connecting`, so that the statistics count a connection attempt whatever the
+            // previous state was.
             self.connecting(now);
             self.enter(now, State::Active);
             self.last_connected = Some(now);
         }
     }
 
-    /// Reports a failed attempt. It counts as an attempt even if `connecting` was never reported.
+    /// Reports a failed connection attempt. The statistics count it even if `connecting` was never reported.
     pub fn connect_failed(&mut self, now: u64) {
         self.connecting(now);
         self.disconnected(now);
@@ -236,14 +241,14 @@ impl Reconnect {
         }
     }
 
-    /// Sets the number of consecutive attempts without back-off ("free tries"). 0 and 1 are equivalent. Free
-    /// tries are never replenished automatically.
+    /// Sets the number of consecutive connection attempts without back-off ("free tries"). 0 and 1 are
+    /// equivalent. Free tries are never replenished automatically.
     pub fn set_free_tries(&mut self, free_tries: u64) {
         self.free_tries = free_tries;
     }
 
-    /// Sets the number of remaining tries; `None` is unlimited. With none left, the next disconnect disables
-    /// the machine.
+    /// Sets the number of remaining connection tries; `None` is unlimited. With none left, the next
+    /// disconnect disables the machine.
     pub fn set_max_tries(&mut self, max_tries: Option<u64>) {
         self.max_tries = max_tries;
     }
@@ -261,7 +266,8 @@ impl Reconnect {
         self.probe_interval_ms = election_timer_ms.saturating_add(ELECTION_RANGE_MS);
     }
 
-    /// Sets the probe interval of a replica that is joining and does not know the election timer.
+    /// Sets the long keep-alive probe interval for a replica that is joining its Raft group and does not know
+    /// the election timeout yet.
     pub fn set_probe_for_joining(&mut self) {
         self.probe_interval_ms = JOINING_PROBE_INTERVAL_MS;
     }
@@ -328,7 +334,7 @@ impl Reconnect {
         }
     }
 
-    /// The state.
+    /// The current state of the connection.
     #[must_use]
     pub const fn state(&self) -> State {
         self.state
@@ -340,13 +346,13 @@ impl Reconnect {
         self.state.is_connected()
     }
 
-    /// Whether the machine is enabled.
+    /// Whether the machine is enabled, and so maintains a connection.
     #[must_use]
     pub fn is_enabled(&self) -> bool {
         self.state != State::Void
     }
 
-    /// The current back-off.
+    /// The current back-off: the delay before the next connection attempt, in milliseconds.
     #[must_use]
     pub const fn backoff_ms(&self) -> u64 {
         self.backoff_ms

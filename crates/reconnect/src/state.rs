@@ -32,12 +32,13 @@ pub enum State {
     Void,
     /// Waiting for the back-off to elapse, then requests [`Action::Connect`].
     Backoff,
-    /// An attempt is in progress. Requests [`Action::Disconnect`] if it takes longer than the back-off (at
-    /// least 1 s).
+    /// A connection attempt is in progress. Requests [`Action::Disconnect`] if it takes longer than the
+    /// back-off (at least 1 s).
     Connecting,
     /// Connected, with recent activity. Requests [`Action::Probe`] after one probe interval without activity.
     Active,
-    /// Connected, with a probe outstanding. Requests [`Action::Disconnect`] after another probe interval.
+    /// Connected, with a keep-alive probe outstanding. Requests [`Action::Disconnect`] after another probe
+    /// interval without activity.
     Idle,
     /// A reconnect was requested, and the caller has not yet reported that it closed the connection or attempt.
     Reconnect,
@@ -63,7 +64,7 @@ impl State {
         matches!(self, Self::Active | Self::Idle)
     }
 
-    /// The name in upper case, as in Open vSwitch.
+    /// The state's name in upper case, as in Open vSwitch.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -90,10 +91,10 @@ impl fmt::Display for State {
 /// only once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Action {
-    /// Start an attempt and report `connecting`, or report `connected` or `connect_failed` directly. In
-    /// passive mode, start listening and report `listening`.
+    /// The caller must start a connection attempt and report `connecting`, or report `connected` or
+    /// `connect_failed` directly. In passive mode, it must start listening and report `listening`.
     Connect,
-    /// Report `disconnected` (or `connect_failed`), then drop the connection or the attempt.
+    /// The caller must report `disconnected` (or `connect_failed`), then drop the connection or the attempt.
     Disconnect,
     /// Send a keep-alive request on the current connection. The peer must respond to it.
     Probe,

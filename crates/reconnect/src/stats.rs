@@ -7,11 +7,11 @@ use crate::state::State;
 /// All times are milliseconds of the caller's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stats {
-    /// The state.
+    /// The state of the connection.
     pub state: State,
     /// Time spent in `state`. For `Active`, it restarts when the peer responds to a probe.
     pub state_ms: u64,
-    /// The current back-off: the delay before the next attempt, and also that attempt's timeout.
+    /// The current back-off: the delay before the next connection attempt, and also that attempt's timeout.
     pub backoff_ms: u64,
     /// Incremented on every connect and disconnect, so it is odd if and only if the machine is connected.
     pub seqno: u64,
@@ -33,9 +33,10 @@ pub struct Stats {
     pub last_connected: Option<u64>,
     /// The time at which an established connection was last reported lost.
     pub last_disconnected: Option<u64>,
-    /// Remaining tries. `None` is unlimited.
+    /// Remaining connection tries before the machine disables itself. `None` is unlimited.
     pub max_tries: Option<u64>,
-    /// One more than the number of upcoming failures that skip the back-off. 0 and 1 are equivalent.
+    /// One more than the number of upcoming connection failures that skip the back-off. 0 and 1 are
+    /// equivalent.
     pub free_tries: u64,
     /// Whether the machine is in passive mode, in which it waits for the peer to connect.
     pub passive: bool,

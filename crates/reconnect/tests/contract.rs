@@ -117,7 +117,7 @@ fn numbers_and_words_are_shown_as_written() {
     assert_eq!(lines[0]["now"], 1007);
     assert_eq!(lines[1]["now"], 2_147_484_654u64);
     assert_eq!(lines[3]["probe_interval_ms"], 601_000);
-    // `create` sets the clock back and resets all other state.
+    // The script command `create` sets the clock back and resets all other state.
     assert_eq!(
         (&lines[4]["now"], &lines[4]["advanced_ms"], &lines[4]["created"]),
         (&5.into(), &0.into(), &5.into())
@@ -146,7 +146,8 @@ fn corner_cases() {
     assert_eq!(lines[2]["backoff_ms"], 2000);
     assert_eq!(lines[3]["backoff_ms"], 1500);
     assert_eq!((&lines[4]["backoff_ms"], &lines[4]["max_backoff_ms"]), (&1500.into(), &8000.into()));
-    // Activity changes the state only in IDLE. `last_activity` may be earlier than `last_connected`.
+    // Data from the peer changes the state only in IDLE, where a keep-alive probe is outstanding.
+    // `last_activity` may be earlier than `last_connected`.
     let lines = run_well("activity\nenable\nconnect-failed\nadvance 500\nconnected\ndisconnected\n");
     assert_eq!(lines[0]["state"], "VOID");
     assert_eq!(lines[5]["backoff_ms"], 2000);
@@ -157,11 +158,13 @@ fn corner_cases() {
     assert_eq!(lines[4]["state"], "VOID");
     assert_eq!((&lines[4]["last_disconnected"], &lines[4]["free_tries"]), (&1000.into(), &5.into()));
     assert_eq!(lines[5]["state"], "VOID");
-    // Leaving a connection through `connecting` is not a disconnect, but its duration counts.
+    // Reporting `connecting` while connected ends the connection without recording a disconnect, but its
+    // duration counts towards `connected_ms`.
     let lines = run_well("connected\nadvance 10\nconnecting\n");
     assert_eq!((&lines[2]["connected_ms"], &lines[2]["seqno"]), (&10.into(), &2.into()));
     assert_eq!(lines[2]["last_disconnected"], serde_json::Value::Null);
-    // Passive mode abandons an attempt without a `Disconnect`. Losing an accepted connection causes no back-off.
+    // Switching to passive (listening) mode abandons a connection attempt without a `Disconnect`. Losing an
+    // accepted connection causes no back-off.
     let lines =
         run_well("connecting\npassive\nlistening\nconnected\ndisconnected\nlistening\nlisten-error ENOMEM\n");
     assert_eq!((&lines[1]["state"], &lines[1]["n_attempted"]), (&"BACKOFF".into(), &1.into()));

@@ -51,8 +51,8 @@ fn random_scripts_against_ovs() {
     report(&format!("{scripts} scripts, {commands} commands, no difference (seed {seed})"));
 }
 
-/// Runs all scripts through the Python adapter in one process. Returns `None`, after reporting it, if that is
-/// unavailable.
+/// Runs all scripts on Open vSwitch's Python implementation, in one process of `differential.py`. Returns
+/// `None`, after reporting it, if that is unavailable.
 fn run_python(input: &str) -> Option<Vec<u8>> {
     let python = env::var("PONTOON_PYTHON").unwrap_or_else(|_| "python3".to_owned());
     let adapter = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/differential.py");
@@ -151,7 +151,7 @@ fn settings(out: &mut String, random: &mut Random) {
         0 => format!("set-backoff-free-tries {}", random.number(5)),
         1 => format!("set-max-tries {}", random.number(5)),
         2 => "set-max-tries unlimited".to_owned(),
-        // Odd and even maxima, some just above the minimum times a power of two.
+        // Generate odd and even maximum back-offs, some just above the minimum back-off times a power of two.
         3 => format!("set-backoff {} {}", random.number(3000), random.number(12_000)),
         4 => format!("set-backoff {number} {}", random.interesting()),
         5 => format!("set-backoff 1000 {}", 2000 * (1 << random.number(3)) + random.number(2)),

@@ -32,7 +32,8 @@ impl Log {
 /// A connection whose peer is the test.
 struct Wire {
     events: mpsc::UnboundedReceiver<Event>,
-    /// Used to respond to probes after 40 ms. `None` if the peer never responds.
+    /// The channel on which the simulated peer responds to keep-alive probes after 40 ms. `None` if it never
+    /// responds.
     answers: Option<mpsc::UnboundedSender<Event>>,
     log: Log,
 }
@@ -74,7 +75,7 @@ enum Peer {
 struct Set {
     handle: Handle,
     log: Log,
-    /// The other ends of the connections made so far.
+    /// The peers' ends of the connections made so far, through which the test injects events.
     peers: Arc<Mutex<Vec<mpsc::UnboundedSender<Event>>>>,
 }
 
@@ -137,7 +138,8 @@ async fn attempts_follow_the_back_off_rule() {
 async fn an_attempt_that_hangs_is_abandoned() {
     let set = start(&[Peer::Hangs], None, |_| {});
     pass(10_500).await;
-    // Timeout 1 s, back-off 1 s; timeout 1 s, back-off 2 s; timeout 2 s, back-off 4 s.
+    // Each connection attempt hangs until its timeout: timeout 1 s, back-off 1 s; timeout 1 s, back-off 2 s;
+    // timeout 2 s, back-off 4 s.
     let times: Vec<_> = set.log.take().into_iter().map(|(at, _)| at).collect();
     assert_eq!(times, [0, 2000, 5000]);
     assert_eq!(set.handle.last_error().as_deref(), Some("no connection within 2000 ms"));
@@ -149,11 +151,13 @@ async fn a_silent_peer_is_probed_then_dropped() {
     pass(4001).await;
     assert_eq!(set.log.take(), [(0, "attempt"), (2000, "probe"), (4000, "closed")]);
     assert_eq!(set.handle.last_error().as_deref(), Some("no response to a probe within 2000 ms"));
-    // The next peer responds to probes and stays connected. Each response restarts the timer.
+    // The next peer responds to keep-alive probes and stays connected. Each response restarts the probe
+    // timer.
     pass(7000).await;
     assert_eq!(set.log.take(), [(5000, "attempt"), (7000, "probe"), (9040, "probe")]);
     assert_eq!(set.handle.stats().seqno, 3);
-    // A longer election timer takes effect immediately. The last response arrived at 9080.
+    // A longer election timeout lengthens the keep-alive interval immediately. The last probe response
+    // arrived at 9080 ms.
     set.handle.set_probe_for_election_timer(4000);
     pass(3100).await;
     assert_eq!(set.log.take(), [(14_080, "probe")]);
@@ -164,7 +168,7 @@ async fn graceful_costs_no_wait_and_forced_does() {
     let set = start(&[Peer::Answers, Peer::Refuses, Peer::Answers, Peer::Answers], None, |_| {});
     pass(500).await;
     set.log.take();
-    // With two remotes, the disconnect and one failure cause no back-off.
+    // With two addresses to try (`remotes`), the disconnect and one failed attempt cause no back-off.
     set.say(Event::Unsuitable { remotes: 2 });
     pass(100).await;
     assert_eq!(set.log.take(), [(500, "closed"), (500, "attempt"), (500, "attempt")]);
@@ -175,7 +179,7 @@ async fn graceful_costs_no_wait_and_forced_does() {
     pass(1500).await;
     assert_eq!(set.log.take(), [(1000, "closed"), (2000, "attempt")]);
     assert_eq!(set.handle.last_error().as_deref(), Some("nonsense"));
-    // The same two kinds of reconnect, requested through the handle.
+    // A graceful and a forced reconnect again, this time requested through the driver's `Handle`.
     set.handle.graceful_reconnect(2);
     pass(1).await;
     assert_eq!(set.log.take(), [(2500, "closed"), (2500, "attempt")]);

@@ -180,7 +180,8 @@ proptest! {
         for input in inputs.iter().filter(|input| !matches!(input, Input::Time(_) | Input::Advance(9001..))) {
             apply(&mut machine, &mut now, input);
         }
-        // From here on the caller is well-behaved, and only a finite number of tries skip the back-off.
+        // From here on the caller performs every requested action, and only a finite number of connection
+        // attempts skip the back-off.
         machine.set_free_tries(2);
         let mut waived = 0;
         for (outcome, late_ms) in outcomes {
@@ -243,7 +244,8 @@ proptest! {
             now += silent_ms;
             old.disconnected(now);
         }
-        // Let both machines fail until their back-off is at the maximum. `young` has never connected.
+        // Let the connection attempts of both machines fail until their back-off is at the maximum. `young`
+        // has never connected.
         let mut young = Reconnect::new(now);
         young.set_probe_interval(0);
         young.enable(now);

@@ -11,7 +11,8 @@ const ELECTION_TIMER_MS: std::ops::RangeInclusive<u64> = 100..=600_000;
 /// The accepted error names. An error can also be given as a number.
 const ERRORS: [&str; 6] = ["EOF", "ECONNREFUSED", "ETIMEDOUT", "ECONNRESET", "EPIPE", "ENOMEM"];
 
-/// A parsed command. Error arguments are validated and then discarded, because they do not affect the machine.
+/// A parsed script command. Arguments that name a connection error are validated and then discarded, because
+/// they do not affect the state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Command {
     Create(u64),
@@ -33,11 +34,12 @@ pub(crate) enum Command {
     ResetBackoff(u64),
     GracefulReconnect(u64),
     SetFreeTries(u64),
-    /// `None`: unlimited.
+    /// Sets the number of remaining connection tries; `None` is unlimited.
     SetMaxTries(Option<u64>),
     SetBackoff(u64, u64),
     SetProbeInterval(u64),
-    /// The election timer, or `None` for a replica that is joining.
+    /// Derives the keep-alive interval from this Raft election timeout; `None` for a replica that is joining
+    /// its group.
     SetRaftProbe(Option<u64>),
     Passive(bool),
 }

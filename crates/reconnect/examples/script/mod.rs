@@ -25,7 +25,7 @@ struct Session {
     machine: Reconnect,
 }
 
-/// The effects of one command that are not visible in the machine's state.
+/// The effects of one script command that are not visible in the reconnect state machine's state.
 #[derive(Default)]
 struct Outcome {
     advanced_ms: u64,
