@@ -55,7 +55,8 @@ pub(crate) static RESPONSE_BYTES: LazyLock<Arc<Pool>> =
 /// (see `admission/pool.rs`).
 const LIGHT_WATCHERS: usize = 64;
 
-/// Returns the pool for the watchers of clients. It leaves 1/32 of the store's limit to the console.
+/// Returns the pool that limits the number of clients' watchers. It leaves 1/32 of the store's limit to the
+/// console.
 pub(crate) fn watcher_pool(watchers_max: usize) -> Arc<Pool> {
     Pool::new(watchers_max - watchers_max / 32, LIGHT_WATCHERS, &metrics::WATCHERS)
 }
@@ -65,14 +66,14 @@ pub(crate) fn watcher_pool(watchers_max: usize) -> Arc<Pool> {
 pub(crate) struct Tenant(u64);
 
 impl Tenant {
-    /// The request is not routed yet.
+    /// The tenant of a request that has not been routed to a keyspace yet.
     const UNASSIGNED: Self = Self(u64::MAX);
     /// Requests for keyspaces that do not exist or that the client may not use. They share one tenant, so a
     /// client gains nothing by inventing names and cannot use up the share of a private keyspace.
     pub(crate) const UNKNOWN: Self = Self(u64::MAX - 1);
-    /// The admin API and the console.
+    /// The tenant of requests to the admin API and the console.
     pub(crate) const OPERATORS: Self = Self(u64::MAX - 2);
-    /// Health checks and metrics.
+    /// The tenant of health checks and metrics scrapes.
     pub(crate) const PROBES: Self = Self(u64::MAX - 3);
 }
 
@@ -99,7 +100,8 @@ impl Account {
         Self::for_accepted(None, None)
     }
 
-    /// Like [`Account::for_connection`], for a connection that must fit into `pool` before it serves a keyspace.
+    /// Like [`Account::for_connection`], for a connection that a listener has accepted. Before it serves a
+    /// keyspace, it must get a share of the connection pool `pool`.
     pub(crate) fn for_accepted(tenure: Option<Arc<Tenure>>, pool: Option<Arc<Pool>>) -> Arc<Self> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let connection = NEXT.fetch_add(1, Relaxed);
@@ -118,12 +120,13 @@ impl Account {
         })
     }
 
-    /// Returns the account of the running request. A call from inside the process counts as a connection of its own.
+    /// Returns the account to which the running request's resources are billed. A call from inside the
+    /// process counts as a connection of its own.
     pub(crate) fn current() -> Arc<Self> {
         CURRENT.try_with(|scope| Arc::clone(&scope.account)).unwrap_or_else(|_| Self::for_connection())
     }
 
-    /// Sets the tenant, unless it is set already.
+    /// Sets the tenant that this account bills, unless it is set already.
     pub(crate) fn assign(&self, tenant: Tenant) {
         if self.tenant.compare_exchange(Tenant::UNASSIGNED.0, tenant.0, Relaxed, Relaxed).is_ok()
             && let Some(connection) = &self.parent
@@ -157,7 +160,7 @@ impl Account {
     }
 }
 
-/// The task-local state of a request.
+/// The task-local state of a request: its account, and a charge that is kept until the request ends.
 pub(crate) struct Scope {
     account: Arc<Account>,
     retained: Cell<Option<Charge>>,
@@ -167,7 +170,7 @@ tokio::task_local! {
     static CURRENT: Scope;
 }
 
-/// Runs a request with `account` as [`Account::current`].
+/// Runs a request whose resources are billed to `account`, which [`Account::current`] then returns.
 pub(crate) fn scope<F: Future>(
     account: Arc<Account>,
     request: F,
@@ -176,7 +179,8 @@ pub(crate) fn scope<F: Future>(
     CURRENT.scope(Scope { account, retained: Cell::new(None) }, request)
 }
 
-/// Keeps a charge until the running request's [`scope`] ends. Outside a scope the charge is released at once.
+/// Keeps a charge against a pool until the running request's [`scope`] ends. Outside a scope the charge is
+/// released at once.
 pub(crate) fn retain(charge: Charge) {
     let _ = CURRENT.try_with(|scope| scope.retained.set(Some(charge)));
 }

@@ -24,7 +24,7 @@ const RESERVED: usize = 64;
 /// A listener's warning persists this long after it rejects a connection, because an operator's status query
 /// may not get through while the listener is full.
 const WARNING_DURATION: Duration = Duration::from_secs(60);
-/// The lowest usable limit. Below it, almost no descriptors would remain for clients.
+/// The lowest usable limit on open files. Below it, almost no descriptors would remain for clients.
 const LIMIT_MIN: usize = 160;
 
 /// The connection limits of the listeners, and the descriptor limit that they derive from.
@@ -41,7 +41,7 @@ pub struct Files {
 }
 
 impl Files {
-    /// Raises the soft limit to the hard limit, and divides it among the listeners.
+    /// Raises the soft limit on open files to the hard limit, and divides it among the listeners.
     ///
     /// # Errors
     /// The limit is too low to run a store.
@@ -102,7 +102,7 @@ fn raised_limit() -> usize {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let raised = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
     let limit = if raised.is_ok() { maximum } else { current };
-    // `None` means unlimited.
+    // A resource limit of `None` means unlimited.
     limit.map_or(usize::MAX / 2, |limit| usize::try_from(limit).unwrap_or(usize::MAX / 2))
 }
 

@@ -58,12 +58,13 @@ pub(crate) const HOPS_MAX: u8 = 2;
 /// milliseconds, unless the disk or CPU is overloaded or the startup handshake lacks a quorum.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The polling interval while no change is signalled.
+/// The polling interval while a request waits for its keyspace to open and the keyspace directory signals no
+/// change.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The polling interval while the store is still opening its replicas.
 const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The tower layer that forwards requests.
+/// The tower layer that forwards a request to another store if its keyspace has no replica on this one.
 #[derive(Clone, Debug)]
 pub(crate) struct ForwardLayer(Arc<Shared>);
 
@@ -105,7 +106,8 @@ impl ForwardLayer {
         shared.limiter.clone().run(poller)
     }
 
-    /// Returns the keyspace of a KV call for the fast path; `None` if it is not on this store or has limits.
+    /// Returns the keyspace of a KV call for the fast path; `None` if the keyspace is not on this store, or
+    /// has rate limits or quotas of its own.
     pub(crate) fn find<B>(&self, request: &Request<B>) -> Option<Arc<Keyspace>> {
         let directory = &self.0.directory;
         let keyspace =
@@ -121,7 +123,7 @@ impl<S> Layer<S> for ForwardLayer {
     }
 }
 
-/// See [`ForwardLayer`].
+/// The service of [`ForwardLayer`], which forwards requests for keyspaces without a local replica.
 #[derive(Clone)]
 pub(crate) struct Forward<S> {
     inner: S,
@@ -130,11 +132,11 @@ pub(crate) struct Forward<S> {
 
 /// The destination of a forwarded request.
 struct Upstream {
-    /// The keyspace's name.
+    /// The name of the keyspace that the request addresses.
     name: String,
     channel: Channel,
     slot: StreamSlot,
-    /// Signs the caller's identity.
+    /// Signs the caller's identity, so that the upstream store can trust it.
     signer: IdentitySigner,
 }
 
@@ -169,7 +171,8 @@ impl Shared {
             return Route::Local(None);
         }
         let is_hidden = request.extensions().get::<HiddenKeyspace>().is_some();
-        // During startup only unknown names wait. Known keyspaces are routed at once.
+        // During startup only requests for unknown keyspace names wait. Those for known keyspaces are routed
+        // at once.
         let unknown = |name: &str| {
             if self.stages.serves() { Route::Unknown(name.to_owned()) } else { Route::Starting }
         };
@@ -194,7 +197,7 @@ impl Shared {
                 Err(status) => Route::Refused(status),
             }
         });
-        // The service rejects a malformed name.
+        // Route a request with a malformed keyspace name locally: the service rejects it.
         route.unwrap_or(Route::Local(None))
     }
 
@@ -210,7 +213,7 @@ impl Shared {
                 settled => return settled,
             }
             if request.extensions().get::<HiddenKeyspace>().is_none() {
-                // A request with a malformed name was already routed above.
+                // Ignore the error: a request with a malformed keyspace name was already routed above.
                 let _ = with_name(request.headers(), request.extensions(), |name| self.ask_for(name));
             }
         }
@@ -226,7 +229,7 @@ impl Shared {
         }
     }
 
-    /// Returns the tenant whose admission share a request uses.
+    /// Returns the tenant to which admission control bills a request.
     fn tenant<B>(&self, route: &Route, request: &Request<B>) -> Tenant {
         let group = match route {
             Route::Local(found) => found.as_ref().map(|found| found.0.group()),
@@ -245,11 +248,11 @@ impl Shared {
     /// Routes a request whose keyspace is unknown or not open on this store. If the keyspace exists, waits until it can be
     /// routed.
     async fn route_after_lookup(&self, request: &Request<()>, name: &str) -> Route {
-        // Subscribe first, so that no change is missed.
+        // Subscribe before the lookup, so that no change of the keyspace directory is missed.
         let mut changes = self.directory.changes();
         let is_hidden = request.extensions().get::<HiddenKeyspace>().is_some();
         match self.lookups.exists(name, is_hidden).await {
-            // The service reports the unknown keyspace.
+            // The keyspace does not exist. The local service returns that error to the client.
             Ok(false) => return Route::Local(None),
             Ok(true) => {}
             Err(status) => return Route::Refused(status),
@@ -350,7 +353,7 @@ async fn forward(upstream: Upstream, mut request: Request<Body>) -> Response<Bod
     if let Err(error) = std::future::poll_fn(|cx| Service::poll_ready(&mut channel, cx)).await {
         return outcome::mark(unreachable(&error), outcome::NOT_EXECUTED).into_http();
     }
-    // The upstream store checks the size of messages.
+    // Set no limit on the size of messages here, because the upstream store checks it.
     let mut request = ReceivingLayer::new(usize::MAX).wrap(request);
     let rejected = request.body_mut().watch_failure();
     match Service::call(&mut channel, request.map(Body::new)).await {
@@ -429,14 +432,14 @@ where
                         inner.call(request).await
                     }
                 },
-                // The service reports the unknown keyspace.
+                // The local service tells the client that the keyspace is unknown.
                 Route::Starting | Route::Unknown(_) | Route::NotOpen(_) => inner.call(request).await,
             }
         }))
     }
 }
 
-/// See [`ForwardLayer`].
+/// The response future of [`ForwardLayer`], which forwards requests for keyspaces without a local replica.
 pub(crate) enum ForwardFuture<F, E> {
     Inner(Pin<Box<F>>),
     Boxed(Pin<Box<dyn Future<Output = Result<Response<Body>, E>> + Send>>),

@@ -75,7 +75,8 @@ pub(crate) struct JsonLayer {
 }
 
 impl JsonLayer {
-    /// Request bodies are charged to `receiving`, and each request has at most `bytes_max` bytes of JSON.
+    /// Request bodies are charged against the memory pool of `receiving`, and each request has at most
+    /// `bytes_max` bytes of JSON.
     pub(crate) fn new(receiving: ReceivingLayer, bytes_max: usize) -> Self {
         Self { receiving, bytes_max, browsers: Arc::default() }
     }
@@ -93,7 +94,7 @@ impl<S> Layer<S> for JsonLayer {
     }
 }
 
-/// See [`JsonLayer`].
+/// The service of [`JsonLayer`], which translates JSON requests to gRPC.
 #[derive(Clone, Debug)]
 pub(crate) struct Json<S> {
     inner: S,
@@ -236,7 +237,7 @@ fn metadata(parts: &http::request::Parts) -> Result<HeaderMap, Status> {
             metadata.insert(name, value.clone());
         }
     }
-    // HTTP/2 has the host in the URI, which is replaced by that of the call.
+    // Keep the host name as a header: HTTP/2 has it in the URI, which is replaced by the gRPC method's URI.
     let authority = parts.uri.authority().and_then(|a| HeaderValue::from_str(a.as_str()).ok());
     if let Some(host) = authority.or_else(|| parts.headers.get(header::HOST).cloned()) {
         metadata.insert(header::HOST, host);
@@ -337,7 +338,7 @@ where
         Ok(text) => {
             let mut response = with_text(StatusCode::OK, JSON, JsonBody::Complete(Some(text.into())));
             put_own_metadata(&parts.headers, response.headers_mut());
-            // The response's memory stays charged until it is sent.
+            // The extensions hold the response's memory charge, which must last until the response is sent.
             *response.extensions_mut() = parts.extensions;
             response
         }

@@ -56,7 +56,7 @@ pub(crate) fn wrong_content_type<B: Default>(headers: &HeaderMap) -> Response<B>
     refusal(StatusCode::UNSUPPORTED_MEDIA_TYPE, Code::InvalidArgument, message)
 }
 
-/// Returns the response to a call that breaks a rule.
+/// Returns the error response if a call breaks one of gRPC's protocol rules.
 fn violation<Q, B: Default>(request: &Request<Q>) -> Option<Response<B>> {
     let headers = request.headers();
     if request.method() != Method::POST {
@@ -92,7 +92,7 @@ impl<S> Layer<S> for ProtocolLayer {
     }
 }
 
-/// See [`ProtocolLayer`].
+/// The service of [`ProtocolLayer`], which enforces gRPC's rules and decompresses messages.
 #[derive(Clone, Debug)]
 pub(crate) struct Protocol<S> {
     inner: S,

@@ -151,7 +151,8 @@ impl<S> Layer<S> for CertificateLayer {
     }
 }
 
-/// See [`CertificateLayer`].
+/// The service of [`CertificateLayer`], which restricts requests to the keyspaces that their connection's
+/// certificate allows.
 #[derive(Clone, Debug)]
 pub(crate) struct Certified<S> {
     inner: S,
@@ -271,7 +272,8 @@ fn insert_user<B>(request: &mut Request<B>, signer: &IdentitySigner) {
     }
 }
 
-/// See [`CertificateLayer`].
+/// The response future of [`CertificateLayer`], which restricts requests to the keyspaces that their
+/// connection's certificate allows.
 pub(crate) enum CertifiedFuture<R, E> {
     Accepted(Pin<Box<dyn Future<Output = Result<R, E>> + Send>>),
     Refused(Option<Status>),

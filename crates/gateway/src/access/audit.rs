@@ -18,7 +18,7 @@ use crate::access::callers::Caller;
 /// background.
 const COMPLETION_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// A call and its outcome.
+/// A gRPC call and its outcome, as the audit log records them.
 #[derive(Clone, Debug)]
 pub struct Audited {
     /// When the call arrived.
@@ -27,7 +27,7 @@ pub struct Audited {
     pub caller: Option<Caller>,
     /// The caller's address; `None` for a Unix socket.
     pub from: Option<SocketAddr>,
-    /// The call's path.
+    /// The call's gRPC path, `/package.Service/Method`.
     pub call: String,
     /// The encoded request message. It may be truncated if the call was rejected.
     pub message: Bytes,
@@ -36,12 +36,12 @@ pub struct Audited {
 }
 
 impl Audited {
-    /// Creates the entry for a call that has just arrived.
+    /// Describes a call that has just arrived, for its audit record.
     pub(crate) fn new(caller: Option<Caller>, from: Option<SocketAddr>, call: &str, message: Bytes) -> Self {
         Self { at: SystemTime::now(), caller, from, call: call.to_owned(), message, outcome: Ok(()) }
     }
 
-    /// Sets the outcome.
+    /// Sets the call's outcome from the status that it ended with.
     pub(crate) fn end(&mut self, status: &Status) {
         if status.code() != Code::Ok {
             self.outcome = Err((status.code(), status.message().to_owned()));
@@ -53,7 +53,7 @@ impl Audited {
 #[derive(Clone, Debug)]
 pub struct Record {
     pub(crate) audited: Audited,
-    /// Distinguishes the records of one store within a millisecond.
+    /// Distinguishes the audit records that one store creates within the same millisecond.
     pub(crate) number: u64,
     /// The encoded response of a bulk call, which has an outcome for each keyspace that the call names.
     pub(crate) response: Option<Bytes>,

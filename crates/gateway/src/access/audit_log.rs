@@ -40,7 +40,7 @@ const QUEUED_MAX: usize = 1024;
 /// The maximum number of concurrent record writes, including retries. Further records are dropped and counted
 /// as lost.
 const WRITES_MAX: usize = 4096;
-/// Retention is applied after this many writes.
+/// Old audit records are deleted once per this many record writes.
 const TRIM_INTERVAL: u64 = 100;
 /// The rate limit for recording rejected calls on one store. Authenticated and unauthenticated callers are
 /// counted separately.
@@ -65,7 +65,7 @@ pub struct AuditLog {
     log: Arc<Log>,
 }
 
-/// The state that all writes share.
+/// The state that all writes of audit records share.
 #[derive(Debug)]
 struct Log {
     lines: Option<AuditLines>,
@@ -75,7 +75,7 @@ struct Log {
     registry: watch::Receiver<Arc<Registry>>,
     /// The KV service of the audit keyspace, while the [`AuditLogWriter`] runs.
     inside: Mutex<Option<InternalKv>>,
-    /// Records that were dropped since the last one that was written.
+    /// The number of audit records that were dropped since the last one that was written.
     lost: AtomicU64,
     written: AtomicU64,
     writes: Semaphore,
@@ -224,7 +224,8 @@ impl AuditLog {
 }
 
 impl AuditLogWriter {
-    /// Runs the task until the future is dropped. Records are written through the given KV service.
+    /// Runs the audit log's background task until the future is dropped. Records are written through the KV
+    /// service `inside`.
     pub fn run(mut self, inside: InternalKv) -> BoxFuture<'static, ()> {
         *self.log.inside.lock().unwrap_or_else(PoisonError::into_inner) = Some(inside);
         async move { self.work().await }.boxed()

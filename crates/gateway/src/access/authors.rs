@@ -48,7 +48,7 @@ pub(crate) fn identify(head: &mut Request<()>, policy: &Policy) {
     }
 }
 
-/// The identity that another store has signed.
+/// The original client's identity in a forwarded request, if the forwarding store has signed it.
 fn forwarded(head: &Request<()>, keyspace: &str, signer: &IdentitySigner) -> Option<ClientIdentity> {
     let signed = head.headers().get(HEADER)?.to_str().ok()?;
     let names = signer.read(signed, |names, end| statement(keyspace, names, end))?;

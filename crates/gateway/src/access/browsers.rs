@@ -16,7 +16,7 @@ pub(crate) struct Browsers {
 }
 
 impl Browsers {
-    /// A list that is empty or has `*` allows all.
+    /// Accepts these origins and host names. A list that is empty or has `*` allows all.
     pub(crate) fn new(origins: Vec<String>, hosts: Vec<String>) -> Self {
         let restricts = |list: &Vec<String>| !list.is_empty() && !list.iter().any(|entry| entry == "*");
         Self { origins: Some(origins).filter(restricts), hosts: Some(hosts).filter(restricts) }

@@ -63,7 +63,7 @@ impl Caller {
         extensions.get::<Self>().is_some_and(|caller| caller.role == OperatorRole::Owner)
     }
 
-    /// Returns the ids of the owned groups. Some of them may have been deleted.
+    /// Returns the ids of the groups that the caller owns. Some of them may have been deleted.
     pub(crate) fn owned(&self) -> &[u64] {
         &self.owns
     }
@@ -206,8 +206,9 @@ impl Relay {
     /// Returns the signed identity header for `caller`; `None` if there is no secret to sign with.
     pub(crate) async fn identity_header(&self, caller: &Caller) -> Option<HeaderValue> {
         if !self.0.registry().operators.ask_for_login() {
-            // In a cluster without logins, the header is needed only if the admin API has its own listener.
-            // So wait only briefly for the secret, which a new cluster creates soon after it starts.
+            // In a cluster without logins, the identity header is needed only if the admin API has its own
+            // listener. So wait only briefly for the signing secret, which a new cluster creates soon after
+            // it starts.
             self.0.wait_briefly_for_secret().await;
             if self.0.lacks_secret() {
                 return None;

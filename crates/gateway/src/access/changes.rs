@@ -40,7 +40,7 @@ const CHANGES_MAX: usize = 1024;
 /// replicated while the keyspaces that the previous one created are being opened.
 const STREAM_MESSAGES_MAX: usize = 2;
 
-/// Runs audited calls.
+/// Executes the calls that change the cluster, and records them in the audit log.
 #[derive(Debug)]
 pub(crate) struct Changes {
     policy: Arc<Policy>,
@@ -74,7 +74,8 @@ impl Changes {
     }
 
     fn record_rejection(&self, head: &Request<()>, message: &Bytes, status: &Status) {
-        // A copy, so that a queued record does not keep a large message in memory.
+        // Copy the start of the request, so that a queued audit record does not keep a large message in
+        // memory.
         let message = Bytes::copy_from_slice(&message[..message.len().min(REFUSED_BYTES_MAX)]);
         let mut audited = self.audited(head, &message);
         audited.end(status);
@@ -88,7 +89,7 @@ impl Changes {
         status.into_http()
     }
 
-    /// Serves a call whose headers were authorized.
+    /// Serves and audits a call that changes the cluster. Its headers have already been authorized.
     pub(crate) async fn serve<S>(
         self: Arc<Self>,
         inner: S,
@@ -121,7 +122,8 @@ impl Changes {
         response(replies.buffered(STREAM_MESSAGES_MAX).boxed())
     }
 
-    /// Runs [`Self::execute`] in a task of its own.
+    /// Runs [`Self::execute`] in a task of its own, so that the change and its audit record complete even if
+    /// the caller disconnects.
     async fn spawn<S>(
         self: Arc<Self>,
         inner: S,
@@ -144,7 +146,7 @@ impl Changes {
         task.await.unwrap_or_else(|error| Err(Status::internal(format!("pontoon: the call failed: {error}"))))
     }
 
-    /// Executes one message, and returns the response message with its prefix.
+    /// Executes and audits one request message, and returns the response message with its gRPC prefix.
     async fn execute<S>(
         &self,
         inner: S,
@@ -173,7 +175,7 @@ impl Changes {
                     return Err(status);
                 }
             }
-            // Authorize again, because writing the record may have taken seconds.
+            // Authorize again, because writing the `Pending` audit record may have taken seconds.
             let caller = self.policy.admit(&head, right)?;
             set_caller(&mut head, caller);
             let body = Body::new(Frames(stream::iter([Ok(Frame::data(message))]).boxed()));
@@ -239,7 +241,7 @@ async fn collect(response: Response<Body>) -> Result<Bytes, Status> {
     }
 }
 
-/// A gRPC response of these messages, which ends at the first error.
+/// Builds a gRPC response from the encoded messages in `replies`. It ends at the first error.
 fn response(replies: BoxStream<'static, Result<Bytes, Status>>) -> Response<Body> {
     let frames = stream::unfold(Some(replies), |replies| async move {
         let mut replies = replies?;

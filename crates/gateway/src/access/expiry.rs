@@ -14,8 +14,8 @@ use tokio::sync::watch;
 
 use crate::tls::Tls;
 
-/// A warning starts when less than a fifth of the lifetime and less than 30 days remain, as for the
-/// listeners' certificates.
+/// The warning about a credential's expiry starts when less than a fifth of its lifetime and less than 30
+/// days remain, as for the listeners' certificates.
 const LIFETIME_DIVISOR: u64 = 5;
 const WARNING_MS_MAX: u64 = 30 * 86_400_000;
 /// The maximum number of expiring keyspace certificates to list by name, earliest first. The others are only
@@ -24,7 +24,8 @@ const NAMED_MAX: usize = 5;
 /// The end of the year 9999, in Unix milliseconds. Later times cannot be formatted.
 const TIME_MS_MAX: u64 = 253_402_300_799_000;
 
-/// `expires at TIME` or `expired at TIME`; `None` if no warning is due.
+/// The end of the warning about a credential with this validity period: `expires at TIME` or `expired at
+/// TIME`. `None` if no warning is due.
 fn due(begins_ms: u64, ends_ms: u64, now_ms: u64) -> Option<String> {
     let notice_ms = (ends_ms.saturating_sub(begins_ms) / LIFETIME_DIVISOR).min(WARNING_MS_MAX);
     (ends_ms.saturating_sub(now_ms) <= notice_ms).then(|| {
@@ -90,7 +91,7 @@ fn certificate_warnings(registry: &Registry, now_ms: u64) -> Vec<String> {
     named.chain(more.map(|more| format!("{KEYSPACE_CERTIFICATE}: {more} more expire after these"))).collect()
 }
 
-/// All warnings about expiry.
+/// All warnings about the expiry of the last admin token, the cluster's CAs and keyspaces' certificates.
 pub(crate) fn warnings(registry: &Registry, tls: &Tls, now_ms: u64) -> Vec<String> {
     let cas = cluster_cas(tls).filter_map(|(side, begins_ms, ends_ms)| {
         Some(format!("{CLUSTER_CA} for {side} certificates {}", due(begins_ms, ends_ms, now_ms)?))

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use crate::access::expiry::{self, ExpiryMetrics};
 use crate::tls::Tls;
 
-/// How often warnings about expiry are repeated in the log.
+/// How often warnings about expiring tokens and certificates are repeated in the log.
 const LOG_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The non-loopback addresses of the admin API and the peer port, and how they authenticate callers.
@@ -26,8 +26,8 @@ pub struct Exposure {
 }
 
 impl Exposure {
-    /// Creates the exposure from the admin API's non-loopback `addresses`. `certificates` is whether clients must present
-    /// one.
+    /// Describes a store whose admin API listens on the non-loopback `addresses`. `certificates` is whether
+    /// clients must present a certificate.
     #[must_use]
     pub fn new(addresses: Vec<String>, certificates: bool, registry: watch::Receiver<Arc<Registry>>) -> Self {
         Self {
@@ -54,7 +54,8 @@ impl Exposure {
         Self { closes_new_keyspaces, ..self }
     }
 
-    /// See [`Exposure::closing_new_keyspaces`].
+    /// Whether keyspaces that are created through this store are always private (closed). See
+    /// [`Exposure::closing_new_keyspaces`].
     #[must_use]
     pub fn closes_new_keyspaces(&self) -> bool {
         self.closes_new_keyspaces
@@ -81,7 +82,8 @@ impl Exposure {
         !self.addresses.is_empty() && !self.registry.borrow().operators.ask_for_login()
     }
 
-    /// All warnings, each with its remedy.
+    /// All security warnings about the admin API, the peer port and expiring credentials, each with its
+    /// remedy.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         [self.admin_api_warning(), self.peer_port_warning()]
@@ -91,7 +93,7 @@ impl Exposure {
             .collect()
     }
 
-    /// All warnings, one per line; `None` if there are none.
+    /// All security warnings, one per line; `None` if there are none.
     #[must_use]
     pub fn warning(&self) -> Option<String> {
         Some(self.warnings().join("\n")).filter(|lines| !lines.is_empty())

@@ -29,31 +29,32 @@ use ring::hmac;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// The longest wait for a new cluster's secret. The forwarding store waits until the secret exists, and the receiving store
-/// until its own registry has it.
+/// The longest wait for a new cluster's secret for signing forwarded identities. The forwarding store waits
+/// until the secret exists, and the receiving store until its own registry has it.
 const SECRET_WAIT_MAX: Duration = Duration::from_secs(3);
 
-/// The shorter timeout of `wait_briefly_for_secret`, for callers that rarely need the secret.
+/// The shorter timeout of `wait_briefly_for_secret`, for callers that rarely need the signing secret.
 const SECRET_WAIT_BRIEF: Duration = Duration::from_millis(500);
 
 /// The lifetime of a signature. Forwarding takes far less; the rest allows for clock skew.
 const SIGNATURE_TTL_SECONDS: u64 = 300;
 
-/// The limit on a signed value. It is generous: the standard limits a certificate's common name to 64 bytes.
+/// The maximum length of a signed identity. It is generous: X.509 limits a certificate's common name to 64
+/// bytes.
 const SIGNED_BYTES_MAX: usize = 4096;
 
 /// How long the other stores wait for the leader of the meta group (the Raft group that replicates the
 /// registry) to create the signing secret, before they try themselves.
 const LEADER_GRACE: Duration = Duration::from_secs(5);
 
-/// The interval at which a store checks whether it should create the secret.
+/// The interval at which a store checks whether it should create the signing secret.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Signs and verifies forwarded identities with the cluster's secret.
 #[derive(Clone, Debug)]
 pub(crate) struct IdentitySigner {
     registry: watch::Receiver<Arc<Registry>>,
-    /// This store has already waited once for the secret. Most clusters need none.
+    /// This store has already waited once for the signing secret. Most clusters need none.
     has_waited: Arc<AtomicBool>,
 }
 
@@ -65,7 +66,8 @@ fn key(secret: &VouchSecret) -> hmac::Key {
     hmac::Key::new(hmac::HMAC_SHA256, &secret.secret)
 }
 
-/// Returns the bytes to sign. Length prefixes make the encoding unambiguous.
+/// Returns the bytes to sign to state that a request for `keyspace` comes from `user`, valid until `end`.
+/// Length prefixes make the encoding unambiguous.
 fn statement(keyspace: &str, user: &str, end: u64) -> Vec<u8> {
     let mut bytes = b"pontoon-vouched v1".to_vec();
     bytes.extend_from_slice(&end.to_le_bytes());
@@ -104,7 +106,9 @@ impl IdentitySigner {
         HeaderValue::from_str(&format!("v1.{signed}")).ok()
     }
 
-    /// Signs a statement about `name`, as `NAME.END.SIGNATURE`. Returns `None` if the cluster has no secret in time.
+    /// Signs the bytes that `statement` builds from `name` and an expiry time, and returns
+    /// `NAME.END.SIGNATURE`, where `END` is that time. Returns `None` if the cluster has no signing secret in
+    /// time.
     pub(crate) async fn sign(&self, name: &str, statement: impl Fn(&str, u64) -> Vec<u8>) -> Option<String> {
         self.clone().wait_for_secret().await;
         self.sign_at(name, now_seconds(), statement)
@@ -119,7 +123,8 @@ impl IdentitySigner {
         Some(signed).filter(|signed| signed.len() <= SIGNED_BYTES_MAX)
     }
 
-    /// Verifies a signed statement, and returns its name if a store of this cluster signed it and it has not expired.
+    /// Verifies a string from `sign`, and returns the name in it if a store of this cluster signed it and it
+    /// has not expired.
     pub(crate) fn read(&self, signed: &str, statement: impl Fn(&str, u64) -> Vec<u8>) -> Option<String> {
         self.read_at(signed, now_seconds(), statement)
     }
@@ -151,19 +156,20 @@ impl IdentitySigner {
         self.verified_user_at(headers, extensions, now_seconds())
     }
 
-    /// Returns whether this store has no secret yet. Another store may already sign with one, because a new cluster's
-    /// registry reaches the stores at different times.
+    /// Returns whether this store has no signing secret yet. Another store may already sign with one, because
+    /// a new cluster's registry reaches the stores at different times.
     pub(crate) fn lacks_secret(&self) -> bool {
         self.registry.borrow().vouch_secrets.is_empty()
     }
 
-    /// Waits until this store has a secret, for at most `SECRET_WAIT_MAX`.
+    /// Waits until this store has a signing secret, for at most `SECRET_WAIT_MAX`.
     pub(crate) async fn wait_for_secret(mut self) {
         let has_secret = self.registry.wait_for(|r| !r.vouch_secrets.is_empty());
         let _ = tokio::time::timeout(SECRET_WAIT_MAX, has_secret).await;
     }
 
-    /// Like `wait_for_secret`, for callers that rarely need the secret: it waits only once, and briefly.
+    /// Like `wait_for_secret`, for callers that rarely need the signing secret: it waits only once, and
+    /// briefly.
     pub(crate) async fn wait_briefly_for_secret(&self) {
         if self.lacks_secret() && !self.has_waited.load(Ordering::Relaxed) {
             let _ = tokio::time::timeout(SECRET_WAIT_BRIEF, self.clone().wait_for_secret()).await;
@@ -190,11 +196,13 @@ impl IdentitySigner {
 /// other store creates one after a grace period.
 pub async fn keep_secret(node: Node, mut registry: watch::Receiver<Arc<Registry>>) {
     loop {
-        // A secret in the local registry is committed, so all stores get it.
+        // Wait until the local registry lacks a signing secret. One that it has is committed, so all stores
+        // get it.
         if registry.wait_for(|r| r.is_founded() && r.vouch_secrets.is_empty()).await.is_err() {
             return;
         }
-        // Give the leader time to create the secret. This store may become the leader while it waits.
+        // Give the meta group's leader time to create the signing secret. This store may become the leader
+        // while it waits.
         let until = Instant::now() + LEADER_GRACE;
         while !node.leads(META_GROUP) && registry.borrow().vouch_secrets.is_empty() && Instant::now() < until
         {
@@ -203,7 +211,8 @@ pub async fn keep_secret(node: Node, mut registry: watch::Receiver<Arc<Registry>
         if !registry.borrow().vouch_secrets.is_empty() {
             continue;
         }
-        // After a restart the registry is only as recent as its last checkpoint, and the log may already have a secret.
+        // After a restart the registry is only as recent as its last checkpoint, and the meta group's log may
+        // already have a signing secret.
         if node.read_barrier(META_GROUP).await.is_ok() && registry.borrow().vouch_secrets.is_empty() {
             create_secret(&node).await;
         } else {
@@ -247,7 +256,7 @@ mod tests {
         let secret = |byte: &u8| VouchSecret { secret: vec![*byte; VOUCH_SECRET_BYTES] };
         let registry =
             Registry { vouch_secrets: secrets.iter().map(secret).collect(), ..Registry::default() };
-        // The channel's value outlives its sender.
+        // The receiver keeps the registry after its sender is dropped.
         IdentitySigner::new(watch::channel(Arc::new(registry)).1)
     }
 
@@ -292,8 +301,8 @@ mod tests {
         assert_eq!(ours.sign_user_at("tenant-a", &long, 1000), None);
     }
 
-    /// Waiting for the secret each time would add half a second to every call between stores in a cluster
-    /// without operators.
+    /// Waiting for the signing secret each time would add half a second to every call between stores in a
+    /// cluster without operators.
     #[tokio::test(start_paused = true)]
     async fn a_missing_secret_is_awaited_only_once() {
         let (_registry, known) = watch::channel(Arc::default());

@@ -34,7 +34,7 @@ pub(crate) struct Grant {
     policy: Arc<Policy>,
     /// The request's headers, with its credentials and with the name of its keyspace.
     head: Request<()>,
-    /// The id that the keyspace's name resolved to when the request was authorized.
+    /// The id of the group that the keyspace's name resolved to when the request was authorized.
     group: Option<GroupId>,
     confirmed: Mutex<Confirmed>,
     refusal: OnceLock<Status>,
@@ -66,7 +66,7 @@ impl Grant {
         Arc::new(Self { policy, head, group, confirmed: Mutex::new(confirmed), refusal: OnceLock::new() })
     }
 
-    /// The reason why a check has failed, if one has.
+    /// The reason why a recheck of the request's authorization has failed, if one has.
     pub(crate) fn refusal(&self) -> Option<&Status> {
         self.refusal.get()
     }
@@ -137,11 +137,12 @@ impl Grant {
     }
 }
 
-/// See [`Grant::check_requests`].
+/// A request body that passes a message to the service only while the request is authorized. See
+/// [`Grant::check_requests`].
 struct CheckedRequest {
     body: Body,
     grant: Arc<Grant>,
-    /// `None` for a client stream.
+    /// The progress of the request's single message; `None` if the client streams its requests.
     unary: Option<Unary>,
 }
 
@@ -153,15 +154,17 @@ struct CheckedRequest {
 #[derive(Default)]
 struct Unary {
     prefix: [u8; PREFIX_BYTES],
-    /// Bytes of the message seen so far, with its prefix.
+    /// The bytes of the request message that have arrived so far, including its gRPC prefix.
     seen: usize,
-    /// The end of the message, once it has arrived. Bytes after it are discarded.
+    /// The last bytes of the request message, held back from the service until the body has ended and is
+    /// authorized. Bytes after the message are discarded.
     held: Option<Bytes>,
     has_ended: bool,
 }
 
 impl Unary {
-    /// Counts the bytes of a frame, and returns the offset at which the message ends in it.
+    /// Counts the bytes of a body frame. If the request message ends in that frame, returns the offset of its
+    /// end.
     fn end_in(&mut self, mut data: &[u8]) -> Option<usize> {
         let before = self.seen;
         while self.seen < PREFIX_BYTES && data.has_remaining() {
@@ -196,8 +199,8 @@ impl http_body::Body for CheckedRequest {
         };
         while !unary.has_ended {
             let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(cx) else {
-                // Holding back the last byte is enough. Pass the rest to the inner layers, which charge it to
-                // the store's memory limit.
+                // Holding back the last byte is enough to keep the message incomplete. Pass the rest to the
+                // inner layers, which charge it to the store's memory limit.
                 let rest = unary
                     .held
                     .as_mut()
@@ -228,11 +231,12 @@ impl http_body::Body for CheckedRequest {
     }
 }
 
-/// See [`Grant::check_responses`].
+/// A response body that ends when its request is no longer authorized. See [`Grant::check_responses`].
 struct CheckedResponse {
     body: Body,
     grant: Arc<Grant>,
-    /// Wakes an idle stream. `None` once the stream has ended.
+    /// Resolves when the request loses its authorization, which ends even an idle stream. `None` once the
+    /// stream has ended.
     revoked: Option<BoxFuture<'static, Status>>,
 }
 

@@ -51,8 +51,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An operator's calls of one kind to one keyspace get one audit record per store in this interval.
 const ACCESS_INTERVAL: Duration = Duration::from_secs(600);
-/// The maximum number of accesses to remember for deduplication. When it is reached, all are forgotten, which
-/// only causes more audit records.
+/// The maximum number of operators' keyspace accesses that are remembered to deduplicate audit records. When
+/// it is reached, all are forgotten, which only causes more audit records.
 const ACCESSES_MAX: usize = 100_000;
 
 /// The tower layer that authorizes requests on a store's client listeners.
@@ -70,11 +70,11 @@ struct Shared {
     lookups: KeyspaceLookup,
     /// The local registry has caught up at least once since this store started.
     is_current: AtomicBool,
-    /// The same flag as a channel, for tasks that wait for it.
+    /// `is_current` as a channel, for tasks that wait for the local registry to catch up.
     current: watch::Sender<bool>,
-    /// The time at which the first request began to wait.
+    /// The time at which the first request began to wait for the local registry to catch up.
     first_wait: OnceLock<Instant>,
-    /// When each access was last recorded.
+    /// When each operator's access to a keyspace was last recorded in the audit log.
     accesses: Mutex<HashMap<Access, Instant>>,
 }
 
@@ -96,7 +96,7 @@ impl GuardLayer {
         Self { shared: Arc::new(shared), has_admin: true, changes: None }
     }
 
-    /// Makes a listener accept the certificates of keyspaces.
+    /// Makes a TLS listener also trust the client certificates and CAs that keyspaces accept.
     pub(crate) fn trusting_keyspaces(self, listener: Option<&ServerTls>) -> Self {
         if let Some(listener) = listener {
             listener.trust_keyspaces(Arc::new(RegistryTrust(Arc::clone(&self.shared.policy))));
@@ -104,7 +104,8 @@ impl GuardLayer {
         self
     }
 
-    /// Records changes, and operators' access to keyspaces. Audited requests are read within the memory limit of `receiving`.
+    /// Reports changes to the cluster, and operators' access to keyspaces, to `auditor`. Audited requests are
+    /// read within the memory limit of `receiving`.
     pub(crate) fn audited_by(self, auditor: Arc<dyn Auditor>, receiving: ReceivingLayer) -> Self {
         let changes = Changes::new(Arc::clone(&self.shared.policy), auditor, receiving);
         Self { changes: Some(Arc::new(changes)), ..self }
@@ -126,7 +127,7 @@ impl GuardLayer {
                 || !registry.is_closed(keyspace) && token(request.headers()).is_none() && !has_certificate())
     }
 
-    /// Returns the layer for a listener with or without the admin API.
+    /// Returns this layer for one listener. `has_admin` is whether that listener serves the admin API.
     pub(crate) fn at(self, has_admin: bool) -> Self {
         Self { has_admin, ..self }
     }
@@ -342,8 +343,8 @@ impl GuardLayer {
         {
             Box::pin(audit::finish(&*changes.auditor, record)).await;
         }
-        // No per-message checks are needed if the service will reject the request (hidden keyspace) or
-        // another store runs them.
+        // Authorization needs no recheck for each message if the service will reject the request (its
+        // keyspace is hidden from the caller), or if the forwarding store does the rechecks.
         let is_settled =
             head.extensions().get::<HiddenKeyspace>().is_some() || policy.is_checked_elsewhere(&head);
         let grant = (!is_settled).then(|| Grant::new(Arc::clone(policy), decided_by, &head));

@@ -39,7 +39,7 @@ pub(crate) struct Policy {
 /// The reason why a call is refused.
 pub(crate) enum Refusal {
     Final(Status),
-    /// The token is unknown here. It may be so new that the local registry lacks it.
+    /// The caller's token is unknown to this store. It may be so new that the local registry lacks it.
     BadToken,
 }
 
@@ -82,12 +82,13 @@ impl Policy {
         forwarded_operator(&self.registry(), &self.signer, head.headers()).is_some()
     }
 
-    /// Whether another store has authorized the request, and so also checks its messages.
+    /// Whether the store that forwarded the request has authorized it, and so also rechecks that for each
+    /// message.
     pub(crate) fn is_checked_elsewhere(&self, head: &Request<()>) -> bool {
         self.comes_from_store(head) || admitted_to(&self.signer, head.headers()).is_some()
     }
 
-    /// The operator that sends a request, authorized or not.
+    /// The operator that the request's credentials identify, whether or not it may make the call.
     pub(crate) fn caller(&self, head: &Request<()>) -> Option<Caller> {
         match identify(&self.registry(), &self.signer, head.headers(), head.extensions()) {
             Authentication::Operator(caller) => Some(caller),
@@ -111,7 +112,8 @@ impl Policy {
         Ok(caller)
     }
 
-    /// Admits a request to its keyspace, or hides the keyspace from it.
+    /// Admits a request to its keyspace. If the keyspace is private and the caller may not use it, marks it
+    /// as hidden, so that it appears not to exist.
     pub(crate) fn enter(&self, head: &mut Request<()>) -> Result<(), UnknownToken> {
         let registry = self.registry();
         if registry.operators.by_name.is_empty() {
@@ -123,7 +125,8 @@ impl Policy {
         if registry.closed.is_empty() { Ok(()) } else { enter(head, &registry, &self.signer) }
     }
 
-    /// Checks that the connection's certificate is still accepted.
+    /// Checks that the connection's client certificate is not revoked, and that the request's keyspace still
+    /// accepts it.
     pub(crate) fn check_certificate(&self, head: &Request<()>) -> Result<(), Status> {
         certificates::check(&self.registry.borrow(), head)
     }

@@ -54,19 +54,20 @@ impl Admitted {
         Self(keyspace.to_owned())
     }
 
-    /// Returns the signed admission header for forwarding to another store.
+    /// Returns a signed header which tells the next store that this store has authorized the request for its
+    /// private keyspace.
     pub(crate) async fn signed_header(&self, signer: &IdentitySigner) -> Option<HeaderValue> {
         let signed = signer.sign(&self.0, statement).await?;
         HeaderValue::from_str(&format!("{PREFIX}{signed}")).ok()
     }
 }
 
-/// Returns whether another store has admitted the request to `keyspace`.
+/// Returns whether the forwarding store has authorized the request for the private keyspace `keyspace`.
 fn is_admitted(signer: &IdentitySigner, headers: &HeaderMap, keyspace: &str) -> bool {
     admitted_to(signer, headers).is_some_and(|name| name == keyspace)
 }
 
-/// Returns the keyspace to which another store has admitted the request.
+/// Returns the private keyspace for which the forwarding store has authorized the request.
 pub(crate) fn admitted_to(signer: &IdentitySigner, headers: &HeaderMap) -> Option<String> {
     let signed = headers.get(OPERATOR)?.to_str().ok()?.strip_prefix(PREFIX)?;
     signer.read(signed, statement)
@@ -135,7 +136,7 @@ pub(crate) fn enter<B>(
     registry: &Registry,
     signer: &IdentitySigner,
 ) -> Result<(), UnknownToken> {
-    // Clear the result of an earlier attempt, which used an older registry.
+    // Clear the result of an earlier authorization of this request, which used an older registry.
     request.extensions_mut().remove::<HiddenKeyspace>();
     let authentication = identify(registry, signer, request.headers(), request.extensions());
     let caller = match &authentication {
@@ -152,7 +153,7 @@ pub(crate) fn enter<B>(
             .filter(|group| registry.is_closed(group.id()))
             .map(|group| (name.to_owned(), group.group))
     });
-    // The service rejects a malformed name.
+    // Let a request with a malformed keyspace name pass: the service rejects it.
     let Some((name, group)) = selected.ok().flatten() else { return check_token(&authentication) };
     let bound = request.extensions().get::<ConnectionInfo>().and_then(|info| info.certificate.as_deref());
     // Only stores may write the audit log.

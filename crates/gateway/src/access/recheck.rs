@@ -14,7 +14,8 @@ const REQUEST_STREAMS: [&str; 5] = [
     "/pontoon.v1.Restore/Fill",
 ];
 
-/// Other calls without a bound on their duration: the response is a stream, or waits for another client.
+/// The calls that have a single request but no bound on their duration: the response is a stream, or waits
+/// for another client.
 const LONG_RESPONSES: [&str; 8] = [
     "/etcdserverpb.KV/RangeStream",
     "/etcdserverpb.Maintenance/Snapshot",
@@ -50,8 +51,8 @@ impl RightsWatcher {
 
 fn spawn_notifier(mut registry: watch::Receiver<Arc<Registry>>) -> watch::Receiver<()> {
     let (notifier, changes) = watch::channel(());
-    // Take the baseline before the task starts, so that no change after the subscriber's first check is
-    // missed.
+    // Take the registry snapshot to compare with before the task starts, so that no change after the
+    // subscriber's first authorization check is missed.
     let mut before = Arc::clone(&registry.borrow_and_update());
     tokio::spawn(async move {
         loop {

@@ -13,7 +13,8 @@ use super::policy::Policy;
 fn accepted(registry: &Registry, record: &CertificateRecord) -> Option<Accepted> {
     let certificate = &record.certificate;
     let key = certificate.key_sha256[..].try_into().ok().filter(|_| !certificate.revoked)?;
-    // Group ids ascend, so the oldest keyspace comes first.
+    // The registry's records of the same public key. Their group ids ascend, so the oldest keyspace comes
+    // first.
     let same =
         registry.credentials.of_key(&key).into_iter().filter(|it| it.certificate.is_ca == certificate.is_ca);
     let live =
@@ -29,7 +30,8 @@ fn accepted(registry: &Registry, record: &CertificateRecord) -> Option<Accepted>
     })
 }
 
-/// The client listeners' view of the registry.
+/// Tells the TLS handshakes of the client listeners which certificates and CAs the keyspaces in the registry
+/// accept.
 #[derive(Debug)]
 pub(crate) struct RegistryTrust(pub(crate) Arc<Policy>);
 

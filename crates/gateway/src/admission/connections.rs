@@ -1,9 +1,9 @@
-//! Shares of the client listeners' connections.
+//! Divides the client listeners' connection limit among keyspaces and client addresses.
 //!
-//! A connection is billed to its client address and keyspace at its first request for a keyspace, and is then safe from eviction.
-//! The pool for such connections is smaller than the listeners' limit. All other connections (probes, operators, and those that are
-//! idle from the start or over their share) use the rest, where a new connection evicts an older one. So a probe or an operator
-//! can always connect.
+//! A connection is billed to its client address and keyspace at its first request for a keyspace, and is then
+//! safe from eviction. The pool for such connections is smaller than the listeners' limit. All other
+//! connections (probes, operators, and those that are idle from the start or over their share) use the rest,
+//! where a new connection evicts an older one. So a probe or an operator can always connect.
 
 use std::sync::{Arc, OnceLock};
 
@@ -24,7 +24,7 @@ pub(crate) fn connection_pool(connections_max: usize) -> Arc<Pool> {
 #[derive(Debug)]
 pub(super) struct Slot {
     pub(super) tenure: Arc<Tenure>,
-    /// `None` on a listener that serves no keyspaces.
+    /// The pool of connections that serve keyspaces; `None` on a listener that serves none.
     pool: Option<Arc<Pool>>,
     charge: OnceLock<Charge>,
 }
@@ -36,7 +36,8 @@ impl Slot {
 
     pub(super) fn claim(&self, tenant: Tenant) -> bool {
         let Some(pool) = self.pool.as_ref().filter(|_| self.charge.get().is_none()) else { return true };
-        // This pool is shared by client address, so the address goes into the account's `connection` field.
+        // The connection pool is divided by client address, not by connection, so the address goes into the
+        // account's `connection` field.
         let address =
             Account { connection: self.tenure.source(), tenant: tenant.0.into(), parent: None, slot: None };
         let mut charge = pool.charge(Arc::new(address));
@@ -44,8 +45,8 @@ impl Slot {
             return false;
         }
         self.tenure.protect();
-        // If a concurrent request on this connection has already set a charge, this one is dropped and
-        // released.
+        // If a concurrent request has already billed this connection to the pool, this second charge is
+        // dropped and released.
         let _ = self.charge.set(charge);
         true
     }

@@ -16,7 +16,8 @@ use tower::{Layer, Service};
 use crate::admission::receiving::ETCD_CALLS;
 use crate::admission::{Account, Charge, Pool, Tenant, metrics};
 
-/// The slots that only operators and probes may use, in addition to those for all requests.
+/// The request slots that only operators, health checks and metrics scrapes may use, in addition to those for
+/// all requests.
 const RESERVED_SLOTS: usize = 2_000;
 
 /// A connection that holds at most this many request slots counts as *light*, and may exceed its tenant's
@@ -40,7 +41,8 @@ pub(crate) struct AdmissionLayer {
     reserved: Arc<Pool>,
 }
 
-/// Returns the number of slots that a request takes.
+/// Returns the number of slots that a request takes of the limit on concurrent requests. Large headers take
+/// extra slots.
 pub(crate) fn slots_of<B>(request: &Request<B>) -> usize {
     let entry = |(name, value): (&http::HeaderName, &HeaderValue)| {
         name.as_str().len() + value.len() + HEADER_ENTRY_BYTES
@@ -83,7 +85,8 @@ impl AdmissionLayer {
         }
     }
 
-    /// Takes `slots` if the account's shares allow it. A failure is not counted as a rejection.
+    /// Takes `slots` request slots if the shares of the account's connection and tenant allow it. A failure
+    /// is not counted as a rejection in the metrics.
     pub(crate) fn try_take(&self, account: &Arc<Account>, slots: usize) -> Option<Charge> {
         let mut charge = self.slots.charge(Arc::clone(account));
         charge.try_resize(slots).then_some(charge)
@@ -104,10 +107,10 @@ impl AdmissionLayer {
     }
 }
 
-/// The slots of a request, which its response holds.
+/// The slots that a request takes of the limit on concurrent requests. Its response holds them.
 type Slots = Arc<Mutex<Charge>>;
 
-/// The request extension by which [`assign_tenant`] finds the slots.
+/// The request extension by which [`assign_tenant`] finds the request's slots, to bill them to its tenant.
 #[derive(Clone)]
 struct SlotsHandle(Weak<Mutex<Charge>>);
 
@@ -146,7 +149,7 @@ impl<S> Layer<S> for AdmissionLayer {
     }
 }
 
-/// See [`AdmissionLayer`].
+/// The service of [`AdmissionLayer`], which limits concurrent requests.
 #[derive(Clone, Debug)]
 pub(crate) struct Admission<S> {
     inner: S,
@@ -174,7 +177,7 @@ where
     }
 }
 
-/// See [`AdmissionLayer`].
+/// The response future of [`AdmissionLayer`], which limits concurrent requests.
 pub(crate) enum AdmissionFuture<F> {
     Admitted { inner: Pin<Box<F>>, slots: Option<Slots> },
     Refused,

@@ -32,7 +32,7 @@ impl PoolStats {
     }
 }
 
-/// Exports the statistics of all pools.
+/// Exports the statistics of all admission control pools as metrics.
 #[derive(Debug)]
 pub(crate) struct AdmissionMetrics;
 

@@ -19,8 +19,8 @@ use super::{Account, Tenant};
 
 /// A tenant may hold at most this many times the pool's remaining free capacity.
 const TENANT_FACTOR: usize = 7;
-/// Replaces `TENANT_FACTOR` for a charge from a light connection, which is one that holds at most
-/// `Pool::light`.
+/// Replaces `TENANT_FACTOR`, the limit on a tenant's share, when the connection that asks for more is light:
+/// it holds at most `Pool::light`.
 const LIGHT_TENANT_FACTOR: usize = 31;
 
 #[derive(Debug)]
@@ -32,11 +32,11 @@ pub(crate) struct Pool {
     stats: &'static PoolStats,
 }
 
-/// The amounts in use. Entries are removed from the maps when they reach zero.
+/// The amounts of a pool that are in use. Entries are removed from the maps when they reach zero.
 #[derive(Debug, Default)]
 struct Usage {
     total: usize,
-    /// The amounts by `(connection, tenant)`.
+    /// The amounts in use, keyed by `(connection, tenant)`.
     connections: BTreeMap<(u64, u64), usize>,
     tenants: BTreeMap<u64, usize>,
 }
@@ -67,13 +67,15 @@ fn replace<K: Ord + Copy>(
 }
 
 impl Usage {
-    /// Replaces one charge by another. Returns the new sums of the connection and of the new tenant.
+    /// Replaces a charge's `old` tenant and amount by `new`. Returns the total amounts that the connection
+    /// and the new tenant then hold.
     fn replace(&mut self, connection: u64, old: (Tenant, usize), new: (Tenant, usize)) -> (usize, usize) {
         self.total = self.total - old.1 + new.1;
         let on_connection = |(tenant, amount): (Tenant, usize)| ((connection, tenant.0), amount);
         let of_connection = replace(&mut self.connections, on_connection(old), on_connection(new));
         let of_tenant = replace(&mut self.tenants, (old.0.0, old.1), (new.0.0, new.1));
-        // Unrouted requests of different connections must not limit each other.
+        // All unrouted requests have the same tenant, but those of different connections must not limit each
+        // other.
         (of_connection, if new.0 == Tenant::UNASSIGNED { of_connection } else { of_tenant })
     }
 }
@@ -83,13 +85,13 @@ impl Pool {
         Arc::new(Self { capacity, light, usage: Mutex::default(), stats })
     }
 
-    /// Returns an empty charge.
+    /// Returns a charge of zero against this pool, billed to `account`. Resize it to take an amount.
     pub(crate) fn charge(self: &Arc<Self>, account: Arc<Account>) -> Charge {
         Charge { pool: Arc::clone(self), account, tenant: Tenant::UNASSIGNED, amount: 0 }
     }
 
-    /// Returns whether these amounts, which already include the requested increase, are within the
-    /// thresholds.
+    /// Returns whether these amounts, which already include the requested increase, are within the pool's
+    /// capacity and the shares of the connection and the tenant.
     fn allows(&self, total: usize, of_connection: usize, of_tenant: usize) -> bool {
         let Some(free) = self.capacity.checked_sub(total) else { return false };
         if of_connection <= self.light {
@@ -105,12 +107,12 @@ impl Pool {
     }
 }
 
-/// An amount of a [`Pool`], released on drop.
+/// An amount of a [`Pool`]'s resource that one account holds. It is released on drop.
 #[derive(Debug)]
 pub(crate) struct Charge {
     pool: Arc<Pool>,
     account: Arc<Account>,
-    /// The tenant that is billed; the account's tenant may have changed since.
+    /// The tenant that this charge is billed to; the account's tenant may have changed since the last resize.
     tenant: Tenant,
     amount: usize,
 }
@@ -120,7 +122,8 @@ impl Charge {
         self.amount
     }
 
-    /// Like [`Charge::try_resize`], and counts a rejection in the metrics.
+    /// Sets the charged amount like [`Charge::try_resize`], and counts a rejection in the metrics if that
+    /// fails.
     pub(crate) fn resize(&mut self, amount: usize) -> bool {
         let is_granted = self.try_resize(amount);
         if !is_granted {
@@ -133,8 +136,9 @@ impl Charge {
         self.pool.stats.rejected.fetch_add(1, Relaxed);
     }
 
-    /// Sets the amount. A decrease always succeeds. Otherwise the charge also moves to the account's current tenant; returns
-    /// `false`, and changes nothing, if that exceeds a share.
+    /// Sets the amount that is charged against the pool. A decrease always succeeds. Otherwise the charge
+    /// also moves to the account's current tenant; returns `false`, and changes nothing, if that exceeds the
+    /// tenant's or the connection's share.
     pub(crate) fn try_resize(&mut self, amount: usize) -> bool {
         let shrinks = amount < self.amount || amount == 0;
         let (old, new) =
@@ -154,7 +158,8 @@ impl Charge {
         true
     }
 
-    /// [Assigns](Account::assign) the account to `tenant` and moves the charge there. Returns `false` if that exceeds a share.
+    /// [Assigns](Account::assign) the account to `tenant` and bills the charge to that tenant. Returns
+    /// `false` if that exceeds the tenant's or the connection's share of the pool.
     pub(crate) fn assign(&mut self, tenant: Tenant) -> bool {
         self.account.assign(tenant);
         self.resize(self.amount)
@@ -179,7 +184,7 @@ mod tests {
 
     static STATS: PoolStats = PoolStats::new("test");
 
-    /// Opens a connection of `tenant` that takes all it can get, one unit at a time.
+    /// Simulates a connection of `tenant` that takes as much of the pool as it can, one unit at a time.
     fn greedy(pool: &Arc<Pool>, tenant: Tenant) -> Charge {
         let account = Account::for_connection();
         account.assign(tenant);

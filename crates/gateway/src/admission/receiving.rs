@@ -37,12 +37,14 @@ const REFUSALS: [Code; 3] = [Code::InvalidArgument, Code::ResourceExhausted, Cod
 /// A body yields to the runtime after this many messages, so that a flood of tiny ones cannot occupy a worker thread.
 const MESSAGES_PER_YIELD: usize = 256;
 
-/// Returns the charge for a buffer of `bytes`.
+/// Returns the bytes to charge against the request memory pool for a buffer of `bytes`. Small buffers are
+/// free.
 pub(crate) fn chargeable(bytes: usize) -> usize {
     if bytes > SMALL_BYTES { bytes } else { 0 }
 }
 
-/// Wraps request bodies in [`Received`].
+/// The tower layer that adds memory accounting and a timeout to request bodies, by wrapping them in
+/// [`Received`].
 #[derive(Clone, Debug)]
 pub(crate) struct ReceivingLayer {
     pool: Arc<Pool>,
@@ -73,7 +75,7 @@ impl ReceivingLayer {
         self.message_bytes_max
     }
 
-    /// Returns an empty charge for the running request.
+    /// Returns a charge of zero against the request memory pool, billed to the running request.
     pub(crate) fn charge(&self) -> Charge {
         self.pool.charge(Account::current())
     }
@@ -91,7 +93,7 @@ impl<S> Layer<S> for ReceivingLayer {
     }
 }
 
-/// See [`ReceivingLayer`].
+/// The service of [`ReceivingLayer`], which adds memory accounting and a timeout to request bodies.
 #[derive(Clone, Debug)]
 pub(crate) struct Receiving<S> {
     inner: S,
@@ -121,7 +123,7 @@ struct Framing {
     prefix: [u8; 5],
     /// The bytes received of the current message, prefix included.
     received: usize,
-    /// The highest value that `received` has had.
+    /// The most bytes received of any one message so far: the highest value that `received` has had.
     largest: usize,
     /// The limit for one message, without its prefix.
     bytes_max: usize,
@@ -167,9 +169,9 @@ pub(crate) struct Received<B> {
     body: B,
     is_stream: bool,
     framing: Framing,
-    /// The part of the latest chunk that has not been passed on.
+    /// The part of the body's latest chunk that has not been passed to the service yet.
     rest: Bytes,
-    /// The size of that chunk, all of which `rest` keeps allocated.
+    /// The size of the body's latest chunk, all of which `rest` keeps allocated.
     chunk_bytes: usize,
     total_bytes: usize,
     messages_since_yield: usize,
@@ -194,12 +196,14 @@ impl<B> Received<B> {
         }
     }
 
-    /// Returns a cell that receives the body's error, for a caller whose reader does not report it.
+    /// Returns a cell that receives the body's error, for a caller that hands the body to code that does not
+    /// report that error.
     pub(crate) fn watch_failure(&mut self) -> Arc<OnceLock<Status>> {
         Arc::clone(self.failure.get_or_insert_default())
     }
 
-    /// Releases the charge, for a reader that has freed the bytes.
+    /// Releases the body's charge against the request memory pool. Call it after freeing the bytes that were
+    /// read.
     pub(crate) fn release(&mut self) {
         self.charge.resize(0);
     }
@@ -293,7 +297,8 @@ where
 }
 
 impl<B> Drop for Received<B> {
-    /// The service holds the decoded message of a unary call until it responds, so the charge outlives the body.
+    /// The service holds the decoded message of a unary call until it responds, so the memory charge outlives
+    /// the body.
     fn drop(&mut self) {
         if !self.is_stream && self.charge.amount() > 0 {
             admission::retain(self.charge.take());

@@ -44,7 +44,7 @@ impl<S> Layer<S> for SendingLayer {
     }
 }
 
-/// See [`SendingLayer`].
+/// The service of [`SendingLayer`], which sends large responses in chunks.
 #[derive(Clone, Debug)]
 pub(crate) struct Sending<S>(S);
 
@@ -65,7 +65,7 @@ where
     }
 }
 
-/// See [`SendingLayer`].
+/// The response future of [`SendingLayer`], which sends large responses in chunks.
 pub(crate) struct SendingFuture<F>(Pin<Box<F>>);
 
 impl<F, B, E> Future for SendingFuture<F>
@@ -88,16 +88,16 @@ pub(crate) fn send<B>(mut response: Response<B>) -> Response<Sent<B>> {
 
 /// A large response that is being sent.
 struct LargeResponse {
-    /// Shared with the watchdog task that checks the client's progress.
+    /// The unsent data, shared with the watchdog task that checks whether the client keeps reading.
     shared: Arc<Mutex<Unsent>>,
     is_watched: bool,
 }
 
 /// The unsent part of a response.
 struct Unsent {
-    /// The rest of the body's latest frame.
+    /// The unsent rest of the response body's latest frame.
     bytes: Bytes,
-    /// Released when the response has been sent completely.
+    /// The response's memory charge. It is released when the response has been sent completely.
     charge: Option<ResponseCharge>,
     read_bytes: usize,
     is_dropped: bool,
@@ -126,7 +126,7 @@ impl LargeResponse {
         Self { shared: Arc::new(Mutex::new(unsent)), is_watched: false }
     }
 
-    /// Returns the next chunk of the held frame.
+    /// Returns the next chunk of the large response frame that `pass` has held back.
     fn next(&mut self) -> Option<Result<Bytes, NotRead>> {
         let mut unsent = lock(&self.shared);
         if unsent.is_dropped {
@@ -145,7 +145,8 @@ impl LargeResponse {
         Some(Ok(chunk))
     }
 
-    /// Accepts a frame from the body. Returns it if it fits in one chunk, and holds it otherwise.
+    /// Accepts a frame from the response body. Returns it if it fits in one chunk, and otherwise holds it for
+    /// `next` to send in chunks.
     fn pass(&mut self, bytes: Bytes) -> Option<Bytes> {
         if !self.is_watched {
             self.is_watched = true;

@@ -53,7 +53,7 @@ impl Connections {
     }
 }
 
-/// The channels of one store. Cheap to clone.
+/// This store's gRPC channels to the other stores. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Channels(Arc<Shared>);
 
@@ -69,15 +69,17 @@ impl Channels {
         Self(Arc::new(Shared { registry, dialer, open: Mutex::default() }))
     }
 
-    /// Returns a channel for an occasional short call of this store. It connects on first use, and reconnects when necessary.
+    /// Returns a channel to `store`, for an occasional short call that this store makes itself. It connects
+    /// on first use, and reconnects when necessary.
     ///
     /// # Errors
-    /// The store has not announced its client address. Nothing was sent.
+    /// `store` has not announced its client address. Nothing was sent.
     pub(crate) fn to(&self, store: StoreId) -> Result<Channel, Status> {
         self.reserve(store, Traffic::Own).map(|(channel, _)| channel)
     }
 
-    /// Returns a channel that has capacity for one more stream. Hold the slot until the call has ended.
+    /// Returns a channel to `store` that has capacity for one more stream, and the slot that reserves that
+    /// capacity. Hold the slot until the call has ended.
     ///
     /// # Errors
     /// As for [`Channels::to`].
@@ -113,7 +115,7 @@ mod tests {
     #[tokio::test]
     async fn a_further_connection_is_opened_only_while_the_others_are_full() {
         let mut connections = Connections::default();
-        // The channels are lazy and never used.
+        // The channels connect lazily and are never used, so the address does not matter.
         let dial = || StoreDialer::default().channel("127.0.0.1:1");
         let mut slots: Vec<_> = (0..2 * STREAMS_MAX).map(|_| connections.reserve(dial).unwrap()).collect();
         assert_eq!(connections.0.len(), 2);

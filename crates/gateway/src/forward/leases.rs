@@ -48,7 +48,8 @@ impl LeaderLeases {
             request.metadata_mut().insert(VOUCHED, signed_user);
         }
         let is_closed = self.registry.borrow().is_closed(group);
-        // This store has already admitted the request to the keyspace.
+        // Tell the leader that this store has already authorized the request for the private (closed)
+        // keyspace.
         if is_closed
             && let Some(identity) = Admitted::to(&name).signed_header(&self.signer).await
             && let Ok(identity) = MetadataValue::try_from(identity.as_bytes())
@@ -72,7 +73,8 @@ impl LeasesElsewhere for LeaderLeases {
         requests: Request<mpsc::Receiver<LeaseKeepAliveRequest>>,
     ) -> Result<Streaming<LeaseKeepAliveResponse>, Status> {
         let (channel, slot) = self.channels.reserve(leader, Traffic::Own)?;
-        // The request stream lives as long as the call, so it holds the slot.
+        // The request stream lives as long as the call, so it holds the slot that counts the call towards its
+        // connection's stream limit.
         let requests = requests.map(|requests| {
             ReceiverStream::new(requests).inspect(move |_| {
                 let _held = &slot;

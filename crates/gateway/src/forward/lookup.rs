@@ -19,43 +19,47 @@ use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tonic::Status;
 
-/// The minimum interval between the starts of two barriers. The client of a new keyspace hardly notices it, and it limits
-/// the load of unknown names on the meta group to 50 barriers per second.
+/// The minimum interval between the starts of two read barriers on the registry. The client of a new keyspace
+/// hardly notices it, and it limits the load of unknown keyspace names on the meta group to 50 barriers per
+/// second.
 const BARRIER_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The timeout of a barrier: long enough for an election, and shorter than a client's timeout.
+/// The timeout of a read barrier on the registry: long enough for an election, and shorter than a client's
+/// timeout.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The most lookups that wait at a time. Without this limit, unknown names could take all request slots while the registry
-/// has no quorum.
+/// The most keyspace lookups that wait at a time. Without this limit, requests for unknown keyspace names
+/// could take all request slots while the registry has no quorum.
 const WAITING_MAX: usize = 1024;
 
-/// The state of the latest barrier.
+/// The state of the latest read barrier on the registry.
 #[derive(Debug, Default)]
 struct LastBarrier {
-    /// The number of the last barrier that ended. Barriers are numbered from 1 in the order in which they start.
+    /// The number of the last read barrier that ended. Barriers are numbered from 1 in the order in which
+    /// they start.
     number: u64,
-    /// Whether that barrier succeeded.
+    /// Whether the last read barrier that ended was successful.
     succeeded: bool,
-    /// The start time of the last barrier, even if it was cancelled.
+    /// The start time of the last read barrier, even if it was cancelled.
     started: Option<Instant>,
 }
 
-/// Coalesces concurrent callers into shared barriers.
+/// Lets concurrent callers share one read barrier.
 #[derive(Debug, Default)]
 struct SharedBarrier {
-    /// The number of barriers that have started.
+    /// The number of read barriers that have started.
     started: AtomicU64,
-    /// The holder of this lock runs the next barrier, unless a barrier that started after the holder's call
-    /// has already ended.
+    /// The holder of this lock runs the next read barrier, unless a barrier that started after the holder
+    /// called `pass` has already ended.
     last: Mutex<LastBarrier>,
 }
 
 impl SharedBarrier {
-    /// Waits for a barrier that starts after this call. Returns `false` if the barrier failed.
+    /// Waits for a read barrier that starts after this call. Returns `false` if the barrier failed.
     ///
     /// # Cancel safety
-    /// If the future that runs a barrier is dropped, that barrier never counts as ended, and the next waiter starts another.
+    /// If the future that runs a barrier is dropped, that barrier never counts as ended, and the next waiter
+    /// starts another.
     async fn pass(&self, barrier: impl AsyncFnOnce() -> bool) -> bool {
         let seen = self.started.load(Ordering::SeqCst);
         let mut last = self.last.lock().await;
@@ -156,7 +160,7 @@ mod tests {
         let first = ask();
         tokio::time::sleep(Duration::from_millis(1)).await;
         assert_eq!(runs.load(Ordering::SeqCst), 1);
-        // These arrive while the first barrier is in flight, so they cannot use its result.
+        // These callers arrive while the first read barrier is in flight, so they cannot use its result.
         let late: Vec<_> = (0..500).map(|_| ask()).collect();
         first.await.unwrap();
         let start = Instant::now();

@@ -34,9 +34,10 @@ pub(super) struct ForwardedBody {
 }
 
 struct State {
-    /// `None` once the stream was cancelled or has broken.
+    /// The upstream store's response body; `None` once the stream was cancelled or has broken.
     upstream: Option<Body>,
-    /// The time of the first frame since the upstream buffer was last empty.
+    /// Since when the client has lagged: the time of the first frame after the buffer of data from the
+    /// upstream store was last empty.
     lags_since: Option<Instant>,
     is_watched: bool,
     charge: Charge,
@@ -53,8 +54,9 @@ impl ForwardedBody {
     }
 }
 
-/// Runs until the stream has caught up, has been charged for its buffered data, or has been cancelled. It is
-/// a separate task, because the body is not polled while the client is not reading.
+/// Watches a forwarded stream whose client lags, until the client has caught up, has been charged for the
+/// buffered data, or has had its stream cancelled. It is a separate task, because the body is not polled
+/// while the client is not reading.
 async fn watchdog(state: Weak<Mutex<State>>, mut deadline: Instant) {
     loop {
         tokio::time::sleep_until(deadline).await;

@@ -33,12 +33,13 @@ use crate::telemetry::calls::{Calls, Counters};
 pub(crate) struct KeyspaceEndpoint {
     pub(crate) node: Node,
     pub(crate) calls: Arc<Calls>,
-    /// The store's default limits; `None` if the endpoint is disabled.
+    /// The store's default keyspace limits; `None` if `/metrics/keyspace` is disabled.
     pub(crate) limits: Option<Limits>,
 }
 
 impl KeyspaceEndpoint {
-    /// Serves a scrape. `services` must include etcd's `Maintenance` service, which authorizes it.
+    /// Serves a scrape of one keyspace's metrics. `services` must include etcd's `Maintenance` service, which
+    /// authorizes it.
     pub(crate) async fn scrape(
         self: Arc<Self>,
         services: Routes,

@@ -23,12 +23,12 @@ use crate::tls::Tls;
 
 /// The exponents of the buckets' upper bounds, from 2^7 microseconds (128) to 2^24 (17 seconds).
 const DOUBLINGS: std::ops::RangeInclusive<u32> = 7..=24;
-/// Only this many keyspaces get a series, to bound the cardinality.
+/// A per-keyspace metric has a series for at most this many keyspaces, to bound the cardinality.
 const KEYSPACES_NAMED: usize = 20;
 
-/// The sources of the metrics.
+/// The parts of a store from which its metrics are read.
 pub struct Measured {
-    /// The store.
+    /// The store's node, which runs its Raft groups.
     pub node: Node,
     /// The store's key-value engine.
     pub engine: Engine,
@@ -36,7 +36,7 @@ pub struct Measured {
     pub registry: watch::Receiver<Arc<Registry>>,
     /// The request latencies.
     pub requests: RequestTimes,
-    /// The statistics of the last minute.
+    /// The store's latencies and busiest groups of the last minute.
     pub lately: Arc<RecentStats>,
     /// The certificates of the listeners.
     pub tls: Tls,

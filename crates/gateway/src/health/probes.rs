@@ -23,7 +23,8 @@ enum Check {
     /// No essential component has failed. A store that is starting or waiting for a quorum is alive.
     Alive,
     SerializableRead,
-    /// After a start, this also waits until the replicas of all keyspaces have caught up.
+    /// A linearizable read succeeds. After the store starts, this check also waits until the replicas of all
+    /// keyspaces have caught up.
     LinearizableRead,
     NonLearner,
     DataCorruption,

@@ -12,7 +12,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use tokio::sync::watch;
 
-/// Only this many keyspaces get a series, to bound the cardinality.
+/// Only this many keyspaces, those closest to their quotas, get a metric series. That bounds the cardinality.
 const FULLEST_MAX: usize = 20;
 
 #[derive(Debug)]

@@ -41,7 +41,8 @@ pub fn exercise(data: &[u8]) {
         let text = printed(call.request, &wire).expect("the parser writes valid protobuf");
         let again = parsed(&text).expect("the parser reads what the printer writes");
         assert_eq!(again, wire, "a round trip changes {}", text.escape_ascii());
-        // serde_json and prost have lower depth limits.
+        // Check only shallow messages with serde_json and prost, which have lower depth limits than the
+        // gateway.
         if text.iter().filter(|byte| b"[{".contains(byte)).count() < 100 {
             serde_json::from_slice::<serde_json::Value>(&text).expect("the printer writes valid JSON");
             assert!(path != TXN || TxnRequest::decode(&wire[..]).is_ok());

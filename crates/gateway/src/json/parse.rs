@@ -323,7 +323,7 @@ fn put_base64(out: &mut Vec<u8>, text: &[u8]) -> bool {
         return true;
     }
     out.truncate(begin);
-    // Some encoders use the URL-safe alphabet or insert line breaks.
+    // Some base64 encoders use the URL-safe alphabet or insert line breaks.
     let text: Vec<u8> = text.iter().copied().filter(|b| !matches!(b, b'\r' | b'\n')).collect();
     let found = STANDARD.decode(&text).or_else(|_| FOR_URLS.decode(&text));
     found.is_ok_and(|found| {

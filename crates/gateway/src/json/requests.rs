@@ -31,7 +31,7 @@ pub(super) struct Requests {
     /// The length of the prefix of `text` that has been translated.
     consumed: usize,
     end: ObjectEnd,
-    /// `source` has ended.
+    /// Whether the HTTP body `source` has ended.
     has_ended: bool,
     is_done: bool,
     has_yielded: bool,
@@ -194,7 +194,7 @@ impl http_body::Body for Requests {
                 return this.emit(frame(this.call, &rest));
             }
             let Poll::Ready(next) = Pin::new(&mut this.source).poll_frame(cx) else {
-                // A stream may be idle between requests.
+                // A stream may be idle between requests, so the receive timeout does not run then.
                 if this.call.streams_requests && this.text.is_empty() {
                     return Poll::Pending;
                 }

@@ -39,7 +39,7 @@ where
         Some(self.buffered.split_to(length))
     }
 
-    /// The next message; `None` after the last, if the call has succeeded.
+    /// Polls for the response's next gRPC message; `None` after the last, if the call has succeeded.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         loop {
             if let Some(message) = self.next_complete() {
@@ -103,7 +103,7 @@ where
         Self { messages: Messages::new(body), call, first: None, is_done: false, _extensions: extensions }
     }
 
-    /// The next line.
+    /// Polls for the next response message, as a line of JSON.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         let Some(message) = ready!(self.messages.poll(cx)) else { return Poll::Ready(None) };
         let line = message.and_then(|message| {

@@ -9,15 +9,15 @@ use std::sync::LazyLock;
 use http::Uri;
 use prost::Message as _;
 
-/// The schema of this build.
+/// The gRPC methods and message types that the JSON gateway of this build serves.
 pub(super) static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
     Schema::read(pontoon_proto::DESCRIPTORS).expect("a test reads the descriptors that are built in")
 });
 
-/// An index into [`Schema::shapes`].
+/// Identifies a message type by its index in [`Schema::shapes`].
 pub(super) type TypeId = usize;
 
-/// The calls, and all types that are reachable from them.
+/// The gRPC methods that have an HTTP path, and all message and enum types that are reachable from them.
 #[derive(Debug, Default)]
 pub(super) struct Schema {
     shapes: Vec<MessageType>,
@@ -48,9 +48,9 @@ pub(super) struct MessageType {
 pub(super) struct Field {
     pub(super) number: u32,
     name: String,
-    /// The name in camel case.
+    /// The field's name in camel case.
     camel: String,
-    /// The name with its quotes and colon.
+    /// The field's name as it is printed in JSON, with its quotes and colon.
     pub(super) label: Vec<u8>,
     pub(super) kind: Kind,
     pub(super) is_repeated: bool,
@@ -184,7 +184,7 @@ impl<'a> Reader<'a> {
     }
 
     fn field(&mut self, field: &descriptor::Field) -> Result<Field, SchemaError> {
-        // `google.protobuf.FieldDescriptorProto.Type`
+        // The numbers are those of the enum `google.protobuf.FieldDescriptorProto.Type`.
         let kind = match field.kind {
             3 => Kind::Int64,
             4 => Kind::Uint64,
@@ -209,7 +209,7 @@ impl<'a> Reader<'a> {
             name: field.name.clone(),
             camel: field.json_name.clone(),
             kind,
-            // `LABEL_REPEATED`
+            // 3 is protobuf's `LABEL_REPEATED`.
             is_repeated: field.label == 3,
         })
     }
@@ -303,7 +303,7 @@ mod descriptor {
         pub(super) server_streaming: bool,
     }
 
-    /// `google/api/annotations.proto`
+    /// A method's options: only the HTTP rule from `google/api/annotations.proto`.
     #[derive(Clone, PartialEq, prost::Message)]
     pub(super) struct Options {
         #[prost(message, optional, tag = "72295728")]

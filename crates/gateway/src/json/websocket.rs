@@ -133,7 +133,7 @@ impl HttpBody for RequestBody {
     }
 }
 
-/// The next input from the client.
+/// The next input from the WebSocket client.
 #[derive(Debug, PartialEq, Eq)]
 enum Input {
     /// A chunk of a message.
@@ -175,7 +175,8 @@ impl Socket {
                 match reader.next().await? {
                     Input::Data { chunk, is_last } => {
                         if let Some(texts) = &texts {
-                            // Sending fails if the call has ended; the response reports why.
+                            // Sending the chunk to the service fails if the call has ended; the call's
+                            // response reports why.
                             let _ = texts.send(chunk.into()).await;
                         }
                         // The body of a unary call ends with its first message.
@@ -239,7 +240,7 @@ async fn send(writer: &mut (impl AsyncWrite + Unpin), kind: u8, payload: &[u8]) 
 /// Decodes the client's frames.
 struct Reader<R> {
     io: R,
-    /// The limit for one message.
+    /// The size limit for one WebSocket message.
     bytes_max: usize,
     /// The declared size of the current message's frames so far; `None` between messages.
     message_bytes: Option<usize>,
@@ -250,7 +251,7 @@ struct Reader<R> {
 /// The unread part of a frame.
 struct Payload {
     remaining: usize,
-    /// Rotated so that its first byte applies to the next byte of the payload.
+    /// The frame's masking key, rotated so that its first byte applies to the next byte of the payload.
     mask: [u8; 4],
     is_final: bool,
 }
@@ -390,7 +391,7 @@ mod tests {
         let text: Vec<u8> = (0..50_000).map(|n| (n % 251) as u8).collect();
         let mut frame = masked(FINAL | TEXT, &text);
         frame.splice(1..2, [MASKED | 126].into_iter().chain(50_000_u16.to_be_bytes()));
-        // The first part ends within the mask's cycle.
+        // Split the frame in the middle of a repetition of its four-byte masking key.
         let (first, second) = frame.split_at(1_001);
         let (mut reader, mut chunks) = (Reader::new(first.chain(second), 100_000), Vec::new());
         while let Ok(Input::Data { chunk, is_last }) = reader.next().await {

@@ -245,7 +245,7 @@ mod tests {
     async fn a_connection_made_just_before_shutdown_gets_goaway_and_no_reset() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound");
-        // Connected, and not accepted yet.
+        // These clients connect before the server has accepted any connection.
         let mut clients = Vec::new();
         for _ in 0..20 {
             let mut socket = TcpStream::connect(address).await.expect("listened to");

@@ -36,7 +36,7 @@ use crate::tls::CertificateLayer;
 /// takes longer than this to commit.
 const RECHECK_AFTER: Duration = Duration::from_micros(100);
 
-/// The layers whose checks the fast path runs.
+/// The tower layers whose checks the fast path runs inline.
 pub(crate) struct FastPath {
     pub(crate) admission: AdmissionLayer,
     pub(crate) times: TimesLayer,
@@ -51,7 +51,7 @@ pub(crate) struct FastPath {
 /// The parsed headers that identical calls on one connection share.
 pub(crate) struct Head {
     pub(crate) request: Request<()>,
-    /// The call, if these requests may take the fast path.
+    /// The kind of KV call, if requests with these headers may take the fast path.
     pub(crate) eligible_call: Option<SmallCall>,
     pub(crate) method: Option<&'static GrpcMethod>,
 }
@@ -86,7 +86,8 @@ fn eligible_call<B>(request: &Request<B>) -> Option<SmallCall> {
 }
 
 impl FastPath {
-    /// Adds the extensions that the layers would add and that are constant on a connection.
+    /// Adds the request extensions that the tower layers would add and that are constant on a connection.
+    /// Returns the kind of call if the request may take the fast path.
     pub(crate) fn prepare(&self, request: &mut Request<()>) -> Option<SmallCall> {
         let call = eligible_call(request)?;
         note_authority(request);
@@ -96,7 +97,7 @@ impl FastPath {
         self.certificates.prepare(request).ok().map(|()| call)
     }
 
-    /// Returns `Some` if all layers would pass the request unchanged now.
+    /// Admits a request to the fast path, if all tower layers would pass it unchanged now.
     pub(crate) fn admit(&self, head: &Head) -> Option<Admitted> {
         let (call, request) = (head.eligible_call?, &head.request);
         // Requests get tracing spans only at DEBUG level, and only the layer stack creates them.
@@ -110,7 +111,7 @@ impl FastPath {
         Some(Admitted { call, method: head.method?, keyspace })
     }
 
-    /// Serves a request.
+    /// Serves a request that was admitted to the fast path.
     pub(crate) fn answer(
         self: Arc<Self>,
         head: Arc<Head>,

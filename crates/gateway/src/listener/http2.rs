@@ -20,10 +20,12 @@ use crate::listener::fast_path::{self, FastPath};
 use crate::protocol::deadline::{TIMEOUT, time_left};
 use crate::protocol::methods;
 
-/// The hard limit on the buffers of one client connection, regardless of its share: 32 unread streams with full windows.
+/// The hard limit on the buffers of one client connection, regardless of its share of the memory pool: 32
+/// unread streams with full windows.
 const BUFFER_BYTES_MAX: usize = 64 << 20;
 
-/// Buffers up to this size are not charged. It exceeds one read from the socket, so pipelined small requests are never reset.
+/// A connection's buffers are not charged against the memory pool up to this size. It exceeds one read from
+/// the socket, so pipelined small requests are never reset.
 const FREE_BUFFER_BYTES: usize = 64 << 10;
 
 /// The services and settings of one listener.
@@ -31,12 +33,12 @@ pub(crate) struct ListenerState {
     pub(crate) service: BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>,
     fast_path: Option<Arc<FastPath>>,
     pub(crate) rules: Rules,
-    /// HTTP/1.1 is served, too.
+    /// Whether the listener also serves HTTP/1.1.
     pub(crate) has_http1: bool,
     /// Whether this is the peer listener. Its buffers have a fixed budget, so that clients cannot starve
     /// other stores of memory.
     is_for_peers: bool,
-    /// The connections that serve keyspaces; see `admission/connections.rs`.
+    /// The pool that limits the connections that serve keyspaces; see `admission/connections.rs`.
     pub(crate) connections: Option<Arc<Pool>>,
 }
 
@@ -67,7 +69,7 @@ impl ListenerState {
     }
 }
 
-/// One connection.
+/// One accepted connection.
 pub(crate) struct Client {
     pub(crate) state: Arc<ListenerState>,
     pub(crate) info: ConnectionInfo,
@@ -77,12 +79,12 @@ pub(crate) struct Client {
 /// The parsed headers that identical calls on one connection share, and their admission state.
 pub(crate) struct Head {
     parsed: Arc<fast_path::Head>,
-    /// The admission account of these requests on the fast path, and the number of request slots that each
-    /// takes.
+    /// The admission account for fast-path requests with these headers, and the number of request slots that
+    /// each takes.
     fast_path: OnceLock<(Arc<Account>, usize)>,
 }
 
-/// Charges a connection's buffers to [`REQUEST_BYTES`].
+/// Charges a connection's buffers against [`REQUEST_BYTES`], the memory pool for requests.
 #[derive(Debug)]
 struct SharedBudget(Charge);
 

@@ -65,9 +65,9 @@ const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 /// The services and state behind a store's client listeners.
 #[derive(Debug)]
 pub struct ClientServices {
-    /// The store.
+    /// The store's node, which runs its Raft groups.
     pub node: Node,
-    /// The current registry.
+    /// The current registry of the cluster's stores, groups and operators.
     pub registry: watch::Receiver<Arc<Registry>>,
     /// The keyspaces on this store.
     pub directory: Arc<KeyspaceDirectory>,
@@ -107,7 +107,7 @@ impl From<UnixListener> for Listener {
 /// A client listener and its settings.
 #[derive(Debug)]
 pub struct ListenerConfig {
-    /// The socket.
+    /// The listening socket.
     pub listener: Listener,
     /// The keyspace that the listener is bound to.
     pub keyspace: Option<String>,
@@ -218,7 +218,7 @@ impl ClientServer {
         BoxCloneService::new(service)
     }
 
-    /// Exports a trace of each request.
+    /// Exports a trace span of each request to `traces`, if that is given.
     #[must_use]
     pub fn traced_by(self, traces: Option<Traces>) -> Self {
         Self { traces, ..self }

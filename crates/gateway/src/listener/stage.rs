@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-/// The stages, in order.
+/// The stages of a store's startup, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
     /// The store performs the startup handshake with its peers. A store with a stale data directory must not take part in
@@ -21,14 +21,15 @@ pub enum Stage {
 pub struct Stages(watch::Receiver<Stage>);
 
 impl Stages {
-    /// Returns the sender that advances the stage, and a view at the first stage.
+    /// Returns the sender that advances a store's startup stage, and a read-only view that begins at the
+    /// first stage.
     #[must_use]
     pub fn at_start() -> (watch::Sender<Stage>, Self) {
         let (progress, stage) = watch::channel(Stage::Meets);
         (progress, Self(stage))
     }
 
-    /// Whether clients are served.
+    /// Whether the store has completed its startup and serves clients.
     #[must_use]
     pub fn serves(&self) -> bool {
         *self.0.borrow() == Stage::Serves

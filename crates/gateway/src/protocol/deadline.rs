@@ -27,7 +27,7 @@ impl<S> Layer<S> for DeadlineLayer {
     }
 }
 
-/// See [`DeadlineLayer`].
+/// The service of [`DeadlineLayer`], which enforces `grpc-timeout`.
 #[derive(Clone, Debug)]
 pub(crate) struct Deadline<S> {
     inner: S,
@@ -54,7 +54,7 @@ where
     }
 }
 
-/// See [`DeadlineLayer`].
+/// The response future of [`DeadlineLayer`], which enforces `grpc-timeout`.
 pub(crate) struct DeadlineFuture<F> {
     inner: F,
     timer: Option<Pin<Box<Sleep>>>,
@@ -83,7 +83,7 @@ where
 /// A stream of responses that ends at its deadline.
 struct Expiring {
     body: Body,
-    /// `None` once the stream has ended.
+    /// Fires at the call's deadline; `None` once the stream has ended.
     timer: Option<Pin<Box<Sleep>>>,
 }
 
@@ -95,7 +95,7 @@ impl http_body::Body for Expiring {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        // The timer comes first, because a busy stream is never pending.
+        // Check the deadline before polling the body, because a busy stream is never pending.
         if self.timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
             *self = Self { body: Body::default(), timer: None };
             let mut trailers = HeaderMap::new();

@@ -51,7 +51,7 @@ fn inflate(member: &[u8], bytes_max: usize) -> Result<Bytes, Status> {
     if size > bytes_max {
         return Err(too_long(size, bytes_max));
     }
-    // The spare byte reveals content that is longer than declared.
+    // Allocate one spare byte, which reveals content that is longer than the gzip trailer declares.
     let mut message = vec![0; PREFIX_BYTES + size + 1];
     message[1..PREFIX_BYTES].copy_from_slice(&declared.to_be_bytes());
     let (content, flags) = (&mut message[PREFIX_BYTES..], TINFL_FLAG_USING_NON_WRAPPING_OUTPUT_BUF);
@@ -65,7 +65,8 @@ fn inflate(member: &[u8], bytes_max: usize) -> Result<Bytes, Status> {
 
 /// A request body whose compressed messages are replaced by their content.
 pub(super) struct Inflated {
-    /// Charges and times the compressed bytes, which wait in `buffer` until their message is complete.
+    /// The compressed body. It applies memory accounting and the receive timeout to the compressed bytes,
+    /// which wait in `buffer` until their message is complete.
     source: Received<Body>,
     buffer: BytesMut,
     bytes_max: usize,
@@ -122,7 +123,8 @@ impl http_body::Body for Inflated {
 }
 
 impl Drop for Inflated {
-    /// Only the uncompressed message stays in memory until the call ends, and an inner layer charges that.
+    /// Releases the memory charge for the compressed bytes. Only the uncompressed message stays in memory
+    /// until the call ends, and an inner layer charges that.
     fn drop(&mut self) {
         self.source.release();
     }

@@ -8,7 +8,7 @@ use prost_types::FileDescriptorSet;
 
 #[derive(Debug)]
 pub(crate) struct GrpcMethod {
-    /// The position in [`all`].
+    /// The method's index in [`all`], the table of all methods.
     pub(crate) index: usize,
     /// The service name with its package, such as `etcdserverpb.KV`.
     pub(crate) service: String,

@@ -22,7 +22,7 @@ use crate::protocol::methods::{self, GrpcMethod};
 /// The number of gRPC status codes.
 pub(crate) const CODES: usize = 17;
 
-/// The counters of a keyspace are dropped when it has not been scraped for this long.
+/// The call counters of a keyspace are dropped when its metrics have not been scraped for this long.
 const UNSCRAPED_MAX: Duration = Duration::from_secs(3600);
 
 /// gRPC reports a malformed request as INTERNAL. These are the beginnings of such messages from prost, tonic and `protocol.rs`.
@@ -82,7 +82,8 @@ impl Counters {
 pub(crate) struct Calls {
     /// Calls of this store's own clients, including those that it forwards.
     pub(crate) store: Counters,
-    /// Calls that this store serves, for the keyspaces that are scraped; with the time of the last scrape.
+    /// The counters of the calls that this store serves, for each keyspace whose metrics are scraped, with
+    /// the time of the last scrape.
     keyspaces: RwLock<HashMap<GroupId, (Arc<Counters>, Instant)>>,
     /// Whether any keyspace has been scraped. Until then, calls skip the lock on `keyspaces`.
     is_scraped: AtomicBool,
@@ -132,7 +133,7 @@ pub(crate) struct Call {
 }
 
 impl Call {
-    /// Also counts the call for `keyspace`, if that is scraped.
+    /// Also counts the call for `keyspace`, if that keyspace's metrics are being scraped.
     pub(crate) fn assign(&mut self, keyspace: GroupId) {
         if !self.calls.is_scraped.load(Relaxed) {
             return;
@@ -163,7 +164,7 @@ impl Call {
         }
     }
 
-    /// Ends the call if `headers` have its status.
+    /// Counts the call as ended if `headers` contain its gRPC status.
     fn end_by(call: &mut Option<Self>, headers: &HeaderMap) {
         if let Some(status) = Status::from_header_map(headers)
             && let Some(call) = call.take()
@@ -197,7 +198,7 @@ pub(crate) fn observe<B>(mut call: Option<Call>, response: Response<B>) -> Respo
     response.map(|body| Observed { body, call })
 }
 
-/// See [`observe`].
+/// A response body that counts its call by the gRPC status in its trailers. See [`observe`].
 #[derive(Debug)]
 pub(crate) struct Observed<B> {
     body: B,
@@ -245,7 +246,7 @@ impl<S> Layer<S> for CallsLayer {
     }
 }
 
-/// See [`CallsLayer`].
+/// The service of [`CallsLayer`], which counts calls by method and status code.
 #[derive(Clone, Debug)]
 pub(crate) struct Counted<S> {
     inner: S,
@@ -275,7 +276,7 @@ where
     }
 }
 
-/// See [`CallsLayer`].
+/// The response future of [`CallsLayer`], which counts calls by method and status code.
 #[derive(Debug)]
 pub(crate) struct CountedFuture<F> {
     inner: F,

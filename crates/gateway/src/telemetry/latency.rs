@@ -108,7 +108,7 @@ impl RequestTimes {
         all.filter(|(_, _, times)| times.count() > 0)
     }
 
-    /// Returns the combined latencies of all methods with this effect.
+    /// Returns the combined latencies of all methods with this effect on keys: read, write or other.
     #[must_use]
     pub fn of(&self, effect: Effect) -> Times {
         let all = self.each().filter(|(method, _, _)| method.effect == effect);
@@ -149,7 +149,7 @@ impl<S> Layer<S> for TimesLayer {
     }
 }
 
-/// See [`TimesLayer`].
+/// The service of [`TimesLayer`], which measures request latencies.
 #[derive(Clone, Debug)]
 pub(crate) struct Timed<S> {
     inner: S,
@@ -197,7 +197,7 @@ impl Drop for Running {
     }
 }
 
-/// See [`TimesLayer`].
+/// The response future of [`TimesLayer`], which measures request latencies.
 #[derive(Debug)]
 pub(crate) struct TimedFuture<F> {
     inner: F,

@@ -16,11 +16,12 @@ use pontoon_raft_core::types::{GroupId, LogIndex};
 use crate::telemetry::latency::{Effect, RequestTimes};
 use crate::tenancy::Snapshot;
 
-/// The sampling interval.
+/// The interval between two samples of the latency histograms.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of samples kept: those of one minute, plus the one before.
 const SAMPLES_MAX: usize = 13;
-/// A store has many groups, so their commit indexes are sampled only once per this many samples.
+/// A store has many groups, so their commit indexes are sampled only once per this many samples of the
+/// latency histograms.
 const SAMPLES_PER_GROUP_SAMPLE: usize = 6;
 
 /// The most keyspaces whose queueing time is reported separately.
@@ -37,7 +38,8 @@ struct Sample {
 /// The admin API's names for the entries of `Sample::times`.
 const NAMES: [&str; 3] = ["write", "read", "sync"];
 
-/// The groups that changed in the last completed interval, with their commit indexes before the change.
+/// The groups that changed in the last completed sampling interval, with their commit indexes before the
+/// change.
 #[derive(Debug)]
 struct Progress {
     began: Instant,
@@ -45,7 +47,7 @@ struct Progress {
     commits: GroupMap<LogIndex>,
 }
 
-/// Samples the statistics of one store periodically.
+/// The latencies and busiest groups of one store over the last minute, computed from periodic samples.
 #[derive(Debug)]
 pub struct RecentStats {
     node: Node,
@@ -54,12 +56,12 @@ pub struct RecentStats {
     /// The groups that changed in the last completed interval between two samples of the commit indexes.
     /// Including that interval makes each report cover at least half a minute.
     groups: Mutex<Progress>,
-    /// The groups that have changed since the interval in `groups` ended.
+    /// The groups that have changed since their commit indexes were last sampled into `groups`.
     changed: ChangedGroups,
 }
 
 impl RecentStats {
-    /// Creates the sampler and takes the first sample.
+    /// Creates the statistics, and takes the first sample of the latency histograms.
     pub fn new(node: Node, requests: RequestTimes) -> Arc<Self> {
         let (now, changed) = (Instant::now(), node.changed_groups());
         let groups = Mutex::new(Progress { began: now, ended: now, commits: GroupMap::default() });
@@ -68,7 +70,7 @@ impl RecentStats {
         Arc::new(recent)
     }
 
-    /// Runs the sampling loop forever.
+    /// Samples the latency histograms and the groups' commit indexes periodically. Runs forever.
     pub async fn watch(self: Arc<Self>) {
         for n in 1_usize.. {
             tokio::time::sleep(SAMPLE_INTERVAL).await;
@@ -91,7 +93,8 @@ impl RecentStats {
         if samples.len() > SAMPLES_MAX
             && let Some(oldest) = samples.pop_front()
         {
-            // A keyspace that queues again starts a new histogram, which must not be compared with the old one.
+            // Remove idle keyspaces from the samples too. If one waits in the fair queue again, it starts a
+            // new histogram, which must not be compared with the old one.
             for idle in self.requests.fair_queue().waits().forget_idle(&oldest.waits) {
                 for sample in samples.iter_mut() {
                     sample.waits.by_keyspace.remove(&idle);
@@ -100,7 +103,7 @@ impl RecentStats {
         }
     }
 
-    /// Returns the current state, and the oldest one within the last minute.
+    /// Returns a fresh sample of the histograms, and the oldest sample within the last minute.
     fn now_and_before(&self) -> (Sample, Sample) {
         let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
         let now = self.now();
@@ -108,7 +111,8 @@ impl RecentStats {
         (now, before)
     }
 
-    /// Returns the keyspaces that queued longest within the last minute, with their waits.
+    /// Returns the keyspaces whose requests waited longest in the fair queue within the last minute, with
+    /// their wait times.
     pub(crate) fn queued(&self) -> Vec<(GroupId, Times)> {
         let (now, before) = self.now_and_before();
         now.waits.longest_since(&before.waits, QUEUED_KEYSPACES_MAX)

@@ -101,7 +101,8 @@ pub(crate) struct Parent {
 }
 
 impl Parent {
-    /// Parses `00-TRACE-SPAN-FLAGS`, all in hexadecimal. A malformed header is treated as absent.
+    /// Parses the `traceparent` header: `00-TRACE-SPAN-FLAGS`, all in hexadecimal. A malformed header is
+    /// treated as absent.
     pub(crate) fn read(headers: &HeaderMap) -> Option<Self> {
         let mut parts = headers.get(PARENT)?.to_str().ok()?.split('-');
         let mut hex = |digits: usize| {

@@ -27,9 +27,9 @@ const PREFIX_BYTES: usize = 5;
 pub(crate) enum Call {
     Range,
     Txn,
-    /// A call that always writes.
+    /// A call that is always scheduled as a write, such as `Put` or `LeaseGrant`.
     Write,
-    /// A call that always scans.
+    /// A call that is always scheduled as a scan (a large read), such as `RangeStream`.
     Scan,
 }
 
@@ -80,7 +80,8 @@ impl Call {
     /// charged by its size; the service reports the error.
     pub(super) fn classify(self, message: &Bytes) -> (Kind, u32) {
         let write = if (message.len() as u64) < LARGE_BYTES { Kind::Write } else { Kind::LargeWrite };
-        // A large message is expensive whatever it holds, and is not decoded twice.
+        // Do not decode a large message: it is expensive whatever it holds, and the service would decode it
+        // again.
         let is_readable = write == Kind::Write && message.len() >= PREFIX_BYTES && message[0] == 0;
         let body = || is_readable.then(|| message.slice(PREFIX_BYTES..));
         let (kind, ops) = match self {

@@ -19,16 +19,19 @@ use tokio::sync::{Notify, watch};
 use crate::access::callers::Relay;
 use crate::forward::channels::Channels;
 
-/// The minimum duration of a polling round.
+/// The minimum duration of a round, in which this store polls the others for their demand on each active
+/// rate-limited keyspace.
 const ROUND_MIN: Duration = Duration::from_secs(1);
-/// A polling round lasts at least this long for each keyspace in it, so that polling thousands of keyspaces
-/// costs little.
+/// A round of demand polling lasts at least this long for each keyspace in it, so that polling thousands of
+/// keyspaces costs little.
 const ROUND_MIN_PER_KEYSPACE: Duration = Duration::from_millis(5);
-/// The timeout of a poll. A store that does not respond in time counts as having no demand.
+/// The timeout for asking another store for its demand: the load that it sees on a rate-limited keyspace. A
+/// store that does not respond in time counts as having no demand.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
-/// The most keyspaces that are polled concurrently.
+/// The most keyspaces for which the other stores' demand is polled concurrently.
 const CONCURRENT_POLLS_MAX: usize = 16;
-/// Polling of a keyspace stops after this many idle rounds, and resumes with its next request.
+/// Polling the other stores for their demand on a keyspace stops after this many rounds without a request,
+/// and resumes with the keyspace's next request.
 const IDLE_ROUNDS_MAX: u32 = 10;
 
 /// The rate-limited keyspaces that are in use on this store. Clones share the set.
@@ -37,19 +40,19 @@ pub(crate) struct DistributedLimiter(Arc<Activated>);
 
 #[derive(Debug, Default)]
 struct Activated {
-    /// The keyspaces that became active since the last round.
+    /// The rate-limited keyspaces that became active since the last round of demand polling.
     keyspaces: Mutex<Vec<Arc<Keyspace>>>,
     wake: Notify,
 }
 
-/// A keyspace that is being polled.
+/// A rate-limited keyspace for which the other stores' demand is being polled.
 struct Polled {
     keyspace: Weak<Keyspace>,
-    /// The number of consecutive rounds without a request.
+    /// The number of consecutive polling rounds in which the keyspace had no request on this store.
     idle: u32,
 }
 
-/// Polls the other stores for their demand.
+/// Polls the other stores for their demand: the load that they see on a rate-limited keyspace.
 #[derive(Clone)]
 pub(crate) struct DemandPoller {
     pub(crate) own: StoreId,
@@ -59,7 +62,8 @@ pub(crate) struct DemandPoller {
 }
 
 impl DistributedLimiter {
-    /// Starts polling for a rate-limited keyspace that has received a request.
+    /// Starts polling the other stores for their demand on a rate-limited keyspace that has received a
+    /// request.
     pub(crate) fn activate(&self, keyspace: &Arc<Keyspace>) {
         self.0.keyspaces.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::clone(keyspace));
         self.0.wake.notify_one();
@@ -69,7 +73,8 @@ impl DistributedLimiter {
         std::mem::take(&mut *self.0.keyspaces.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Runs the polling loop forever.
+    /// Periodically polls the other stores for their demand on each active keyspace, and updates this store's
+    /// share of its limits. Runs forever.
     pub(crate) async fn run(self, poller: DemandPoller) {
         let mut polled = BTreeMap::<GroupId, Polled>::new();
         loop {
@@ -93,7 +98,8 @@ impl DistributedLimiter {
 }
 
 impl Polled {
-    /// Returns whether the keyspace still needs polling. After `false`, its next request registers it again.
+    /// Returns whether the other stores' demand on the keyspace must still be polled. After `false`, the
+    /// keyspace's next request registers it again.
     fn is_used(&mut self) -> bool {
         let Some(keyspace) = self.keyspace.upgrade() else { return false };
         let Some(limited) = keyspace.limited() else { return false };

@@ -3,7 +3,8 @@
 use pontoon_proto::v1 as api;
 use tonic::Status;
 
-/// Reports that no tenant waits here, so an older store never throttles on this store's behalf.
+/// The deprecated `Turns` service. It reports that no tenant's requests wait here, so a store of an earlier
+/// release never throttles a tenant on this store's behalf.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Turns(());
 

@@ -48,7 +48,7 @@ struct State {
 }
 
 impl State {
-    /// Wakes the requests that may start.
+    /// Wakes the queued requests that the scheduler now allows to start.
     fn dispatch(&mut self, now_us: u64) {
         while let Some((waiter, permit)) = self.scheduler.dispatch(now_us) {
             if let Err(permit) = waiter.send(permit) {
@@ -193,7 +193,7 @@ impl Entered {
     async fn permit(self) -> Result<Permit, Status> {
         match self {
             Self::Started(permit) => Ok(permit),
-            // Boxed, so that the timer does not enlarge the future of every request.
+            // Boxed, so that the timer for the queueing timeout does not enlarge the future of every request.
             Self::Queued(waiter) => Box::pin(waiter.wait()).await,
             Self::Rejected(status) => Err(status),
         }
@@ -205,7 +205,7 @@ struct Waiter {
     queue: FairQueue,
     tenant: GroupId,
     kind: Kind,
-    /// `None` once the permit was received.
+    /// Identifies the request in the scheduler's queue; `None` once it has received its permit to start.
     ticket: Option<Ticket>,
     receiver: oneshot::Receiver<fair::Permit>,
     since: Instant,
@@ -272,7 +272,8 @@ impl Drop for Permit {
     }
 }
 
-/// A response body that holds its request's permit.
+/// A response body that holds its request's fair-queue permit, so that the request counts as in flight until
+/// the body is dropped.
 struct Holding {
     body: Body,
     _permit: Permit,
@@ -344,7 +345,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn responses_that_are_never_read_do_not_block_the_queue() {
         let queue = FairQueue::default();
-        // Run twice: the timer stops when the queue empties, and must restart for the second run.
+        // Run twice: the queue's dispatch timer stops when the queue empties, and must restart for the second
+        // run.
         for _ in 0..2 {
             let (permits, queued) = fill(&queue, Kind::Scan);
             let body = || Response::new(Body::new("a list".to_owned()));
@@ -368,8 +370,8 @@ mod tests {
             }
         };
         let _full = fill(&queue, Kind::Write);
-        // No request ever ends, so queued requests start only when the held capacity expires, one window at a
-        // time.
+        // No request ever ends, so queued requests start only when the scheduler reclaims the capacity of
+        // stalled ones, one concurrency window at a time.
         let stalled = join_all((0..3000).map(|_| enter(&queue, 1, Kind::Write).permit()));
         let (results, ()) = tokio::join!(stalled, neighbour);
         let rejected: Vec<_> = results.iter().filter_map(|result| result.as_ref().err()).collect();

@@ -27,7 +27,7 @@ use crate::tenancy::distributed_limits::DistributedLimiter;
 const BETWEEN_STORES: [&str; 2] =
     ["/etcdserverpb.Lease/LeaseKeepAlive", "/etcdserverpb.Lease/LeaseTimeToLive"];
 
-/// The keyspace and its limits, if it has any.
+/// Returns a request's keyspace and its rate limits and quotas; `None` if it has no limits.
 pub(crate) fn limited(found: Option<&FoundKeyspace>) -> Option<(FoundKeyspace, Arc<Limited>)> {
     let found = found?;
     let limited = found.0.limited()?;
@@ -91,7 +91,7 @@ where
     Ok(response.map(counted))
 }
 
-/// A body whose bytes are counted as they pass.
+/// A request or response body whose bytes count towards its keyspace's rate limit as they pass.
 struct Counted {
     body: Body,
     limited: Arc<Limited>,

@@ -8,16 +8,16 @@ use std::time::Duration;
 use pontoon_measure::{Histogram, Times};
 use pontoon_raft_core::types::GroupId;
 
-/// The wait times of one store.
+/// The times that requests have waited in one store's fair queue.
 #[derive(Debug, Default)]
 pub(crate) struct Waits {
     all: Histogram,
-    /// Only keyspaces that queued recently have an entry.
+    /// The wait times of each keyspace. Only keyspaces whose requests queued recently have an entry.
     by_keyspace: Mutex<BTreeMap<GroupId, Box<Histogram>>>,
     rejected: AtomicU64,
 }
 
-/// The histograms at one point in time.
+/// The histograms of fair-queue wait times at one point in time.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Snapshot {
     pub(crate) all: Times,

@@ -10,7 +10,7 @@ use pontoon_proto::metadata::CLASS;
 use tonic::Status;
 use tower::{Layer, Service};
 
-/// Runs each request in the work class that it names.
+/// Runs each request in the work class that its metadata names: regular, or elastic (low-priority).
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WorkClassLayer;
 
@@ -21,7 +21,7 @@ impl<S> Layer<S> for WorkClassLayer {
     }
 }
 
-/// See [`WorkClassLayer`].
+/// The service of [`WorkClassLayer`], which sets each request's priority from its metadata.
 #[derive(Clone, Debug)]
 pub(crate) struct WorkClass<S> {
     inner: S,

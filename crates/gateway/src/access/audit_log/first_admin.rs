@@ -18,7 +18,7 @@ use super::AuditLog;
 use crate::access::audit::{self, Audited};
 
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// Failed attempts between two warnings.
+/// A warning is logged once per this many failed attempts to create the first admin.
 const WARNING_INTERVAL: u64 = 40;
 
 fn is_needed(registry: &Registry, name: &str) -> bool {

@@ -54,7 +54,7 @@ pub(super) fn key_at(class: Class, at: SystemTime) -> String {
     format!("{}{:016x}", class.prefix(), at.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis())
 }
 
-/// The key of one part of a record.
+/// The key under which one part of an audit record is stored. Only large records have several parts.
 pub(super) fn key(class: Class, record: &Record, store: u64, part: usize) -> String {
     let key = format!("{}.{store:016x}.{:08x}", key_at(class, record.audited.at), record.number);
     if part == 0 { key } else { format!("{key}.{part:04x}") }

@@ -15,7 +15,8 @@ use tonic::Status;
 use super::format::{Class, key_at};
 use crate::listener::server::InternalKv;
 
-/// The keyspace's own quota. A full log would block every change, so `--quota-backend-bytes` must not apply; retention bounds the size.
+/// The storage quota of the audit keyspace. A full audit log would block every change to the cluster, so
+/// `--quota-backend-bytes` must not apply; retention bounds the size.
 const STORAGE_BYTES: u64 = 1 << 40;
 
 /// Retention per class: the number of newest records to keep, and the minimum age for deletion. The minimum
@@ -26,7 +27,7 @@ const RETENTION: [(Class, i64, Duration); 4] = [
     (Class::Refused, 10_000, Duration::ZERO),
     (Class::Unauthenticated, 10_000, Duration::ZERO),
 ];
-/// The maximum number of records of one class to delete in one pass.
+/// The maximum number of audit records of one class that one retention pass deletes.
 const DELETED_MAX: i64 = 10_000;
 
 /// Creates the audit keyspace if it is missing. An existing one is made private and has its limits reset,
@@ -48,12 +49,12 @@ pub(super) async fn prepare(node: &Node, registry: &Registry) -> Result<(), Stat
         };
         let reply = change(Change::CreateClosedGroup(create)).await?;
         if !reply.is_done() {
-            // If another write has created it meanwhile, the next attempt finds it.
+            // If a concurrent audit write has created the keyspace meanwhile, the next attempt finds it.
             return Err(Status::unavailable(reply.error));
         }
         (reply.group, None)
     };
-    // Zero removes a limit.
+    // The audit keyspace's limits. The value zero removes a limit.
     let wanted = KeyspaceLimits {
         storage_bytes: Some(STORAGE_BYTES),
         requests_per_second: Some(0),
@@ -92,7 +93,8 @@ pub(super) async fn trim(client: &mut KvClient<InternalKv>) -> Result<(), Status
             range_end: cutoff.into(),
             limit: (counted.count - kept).min(DELETED_MAX),
             keys_only: true,
-            // Read at the same revision as the count, because another store may be trimming concurrently.
+            // Read at the revision at which the records were counted, because another store may be deleting
+            // old records concurrently.
             revision: counted.header.map_or(0, |header| header.revision),
             ..all.clone()
         };

@@ -18,7 +18,7 @@ use crate::json::{Malformed, take, varint};
 /// The limit on nested messages. The protobuf decoder has the same limit.
 const DEPTH_MAX: u32 = 100;
 
-/// The descriptors of this build, loaded lazily because most stores never need them.
+/// The protobuf descriptors of this build, loaded lazily because most stores never need them.
 static SCHEMA: LazyLock<Descriptors> =
     LazyLock::new(|| Descriptors::read().expect("a test reads the descriptors that are built in"));
 
@@ -56,12 +56,12 @@ fn field<'a>(wire: &mut &'a [u8]) -> Result<(u64, Raw<'a>), Malformed> {
     Ok((key >> 3, value))
 }
 
-/// The descriptors of the calls and their types.
+/// The protobuf descriptors of the gRPC methods and their types.
 struct Descriptors {
-    /// Keyed by fully qualified name with a leading dot, as in descriptors.
+    /// The message types, keyed by fully qualified name with a leading dot, as descriptors refer to them.
     messages: HashMap<String, DescriptorProto>,
     enums: HashMap<String, EnumDescriptorProto>,
-    /// The request and response messages of each call.
+    /// The names of each method's request and response types, keyed by its gRPC path.
     calls: HashMap<String, (String, String)>,
 }
 

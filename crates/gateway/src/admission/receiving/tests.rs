@@ -55,7 +55,7 @@ fn message(length: u32, sent: usize) -> Vec<u8> {
 #[tokio::test]
 async fn unfinished_requests_are_bounded_and_small_ones_still_pass() {
     let layer = layer(1 << 20, usize::MAX);
-    // A complete message counts, too, while its request has not ended.
+    // A complete message is charged against the memory pool too, while its request has not ended.
     for first in [message(1 << 20, 100_000), message(100_000, 100_000)] {
         let first = [first];
         let mut held = Vec::new();

@@ -10,10 +10,10 @@ use tonic::Status;
 
 use crate::admission::metrics::RECEIVE_TIMEOUTS;
 
-/// Enough for 1.5 MiB at 50 KiB/s.
+/// The time that a client has to complete a message: enough for 1.5 MiB at 50 KiB/s.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The timeout is counted in this many ticks.
+/// `RECEIVE_TIMEOUT` is divided into this many timer ticks.
 const TICKS: u32 = 6;
 
 /// Counts the time that a reader waits for the client.
@@ -41,7 +41,7 @@ impl ReceiveTimeout {
         Poll::Ready(Status::deadline_exceeded(format!("the request was still incomplete after {seconds} s")))
     }
 
-    /// Call this when a message is complete.
+    /// Restarts the timeout. Call this when a message is complete.
     pub(crate) fn reset(&mut self) {
         *self = Self::default();
     }
