@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// retransmitting it.
 type Lost = [[AtomicBool; STORES]; STORES];
 
-/// One proxy for each store.
+/// One proxy in front of each store's client listener.
 #[derive(Debug)]
 pub(crate) struct ClientProxies {
     /// The addresses that the stores advertise to clients.
@@ -117,7 +117,7 @@ fn has_open(process: &Path, file: &Path) -> bool {
 /// The inode of the socket with this local address.
 fn inode(local: SocketAddr) -> io::Result<Option<String>> {
     let SocketAddr::V4(local) = local else { return Ok(None) };
-    // `127.0.0.1:80` is `0100007F:0050`.
+    // `/proc/net/tcp` writes `127.0.0.1:80` as `0100007F:0050`.
     let name = format!("{:08X}:{:04X}", u32::from_ne_bytes(local.ip().octets()), local.port());
     let sockets = std::fs::read_to_string("/proc/net/tcp")?;
     Ok(sockets.lines().find_map(|line| {

@@ -61,7 +61,7 @@ pub(crate) struct Cluster {
     /// A command prefix for each store, such as `prlimit` or `setpriv` with their arguments.
     pub(crate) through: Vec<String>,
     dir: PathBuf,
-    /// Removes the directory at the end, unless it is kept.
+    /// Removes the cluster's temporary directory on drop, unless `keep` was called.
     temporary: Option<tempfile::TempDir>,
     pub(crate) stores: Vec<Store>,
 }
@@ -173,12 +173,12 @@ impl Cluster {
         self.election_timeout
     }
 
-    /// The directory of the data, the logs and the history.
+    /// The directory that holds the stores' data and logs, and the history of client operations.
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Keeps the directory after the cluster is dropped.
+    /// Keeps the directory with the stores' data and logs after the cluster is dropped.
     pub(crate) fn keep(&mut self) {
         if let Some(temporary) = self.temporary.take() {
             self.dir = temporary.keep();
@@ -277,7 +277,7 @@ impl Cluster {
             .with_context(|| format!("starting {}", self.program().display()))?;
         let (ready, receiver) = watch::channel(false);
         if let Some(stdout) = process.stdout.take() {
-            // Reads until EOF, so that the store never blocks on a full pipe.
+            // Read the store's standard output until EOF, so that the store never blocks on a full pipe.
             tokio::spawn(async move {
                 let mut lines = BufReader::new(stdout).lines();
                 while let Ok(Some(line)) = lines.next_line().await {

@@ -26,7 +26,7 @@ struct ContainerTest {
     origin: Instant,
     /// The duration of each fault.
     away: Duration,
-    /// The start time and description of each step.
+    /// The start time and description of each step of the test.
     events: Vec<(Instant, String)>,
 }
 

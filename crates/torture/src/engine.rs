@@ -14,7 +14,7 @@ pub(crate) struct Engine {
     /// The prefix of the names of the network, containers and volumes.
     prefix: String,
     image: String,
-    /// The first three octets of each address.
+    /// The first three octets of each container's IP address.
     subnet: String,
     containers: Vec<String>,
 }
@@ -130,7 +130,7 @@ impl Drop for Engine {
     fn drop(&mut self) {
         let quiet = |arguments: &[&str]| {
             let mut command = std::process::Command::new("docker");
-            // Cleanup is best effort.
+            // Ignore errors: removing the containers, volumes and network is best effort.
             let _ = command.args(arguments).stdout(Stdio::null()).stderr(Stdio::null()).status();
         };
         for name in &self.containers {

@@ -14,10 +14,10 @@ use super::client::Connection;
 use super::cluster::{Cluster, STORES};
 use super::random::SplitMix64;
 
-/// An attempt fails if no write succeeds within this time.
+/// A failover attempt fails if no write succeeds within this time.
 const GAP_MAX: Duration = Duration::from_secs(30);
 
-/// Runs all attempts, and returns whether no gap exceeded two election timeouts.
+/// Kills the leader repeatedly, and returns whether writes always resumed within two election timeouts.
 pub(crate) async fn run(arguments: &FailoverArguments) -> anyhow::Result<bool> {
     let mut cluster = Cluster::start(&arguments.cluster).await?;
     let limit = cluster.election_timeout() * 2;
@@ -68,7 +68,7 @@ pub(crate) async fn leader(cluster: &Cluster) -> anyhow::Result<usize> {
     leader_of(&cluster.clients()).await
 }
 
-/// Like [`leader`], among the stores at `addresses`.
+/// Returns the index of the store in `addresses` that reports itself as the leader, like [`leader`].
 pub(crate) async fn leader_of(addresses: &[String]) -> anyhow::Result<usize> {
     let until = Instant::now() + GAP_MAX;
     while Instant::now() < until {

@@ -90,7 +90,8 @@ struct Observer {
 }
 
 impl Observer {
-    /// Waits until no replica moves and the cluster has `stores` stores, and prints the cost.
+    /// Waits until no replica moves and the cluster has `stores` stores. Prints the time that took, the extra
+    /// peer traffic and the clients' results.
     async fn measure(
         &mut self,
         what: &str,
@@ -155,7 +156,7 @@ impl Observer {
         Ok(self.watched.list_moves(ListMovesRequest { store: 0 }).await?.into_inner().moves)
     }
 
-    /// The total peer traffic of the remaining stores so far.
+    /// The total peer traffic so far of the stores that stay in the cluster, in bytes.
     async fn bytes_on_links(&self) -> anyhow::Result<f64> {
         let mut all = 0.0;
         for address in &self.calls {

@@ -34,18 +34,19 @@ const STREAM_PAUSE: Duration = Duration::from_millis(500);
 const CONNECT_PAUSE: Duration = Duration::from_millis(10);
 /// The time after which a client's pings detect a stopped store.
 const PING_TIMEOUT: Duration = Duration::from_millis(1500);
-/// The value of `stopped` while no store is stopped.
+/// The value of `stopped`, the index of the store that is suspended with SIGSTOP, while there is no such
+/// store.
 const NO_STORE: usize = usize::MAX;
 /// The longest time that an abandoned lease may outlive its TTL. It lives longer because a new leader
 /// restarts the TTL.
 const EXPIRY_DELAY_MAX: Duration = Duration::from_secs(10);
 
-/// The holders' observations during one leader failure.
+/// What the lease holders observed during one leader failure.
 #[derive(Debug, Default)]
 struct Seen {
     /// The leases that expired.
     ended: BTreeSet<i64>,
-    /// The longest time between two responses, and the id of that lease.
+    /// The longest time between two keep-alive responses for one lease, and the id of that lease.
     longest: (Duration, i64),
 }
 
@@ -108,7 +109,7 @@ pub(crate) async fn run(arguments: &LeasesArguments) -> anyhow::Result<bool> {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
             for id in &now.ended {
-                // Grant expired leases again, so that the next attempt has all of them.
+                // Grant expired leases again, so that all leases exist before the next leader failure.
                 grant(&field.cluster.stores[0].client, *id, arguments.ttl).await?;
             }
         }
@@ -206,7 +207,8 @@ impl LeaseHolder {
         let mut last = Instant::now();
         while !stop.load(Ordering::Relaxed) {
             let mut opened = false;
-            // When either branch ends, the holder fails over to the next store.
+            // When its keep-alive stream fails or its store stops responding, the lease holder fails over to
+            // the next store.
             tokio::select! {
                 _ = self.keep_alive(&mut last, &mut opened) => {}
                 () = self.until_store_unresponsive() => {}

@@ -115,7 +115,7 @@ fn main() -> ExitCode {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let outcome = runtime.map_err(anyhow::Error::from).and_then(|runtime| {
         let outcome = runtime.block_on(torture(arguments));
-        // Abandoned probes must not delay the exit.
+        // Do not wait for the remaining tasks: abandoned probe requests must not delay the exit.
         runtime.shutdown_background();
         outcome
     });

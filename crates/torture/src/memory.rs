@@ -14,7 +14,7 @@ use super::failover::leader;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 const PRINT_INTERVAL: Duration = Duration::from_secs(5);
-/// The baseline is measured for as long as the follower is stopped later, but at most for this long.
+/// The baseline phase lasts as long as the later phase with the stopped follower, but at most this long.
 const BASELINE_MAX: Duration = Duration::from_secs(30);
 /// Sampling continues for this long after the catch-up, while the follower flushes and deletes its old state.
 const SETTLE: Duration = Duration::from_secs(10);
@@ -26,7 +26,7 @@ const LAG_MAX: Duration = Duration::from_millis(500);
 const GROWTH_MIB_MAX: f64 = 64.0;
 const THROUGHPUT_RATIO_MIN: f64 = 0.8;
 
-/// The measurements of one phase.
+/// The measurements of one phase of the benchmark, such as the baseline or the catch-up.
 struct Phase {
     /// The highest RssAnon of each store.
     peak_mib: [f64; STORES],
@@ -132,7 +132,8 @@ async fn until_caught_up([leader, follower]: [String; 2]) {
     }
 }
 
-/// Samples all stores until `is_over` accepts the elapsed time, and prints a line every [`PRINT_INTERVAL`].
+/// Samples the memory of all stores until `is_over` returns true for the elapsed time, and prints a line
+/// every [`PRINT_INTERVAL`].
 async fn measure(
     cluster: &Cluster,
     name: &str,

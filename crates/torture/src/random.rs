@@ -1,4 +1,4 @@
-//! The seeded generator.
+//! The seeded random number generator.
 
 use std::time::Duration;
 

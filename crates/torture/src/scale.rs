@@ -42,7 +42,7 @@ const IDLE_WAIT_MAX: Duration = Duration::from_secs(120);
 /// The sampling interval of CPU use.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The table's rows, each with a value for every number of keyspaces.
+/// The rows of the result table. Each has one value for every keyspace count that was tested.
 #[derive(Debug, Default)]
 struct Table {
     rows: Vec<(&'static str, Vec<String>)>,
@@ -87,7 +87,7 @@ async fn measure(arguments: &ScaleArguments, keyspaces: u64, table: &mut Table) 
     let clients = cluster.clients();
 
     let start = Instant::now();
-    // Existing keyspaces are accepted, so the request can be retried.
+    // Creating a keyspace that already exists succeeds, so the request can be retried.
     while let Err(error) = make_all(&clients[0], keyspaces).await {
         if start.elapsed() > patience {
             return Err(error.context(format!("the keyspaces were not created within {patience:?}")));
@@ -172,7 +172,7 @@ pub(crate) async fn make_all(address: &str, keyspaces: u64) -> anyhow::Result<()
         .collect();
     let mut answers = match KeyspacesClient::new(channel).create_many(tokio_stream::iter(requests)).await {
         Ok(answers) => answers.into_inner(),
-        // Older stores can only create them one by one.
+        // Stores of older releases can only create keyspaces one by one.
         Err(status) if status.code() == Code::Unimplemented => {
             return make_keyspaces(address, keyspaces, STORES).await;
         }

@@ -26,7 +26,7 @@ const OPEN_FILES_MAX: &str = "512";
 /// The free space that the full-disk fault leaves: less than a store's reserve, and more than the store
 /// writes before it notices.
 const FULL_DISK_FREE_BYTES: u64 = 40 << 20;
-/// More connections than a store with this file limit has slots for.
+/// More connections than a store accepts under the file limit `OPEN_FILES_MAX`.
 const IDLE_CONNECTIONS: usize = 300;
 /// An arbitrary user and group id for stores that root starts.
 const USER: u32 = 65_531;
@@ -35,9 +35,9 @@ const USER: u32 = 65_531;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Reader {
     Reads,
-    /// The pipe is open and is not read.
+    /// The pipe for the store's standard error is open, but is not read.
     Stopped,
-    /// The pipe is closed.
+    /// The pipe for the store's standard error is closed.
     Gone,
 }
 
@@ -46,7 +46,7 @@ enum Reader {
 enum End {
     /// Restore a soft limit, given in the syntax of `prlimit`.
     Limit { process: u32, limit: String },
-    /// Close the idle connections.
+    /// Close the idle client connections that this program has opened to a store.
     Clients,
     /// Resume reading a store's standard error.
     Reader(usize),
@@ -134,7 +134,8 @@ impl ResourceFaults {
         Ok(match loss {
             Fault::Files => {
                 self.limit(cluster, index, "nofile", "Max open files").await?;
-                // These connections need file descriptors, so the store hits the limit.
+                // Accepting these connections needs file descriptors, so the store hits its limit on open
+                // files.
                 self.connect(&client, 10).await;
                 format!("no more open files for {name}")
             }
@@ -278,7 +279,7 @@ fn open(fifo: &Path) -> std::io::Result<pipe::Receiver> {
     pipe::OpenOptions::new().read_write(true).open_receiver(fifo)
 }
 
-/// Copies the pipe to the log file while `reader` allows it.
+/// Copies a store's standard error from `pipe` to its log file, while the state in `reader` says to read.
 async fn take_log(
     mut pipe: pipe::Receiver,
     fifo: &Path,

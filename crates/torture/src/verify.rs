@@ -16,10 +16,10 @@ use super::workload::{FOREIGN, Plan, Recorded};
 /// The time limit for the stores to converge after the last fault.
 const SETTLE_MAX: Duration = Duration::from_secs(60);
 
-/// The maximum number of lines for each kind of violation.
+/// The maximum number of lines that are reported for each kind of violation.
 const LINES_MAX: usize = 10;
 
-/// A store to check.
+/// The name and address of a store whose contents are checked.
 #[derive(Clone, Debug)]
 pub(crate) struct Address {
     pub(crate) name: String,

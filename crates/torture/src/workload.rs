@@ -23,14 +23,15 @@ use tokio::task::JoinSet;
 use super::client::{CallError, Connection};
 use super::random::SplitMix64;
 
-/// The number that stands for a value that no client can have written.
+/// Each value that a client writes encodes a number. This number stands for a value that no client can have
+/// written.
 pub(crate) const FOREIGN: u64 = u64::MAX;
 
-/// An operation, with its keyspace and store.
+/// A client operation in the history, with its keyspace and the store that it was sent to.
 #[derive(Clone, Debug)]
 pub(crate) struct Recorded {
     pub(crate) operation: KvOperation,
-    /// The number of the keyspace.
+    /// The index of the operation's keyspace.
     pub(crate) keyspace: u32,
     pub(crate) store: usize,
     /// A serializable read. It may be stale, so it is exempt from the real-time order.
@@ -66,7 +67,7 @@ impl Plan {
         Arc::from(format!("{keyspace}:{key}"))
     }
 
-    /// The bytes of a value: its number, padded.
+    /// Encodes `number` as a value: 16 hexadecimal digits, padded to the value size.
     pub(crate) fn value(&self, number: u64) -> Vec<u8> {
         let mut value = format!("{number:016x}").into_bytes();
         value.resize(self.value_size.max(16), b'.');
@@ -122,7 +123,7 @@ impl Results {
     }
 }
 
-/// The running clients of one phase.
+/// The running clients of one phase of a test.
 #[derive(Debug)]
 pub(crate) struct Load {
     stop: Arc<AtomicBool>,
@@ -171,7 +172,8 @@ struct Client {
     sequence: u32,
     store: usize,
     connection: Option<Connection>,
-    /// The keyspace, key and result of the last read. The next transaction compares with it.
+    /// The keyspace, key and result of this client's last read. Its next compare-and-swap expects that
+    /// result.
     last_seen: Option<(u32, String, Seen)>,
     /// The start of the current wait for a response.
     waits_since: Option<Instant>,
@@ -230,7 +232,7 @@ impl Client {
     /// Chooses the next keyspace, key and action, and whether a read is serializable.
     fn choose(&mut self) -> (u32, String, Action, bool) {
         self.sequence += 1;
-        // The decimal digits show the phase, the client and the sequence number.
+        // Make the value unique: its decimal digits show the test phase, the client and the sequence number.
         let value = u64::from(self.phase + 1) * 1_000_000_000_000
             + u64::from(self.number + 1) * 10_000_000
             + u64::from(self.sequence);

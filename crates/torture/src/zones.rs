@@ -86,7 +86,7 @@ impl Ledger {
     }
 }
 
-/// The clients of all keyspaces.
+/// The clients that write to the keyspaces, one for each.
 struct Load {
     connections: Arc<[Connection]>,
     ledgers: Vec<Arc<Ledger>>,

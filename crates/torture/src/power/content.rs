@@ -51,7 +51,7 @@ impl Content {
         read
     }
 
-    /// Writes, and returns the pages that were touched.
+    /// Writes `data` at `offset` in the file, and returns the pages that were touched.
     pub(super) fn write(&mut self, offset: u64, data: &[u8]) -> Pages {
         let mut pages = Pages::new();
         let (mut at, mut rest) = (index(offset), data);

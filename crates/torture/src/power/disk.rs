@@ -31,9 +31,9 @@ pub(crate) enum Rules {
 pub(crate) enum Cut {
     /// No unsynced change survives.
     Clean,
-    /// The first few changes survive, which are usually new directory entries.
+    /// The first few unsynced changes survive, which are usually new directory entries.
     Names,
-    /// A random prefix of the changes survives.
+    /// A random prefix of the unsynced changes survives.
     Ordered,
     /// A prefix of the changes survives, with only some sectors of the last write to each file.
     Torn,
@@ -52,7 +52,7 @@ pub(super) type Names = BTreeMap<OsString, u64>;
 /// A change of a file's content.
 #[derive(Clone, Debug)]
 pub(super) enum Edit {
-    /// A write that ends at offset `end`, as the resulting pages.
+    /// A write that ends at file offset `end`. `pages` are the pages that it changed, with their new content.
     Write {
         end: u64,
         pages: Pages,
@@ -66,7 +66,7 @@ pub(super) enum Edit {
 #[derive(Clone, Debug)]
 struct Naming {
     links: Vec<Link>,
-    /// The nodes that the entries refer to.
+    /// The inode numbers of the files and directories that the changed entries refer to.
     nodes: Vec<u64>,
 }
 
@@ -74,7 +74,7 @@ struct Naming {
 struct Link {
     directory: u64,
     name: OsString,
-    /// `None` removes the entry.
+    /// The inode number that the directory entry refers to; `None` removes the entry.
     node: Option<u64>,
 }
 
@@ -103,7 +103,7 @@ pub(crate) struct CutStats {
     pub(crate) waiting: usize,
     /// The number of unsynced changes of directory entries.
     pub(crate) names: usize,
-    /// The number of unsynced changes that survived.
+    /// The number of unsynced changes that survived the power cut.
     pub(crate) survived: usize,
 }
 
@@ -349,8 +349,8 @@ impl Disk {
                 let first = match cut {
                     Cut::Clean => 0,
                     Cut::Names => 3 + random.below(9),
-                    // In half of the cases, keep all changes and tear the last write. A random prefix would
-                    // rarely lose only the end of that write.
+                    // In half of the cases, keep all unsynced changes and tear the last write. A random
+                    // prefix of the changes would rarely lose only the end of that write.
                     Cut::Torn if random.below(2) == 0 => waiting,
                     _ => random.below(waiting + 1),
                 };
@@ -453,8 +453,8 @@ impl Disk {
                 Node::Directory { kept, .. } => {
                     let mut names = Names::new();
                     for (name, below) in kept {
-                        // If a rename lost the removal of the old directory entry, the node has two entries.
-                        // Keep only one.
+                        // If the power cut lost the half of a rename that removes the old directory entry,
+                        // the file or directory has two entries. Keep only one.
                         if !old.contains_key(&below) || known.contains_key(&below) {
                             continue;
                         }

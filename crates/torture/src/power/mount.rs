@@ -40,7 +40,7 @@ struct State {
     disk: Disk,
     power: Power,
     waiting: Vec<Request>,
-    /// Permissions that were set explicitly.
+    /// The permissions of the files and directories for which they were set explicitly, by inode number.
     modes: HashMap<u64, u32>,
     /// The entries of each open directory as of its opening, because they may change during a listing.
     lists: HashMap<u64, Vec<(u64, OsString)>>,
@@ -177,13 +177,13 @@ impl State {
                 nothing
             }
             ask::FLUSH => nothing,
-            // The kernel has fallbacks for the other operations.
+            // The kernel has fallbacks for the other FUSE operations.
             _ => Err(Errno::NOSYS),
         }
     }
 
     fn rename(&mut self, request: &Request) -> Result<Answer, Errno> {
-        // `RENAME` has no flags; `RENAME2` does.
+        // A FUSE `RENAME` request has no flags; `RENAME2` has them before the names.
         let (flags, names_at) = if request.what == ask::RENAME2 { (request.u32(8), 16) } else { (0, 8) };
         let to = request.u64(0);
         let mut names = request.names(names_at);
@@ -211,7 +211,7 @@ impl State {
         let (from, bytes_max) = (request.u64(8), request.u32(16) as usize);
         let mut answer = Answer::default();
         for (next, (node, name)) in (1..).zip(list).skip_while(|(next, _)| *next <= from) {
-            // An entry that was removed since the opening is still listed, as POSIX allows.
+            // An entry that was removed after the directory was opened is still listed, as POSIX allows.
             let mode = self.mode(*node).unwrap_or(FILE);
             if !answer.push_name(*node, next, mode, name, bytes_max) {
                 break;

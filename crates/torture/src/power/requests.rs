@@ -36,15 +36,15 @@ pub(super) const SET_MODE: u32 = 1;
 pub(super) const SET_SIZE: u32 = 1 << 3;
 
 const VERSION: (u32, u32) = (7, 31);
-/// The largest write. The kernel supports this size without further negotiation.
+/// The largest FUSE write, in bytes. The kernel supports this size without further negotiation.
 const WRITE_BYTES_MAX: u32 = 128 << 10;
 /// The `INIT` flag that allows writes longer than a page.
 const BIG_WRITES: u32 = 1 << 5;
 const HEADER_BYTES: usize = 40;
-/// The longest request.
+/// The maximum size of a FUSE request.
 pub(super) const REQUEST_BYTES_MAX: usize = WRITE_BYTES_MAX as usize + 4096;
 
-/// One request.
+/// One FUSE request from the kernel.
 #[derive(Debug)]
 pub(super) struct Request {
     pub(super) what: u32,
@@ -70,7 +70,8 @@ impl Request {
         matches!(self.what, FORGET | BATCH_FORGET | INTERRUPT)
     }
 
-    /// Missing bytes read as zeros. The kernel is trusted to send complete requests.
+    /// Returns `N` bytes of the request's body from offset `at`, or zeros if the body is too short. The
+    /// kernel is trusted to send complete requests.
     fn bytes<const N: usize>(&self, at: usize) -> [u8; N] {
         self.body.get(at..at + N).and_then(|bytes| bytes.try_into().ok()).unwrap_or([0; N])
     }
@@ -83,7 +84,7 @@ impl Request {
         u64::from_le_bytes(self.bytes(at))
     }
 
-    /// The body from offset `at` on.
+    /// The request's body from offset `at` on.
     pub(super) fn rest(&self, at: usize) -> &[u8] {
         self.body.get(at..).unwrap_or_default()
     }
@@ -93,7 +94,7 @@ impl Request {
         self.rest(at).split(|byte| *byte == 0).map(|name| OsStr::from_bytes(name).to_owned())
     }
 
-    /// The name at offset `at`.
+    /// The file name at offset `at` of the request's body.
     pub(super) fn name(&self, at: usize) -> Result<OsString, Errno> {
         self.names(at).next().ok_or(Errno::INVAL)
     }

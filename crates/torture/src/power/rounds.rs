@@ -24,7 +24,7 @@ struct Round {
     seed: u64,
 }
 
-/// Runs all requested rounds, and returns whether all passed.
+/// Runs all requested rounds of the power cut test, and returns whether all passed.
 pub(crate) async fn run(arguments: &PowerArguments) -> anyhow::Result<bool> {
     if let Some(why) = fuse_unavailable() {
         println!("SKIPPED: {why}");

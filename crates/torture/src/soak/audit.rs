@@ -11,13 +11,14 @@ const CLOCK_TOLERANCE: Duration = Duration::from_millis(250);
 /// A cluster change that took effect, and so must have an audit record.
 #[derive(Clone, Debug)]
 pub(super) struct Expected {
-    /// Part of the gRPC method's name.
+    /// A substring of the name of the gRPC method that made the change.
     pub(super) call: &'static str,
     /// Text that the request contains, such as a keyspace's name.
     pub(super) subject: String,
     pub(super) start: SystemTime,
     pub(super) end: SystemTime,
-    /// False if the command failed and the change took effect anyway. The record may then have any outcome.
+    /// False if the command failed and the change took effect anyway. The audit record may then have any
+    /// outcome.
     pub(super) acknowledged: bool,
 }
 
@@ -29,7 +30,7 @@ impl Expected {
             && text("request").contains(&self.subject)
             && text("operator") == "admin"
             && humantime::parse_rfc3339(text("at")).is_ok_and(|at| window.contains(&at))
-            // A record stays pending if its store stops before it writes the outcome.
+            // An audit record stays `Pending` if its store stops before it writes the call's outcome.
             && (!self.acknowledged || ["Ok", "Pending"].contains(&text("outcome")))
     }
 }

@@ -61,7 +61,7 @@ pub(super) struct Cli {
     endpoints: Vec<String>,
     calls: AtomicUsize,
     recorder: Arc<Recorder>,
-    /// The changes that the audit log must have.
+    /// The cluster changes that took effect, of which the audit log must have records.
     pub(super) changes: Mutex<Vec<Expected>>,
 }
 
@@ -82,7 +82,7 @@ impl Cli {
         self.run_at(self.next_store(), line).await
     }
 
-    /// Chooses stores round-robin.
+    /// Returns the index of the store that the next command contacts first, round-robin.
     pub(super) fn next_store(&self) -> usize {
         self.calls.fetch_add(1, Ordering::Relaxed) % self.endpoints.len()
     }
@@ -125,7 +125,8 @@ impl Cli {
         Ok(output)
     }
 
-    /// Repeats a change until it succeeds, or until `is_done` finds that a failed attempt took effect.
+    /// Repeats a command that changes the cluster until it succeeds, or until `is_done` finds that a failed
+    /// attempt took effect.
     pub(super) async fn change(
         &self,
         (call, subject): (&'static str, &str),

@@ -179,8 +179,8 @@ pub(super) async fn rotate(context: &Context, tenant: &Tenant, generation: u64) 
             auth!(root, user_change_password, change.clone())?;
             *lock(&tenant.identity) =
                 Credentials { user: Some((CLIENT.into(), password)), token: None, ..old.clone() };
-            // The cached login token must become invalid with the old password, so test it without logging in
-            // again.
+            // Changing the password must invalidate the cached login token, so test that token without
+            // logging in again.
             old.user = None;
         }
         Login::Certificate => {

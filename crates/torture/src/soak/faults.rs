@@ -107,8 +107,8 @@ pub(super) async fn expect_healthy(context: &Context) -> anyhow::Result<()> {
 
 /// Waits until every tenant has had new writes acknowledged, and a watcher has received them.
 pub(super) async fn expect_progress(context: &Context) -> anyhow::Result<()> {
-    // The progress required, in revisions. It exceeds the number of responses that may still be in flight
-    // from before the fault.
+    // The number of revisions by which each tenant must advance. It exceeds the number of responses that may
+    // still be in flight from before the fault.
     const REVISIONS: i64 = 5;
     let targets: Vec<_> = context.tenants.iter().map(|tenant| tenant.acknowledged() + REVISIONS).collect();
     let progress = retry(async || {
@@ -140,7 +140,8 @@ async fn hold(context: &Context, names: &[&str], store: usize, extra: Duration) 
 #[derive(Debug)]
 pub(super) struct Schedule<'a> {
     pub(super) faults: &'a [Fault],
-    /// If the stores run an older binary, one of them is upgraded to this one after each fault.
+    /// The binary under test. If the stores run an older one, one store is upgraded to this one after each
+    /// fault.
     pub(super) binary: &'a Binary,
     /// From this time on no fault restarts the first store, so that a resource leak has time to show in it.
     pub(super) spare_first_from: Duration,
@@ -274,7 +275,8 @@ async fn stall(context: &Context, tenant: &Tenant) -> anyhow::Result<()> {
     }
     sleep(Duration::from_secs(5)).await;
     expect_progress(context).await?;
-    // A concurrent operator action may end the streams, so they are not required to deliver every event.
+    // A concurrent operator action may end the watch streams, so they are not required to deliver every
+    // event.
     let (last, deadline) = (tenant.acknowledged(), Instant::now() + Duration::from_secs(20));
     for watch in &mut watches {
         watch.read(tenant, last, deadline).await;

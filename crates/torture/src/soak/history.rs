@@ -16,7 +16,7 @@ use crate::workload::{FOREIGN, Recorded};
 /// The revision of an empty keyspace.
 pub(super) const FIRST_REVISION: i64 = 1;
 
-/// A key's value, as its number, and its metadata.
+/// A key's metadata, and its value as the number that the value encodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Pair {
     pub(super) value: u64,
@@ -33,7 +33,7 @@ pub(super) type State = BTreeMap<Arc<str>, Pair>;
 pub(super) struct Change {
     pub(super) revision: i64,
     pub(super) key: Arc<str>,
-    /// `None` for a delete.
+    /// The key's new value and metadata; `None` for a delete.
     pub(super) pair: Option<Pair>,
     pub(super) previous: Option<Pair>,
 }
@@ -41,7 +41,7 @@ pub(super) struct Change {
 /// All keys at one revision, from a list or a restored copy.
 #[derive(Debug)]
 pub(super) struct Snapshot {
-    /// The check that fails if the snapshot differs from the history.
+    /// The check that is reported as failed if this snapshot differs from the replayed history.
     pub(super) check: Check,
     pub(super) source: String,
     pub(super) revision: i64,
@@ -51,9 +51,9 @@ pub(super) struct Snapshot {
 /// A lease whose holder has stopped renewing it.
 #[derive(Debug)]
 pub(super) struct Lease {
-    /// The keys that one transaction attached to it.
+    /// The two keys that one transaction attached to the lease.
     pub(super) keys: [Arc<str>; 2],
-    /// The value of both keys.
+    /// The value of both of the lease's keys.
     pub(super) value: u64,
     /// The earliest time at which the lease may expire: the send time of its last acknowledged grant or
     /// renewal, plus the TTL.
@@ -200,8 +200,8 @@ impl History {
         }
         for Lease { keys: [first, second], valid_until, .. } in &self.leases {
             let problem = match (deleted.get(&**first), deleted.get(&**second)) {
-                // No deletion was seen: the keys were never attached, or compaction hid the event. Keys that
-                // never expire are caught by the final list.
+                // No watcher saw the lease's keys deleted: they were never attached, or compaction hid the
+                // event. Keys that never expire are caught when all keys are listed at the end of the run.
                 (None, None) => continue,
                 (one, other) if one != other => Some(format!("lost its keys separately: {one:?}, {other:?}")),
                 (Some((_, at)), _) if at < valid_until || *at > *valid_until + DEADLINE => {

@@ -5,9 +5,10 @@ use std::fmt;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The time limit of every wait. It is far above the normal duration, so that a loaded machine does not fail a run.
+/// The time limit of every wait in the soak test. It is far above the normal duration, so that a loaded
+/// machine does not fail a run.
 pub(super) const DEADLINE: Duration = Duration::from_secs(180);
-/// Retries back off up to this interval, because most attempts start a process.
+/// `retry` backs off up to this interval, because most attempts start a `pontoon` process.
 const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(2);
 /// The maximum number of violations that are kept for each check. One bug can cause thousands.
 const VIOLATIONS_MAX: usize = 20;
@@ -93,7 +94,7 @@ pub(super) struct Span {
     pub(super) is_fault: bool,
     pub(super) text: String,
     pub(super) start: Duration,
-    /// `None` if the run was aborted first.
+    /// When the fault or action ended; `None` if the run was aborted first.
     pub(super) end: Option<Duration>,
 }
 
@@ -144,7 +145,7 @@ impl Recorder {
         *lock(&self.errors).entry(masked.join(" ")).or_default() += 1;
     }
 
-    /// Runs `work` as an entry of the timeline.
+    /// Runs `work`, a fault or an operator action, and records its start and end in the report's timeline.
     pub(super) async fn span<T>(
         &self,
         is_fault: bool,

@@ -48,7 +48,7 @@ fn plot(title: &str, series: &BTreeMap<String, Vec<(f64, f64)>>, timeline: &[Spa
     let (mut legend, mut svg) = (String::new(), String::new());
     for span in timeline.iter().filter(|span| span.is_fault) {
         let (from, to) = (x(span.start.as_secs_f64()), x(span.end.map_or(seconds, |end| end.as_secs_f64())));
-        // Bucket outages overlap other faults, so they get a strip of their own.
+        // Object storage outages overlap other faults, so the plot shows them in a strip of their own.
         let (upper, height, opacity) =
             if span.text.starts_with("bucket") { (2.0, 5.0, 0.55) } else { (BOTTOM - HEIGHT, HEIGHT, 0.09) };
         let _ = write!(

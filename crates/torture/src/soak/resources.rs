@@ -14,7 +14,7 @@ use super::stores::{STORES, bytes_below, name};
 /// The shortest run in which resource use must level off. In a shorter run, caches, the journal and the
 /// backup's retention are still filling, so growth does not indicate a leak.
 pub(super) const LEVEL_OFF_DURATION_MIN: Duration = Duration::from_secs(600);
-/// The number of samples of a long run. A short run takes one each second.
+/// The number of resource samples that a long run takes. A short run takes one each second.
 const SAMPLES_MAX: u32 = 900;
 const MIB: f64 = (1 << 20) as f64;
 
@@ -51,7 +51,7 @@ impl Metric {
             // Latency gets a wide margin, because it also depends on the load of the machine.
             Self::Latency => Some((2.0, 50.0)),
             Self::Memory | Self::StateDisk | Self::OpenFiles => Some((1.15, 24.0)),
-            // The journal grows to eight segments of 16 MiB.
+            // A store's journal normally grows to eight segments of 16 MiB, so allow that much growth.
             Self::LogDisk => Some((1.15, 128.0)),
             Self::Bucket => Some((1.25, 8.0)),
         }
@@ -67,7 +67,7 @@ fn anonymous_mib(pid: u32) -> Option<f64> {
     Some(kib.parse::<f64>().ok()? / 1024.0)
 }
 
-/// Takes samples until it is dropped.
+/// Samples resource use, throughput and latency until the future is dropped.
 ///
 /// # Errors
 /// A store has exited by itself.

@@ -35,7 +35,7 @@ pub(super) async fn from_one_off_backup(context: &Context, tenant: &Tenant) -> a
     Ok(std::fs::remove_dir_all(context.dir.join("one-off"))?)
 }
 
-/// Restores a random revision that `backup list` offers.
+/// Restores a tenant from the continuous backup, at a random recent revision that `backup list` offers.
 pub(super) async fn from_random_point(
     context: &Context,
     tenant: &Tenant,
@@ -94,7 +94,8 @@ async fn from_revision(
     Ok(())
 }
 
-/// Restores, checks and deletes a copy, which must have one of `limits`. Returns the revision that `restore` reported.
+/// Restores a copy of a tenant's keyspace from the backup `source`, checks the copy and deletes it. Its
+/// keyspace limits must be one of `limits`. Returns the revision that `restore` reported.
 async fn restore(context: &Context, tenant: &Tenant, source: &str, limits: &[Limits]) -> anyhow::Result<i64> {
     let (cli, name) = (&context.cli, &tenant.name);
     let done = cli.run_until_success(&format!("restore {source} --keyspace {name} --rename {COPY}")).await?;

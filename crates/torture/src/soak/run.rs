@@ -144,7 +144,8 @@ pub(crate) async fn run(arguments: &SoakArguments) -> anyhow::Result<bool> {
     Ok(failed.is_empty())
 }
 
-/// Starts the bucket and writes the cluster's files. Also returns the binary under test.
+/// Starts the S3 server for backups, and writes the cluster's files. Returns the run's context and the binary
+/// under test.
 async fn prepare(
     arguments: &SoakArguments,
     dir: &Path,
@@ -284,8 +285,8 @@ fn check_recordings(context: &Context) -> anyhow::Result<()> {
     }
     for store in 0..STORES {
         let log = std::fs::read(context.stores.log(store))?;
-        // Search the logs for signs of bugs. A store survives these by restarting itself or by fetching its
-        // state again, so no other check would notice them.
+        // Search the stores' logs for panics, divergence and damaged data. A store survives these by
+        // restarting itself or by fetching its state again, so no other check would notice them.
         let is_bug = |line: &&str| {
             ["panicked", "differs from the majority", "damaged"].iter().any(|text| line.contains(text))
         };

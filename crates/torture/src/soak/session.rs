@@ -29,7 +29,7 @@ pub(super) struct Credentials {
     pub(super) token: Option<String>,
 }
 
-/// Credentials that several sessions share, and that the operator can replace.
+/// Credentials that several sessions share, and that the simulated administrator can replace.
 pub(super) type Identity = Arc<Mutex<Credentials>>;
 
 impl Credentials {
@@ -78,7 +78,7 @@ impl Session {
         }
     }
 
-    /// Sends the following requests to another store. The index wraps around.
+    /// Sends all further requests to the store at index `store`, modulo the number of stores.
     pub(super) fn switch_to(&mut self, store: usize) {
         (self.store, self.channel) = (store % self.addresses.len(), None);
     }

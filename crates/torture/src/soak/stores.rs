@@ -52,7 +52,7 @@ struct Store {
 pub(super) struct Stores {
     launcher: Launcher,
     stores: Vec<Mutex<Store>>,
-    /// Client addresses.
+    /// The addresses at which the stores serve clients.
     pub(super) addresses: Vec<String>,
     /// One proxy for each ordered pair of stores: the dialing store, the dialed store, the proxy.
     links: Vec<(usize, usize, Proxy)>,

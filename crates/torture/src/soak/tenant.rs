@@ -101,7 +101,7 @@ impl Tenant {
         self.acknowledged.load(Ordering::SeqCst).max(FIRST_REVISION)
     }
 
-    /// A number that no other write of this tenant uses.
+    /// Returns the number to encode in a write's value. No other write of this tenant uses it.
     pub(super) fn unique(&self) -> u64 {
         self.next_value.fetch_add(1, Ordering::Relaxed)
     }

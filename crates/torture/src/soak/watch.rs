@@ -33,7 +33,7 @@ pub(super) struct Watch {
     store: usize,
     /// The revision of the next event.
     next: i64,
-    /// The store has cancelled the watch because `next` is compacted.
+    /// The store has cancelled the watch because the revision `next` is compacted.
     is_compacted: bool,
 }
 
@@ -138,7 +138,7 @@ pub(super) async fn follow(tenant: Arc<Tenant>, mut random: SplitMix64) {
             watch.read(&tenant, i64::MAX, Instant::now() + random.millis(1_000, 5_000)).await;
             (next, must_list) = (watch.next, watch.is_compacted);
         }
-        // The pause makes the next watch start in the past.
+        // Writes continue during the pause, so the next watch starts at a past revision.
         sleep(Duration::from_millis(100) + random.millis(0, 400)).await;
     }
 }

@@ -30,7 +30,7 @@ use crate::workload::Recorded;
 const PODS: &str = "/registry/pods/";
 /// Requests per second of one writer.
 const WRITER_RATE: u32 = 5;
-/// Live pods for each writer.
+/// The number of keys, each a simulated Kubernetes pod, that are in use at a time for each writing client.
 const PODS_PER_WRITER: usize = 8;
 /// The clients write a sliding window of pod keys, which advances by one pod at this interval. That keeps
 /// each key's history short for the linearizability checker.
@@ -74,7 +74,7 @@ impl Workload {
             this.tasks.spawn(client(writers).list());
             this.tasks.spawn(client(writers + 1).hold_leases());
             this.tasks.spawn(client(writers + 2).probe(tenants[(index + 1) % tenants.len()].name.clone()));
-            // Every other tenant compacts its own keyspace. The rest rely on automatic compaction.
+            // Every second tenant compacts its own keyspace. The rest rely on automatic compaction.
             if index % 2 == 0 {
                 this.tasks.spawn(client(writers + 3).compact());
             }
@@ -92,7 +92,7 @@ impl Workload {
     }
 }
 
-/// Whether a key belongs to a pod. All other keys have a lease.
+/// Whether a key stands for a simulated Kubernetes pod. All other keys have a lease.
 pub(super) fn is_pod(key: &str) -> bool {
     key.starts_with(PODS)
 }
@@ -111,13 +111,14 @@ impl Client {
         !self.stop.load(Ordering::Relaxed)
     }
 
-    /// The key of a pod, counted from the oldest live one.
+    /// The key of the simulated pod that is `offset` after the oldest one still in use.
     fn pod(&self, offset: usize) -> Arc<str> {
         let oldest = self.tenant.recorder.now().as_secs() / POD_INTERVAL.as_secs();
         format!("{PODS}{:08}", oldest + offset as u64).into()
     }
 
-    /// Reads, updates and deletes pods. An update compares the revision that the client saw last, as the API server does.
+    /// Reads, updates and deletes the keys of simulated pods. An update compares the revision that the client
+    /// saw last, as the Kubernetes API server does.
     async fn write(mut self, pods: usize) {
         let (mut key, mut modified, mut took) = (self.pod(0), 0, Duration::ZERO);
         while self.pause((Duration::from_secs(1) / WRITER_RATE).saturating_sub(took)).await {

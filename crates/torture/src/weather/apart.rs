@@ -7,7 +7,7 @@ use super::load::Plan;
 use super::proxied_cluster::{ProxiedCluster, elections};
 use super::{LoadArguments, Verdict};
 
-/// The throughput bounds apply only from this time after the partition.
+/// The throughput bounds apply only once the partition has lasted this long.
 const SETTLE: Duration = Duration::from_secs(10);
 
 pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {

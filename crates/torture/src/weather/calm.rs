@@ -9,11 +9,11 @@ use super::busy::Busy;
 use super::load::{Figures, Plan};
 use super::proxied_cluster::ProxiedCluster;
 
-/// The sampling interval.
+/// The interval at which write latencies and the threads' CPU use are sampled.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// A sampling interval is printed if one of its writes took longer than this.
 const SLOW_WRITE: Duration = Duration::from_millis(50);
-/// The number of threads that are printed.
+/// The number of the stores' busiest threads that are printed for an interval with a slow write.
 const THREADS_PRINTED: usize = 6;
 
 pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {

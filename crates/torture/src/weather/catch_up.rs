@@ -12,7 +12,7 @@ use super::proxied_cluster::ProxiedCluster;
 const CAUGHT_UP_LAG_ENTRIES: u64 = 200;
 /// The interval between progress lines, in seconds.
 const PRINT_INTERVAL_SECONDS: usize = 15;
-/// The number of threads that are printed.
+/// The number of the stores' busiest threads that each progress line shows.
 const THREADS_PRINTED: usize = 8;
 
 /// Waits until `store` has caught up. Returns the clients' results for each second of the wait, and its

@@ -7,7 +7,7 @@ use super::proxied_cluster::ProxiedCluster;
 use super::{LoadArguments, Verdict};
 
 /// The number of measurement rounds. It is small, because the rate limit of low-priority writes takes seconds
-/// to converge in each.
+/// to converge in each round.
 const ROUNDS: u32 = 5;
 
 pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {

@@ -34,9 +34,9 @@ const SMALL_PART_MAX: f64 = 0.2;
 /// The size of the entries that saturate the link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Entries {
-    /// 64 KiB each.
+    /// Log entries of 64 KiB.
     Normal,
-    /// 64 MiB each, which takes seconds to transfer.
+    /// Log entries of 64 MiB, each of which takes seconds to transfer.
     Oversized,
 }
 
@@ -52,10 +52,11 @@ impl Entries {
 /// One end of the link. Its log has an entry of the same size at every index.
 struct Host {
     command: Bytes,
-    /// The send time of each heartbeat, by round.
+    /// The send time of each heartbeat, indexed by its round number.
     sent: Arc<Mutex<Vec<Instant>>>,
     delays: Arc<Mutex<Vec<Duration>>>,
-    /// The delays of small entries, whose indexes are the round numbers.
+    /// The delays of the small group's appends. Each append's `prev_log_index` is the number of the heartbeat
+    /// round in which it was sent.
     small_delays: Mutex<Vec<Duration>>,
     log_bytes: AtomicU64,
 }

@@ -73,12 +73,13 @@ pub(crate) struct Arguments {
 /// The latencies of the renewals and the failures of all requests, since the last measurement began.
 type Shared = Arc<Mutex<Figures>>;
 
-/// The client of one control plane.
+/// The client that simulates one Kubernetes control plane.
 #[derive(Clone)]
 struct Plane {
     kv: KvClient<Channel>,
     keyspace: Arc<str>,
-    /// The plane's offset within every period, from 0 to 1, so that the planes do not act in step.
+    /// This control plane's offset within the period of each recurring request, from 0 to 1, so that the
+    /// control planes do not act in step.
     phase: f64,
     figures: Shared,
 }
@@ -94,7 +95,8 @@ fn resource(n: usize) -> RangeRequest {
 }
 
 impl Plane {
-    /// Writes the objects and creates the watches. The leases are resource type 0, and the objects type 1.
+    /// Writes the control plane's Kubernetes objects and creates its watches. Each resource type has a
+    /// numbered key prefix: 0 for the leases, and 1 for the objects.
     async fn set_up(&mut self, channel: Channel) -> anyhow::Result<Streaming<WatchResponse>> {
         let objects = (0..OBJECTS).map(|n| op(Op::RequestPut(put(format!("/registry/1/{n}"), OBJECT_BYTES))));
         let txn = TxnRequest { success: objects.collect(), ..TxnRequest::default() };
@@ -154,7 +156,7 @@ impl Plane {
         }
     }
 
-    /// Lists and compacts for ever.
+    /// Periodically lists the control plane's objects and compacts its keyspace. Runs forever.
     async fn maintain(self) {
         let mut lists = interval_at(Instant::now() + LIST_EVERY.mul_f64(self.phase), LIST_EVERY);
         let (mut kv, mut compact_at) = (self.kv.clone(), Instant::now() + COMPACT_EVERY.mul_f64(self.phase));
@@ -239,7 +241,8 @@ impl Arguments {
         Ok(clusters)
     }
 
-    /// Measures one row. Returns its text, and the renewals while the busy tenant ran.
+    /// Measures with `planes` idle control planes. Returns the row for the result table, and the figures of
+    /// the lease renewals while the busy tenant ran.
     async fn measure(&self, planes: u32) -> anyhow::Result<(String, Figures)> {
         let clusters = self.start(planes).await?;
         let addresses = |tenant: u32| clusters[tenant as usize % clusters.len()].clients();

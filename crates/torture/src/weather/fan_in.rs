@@ -19,7 +19,7 @@ const SLOW: usize = SENDERS;
 /// The duration of each disk hang: long enough for the senders to exceed the store's receive budget.
 const HANG_DURATION: Duration = Duration::from_millis(4500);
 const PAUSE_BETWEEN_HANGS: Duration = Duration::from_millis(500);
-/// The sampling interval of the unprocessed bytes.
+/// The interval at which the slow store's received but unprocessed bytes are sampled.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 /// The most groups in the test. Each has nine replicas, so more would overload this machine.
 const GROUPS_MAX: u64 = 90;
@@ -52,7 +52,7 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
         verdict.at_most(
             &format!("flow control {mode}: received and not processed, MiB"),
             phase.most_waiting as f64 / MIB,
-            // The budget may be exceeded by one message.
+            // The slow store may exceed its budget for received data by one message.
             (BUDGET_BYTES + VALUE_BYTES as f64) / MIB,
         );
         let least = phase.shares.values().copied().min().unwrap_or(0) as f64;
@@ -65,10 +65,10 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
     Ok(verdict.holds())
 }
 
-/// The measurements while the disk was slow.
+/// The measurements of a period in which the slow store's disk hung repeatedly.
 struct Phase {
     figures: Figures,
-    /// The peak of received but unprocessed bytes.
+    /// The peak of the bytes that the slow store had received but not processed.
     most_waiting: u64,
     /// The number of entries that the slow store applied, keyed by the store that leads their group.
     shares: BTreeMap<u64, u64>,

@@ -138,7 +138,7 @@ impl Client {
         self.kv.txn(self.to(TxnRequest { success, ..TxnRequest::default() })).await.map(drop)
     }
 
-    /// One iteration of a client.
+    /// Sends one iteration of the requests of the load `kind`.
     async fn iteration(&mut self, kind: Kind, iteration: usize) -> Result<(), Status> {
         let own = format!("{}/", self.number);
         match kind {
@@ -217,7 +217,7 @@ impl Flood {
         let runtime = Builder::new_multi_thread()
             .worker_threads(2)
             .thread_name("flood")
-            // If this fails, the threads keep their priority.
+            // Lower the priority of the clients' threads. If that fails, they keep their normal priority.
             .on_thread_start(|| {
                 let _ = rustix::process::setpriority_process(None, NICE);
             })

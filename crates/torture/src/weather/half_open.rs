@@ -13,9 +13,9 @@ use super::{LoadArguments, MIB, Verdict};
 /// The time limit for detecting a dead link, in seconds: an election timeout plus one second until the link
 /// is probed, the same again until the probe times out, and half a second of polling.
 const DETECTION_SECONDS_MAX: f64 = 4.5;
-/// The polling interval of the links.
+/// The interval at which the stores are polled for dropped peer connections.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The bound on the time until other stores lead.
+/// The bound on a write's wait while other stores take over the faulty store's leaderships, in seconds.
 const FAILOVER_SECONDS_MAX: f64 = 5.0;
 /// The default limit of queued and in-flight bytes on one connection to a peer.
 const LANE_BYTES_MAX: f64 = (8 << 20) as f64;
@@ -109,7 +109,7 @@ fn twice(before: &Leaders, after: &Leaders) -> Vec<String> {
 
 struct Seen {
     figures: Figures,
-    /// The time at which one of the store's links was first dropped.
+    /// The time from the start of the fault until any store first dropped a peer connection.
     found: Option<Duration>,
     /// The peak of queued and in-flight bytes on any connection to a peer.
     held: u64,

@@ -40,7 +40,7 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
     Ok(verdict.holds())
 }
 
-/// Messages that any store has dropped.
+/// The total number of peer messages that the stores have dropped.
 async fn dropped(field: &ProxiedCluster) -> anyhow::Result<f64> {
     let mut all = 0.0;
     for store in 0..STORES {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::load::{Figures, Load, Plan};
 use super::{LoadArguments, median};
 
-/// The impact of the competing load on the steady one.
+/// The impact of a competing write load on a steady one.
 pub(crate) struct Interference {
     /// The steady load's figures without the competing load, summed over all rounds.
     pub(crate) alone: Figures,
@@ -17,7 +17,8 @@ pub(crate) struct Interference {
 }
 
 impl Interference {
-    /// Measures `rounds` rounds within the duration from the arguments, and prints the results.
+    /// Measures the steady load `work` with and without the competing load `flood`, in `rounds` rounds that
+    /// share the duration in `arguments`. Prints the results.
     pub(crate) async fn measure(
         arguments: &LoadArguments,
         work: &Plan,

@@ -18,7 +18,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of clients of a closed loop.
 const CLOSED_LOOP_CLIENTS: usize = 64;
 
-/// The parameters of a load.
+/// The parameters of a write load.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     /// The stores that the clients call.
@@ -41,12 +41,12 @@ pub(crate) struct Figures {
     pub(crate) failed: u64,
     /// The count of each error text.
     pub(crate) reasons: BTreeMap<String, u64>,
-    /// The successful writes of each keyspace, in the order of the plan.
+    /// The number of successful writes to each keyspace, in the order of `Plan::keyspaces`.
     pub(crate) answers: Vec<u64>,
 }
 
 impl Figures {
-    /// Merges several intervals.
+    /// Merges the results of several intervals.
     pub(crate) fn of(parts: Vec<Self>) -> Self {
         let mut whole = Self::default();
         for part in parts {
@@ -69,7 +69,7 @@ impl Figures {
         self.latencies.len() as f64 / self.seconds.max(1e-9)
     }
 
-    /// The latency quantile `share`, as a multiple of the same quantile of `before`.
+    /// The write latency at quantile `share` (0 to 1), as a multiple of the same quantile of `before`.
     pub(crate) fn ratio(&self, share: f64, before: &Self) -> f64 {
         self.quantile(share).as_secs_f64() / before.quantile(share).as_secs_f64().max(1e-6)
     }
@@ -82,7 +82,7 @@ impl Figures {
         if squares == 0.0 { 0.0 } else { sum * sum / (self.answers.len() as f64 * squares) }
     }
 
-    /// The latency quantile `share`.
+    /// The write latency at quantile `share`, such as 0.99 for the p99.
     pub(crate) fn quantile(&self, share: f64) -> Duration {
         let last = self.latencies.len().saturating_sub(1);
         self.latencies.get((last as f64 * share).ceil() as usize).copied().unwrap_or(WRITE_TIMEOUT)
@@ -169,7 +169,7 @@ impl Load {
         Ok(Self { seen, since: Instant::now(), keyspaces: plan.keyspaces.len(), stop, tasks })
     }
 
-    /// The results since the last call.
+    /// Returns the latencies and failures of the writes since the last call.
     pub(crate) fn take(&mut self) -> Figures {
         let now = Instant::now();
         let seconds = (now - std::mem::replace(&mut self.since, now)).as_secs_f64();
@@ -191,7 +191,7 @@ impl Load {
         self.take()
     }
 
-    /// Like [`Self::watch`], with the results of each second.
+    /// Waits for `length` like [`Self::watch`], and returns the results of each second's writes separately.
     pub(crate) async fn watch_seconds(&mut self, length: Duration) -> Vec<Figures> {
         let _ = self.take();
         let (start, mut seconds) = (Instant::now(), Vec::new());

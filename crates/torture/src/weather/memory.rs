@@ -14,7 +14,7 @@ struct StoreMemory {
     first: u64,
     most: u64,
     last: u64,
-    /// The store's accounting by purpose, at the first and the latest sample.
+    /// The store's own accounting of its memory, in bytes by purpose, at the first and the latest sample.
     purposes: [BTreeMap<String, u64>; 2],
 }
 
@@ -39,7 +39,7 @@ impl Memory {
         Ok(Self(all))
     }
 
-    /// Takes another sample.
+    /// Takes another sample of each store's memory.
     pub(crate) async fn look(&mut self, field: &ProxiedCluster) -> anyhow::Result<()> {
         for memory_by_purpose in &mut self.0 {
             memory_by_purpose.last = field.memory_bytes(memory_by_purpose.store)?;
@@ -49,7 +49,7 @@ impl Memory {
         Ok(())
     }
 
-    /// The largest growth of any store over its first sample, in bytes.
+    /// The largest growth of any store's memory over its first sample, in bytes.
     pub(crate) fn growth(&self) -> f64 {
         self.0
             .iter()

@@ -121,7 +121,8 @@ pub(crate) struct LoadArguments {
 }
 
 impl LoadArguments {
-    /// A plan of regular writes without a rate limit. The caller adds addresses and keyspaces.
+    /// The parameters of a closed-loop load of normal-priority writes. The caller adds addresses and
+    /// keyspaces.
     fn plan(&self) -> Plan {
         Plan {
             addresses: Vec::new(),
@@ -133,7 +134,8 @@ impl LoadArguments {
         }
     }
 
-    /// Measures the maximum throughput, and returns the rate to offer.
+    /// Measures the maximum write throughput, and returns the fraction of it that the test offers as its
+    /// load, in writes per second.
     async fn offered(&self, plan: &Plan) -> anyhow::Result<f64> {
         let mut load = Load::start(&Plan { rate: None, ..plan.clone() }).await?;
         let warm_up = Duration::from_secs(self.seconds.div_ceil(6));
@@ -176,7 +178,7 @@ fn median(all: impl Iterator<Item = f64>) -> f64 {
     }
 }
 
-/// Prints measurements with their bounds, and counts the missed ones.
+/// Prints a benchmark's measurements with their bounds, and counts the bounds that were missed.
 #[derive(Debug, Default)]
 pub(crate) struct Verdict {
     missed: usize,

@@ -19,8 +19,8 @@ use super::probes::Probes;
 use super::proxied_cluster::make_keyspaces;
 use super::{Verdict, median};
 
-/// The minimum fraction of its standalone throughput that a busy tenant must keep when quiet tenants run too.
-/// This bound is for puts and gets, and the next one for other loads.
+/// The minimum fraction of its standalone throughput that a busy tenant must keep when quiet tenants run too,
+/// if it sends puts or gets. The next constant is the bound for other loads.
 const KEPT_SIMPLE_MIN: f64 = 0.7;
 const KEPT_OTHER_MIN: f64 = 0.6;
 /// The minimum total throughput of several busy tenants, relative to one that runs alone.
@@ -30,12 +30,13 @@ const KEPT_TOGETHER_MIN: f64 = 0.8;
 const SHARE_ERROR_MAX: f64 = 0.2;
 /// The maximum rise of the quiet tenants' p99, in milliseconds, while a busy tenant sends puts or gets.
 const P99_RISE_MS_MAX: f64 = 10.0;
-/// The maximum p99 of the quiet tenants under other loads, relative to the same test on a shared etcd.
+/// The maximum p99 of the quiet tenants while a busy tenant sends a load other than puts or gets, relative to
+/// the same test on a shared etcd.
 const P99_OF_ETCD_MAX: f64 = 1.0 / 3.0;
 /// The latency bound of a busy tenant's health checks, lease renewals and progress notifications, in
 /// milliseconds.
 const PROBE_MS_MAX: f64 = 500.0;
-/// The pause before a phase whose load differs from the previous one.
+/// The pause before a measurement whose set of running tenants differs from that of the previous one.
 const SETTLE: Duration = Duration::from_secs(1);
 /// The pause after the quiet tenants stop, because a store keeps limiting the busy tenant for two more
 /// seconds.
@@ -95,7 +96,7 @@ fn parse_busy(text: &str) -> Result<Busy, String> {
     Ok(Busy { class, weight, clients: clients.map(count).transpose()? })
 }
 
-/// The parameters of one row.
+/// The parameters of one test case, which is one row of the result table.
 struct Case {
     kind: Kind,
     neighbours: u64,
@@ -122,7 +123,8 @@ enum Phase {
     QuietAlone,
 }
 
-/// The measurements of one round.
+/// The measurements of one round of a test case, in which the busy and the quiet tenants run alone and
+/// together.
 #[derive(Debug, Default)]
 struct Round {
     busy_alone: f64,
@@ -170,7 +172,7 @@ impl NeighbourArguments {
         (cases, keyspaces)
     }
 
-    /// Runs the rounds of one row.
+    /// Runs all measurement rounds of one test case.
     async fn measure(&self, cluster: &Cluster, case: &Case, phases: &[Phase]) -> anyhow::Result<Vec<Round>> {
         let plan = Plan {
             addresses: cluster.clients(),
@@ -210,7 +212,8 @@ impl NeighbourArguments {
                     tokio::time::sleep(if phase == Phase::BusyAlone { SETTLE_ALONE } else { SETTLE }).await;
                 }
 
-                // The first call of `take` discards what happened before this phase.
+                // Returns the tenants' results since its previous call. The first call discards what happened
+                // before this phase.
                 let mut take = || {
                     let rates: Vec<_> = floods.iter_mut().map(Flood::take).collect();
                     (rates, quiet.as_mut().map(Load::take).unwrap_or_default())
@@ -300,7 +303,7 @@ pub(crate) async fn run(arguments: &NeighbourArguments) -> anyhow::Result<bool> 
     Ok(verdict.holds())
 }
 
-/// One row of the table.
+/// One row of the result table: a test case and its measurements.
 struct Row {
     case: Case,
     rounds: Vec<Round>,

@@ -13,7 +13,7 @@ const MODES: [&str; 3] = ["off", "elastic", "all"];
 /// The length of one measurement. A shared machine's speed changes every few seconds, so many short intervals beat a few
 /// long ones.
 const SAMPLE_DURATION: Duration = Duration::from_secs(1);
-/// The pause between a switch and the measurement.
+/// The pause between switching the flow control mode and measuring.
 const SETTLE: Duration = Duration::from_millis(500);
 
 pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
@@ -27,7 +27,7 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
     };
     let mut load = Load::start(&plan).await?;
     let _ = load.watch(Duration::from_secs(arguments.warm_up)).await;
-    // The ratios of each mode to `off` in the same round.
+    // The throughput and p99 in each flow control mode, relative to the mode `off` in the same round.
     let mut throughput: [Vec<f64>; 3] = Default::default();
     let mut p99: [Vec<f64>; 3] = Default::default();
     for round in 0..arguments.seconds.next_multiple_of(2) {

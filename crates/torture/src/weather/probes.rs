@@ -19,7 +19,7 @@ use tonic::transport::Channel;
 
 use super::flood::{addressed, connect};
 
-/// The pause between two rounds of probes.
+/// The pause between two rounds of probes: a health check, a lease renewal and a watch progress request.
 const INTERVAL: Duration = Duration::from_millis(100);
 /// A probe without a response counts as having taken this long.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -55,7 +55,8 @@ impl Probes {
         Ok(Self { channel, keyspace: keyspace.to_owned(), lease, requests, responses })
     }
 
-    /// Probes for `length`, and returns the latency of the slowest call.
+    /// Sends health checks, lease renewals and watch progress requests for `length`, and returns the latency
+    /// of the slowest call.
     pub(super) async fn slowest(&mut self, length: Duration) -> anyhow::Result<Duration> {
         let (until, mut slowest) = (Instant::now() + length, Duration::ZERO);
         let Self { channel, keyspace, lease, requests, responses } = self;

@@ -51,7 +51,7 @@ pub(crate) async fn make_keyspaces(address: &str, keyspaces: u64, replicas: usiz
                     let request = CreateKeyspaceRequest { name: format!("w{n}"), replicas: replicas as u32 };
                     match client.create_keyspace(request).await {
                         Ok(_) => break,
-                        // An earlier attempt succeeded.
+                        // An earlier attempt has created the keyspace.
                         Err(status) if status.code() == Code::AlreadyExists => break,
                         Err(status) if Instant::now() > until => return Err(status),
                         Err(_) => tokio::time::sleep(Duration::from_millis(200)).await,
@@ -84,7 +84,8 @@ impl ProxiedCluster {
         Self::start_prepared(Cluster::prepare(arguments)?, flags, keyspaces).await
     }
 
-    /// Like [`Self::start`], with a prepared cluster.
+    /// Starts the stores and creates keyspaces like [`Self::start`], in a cluster that the caller has
+    /// prepared.
     pub(crate) async fn start_prepared(
         mut cluster: Cluster,
         flags: &[&str],
@@ -164,7 +165,8 @@ impl ProxiedCluster {
         self.ids[store]
     }
 
-    /// Measures for `length`. Returns the figures, and the bytes per second that were sent to `store`.
+    /// Measures `load` for `length`. Returns its results, and the bytes per second that the other stores sent
+    /// to `store`.
     pub(crate) async fn needs(&self, store: usize, load: &mut Load, length: Duration) -> (Figures, f64) {
         let carried = self.wires[store].carried();
         let figures = load.watch(length).await;
@@ -209,7 +211,8 @@ impl ProxiedCluster {
         self.elections_until(&self.leaders().await?, before, keyspaces).await
     }
 
-    /// Like [`Self::elections`], but compares `before` with the given leaders instead of the current ones.
+    /// Counts the keyspaces that lost their leader between the samples `before` and `now`.
+    /// [`Self::elections`] does the same with the current leaders.
     pub(crate) async fn elections_until(
         &self,
         now: &Leaders,

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 pub(crate) const UNLIMITED: u64 = u64::MAX;
 /// Connections are interleaved in chunks of this size, like packets on a wire.
 const CHUNK_BYTES: usize = 16 << 10;
-/// The burst that the rate limit allows.
+/// The burst that the rate limit allows, as the time that its bytes take at the full rate.
 const BURST: Duration = Duration::from_millis(2);
 /// The polling interval while a link is blocked or has rate 0.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -83,7 +83,7 @@ impl Wire {
         self.back.rate.store(bytes_per_second, Ordering::Relaxed);
     }
 
-    /// Bytes that have passed towards the target.
+    /// The bytes that this wire's proxies have forwarded towards their targets.
     pub(crate) fn carried(&self) -> u64 {
         self.towards.bytes.load(Ordering::Relaxed)
     }
@@ -111,7 +111,7 @@ impl Proxy {
         Self::over(Wire::new(), target).await
     }
 
-    /// Like [`Self::to`], with a shared rate limit.
+    /// Starts a proxy to `target` like [`Self::to`], which shares the rate limit `wire` with other proxies.
     pub(crate) async fn over(wire: Wire, target: SocketAddr) -> io::Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;
@@ -139,12 +139,13 @@ impl Proxy {
         Ok(Self { address, wire, cut, task })
     }
 
-    /// See [`Wire::set_rate`].
+    /// Sets the rate limit of each direction. See [`Wire::set_rate`].
     pub(crate) fn set_rate(&self, bytes_per_second: u64) {
         self.wire.set_rate(bytes_per_second);
     }
 
-    /// See [`Wire::carried`].
+    /// The bytes forwarded towards the target, including those of proxies that share the rate limit. See
+    /// [`Wire::carried`].
     pub(crate) fn carried(&self) -> u64 {
         self.wire.carried()
     }
@@ -155,12 +156,12 @@ impl Proxy {
         self.set_cut_back(cut);
     }
 
-    /// Like [`Self::set_cut`], only towards the target.
+    /// Blocks or unblocks data like [`Self::set_cut`], but only in the direction towards the target.
     pub(crate) fn set_cut_towards(&self, cut: bool) {
         self.cut[0].store(cut, Ordering::Relaxed);
     }
 
-    /// Like [`Self::set_cut`], only from the target.
+    /// Blocks or unblocks data like [`Self::set_cut`], but only in the direction from the target.
     pub(crate) fn set_cut_back(&self, cut: bool) {
         self.cut[1].store(cut, Ordering::Relaxed);
     }

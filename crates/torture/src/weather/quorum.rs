@@ -11,7 +11,7 @@ use super::proxied_cluster::ProxiedCluster;
 use super::proxy::UNLIMITED;
 use super::{LoadArguments, MIB, Verdict};
 
-/// The store that leads.
+/// The store that leads the groups that are written to.
 const LEADER: usize = 0;
 /// The offered load, as a multiple of the followers' capacity.
 const OVERLOAD_FACTOR: f64 = 4.0;
@@ -25,7 +25,8 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
     let mut plan = Plan { addresses, keyspaces, ..arguments.plan() };
     println!("{} groups, {} of them led by store 1 and written to", leaders.len(), plan.keyspaces.len());
     let most = arguments.offered(&plan).await? / arguments.share;
-    // The followers' capacity, chosen so that this machine can still generate the offered load.
+    // `rate` is the writes per second that the followers' links will carry. It is chosen so that this machine
+    // can still generate `OVERLOAD_FACTOR` times as many.
     let (rate, length) = (most / OVERLOAD_FACTOR / 1.2, Duration::from_secs(arguments.seconds));
     plan.rate = Some(rate);
     let mut load = Load::start(&plan).await?;
@@ -36,7 +37,8 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
     let calm = load.watch(length).await;
     load.end().await;
     println!("baseline without slow links, at the slow followers' capacity: {calm}");
-    // The bytes that one write takes on a link, to convert the capacity into a byte rate.
+    // Compute the bytes that one write takes on a link, to convert the followers' write rate into a bandwidth
+    // limit.
     let bytes: f64 = slow.iter().zip(&at_first).map(|(store, first)| carried(*store) - first).sum();
     let each = bytes / slow.len() as f64 / calm.latencies.len().max(1) as f64;
     for store in &slow {

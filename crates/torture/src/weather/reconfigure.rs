@@ -13,7 +13,7 @@ use super::{LoadArguments, MIB, Verdict};
 
 /// The store that gives up its leaderships.
 const FROM: usize = 0;
-/// The store that takes them over.
+/// The store that takes over the leaderships of `FROM`.
 const TO: usize = 1;
 /// The slow store, which is removed.
 const SLOW: usize = 2;
@@ -105,7 +105,8 @@ async fn pools(field: &ProxiedCluster) -> anyhow::Result<Vec<FlowPools>> {
     Ok(all)
 }
 
-/// The slow store's outstanding tokens, plus the work that still waits for tokens, in bytes.
+/// The bytes of flow control tokens that are outstanding for the slow store, plus the number of queues and
+/// groups that still wait for tokens. Zero means that everything was released.
 async fn held(field: &ProxiedCluster) -> anyhow::Result<i64> {
     let limits = field.status(FROM).await?.flow.unwrap_or_default();
     let of = |limit: u64, left: i64| limit as i64 - left;

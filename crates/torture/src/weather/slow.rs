@@ -13,7 +13,7 @@ use super::{LoadArguments, MIB, Verdict};
 
 /// The store with too little bandwidth.
 const SLOW: usize = STORES - 1;
-/// The time limit for the catch-up, as a multiple of the slow phase.
+/// The time limit for the follower's catch-up, as a multiple of the time for which its link was slow.
 const CATCH_UP_MAX: u32 = 6;
 
 pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
@@ -36,7 +36,7 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
     // Warm the caches first, so that they do not count as memory growth.
     let _ = load.watch(Duration::from_secs(arguments.warm_up)).await;
 
-    // Measure a baseline before and after, because the machine's speed may drift.
+    // Measure a baseline before and after the faults, because the machine's speed may drift.
     let at_first = field.leaders().await?;
     let carried = field.wires[SLOW].carried();
     let mut control = Memory::of(&field, &healthy).await?;

@@ -60,7 +60,7 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
     Ok(verdict.holds())
 }
 
-/// Prints the figures of each second, and returns their sum.
+/// Prints the results of each second's writes, and returns them merged.
 fn print_seconds(what: &str, seconds: Vec<Figures>) -> Figures {
     for (n, second) in seconds.iter().enumerate() {
         let slow = second.latencies.iter().filter(|latency| **latency >= Duration::from_millis(500)).count();
