@@ -81,7 +81,8 @@ impl Caller {
         }
         self.request.push_str("\r\n");
         self.request.push_str(body);
-        // Take the stream out, so that a cancelled call drops its half-used connection.
+        // Take the connection out of `self`, so that a cancelled call drops it and does not leave it
+        // half-used.
         let mut stream = match self.stream.take() {
             Some(stream) => stream,
             None => {

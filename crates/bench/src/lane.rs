@@ -20,7 +20,8 @@ const RANGE: &str = "/etcdserverpb.KV/Range";
 const PUT: &str = "/etcdserverpb.KV/Put";
 const TXN: &str = "/etcdserverpb.KV/Txn";
 
-/// A connection, with the constant parts of its requests.
+/// A route to one store over one protocol, with the connection and prebuilt request parts that its clients
+/// share.
 #[expect(
     clippy::large_enum_variant,
     reason = "there are few connections, and boxing would add an indirection to every request"
@@ -48,7 +49,7 @@ impl Lane {
     }
 }
 
-/// One client's handle for sequential requests.
+/// The handle through which one client sends its requests, one at a time.
 #[expect(
     clippy::large_enum_variant,
     reason = "there are few connections, and boxing would add an indirection to every request"

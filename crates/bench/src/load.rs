@@ -154,7 +154,7 @@ fn watch(shared: &Shared, is_over: impl Fn() -> bool) -> anyhow::Result<()> {
 
 async fn run_thread(shared: Arc<Shared>, thread: u32, threads: u32) -> anyhow::Result<Outcome> {
     let connected = connect(&shared, thread, threads).await;
-    // Pass the barrier even after a failure, or the other threads would wait forever.
+    // Wait at the start barrier even if connecting failed, or the other threads would wait forever.
     shared.connected.wait();
     let connections = connected?;
     let outcome = Rc::new(RefCell::new(Outcome::new()?));

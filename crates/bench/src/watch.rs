@@ -245,7 +245,7 @@ struct Watching {
     _requests: mpsc::Sender<WatchRequest>,
 }
 
-/// Opens a stream and its watchers.
+/// Opens a watch stream, and creates a watcher on it for each of `keys`.
 async fn open(channel: StoreChannel, keys: &[u32]) -> anyhow::Result<Watching> {
     let (requests, sent) = mpsc::channel(16);
     let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);

@@ -102,7 +102,8 @@ async fn connect(dialer: &Dialer, address: &Endpoint) -> Result<SendRequest<Byte
         Ok(connected) => connected?,
         Err(_elapsed) => return Err(format!("{address}: no connection within {timeout:?}")),
     };
-    // The task ends with the connection. Its error surfaces in the clients' calls.
+    // This task drives the HTTP/2 connection and ends with it. A connection error surfaces in the clients'
+    // calls.
     tokio::task::spawn_local(running);
     Ok(sender)
 }
@@ -123,7 +124,7 @@ where
     .await;
 }
 
-/// The constant parts of a request to one method at one address.
+/// The URI and headers that all requests to one method at one address share.
 #[derive(Clone, Debug)]
 pub(super) struct Call {
     uri: Uri,
