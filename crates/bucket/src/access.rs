@@ -23,7 +23,7 @@ use crate::profile::Profile;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
 /// The retry timeout until the service has responded once, so that a wrong endpoint is reported quickly.
 const FIRST_RETRY_TIMEOUT: Duration = Duration::from_secs(5);
-/// The longest back-off, and so the longest delay after an outage has ended.
+/// The longest back-off between retries of a request, and so the longest delay after an outage has ended.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// Retries are bounded by time only. The default of ten attempts ends after a few seconds.
@@ -42,7 +42,7 @@ pub(crate) struct Clients {
 }
 
 impl Clients {
-    /// Wraps a store that needs no retries.
+    /// Wraps a local object store, which needs no retries.
     pub(crate) fn local(store: impl ObjectStore) -> Self {
         let store = Arc::new(store);
         Self { first: store.clone(), retrying: store, has_responded: AtomicBool::new(true) }
@@ -189,7 +189,7 @@ fn of_profile(profile: &Profile) -> Option<AwsCredential> {
 /// Rereads the profile files for each request, because credentials are rotated there while a store keeps running.
 #[derive(Debug)]
 struct FromFiles {
-    /// The environment variables that locate the files and the profile.
+    /// The environment variables that locate the AWS profile files and select the profile.
     known: Vec<(&'static str, String)>,
 }
 

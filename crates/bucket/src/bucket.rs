@@ -18,11 +18,12 @@ use crate::{Env, access};
 
 /// The minimum part size of a multipart upload. S3 rejects small parts, except for the last one.
 const PART_BYTES_MIN: u64 = 8 << 20;
-/// The target number of parts. S3 allows 10,000, so an object may be twice as large as estimated.
+/// The target number of parts of a multipart upload. S3 allows 10,000, so an object may be twice as large as
+/// estimated.
 const PARTS_TARGET: u64 = 5_000;
 /// Objects per delete request. S3 allows 1,000, but slower servers would time out.
 const DELETES_PER_REQUEST: usize = 250;
-/// The maximum number of parts in flight.
+/// The maximum number of parts of one multipart upload that are in flight.
 const PARTS_IN_FLIGHT_MAX: usize = 4;
 
 /// A client for one bucket and prefix. Cheap to clone.
@@ -97,7 +98,7 @@ impl Bucket {
         self.key.as_ref().map(Key::id)
     }
 
-    /// Returns the error for contents that are damaged or unsupported.
+    /// Returns the error for an object in this bucket whose contents are damaged or unsupported.
     #[must_use]
     pub fn unusable(&self, what: String) -> BucketError {
         BucketError::unusable(&self.place, what)

@@ -51,7 +51,7 @@ const BUNDLES: [&str; 5] = [
     "/etc/ssl/cert.pem",
 ];
 
-/// Creates HTTP clients.
+/// Creates the HTTP clients through which `object_store` reaches a service.
 #[derive(Clone)]
 pub(crate) struct Connector {
     tls: Result<TlsConnector, Arc<str>>,
@@ -144,7 +144,7 @@ fn silent(patience: Duration) -> HttpError {
 /// A response body with a read timeout.
 struct Patient {
     body: Incoming,
-    /// The timer, which runs while no data arrives.
+    /// The timer of the read timeout, which runs while no data arrives.
     patience: Option<Pin<Box<Sleep>>>,
 }
 

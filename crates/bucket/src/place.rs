@@ -87,7 +87,7 @@ impl Place {
     }
 }
 
-/// Formats the URL without its settings.
+/// Formats the location as a URL, without the settings in its query string.
 impl fmt::Display for Place {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.service {
@@ -101,7 +101,7 @@ impl fmt::Display for Place {
     }
 }
 
-/// Checks the URL of a server.
+/// Validates the endpoint URL of an object storage server, and returns it without trailing slashes.
 pub(crate) fn endpoint_url(text: &str) -> Result<String, String> {
     let text = text.trim().trim_end_matches('/');
     let host = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://"));

@@ -51,7 +51,7 @@ pub enum KeyError {
     /// The file cannot be read.
     #[error("the key file {path} cannot be read: {source}")]
     Read {
-        /// The file's path.
+        /// The key file's path.
         path: String,
         /// The I/O error.
         source: std::io::Error,
@@ -62,7 +62,7 @@ pub enum KeyError {
          it the backups are lost"
     )]
     NoKey {
-        /// The file's path.
+        /// The key file's path.
         path: String,
     },
 }

@@ -86,7 +86,7 @@ impl Server {
         [("AWS_ACCESS_KEY_ID", ACCESS_KEY), ("AWS_SECRET_ACCESS_KEY", SECRET_KEY)]
     }
 
-    /// The URL of a prefix.
+    /// The URL of `prefix` in this server's bucket.
     #[must_use]
     pub fn url(&self, prefix: &str) -> String {
         url(self.port, prefix)
@@ -144,20 +144,21 @@ impl Server {
 /// The behaviour of a [`Proxy`] towards requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Fault {
-    /// Forwards them.
+    /// The proxy forwards requests to the server.
     #[default]
     None,
-    /// Closes the connection.
+    /// The proxy closes the client's connection.
     Down,
     /// Responds with 503 `SlowDown`.
     Throttled,
-    /// Responds with an error that clients do not retry, as if their retries had run out.
+    /// The proxy responds with an error that clients do not retry, as if their retries had run out.
     Refused,
-    /// Lets the server execute each PUT, and then responds as for `Refused`.
+    /// The proxy lets the server execute each PUT, and then responds with an error that clients do not retry,
+    /// as for `Refused`.
     LostResponse,
 }
 
-/// See [`Server::proxy`].
+/// A proxy in front of the S3 server that injects faults and counts requests. See [`Server::proxy`].
 #[derive(Clone, Debug)]
 pub struct Proxy {
     port: u16,
@@ -170,11 +171,11 @@ pub struct Proxy {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Requests {
-    /// Uploads of objects and parts.
+    /// The number of requests that upload an object or a part.
     pub puts: usize,
-    /// Pages of listings.
+    /// The number of list requests, one for each page.
     pub lists: usize,
-    /// Downloads.
+    /// The number of download requests.
     pub gets: usize,
     /// The bytes of all requests.
     pub bytes: usize,
@@ -216,7 +217,7 @@ impl Proxy {
         self.injected.load(Ordering::Relaxed)
     }
 
-    /// Returns the requests since the last call.
+    /// Returns the counts of the requests that the proxy has forwarded since the last call.
     #[must_use]
     pub fn take_requests(&self) -> Requests {
         std::mem::take(&mut self.requests.lock().unwrap_or_else(PoisonError::into_inner))
