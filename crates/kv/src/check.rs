@@ -138,8 +138,9 @@ fn check_ops(r: &TxnRequest, ops_max: usize) -> Result<(), EtcdError> {
 struct Written<'a> {
     puts: HashSet<&'a [u8]>,
     deleted_keys: HashSet<&'a [u8]>,
-    /// Disjoint half-open ranges, by their start. As in etcd, an end of one zero byte is taken literally here, so a deletion of all
-    /// keys from some key on overlaps nothing.
+    /// The key ranges that the transaction branch deletes: disjoint, half-open, and keyed by their start. As
+    /// in etcd, an end of one zero byte is taken literally here, so a deletion of all keys from some key on
+    /// overlaps nothing.
     deleted_ranges: BTreeMap<&'a [u8], &'a [u8]>,
 }
 

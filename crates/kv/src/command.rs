@@ -66,7 +66,7 @@ pub enum Command {
     Alarm(AlarmRequest),
     /// A store has found the keyspace over its quota, or the leader has found it below the quota again.
     Quota {
-        /// Whether it is over the quota.
+        /// Whether the keyspace is over its quota.
         over: bool,
         /// The id of the reporting store.
         member: u64,
@@ -171,7 +171,7 @@ impl Command {
     }
 }
 
-/// One step of a restore.
+/// One step of restoring a saved keyspace into a new one. Each step is one Raft log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RestoreStep {
     /// The first step. Only a keyspace that has never been written to accepts it.
@@ -183,7 +183,7 @@ pub enum RestoreStep {
         /// A random id that distinguishes concurrent attempts.
         attempt: u64,
     },
-    /// A chunk of records.
+    /// A chunk of the saved keyspace's records.
     Piece {
         /// The chunk's sequence number, from 0. Repeating a chunk that is already applied has no effect.
         number: u64,
@@ -192,12 +192,12 @@ pub enum RestoreStep {
     },
     /// The last step, which makes the keyspace available.
     End {
-        /// The number of chunks.
+        /// The total number of chunks that the restore has sent.
         pieces: u64,
     },
     /// Aborts an abandoned restore. All later steps are rejected.
     GiveUp {
-        /// The attempt to abort.
+        /// The id of the restore attempt to abort.
         attempt: u64,
         /// The number of chunks that the caller saw. A restore that has progressed since then is not aborted.
         pieces: u64,
@@ -205,7 +205,7 @@ pub enum RestoreStep {
     /// Marks the end of the snapshot chunks in a live import, which then replicates the ongoing changes of
     /// its source. This step and `Follow` need all stores to support live imports (`FEATURE_FOLLOWS`).
     GoOn {
-        /// The number of chunks.
+        /// The total number of chunks in the import's initial snapshot.
         pieces: u64,
     },
     /// Live changes from the source of an import, as an encoded `pontoon.v1.FollowRequest`.

@@ -63,7 +63,7 @@ pub enum MoveLeaderError {
 /// A change of the cluster's stores.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberChange {
-    /// Reserves a membership for a store that will join with this peer address.
+    /// Registers a new cluster member in advance, for a store that will join later with this peer address.
     Add {
         /// The peer address, as HOST:PORT.
         peer_address: String,
@@ -93,7 +93,7 @@ pub enum MemberChangeError {
     /// The learner has not caught up.
     #[error("the learner is not in sync with the leader")]
     NotReady,
-    /// The cluster cannot operate without the store.
+    /// The store cannot be removed, because the cluster cannot operate without it.
     #[error("{0}")]
     Last(String),
     /// The change could not be committed to the registry, the Raft group that holds the cluster's metadata.

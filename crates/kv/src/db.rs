@@ -66,7 +66,7 @@ use self::worker::Worker;
 use crate::engine::creation::sync;
 use crate::error::StoreError;
 
-/// The limits of one database.
+/// The resource limits of the embedded database.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Options {
     pub(crate) cache_bytes: u64,
@@ -144,7 +144,8 @@ impl Database {
         Ok(commit)
     }
 
-    /// [`commit`](Self::commit) for bulk loads, which fail on a full disk instead of piling up in memory.
+    /// Commits a batch of a bulk load. Unlike [`commit`](Self::commit), it fails on a full disk, so that
+    /// dirty pages do not pile up in memory.
     pub(crate) fn load(&self, batch: &Batch) -> Result<u64, StoreError> {
         if self.shared.is_out_of_space.load(Ordering::Acquire) {
             return Err(StoreError::at(&self.shared.dir, &io::ErrorKind::StorageFull.into()));
@@ -157,7 +158,7 @@ impl Database {
         self.shared.latest().commit
     }
 
-    /// Makes all commits so far durable.
+    /// Blocks until a checkpoint has made all commits so far durable.
     pub(crate) fn persist(&self) -> Result<(), StoreError> {
         self.persist_through(self.last_commit())
     }

@@ -97,8 +97,8 @@ impl Engine {
                 SlotState::Live => false,
             };
             if garbage {
-                // Mark the state as dead before deleting it. That takes several steps, and a half-deleted
-                // state must never be used.
+                // Mark the obsolete copy of the group's state as dead before deleting it. The deletion takes
+                // several steps, and a half-deleted state must never be used.
                 meta.state = SlotState::Dead;
                 tables.put_slot(slot, &meta)?;
                 background.submit(Clear::new(slot));

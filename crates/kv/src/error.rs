@@ -24,7 +24,7 @@ pub mod outcome {
     /// An attempt with this idempotency key (`pontoon-eid`) was executed, but its response is not available.
     pub const EXECUTED: &str = "executed";
 
-    /// Adds the metadata to a status.
+    /// Adds the metadata `pontoon-outcome`, which says what the failed attempt did, to a status.
     #[must_use]
     pub fn mark(mut status: Status, outcome: &'static str) -> Status {
         status.metadata_mut().insert(METADATA, MetadataValue::from_static(outcome));
@@ -138,7 +138,7 @@ pub enum EtcdError {
     PasswordTooLong = 58,
     /// A password hash that is malformed or too expensive to verify.
     BadPasswordHash = 59,
-    /// A restore is not finished.
+    /// The keyspace rejects the request, because a restore into it is not finished.
     Restoring = 60,
     /// A restore into a keyspace that has been written to.
     NotEmpty = 61,
@@ -146,7 +146,7 @@ pub enum EtcdError {
     RestorePiece = 62,
     /// A restore cannot be aborted, because it has finished or progressed since the caller checked.
     RestoreGoesOn = 63,
-    /// A step of a restore that has been aborted.
+    /// A restore step was rejected, because its restore has been aborted.
     RestoreGivenUp = 64,
 }
 
@@ -512,9 +512,9 @@ impl ResponseError {
 pub(crate) enum Fault {
     /// The request is invalid, and the client gets this error.
     Request(EtcdError),
-    /// The response exceeds a memory budget.
+    /// The response exceeds a limit on the size or memory of responses.
     Answer(ResponseError),
-    /// The replica is broken.
+    /// The storage engine failed, or cannot serve this replica's state.
     Store(StoreError),
 }
 

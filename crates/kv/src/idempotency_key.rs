@@ -42,7 +42,7 @@ impl IdempotencyKey {
         })
     }
 
-    /// Encodes the key so that byte order is position order.
+    /// Encodes the idempotency key so that encoded keys sort by their log position.
     pub(crate) fn to_bytes(self) -> [u8; WRITE_ID_BYTES] {
         ((u128::from(self.position.0) << 64) | u128::from(self.nonce)).to_be_bytes()
     }
@@ -106,7 +106,8 @@ mod tests {
         let plain = Bytes::from_static(&[FORMAT, 1, 2, 3]);
         assert_eq!(IdempotencyKey::split(&id.name(&plain)), (Some(id), plain.clone()));
         assert_eq!(IdempotencyKey::split(&plain), (None, plain));
-        // A truncated key is left for the command's decoder to reject.
+        // A command with a truncated idempotency key is returned unchanged, for the command's decoder to
+        // reject.
         let cut = id.name(&[]).slice(..17);
         assert_eq!(IdempotencyKey::split(&cut), (None, cut.clone()));
     }

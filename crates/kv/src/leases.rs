@@ -11,21 +11,21 @@ use std::time::{Duration, Instant};
 use pontoon_raft_core::types::Term;
 use tokio::sync::Notify;
 
-/// The delay before a failed revocation is retried.
+/// The delay before the failed revocation of an expired lease is retried.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The state of one lease.
 #[derive(Clone, Copy, Debug)]
 struct Lease {
     ttl_seconds: i64,
-    /// Meaningful only while this store leads.
+    /// The time at which the lease expires. Meaningful only while this store leads the keyspace.
     deadline: Instant,
     /// The term in which the lease's expiry was proposed. During that term the proposal may still commit,
     /// even after a reported failure, so the lease is no longer renewed.
     ending: Option<Term>,
 }
 
-/// The result of a renewal.
+/// The result of renewing a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Renewal {
     /// Renewed for this TTL in seconds.
@@ -141,7 +141,7 @@ impl Leases {
         self.changes.notify_waiters();
     }
 
-    /// Records that this store does not lead.
+    /// Records that this store does not lead the keyspace, and so stops tracking lease deadlines.
     pub(crate) fn follow(&mut self) {
         self.leading = None;
         self.queue.clear();
@@ -162,7 +162,7 @@ impl Leases {
         Renewal::Renewed(lease.ttl_seconds)
     }
 
-    /// The granted and the remaining TTL.
+    /// Returns a lease's granted TTL in seconds and its remaining time; `None` if there is no such lease.
     pub(crate) fn time_to_live(&self, id: i64, now: Instant) -> Option<(i64, Duration)> {
         let lease = self.granted.get(&id)?;
         let left = if lease.ending.is_some() {

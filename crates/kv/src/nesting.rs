@@ -44,7 +44,7 @@ pub(crate) fn depth(txn: &TxnRequest) -> usize {
     txn.success.iter().chain(&txn.failure).map(below).max().unwrap_or(0)
 }
 
-/// Takes the payload of a length-delimited field.
+/// Takes the payload of a length-delimited protobuf field from `buf`.
 fn payload(wire_type: WireType, buf: &mut impl Buf) -> Result<Bytes, DecodeError> {
     let mut payload = Bytes::new();
     encoding::bytes::merge(wire_type, &mut payload, buf, DecodeContext::default())?;

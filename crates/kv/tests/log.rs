@@ -70,7 +70,7 @@ fn an_id_is_appended_once_and_prerequisites_are_checked_in_log_order() {
         Err(AppendRefused::Unknown),
     ];
     assert_eq!(judged_all, expected);
-    // A duplicate is also recognized in a later batch, and after a restart.
+    // A duplicate append is also recognized in a later batch, and after a restart.
     let reply = machine.apply(&[entry(8, append(10, Some(0), "a"))]).unwrap();
     assert_eq!(judged(&reply[0]), expected[2]);
     machine.sync().unwrap();

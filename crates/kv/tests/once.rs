@@ -92,7 +92,8 @@ fn a_retry_gets_the_response_of_the_first_attempt() {
     assert_eq!(answers[0], answers[1]);
     assert_eq!((version(&machine, "k"), version(&machine, "other")), (3, 0));
 
-    // The retry is also recognized after a restart, and on a store that received the state as a snapshot.
+    // A retried write is also deduplicated after a restart, and on a store that received the state as a
+    // snapshot.
     machine.sync().unwrap();
     drop((engine, machine));
     let (_engine, mut machine) = open(dir.path());
@@ -256,7 +257,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 10, ..ProptestConfig::default() })]
 
-    /// Every write has exactly one effect and one answer, in whatever order its attempts come.
+    /// Every idempotent write has exactly one effect and one response, in whatever order its attempts arrive.
     #[test]
     fn each_write_has_one_effect_and_one_response(steps in steps()) {
         let mut dirs = vec![tempfile::tempdir().unwrap()];

@@ -311,7 +311,7 @@ async fn progress_is_never_ahead_of_events() {
     let server = Running::start().await;
     let mut kv = kv(&server).await;
     let mut w = Watching::start(&server).await;
-    // Without watchers there is no progress response.
+    // A stream without watchers gets no response to a progress request.
     w.ask(RequestUnion::ProgressRequest(WatchProgressRequest {})).await;
     let id = w.create(WatchCreateRequest { progress_notify: true, ..one("a") }).await;
     kv.put(put("other", "1")).await.unwrap();

@@ -67,7 +67,8 @@ impl FullCopy {
         Ok(out.freeze())
     }
 
-    /// The log position and revisions from the input's header. `None` until the header has been consumed.
+    /// The log position and revisions from the header of the saved keyspace. `None` until the header has been
+    /// consumed.
     #[must_use]
     pub fn position(&self) -> Option<SavedPosition> {
         self.position

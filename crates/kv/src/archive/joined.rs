@@ -15,7 +15,7 @@ use crate::mvcc::keys;
 use crate::mvcc::records::Revision;
 use crate::mvcc::writer::{attached_record, lease_of_record, lease_record};
 
-/// The size of the write buffer.
+/// The number of bytes of the merged snapshot that are buffered before they are written.
 const WRITTEN_BYTES: usize = 256 * 1024;
 
 /// The TTL that a restored lease gets if its real TTL is unknown. A lease that was granted and ended between

@@ -56,7 +56,7 @@ impl LiveKeys {
         io::Error::new(io::ErrorKind::OutOfMemory, message)
     }
 
-    /// Returns the keys.
+    /// Returns the live keys that were collected from the saved keyspace.
     ///
     /// # Errors
     /// The saved keyspace is truncated.
@@ -74,7 +74,8 @@ impl io::Write for LiveKeys {
                 continue;
             }
             let version = Version::decode(frame.value()).map_err(bad)?;
-            // Removed first, so that the map does not keep the old value alive through its key.
+            // Remove the key's previous entry first. An insert would keep the old map key, which shares its
+            // buffer with the old value.
             self.bytes -= self.live.remove(version.key).as_ref().map_or(0, Self::footprint);
             if !version.deletion && version.key.starts_with(&self.prefix) {
                 let revision = keys::revision_of(frame.key()).map_err(bad)?;

@@ -14,7 +14,7 @@ use crate::log::LogState;
 /// The first bytes of a log's backup file. Length-delimited `pontoon.v1.LogEntry` messages follow.
 pub const LOG_MAGIC: &[u8; 5] = b"PNLG\x01";
 
-/// The size of one read.
+/// The number of bytes of log entries that one read adds to a backup file.
 const CHUNK_BYTES: usize = 256 * 1024;
 
 /// A reader of a range of log entries, in the backup format.
@@ -45,13 +45,14 @@ pub struct OwnedLogShipment {
 }
 
 impl OwnedLogShipment {
-    /// Selects the entries after `since`, up to and including `last`.
+    /// Creates a reader that encodes a log's entries after `since`, up to and including `last`, as a backup
+    /// file.
     #[must_use]
     pub fn new(log: Arc<LogState>, since: LogIndex, last: LogIndex) -> Self {
         Self { log, next: LogIndex(since.0 + 1), last, begun: false }
     }
 
-    /// Returns the next bytes, or `None` at the end.
+    /// Returns the next bytes of the log's backup file, or `None` at the end.
     ///
     /// # Errors
     /// The engine fails.
@@ -65,7 +66,7 @@ impl OwnedLogShipment {
 }
 
 impl LogShipment<'_> {
-    /// The next bytes; `None` at the end.
+    /// Returns the next bytes of the log's backup file, or `None` at the end.
     ///
     /// # Errors
     /// The engine fails.

@@ -19,7 +19,7 @@ pub struct RevisionAt {
 }
 
 impl RevisionAt {
-    /// `time_ms` is in milliseconds since 1970.
+    /// Starts a search for the keyspace's revision at `time_ms`, in milliseconds since 1970.
     #[must_use]
     pub fn new(time_ms: u64) -> Self {
         Self { time_ms, parser: Parser::default(), revision: 1, next: None }

@@ -18,7 +18,7 @@ pub(crate) const SECRET_BYTES: usize = 32;
 pub enum AuthChange {
     /// Enables authentication.
     Enable {
-        /// The secret that signs tokens.
+        /// The secret that signs the keyspace's login tokens.
         secret: [u8; SECRET_BYTES],
     },
     /// Disables authentication.

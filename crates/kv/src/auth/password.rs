@@ -4,7 +4,8 @@ use std::sync::LazyLock;
 
 use crate::error::EtcdError;
 
-/// The base-2 logarithm of the rounds; etcd's default. A higher cost slows guessing and every login.
+/// The bcrypt cost, which is the base-2 logarithm of the rounds; etcd's default. A higher cost slows password
+/// guessing and every login.
 const COST: u32 = 10;
 
 /// The highest cost accepted in a client's hash. Verifying takes a second at cost 14, and days at cost 31.

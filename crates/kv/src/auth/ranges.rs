@@ -26,7 +26,7 @@ fn end_of(key: &[u8], range_end: &[u8]) -> Option<Vec<u8>> {
 /// A set of keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct KeySet {
-    /// Sorted, and neither overlapping nor adjacent.
+    /// The set's key ranges: sorted, and neither overlapping nor adjacent.
     spans: Vec<Span>,
 }
 

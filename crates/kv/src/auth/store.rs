@@ -69,7 +69,8 @@ impl fmt::Debug for Secret {
 #[derive(Clone, Debug)]
 pub(crate) struct AuthStore {
     enabled: bool,
-    /// Incremented by every change. A request authorized at an older revision must be authorized again.
+    /// The auth revision, which every change to users or roles increments. A request authorized at an older
+    /// revision must be authorized again.
     revision: u64,
     secret: Secret,
     users: BTreeMap<String, Arc<User>>,
@@ -416,7 +417,8 @@ impl AuthStore {
         permitted
     }
 
-    /// Encodes a record; `None` if it was deleted.
+    /// Encodes the stored record of a user, a role or the authentication state; `None` if the user or role
+    /// was deleted.
     pub(crate) fn encode(&self, record: &AuthRecord) -> Option<Vec<u8>> {
         match record {
             AuthRecord::State => {

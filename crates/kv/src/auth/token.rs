@@ -17,7 +17,7 @@ use super::SECRET_BYTES;
 
 const KIND: &str = "p1";
 
-/// A longer token is rejected without being parsed.
+/// A longer login token is rejected without being parsed.
 const TOKEN_BYTES_MAX: usize = 4096;
 
 fn hex(bytes: &[u8]) -> String {
@@ -35,7 +35,8 @@ fn unhex(text: &str) -> Option<Vec<u8>> {
     (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).ok()).collect()
 }
 
-/// The signed bytes. The length prefix keeps two different tokens from signing the same bytes.
+/// The bytes that a login token's signature covers. The name's length prefix keeps two different tokens from
+/// signing the same bytes.
 fn signed(name: &str, end: u64, password_hash: &str) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(24 + name.len() + password_hash.len());
     bytes.extend_from_slice(&end.to_le_bytes());

@@ -153,7 +153,8 @@ impl<'a> Checkpoint<'a> {
         }
     }
 
-    /// Takes a page and its descendants out of `written`.
+    /// Removes a page and its descendants from the map of pages that this checkpoint has written. Returns the
+    /// page's disk address and totals.
     fn claim(&mut self, page: &Arc<Page>) -> Option<(Address, Totals)> {
         let written = self.written.remove(&Arc::as_ptr(page))?;
         for child in &page.children {

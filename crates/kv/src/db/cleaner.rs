@@ -13,24 +13,25 @@ use super::snapshot::State;
 use super::table::Table;
 use crate::error::StoreError;
 
-/// Routine cleaning starts when the garbage exceeds half of the live bytes plus this much.
+/// Routine cleaning of segment files starts when their garbage exceeds half of the live bytes plus this much.
 const SLACK_BYTES: u64 = 16 << 20;
 
-/// Routine cleaning picks segments that are at least a quarter garbage, and so copies at most three bytes for each that
-/// it frees.
+/// Routine cleaning rewrites segment files that are at least a quarter garbage, and so copies at most three
+/// bytes for each that it frees.
 const ROUTINE_GARBAGE_DIVISOR: u64 = 4;
 
-/// Thorough cleaning picks all segments that are at least a sixteenth garbage.
+/// A full cleaning, as `Defragment` requests, rewrites all segment files that are at least a sixteenth
+/// garbage.
 const THOROUGH_GARBAGE_DIVISOR: u64 = 16;
 
 /// Segments below this size are merged when there are more than [`SMALL_SEGMENTS_MAX`], to bound the number of files.
 const SMALL_SEGMENT_BYTES: u64 = 1 << 20;
 const SMALL_SEGMENTS_MAX: usize = 32;
 
-/// Bytes of pages that one step reads.
+/// The number of bytes of pages that one step of segment cleaning reads.
 pub(super) const STEP_BYTES: u64 = 512 << 10;
 
-/// The sums of live bytes and of garbage.
+/// Returns the total live bytes and the total garbage bytes of the segment files.
 pub(super) fn sums(segments: &BTreeMap<u64, Usage>) -> (u64, u64) {
     segments.values().fold((0, 0), |(live, garbage), usage| (live + usage.live, garbage + usage.garbage()))
 }
@@ -102,7 +103,7 @@ fn emptiest(
 /// than all those segments are skipped.
 pub(super) struct Pass {
     pub(super) victims: BTreeSet<u64>,
-    /// The position of the walk: an index into [`Table::ALL`], and a key.
+    /// The position at which the cleaning pass resumes: an index into [`Table::ALL`], and a key.
     table: usize,
     from: Vec<u8>,
 }
@@ -116,8 +117,9 @@ impl Pass {
         self.table == Table::ALL.len()
     }
 
-    /// Walks on, and returns the batch that relocates the pages it found. They are read into the cache here, so that the
-    /// commit does not wait for the disk while it holds the write lock.
+    /// Continues the search for live pages in the segments being cleaned, and returns a batch that relocates
+    /// those it found. The pages are read into the cache here, so that the commit does not wait for the disk
+    /// while it holds the write lock.
     pub(super) fn step(&mut self, state: &State) -> Result<Batch, StoreError> {
         let (mut batch, mut read) = (Batch::default(), 0);
         while let Some(&table) = Table::ALL.get(self.table) {
@@ -143,7 +145,8 @@ struct Walk<'a> {
 }
 
 impl Walk<'_> {
-    /// Visits the subtree with the lower bound `bound`. Returns the key at which to resume if the step ends inside it.
+    /// Searches a subtree, whose lower bound is `bound`, for pages in the segments being cleaned. Returns the
+    /// key at which to resume if the cleaning step ends inside the subtree.
     fn visit(&mut self, child: &Child, height: u8, bound: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
         let is_victim = match child.link {
             Link::Stored(address) if self.pass.victims.first() > Some(&address.segment) => return Ok(None),

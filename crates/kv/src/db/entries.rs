@@ -31,7 +31,8 @@ impl Span {
 /// Records in key order. A clone shares the buffer, and a removal never copies it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Entries {
-    /// May contain gaps: removed records, and the length prefixes of the encoded form.
+    /// The buffer with the page's keys and values. It may contain gaps: removed records, and the length
+    /// prefixes of the encoded form.
     data: Bytes,
     /// The size of the allocation behind `data`.
     capacity: usize,
@@ -61,7 +62,8 @@ impl Entries {
         &self.data[self.spans[at].value()]
     }
 
-    /// Returns a key without copying it. The result keeps the whole buffer alive.
+    /// Returns the key of the record at `at` without copying it. The result keeps the page's whole buffer
+    /// alive.
     pub(super) fn shared_key(&self, at: usize) -> Bytes {
         self.data.slice(self.spans[at].key())
     }
@@ -146,7 +148,8 @@ impl Entries {
         self.packed(&data, extra + spare)
     }
 
-    /// Copies the records out of `data`, dropping the gaps unless they are small.
+    /// Copies the page's records from `data` into a new buffer with room for `extra` more bytes. Drops the
+    /// gaps between records unless they are small.
     fn packed(&mut self, data: &[u8], extra: usize) -> BytesMut {
         let keeps_gaps = data.len() <= self.bytes + self.bytes / 8;
         let mut copy = BytesMut::with_capacity(if keeps_gaps { data.len() } else { self.bytes } + extra);
@@ -163,7 +166,8 @@ impl Entries {
         copy
     }
 
-    /// Appends the count, then for each record both lengths, the key and the value.
+    /// Encodes the page's records: their count, then for each record the lengths of its key and value, the
+    /// key and the value.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         put_varint(out, self.len() as u64);
         for span in &self.spans {

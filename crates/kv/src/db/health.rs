@@ -43,7 +43,8 @@ impl Health {
         self.failed.subscribe()
     }
 
-    /// If `error` indicates damaged files, leaves a marker that makes the next start check them.
+    /// If `error` indicates damaged database files, writes a marker file that makes the store verify them at
+    /// its next start.
     pub(crate) fn suspect(&self, error: &StoreError) {
         if error.is_damage() && !self.is_suspect.swap(true, Ordering::Relaxed) {
             quarantine::suspect(&self.dir, error);

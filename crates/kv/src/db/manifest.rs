@@ -66,7 +66,7 @@ impl Manifest {
         Some(Self { next_segment, roots: roots.try_into().ok()?, segments })
     }
 
-    /// Writes and syncs [`NEW_FILE`]. The caller renames it.
+    /// Writes the manifest to the temporary file [`NEW_FILE`] and syncs it. The caller renames it into place.
     pub(super) fn write_new(&self, dir: &Path) -> io::Result<()> {
         let mut out = MAGIC.to_vec();
         put_varint(&mut out, self.next_segment);

@@ -27,11 +27,11 @@ pub(super) struct Address {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Totals {
     pub(crate) records: u64,
-    /// The length of all keys and values.
+    /// The total length of the records' keys and values.
     pub(crate) bytes: u64,
-    /// Bytes in segment files.
+    /// The bytes that the pages take in segment files.
     pub(crate) stored: u64,
-    /// Bytes of memory in dirty pages.
+    /// The bytes of memory that the dirty (not yet checkpointed) pages take.
     pub(crate) dirty: u64,
 }
 
@@ -72,7 +72,7 @@ impl Child {
         Self { totals: page.totals(), link: Link::Dirty(Arc::new(page)) }
     }
 
-    /// Appends the encoded reference.
+    /// Encodes a reference to a child page: its disk address, and the totals of its subtree.
     pub(super) fn encode(address: Address, totals: Totals, out: &mut Vec<u8>) {
         let Address { segment, offset, len, crc } = address;
         for n in [segment, offset.into(), len.into(), crc.into(), totals.records, totals.bytes, totals.stored]
@@ -122,7 +122,7 @@ impl Page {
         totals
     }
 
-    /// Recomputes `below`.
+    /// Recomputes `below`, the sum of the child pages' totals.
     pub(super) fn recount(&mut self) {
         self.below = Totals::default();
         for child in &self.children {

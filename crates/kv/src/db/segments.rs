@@ -26,10 +26,12 @@ pub(super) const DIRECTORY: &str = "segments";
 const PLAIN: u8 = 0;
 const LZ4: u8 = 1;
 
-/// A segment is closed when it reaches this size. It is the unit in which space is returned to the file system.
+/// A segment file is closed when it reaches this size. It is the unit in which space is returned to the file
+/// system.
 const SEGMENT_BYTES: u64 = 8 << 20;
 
-/// Pages go to the disk in writes of this size. One large write at the end would delay the syncs of the Raft log.
+/// A checkpoint writes its pages to disk in writes of this size. One large write at the end would delay the
+/// syncs of the Raft log.
 const WRITE_BYTES: usize = 256 << 10;
 
 /// Keeps a segment file from being deleted: it is deleted only after the last snapshot has dropped its pin.
@@ -115,7 +117,7 @@ impl Segments {
         Ok(page)
     }
 
-    /// Returns a page that is about to change, and evicts it from the cache.
+    /// Returns a page that a commit is about to modify, and evicts it from the page cache.
     pub(super) fn take(&self, address: Address) -> Result<Arc<Page>, StoreError> {
         self.evict(address).map_or_else(|| self.read(address), Ok)
     }
@@ -162,9 +164,10 @@ impl Segments {
 pub(super) struct SegmentWriter<'a> {
     segments: &'a Segments,
     open: Option<File>,
-    /// The number and length of each segment so far. The last one is open, if any is.
+    /// The number and length of each segment file that the checkpoint has created so far. Only the last one
+    /// may still be open.
     pub(super) created: Vec<(u64, u64)>,
-    /// The end of the open segment that has not been written yet.
+    /// The bytes appended to the open segment that have not been written to its file yet.
     buffer: Vec<u8>,
     compressed: Vec<u8>,
 }
@@ -226,7 +229,7 @@ impl<'a> SegmentWriter<'a> {
         Ok(())
     }
 
-    /// Syncs the open segment. The next page starts a new one.
+    /// Syncs and closes the open segment file. The next appended page starts a new one.
     pub(super) fn close(&mut self) -> io::Result<()> {
         self.flush()?;
         self.open.take().map_or(Ok(()), |file| file.sync_data())

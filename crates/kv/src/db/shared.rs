@@ -20,19 +20,19 @@ use crate::error::StoreError;
 /// checkpoint writes one while commits fill the next.
 const WRITE_BUFFERS_MAX: u64 = 3;
 
-/// A waiting commit checks at this interval whether the database has failed.
+/// A commit that waits for a checkpoint checks at this interval whether the database has failed.
 const FAILURE_POLL: Duration = Duration::from_millis(100);
 
 pub(super) type Callback = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
 
-/// Requests to the worker.
+/// Requests to the database's worker thread, which writes checkpoints and cleans segment files.
 #[derive(Default)]
 pub(super) struct Requests {
-    /// The latest commit that a checkpoint holds.
+    /// The number of the latest commit that a checkpoint has made durable.
     pub(super) durable: u64,
     /// Callbacks that wait for a checkpoint, each with the commit that must be durable.
     pub(super) syncs: Vec<(u64, Callback)>,
-    /// Whether a thread is blocked until one of the callbacks in `syncs` runs.
+    /// Whether a thread is blocked until a checkpoint completes and runs one of the callbacks in `syncs`.
     pub(super) is_urgent: bool,
     pub(super) reclaims: Vec<Callback>,
     pub(super) space_report: Option<SpaceReport>,
@@ -52,7 +52,7 @@ pub(super) struct Shared {
     pub(super) checkpointed: Condvar,
     /// The next checkpoint starts at this many dirty bytes.
     pub(super) checkpoint_bytes: AtomicU64,
-    /// The worker is parked for a long time, and has to be woken by the next commit.
+    /// Whether the checkpoint thread is parked for a long time, so that the next commit has to wake it.
     pub(super) is_worker_idle: AtomicBool,
     /// The last checkpoint failed because the disk is full.
     pub(super) is_out_of_space: AtomicBool,
@@ -93,7 +93,8 @@ impl Shared {
         lock(&self.requests)
     }
 
-    /// Publishes a new state and releases the write lock. The old state is freed after that.
+    /// Makes a new database state visible to readers, and releases the write lock. The old state is freed
+    /// after that.
     pub(super) fn publish(&self, state: State, write_lock: MutexGuard<'_, Released>) {
         let state = Arc::new(state);
         let old = std::mem::replace(&mut *self.latest.write().unwrap_or_else(PoisonError::into_inner), state);

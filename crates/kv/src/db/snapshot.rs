@@ -1,4 +1,4 @@
-//! Reads: an immutable view of all tables, and iterators over it.
+//! Database reads: an immutable snapshot of all tables, and iterators over it.
 
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ pub(super) type Roots = [Child; Table::ALL.len()];
 /// The database after one commit.
 #[derive(Clone)]
 pub(super) struct State {
-    /// The number of that commit, counted from the opening of the database.
+    /// The number of the commit that produced this state, counted from the opening of the database.
     pub(super) commit: u64,
     pub(super) roots: Roots,
     pub(super) pins: Arc<Pins>,
@@ -85,7 +85,7 @@ impl State {
     }
 }
 
-/// The unit of an offset into a table.
+/// The unit in which a position within a table is measured, for sampling.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Measure {
     Records,
@@ -201,7 +201,7 @@ impl Snapshot {
         Ok(found.map(|at| (entries.shared_key(at), entries.shared_value(at))))
     }
 
-    /// Reads every page from disk and checks it.
+    /// Reads every page of the snapshot from disk, and verifies its checksum.
     pub(crate) fn verify(&self) -> Result<(), StoreError> {
         self.0.roots.iter().try_for_each(|root| self.0.verify(root))
     }
@@ -314,7 +314,7 @@ impl Iter {
 }
 
 impl Iterator for Iter {
-    /// A key and its value. Both keep their whole page in memory.
+    /// A record's key and value. Both keep the whole B+tree page that holds them in memory.
     type Item = Result<(Bytes, Bytes), StoreError>;
 
     fn next(&mut self) -> Option<Self::Item> {

@@ -31,9 +31,10 @@ pub struct DiskUsage {
     pub logical_bytes: u64,
     /// The size of all files.
     pub physical_bytes: u64,
-    /// The part of the files that holds current pages.
+    /// The bytes of the engine's files that hold pages still in use.
     pub live_bytes: u64,
-    /// The part that holds garbage. The engine returns it to the file system automatically.
+    /// The bytes of the engine's files that hold garbage. The engine returns them to the file system
+    /// automatically.
     pub reclaimable_bytes: u64,
     /// The free space of the file system.
     pub free_bytes: u64,
@@ -73,8 +74,9 @@ impl FreeSpace {
         if self.has_ballast == Some(true) { BALLAST_BYTES } else { 0 }
     }
 
-    /// Measures the free space, and creates or deletes the ballast. A file system that does not report its free space
-    /// counts as having enough until a write fails.
+    /// Measures the free disk space, and creates or deletes the ballast file, which reserves space for
+    /// deletions on a full disk. A file system that does not report its free space counts as having enough
+    /// until a write fails.
     pub(super) fn check(&mut self, is_out_of_space: bool, report: Option<&SpaceReport>) {
         if let Ok(disk) = statvfs(&self.dir) {
             self.free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);

@@ -39,8 +39,9 @@ impl Table {
         self == Self::History
     }
 
-    /// The size at which a leaf is split. Values are read in ranges and compress better in large leaves. The other
-    /// tables are updated at random, and each update rewrites a whole leaf.
+    /// The size at which a leaf page of this table is split. The table of values is read in ranges and
+    /// compresses better in large leaves. The other tables are updated at random, and each update rewrites a
+    /// whole leaf.
     pub(super) fn leaf_bytes_max(self) -> usize {
         if self.holds_values() { 16 << 10 } else { 2 << 10 }
     }

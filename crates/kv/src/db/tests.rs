@@ -35,7 +35,8 @@ impl Random {
         bytes
     }
 
-    /// One of 20,000 keys. Some are longer than a page, and many share a long prefix, which makes the trees deep.
+    /// Returns one of 20,000 keys at random. Some are longer than a page, and many share a long prefix, which
+    /// makes the B+trees deep.
     fn key(&mut self) -> Vec<u8> {
         let n = self.below(20_000);
         let mut key = vec![(n % 4) as u8 * 85; if n % 4 == 1 { 700 } else { 1 }];
@@ -69,7 +70,8 @@ fn files(dir: &Path) -> Vec<u64> {
     entries.filter_map(|entry| Some(entry.ok()?.metadata().ok()?.len())).collect()
 }
 
-/// Checks that the manifest counts exactly the pages that its roots reach.
+/// Checks that the manifest's live-byte counts cover exactly the pages that are reachable from the tables'
+/// roots.
 fn audit(dir: &Path) {
     fn walk(segments: &Segments, child: &Child, live: &mut BTreeMap<u64, u64>) {
         let Link::Stored(address) = child.link else { panic!("a dirty page in a manifest") };

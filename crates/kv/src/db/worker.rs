@@ -22,7 +22,8 @@ use super::space::FreeSpace;
 use crate::engine::creation::sync;
 use crate::error::StoreError;
 
-/// The thread's nice value: clients go first, but it gets enough CPU that commits rarely wait for it.
+/// The nice value of the checkpoint thread: client requests go first, but the thread gets enough CPU that
+/// commits rarely wait for it.
 const NICE: i32 = 3;
 
 /// A commit is checkpointed after this time at the latest. It bounds the replay after a crash.
@@ -50,8 +51,8 @@ const PASS_BYTES_MIN: u64 = 32 << 20;
 /// tenant that calls `Defragment` in a loop cannot keep the disk busy.
 const THOROUGH_PAUSE_FACTOR: u32 = 3;
 
-/// The maximum time that a full cleaning waits for snapshots to release the emptied segments, before it
-/// reports completion.
+/// The maximum time that a full cleaning (`Defragment`) waits for read snapshots to release the emptied
+/// segment files, before it reports completion.
 const PINNED_WAIT_MAX: Duration = Duration::from_secs(5);
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -63,9 +64,9 @@ const IDLE_POLL: Duration = Duration::from_secs(5);
 struct Thorough {
     callbacks: Vec<Callback>,
     began: Instant,
-    /// The segments that the cleaning may still rewrite. `None` until its first checkpoint.
+    /// The segment files that this full cleaning may still rewrite. `None` until its first checkpoint.
     candidates: Option<BTreeSet<u64>>,
-    /// The time at which no segments were left to rewrite.
+    /// The time at which this full cleaning had no segment files left to rewrite.
     cleaned: Option<Instant>,
 }
 
@@ -78,9 +79,9 @@ pub(super) struct Worker {
     retired: Vec<(u64, u64, Arc<Pin>)>,
     space: FreeSpace,
     last_checkpoint: Instant,
-    /// The time at which the worker first saw a commit that is not durable.
+    /// The time at which the checkpoint thread first saw a commit that is not durable yet.
     changed: Option<Instant>,
-    /// The latest commit, and when the worker first saw it.
+    /// The number of the latest commit, and the time at which the checkpoint thread first saw it.
     latest: (u64, Instant),
     /// Whether segment cleaning needs a checkpoint to continue.
     wants_checkpoint: bool,
@@ -116,7 +117,7 @@ impl Worker {
     }
 
     pub(super) fn run(mut self) {
-        // If the priority cannot be changed, the thread runs at the normal one.
+        // If the checkpoint thread's priority cannot be lowered, it runs at the normal one.
         let _ = rustix::process::setpriority_process(None, NICE);
         while !self.shared.requests().stop {
             let pause = self.guarded(Self::step).unwrap_or(IDLE_POLL);
@@ -159,15 +160,16 @@ impl Worker {
         self.shared.latest().commit > self.shared.requests().durable
     }
 
-    /// Does the work that is due, and returns how long to pause.
+    /// Runs the checkpoint and the segment cleaning that are due, and returns how long the thread should
+    /// pause.
     fn step(&mut self) -> io::Result<Duration> {
         self.shared.is_worker_idle.store(false, Ordering::SeqCst);
         self.begin_thorough();
         if !self.has_changes() {
             self.wants_checkpoint = false;
         } else if self.is_checkpoint_due() {
-            // If garbage piles up, run more cleaning steps before the next checkpoint. The delayed checkpoint
-            // applies backpressure to writers.
+            // If garbage piles up in the segment files, run more cleaning steps before the next checkpoint.
+            // The delayed checkpoint applies backpressure to writers.
             let steps =
                 if self.is_behind() { self.shared.write_buffer_bytes / cleaner::STEP_BYTES } else { 0 };
             (0..steps).for_each(|_| self.clean());
@@ -307,7 +309,7 @@ impl Worker {
             .retain(|(segment, _, pin)| Arc::strong_count(pin) > 1 || files.delete(*segment).is_err());
     }
 
-    /// Checks the free space and publishes the disk usage.
+    /// Measures the free disk space, and publishes the database's disk usage.
     fn measure(&mut self) {
         let report = self.shared.requests().space_report.clone();
         self.space.check(self.shared.is_out_of_space.load(Ordering::Acquire), report.as_ref());
@@ -338,8 +340,8 @@ impl Worker {
         if self.pass.is_some() || !(std::mem::take(&mut self.may_plan) || self.thorough.is_some() || is_low) {
             return;
         }
-        // Limit the bytes that a pass copies by the free space, because the copies and the original segments
-        // briefly exist together.
+        // Limit the bytes that a cleaning pass copies by the free disk space, because the copies and the
+        // original segment files briefly exist together.
         let copy_max =
             (cleaner::sums(&self.segments).0 / 16).max(PASS_BYTES_MIN).min(self.space.free_bytes / 4);
         let is_readable = |segment| !self.unreadable.contains(&segment);
@@ -371,7 +373,7 @@ impl Worker {
         self.pass = Pass::new(victims);
     }
 
-    /// Does one step of the cleaning pass, if there is one.
+    /// Does one step of the segment cleaning pass in progress, if there is one.
     fn clean(&mut self) {
         let Some(mut pass) = self.pass.take() else { return };
         let relocated = pass

@@ -13,8 +13,8 @@ use crate::engine::tables::{EngineOptions, Tables};
 use crate::error::StoreError;
 use crate::mvcc::{keys, slot};
 
-/// While clients write, a job pauses this many times as long as its last step took, unless its work is piling
-/// up.
+/// While clients write, a background job pauses this many times as long as its last step took, unless its
+/// work is piling up.
 const PAUSE_FACTOR: u32 = 15;
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 
@@ -25,12 +25,13 @@ const RANGE_RECORDS_FACTOR: u64 = 64;
 /// segments with garbage to return the space.
 const THOROUGH_CLEANING_DIVISOR: u64 = 1024;
 
-/// Work that is done in steps.
+/// A job that the engine's background thread runs in small steps, such as removing compacted versions.
 pub(crate) trait Job: fmt::Debug + Send {
-    /// Does one step of at most `records_max` records. Returns `true` if there is more to do.
+    /// Does one step of the job, which processes at most `records_max` records. Returns `true` if there is
+    /// more to do.
     fn step(&mut self, tables: &Tables, records_max: usize) -> Result<bool, StoreError>;
 
-    /// Whether a client waits for the end. Then there is no pause between the steps.
+    /// Whether a client waits for this background job to finish. Then there is no pause between its steps.
     fn is_awaited(&self) -> bool {
         false
     }
@@ -42,7 +43,8 @@ pub(crate) trait Job: fmt::Debug + Send {
     }
 }
 
-/// Removes the first records in `from..end`, in one step. Returns `false` if there were none.
+/// Removes the table's first records in `from..end`, as many as one background step allows. Returns `false`
+/// if there were none.
 pub(crate) fn remove_first(
     tables: &Tables,
     table: Table,
@@ -64,7 +66,7 @@ pub(crate) fn remove_first(
 #[derive(Debug)]
 pub(crate) struct Clear {
     slot: u64,
-    /// The size of the records' pages before the first step.
+    /// The size of the pages that held the records to delete, before the job's first step.
     bytes: Option<u64>,
 }
 
@@ -180,7 +182,8 @@ impl Worker {
                     let mut queue = self.shared.queue.lock().unwrap_or_else(PoisonError::into_inner);
                     queue.jobs.push_back(job);
                     if !hurry && !queue.stop {
-                        // A new job ends the pause early, so a growing queue speeds the work up.
+                        // A newly submitted background job ends the pause early, so a growing queue speeds
+                        // the work up.
                         drop(self.shared.changed.wait_timeout(queue, pause));
                     }
                 }

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use pontoon_storage::disk::make_directory;
 
-/// The marker file.
+/// The marker file that exists while the engine's directory is being created.
 const MARK: &str = "CREATING";
 
 /// The directory for the quarantined files of a damaged engine.
@@ -20,7 +20,8 @@ pub(crate) const DAMAGED: &str = "damaged";
 /// (`engine/quarantine.rs`).
 const PRESERVED_ENTRIES: [&str; 2] = ["lost+found", DAMAGED];
 
-/// A creation in progress. [`Creation::done`] removes the marker.
+/// An unfinished creation of the engine's directory. [`Creation::done`] removes the marker file that
+/// identifies it as incomplete.
 #[derive(Debug)]
 #[must_use = "without `done`, the marker stays and the next start removes the new files"]
 pub(crate) struct Creation(PathBuf);
@@ -56,7 +57,8 @@ impl Creation {
         Ok(Some(Self(dir.to_owned())))
     }
 
-    /// Removes the marker. All files and their directory entries must be durable.
+    /// Completes the creation of the engine's directory by removing the marker file. All files and their
+    /// directory entries must be durable.
     pub(crate) fn done(self) -> io::Result<()> {
         fs::remove_file(self.0.join(MARK))?;
         sync(&self.0)

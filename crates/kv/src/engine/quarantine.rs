@@ -17,10 +17,11 @@ use pontoon_storage::disk::make_directory;
 use crate::engine::creation::{DAMAGED, sync};
 use crate::error::StoreError;
 
-/// The marker file that makes the next start verify all pages.
+/// The marker file that makes the store verify all database pages at its next start.
 const SUSPECT: &str = "SUSPECT";
 
-/// This file is moved first and checked at each start, so a half-moved engine is never taken for an intact one.
+/// The file that a quarantine moves first. Each start checks for it, so a half-moved engine is never taken
+/// for an intact one.
 const FIRST: &str = "version";
 
 /// Quarantines the engine's files in `dir`. If files of an earlier quarantine exist, those are kept instead,
@@ -94,13 +95,14 @@ pub(crate) fn marked(dir: &Path) -> Result<bool, StoreError> {
         Err(e) => Err(e.into()),
         Ok(text) => match String::from_utf8_lossy(&text).split_once('\n') {
             Some(("damaged", what)) => Err(StoreError::damaged(what.trim_end())),
-            // Any other content, including a truncated marker, requires verification.
+            // Any other content of the marker file, even truncated, means that the database pages must be
+            // verified.
             _ => Ok(true),
         },
     }
 }
 
-/// Removes the marker, whatever it says. Returns whether there was one.
+/// Removes the marker file that reports suspected or certain damage. Returns whether there was one.
 ///
 /// # Errors
 /// An I/O error.

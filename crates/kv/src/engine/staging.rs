@@ -34,10 +34,10 @@ impl StagingFlag {
     }
 }
 
-/// Receives a snapshot.
+/// Receives a Raft snapshot from another store, and writes it to the engine.
 pub(crate) struct SnapshotReceiver<R> {
     engine: Engine,
-    /// The log index that the snapshot must have.
+    /// The applied index that the received snapshot must have.
     index: LogIndex,
     staged: Staged,
     batch_bytes: usize,

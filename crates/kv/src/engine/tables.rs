@@ -67,7 +67,8 @@ impl EngineOptions {
     #[must_use]
     pub fn with_memory_budget(self, bytes: u64) -> Self {
         let bytes = bytes.max(Self::MEMORY_BUDGET_MIN);
-        // The Raft log asks for a checkpoint every 16 MiB, so a larger buffer would rarely fill.
+        // The Raft log asks for a database checkpoint every 16 MiB, so a larger write buffer would rarely
+        // fill.
         let write_buffer_bytes = (bytes / 8).min(16 << 20);
         // Reserve four write buffers: commits may fill three, and the segment cleaner needs one.
         Self { write_buffer_bytes, cache_bytes: bytes - 4 * write_buffer_bytes, ..self }
@@ -90,7 +91,8 @@ pub(crate) struct Tables {
     pub(crate) low_priority: LowPriority,
     /// The limits of keyspaces that have none of their own. Set when background maintenance starts.
     pub(crate) default_limits: OnceLock<Limits>,
-    /// The directory lock. It is declared after `db`, so that it is released after the last checkpoint.
+    /// The lock on the engine's directory. It is declared after `db`, so that it is released after the last
+    /// checkpoint.
     _lock: File,
 }
 

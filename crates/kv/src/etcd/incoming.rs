@@ -13,7 +13,7 @@ use crate::mvcc::keys::revision_suffix;
 use crate::mvcc::records::{KEY_BYTES_MAX, Revision, Version};
 use crate::mvcc::writer::{LEASES_MAX, attached_record, lease_record};
 
-/// The smallest chunk that is passed to the caller.
+/// The converted keyspace is buffered until this many bytes can be passed to the caller as one chunk.
 const CHUNK_BYTES: usize = 256 * 1024;
 
 /// The reason why an etcd database cannot be converted to a keyspace.
@@ -42,13 +42,13 @@ pub enum FromEtcdError {
     Random(#[from] rustix::io::Errno),
 }
 
-/// Buffers frames, and passes them on in chunks.
+/// Buffers the encoded records of the converted keyspace, and passes them to the caller in chunks.
 struct Chunks<'a> {
     buffer: BytesMut,
     frames: u64,
     crc: u32,
     sink: &'a mut dyn FnMut(Bytes) -> bool,
-    /// The caller has stopped reading.
+    /// Whether the caller has stopped reading the converted keyspace.
     is_closed: bool,
 }
 

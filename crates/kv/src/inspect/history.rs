@@ -15,13 +15,15 @@ use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::records::{Revision, Version};
 use crate::mvcc::{author, keys};
 
-/// A page ends after reading this many bytes of versions, which happens only with large values.
+/// A page of a key's history ends after reading this many bytes of versions, which happens only with large
+/// values.
 const READ_BYTES_MAX: usize = 32 << 20;
 
 /// A revision that sorts after every real one.
 const END: Revision = Revision { main: i64::MAX, sub: u32::MAX };
 
-/// Returns one page. `request` has been validated, and has a limit. The page ends once its encoding exceeds `bytes_max`.
+/// Returns one page of a key's versions, newest first. `request` has been validated, and has a limit. The
+/// page ends once its encoding exceeds `bytes_max`.
 pub(crate) fn page(
     read_snapshot: &ReadSnapshot<'_>,
     control: &Control,

@@ -24,7 +24,7 @@ const HOT_KEYS_MAX: usize = 10;
 /// A key that is drawn fewer times than this from an incomplete sample is noise, not a hot key.
 const HOT_KEY_DRAWS_MIN: u32 = 3;
 
-/// The limits on the work of one report.
+/// The limits on the records that one usage report reads.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Budgets {
     pub(crate) keys: Budget,

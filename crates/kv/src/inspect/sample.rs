@@ -9,12 +9,13 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::db::{Measure, Snapshot, Table};
 use crate::error::StoreError;
 
-/// The limits of one sample.
+/// The limits on the records that are read for one random sample of a table.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Budget {
-    /// A range with at most this many records is read completely, if it is within `bytes`.
+    /// A range with at most this many records is read completely instead of sampled, if it is within `bytes`.
     pub(crate) scan_records: u64,
-    /// The number of strata otherwise. A power of two.
+    /// The number of strata, with one record drawn from each, for a range that is not read completely. A
+    /// power of two.
     pub(crate) draws: u64,
     /// Sampling ends early after reading this many bytes of records, which happens only with large values.
     pub(crate) bytes: u64,

@@ -18,7 +18,7 @@ use crate::mvcc::author::{self, ClientIdentity};
 use crate::mvcc::frames::{Parser, TAG_VERSION};
 use crate::{Engine, EngineOptions, Keyspace, KeyspaceMachine};
 
-/// A change of the model. A deletion has no value.
+/// A put or a deletion in the test's reference model. A deletion has no value.
 struct Change {
     revision: i64,
     key: Vec<u8>,
@@ -114,7 +114,8 @@ impl World {
         usage(&self.machine.keyspace().read_snapshot().unwrap(), &shape, window, budgets).unwrap()
     }
 
-    /// Counts the keys, live bytes, history bytes and writes after `since` of a prefix.
+    /// Returns a prefix's totals in the reference model: its keys, live bytes, history bytes, and writes
+    /// after the revision `since`.
     fn count(&self, prefix: &[u8], since: i64) -> [u64; 4] {
         let mut sums = [0; 4];
         for (at, change) in self.changes.iter().enumerate().filter(|(_, c)| c.key.starts_with(prefix)) {
@@ -221,7 +222,7 @@ fn a_large_keyspace_is_estimated_within_the_stated_margin() {
     assert!(early.versions.unwrap().size < 200);
     assert!(early.prefixes[0].history_bytes.abs_diff(world.count(b"", 1)[2]) <= early.margin_bytes);
 
-    // A compaction within the window does not lower the rate of a hot key.
+    // A compaction within the measured time window does not lower the reported write rate of a hot key.
     world.compact(world.revision - 60);
     let compacted = world.usage(b"", 0, 1, budgets);
     assert!((compacted.hot_keys[0].writes_per_second - 600.0).abs() < 50.0, "{compacted:?}");

@@ -37,7 +37,7 @@ pub(crate) struct Shape {
     pub(crate) separator: u8,
 }
 
-/// A sampled key, with the amounts that it represents.
+/// A sampled key, with the share of the keyspace's keys, bytes and writes that it stands for.
 #[derive(Default)]
 pub(super) struct Observation {
     pub(super) key: Vec<u8>,
@@ -87,21 +87,22 @@ pub(super) fn current_range(slot: u64, prefix: &[u8]) -> (Vec<u8>, Vec<u8>) {
 
 struct Node {
     usage: PrefixUsage,
-    /// Indexes into the list of nodes, in key order.
+    /// The node's child prefixes in key order, as indexes into the list of nodes.
     children: Range<usize>,
 }
 
 struct Builder<'a> {
     read_snapshot: &'a ReadSnapshot<'a>,
     shape: &'a Shape,
-    /// Sorted by key.
+    /// The sampled keys, sorted by key.
     observations: Vec<Observation>,
     /// In breadth-first order, so children come after their parent.
     nodes: Vec<Node>,
     scan_steps_left: usize,
 }
 
-/// Returns the tree in depth-first order. `is_complete`: the observations include every retained version.
+/// Builds a usage report's tree of prefixes, in depth-first order. `is_complete` means that the observations
+/// include every retained version.
 pub(super) fn build(
     read_snapshot: &ReadSnapshot<'_>,
     shape: &Shape,
@@ -172,7 +173,7 @@ impl Builder<'_> {
         Some(&key[..parent.len() + at + 2])
     }
 
-    /// Adds the children of a node.
+    /// Chooses the child prefixes of the node at `at`, and adds them to the prefix tree.
     fn expand(&mut self, at: usize) -> Result<(), StoreError> {
         let PrefixUsage { prefix, depth, .. } = self.nodes[at].usage.clone();
         let wanted = self.shape.children_max.min(PREFIXES_MAX - self.nodes.len());

@@ -5,13 +5,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The shortest sampling interval for rates.
+/// The shortest interval over which a keyspace's request and byte rates are measured.
 const SAMPLING_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The demand of a keyspace's clients on one store, including rejected requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Demand {
-    /// Requests per second.
+    /// The keyspace's requests per second on the store.
     pub requests: u64,
     /// Bytes per second. Rejected requests count with the mean size of admitted ones.
     pub bytes: u64,
@@ -27,7 +27,7 @@ struct Sample {
     asked: u64,
     served: u64,
     bytes: u64,
-    /// The rates of the previous sampling interval.
+    /// The requests and bytes per second of the previous sampling interval.
     rates: (u64, u64),
 }
 
@@ -40,7 +40,7 @@ pub(crate) struct DemandTracker {
     last: Mutex<Sample>,
     pub(crate) watches: AtomicU64,
     pub(crate) connections: AtomicU64,
-    /// Whether a task polls the other stores.
+    /// Whether a task polls the other stores for their load on this keyspace.
     pub(crate) is_asked: AtomicBool,
 }
 
@@ -69,7 +69,7 @@ impl DemandTracker {
         self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// Returns the recent requests and bytes per second.
+    /// Returns the keyspace's recent requests and bytes per second on this store.
     pub(crate) fn rates(&self, now: Instant) -> (u64, u64) {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         let passed = now.saturating_duration_since(last.at);

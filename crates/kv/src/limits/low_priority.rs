@@ -9,7 +9,8 @@ use std::thread;
 
 use tokio::runtime::Handle;
 
-/// The thread's nice value, which gives it about a tenth of the CPU share of a normal thread.
+/// The nice value of the thread for long reads, which gives it about a tenth of the CPU share of a normal
+/// thread.
 const NICE: i32 = 10;
 
 type Work = Box<dyn FnOnce() + Send>;
@@ -25,7 +26,8 @@ pub(crate) fn yield_cpu() {
     }
 }
 
-/// The handle of the thread, which starts with the first job and ends when this is dropped.
+/// The handle of the low-priority thread for long reads. The thread starts with the first job, and ends when
+/// this is dropped.
 #[derive(Debug, Default)]
 pub(crate) struct LowPriority(OnceLock<Option<Sender<Work>>>);
 
@@ -56,11 +58,12 @@ fn start() -> Option<Sender<Work>> {
 }
 
 fn serve(queue: &Receiver<Work>) {
-    // If this is not permitted, the thread keeps its normal priority.
+    // If lowering the priority is not permitted, the thread keeps its normal one.
     let _ = rustix::process::setpriority_process(None, NICE);
     IS_LOW.set(true);
     for work in queue {
-        // The panic hook has reported a panic, and the waiting caller sees its channel close.
+        // Keep the thread alive if a job panics. The panic hook has reported it, and the waiting caller sees
+        // its channel close.
         let _ = catch_unwind(AssertUnwindSafe(work));
     }
 }

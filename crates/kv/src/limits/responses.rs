@@ -32,10 +32,11 @@ use crate::limits::shares::{Holder, Permit, SharedPool};
 /// concurrent requests that could be 3 GiB, but a typical response has a few hundred bytes.
 pub(crate) const UNCHARGED_BYTES: usize = 64 << 10;
 
-/// The amount taken from the pool at a time, so that not every key touches the semaphore.
+/// The memory that a growing response takes from its pool at a time, so that not every key touches the
+/// semaphore.
 const CHARGE_STEP_BYTES: usize = 1 << 20;
 
-/// The size of one permit of a pool.
+/// The bytes that one semaphore permit of a response memory pool stands for.
 const UNIT_BYTES: usize = 1 << 10;
 
 /// The memory charged per key of a response, in addition to its key and value.
@@ -46,10 +47,10 @@ pub(crate) const KEY_OVERHEAD_BYTES: usize = 128;
 const STREAM_POOL_DIVISOR: usize = 4;
 const STREAMS_BYTES_MIN: usize = 4 << 20;
 
-/// The bytes that each stream may queue without using the shared pool.
+/// The bytes of responses that each stream may queue without using the memory pool that all streams share.
 const STREAM_BYTES: usize = 64 << 10;
 
-/// The size of one permit of the streams' pool: about one small event.
+/// The bytes that one semaphore permit of the streams' memory pool stands for: about one small watch event.
 const STREAM_UNIT_BYTES: usize = 256;
 
 /// The longest wait for memory, which is a little below clients' usual timeout.
@@ -98,13 +99,13 @@ pub struct ResponseCharge {
 }
 
 impl ResponseCharge {
-    /// Wraps a guard that releases the charge when it is dropped.
+    /// Wraps a guard that returns a response's memory to its budget when it is dropped.
     #[must_use]
     pub fn new(charge: impl Send + Sync + 'static) -> Self {
         Self { charge: Arc::new(charge), rest: None }
     }
 
-    /// The bytes of a pre-encoded response that its body has not yielded yet.
+    /// The number of bytes of a pre-encoded response that its HTTP body has not sent yet.
     #[must_use]
     pub fn left(&self) -> usize {
         self.rest.as_ref().map_or(0, |rest| rest.queue().pieces.iter().map(Bytes::len).sum())
@@ -133,25 +134,25 @@ pub(crate) struct Rest(Mutex<Queue>);
 #[derive(Default)]
 struct Queue {
     pieces: VecDeque<Bytes>,
-    /// Set when no more chunks will be added.
+    /// The response's outcome, set when no more chunks will be added.
     end: Option<Result<(), ResponseAborted>>,
     /// Wakes the body that waits for the next chunk.
     waker: Option<Waker>,
 }
 
-/// The reason why a response ends early.
+/// The reason why a response body ends before all its chunks are sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ResponseAborted {
     /// The response was discarded because the client did not read it.
     #[error("the client did not read the response")]
     NotTaken,
-    /// The engine failed.
+    /// The storage engine failed to read the rest of the response.
     #[error("pontoon: the rest of the response could not be read")]
     NotRead,
 }
 
 impl Rest {
-    /// Wraps a complete response.
+    /// Creates the chunk queue of a response that is already completely encoded.
     pub(crate) fn whole(pieces: Vec<Bytes>) -> Self {
         Self(Mutex::new(Queue { pieces: pieces.into(), end: Some(Ok(())), waker: None }))
     }
@@ -160,12 +161,12 @@ impl Rest {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Prepends a chunk. No chunk may have been taken yet.
+    /// Prepends a chunk to the response. The HTTP body must not have taken any chunk yet.
     pub(crate) fn put_first(&self, piece: Bytes) {
         self.queue().pieces.push_front(piece);
     }
 
-    /// Appends chunks. Returns false if the response has already ended.
+    /// Appends chunks to the response. Returns false if it has already ended.
     pub(crate) fn add(&self, pieces: impl IntoIterator<Item = Bytes>) -> bool {
         let mut queue = self.queue();
         if queue.end.is_some() {
@@ -185,7 +186,7 @@ impl Rest {
         }
     }
 
-    /// Frees the queued chunks, and ends the response with an error.
+    /// Frees the response's unsent chunks, and ends it with an error.
     pub(crate) fn throw_away(&self) {
         let mut queue = self.queue();
         (queue.pieces, queue.end) = (VecDeque::new(), Some(Err(ResponseAborted::NotTaken)));
@@ -206,7 +207,7 @@ impl Rest {
     }
 }
 
-/// Wakes the body after releasing the lock.
+/// Releases the queue's lock, and then wakes the HTTP body that waits for the next chunk.
 fn wake(mut queue: MutexGuard<'_, Queue>) {
     let waker = queue.waker.take();
     drop(queue);
@@ -220,7 +221,8 @@ fn units(bytes: usize) -> u32 {
 }
 
 impl ResponsePools {
-    /// Creates a pool of `bytes_max` for reads, and another of that size for commands.
+    /// Creates a memory pool of `bytes_max` for responses to reads, and another of that size for responses to
+    /// writes.
     pub(crate) fn new(bytes_max: u64) -> Self {
         Self::waiting(bytes_max, WAIT_MAX)
     }
@@ -234,18 +236,19 @@ impl ResponsePools {
         Self(Arc::new(Pools { reads: pool(), applied: pool(), streams, bytes_max, wait_max }), GroupId(0))
     }
 
-    /// Returns the same pools, charged to the share of `keyspace`.
+    /// Returns a handle to the same memory pools that charges the share of `keyspace`.
     pub(crate) fn of(&self, keyspace: GroupId) -> Self {
         Self(Arc::clone(&self.0), keyspace)
     }
 
-    /// Creates the budget of a new stream.
+    /// Creates the memory budget for the queued responses of a new stream.
     pub(crate) fn stream(&self) -> StreamMemory {
         let own = Arc::new(Semaphore::new(STREAM_BYTES / STREAM_UNIT_BYTES));
         StreamMemory { own, shared: Arc::clone(&self.0.streams), holder: Holder::current(self.1) }
     }
 
-    /// Creates a meter for a response that can wait for memory and be built again.
+    /// Creates a memory meter for a read's response. If memory runs out, the read can wait and build the
+    /// response again.
     pub(crate) fn meter(&self) -> Meter {
         Meter::of(&self.0.reads, Holder::current(self.1), self.0.bytes_max)
     }
@@ -255,7 +258,7 @@ impl ResponsePools {
         Meter::of(&self.0.applied, Holder::keyspace(self.1), self.0.bytes_max)
     }
 
-    /// Waits for `bytes` of memory, and returns a meter that holds them.
+    /// Waits for `bytes` from the memory pool for reads, and returns a meter that holds them for a response.
     ///
     /// # Errors
     /// The wait times out, or `bytes` exceeds the pool.
@@ -273,7 +276,7 @@ impl ResponsePools {
         Ok(meter)
     }
 
-    /// Builds a response that is charged for its encoded size until it has been sent.
+    /// Builds a response whose encoded size is charged to the memory pool for reads until it has been sent.
     ///
     /// # Errors
     /// The memory does not become available in time.
@@ -291,7 +294,8 @@ impl ResponsePools {
     }
 }
 
-/// The budget for one stream's queued responses: a small private part, then the pool that all streams share.
+/// The memory budget for one stream's queued responses: a small private part, then the pool that all streams
+/// share.
 #[derive(Debug)]
 pub(crate) struct StreamMemory {
     own: Arc<Semaphore>,
@@ -300,7 +304,8 @@ pub(crate) struct StreamMemory {
 }
 
 impl StreamMemory {
-    /// Takes `bytes` until the charge is dropped. Returns `None` if they are not available now.
+    /// Takes `bytes` from the stream's memory budget until the returned charge is dropped. Returns `None` if
+    /// they are not available now.
     pub(crate) fn take(&self, bytes: usize) -> Option<ResponseCharge> {
         let units = u32::try_from(bytes.div_ceil(STREAM_UNIT_BYTES)).unwrap_or(u32::MAX);
         if let Ok(own) = Arc::clone(&self.own).try_acquire_many_owned(units) {
@@ -329,7 +334,7 @@ impl Meter {
         Self { pool: Arc::clone(pool), holder, bytes_max, is_own_limit: false, used: 0, charge: None }
     }
 
-    /// Applies a keyspace's limit on response size, if that is lower.
+    /// Lowers the size limit of this response to the keyspace's limit `bytes_max`, if that is lower.
     pub(crate) fn within(mut self, bytes_max: Option<usize>) -> Self {
         if let Some(bytes_max) = bytes_max.filter(|own| *own < self.bytes_max) {
             (self.bytes_max, self.is_own_limit) = (bytes_max, true);
@@ -341,16 +346,17 @@ impl Meter {
         UNCHARGED_BYTES + self.charge.as_ref().map_or(0, Charge::bytes)
     }
 
-    /// Charges additional bytes.
+    /// Adds `bytes` to the response's size, and charges them to its memory pool.
     ///
     /// # Errors
     /// The response is too large, or the pool is empty. The caller must then drop the partial response.
     pub(crate) fn add(&mut self, bytes: usize) -> Result<(), ResponseError> {
-        // A retry asks for twice the size reached so far, so that few attempts fail.
+        // If the pool is exhausted, the retry waits for twice the response's size so far, so that few
+        // attempts fail.
         self.grow(bytes, 2)
     }
 
-    /// Charges the whole remaining size of the response.
+    /// Charges all remaining `bytes` of the response to its memory pool at once.
     ///
     /// # Errors
     /// As for [`add`](Self::add).
@@ -358,8 +364,8 @@ impl Meter {
         self.grow(bytes, 1)
     }
 
-    /// Charges `bytes` more. If the pool is empty, the error tells the caller to wait for `times` the
-    /// response's current size before it retries.
+    /// Charges `bytes` more of the response to its memory pool. If the pool is exhausted, the error tells the
+    /// caller to wait for `times` the response's current size before it retries.
     fn grow(&mut self, bytes: usize, times: usize) -> Result<(), ResponseError> {
         self.used = self.used.saturating_add(bytes);
         if self.used > self.bytes_max {
@@ -382,12 +388,12 @@ impl Meter {
         if is_granted { Ok(()) } else { Err(full) }
     }
 
-    /// Uncounts bytes that were dropped from the response.
+    /// Subtracts bytes that were dropped from the response from its counted size.
     pub(crate) fn remove(&mut self, bytes: usize) {
         self.used = self.used.saturating_sub(bytes);
     }
 
-    /// Builds the response, which holds the memory charge until it is dropped.
+    /// Builds the gRPC response, which keeps the meter's memory reserved until it is dropped.
     pub(crate) fn respond<M>(self, message: M) -> Response<M> {
         let mut response = Response::new(message);
         if let Some(charge) = self.charge {
@@ -405,7 +411,8 @@ impl Meter {
         response
     }
 
-    /// Attaches the charge to a response's bytes, so that it lasts as long as they do.
+    /// Attaches the meter's memory reservation to a response's bytes, so that it is released when they are
+    /// dropped.
     pub(crate) fn hold(&mut self, bytes: Bytes) -> Bytes {
         match self.charge.take() {
             Some(charge) => Bytes::from_owner(Held { bytes, _charge: charge }),
@@ -439,7 +446,7 @@ impl Reply {
         Self { meter: answers.meter_applied(), answers, left_out: false }
     }
 
-    /// Resets the accounting for the next command.
+    /// Resets the count of reply memory before the next command is applied.
     pub(crate) fn begin(&mut self) {
         if self.left_out || self.meter.used > 0 {
             self.meter = self.answers.meter_applied();
@@ -447,7 +454,7 @@ impl Reply {
         }
     }
 
-    /// Takes the meter out, to use it while reading data for the reply.
+    /// Takes out the meter that counts the reply's memory, to use it while reading data for the reply.
     pub(crate) fn take_meter(&mut self) -> Meter {
         std::mem::replace(&mut self.meter, self.answers.meter_applied())
     }
@@ -459,7 +466,7 @@ impl Reply {
         self.meter = self.answers.meter_applied();
     }
 
-    /// The error that the client gets in place of an omitted reply.
+    /// The error that the client gets if its reply was omitted for lack of memory.
     pub(crate) fn refusal(&self) -> Option<EtcdError> {
         self.left_out.then_some(EtcdError::AnswerTooLarge)
     }

@@ -33,7 +33,8 @@ type TakeWatchers = dyn Fn(usize) -> Option<WatcherPermit> + Send + Sync;
 pub(crate) type WatcherPermit = Box<dyn Send + Sync>;
 
 impl WatcherShare {
-    /// `take` gets the weight of a new watcher. It returns a permit that the watcher holds, or `None` to refuse the watcher.
+    /// Creates a limit on a stream's watchers. `take` gets the weight of a new watcher, and returns a permit
+    /// that the watcher holds, or `None` to refuse the watcher.
     #[must_use]
     pub fn new<P: Send + Sync + 'static>(take: impl Fn(usize) -> Option<P> + Send + Sync + 'static) -> Self {
         Self(Arc::new(move |weight| Some(Box::new(take(weight)?) as WatcherPermit)))
@@ -63,14 +64,16 @@ impl Holder {
         Self { keyspace, connection: None }
     }
 
-    /// Adds the connection of the running request, if there is one.
+    /// Returns the holder to charge for the running request: `keyspace`, and the request's connection if it
+    /// has one.
     pub(crate) fn current(keyspace: GroupId) -> Self {
         Self { keyspace, connection: CONNECTION.try_with(|connection| *connection).ok() }
     }
 }
 
-/// Three levels of FIFO semaphores: connection, keyspace and store. A request waits at the first level that is exhausted, so the
-/// backlog of one holder is never ahead of another holder's requests.
+/// A pool of response memory with three levels of FIFO semaphores: connection, keyspace and store. A request
+/// waits at the first level that is exhausted, so the backlog of one connection or keyspace is never ahead of
+/// another's requests.
 #[derive(Debug)]
 pub(crate) struct SharedPool {
     store: Arc<Semaphore>,
@@ -78,7 +81,7 @@ pub(crate) struct SharedPool {
     shares: Mutex<HashMap<Holder, Weak<Semaphore>>>,
 }
 
-/// Units of a [`SharedPool`], released on drop.
+/// Units of memory taken from a [`SharedPool`], released on drop.
 #[derive(Debug)]
 pub(crate) struct Permit {
     connection: Option<OwnedSemaphorePermit>,
@@ -111,8 +114,8 @@ impl SharedPool {
         if let Some(share) = shares.get(&holder).and_then(Weak::upgrade) {
             return share;
         }
-        // Drop unused shares before the map would grow. Reserving capacity afterwards amortizes the cost of
-        // this scan.
+        // Drop the semaphores of holders that use no memory before the map would grow. Reserving capacity
+        // afterwards amortizes the cost of this scan.
         if shares.len() == shares.capacity() {
             shares.retain(|_, share| share.strong_count() > 0);
             let live = shares.len();
@@ -158,7 +161,8 @@ impl SharedPool {
         true
     }
 
-    /// Waits for `units`. The semaphores are never closed, so the result is never `None`.
+    /// Waits for `units` of the pool's memory for `holder`. The semaphores are never closed, so the result is
+    /// never `None`.
     pub(crate) async fn acquire(&self, holder: Holder, units: u32) -> Option<Permit> {
         let connection = match self.connection_share(holder, 0, units) {
             Some((share, units)) => Some(share.acquire_many_owned(units).await.ok()?),
@@ -188,7 +192,7 @@ mod tests {
         Holder { keyspace: GroupId(keyspace), connection: Some(connection) }
     }
 
-    /// Takes permits of ten units until none is left.
+    /// Takes permits of ten units from the pool until `holder` gets no more.
     fn take_all(pool: &SharedPool, holder: Holder) -> Vec<Permit> {
         let take = || {
             let mut permit = None;

@@ -8,19 +8,20 @@ use std::time::{Duration, Instant};
 
 use super::token_bucket::{TokenBucket, lock};
 
-/// The idle time for which a throttled keyspace can accumulate tokens.
+/// The longest idle time for which a throttled keyspace accumulates tokens for a later burst.
 const BURST: Duration = Duration::from_millis(5);
 /// The longest pause after one request, with 25 % jitter so that stores do not resume in step.
 ///
 /// Without this cap, a request that was slow because of the backlog when throttling began would block the keyspace for
 /// many seconds. The keyspace would then seem idle, lose its throttle, and overload the store again.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// With a long queue, pauses shrink so that each request is served within this time. `etcdctl` times out after five
-/// seconds.
+/// If many requests of a throttled keyspace wait, the pauses between them shrink so that each is served
+/// within this time. `etcdctl` times out after five seconds.
 const QUEUE_WAIT_MAX: Duration = Duration::from_millis(3500);
-/// The cap on pauses never falls below this. Otherwise a tenant could escape the throttle by queueing many requests.
+/// The cap on the pauses between throttled requests never falls below this. Otherwise a tenant could escape
+/// the throttle by queueing many requests.
 const PAUSE_MAX_MIN: Duration = Duration::from_millis(25);
-/// The interval at which a waiting request rechecks the limit, which may change.
+/// The interval at which a throttled request rechecks the keyspace's concurrency limit, which may change.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The estimated CPU time to read and send one part of a streamed response, in microseconds. The next
@@ -33,7 +34,7 @@ const BYTES_A_MICRO: u64 = 200;
 pub struct Served {
     /// The number of finished requests.
     pub requests: u64,
-    /// The sum of their latencies, in microseconds.
+    /// The sum of the finished requests' latencies, in microseconds.
     pub micros: u64,
     /// The number of requests that took longer than the baseline latency.
     pub slow: u64,
@@ -41,7 +42,7 @@ pub struct Served {
     pub sent_micros: u64,
 }
 
-/// The atomic counters behind [`Served`].
+/// The atomic counters of a keyspace's requests and service time, from which [`Served`] is sampled.
 #[derive(Debug, Default)]
 pub(crate) struct Service {
     is_noted: AtomicBool,
@@ -52,7 +53,8 @@ pub(crate) struct Service {
 }
 
 impl Service {
-    /// Adds to the counters. Returns true for the first call since [`Service::take`].
+    /// Adds `more` to the keyspace's usage counters. Returns true for the first call since [`Service::take`]
+    /// reset them.
     pub(crate) fn note(&self, more: Served) -> bool {
         let counters = [
             (&self.requests, more.requests),
@@ -67,7 +69,8 @@ impl Service {
     }
 
     pub(crate) fn take(&self) -> Served {
-        // Clear the flag before reading the counters, so that a concurrent request schedules another sample.
+        // Clear `is_noted` before reading the counters, so that a concurrent request schedules another usage
+        // sample.
         self.is_noted.store(false, Ordering::Relaxed);
         let take = |counter: &AtomicU64| counter.swap(0, Ordering::Relaxed);
         Served {
@@ -87,11 +90,11 @@ pub(crate) fn sent_micros(bytes: usize) -> u64 {
 /// The concurrency limit of a throttled keyspace, as a token bucket of service time. Requests wait for a permit.
 #[derive(Debug)]
 pub(crate) struct ServiceTimeLimit {
-    /// Tokens are microseconds of service time.
+    /// The keyspace's token bucket. Tokens are microseconds of service time.
     bucket: Mutex<TokenBucket>,
-    /// The FIFO queue of waiting requests.
+    /// A fair mutex that serves as the FIFO queue of the requests that wait for a permit.
     queue: tokio::sync::Mutex<()>,
-    /// The current cap on a pause, in microseconds.
+    /// The current cap on the pause between two throttled requests, in microseconds.
     pause_max: AtomicU64,
     /// The moving average of request latency, in microseconds.
     mean_micros: AtomicU64,
@@ -102,7 +105,8 @@ fn rates(at_a_time: f64) -> (f64, f64) {
     (per_second, per_second * BURST.as_secs_f64())
 }
 
-/// The cap on a pause for this queue length, with 25 % jitter.
+/// Returns the cap on the pause between two throttled requests when `waiting` are queued, in microseconds,
+/// with 25 % jitter.
 fn pause_max(waiting: usize) -> u64 {
     let each = QUEUE_WAIT_MAX / u32::try_from(waiting.max(1)).unwrap_or(u32::MAX);
     let most = each.clamp(PAUSE_MAX_MIN, PAUSE_MAX).as_micros() as u64;
@@ -124,7 +128,7 @@ impl ServiceTimeLimit {
         bucket.cap_debt(self.pause_max());
     }
 
-    /// Charges service time, with or without a permit.
+    /// Takes `micros` of service time from the keyspace's token bucket, whether or not the work had a permit.
     pub(crate) fn charge(&self, micros: u64) {
         self.take(micros as f64);
     }
@@ -139,12 +143,13 @@ impl ServiceTimeLimit {
         Duration::from_micros(self.pause_max.load(Ordering::Relaxed))
     }
 
-    /// The time to wait before checking the limit again; `None` if the keyspace may continue.
+    /// The time until a throttled keyspace should check its token bucket again; `None` if it may continue
+    /// now.
     pub(crate) fn pause(&self) -> Option<Duration> {
         lock(&self.bucket).has(0.0, Instant::now()).err().map(|after| after.min(POLL_INTERVAL))
     }
 
-    /// Waits until one more request may be served.
+    /// Waits until the throttle admits one more request of the keyspace, and returns its permit.
     pub(crate) async fn turn(self: Arc<Self>) -> Turn {
         let queue = self.queue.lock().await;
         while let Some(pause) = self.pause() {
@@ -164,7 +169,8 @@ impl ServiceTimeLimit {
 #[derive(Debug)]
 pub struct Turn {
     pace: Arc<ServiceTimeLimit>,
-    /// The estimate that was charged in advance, in microseconds.
+    /// The request's estimated service time, which was taken from the token bucket in advance, in
+    /// microseconds.
     charged: u64,
     since: Instant,
 }
@@ -196,7 +202,8 @@ mod tests {
         assert!(lock(&pace.bucket).level > 0.0, "it took less than the millisecond that it was charged");
     }
 
-    /// After a long pause the keyspace would seem idle, and would lose its throttle.
+    /// Without a bound, the keyspace would seem idle after a slow request's long pause, and would lose its
+    /// throttle.
     #[test]
     fn one_slow_request_causes_a_bounded_pause() {
         let pace = Arc::new(ServiceTimeLimit::new(0.5));

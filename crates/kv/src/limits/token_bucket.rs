@@ -48,7 +48,7 @@ impl TokenBucket {
         self.level -= n;
     }
 
-    /// Caps the debt at the tokens that accrue within `longest`.
+    /// Caps the bucket's negative balance at the tokens that accrue within `longest`.
     pub(crate) fn cap_debt(&mut self, longest: Duration) {
         self.level = self.level.max(-self.per_second * longest.as_secs_f64());
     }

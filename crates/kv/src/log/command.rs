@@ -29,7 +29,7 @@ struct Record {
 }
 
 impl Append {
-    /// Encodes it as a command for the group.
+    /// Encodes the append as a command for the log's Raft group.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let bytes = |id: EntryId| Bytes::copy_from_slice(&id.0.to_be_bytes());
@@ -64,7 +64,7 @@ impl Append {
 /// The result of a successful append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Appended {
-    /// Its index.
+    /// The index of the appended entry.
     pub index: LogIndex,
     /// An earlier attempt with this id had already appended it.
     pub repeated: bool,
@@ -80,7 +80,7 @@ pub enum AppendRefused {
              append still applies"
     )]
     BadPrerequisite {
-        /// The id of the last entry; [`EntryId::NONE`] if there is none.
+        /// The id of the log's actual last entry; [`EntryId::NONE`] if the log is empty.
         last: EntryId,
     },
     /// An entry with this id has another payload.

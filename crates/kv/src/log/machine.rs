@@ -21,7 +21,8 @@ use crate::engine::{Engine, machine_error};
 use crate::error::StoreError;
 use crate::mvcc::slot::{self, SlotMeta};
 
-/// A plain log as a state machine. The apply worker owns it; all other tasks read through [`LogState`].
+/// The state machine of a plain replicated log, to which clients append entries. The apply worker owns it;
+/// all other tasks read through [`LogState`].
 pub struct LogMachine {
     engine: Engine,
     shared: Arc<LogState>,
@@ -85,7 +86,7 @@ impl LogMachine {
         })
     }
 
-    /// The handle for reads.
+    /// Returns the handle through which other tasks read the log.
     #[must_use]
     pub fn state(&self) -> Arc<LogState> {
         Arc::clone(&self.shared)
@@ -127,8 +128,8 @@ impl LogMachine {
     ) -> Result<Result<Appended, AppendRefused>, StoreError> {
         let Some(append) = Append::decode(command) else { return Ok(Err(AppendRefused::Unknown)) };
         if let Some((index, same)) = self.find(&append)? {
-            // A retry is recognized before its prerequisite is checked, because the prerequisite held when
-            // the entry was first appended.
+            // A retried append is recognized before its prerequisite (the expected last entry) is checked,
+            // because the prerequisite held when the entry was first appended.
             return Ok(if same {
                 Ok(Appended { index, repeated: true })
             } else {
@@ -148,7 +149,8 @@ impl LogMachine {
         Ok(Ok(Appended { index, repeated: false }))
     }
 
-    /// Looks up the entry with this id. Returns its index, and whether its payload is the same.
+    /// Looks up an existing entry with the id of `append`. Returns its index, and whether it has the same
+    /// payload.
     fn find(&self, append: &Append) -> Result<Option<(LogIndex, bool)>, StoreError> {
         if let Some((index, data)) = self.fresh.get(&append.id) {
             return Ok(Some((*index, *data == append.data)));

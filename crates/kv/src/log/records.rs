@@ -12,11 +12,11 @@ use crate::mvcc::slot::SlotMeta;
 /// One entry of a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntry {
-    /// Its index.
+    /// The entry's index in the log.
     pub index: LogIndex,
-    /// Its id.
+    /// The entry's id, which deduplicates appends.
     pub id: EntryId,
-    /// Its payload.
+    /// The entry's payload.
     pub data: Bytes,
 }
 
@@ -45,7 +45,7 @@ pub(super) fn encode_entry(id: EntryId, data: &[u8]) -> Vec<u8> {
     record
 }
 
-/// The id and the data of a record.
+/// Splits the stored record of a log entry into the entry's id and its payload.
 pub(super) fn split_record(record: &[u8]) -> Result<(EntryId, &[u8]), StoreError> {
     let (id, data) = record
         .split_first_chunk::<16>()

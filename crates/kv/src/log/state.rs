@@ -19,7 +19,7 @@ use crate::mvcc::slot::SlotMeta;
 /// The bytes that an entry counts against a read's limit, in addition to its payload.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 
-/// A summary of a log.
+/// The index range and size of a plain replicated log on this store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogFigures {
     /// The index of the first entry; zero if there is none.
@@ -42,7 +42,7 @@ pub struct LogState {
     applied: AtomicU64,
     /// Reads fail until this entry is applied, because the state was lost and is still incomplete.
     withheld_until: AtomicU64,
-    /// The last entry.
+    /// Publishes the index of the log's last entry.
     last: watch::Sender<LogIndex>,
     ended: watch::Sender<bool>,
 }
@@ -69,7 +69,8 @@ impl LogState {
         self.last.send_if_modified(|known| std::mem::replace(known, last) != last);
     }
 
-    /// Records the applied index, which is 0 after the state was discarded.
+    /// Records the last applied index of the group's Raft log, which is 0 after this replica's state was
+    /// discarded.
     pub(super) fn applied(&self, index: LogIndex) {
         self.applied.store(index.0, Ordering::Release);
     }
@@ -88,7 +89,7 @@ impl LogState {
         self.ended.send_replace(true);
     }
 
-    /// The group that replicates it.
+    /// The Raft group that replicates this log.
     #[must_use]
     pub fn group(&self) -> GroupId {
         self.group

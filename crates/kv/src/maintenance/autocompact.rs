@@ -28,7 +28,8 @@ pub enum Retention {
 }
 
 impl Retention {
-    /// The time after a keyspace's last change by which this policy has finished compacting it.
+    /// The time after a keyspace's last write by which automatic compaction with this retention has nothing
+    /// left to compact.
     pub(crate) fn settles_after(self) -> Duration {
         match self {
             Self::Revisions(_) => 2 * REVISION_INTERVAL,
@@ -55,9 +56,9 @@ pub(crate) struct AutoCompact {
     /// The time of the last attempt to compact. Before any attempt, the time of the first call of
     /// `due_revision`.
     last: Option<Instant>,
-    /// The previous value of `last`, restored if the attempt fails.
+    /// The previous value of `last`, restored if the compaction attempt fails.
     before: Option<Instant>,
-    /// The revision of the last attempt.
+    /// The target revision of the last compaction attempt.
     compacted: i64,
 }
 
@@ -83,7 +84,7 @@ impl AutoCompact {
                 if due {
                     self.samples.push_back((now, revision));
                 }
-                // Of the samples that are old enough, only the newest matters.
+                // Of the revision samples that are older than the retention period, only the newest matters.
                 let old = |s: &(Instant, i64)| now.duration_since(s.0) >= period;
                 while self.samples.get(1).is_some_and(old) {
                     self.samples.pop_front();
@@ -100,7 +101,7 @@ impl AutoCompact {
         Some(wanted)
     }
 
-    /// Records that the attempt failed, so that the next check retries it.
+    /// Records that the last compaction attempt failed, so that the next call of `due_revision` retries it.
     pub(crate) fn failed(&mut self) {
         self.last = self.before;
         self.compacted = 0;
@@ -147,7 +148,7 @@ mod tests {
         let done = run(by, 1, 200, |s| s as i64 + 2, |_| true);
         assert_eq!(done, [(60, 2), (120, 62), (180, 122)]);
         assert_eq!(run(by, 1, 1000, |_| 1, |_| true), [], "nobody has written to it");
-        // A long period is compacted hourly, beginning after one whole period.
+        // With a retention period of several hours, compaction runs hourly, beginning after one whole period.
         let by = Retention::Period(Duration::from_secs(3 * 3600));
         let done = run(by, 10, 5 * 3600, |s| s as i64 + 2, |_| true);
         assert_eq!(done, [(10800, 2), (14400, 3602), (18000, 7202)]);

@@ -22,7 +22,7 @@ const TICK_GAP_MAX: Duration = Duration::from_millis(1000);
 /// The most leases of one keyspace that one tick revokes. The others wait for the next tick.
 const EXPIRED_MAX: usize = 500;
 
-/// The most revocations of one keyspace in flight.
+/// The maximum number of concurrent proposals that revoke expired leases of one keyspace.
 const PROPOSED_MAX: usize = 16;
 
 /// Revokes expired leases until the future is dropped. Each store must run one; without it leases never expire.

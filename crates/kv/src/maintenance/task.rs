@@ -17,10 +17,10 @@ use crate::engine::Engine;
 use crate::maintenance::autocompact::{AutoCompact, Retention};
 use crate::mvcc::state::Keyspace;
 
-/// The interval between checks.
+/// The interval at which keyspaces are checked for due compactions and for quota alarms to clear.
 const TICK: Duration = Duration::from_millis(500);
 
-/// The task's counters, for metrics.
+/// The counters of the background maintenance task, for metrics.
 #[derive(Debug, Default)]
 pub struct MaintenanceStats {
     /// Automatic compactions that were committed.
@@ -31,10 +31,10 @@ pub struct MaintenanceStats {
     pub alarms_cleared: AtomicU64,
 }
 
-/// The maximum number of proposals in flight.
+/// The maximum number of the maintenance task's Raft proposals in flight.
 const PROPOSED_MAX: usize = 16;
 
-/// A keyspace that may need maintenance.
+/// A keyspace that may need an automatic compaction, or its quota alarm cleared.
 #[derive(Debug, Default)]
 struct Watched {
     keyspace: Weak<Keyspace>,

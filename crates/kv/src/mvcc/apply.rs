@@ -36,7 +36,7 @@ pub struct KeyspaceMachine {
     shared: Arc<Keyspace>,
     writer: Writer,
     replies: BytesMut,
-    /// Whether the current batch has applied a compaction.
+    /// Whether the current batch of log entries has applied a compaction.
     compacted: bool,
     /// The leases granted and revoked in this batch.
     lease_changes: Vec<LeaseChange>,
@@ -53,7 +53,7 @@ pub struct KeyspaceMachine {
 /// The placeholder for a response that is too large to be stored for retries.
 static NOT_KEPT: Bytes = Bytes::new();
 
-/// A change that is passed to the lessor once it is committed to the engine.
+/// A lease's grant or end, which is passed to the lessor once it is committed to the engine.
 enum LeaseChange {
     Granted { id: i64, ttl_seconds: i64 },
     Ended { id: i64 },
@@ -132,7 +132,7 @@ impl KeyspaceMachine {
         }
     }
 
-    /// Executes a batch, and leaves the final commit to the caller.
+    /// Executes a batch of log entries, and leaves the final database commit to the caller.
     fn execute_batch(&mut self, batch: &[Entry]) -> Result<Vec<Bytes>, StoreError> {
         let mut replies = Vec::with_capacity(batch.len());
         for entry in batch {

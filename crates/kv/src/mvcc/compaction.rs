@@ -19,7 +19,8 @@ use crate::mvcc::observable::Observable;
 use crate::mvcc::records::{HISTORY_KEY_BYTES, Revision, Version, is_milestone};
 use crate::mvcc::slot::{self, Cursor, SlotMeta, SlotState};
 
-/// A step ends when it has read this many bytes for each record that it may remove. Bounds steps over large values.
+/// A step of removing compacted versions ends when it has read this many bytes times its limit of records.
+/// That bounds steps over large values.
 const STEP_BYTES_PER_RECORD: usize = 4 << 10;
 
 /// The compaction state of a keyspace that is shared with the background thread.
@@ -51,8 +52,8 @@ impl CompactionProgress {
         }
     }
 
-    /// Switches to another slot (key prefix), after a snapshot or an empty state has replaced the keyspace's
-    /// state.
+    /// Points the removal of compacted versions at another slot (key prefix), after a snapshot or an empty
+    /// state has replaced the keyspace's state.
     pub(crate) fn moved(&self, slot: u64, wanted: i64, freed_bytes: u64) {
         *self.freed.lock().unwrap_or_else(PoisonError::into_inner) = (slot, freed_bytes);
         self.slot.store(slot, Ordering::Release);
@@ -64,8 +65,8 @@ impl CompactionProgress {
         self.freed.lock().unwrap_or_else(PoisonError::into_inner).1
     }
 
-    /// Records the bytes freed in the state with the key prefix `slot`. Ignored if that state has been
-    /// replaced.
+    /// Records the bytes of compacted versions removed from the state with the key prefix `slot`. Ignored if
+    /// that state has been replaced.
     fn note_freed(&self, slot: u64, bytes: u64) {
         let mut freed = self.freed.lock().unwrap_or_else(PoisonError::into_inner);
         if freed.0 == slot {
@@ -152,7 +153,7 @@ impl Job for Removal {
     }
 }
 
-/// Performs one step, and returns whether work remains.
+/// Removes one step's worth of compacted versions, and returns whether more remain.
 fn remove_some(
     tables: &Tables,
     physical: &CompactionProgress,

@@ -17,18 +17,18 @@ use crate::mvcc::mark::OwnedSnapshot;
 use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::state::Keyspace;
 
-/// A hash of a replica's state.
+/// The result of asking a replica for the hash of its state at a given log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StateHash {
-    /// The hash as of the requested entry.
+    /// The hash of the replica's state as of the requested log entry.
     At(u64),
     /// The replica had already applied later entries.
     Passed,
-    /// The replica did not reach the entry before the timeout.
+    /// The replica did not apply the requested log entry before the timeout.
     Behind,
 }
 
-/// Cancels the hashing when it is dropped.
+/// A guard that cancels the background hashing of a replica's state when it is dropped.
 struct CancelOnDrop(Arc<AtomicBool>);
 
 impl Drop for CancelOnDrop {
@@ -37,7 +37,8 @@ impl Drop for CancelOnDrop {
     }
 }
 
-/// Hashes a snapshot on a blocking thread, throttled. Dropping the future cancels the work.
+/// Hashes a read snapshot of a replica's state on a blocking thread, throttled. Dropping the future cancels
+/// the work.
 pub(crate) async fn hash_slowly(frozen: OwnedSnapshot) -> Result<StateHash, StoreError> {
     let given_up = CancelOnDrop(Arc::default());
     let theirs = Arc::clone(&given_up.0);
@@ -69,7 +70,8 @@ impl Keyspace {
         hash_slowly(frozen).await
     }
 
-    /// Waits for a snapshot at `index`. Returns `None` if the replica is past that entry.
+    /// Waits for a read snapshot of the state at exactly the log entry `index`. Returns `None` if the replica
+    /// is past that entry.
     async fn frozen_at(&self, index: LogIndex) -> Result<Option<OwnedSnapshot>, StoreError> {
         let (told, mut frozen) = oneshot::channel();
         *self.mark.waits.lock().unwrap_or_else(PoisonError::into_inner) = Some(told);
@@ -81,7 +83,8 @@ impl Keyspace {
             // after the request was registered.
             std::cmp::Ordering::Greater => frozen.try_recv().ok(),
             std::cmp::Ordering::Less => {
-                // Holding a snapshot while waiting would pin old segment files.
+                // Holding a read snapshot while waiting for the entry would keep old segment files from being
+                // deleted.
                 drop(now);
                 frozen.await.ok()
             }
@@ -109,8 +112,8 @@ impl Keyspace {
         }
     }
 
-    /// Takes the snapshot that a caller has requested. The apply worker calls this right after it has
-    /// committed the requested entry.
+    /// Takes the read snapshot that a comparison of replicas has requested. The apply worker calls this right
+    /// after it has committed the requested log entry.
     pub(crate) fn take_marked(&self) -> Result<(), StoreError> {
         self.mark.index.store(0, Ordering::Relaxed);
         let waits = self.mark.waits.lock().unwrap_or_else(PoisonError::into_inner).take();

@@ -37,7 +37,7 @@ const ALARMS_MAX: usize = 64;
 /// An unfinished restore. The keyspace serves no client until it has finished.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Restore {
-    /// The number of chunks applied.
+    /// The number of chunks of the saved keyspace that the restore has applied.
     pub(crate) pieces: u64,
     /// The revision of the last key version that the restore has written.
     pub(crate) last: Revision,
@@ -77,7 +77,7 @@ impl Restore {
         let (revision, rest) = rest.split_first_chunk()?;
         let (compact_revision, rest) = rest.split_first_chunk()?;
         let (attempt, flags) = match rest {
-            // Older releases wrote no attempt id.
+            // The restore records of older releases have no attempt id.
             [] => ([0; 8], 0),
             rest => {
                 let (attempt, rest) = rest.split_first_chunk()?;
@@ -108,8 +108,8 @@ enum Raised {
     ByQuota,
 }
 
-/// A change to a control record: its key without the keyspace's prefix, and its new value, or `None` to
-/// remove it.
+/// A change to a stored alarm, user, role or restore record: its key without the keyspace's prefix, and its
+/// new value, or `None` to remove it.
 pub(crate) type Write = (Vec<u8>, Option<Vec<u8>>);
 
 /// A keyspace's alarms, users, roles and restore progress as of one log entry.
@@ -198,7 +198,7 @@ impl Control {
         self.alarms.range((kind, 0)..=(kind, u64::MAX)).next().is_some()
     }
 
-    /// Whether the quota has raised an alarm that clears automatically.
+    /// Whether the keyspace has a NOSPACE alarm that its quota raised. Such an alarm clears automatically.
     pub(crate) fn is_over_quota(&self) -> bool {
         let nospace = i32::from(AlarmType::Nospace);
         self.alarms.iter().any(|((kind, _), raised)| *kind == nospace && *raised == Raised::ByQuota)
@@ -259,7 +259,7 @@ impl Control {
         }
     }
 
-    /// Raises or clears the quota's alarm.
+    /// Raises or clears the NOSPACE alarm for an exceeded quota, and returns the records to write.
     pub(crate) fn change_quota(&mut self, over: bool, member: u64) -> Vec<Write> {
         let nospace = i32::from(AlarmType::Nospace);
         if over {

@@ -12,7 +12,7 @@ use bytes::Bytes;
 /// The number of concurrent paginated lists that are cached. Beyond it, some pages are counted again.
 const LISTS_MAX: usize = 16;
 
-/// Counts are not cached for ranges whose keys are longer than this, to save memory.
+/// A range's key count is not cached if its start and end keys together are longer than this, to save memory.
 const KEYS_BYTES_MAX: usize = 1 << 10;
 
 /// The next page of a paginated list, which a client will probably request.
@@ -52,7 +52,7 @@ impl Counts {
         if key.len() + range_end.len() > KEYS_BYTES_MAX {
             return;
         }
-        // A slice would keep the request's whole buffer alive.
+        // Copy the range end, because a slice would keep the request's whole buffer alive in the cache.
         let range_end = Bytes::copy_from_slice(&range_end);
         let mut expected = self.expected();
         if expected.len() == LISTS_MAX {

@@ -14,14 +14,15 @@ use crate::mvcc::records::{self, KeyRange, Revision, Version};
 use crate::mvcc::state::Keyspace;
 use crate::mvcc::{compaction, keys};
 
-/// The size of one page of events that is read for all up-to-date watchers.
+/// The size limit of one batch (page) of new events, which is read once for all up-to-date watchers.
 const PAGE_BYTES: usize = 512 << 10;
 
 /// A read for lagging watchers ends after skipping this many bytes of changes to unwatched keys. That bounds
 /// the time of one read.
 const SKIPPED_BYTES_MAX: usize = 8 << 20;
 
-/// Replaces `SKIPPED_BYTES_MAX` when [`next_change`] can use the index to jump to the next matching change.
+/// The bytes of changes to unwatched keys that one read for lagging watchers may skip, in place of
+/// `SKIPPED_BYTES_MAX`, when [`next_change`] can use the index to jump to the next matching change.
 const SKIPPED_BYTES_MAX_WITH_INDEX: usize = 128 << 10;
 
 /// With more watchers than this, events are read without filtering by key: testing each change against all

@@ -21,10 +21,11 @@ fn revision(place: Option<Place>) -> Revision {
     Revision { main: revision, sub: number }
 }
 
-/// Applies the changes, and returns the new progress of the restore.
+/// Applies an encoded batch of changes from the source of a live import, and returns the new progress of the
+/// restore.
 pub(super) fn execute(w: &mut Writer, changes: &Bytes, mut now: Restore) -> Result<Restore, Fault> {
     let request = FollowRequest::decode(changes.clone()).map_err(|_| EtcdError::RestorePiece)?;
-    // Validate the whole request before writing any of it.
+    // Validate all changes of the request before writing any of them.
     let is_whole = |change: &Change| match change.deleted {
         true => {
             change.value.is_empty() && (change.create_revision, change.version, change.lease) == (0, 0, 0)

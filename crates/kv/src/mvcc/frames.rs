@@ -51,7 +51,7 @@ const FRAME_BYTES_MAX: u64 = 64 << 20;
 /// The header of a snapshot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Header {
-    /// The last log entry that it includes.
+    /// The last log entry that the snapshot includes.
     pub(crate) applied: LogIndex,
     /// That entry's term.
     pub(crate) term: Term,
@@ -106,7 +106,7 @@ pub(crate) type Put<'a> = dyn FnMut(u8, &[u8], &[u8]) + 'a;
 
 /// Produces the snapshot records of one kind of state machine.
 pub(crate) trait Source: Send {
-    /// Passes the next record to `put`. Returns false at the end.
+    /// Passes the snapshot's next record to `put`. Returns false at the end.
     fn next(&mut self, put: &mut Put<'_>) -> Result<bool, StoreError>;
 }
 
@@ -117,7 +117,7 @@ pub(crate) struct SnapshotEncoder<S> {
     frames: u64,
     crc: u32,
     buffer: BytesMut,
-    /// Keeps the database open.
+    /// Keeps the database open while the snapshot is being read.
     _tables: Arc<Tables>,
 }
 
@@ -129,7 +129,7 @@ impl<S: Source> SnapshotEncoder<S> {
         Self { source, ended: false, frames: 0, crc, buffer, _tables: Arc::clone(tables) }
     }
 
-    /// Appends the next record, or the trailer, to the buffer.
+    /// Encodes the snapshot's next record, or its trailer, into the output buffer.
     fn fill(&mut self) -> Result<(), StoreError> {
         let start = self.buffer.len();
         if self.source.next(&mut |tag, key, value| put_frame(&mut self.buffer, tag, key, value))? {
@@ -171,16 +171,16 @@ pub(crate) trait Records: Default + Send {
     /// The header is invalid.
     fn begin(&mut self, staged: &mut Staged, header: &Header) -> io::Result<()>;
 
-    /// Adds a record to the batch.
+    /// Adds a record of the received snapshot to the write batch in `staged`.
     ///
     /// # Errors
     /// The record is invalid.
     fn add(&mut self, staged: &mut Staged, frame: &Frame) -> io::Result<()>;
 
-    /// Adds buffered records to the batch, just before it is committed.
+    /// Adds the snapshot records that are still buffered to the write batch, just before it is committed.
     fn flush(&mut self, _: &mut Staged) {}
 
-    /// Called after the last record.
+    /// Completes the received snapshot after its last record.
     ///
     /// # Errors
     /// The snapshot is incomplete.
@@ -192,7 +192,7 @@ pub(crate) fn bad(what: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("the snapshot of a keyspace is damaged: {what}"))
 }
 
-/// One record.
+/// One record of a snapshot stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Frame {
     pub(crate) tag: u8,
@@ -212,8 +212,8 @@ impl Frame {
     }
 }
 
-/// Removes one complete record from a buffer that does not begin with the trailer. Returns `None` if more bytes are
-/// needed.
+/// Removes one complete record from the front of a buffered snapshot stream, which must not begin with the
+/// trailer. Returns `None` if more bytes are needed.
 pub(crate) fn take_frame(buffer: &mut BytesMut) -> io::Result<Option<Frame>> {
     let Some(&tag) = buffer.first() else { return Ok(None) };
     let mut rest = &buffer[1..];
@@ -232,7 +232,8 @@ pub(crate) fn take_frame(buffer: &mut BytesMut) -> io::Result<Option<Frame>> {
     Ok(Some(Frame { tag, bytes: buffer.split_to(end).freeze(), key_at, value_at }))
 }
 
-/// Checks that a version's revision is after `last` and at most `newest`, and advances `last`.
+/// Decodes a key version from a snapshot, checks that its revision is after `last` and at most `newest`, and
+/// advances `last`.
 pub(crate) fn check_version<'a>(
     suffix: &[u8],
     record: &'a [u8],
@@ -251,7 +252,7 @@ pub(crate) fn check_version<'a>(
     Ok(version)
 }
 
-/// Parses a stream that arrives in chunks of any size.
+/// Parses a snapshot stream that arrives in chunks of any size.
 #[derive(Debug, Default)]
 pub(crate) struct Parser {
     buffer: BytesMut,
@@ -262,12 +263,12 @@ pub(crate) struct Parser {
 }
 
 impl Parser {
-    /// Appends bytes to the input.
+    /// Appends the next bytes of the snapshot stream to the parser's buffer.
     pub(crate) fn feed(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// Returns the header, once it has arrived.
+    /// Returns the snapshot's header, once it has arrived.
     pub(crate) fn header(&mut self) -> io::Result<Option<Header>> {
         if self.header.is_none() && self.buffer.len() >= HEADER_LEN {
             let bytes = self.buffer.split_to(HEADER_LEN);
@@ -293,7 +294,8 @@ impl Parser {
         Ok(self.header)
     }
 
-    /// Returns the next record, once it has arrived completely. Returns `None` until the header has been read.
+    /// Returns the snapshot's next record, once it has arrived completely. Returns `None` until the header
+    /// has been read.
     pub(crate) fn next(&mut self) -> io::Result<Option<Frame>> {
         if self.ended || self.header.is_none() {
             return Ok(None);
@@ -321,7 +323,7 @@ impl Parser {
         self.ended
     }
 
-    /// The bytes that are not parsed yet, or that follow the trailer.
+    /// The received bytes of the snapshot stream that are not parsed yet, or that follow the trailer.
     pub(crate) fn rest(&self) -> &[u8] {
         &self.buffer
     }

@@ -16,19 +16,19 @@ use crate::mvcc::records::{Current, Revision, Version};
 
 /// Throttles background hashing by sleeping between slices of work.
 pub(crate) struct Throttle<'a> {
-    /// The ratio of sleep to work.
+    /// The ratio of the time that the hashing thread sleeps to the time that it works.
     sleep_ratio: u32,
     began: Instant,
     steps: u32,
-    /// Set when the caller no longer needs the result.
+    /// Set when the caller no longer needs the hash, which cancels the hashing.
     given_up: Option<&'a AtomicBool>,
 }
 
-/// The number of steps between two reads of the clock.
+/// The number of records that are hashed between two reads of the clock.
 const STEPS_PER_CLOCK_READ: u32 = 64;
-/// The length of one slice of work.
+/// The time for which throttled hashing works between two sleeps.
 const WORK_SLICE: Duration = Duration::from_millis(1);
-/// Limits a throttled hash to about a thirtieth of one CPU.
+/// The ratio of sleep to work in throttled hashing, which limits it to about a thirtieth of one CPU.
 const SLEEP_RATIO: u32 = 30;
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 
@@ -42,7 +42,7 @@ impl<'a> Throttle<'a> {
         Self { sleep_ratio: SLEEP_RATIO, given_up: Some(given_up), ..Self::quick() }
     }
 
-    /// Called after each record.
+    /// Counts one hashed record, and sleeps if the current slice of work is used up.
     ///
     /// # Errors
     /// The work was cancelled.
@@ -87,7 +87,7 @@ fn version_hash(r: Revision, record: &[u8]) -> u64 {
     hash_bytes(mix(r.main.cast_unsigned(), u64::from(r.sub)), record)
 }
 
-/// Folds 64 bits into the 32 of etcd's API.
+/// Folds a 64-bit hash into the 32 bits that etcd's API returns.
 pub(crate) fn fold(hash: u64) -> u32 {
     (hash ^ (hash >> 32)) as u32
 }

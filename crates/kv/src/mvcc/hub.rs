@@ -24,19 +24,20 @@ use crate::limits::responses::{ResponseCharge, StreamMemory};
 /// The maximum bytes of events queued for one stream, or one page if that is larger. A watcher that exceeds
 /// it is dropped from the hub, and catches up from the history.
 const MAILBOX_BYTES_MAX: usize = 1 << 20;
-/// The maximum memory for all watchers' copies of one page of events; many watchers may match the same keys.
-/// Watchers beyond the limit read the page themselves.
+/// The maximum memory for all watchers' copies of one batch (page) of events; many watchers may match the
+/// same keys. Watchers beyond the limit read those events from the history themselves.
 const SHARES_BYTES_MAX: usize = 32 << 20;
 
 /// The events of complete revisions, in order.
 #[derive(Debug, Default)]
 pub(crate) struct Page {
     pub(crate) events: Vec<Event>,
-    /// The first revision that is not in the page.
+    /// The first revision after this page of events, from which the next read continues.
     pub(crate) next: i64,
-    /// The keyspace's revision when the page was read. If `next` is greater, the page reaches the end of the history.
+    /// The keyspace's revision when these events were read. If `next` is greater, they reach the end of the
+    /// history.
     pub(crate) revision: i64,
-    /// Revisions before this one may lack events.
+    /// The keyspace's compacted revision when these events were read. Earlier revisions may lack events.
     pub(crate) compact_revision: i64,
 }
 
@@ -46,7 +47,8 @@ impl Page {
         kv(&event.kv) + kv(&event.prev_kv)
     }
 
-    /// The memory of an event. For a small event, most of it is the struct and not the key and value.
+    /// The bytes of memory that a watch event takes. For a small event, most of it is the struct and not the
+    /// key and value.
     pub(crate) fn memory(event: &Event) -> usize {
         size_of::<Event>() + Self::bytes(event)
     }
@@ -59,7 +61,7 @@ pub(crate) struct Interest {
     pub(crate) range_end: Bytes,
     pub(crate) puts: bool,
     pub(crate) deletions: bool,
-    /// Whether events include the previous version.
+    /// Whether the watcher's events include the key's previous version.
     pub(crate) prev_kv: bool,
 }
 
@@ -82,22 +84,22 @@ pub(crate) struct SyncedWatcher {
     /// Identifies the watcher within its stream. Never reused there.
     pub(crate) serial: u64,
     pub(crate) interest: Interest,
-    /// The first revision that it has not been sent.
+    /// The first revision whose events the watcher has not been sent.
     pub(crate) from: i64,
     pub(crate) mailbox: Arc<Mailbox>,
 }
 
-/// The queue from the hub to one stream.
+/// The queue of new events for the watchers of one watch stream. The hub fills it, and the stream drains it.
 #[derive(Debug)]
 pub(crate) struct Mailbox {
     held: Mutex<Held>,
     /// Notified when the mailbox has new content.
     pub(crate) notify: Notify,
-    /// The stream's memory budget.
+    /// The watch stream's memory budget for queued events.
     pub(crate) memory: StreamMemory,
 }
 
-/// Content of a mailbox.
+/// The events and the notices of lagging watchers that are queued for one watch stream.
 #[derive(Debug, Default)]
 pub(crate) struct Held {
     pub(crate) deliveries: Vec<Delivery>,
@@ -107,14 +109,14 @@ pub(crate) struct Held {
     bytes: usize,
 }
 
-/// Events of complete revisions for one watcher.
+/// A batch of events that is queued for one watcher. It holds only complete revisions.
 #[derive(Debug)]
 pub(crate) struct Delivery {
     pub(crate) serial: u64,
     pub(crate) events: Vec<Event>,
-    /// The revision up to which the delivery is complete.
+    /// The revision up to which this batch has all of the watcher's events.
     pub(crate) revision: i64,
-    /// The memory charge, held until the client has received the events.
+    /// The events' charge against the stream's memory budget, held until the client has received them.
     pub(crate) charge: ResponseCharge,
 }
 
@@ -127,7 +129,7 @@ impl Mailbox {
         Self { held: Mutex::default(), notify: Notify::new(), memory }
     }
 
-    /// Removes and returns the content.
+    /// Removes and returns everything that is queued for the watch stream.
     pub(crate) fn take(&self) -> Held {
         mem::take(&mut *lock(&self.held))
     }
@@ -143,22 +145,24 @@ pub(crate) struct Hub {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Whether the reading task is running.
+    /// Whether the task that reads new events for the hub's watchers is running.
     runs: bool,
-    /// The first revision that has not been distributed. Valid only while the task runs.
+    /// The first revision whose events have not been distributed to watchers. Valid only while `runs` is
+    /// true.
     next: i64,
     interests: Interests<Arc<SyncedWatcher>>,
     followers: usize,
     /// The number of the hub's watchers that asked for previous versions (`prev_kv`).
     with_prev: usize,
-    /// Mailboxes to notify once a revision has been distributed.
+    /// The mailboxes of watch streams that wait to report progress, each with the revision that must be
+    /// distributed before it is notified.
     waiting: Vec<(i64, Arc<Mailbox>)>,
 }
 
-/// The result of [`Hub::follow`].
+/// The result of subscribing a watcher to new events with [`Hub::follow`].
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Followed {
-    /// The watcher will get all events from its revision on.
+    /// The watcher is subscribed, and will get all events from its next revision on.
     Yes,
     /// The watcher has joined as the hub's first, so the caller must start the reading task,
     /// [`follow`](super::events::follow).
@@ -169,8 +173,8 @@ pub(crate) enum Followed {
 }
 
 impl Hub {
-    /// Adds a watcher to the hub, if it has been sent everything that the hub has distributed so far.
-    /// `current` is a revision of this keyspace that the caller read earlier.
+    /// Subscribes a watcher to new events, if it has been sent all events that the hub has distributed so
+    /// far. `current` is a revision of this keyspace that the caller read earlier.
     pub(crate) fn follow(&self, follower: &Arc<SyncedWatcher>, current: i64) -> Followed {
         let mut state = lock(&self.state);
         let next = if state.runs { state.next } else { current + 1 };
@@ -200,7 +204,7 @@ impl Hub {
     pub(crate) fn settled(&self, mailbox: &Arc<Mailbox>, wanted: i64) -> Option<i64> {
         let mut state = lock(&self.state);
         if state.runs && state.next <= wanted {
-            // One entry per stream, however often its client requests progress.
+            // Keep one waiting entry per watch stream, however often its client requests progress.
             match state.waiting.iter_mut().find(|(_, other)| Arc::ptr_eq(other, mailbox)) {
                 Some((revision, _)) => *revision = wanted.max(*revision),
                 None => state.waiting.push((wanted, Arc::clone(mailbox))),
@@ -211,19 +215,20 @@ impl Hub {
         (state.runs && held.deliveries.is_empty() && held.lagging.is_empty()).then(|| state.next - 1)
     }
 
-    /// Returns the next revision to read, and whether previous versions are needed. Returns `None`, which
-    /// ends the reading task, if the hub has no watchers.
+    /// Returns the next revision to read events from, and whether a watcher needs previous versions
+    /// (`prev_kv`). Returns `None`, which ends the task that reads events, if the hub has no watchers.
     pub(super) fn wanted(&self) -> Option<(i64, bool)> {
         let mut state = lock(&self.state);
         state.runs = state.followers > 0;
         state.runs.then(|| (state.next, state.with_prev > 0))
     }
 
-    /// Distributes a page that begins at `from`.
+    /// Queues the events of `page`, which begins at the revision `from`, for the watchers that they match.
     pub(super) fn distribute(&self, from: i64, with_prev: bool, page: &Page) {
         let mut state = lock(&self.state);
         if page.compact_revision > from && from <= page.revision {
-            // Compaction may have removed events. Each stream determines which of its watchers are affected.
+            // Compaction may have removed events, so unsubscribe all watchers. Each watch stream determines
+            // which of its watchers are affected.
             state.drop_watchers(from);
             return;
         }
@@ -264,7 +269,8 @@ impl Hub {
         });
     }
 
-    /// Drops all watchers from the hub. They read the history themselves, from this revision on.
+    /// Unsubscribes all watchers from new events. They read the history themselves, from the revision `from`
+    /// on.
     pub(super) fn drop_all_watchers(&self, from: i64) {
         lock(&self.state).drop_watchers(from);
     }
@@ -273,7 +279,8 @@ impl Hub {
 struct Share {
     follower: Arc<SyncedWatcher>,
     events: Vec<Event>,
-    /// False if some of the watcher's events were left out because of the memory limit.
+    /// False if some of the watcher's events were left out, because the copies for all watchers exceeded
+    /// their memory limit.
     is_whole: bool,
 }
 
@@ -282,8 +289,8 @@ impl Share {
         Self { follower: Arc::clone(follower), events: Vec::new(), is_whole: true }
     }
 
-    /// Queues these events in the watcher's mailbox. Returns false, and changes nothing, if the mailbox is
-    /// full.
+    /// Queues these events in the mailbox of the watcher's stream. Returns false, and changes nothing, if the
+    /// mailbox is full.
     fn deliver(&mut self, revision: i64) -> bool {
         let bytes = self.events.iter().map(Page::bytes).sum::<usize>();
         let mut held = lock(&self.follower.mailbox.held);
@@ -319,7 +326,7 @@ impl State {
 
     fn drop_watchers(&mut self, from: i64) {
         for follower in self.interests.drain() {
-            // A watcher that starts at a later revision has nothing to read before it.
+            // A watcher whose start revision is after `from` has no events to read before its start.
             follower.mailbox.mark_lagging(follower.serial, follower.from.max(from));
         }
         (self.followers, self.with_prev) = (0, 0);

@@ -17,7 +17,7 @@ pub(crate) struct Interests<T> {
     /// position.
     farthest: Vec<End>,
     settled: bool,
-    /// The number of ranges that have no watcher left.
+    /// The number of key ranges in `ranges` that have no watcher left.
     empty: usize,
 }
 
@@ -28,7 +28,7 @@ struct Range<T> {
     watchers: Vec<T>,
 }
 
-/// The exclusive end of a range. `Never` sorts last.
+/// The exclusive end of a watched key range. `Never` means unbounded, and sorts last.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum End {
     Before(Bytes),
@@ -100,7 +100,8 @@ impl<T> Interests<T> {
         let taken = take(&mut self.ranges[at].watchers);
         if taken && self.ranges[at].watchers.is_empty() {
             self.empty += 1;
-            // Empty ranges slow lookups only slightly, so they stay until they are the majority.
+            // Ranges without watchers slow lookups only slightly, so they stay in the tree until they are the
+            // majority.
             self.settled = self.empty * 2 <= self.ranges.len();
         }
         taken
@@ -137,7 +138,7 @@ impl<T> Interests<T> {
         self.ranges.binary_search_by(|range| range.start.cmp(start).then_with(|| range.end.cmp(end)))
     }
 
-    /// Rebuilds the tree if ranges were added, or many were emptied.
+    /// Rebuilds the interval tree if watched ranges were added, or many have lost their last watcher.
     fn settle(&mut self) {
         if self.settled {
             return;

@@ -8,7 +8,7 @@ use std::ops::Deref;
 use crate::error::StoreError;
 use crate::mvcc::records::Revision;
 
-/// A key of bounded length, stored on the stack.
+/// A database key of at most 21 bytes, stored on the stack.
 #[derive(Clone, Copy)]
 pub(crate) struct ShortKey {
     bytes: [u8; 9 + 12],
@@ -69,7 +69,7 @@ pub(crate) fn history_key(slot: u64, r: Revision) -> ShortKey {
     key
 }
 
-/// The last 12 bytes of a version's key in `history`.
+/// Encodes a revision as the last 12 bytes of a version's key in the table `history`.
 pub(crate) fn revision_suffix(r: Revision) -> [u8; 12] {
     let mut suffix = [0; 12];
     suffix[..8].copy_from_slice(&r.main.to_be_bytes());
@@ -77,7 +77,7 @@ pub(crate) fn revision_suffix(r: Revision) -> [u8; 12] {
     suffix
 }
 
-/// The revision in the last 12 bytes of a `history` or `index` key.
+/// Decodes the revision from the last 12 bytes of a key of the table `history` or `index`.
 pub(crate) fn revision_of(key: &[u8]) -> Result<Revision, StoreError> {
     let fields = || {
         let (_, tail) = key.split_last_chunk::<12>()?;
@@ -205,7 +205,8 @@ mod tests {
             key_of_index(&mut plain, &x).unwrap();
             prop_assert_eq!(&plain, &a);
             prop_assert_eq!(revision_of(&x).unwrap(), r);
-            // A bound without the terminator separates the keys below `b` exactly from the others.
+            // The `index` bound of `b`, which lacks the key terminator, sorts after exactly the user keys
+            // below `b`.
             index_bound(&mut y, slot, &b);
             prop_assert_eq!(x >= y, a >= b);
         }

@@ -25,14 +25,15 @@ use crate::mvcc::records::{Current, KeyRange, Revision, Version};
 use crate::mvcc::view::{Committed, Found, Now, Past, View as _};
 use crate::varint::put_varint;
 
-/// The size of a chunk: a few HTTP/2 frames, so that sent data frees its memory soon.
+/// The size of a chunk of an encoded range response: a few HTTP/2 frames, so that sent data frees its memory
+/// soon.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// A low-priority read yields after this many keys or records.
+/// A range read on the low-priority thread yields the CPU after this many keys or records.
 const KEYS_PER_YIELD: i64 = 256;
 const RECORDS_PER_YIELD: u32 = 64;
 
-/// For fewer records, point lookups are cheaper than starting a scan.
+/// A list with fewer records is fetched by point lookups, which are then cheaper than starting a scan.
 const SCAN_RECORDS_MIN: usize = 8;
 
 /// A scan of the history may skip `SKIPS_PER_RECORD` unneeded records for each needed one, and may save up at most
@@ -41,10 +42,11 @@ const SCAN_RECORDS_MIN: usize = 8;
 const SKIPS_PER_RECORD: u32 = 4;
 const SKIPS_MAX: u32 = 64;
 
-/// A shorter record is copied when it is buffered, so that it does not keep a whole page in memory.
+/// A shorter record is copied while it waits for its position in the response, so that it does not keep a
+/// whole database page in memory.
 const HELD_BYTES_MIN: usize = 2 << 10;
 
-/// The memory charged per key before its record is read.
+/// The bytes charged to the response's memory budget for each listed key, before its record is read.
 const WANTED_BYTES: usize = size_of::<Revision>() + size_of::<u32>() + size_of::<Bytes>();
 
 /// The body of a `RangeResponse`, without its header. The keys have been found, but their values have not
@@ -52,7 +54,7 @@ const WANTED_BYTES: usize = size_of::<Revision>() + size_of::<u32>() + size_of::
 pub(crate) struct List {
     snapshot: Snapshot,
     slot: u64,
-    /// The versions in the list, in key order.
+    /// The revisions of the key versions that the response returns, in key order.
     wanted: Vec<Revision>,
     /// The encoded length of the field `kvs`. Unknown for reads at an earlier revision, and for keys written by earlier
     /// releases.
@@ -63,19 +65,20 @@ pub(crate) struct List {
     pub(crate) revision: i64,
 }
 
-/// Receives the encoded field `kvs` of a list while it is read.
+/// Receives the encoded field `kvs` of a `RangeResponse` in chunks, while the records are read.
 pub(crate) trait Sink {
-    /// Charges bytes that have been read. They are held until they are part of a chunk.
+    /// Charges the bytes of records that have been read to the response's memory budget. They are held until
+    /// they are part of a chunk.
     ///
     /// # Errors
     /// The memory budget is exhausted.
     fn charge(&mut self, bytes: usize) -> Result<(), Fault>;
 
-    /// Receives the next chunk, which is not empty. Returns false to cancel the read.
+    /// Receives the next chunk of the encoded response, which is not empty. Returns false to cancel the read.
     fn take(&mut self, piece: Bytes) -> bool;
 }
 
-/// Splits a byte stream into chunks.
+/// Splits the encoded response into chunks, and passes them to the sink.
 struct Chunks<'s> {
     last: Vec<u8>,
     sink: &'s mut dyn Sink,
@@ -103,7 +106,8 @@ impl Chunks<'_> {
     }
 }
 
-/// Whether this module can serve a request: a range with values, in key order, and without filters.
+/// Whether the response to a request can be encoded as a streamed list: it must ask for a range with values,
+/// in key order, and without filters.
 pub(crate) fn suits(r: &RangeRequest) -> bool {
     let by_key = r.sort_target == i32::from(SortTarget::Key)
         && (r.sort_order == i32::from(SortOrder::None) || r.sort_order == i32::from(SortOrder::Ascend));
@@ -213,8 +217,8 @@ impl List {
     }
 }
 
-/// Passes each record to `give` with its index in `wanted`, until `give` returns false. `order` has those indexes in
-/// revision order.
+/// Reads the history record of each revision in `wanted`, and passes it to `give` with its index in `wanted`,
+/// until `give` returns false. `order` has those indexes in revision order.
 fn fetch(
     committed: Committed<'_>,
     wanted: &[Revision],
@@ -238,7 +242,8 @@ fn fetch(
                 order.next();
                 may_pass = (may_pass + SKIPS_PER_RECORD).min(SKIPS_MAX);
             } else if revision > wanted[place] || may_pass == 0 {
-                // The scan has ended early. If a record is missing, the point lookups below report that.
+                // End the history scan early, and fetch the rest by point lookups below. Those also report a
+                // missing record.
                 break;
             } else {
                 may_pass -= 1;
@@ -260,14 +265,14 @@ fn kv_len(key: usize, value: usize, numbers: [i64; 4]) -> usize {
     bytes_len(key) + bytes_len(value) + numbers.into_iter().map(number_len).sum::<usize>()
 }
 
-/// The encoded length of an element of `kvs`, if it is known without reading the value.
+/// The encoded length of a key's element in `RangeResponse.kvs`, if it is known without reading the value.
 fn element_len(key: &[u8], current: &Current) -> Option<usize> {
     let Current { revision, create, version, lease, value_len } = *current;
     let len = kv_len(key.len(), value_len? as usize, [create, revision.main, version, lease]);
     Some(1 + encoded_len_varint(len as u64) + len)
 }
 
-/// Appends a record as one element of `kvs`.
+/// Encodes a key version's record as one element of `RangeResponse.kvs`.
 fn put_kv(
     pieces: &mut Chunks<'_>,
     head: &mut Vec<u8>,

@@ -1,4 +1,5 @@
-//! A request for a read snapshot at a given log entry; see `compare.rs`.
+//! A request to the apply worker for a read snapshot at a given log entry, with which replicas are compared
+//! (`compare.rs`).
 
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
@@ -9,7 +10,7 @@ use crate::db::Snapshot;
 use crate::engine::tables::Tables;
 use crate::mvcc::slot::SlotMeta;
 
-/// An owned read snapshot of the state as of one entry.
+/// An owned read snapshot of a group's state as of one log entry.
 pub(crate) struct OwnedSnapshot {
     pub(crate) tables: Arc<Tables>,
     pub(crate) snapshot: Snapshot,
@@ -20,7 +21,7 @@ pub(crate) struct OwnedSnapshot {
 /// The log entry after which the apply worker must take a read snapshot, if a caller has requested one.
 #[derive(Default)]
 pub(crate) struct Mark {
-    /// 0 if no snapshot is requested.
+    /// The index of the log entry at which a read snapshot is requested; 0 if none is.
     pub(super) index: AtomicU64,
     pub(super) waits: Mutex<Option<oneshot::Sender<OwnedSnapshot>>>,
 }

@@ -10,11 +10,12 @@ use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::records::{Current, KeyRange, Revision, Version, is_milestone};
 use crate::mvcc::view::{current_bounds, index_bounds};
 
-/// The search gives up if the ranges have more records than this in `current` and `index`, or more than there are
-/// revisions to scan.
+/// The search for the next change of watched keys gives up if their ranges have more records than this in the
+/// tables `current` and `index`, or more than there are revisions to scan.
 const RECORDS_MAX: u64 = 16 << 10;
 
-/// The search also gives up if more keys than this have changed. Each costs up to sixteen lookups in `history`.
+/// The search for the next change of watched keys gives up if more of them than this have changed. Each costs
+/// up to sixteen lookups in the table `history`.
 const CHANGED_KEYS_MAX: usize = 16;
 
 /// Returns the first revision at or after `from` that changes a key in `ranges`, or the next revision of the keyspace if

@@ -51,19 +51,20 @@ const SUFFIX_BYTES: usize = 8 + WRITE_ID_BYTES;
 const FORMAT: u8 = 1;
 const WINDOW_BYTES: usize = 1 + 5 * 8;
 
-/// The deduplication window: the extent of the two generations of records that are retained.
+/// The deduplication window: the extent of the two retained generations of records that store the responses
+/// of idempotent writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Window {
-    /// The current generation's number.
+    /// The number of the current generation of deduplication records.
     generation: u64,
-    /// The log entry at which the current generation began.
+    /// The log entry at which the current generation of deduplication records began.
     began: LogIndex,
-    /// The log entry at which the previous generation began. All idempotent writes executed since then have
-    /// records.
+    /// The log entry at which the previous generation of deduplication records began. All idempotent writes
+    /// executed since then have records.
     floor: LogIndex,
-    /// The number of records in the current generation.
+    /// The number of deduplication records in the current generation.
     writes: u64,
-    /// The size of those records.
+    /// The size of the deduplication records in the current generation.
     bytes: u64,
 }
 
@@ -91,7 +92,7 @@ impl Window {
         })
     }
 
-    /// The oldest generation that is retained.
+    /// The oldest generation of deduplication records that is retained.
     fn oldest(&self) -> u64 {
         self.generation.saturating_sub(1)
     }
@@ -127,9 +128,9 @@ pub(crate) enum Verdict {
 pub(crate) struct Once {
     slot: u64,
     window: Window,
-    /// The records that the current batch adds.
+    /// The responses that the current write batch stores, by idempotency key.
     added: BTreeMap<IdempotencyKey, Bytes>,
-    /// Whether the current batch changes the window or adds records.
+    /// Whether the current write batch changes the deduplication window or adds records to it.
     changed: bool,
     /// The bytes of the responses in `added`.
     added_bytes: usize,
@@ -140,7 +141,8 @@ pub(crate) struct Once {
 impl Once {
     pub(crate) fn open(tables: &Tables, slot: u64) -> Result<Self, StoreError> {
         let window = window(&tables.snapshot(), slot)?;
-        // Remove the dropped generations again, because a restart may have interrupted their removal.
+        // Remove the expired generations of deduplication records again, because a restart may have
+        // interrupted their removal.
         let forgotten = (window.oldest() > 0).then_some(0..window.oldest());
         Ok(Self { slot, window, added: BTreeMap::new(), changed: false, added_bytes: 0, forgotten })
     }
@@ -177,8 +179,8 @@ impl Once {
         if let Some(answer) = lookup(self.window.generation)? {
             return Ok(found(&answer));
         }
-        // Search the previous generation only if the key's position is older than the current generation. A
-        // write is always executed after its position.
+        // Search the previous generation of records only if the idempotency key's log position precedes the
+        // current generation. A write is always executed after the position in its key.
         if id.position < self.window.began
             && let Some(answer) = lookup(self.window.oldest())?
         {
@@ -187,7 +189,7 @@ impl Once {
         Ok(Verdict::New)
     }
 
-    /// Stores the response of the write executed at `index`.
+    /// Stores the response of the write executed at `index` under its idempotency key, for retries.
     pub(crate) fn remember(
         &mut self,
         batch: &mut Batch,
@@ -218,7 +220,7 @@ impl Once {
         }
     }
 
-    /// Resets the per-batch state after a commit.
+    /// Forgets the in-memory copies of the responses that a write batch stored, after it is committed.
     pub(crate) fn committed(&mut self) {
         self.added = BTreeMap::new();
         self.added_bytes = 0;
@@ -229,7 +231,8 @@ impl Once {
         self.added_bytes > ADDED_BYTES_MAX
     }
 
-    /// Returns the job that removes dropped generations, if there are any.
+    /// Returns the background job that removes expired generations of deduplication records, if there are
+    /// any.
     pub(crate) fn take_expired(&mut self) -> Option<ExpiredRecords> {
         self.forgotten.take().map(|generations| ExpiredRecords::new(self.slot, generations))
     }
@@ -246,7 +249,8 @@ fn window(reader: &Snapshot, slot: u64) -> Result<Window, StoreError> {
     Ok(record.map(|bytes| Window::decode(&bytes)).transpose()?.unwrap_or_default())
 }
 
-/// Iterates over all retained records, in the same order on every store, for snapshots and hashes.
+/// Iterates over all retained deduplication records, in the same order on every store, for snapshots and
+/// hashes.
 pub(crate) struct RetainedRecords {
     window: Option<Window>,
     records: Iter,
@@ -255,7 +259,7 @@ pub(crate) struct RetainedRecords {
 pub(crate) fn remembered(reader: &Snapshot, slot: u64) -> Result<RetainedRecords, StoreError> {
     let window = window(reader, slot)?;
     let from = Bound::Included(generation_key(slot, window.oldest()));
-    // No generation has the number `u64::MAX`, so this bound includes all of them.
+    // No generation of deduplication records has the number `u64::MAX`, so this bound includes all of them.
     let end = Bound::Excluded(generation_key(slot, u64::MAX));
     let records = reader.range(Table::Once, (from, end));
     Ok(RetainedRecords { window: (window != Window::default()).then_some(window), records })
@@ -293,7 +297,7 @@ pub(crate) fn restore(batch: &mut Batch, slot: u64, suffix: &[u8], value: &[u8])
 #[derive(Debug)]
 pub(crate) struct ExpiredRecords {
     from: Vec<u8>,
-    /// The first key to keep.
+    /// The exclusive end of the database keys to remove.
     end: Vec<u8>,
 }
 

@@ -1,4 +1,5 @@
-//! The uncommitted changes of a batch, which later commands of the batch must see.
+//! The changes of a batch of commands that are not committed to the database yet, and that later commands of
+//! the batch must see.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -10,7 +11,7 @@ use crate::mvcc::keys;
 use crate::mvcc::records::{Current, KeyRange, Revision};
 use crate::mvcc::view::{Committed, Found, Now, View, Visit};
 
-/// Changes that are not committed.
+/// The changes of the current batch of commands that are not committed to the database yet.
 #[derive(Default)]
 pub(crate) struct Overlay {
     /// The latest state of each changed key; `None` if it was deleted. It is written to `current` once per batch,

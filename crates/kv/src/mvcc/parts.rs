@@ -11,10 +11,10 @@ use crate::mvcc::records::KeyRange;
 use crate::mvcc::state::{Keyspace, validate_revision};
 use crate::mvcc::view::{Now, Past};
 
-/// The cursor of a range that is read in parts.
+/// The cursor of a range request whose keys are read and streamed in several parts.
 #[derive(Debug)]
 pub(crate) struct Parts {
-    /// The start of the next part.
+    /// The key at which the next part of the range starts.
     key: Bytes,
     range_end: Bytes,
     keys_only: bool,
@@ -24,19 +24,19 @@ pub(crate) struct Parts {
     revision: i64,
     /// The number of keys that the limit still allows.
     left: usize,
-    /// The number of keys returned so far.
+    /// The number of keys that the earlier parts of the range have returned.
     count: i64,
 }
 
-/// One part of the range.
+/// One part of a range response that is streamed in several messages.
 #[derive(Debug)]
 pub(crate) struct Part {
     pub(crate) kvs: Vec<KeyValue>,
-    /// The summary of the whole range, present only in the last part.
+    /// The revision and key count of the whole range, present only in the last part.
     pub(crate) end: Option<End>,
 }
 
-/// The summary of the whole range, returned with the last part.
+/// The revision and key count of a whole streamed range, returned with its last part.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct End {
     /// The keyspace's revision when the first part was read.
@@ -48,7 +48,7 @@ pub(crate) struct End {
 }
 
 impl Parts {
-    /// Starts a request that has no filters and is in key order.
+    /// Creates the cursor for a range request, which must have no filters and be in key order.
     pub(crate) fn new(r: RangeRequest) -> Self {
         let left = match usize::try_from(r.limit) {
             _ if r.count_only => 0,
@@ -59,7 +59,7 @@ impl Parts {
         Self { key, range_end, keys_only, at, revision: 0, left, count: 0 }
     }
 
-    /// Reads the next part. It ends with the key at which it reaches `bytes_max`.
+    /// Reads the next part of the range. The part ends with the key at which its size reaches `bytes_max`.
     ///
     /// # Errors
     /// The revision is in the future or compacted, possibly since the previous part; or the engine fails.

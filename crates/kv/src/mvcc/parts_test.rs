@@ -30,7 +30,7 @@ fn request(key: &'static str, range_end: &'static str) -> RangeRequest {
     }
 }
 
-/// Reads and merges all parts, calling `between` after each.
+/// Reads a range in parts and merges them, calling `between` after each part.
 fn read(
     machine: &mut KeyspaceMachine,
     r: &RangeRequest,

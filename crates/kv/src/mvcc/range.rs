@@ -1,4 +1,4 @@
-//! Evaluates a range request on a view.
+//! Evaluates a range request on a consistent view of a keyspace's keys.
 
 use bytes::Bytes;
 use pontoon_proto::etcdserverpb::RangeRequest;
@@ -26,7 +26,8 @@ struct Candidate {
     complete: bool,
 }
 
-/// Candidates that the request's limit will cut off are not pruned while there are fewer than this.
+/// A sorted range read does not drop the keys that its limit will cut off until it has collected at least
+/// this many.
 const PRUNE_MIN: usize = 1024;
 
 pub(crate) fn fetch(view: &impl View, found: Found, with_value: bool) -> Result<KeyValue, StoreError> {
@@ -88,7 +89,7 @@ pub(crate) fn cost(kv: &KeyValue) -> usize {
     kv.key.len() + kv.value.len() + KEY_OVERHEAD_BYTES
 }
 
-/// Charges one key of a response to the meter.
+/// Charges one key and its value to the response's memory budget.
 pub(crate) fn charged(kv: KeyValue, meter: &mut Meter) -> Result<KeyValue, ResponseError> {
     meter.add(cost(&kv)).map(|()| kv)
 }
@@ -105,7 +106,7 @@ pub(crate) fn all(view: &impl View, range: KeyRange<'_>, meter: &mut Meter) -> R
     Ok(kvs)
 }
 
-/// Sorts by `target`. The sort is stable, so ties stay in key order.
+/// Sorts the keys of a range response by `target`. The sort is stable, so ties stay in key order.
 fn sort(candidates: &mut [Candidate], target: SortTarget) {
     match target {
         SortTarget::Key => {}
@@ -116,7 +117,8 @@ fn sort(candidates: &mut [Candidate], target: SortTarget) {
     }
 }
 
-/// Drops the candidates that the limit will cut off, so that a short list from a long range needs little memory.
+/// Drops the collected keys that the request's limit will cut off, so that a short list from a long range
+/// needs little memory.
 fn prune(
     candidates: &mut Vec<Candidate>,
     keep: usize,
@@ -173,8 +175,8 @@ pub(crate) fn evaluate(view: &impl View, r: &RangeRequest, meter: &mut Meter) ->
     // a sort target but no order, etcd sorts after applying the limit.
     let fetch_max = if filtered || order != SortOrder::None || limit == 0 { usize::MAX } else { limit + 1 };
     let by_value = target == SortTarget::Value;
-    // Only a sorted or filtered request collects more candidates than its limit. Pruning them when they reach
-    // twice the limit keeps the amortized cost low.
+    // Only a sorted or filtered request collects more keys than its limit. Dropping the surplus when they
+    // reach twice the limit keeps the amortized cost low.
     let prune_at =
         if limit == 0 { usize::MAX } else { limit.saturating_add(1).saturating_mul(2).max(PRUNE_MIN) };
     let known = if fetch_max < usize::MAX { view.quick_count(range)? } else { None };

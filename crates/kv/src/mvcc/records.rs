@@ -100,7 +100,8 @@ pub(crate) struct Version<'a> {
     pub(crate) lease: i64,
     /// The version that this one superseded; `None` if the key did not exist.
     pub(crate) superseded: Option<Revision>,
-    /// The encoded author (`author.rs`). Empty if none was recorded, in which case it takes no space.
+    /// The encoded identity and time of the write (`author.rs`). Empty if none was recorded, in which case it
+    /// takes no space.
     pub(crate) author: &'a [u8],
     pub(crate) key: &'a [u8],
     pub(crate) value: &'a [u8],
@@ -178,8 +179,8 @@ impl<'a> Version<'a> {
     }
 }
 
-/// Converts a `history` record to the API's type. Copies the bytes, because the record may be a slice that pins a whole
-/// page.
+/// Converts a record of the table `history` to a `KeyValue`. Copies the bytes, because the record may be a
+/// slice that keeps a whole database page in memory.
 pub(crate) fn key_value(
     revision: Revision,
     record: &[u8],

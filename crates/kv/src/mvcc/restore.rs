@@ -59,7 +59,7 @@ pub(crate) fn execute(w: &mut Writer, step: &RestoreStep) -> Result<bool, Fault>
     }
 }
 
-/// Executes the first step. Only a keyspace that has never been written to accepts it.
+/// Executes the first step of a restore. Only a keyspace that has never been written to accepts it.
 fn begin(w: &mut Writer, step: &RestoreStep, under_way: Option<Restore>) -> Result<bool, Fault> {
     let RestoreStep::Begin { revision, compact_revision, attempt } = step else {
         return Err(EtcdError::RestorePiece.into());
@@ -89,7 +89,7 @@ fn begin(w: &mut Writer, step: &RestoreStep, under_way: Option<Restore>) -> Resu
 
 fn fill(w: &mut Writer, frames: &Bytes, now: &mut Restore) -> Result<(), Fault> {
     let out_of_order = |_| Fault::Request(EtcdError::RestorePiece);
-    // Validate the whole chunk before writing any of it.
+    // Validate all records of the restore's chunk before writing any of them.
     let mut buffer = BytesMut::from(&frames[..]);
     let mut whole = Vec::new();
     let mut last = now.last;

@@ -253,7 +253,8 @@ fn an_abandoned_restore_can_be_aborted_permanently() {
     for step in &steps[..3] {
         restore(&mut new, step).unwrap();
     }
-    // The chunks of another attempt with an identical header are not mixed with these.
+    // A second restore attempt with an identical header is rejected, so that its chunks cannot mix with those
+    // of the first.
     let RestoreStep::Begin { revision, compact_revision, .. } = steps[0] else { panic!() };
     assert_eq!(restore(&mut new, &begin(revision, compact_revision, 2)), Err(EtcdError::NotEmpty));
     // An abort with a stale chunk count, or for another attempt, is rejected.

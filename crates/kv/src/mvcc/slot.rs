@@ -25,7 +25,8 @@ pub(crate) enum SlotState {
     Staging,
     /// The slot durably holds a complete snapshot, which waits to be activated.
     Staged,
-    /// The slot is no longer read, and its records are being deleted.
+    /// The slot's copy of the group's state is obsolete: it is no longer read, and its records are being
+    /// deleted.
     Dead,
 }
 

@@ -60,9 +60,11 @@ pub struct Keyspace {
     recent: Mutex<Recent>,
     leases: Mutex<Leases>,
     control: RwLock<Arc<Control>>,
-    /// Distributes new events to the watchers that are caught up. Lazy, because most keyspaces have none.
+    /// Distributes new events to the watchers that are caught up. Created lazily, because most keyspaces have
+    /// no watchers.
     pub(crate) hub: LazyLock<Box<Hub>>,
-    /// The log index at which the state is to be compared with other replicas.
+    /// The pending request, if any, to hash the state at a given log index for comparison with other
+    /// replicas.
     pub(crate) mark: Mark,
     /// The cached key counts of paginated lists.
     counts: LazyLock<Box<Counts>>,
@@ -375,7 +377,7 @@ impl Keyspace {
         &self.tables
     }
 
-    /// Bytes that the versions of this keyspace take, old ones included, before compression.
+    /// The bytes of all retained key versions of this keyspace, before compression.
     #[must_use]
     pub fn size_bytes(&self) -> u64 {
         self.written_bytes.load(Ordering::Acquire).saturating_sub(self.physical.freed_bytes())
@@ -446,7 +448,7 @@ impl std::error::Error for ReadFailure {}
 /// The result of [`Keyspace::hash_kv`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KvHash {
-    /// The hash.
+    /// The hash of the keyspace's key versions up to `revision`.
     pub hash: u32,
     /// The last revision that the hash covers.
     pub revision: i64,

@@ -24,11 +24,11 @@ use crate::mvcc::slot::SlotMeta;
 use crate::mvcc::view::{Committed, Now, Past, View};
 use crate::mvcc::writer::Writer;
 
-/// The branches that will be taken.
+/// The branches of a transaction and its nested ones that their comparisons have selected.
 struct Plan<'a> {
     succeeded: bool,
     ops: &'a [RequestOp],
-    /// One plan for each nested transaction among `ops`, in order.
+    /// The selected branch of each nested transaction among `ops`, in order.
     nested: Vec<Self>,
 }
 
@@ -50,7 +50,8 @@ fn plan<'a>(view: &impl View, r: &'a TxnRequest) -> Result<Plan<'a>, StoreError>
     Ok(Plan { succeeded, ops, nested })
 }
 
-/// Calls `judge` for every operation that will be executed, and stops at the first error.
+/// Validates every operation that the transaction will execute by calling `judge`, and stops at the first
+/// error.
 fn validate_all<E>(plan: &Plan<'_>, judge: &mut impl FnMut(&Request) -> Result<(), E>) -> Result<(), E>
 where
     E: From<EtcdError>,

@@ -10,7 +10,7 @@ use crate::error::StoreError;
 use crate::mvcc::keys;
 use crate::mvcc::records::{Current, KEY_BYTES_MAX, KeyRange, Revision, Version};
 
-/// The version of a key that is visible in a view.
+/// The version of a key that a read sees at its revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Found {
     pub(crate) revision: Revision,
@@ -34,7 +34,7 @@ pub(crate) trait View {
     /// Visits the keys of a range in order.
     fn walk(&self, range: KeyRange<'_>, visit: &mut Visit<'_>) -> Result<(), StoreError>;
 
-    /// The number of keys in a range, if the view knows it without a walk.
+    /// The number of keys in a range, if the view can count them without visiting each.
     fn quick_count(&self, _range: KeyRange<'_>) -> Result<Option<i64>, StoreError> {
         Ok(None)
     }
@@ -89,7 +89,7 @@ pub(super) fn index_bounds(slot: u64, range: KeyRange<'_>) -> Bounds {
         keys::index_bound(&mut out, slot, key);
         out
     };
-    // Builds a bound in `index` that sorts after every version of the key.
+    // Builds a bound in the table `index` that sorts after every version of the key.
     let after = |key: &[u8]| {
         let mut out = Vec::with_capacity(32 + key.len());
         keys::index_prefix(&mut out, slot, key);
@@ -122,7 +122,7 @@ impl Committed<'_> {
         record.map(|r| Current::decode(&r)).transpose()
     }
 
-    /// Reads the record of a version that is known to exist.
+    /// Reads a key version's record from the table `history`. The version must exist.
     pub(crate) fn record(&self, revision: Revision) -> Result<Bytes, StoreError> {
         let key = keys::history_key(self.slot, revision);
         self.snapshot.get(Table::History, key)?.ok_or_else(|| {
@@ -198,8 +198,8 @@ impl Past<'_> {
         first.map(|item| keys::revision_of(&item?.0)).transpose()
     }
 
-    /// Finds the version visible at this revision, starting from a later version of the same key. Each step reads a
-    /// version newer than this revision, which no compaction has removed.
+    /// Finds the version of a key that is visible at this view's revision, by walking back from its version
+    /// `later`. Each step reads a version newer than the view's revision, which no compaction has removed.
     fn before(&self, later: Revision) -> Result<Option<Found>, StoreError> {
         let mut at = later;
         loop {
@@ -217,8 +217,8 @@ impl Past<'_> {
         }
     }
 
-    /// Finds the version of a key that is visible at this revision, given its first later version in `index`
-    /// and its current version.
+    /// Finds the version of a key that is visible at this view's revision, given the key's first later
+    /// version in the table `index` (`milestone`) and its current version.
     fn shown(
         &self,
         milestone: Option<Revision>,
@@ -237,7 +237,8 @@ impl Past<'_> {
 struct IndexKeys {
     entries: Iter,
     revision: i64,
-    /// The first entry of the next key, which was read to find the end of the previous one.
+    /// The next user key's first entry in the table `index`, which was read to find the end of the previous
+    /// key's entries.
     ahead: Option<Bytes>,
 }
 

@@ -27,12 +27,13 @@ pub(crate) struct Writer {
     pub(crate) slot: u64,
     /// The metadata after the last finished command. It is committed with the batch.
     pub(crate) meta: SlotMeta,
-    /// Allocated per batch, so that idle keyspaces hold no write buffers.
+    /// The write batch in progress. It is allocated per batch, so that idle keyspaces hold no write buffers.
     pending: Option<Box<Pending>>,
     pub(crate) once: Once,
     /// The alarms, users and roles, including the changes of the current command.
     pub(crate) control: Arc<Control>,
-    /// Whether `control` has changed since it was last published.
+    /// Whether the alarms, users or roles in `control` have changed since they were last published to
+    /// readers.
     control_changed: bool,
     /// The number of leases, including the changes of the current command.
     lease_count: u64,
@@ -47,21 +48,22 @@ pub(crate) struct Writer {
     pub(crate) wants_reply: bool,
     /// The memory accounting of the current command's reply.
     pub(crate) reply: Reply,
-    /// Commit right after this command, because later commands look its effects up in the committed state.
+    /// Whether to commit the write batch right after this command, because later commands look its effects up
+    /// in the committed state.
     pub(crate) commit_soon: bool,
     /// The deadlines of leases imported by a restore. They are not replicated state: a leader that lacks them gives
     /// each lease its full TTL.
     pub(crate) lease_deadlines: Vec<(i64, Instant)>,
-    /// The number of the database commit that includes all changes of this writer.
+    /// The number of the database commit that includes all changes of this keyspace so far.
     pub(crate) last_commit: u64,
 }
 
-/// The batch in progress.
+/// The changes of a keyspace that have been applied, but not committed to the database yet.
 #[derive(Default)]
 struct Pending {
     overlay: Overlay,
     batch: Batch,
-    /// A snapshot of the committed state, taken when a command of the batch first needs a range.
+    /// A read snapshot of the committed state, taken when a command of the batch first reads a range of keys.
     snapshot: Option<Snapshot>,
     /// Scratch buffers for encoding keys and records.
     key: Vec<u8>,
@@ -157,8 +159,8 @@ impl Writer {
         self.author = Bytes::new();
     }
 
-    /// Reads data for the reply. Returns `None` if it exceeds the memory budget; the rest of the reply is then skipped
-    /// too.
+    /// Runs `gather` to read data for the current command's reply. Returns `None` if the data exceeds the
+    /// memory budget for responses; the rest of the reply is then skipped too.
     pub(crate) fn replying<T>(
         &mut self,
         gather: impl FnOnce(&mut Self, &mut Meter) -> Result<T, Fault>,
@@ -212,7 +214,7 @@ impl Writer {
         })
     }
 
-    /// Reads a version that is known to exist.
+    /// Reads the key version at `revision`, which must exist.
     pub(crate) fn key_value(&self, revision: Revision) -> Result<KeyValue, StoreError> {
         records::key_value(revision, &self.record_of(revision)?, true)
     }
@@ -306,7 +308,7 @@ impl Writer {
         Ok(self.tables.get(Table::Lease, keys::lease_key(self.slot, LEASE, id))?.is_some())
     }
 
-    /// The number of leases.
+    /// The number of the keyspace's leases, including uncommitted grants and revocations.
     pub(crate) fn lease_count(&self) -> u64 {
         self.lease_count
     }
@@ -389,7 +391,8 @@ impl Writer {
         self.pending.get_or_insert_default().overlay.keys.insert(key, version.current(revision));
     }
 
-    /// Copies a change from the live source of an import. It must be newer than all existing versions.
+    /// Writes a change that a live import has replicated from its source. It must be newer than all existing
+    /// versions.
     pub(crate) fn follow(
         &mut self,
         revision: Revision,
@@ -441,8 +444,8 @@ impl Writer {
         Ok(())
     }
 
-    /// The first half of a commit in a batch shared with other keyspaces. The next call must be
-    /// [`settle`](Self::settle).
+    /// Starts a group commit: adds this keyspace's changes to the write batch that it shares with other
+    /// keyspaces. The next call must be [`settle`](Self::settle).
     pub(crate) fn join_shared_batch(&mut self) {
         let changes = self.take_changes();
         self.shared_batch = Some(self.tables.common.join_shared_batch(changes));

@@ -68,7 +68,8 @@ impl<C: Consensus> EtcdServices<C> {
         Ok(response.header)
     }
 
-    /// Opens a session that sees all earlier changes to users and roles.
+    /// Authenticates the caller, and waits until this replica has applied all earlier changes to users and
+    /// roles.
     async fn up_to_date<T>(&self, request: &Request<T>) -> Result<Session, Status>
     where
         T: Sync,

@@ -18,7 +18,8 @@ use super::wait_queue::{check_name, if_made_at, nearest, permit_queue};
 use super::{EtcdServices, blocking};
 use crate::consensus::Consensus;
 
-/// The size of a page of history that an observer reads.
+/// The size limit of one read of past events, when an `Observe` stream looks for its election leader's next
+/// value.
 const PAGE_BYTES: usize = 64 * 1024;
 
 fn not_leader() -> Status {
@@ -48,7 +49,8 @@ impl<C: Consensus> Observer<C> {
     async fn next(&mut self) -> Result<LeaderResponse, Status> {
         let mut revisions = self.keyspace.subscribe();
         loop {
-            // Record the revision before reading the leader. Changes after it are read from the history.
+            // Record the keyspace's revision before reading the election's leader. Changes after it are read
+            // from the history.
             let seen = *revisions.borrow_and_update();
             if let Some((leader, from)) = self.following.take() {
                 if let Some(kv) = self.follow(leader, from).await? {

@@ -70,7 +70,7 @@ pub enum SmallCall {
 }
 
 impl SmallCall {
-    /// Returns the call that a request makes, if it can take the fast path.
+    /// Returns the KV method that an HTTP request calls, if the request can take the fast path.
     pub fn of<B>(request: &http::Request<B>) -> Option<Self> {
         let call = match request.uri().path() {
             "/etcdserverpb.KV/Put" => Self::Put,
@@ -97,12 +97,12 @@ impl SmallCall {
     }
 }
 
-/// The response to a [`SmallCall`].
+/// The response to a KV call on the fast path ([`SmallCall`]).
 #[derive(Debug)]
 pub enum Answered {
-    /// Success: a message with its prefix, and no metadata.
+    /// A successful response without metadata: the encoded message, with its gRPC length prefix.
     Message(Bytes),
-    /// Any other response.
+    /// A complete HTTP response, for an error or any other response that is more than a bare message.
     Response(Box<http::Response<Body>>),
 }
 
@@ -113,7 +113,7 @@ impl From<Status> for Answered {
 }
 
 impl Answered {
-    /// Converts it to the response that tonic would send.
+    /// Converts a fast-path response to the HTTP response that tonic would send.
     pub fn into_http(self) -> http::Response<Body> {
         match self {
             Self::Message(message) => response(message, HeaderMap::new(), Extensions::new()),
@@ -213,7 +213,7 @@ async fn read(mut body: Body) -> Result<Bytes, Status> {
         let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await else { break };
         let Ok(data) = frame?.into_data() else { continue };
         if received.is_empty() {
-            // The first frame nearly always holds the whole message.
+            // Keep the first data frame without copying it. It nearly always holds the whole gRPC message.
             received = data;
         } else if end(&received).is_none_or(|end| received.len() < end) {
             let mut longer = received.try_into_mut().unwrap_or_else(|received| BytesMut::from(&received[..]));
@@ -224,18 +224,19 @@ async fn read(mut body: Body) -> Result<Bytes, Status> {
     Ok(received)
 }
 
-/// The end offset of the first message, if its prefix has arrived.
+/// The end offset of the first gRPC message in a request body, if its length prefix has arrived.
 fn end(received: &[u8]) -> Option<usize> {
     let [_, length @ ..] = received.first_chunk::<PREFIX_BYTES>()?;
     Some(PREFIX_BYTES + u32::from_be_bytes(*length) as usize)
 }
 
-/// Decodes the message, if it is complete and uncompressed.
+/// Decodes the gRPC message in a request body, if it is complete and uncompressed.
 fn message<M: Message + Default>(received: &Bytes) -> Option<M> {
     M::decode(payload(received)?).ok()
 }
 
-/// Returns the encoded message, if it is complete and not compressed.
+/// Returns the gRPC message in a request body without its length prefix, if it is complete and not
+/// compressed.
 fn payload(received: &Bytes) -> Option<Bytes> {
     let end = end(received).filter(|end| received[0] == 0 && *end <= received.len())?;
     Some(received.slice(PREFIX_BYTES..end))
@@ -268,7 +269,7 @@ fn response(message: Bytes, headers: HeaderMap, extensions: Extensions) -> http:
     response
 }
 
-/// The unsent rest of a response body.
+/// The part of a fast-path response body that remains to be sent.
 enum Answer {
     Message(Bytes),
     Status,
@@ -298,7 +299,7 @@ impl http_body::Body for Answer {
     }
 }
 
-/// A request body that has already been read.
+/// An HTTP request body that yields bytes which the fast path has already read.
 struct Once(Option<Bytes>);
 
 impl http_body::Body for Once {

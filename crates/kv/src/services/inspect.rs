@@ -23,7 +23,7 @@ const VERSIONS_DEFAULT: u32 = 100;
 const VERSIONS_MAX: u32 = 1000;
 const VALUE_BYTES_MAX: u32 = 1024;
 
-/// Validates a number of a request, in which 0 selects the default.
+/// Checks a numeric request field against its maximum. A value of 0 selects `default`.
 fn bounded(field: &str, given: u32, default: u32, max: u32) -> Result<u32, Status> {
     match given {
         0 => Ok(default),

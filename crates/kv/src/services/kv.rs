@@ -31,7 +31,7 @@ fn authorize_read_only(session: &Session, r: &TxnRequest) -> Result<(), Status> 
     judged.map_err(|fault| fault.status())
 }
 
-/// The calls that are shared with the fast path in `fast_path.rs`.
+/// The KV handlers that both tonic and the fast path in `fast_path.rs` call.
 impl<C: Consensus> EtcdServices<C> {
     pub(super) async fn range_in(
         &self,

@@ -17,7 +17,8 @@ use crate::mvcc::state::Keyspace;
 /// The polling interval while waiting for a leader. An election takes longer, and a poll is very cheap.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The polling interval of idle streams, of which there may be many, open for days.
+/// The interval at which an idle stream checks that its keyspace has a leader. There may be many such
+/// streams, open for days.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// etcd's request timeout. A call to the leader fails after this plus two election timeouts.

@@ -126,7 +126,8 @@ impl<C: Consensus> EtcdServices<C> {
             match renewal {
                 Renewal::Renewed(ttl) => return Ok(ttl),
                 Renewal::Unknown => return Ok(0),
-                // The timeout is needed because leadership can be lost without any change to the leases.
+                // Wait for the outcome of the lease's proposed expiry. The timeout is needed because
+                // leadership can be lost without any change to the leases.
                 Renewal::Ending => _ = tokio::time::timeout(LEADERSHIP_RECHECK_INTERVAL, changed).await,
             }
         }

@@ -35,7 +35,8 @@ fn deleted(r: &DeleteRangeRequest) -> Option<RangeRequest> {
     (r.prev_kv && !range_end.is_empty()).then(|| RangeRequest { key, range_end, ..RangeRequest::default() })
 }
 
-/// Collects the reads of a transaction and of its nested ones, as read-only transactions.
+/// Collects the reads that determine the response size of a transaction and its nested ones, as read-only
+/// transactions.
 fn reads_of(r: &TxnRequest, reads: &mut Vec<TxnRequest>) {
     let of = |ops: &[RequestOp]| ops.iter().filter_map(read_of).collect::<Vec<_>>();
     let (success, failure) = (of(&r.success), of(&r.failure));
@@ -85,12 +86,13 @@ async fn judge(session: &Session, reads: Vec<TxnRequest>) -> Result<(), Status> 
     };
     match gather(&session.keyspace, false, read).await {
         Err(status) if status.code() == Code::ResourceExhausted => Err(status),
-        // Any other error, such as a compacted revision, is reported at apply time too.
+        // Only the response size is checked here. Any other error, such as a compacted revision, is reported
+        // at apply time too.
         _ => Ok(()),
     }
 }
 
-/// The remaining size budget of a list that is sent in parts.
+/// Counts the parts of a streamed range response against the keyspace's limit on response size.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Left {
     bytes_max: Option<usize>,
@@ -102,7 +104,8 @@ impl Left {
         Self { bytes_max: session.list_bytes_max(), sent: 0 }
     }
 
-    /// Charges the next part.
+    /// Counts the next part of a streamed range response, and fails if the total exceeds the keyspace's size
+    /// limit.
     pub(super) fn take(&mut self, part: &[KeyValue]) -> Result<(), Status> {
         self.sent += part.iter().map(cost).sum::<usize>();
         match self.bytes_max {

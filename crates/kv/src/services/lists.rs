@@ -29,15 +29,17 @@ use crate::limits::responses::{Meter, ResponseAborted, Rest};
 use crate::mvcc::list::{self, Sink};
 use crate::mvcc::state::Keyspace;
 
-/// A request extension: the handler may return the body in the response's extensions.
+/// A request extension: the `Range` handler may return an already encoded body in the response's extensions.
 #[derive(Clone, Copy, Debug)]
 struct TakesEncoded;
 
-/// A response extension with the encoded body.
+/// A response extension with the already encoded body of a range response, which replaces the empty one from
+/// tonic.
 #[derive(Clone)]
 struct Encoded(Arc<Wanted>);
 
-/// A response body that is still wanted. Dropping it cancels the read that produces it.
+/// A handle to an encoded range response that is still to be sent. Dropping it cancels the read that produces
+/// the response.
 struct Wanted(Arc<Rest>);
 
 impl Drop for Wanted {
@@ -46,7 +48,8 @@ impl Drop for Wanted {
     }
 }
 
-/// Wraps the KV service so that long lists are sent as the engine's read encoded them.
+/// Wraps the KV service so that long range responses are sent in the chunks that the read encoded, without a
+/// copy by tonic.
 #[derive(Clone, Debug)]
 pub struct Lists<S>(pub(super) S);
 
@@ -78,7 +81,7 @@ where
     }
 }
 
-/// Yields the message in chunks, then the trailers of success.
+/// An HTTP body that yields an encoded range response in chunks, then the trailers with the OK status.
 struct EncodedBody {
     answer: Arc<Wanted>,
     has_ended: bool,
@@ -111,13 +114,15 @@ impl http_body::Body for EncodedBody {
     }
 }
 
-/// A larger list is sent while it is read. For a smaller one, waking another thread costs more than it saves.
+/// A larger range response is sent while it is still being read. For a smaller one, waking another thread
+/// costs more than it saves.
 const STREAMING_BYTES_MIN: usize = 128 << 10;
 
-/// The number of chunks handed over at once, so that the connection is not woken for each.
+/// The number of response chunks that a read passes to the connection at once, so that the connection is not
+/// woken for each.
 const CHUNKS_PER_WAKE: usize = 4;
 
-/// Buffers a whole list.
+/// A sink that buffers all encoded chunks of a range response before any is sent.
 struct Buffering<'m> {
     meter: &'m mut Meter,
     pieces: Vec<Bytes>,
@@ -134,16 +139,17 @@ impl Sink for Buffering<'_> {
     }
 }
 
-/// Streams a list to its connection while it is read. Its memory has already been charged.
+/// A sink that streams a range response to its connection while it is read. The response's memory has already
+/// been taken from the budget.
 struct Streamer {
     rest: Arc<Rest>,
-    /// Chunks that are read but not handed over yet.
+    /// Encoded chunks that have not been passed to the connection yet.
     pieces: Vec<Bytes>,
     has_begun: bool,
-    /// The bytes that remain to be sent of the length that the message prefix announced; `None` if more were
-    /// produced.
+    /// The bytes still to be produced to reach the length that the gRPC message prefix announced; `None` if
+    /// that length was exceeded.
     left: Option<usize>,
-    /// The encoded fields that follow `kvs`.
+    /// The encoded fields of the `RangeResponse` that follow `kvs`.
     end: Bytes,
 }
 
@@ -190,7 +196,7 @@ struct Begun {
     revision: i64,
 }
 
-/// Finds the requested versions, and starts to read them.
+/// Finds the key versions that a range request returns, and starts to read their values.
 async fn begin(session: &Session, r: RangeRequest) -> Result<(Begun, Meter), Status> {
     let read = move |reader: &Arc<Keyspace>, meter: &mut Meter| -> Result<_, Fault> {
         let list = reader.find_list(&r, meter)?;
@@ -207,7 +213,7 @@ async fn begin(session: &Session, r: RangeRequest) -> Result<(Begun, Meter), Sta
                 reader.run_long_read(move || drop(reading.read_list(&list, &mut streamer)));
                 (rest, len)
             }
-            // A short list, or one of unknown length, is read completely here.
+            // A short response, or one of unknown length, is read completely before it is sent.
             None => {
                 let mut buffering = Buffering { meter, pieces: Vec::new() };
                 reader.read_list(&list, &mut buffering)?;
@@ -235,7 +241,7 @@ fn beginning(header: Option<ResponseHeader>, len: usize) -> Result<Bytes, Status
     Ok(bytes.freeze())
 }
 
-/// Whether this module encodes the response.
+/// Whether the response to this range request is encoded while it is read, instead of by tonic.
 pub(super) fn takes_encoded(request: &Request<RangeRequest>) -> bool {
     request.extensions().get::<TakesEncoded>().is_some() && list::suits(request.get_ref())
 }

@@ -61,7 +61,7 @@ use crate::mvcc::state::Keyspace;
 /// kubeadm needs at least 3.5.24, and Kubernetes requests watch progress only from some versions.
 pub const ETCD_VERSION: &str = "3.6.14";
 
-/// The margin by which an undecoded message may exceed the request size limit.
+/// The margin by which a gRPC message may exceed the request size limit and still be decoded.
 const MESSAGE_OVERHEAD_BYTES: usize = 512 * 1024;
 
 /// The most passwords that a store hashes concurrently. Further logins wait.
@@ -242,7 +242,8 @@ impl<C: Consensus> EtcdServices<C> {
         })
     }
 
-    /// Fills in the header fields that the state machine does not know.
+    /// Fills in the fields of a response header other than the revision, which the state machine does not
+    /// know.
     fn complete(&self, keyspace: &Keyspace, header: &mut Option<ResponseHeader>) {
         let revision = header.as_ref().map_or(0, |h| h.revision);
         *header = self.header(keyspace, revision);
@@ -302,7 +303,8 @@ impl<C: Consensus> EtcdServices<C> {
         }
     }
 
-    /// Replicates a command unchanged. The inner error is the state machine's.
+    /// Proposes an encoded command as it is, and decodes its reply. The inner error is the state machine's
+    /// rejection of the command.
     async fn execute<M: Message + Default>(
         &self,
         keyspace: &Keyspace,
@@ -338,7 +340,7 @@ impl<C: Consensus> EtcdServices<C> {
     }
 }
 
-/// The trailers of a successful response.
+/// The gRPC trailers of a successful response.
 fn success() -> Frame<Bytes> {
     let status = (HeaderName::from_static("grpc-status"), HeaderValue::from_static("0"));
     Frame::trailers(HeaderMap::from_iter([status]))
@@ -374,7 +376,7 @@ async fn blocking<T: Send + 'static>(
     let (sender, receiver) = oneshot::channel();
     let reader = Arc::clone(keyspace);
     keyspace.run_long_read(move || {
-        // The client may have disconnected while this waited in the queue.
+        // Skip the read if the client disconnected while it waited for a thread.
         if !sender.is_closed() {
             let _ = sender.send(work(&reader));
         }
@@ -383,8 +385,9 @@ async fn blocking<T: Send + 'static>(
     done.map_err(|fault| fault.status())
 }
 
-/// Builds a possibly large response and charges its memory, waiting if the budget is exhausted. If `is_short`, the
-/// first attempt runs on the calling task, because it cannot stall other requests.
+/// Runs `read` to build a possibly large response, and charges it to the memory budget for responses, waiting
+/// if that is exhausted. If `is_short`, the first attempt runs on the calling task, because it cannot stall
+/// other requests.
 async fn gather<T: Send + 'static>(
     keyspace: &Arc<Keyspace>,
     is_short: bool,

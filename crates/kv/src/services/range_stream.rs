@@ -15,15 +15,16 @@ use crate::error::EtcdError;
 use crate::limits::responses::ResponseCharge;
 use crate::mvcc::parts::{Part, Parts};
 
-/// A part ends with the key at which it reaches this size. That is large enough to amortize calls and frames,
-/// and small enough for many clients to read at once.
+/// One message (part) of a `RangeStream` response ends with the key at which it reaches this size. That is
+/// large enough to amortize calls and frames, and small enough for many clients to read at once.
 const PART_BYTES: usize = 1 << 20;
 
 /// The size of each response message of a stream that starts while the memory budget for streams is
 /// exhausted. Messages of this size are not charged to the budget.
 const SMALL_PART_BYTES: usize = 32 << 10;
 
-/// The memory charged for a stream with full-size parts: one part, plus the key that ends it.
+/// The bytes that a `RangeStream` call with full-size messages takes from the streams' memory budget: one
+/// message, plus the key that ends it.
 const CHARGED_BYTES: usize = 2 * PART_BYTES;
 
 /// Rejects sorting and filtering, which need all keys at once.
@@ -42,7 +43,7 @@ fn check_range_stream(r: &RangeRequest) -> Result<(), Status> {
     Ok(())
 }
 
-/// The responses to one request.
+/// The stream of response messages to one `RangeStream` request.
 pub(super) type RangeStream = BoxStream<'static, Result<RangeStreamResponse, Status>>;
 
 impl<C: Consensus> EtcdServices<C> {

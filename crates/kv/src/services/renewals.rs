@@ -11,7 +11,7 @@ use tonic::{Status, Streaming};
 use super::session::Credentials;
 use crate::consensus::LeasesElsewhere;
 
-/// A stream to the store of a leader.
+/// An open lease keep-alive stream to the store of the keyspace's leader.
 struct Open {
     leader: StoreId,
     requests: mpsc::Sender<LeaseKeepAliveRequest>,
@@ -24,7 +24,7 @@ pub(super) struct Renewals {
     elsewhere: Arc<dyn LeasesElsewhere>,
     /// The client's credentials, which the leader checks too.
     shown: Credentials,
-    /// The stream, if it has no request in flight.
+    /// The open keep-alive stream to the leader, if it has no request in flight.
     open: Option<Open>,
 }
 

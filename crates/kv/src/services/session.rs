@@ -21,7 +21,8 @@ use crate::mvcc::state::Keyspace;
 /// The metadata keys for a login token. HTTP gateways use the second.
 const TOKEN_METADATA: [&str; 2] = ["token", "authorization"];
 
-/// With the value `true`, the request fails fast if the store has known no leader for a while.
+/// etcd's metadata key for requiring a leader. With the value `true`, the request fails fast if the store has
+/// known no leader for a while.
 const NEEDS_LEADER_METADATA: &str = "hasleader";
 
 /// A request extension: the user that the connection's verified certificate stands for.
@@ -157,7 +158,7 @@ fn token_of(metadata: &HeaderMap) -> Option<&str> {
     TOKEN_METADATA.into_iter().find_map(|name| metadata.get(name)?.to_str().ok())
 }
 
-/// Whether the request must fail when there is no leader.
+/// Whether the request has the metadata `hasleader`, and so must fail when the keyspace has no leader.
 pub(super) fn needs_leader(metadata: &HeaderMap) -> bool {
     metadata.get(NEEDS_LEADER_METADATA).is_some_and(|v| v == "true")
 }
@@ -247,7 +248,7 @@ impl<C: Consensus> EtcdServices<C> {
                 let name = control.auth.check_token(token, now_seconds());
                 name.ok_or(EtcdError::InvalidAuthToken)?.into()
             }
-            // The permission checks find out whether this user exists.
+            // The certificate's user may not exist. The later permission checks find that out.
             Credentials::Certificate(CertificateUser(name)) => Arc::clone(name),
         };
         Ok(Caller::User { name, revision: control.auth.revision() })

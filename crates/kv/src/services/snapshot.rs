@@ -27,16 +27,16 @@ use tonic::{Code, Status};
 use super::session::Session;
 use crate::etcd;
 
-/// The most concurrent streams on one store. Each pins old versions on disk.
+/// The maximum number of concurrent snapshot streams on one store. Each pins old versions on disk.
 pub(super) const SNAPSHOTS_MAX: usize = 4;
 
-/// The most chunks queued for the connection.
+/// The maximum number of snapshot chunks that are queued for the client's connection.
 const QUEUED_CHUNKS_MAX: usize = 4;
 
 /// A client that reads nothing for this long is disconnected.
 const STALL_MAX: Duration = Duration::from_secs(60);
 
-/// The stream's length without the hash is a multiple of this.
+/// The length of a snapshot stream without its trailing hash is a multiple of this.
 pub(super) const BLOCK_BYTES: u64 = 512;
 
 /// The size of one gRPC message when the snapshot is sent as an etcd database.
@@ -44,7 +44,7 @@ const BLOB_BYTES: usize = 256 * 1024;
 
 type Piece = Result<SnapshotResponse, Status>;
 
-/// The format of the stream.
+/// The file format in which `Maintenance.Snapshot` streams a keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Format {
     Etcd,
@@ -75,12 +75,13 @@ struct Sender {
     sent: u64,
     /// The total length. For our own format, which is read only once, it is an estimate.
     estimate: u64,
-    /// Reports the progress to operators.
+    /// Reports the snapshot stream's progress to operators.
     work: Work,
 }
 
 impl Sender {
-    /// Queues a chunk, waiting for capacity. Fails if the client has disconnected or stalled.
+    /// Queues a snapshot chunk for the client, waiting for capacity. Fails if the client has disconnected or
+    /// stalled.
     fn give(&self, piece: Piece) -> Result<(), ()> {
         let sent = self.runtime.block_on(tokio::time::timeout(STALL_MAX, self.pieces.send(piece)));
         sent.map_err(drop)?.map_err(drop)
@@ -146,11 +147,11 @@ impl Sender {
     }
 }
 
-/// A writer that sends its bytes as chunks.
+/// A writer that sends its bytes to the client as the chunks of a snapshot stream.
 struct Blobs<'a> {
     sender: &'a mut Sender,
     buffer: Vec<u8>,
-    /// Whether the client has disconnected.
+    /// Whether the client that receives the snapshot has disconnected.
     left: bool,
 }
 
@@ -173,7 +174,7 @@ impl Write for Blobs<'_> {
     }
 }
 
-/// Produces the stream on a blocking thread.
+/// Produces the response stream of `Maintenance.Snapshot` on a blocking thread.
 pub(super) fn stream(
     session: Session,
     header: Option<ResponseHeader>,

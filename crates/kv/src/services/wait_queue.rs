@@ -28,19 +28,19 @@ use crate::mvcc::state::Keyspace;
 /// The TTL of the lease that is granted to a caller without one. etcd's default.
 const LEASE_TTL_SECONDS: i64 = 60;
 
-/// The shortest interval between a waiter's checks of the queue.
+/// The shortest interval between two checks of a lock's or election's queue by one waiter.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(5);
 
-/// An entry in a queue.
+/// An entry in the wait queue of a lock or an election.
 #[derive(Clone, Debug)]
 pub(super) struct QueueEntry {
     pub(super) key: Bytes,
     pub(super) lease: i64,
-    /// The key's create revision.
+    /// The create revision of the entry's key, which determines its position in the queue.
     pub(super) since: i64,
     /// The key's value.
     pub(super) value: Bytes,
-    /// Whether this call created the key, rather than finding it.
+    /// Whether the current lock or campaign call created the entry's key, rather than finding it.
     pub(super) is_new: bool,
 }
 
@@ -106,7 +106,8 @@ impl<C: Consensus> Drop for Waiting<C> {
     fn drop(&mut self) {
         if let (Some(key), Ok(runtime)) = (self.key.take(), tokio::runtime::Handle::try_current()) {
             let (services, keyspace) = (self.services.clone(), self.keyspace.clone());
-            // If the deletion fails, the lease's expiry removes the entry.
+            // If deleting the cancelled waiter's key fails, the expiry of its lease removes it from the
+            // queue.
             runtime.spawn(async move { services.delete_key(&keyspace, key).await.map(drop) });
         }
     }
@@ -168,7 +169,8 @@ impl<C: Consensus> EtcdServices<C> {
         Ok((place, Waiting { services: self.clone(), keyspace: keyspace.clone(), key }))
     }
 
-    /// Waits until an entry is at the front. Returns false if it was deleted, by a client or with its lease.
+    /// Waits until an entry is at the front of its lock's or election's queue. Returns false if it was
+    /// deleted, by a client or with its lease.
     ///
     /// Local reads suffice while waiting, because no entry is ever inserted ahead of an existing one.
     pub(super) async fn wait_until_first(
@@ -223,7 +225,7 @@ pub(super) fn permit_queue(session: &Session, name: &[u8]) -> Result<(), Status>
     session.permit(Access::Read, &start, &end)
 }
 
-/// Checks that the name leaves space for the rest of the key.
+/// Checks that the name of a lock or election leaves space for the lease id within the key length limit.
 pub(super) fn check_name(name: &[u8]) -> Result<(), Status> {
     // The key is the name, a slash, and up to 16 hexadecimal digits of the lease id.
     if name.len() + 17 > crate::mvcc::records::KEY_BYTES_MAX {

@@ -39,14 +39,16 @@ use crate::mvcc::hub::{Followed, Interest, Mailbox, Page, SyncedWatcher};
 use crate::mvcc::records::KeyRange;
 use crate::mvcc::state::{Keyspace, Taken};
 
-/// The size of a page that a lagging stream reads, or one revision if that is larger. It is small because each stream
-/// may hold one page, and keeps a buffer as large as its largest response.
+/// The bytes of past events that a stream reads at once (a page) for its lagging watchers, or one revision if
+/// that is larger. It is small because each stream may hold one page, and keeps a buffer as large as its
+/// largest response.
 const PAGE_BYTES: usize = 64 << 10;
 
-/// The most responses queued for the connection.
+/// The maximum number of responses that a watch stream queues for its connection.
 const RESPONSES_MAX: usize = 4;
 
-/// A watcher counts once more against the store's limit for each this many bytes of `key` and `range_end`.
+/// A watcher counts as one more against the store's limit on watchers for each this many bytes of `key` and
+/// `range_end`.
 const WATCHER_KEY_BYTES: usize = 1 << 10;
 
 /// The approximate size limit of a response to a watcher that accepts fragments.
@@ -78,7 +80,7 @@ struct Watcher {
 /// A response, with the memory charge that is held until the client has received it.
 type Charged = (Result<WatchResponse, Status>, Option<ResponseCharge>);
 
-/// The client has disconnected, or has been sent the error that ends the stream.
+/// The error that ends a watch stream's task: the client has disconnected, or has been sent a final error.
 struct Gone;
 
 struct Stream<C> {
@@ -89,8 +91,8 @@ struct Stream<C> {
     /// A single permit, held while a page of history for lagging watchers is in flight to the client.
     page_permit: Arc<Semaphore>,
     watchers: BTreeMap<i64, Watcher>,
-    /// Maps a watcher's serial number, which deliveries carry, to its watch id. Clients may reuse ids, but
-    /// serial numbers are unique.
+    /// Maps a watcher's serial number, which its queued events carry, to its watch id. Clients may reuse ids,
+    /// but serial numbers are unique.
     serials: HashMap<u64, i64>,
     next_serial: u64,
     /// The watchers that read the history themselves, because they lag behind the hub that distributes new
@@ -295,7 +297,7 @@ impl<C: Consensus> Stream<C> {
         Ok((place, permit, taken))
     }
 
-    /// Checks that the client may read a range now.
+    /// Checks that the stream's client may read a range of keys, by the current users and roles.
     fn permit(&self, key: &[u8], range_end: &[u8]) -> Result<(), EtcdError> {
         let control = self.keyspace.control();
         if !control.auth.is_enabled() {
@@ -370,8 +372,8 @@ impl<C: Consensus> Stream<C> {
         self.cancel_compacted(&page).await?;
         let ids: Vec<i64> = self.lagging.iter().copied().collect();
         for &id in &ids {
-            // Send one watcher's events at a time. Preparing all responses at once could take a page of
-            // memory per watcher.
+            // Send one lagging watcher's events at a time. Preparing all responses at once could take a copy
+            // of all the events per watcher.
             let turn = Arc::clone(&self.page_permit).acquire_owned().await;
             let Some(watcher) = self.watchers.get_mut(&id) else { continue };
             let interest = &watcher.follower.interest;
@@ -452,7 +454,8 @@ impl<C: Consensus> Stream<C> {
         Ok(())
     }
 
-    /// The revision up to which all watchers have been sent all events, if that is at least `wanted`.
+    /// The revision up to which all watchers of this stream have been sent all events, if that is at least
+    /// `wanted`.
     fn settled(&self, wanted: i64) -> Option<i64> {
         if self.lagging.is_empty() { self.keyspace.hub.settled(&self.mailbox, wanted) } else { None }
     }
@@ -533,8 +536,8 @@ impl<C: Consensus> Watch for EtcdServices<C> {
             leader_seen: Instant::now(),
         };
         tokio::spawn(task.run(request.into_inner()));
-        // Release a response's memory charge when the connection polls for the next one. It polls only when
-        // it has capacity, so the previous response has been sent.
+        // Return a response's memory to the stream's budget when the connection polls for the next one. It
+        // polls only when it has capacity, so the previous response has been sent.
         let responses = stream::unfold((taken, None), |(mut taken, charge)| async move {
             drop::<Option<ResponseCharge>>(charge);
             let (response, charge): Charged = taken.recv().await?;

@@ -57,7 +57,8 @@ impl Consensus for Alone {
     async fn read_barrier(&self, group: GroupId) -> Result<LogIndex, ReadError> {
         let written = self.0.lock().unwrap().written_meanwhile.take();
         if let Some(command) = written {
-            // Delay the barrier, so that a read that wrongly skipped it would finish before the write below.
+            // Delay the read barrier, so that a read that wrongly skipped it would finish before the write
+            // below.
             tokio::time::sleep(Duration::from_millis(100)).await;
             self.propose(group, command).await.unwrap();
         }

@@ -25,7 +25,7 @@ const MAGIC: [u8; 4] = *b"FJL\x03";
 
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// The journal files in `dir`, oldest first.
+/// Returns fjall's journal files in `dir`, oldest first.
 pub(super) fn files(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut numbered = Vec::new();
     for entry in fs::read_dir(dir)? {
@@ -50,7 +50,7 @@ pub(super) fn prepare(dir: &Path) -> io::Result<Option<u64>> {
         })?;
     }
     let Some(path) = journals.pop() else { return Ok(None) };
-    // The lock file is empty, so a missing one is no loss.
+    // Create fjall's lock file if it is missing. It holds no data, so its absence is not damage.
     let lock = File::options().write(true).create(true).truncate(false).open(dir.join("lock"))?;
     if lock.try_lock().is_err() {
         // Another process has the database open; fjall reports that.
@@ -79,7 +79,8 @@ fn leave_memory(path: &Path) -> io::Result<()> {
     Ok(fadvise(&file, 0, None, Advice::DontNeed)?)
 }
 
-/// Returns the offset of the first incomplete batch, and the sequence number of the batch before it.
+/// Returns the offset of the first incomplete write batch in a journal file, and the sequence number of the
+/// batch before it.
 fn whole_batches(file: &File) -> io::Result<(u64, Option<u64>)> {
     // `take` counts the bytes read, which saves a system call per batch to get the offset.
     let mut journal = BufReader::with_capacity(BUFFER_BYTES, file).take(u64::MAX);

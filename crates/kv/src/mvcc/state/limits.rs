@@ -112,7 +112,8 @@ impl Limited {
         [requests_per_second, bytes_per_second, watches, connections].iter().any(Option::is_some)
     }
 
-    /// Records whether a task polls the other stores for their usage, and returns the previous value.
+    /// Records whether a task polls the other stores for their usage of this keyspace's limits, and returns
+    /// the previous value.
     pub fn set_asked(&self, is_asked: bool) -> bool {
         self.elsewhere.is_asked.swap(is_asked, Ordering::Relaxed)
     }
@@ -161,7 +162,7 @@ impl Limited {
         self.bytes.is_some()
     }
 
-    /// Charges bytes that were received or are being sent.
+    /// Charges the bytes of a request or a response to the keyspace's byte rate limit.
     pub fn count(&self, bytes: usize) {
         self.elsewhere.note_bytes(bytes);
         if let Some(bucket) = &self.bytes {
@@ -226,7 +227,7 @@ pub(crate) struct LimitState {
     service: Service,
 }
 
-/// A resource that is counted until it is released.
+/// A resource that counts against a keyspace's limit until it is released.
 #[derive(Clone, Copy, Debug)]
 enum Counted {
     Watch,
@@ -268,7 +269,7 @@ impl Keyspace {
         self.allowance.limited.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Replaces the limits with the result of `change`.
+    /// Replaces the keyspace's limits and throttle with the result of `change`.
     fn change_limited(&self, change: impl FnOnce(Option<&Limited>) -> Limited) {
         let mut limited = self.allowance.limited.write().unwrap_or_else(PoisonError::into_inner);
         let changed = change(limited.as_deref());
@@ -358,7 +359,7 @@ impl Keyspace {
         self.allowance.service.note(Served { sent_micros, ..Served::default() })
     }
 
-    /// Returns and resets the usage since the previous call.
+    /// Returns and resets the keyspace's request count and service time since the previous call.
     #[deprecated(note = "the server uses fair queueing instead of this throttle")]
     pub fn take_served(&self) -> Served {
         self.allowance.service.take()
@@ -391,7 +392,8 @@ impl Keyspace {
         }
     }
 
-    /// The time that a stream should wait before it checks the throttle again; `None` if it may continue.
+    /// The time that a response stream should wait before it checks the keyspace's throttle again; `None` if
+    /// it may continue.
     #[must_use]
     #[deprecated(note = "the server uses fair queueing instead of this throttle")]
     pub fn pause(&self) -> Option<Duration> {

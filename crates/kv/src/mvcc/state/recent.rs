@@ -8,10 +8,10 @@ const WINDOW_MIN: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct Recent {
-    /// The beginning of epoch 0.
+    /// The time at which the first 30-second epoch began.
     opened: Instant,
     epoch: u64,
-    /// The revisions at the beginning of `epoch`, and of the epoch before it.
+    /// The keyspace's revisions at the beginning of the current 30-second epoch, and of the one before it.
     at_epoch: i64,
     at_previous: i64,
     latest: i64,
