@@ -50,7 +50,8 @@ impl From<pontoon_archive::Error> for ApiError {
         use pontoon_archive::Error;
         let code = match &error {
             Error::Usage(_) => Code::InvalidArgument,
-            // A 401 would log the operator out, although it may be an etcd user's token that has expired.
+            // Avoid HTTP 401, on which the page logs the operator out: the expired token may be that of an
+            // etcd user.
             Error::Rejected { code: Code::Unauthenticated, .. } => Code::PermissionDenied,
             Error::Rejected { code, .. } => *code,
             Error::Unavailable(_) => Code::Unavailable,

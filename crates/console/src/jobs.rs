@@ -16,7 +16,8 @@ use tonic::Status;
 
 use crate::error::ApiError;
 
-/// The jobs that a store runs concurrently. Each takes a thread, and memory or temporary disk space.
+/// The maximum number of background jobs (restores and rewinds) that a store's console runs concurrently.
+/// Each takes a thread, and memory or temporary disk space.
 const RUNNING_MAX: usize = 2;
 /// The number of jobs that a store remembers, and the lifetime of a result.
 const JOBS_MAX: usize = 64;
@@ -45,7 +46,7 @@ impl<T> fmt::Debug for Jobs<T> {
 }
 
 impl<T: Clone + Send + 'static> Jobs<T> {
-    /// Locks the list, and drops the expired results.
+    /// Locks the list of jobs, and drops the finished jobs whose results have expired.
     fn lock(&self) -> MutexGuard<'_, VecDeque<Job<T>>> {
         let mut jobs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         jobs.retain(|job| job.finished.as_ref().is_none_or(|(at, _)| at.elapsed() < RESULT_TTL));

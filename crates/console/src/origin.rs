@@ -33,7 +33,7 @@ pub enum Reach {
     Wider,
 }
 
-/// The origin of a request.
+/// The result of checking where an HTTP request comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Origin {
     /// The host name cannot be rebound by another site.
@@ -42,7 +42,8 @@ pub(crate) struct Origin {
     pub(crate) reaches_client_port: bool,
 }
 
-/// Classifies a request.
+/// Determines whether an HTTP request's host name is trusted, and whether its client can reach the client
+/// port.
 ///
 /// # Errors
 /// The request is cross-site.

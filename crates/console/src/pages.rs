@@ -56,7 +56,7 @@ pub struct Parts {
     pub store: u64,
     /// The store's in-process gRPC services.
     pub service: Service,
-    /// Reaches the other stores.
+    /// Opens gRPC connections to the other stores.
     pub dialer: StoreDialer,
     /// The store's host names, in addition to IP addresses and `localhost`.
     pub names: Vec<String>,
@@ -75,7 +75,7 @@ impl fmt::Debug for Parts {
     }
 }
 
-/// The optional parts of the console. A feature whose part is missing reports that to the user.
+/// The optional configuration of the console. A feature whose option is missing reports that to the user.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct Options {
@@ -114,7 +114,7 @@ impl Console {
         Self::with_options(parts, Options { cluster_name, ..Options::default() })
     }
 
-    /// Like [`Console::new`], with the optional parts.
+    /// Creates the console of one store, like [`Console::new`], with optional configuration.
     #[must_use]
     pub fn with_options(parts: Parts, options: Options) -> Self {
         Self(Arc::new(Shared { parts, options, tables: table::Tables::default(), jobs: Jobs::default() }))
@@ -192,7 +192,7 @@ async fn with_timeout(request: Request, next: Next) -> Response {
     tokio::time::timeout(REQUEST_TIMEOUT, next.run(request)).await.unwrap_or_else(|_| late())
 }
 
-/// The result of an in-process `Identity` call.
+/// The authenticated caller of a request, as the admin API's `Identity` call on this store reports it.
 struct Identified {
     /// The caller. It is a nameless admin while the cluster requires no login.
     operator: Operator,
@@ -200,7 +200,7 @@ struct Identified {
     registry: Arc<Registry>,
 }
 
-/// The console on one listener.
+/// The state of the HTTP handlers: the console, and the exposure of the listener that serves it.
 #[derive(Clone, Debug)]
 struct Site {
     console: Console,
@@ -308,7 +308,7 @@ impl Site {
     }
 }
 
-/// A request that has passed the checks of [`origin`], and its caller.
+/// An HTTP request that has passed the cross-site checks of [`origin`], with its caller's credentials.
 #[derive(Debug)]
 struct ApiRequest {
     caller: Caller,
@@ -384,7 +384,7 @@ fn name_of(stores: &[api::StoreSummary], id: u64) -> String {
     stores.iter().find(|store| store.store == id).map_or_else(|| self::id(id), |store| store.name.clone())
 }
 
-/// A store's state for the page.
+/// The label that the web page shows for a store's membership state.
 fn state_of(store: &api::StoreSummary) -> &'static str {
     match store.state() {
         api::StoreState::Joining => "joining",

@@ -22,7 +22,7 @@ use tonic::{Extensions, Request, Response, Status};
 
 use crate::ring::{INTERVAL, Point, Ring};
 
-/// The service of one store.
+/// The gRPC service through which one store reports its metrics and keyspaces to the consoles.
 #[derive(Clone, Debug)]
 pub struct Own {
     node: Node,
@@ -33,7 +33,7 @@ pub struct Own {
 }
 
 impl Own {
-    /// `limits` are the defaults for keyspaces without their own.
+    /// Creates the reporting service of a store. `limits` are the defaults for keyspaces without their own.
     #[must_use]
     pub fn new(node: Node, engine: Engine, registry: watch::Receiver<Arc<Registry>>, limits: Limits) -> Self {
         Self { node, engine, registry, ring: Arc::default(), limits }
@@ -45,7 +45,7 @@ impl Own {
         take_points(self.clone(), requests, log_dir).boxed()
     }
 
-    /// A keyspace's condition; `None` if another store leads it and reports it.
+    /// A keyspace's health, such as leaderless; `None` if another store leads the keyspace and so reports it.
     fn condition(&self, keyspace: &Keyspace) -> Option<KeyspaceCondition> {
         let group = keyspace.group();
         let (_, leader) = self.node.leadership(group)?;
@@ -91,7 +91,7 @@ impl Own {
             || self.registry.borrow().group(group).is_some_and(|group| Caller::sees(caller, group))
     }
 
-    /// Converts a command's progress report, resolving the keyspace's name to its id.
+    /// Converts the progress report of a CLI command, resolving the keyspace's name to its id.
     fn state(&self, caller: &Extensions, work: api::Work) -> Result<State, Status> {
         let registry = Arc::clone(&self.registry.borrow());
         let named = registry.group_named(&work.keyspace).filter(|group| Caller::sees(caller, group));

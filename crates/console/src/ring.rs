@@ -11,7 +11,7 @@ pub const INTERVAL: Duration = Duration::from_secs(10);
 /// One hour of samples.
 const POINTS: usize = 360;
 
-/// A store's metrics over one interval.
+/// A store's metrics over one sampling interval.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Point {
     /// Client writes per second.
@@ -26,7 +26,7 @@ pub struct Point {
     pub resident_bytes: u64,
     /// Free space on the log's file system.
     pub disk_free_bytes: u64,
-    /// The number of groups that the store led.
+    /// The number of Raft groups that the store led when the sample was taken.
     pub leaders: u64,
 }
 

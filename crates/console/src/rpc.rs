@@ -42,7 +42,8 @@ pub(crate) fn with_headers(service: Service, headers: HeaderMap) -> Service {
 /// The timeout of calls to other stores. It is short because the user is waiting.
 pub(crate) const REMOTE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The size limit of a response. It is large because the admin API may list 100,000 keyspaces in one message.
+/// The size limit of a gRPC response that the console receives. It is large because the admin API may list
+/// 100,000 keyspaces in one message.
 const MESSAGE_BYTES_MAX: usize = 256 << 20;
 
 /// The header with the auth token of a keyspace's user.
@@ -175,12 +176,12 @@ pub(crate) fn auth(service: &Service) -> AuthClient<Service> {
     AuthClient::new(service.clone())
 }
 
-/// The watch service of a keyspace.
+/// Returns a client of etcd's Watch service.
 pub(crate) fn watch(service: &Service) -> WatchClient<Service> {
     WatchClient::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-/// Applies the timeout of calls to other stores.
+/// Awaits a call to another store, and fails it after `REMOTE_TIMEOUT`.
 pub(crate) async fn with_timeout<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     let late = |_| Status::deadline_exceeded(format!("no response within {REMOTE_TIMEOUT:?}"));
     tokio::time::timeout(REMOTE_TIMEOUT, call).await.map_err(late)?

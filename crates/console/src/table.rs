@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 
 use pontoon_proto::v1::{FiguresResponse, Keyspace, KeyspaceCondition};
 
-/// The cache lifetime of a table, just below the page's polling interval.
+/// The time for which a caller's table of keyspaces is cached, just below the web page's polling interval.
 const CACHE_TTL: Duration = Duration::from_secs(4);
-/// The idle time after which a caller's table is dropped.
+/// The idle time after which a caller's cached table of keyspaces is dropped.
 const IDLE_MAX: Duration = Duration::from_secs(60);
-/// The number of cached tables. Each caller has its own, because permissions differ.
+/// The maximum number of cached tables of keyspaces. Each caller has its own, because permissions differ.
 const CALLERS_MAX: usize = 8;
 
-/// One keyspace.
+/// One keyspace's row in the table of all keyspaces.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Row {
     pub(crate) name: String,
@@ -40,7 +40,8 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    /// Joins the keyspaces, sorted by name, with each store's report. Rates are computed against `before`.
+    /// Builds the table from the keyspaces, sorted by name, and each store's statistics on them. Write rates
+    /// are computed against the previous table, `before`.
     pub(crate) fn new(
         keyspaces: Vec<Keyspace>,
         reports: &[(u64, FiguresResponse)],
@@ -53,7 +54,8 @@ impl Table {
                 let condition = reports.conditions.get(at).and_then(|c| KeyspaceCondition::try_from(*c).ok());
                 let condition = condition.unwrap_or_default();
                 let leads = !matches!(condition, KeyspaceCondition::Leaderless | KeyspaceCondition::Dormant);
-                // The leader's report overrides that of a replica that knows no leader.
+                // Use the statistics from the keyspace's leader in preference to those from a replica that
+                // knows no leader.
                 if leads || !figures.contains_key(id) {
                     figures.insert(*id, (leads.then_some(*store), reports, at, condition));
                 }
@@ -94,7 +96,7 @@ impl Table {
         Self { at: now, rows: rows.collect() }
     }
 
-    /// Whether the cached table can still be used.
+    /// Whether this cached table of keyspaces is recent enough to be reused.
     pub(crate) fn is_fresh(&self, now: Instant) -> bool {
         now - self.at < CACHE_TTL
     }
@@ -129,7 +131,7 @@ impl By {
     }
 }
 
-/// A filter and a sort order.
+/// The filter and the sort order that a request applies to the table of keyspaces.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Filter<'a> {
     /// A substring of the name, in lower case.
@@ -141,7 +143,8 @@ pub(crate) struct Filter<'a> {
     pub(crate) down: bool,
 }
 
-/// Returns the indexes of the matching rows in sort order. `worse` is a row's severity (0 is healthy), and `leader` a store's name.
+/// Returns the indexes of the keyspace rows that match `wanted`, in sort order. `severity` rates a row's
+/// problems (0 is healthy), and `leader` returns a store's name.
 pub(crate) fn find<'a>(
     rows: &'a [Row],
     wanted: Filter<'_>,
@@ -178,7 +181,7 @@ pub(crate) fn find<'a>(
 /// One caller's cached table.
 #[derive(Debug, Default)]
 pub(crate) struct Slot {
-    /// Concurrent requests wait for this lock and share one refresh.
+    /// The cached table of keyspaces. Concurrent requests wait for this lock and share one refresh.
     pub(crate) table: tokio::sync::Mutex<Option<Arc<Table>>>,
 }
 
@@ -217,12 +220,13 @@ impl Tables {
         slot
     }
 
-    /// Drops every caller's table.
+    /// Drops the cached table of keyspaces of every caller.
     pub(crate) fn clear(&self) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
 
-    /// Drops the table of an idle caller, and returns whether the caller still has one.
+    /// Drops a caller's cached table of keyspaces if the caller is idle. Returns whether the table is still
+    /// cached.
     fn evict_if_idle(&self, caller: &[u8]) -> bool {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|entry| entry.caller != caller || entry.last_used.elapsed() < IDLE_MAX);

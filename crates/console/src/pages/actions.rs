@@ -49,7 +49,7 @@ pub(super) async fn create(State(site): State<Site>, req: ApiRequest, body: Byte
     let Create { name, replicas, closed, limits } = json_body(&body)?;
     let limits =
         Some(api::KeyspaceLimits::from(limits)).filter(|limits| *limits != api::KeyspaceLimits::default());
-    // Only the bulk call takes both `closed` and limits.
+    // Use the bulk call `CreateMany` for one keyspace, because only it takes both `closed` and limits.
     let request = api::CreateManyRequest {
         keyspaces: vec![api::NewKeyspace { name, replicas, limits, closed, ..Default::default() }],
     };
@@ -109,7 +109,7 @@ pub(super) async fn access(State(site): State<Site>, req: ApiRequest, body: Byte
 #[serde(deny_unknown_fields)]
 struct Delete {
     name: String,
-    /// The id that the page showed. It protects a newer keyspace of the same name.
+    /// The keyspace id that the page showed. It prevents deleting a newer keyspace of the same name.
     id: String,
     /// The period during which the keyspace can be undeleted. 0 removes the data at once, even if the
     /// keyspace is already deleted.

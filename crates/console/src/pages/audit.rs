@@ -26,7 +26,7 @@ const REQUEST_CHARS_MAX: usize = 400;
 
 #[derive(Default, Serialize)]
 pub(super) struct Page {
-    /// False until the cluster has an admin.
+    /// Whether the audit log is on. False until the cluster has an admin.
     enabled: bool,
     records: Vec<Record>,
     /// The `before` parameter of the next page.
@@ -71,7 +71,7 @@ fn matching(kv: &KeyValue, search: &str) -> Option<Record> {
 
 pub(super) async fn audit(State(site): State<Site>, req: ApiRequest) -> ApiResult<Page> {
     let (caller, query) = (&req.caller, &req.query);
-    // Without an admin, a keyspace with the log's name is an ordinary one.
+    // A cluster without an admin has no audit log, and a keyspace with the log's name is an ordinary one.
     if site.is_open(caller).await {
         return Ok(Json(Page::default()));
     }
@@ -82,7 +82,7 @@ pub(super) async fn audit(State(site): State<Site>, req: ApiRequest) -> ApiResul
         _ => return Err(ApiError::bad("the class is empty, tenant-data, refused or unauthenticated")),
     };
     let search = query.text("search").trim().to_lowercase();
-    // `g` sorts after every hex digit.
+    // Audit keys continue with the time in hex after the prefix, so `g` sorts after the newest record.
     let newest = format!("{prefix}g");
     let mut end =
         Some(query.text("before")).filter(|key| !key.is_empty()).unwrap_or(&newest).min(&newest).to_owned();

@@ -15,7 +15,7 @@ const ROWS_MAX: usize = 20;
 pub(super) struct Deleted {
     /// The number of deleted keyspaces that match the search.
     total: usize,
-    /// The most recently deleted ones.
+    /// The most recently deleted keyspaces that match the search.
     rows: Vec<Row>,
 }
 

@@ -18,11 +18,11 @@ pub(super) struct Progress {
     /// The number of replicas that a drain still has to move. The store's remaining replicas stay, because no
     /// other store can take them.
     replicas_to_move: u64,
-    /// The leaderships that a drain still has to transfer.
+    /// The number of Raft leaderships that a drain still has to transfer away from the store.
     leaders_to_move: u64,
     /// The number of groups that would lose their quorum if the store stopped now.
     would_fail: u64,
-    /// The names of some of those groups.
+    /// The names of some of the groups that would lose their quorum if the store stopped now.
     groups: Vec<String>,
     /// Each other store that does not count towards a quorum now, with the reason.
     reasons: Vec<String>,
@@ -49,7 +49,7 @@ struct SetDraining {
     store: String,
     /// `false` ends the drain.
     draining: bool,
-    /// The store's name. Ending a drain needs no confirmation.
+    /// The store's name, which the user types to confirm the drain. Ending a drain needs no confirmation.
     #[serde(default)]
     confirm: String,
 }

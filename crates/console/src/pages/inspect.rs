@@ -14,7 +14,8 @@ use crate::query::encode;
 const VERSIONS: u32 = 50;
 const VALUE_BYTES: u32 = 60;
 
-/// Asks the page for a login if the keyspace needs an etcd user, and reports any other error.
+/// Converts a failed call to a response: a login prompt if the keyspace requires an etcd user, and otherwise
+/// the error.
 fn failed(status: Status) -> ApiResult<Value> {
     if wants_user(&status) { Ok(Json(json!({ "login": true }))) } else { Err(keyspace_error(status)) }
 }

@@ -107,7 +107,7 @@ async fn range(
 pub(super) struct One {
     found: Option<Value>,
     history: Vec<Version>,
-    /// The reason why the history ends before the key's creation.
+    /// The reason why the listed versions of the key do not reach back to its creation.
     end: Option<&'static str>,
 }
 
@@ -278,7 +278,7 @@ struct User {
 
 #[derive(Default, Serialize)]
 pub(super) struct Changes {
-    /// The reason why the changes are not shown.
+    /// The reason why the keyspace's recent changes cannot be shown to the caller.
     closed: Option<String>,
     changes: Vec<Changed>,
 }
@@ -307,7 +307,7 @@ async fn users(site: &Site, caller: &Caller, name: &str) -> Result<Users, Status
     Ok(Users { closed: None, needs_login: false, enabled: status.enabled, users })
 }
 
-/// The changes of the latest revisions, newest first.
+/// Returns the key changes of a keyspace's latest revisions, newest first.
 async fn changes(site: &Site, caller: &Caller, name: &str) -> Result<Changes, Status> {
     let newest =
         RangeRequest { key: vec![0].into(), serializable: true, keys_only: true, ..Default::default() };

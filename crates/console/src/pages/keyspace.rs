@@ -26,7 +26,8 @@ pub(super) struct Keyspace {
     managed: bool,
     /// `Down` if the keyspace accepts no writes; `None` if it is healthy.
     severity: Option<Severity>,
-    /// The cause of the keyspace's condition first, then the other problems of its stores.
+    /// The problems that affect the keyspace: first the cause of its unhealthy state, then the other problems
+    /// of its stores.
     problems: Vec<Problem>,
     leader: Option<String>,
     replicas_wanted: u32,
@@ -46,7 +47,7 @@ pub(super) struct Keyspace {
     compacted: Option<i64>,
     timer_ms: Option<u64>,
     limits: Option<Limits>,
-    /// `None` if the registry could not be read.
+    /// The keyspace's settings; `None` if the registry (the cluster's metadata) could not be read.
     settings: Option<Settings>,
     /// The zones of the cluster's stores, sorted.
     zones: BTreeSet<String>,
@@ -172,7 +173,7 @@ fn replicas(
     (replicas, last)
 }
 
-/// Details from a store with a replica, preferably the leader.
+/// A keyspace's description, Raft status and limits, from a store with a replica, preferably the leader.
 struct Details {
     described: api::DescribeKeyspaceResponse,
     status: Option<api::GroupStatus>,

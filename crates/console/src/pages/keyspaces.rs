@@ -16,7 +16,7 @@ use crate::error::ApiError;
 use crate::rpc::{self, Caller};
 use crate::table::{self, By, Filter, Row, Table};
 
-/// The largest page size.
+/// The maximum number of keyspaces on one page of the table.
 const ROWS_MAX: usize = 500;
 
 #[derive(Serialize)]

@@ -3,7 +3,8 @@
 use pontoon_proto::v1::{KeyspaceLimits, ServiceClass};
 use serde::{Deserialize, Serialize};
 
-/// In a response, `null` means that the limit is not set. In a request, an absent field stays unchanged and 0 removes the limit.
+/// A keyspace's limits in JSON. In a response, `null` means that the limit is not set. In a request, an
+/// absent field stays unchanged and 0 removes the limit.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Configured {

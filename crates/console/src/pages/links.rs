@@ -1,4 +1,4 @@
-//! The links of one store, and its flow control.
+//! The connections of one store to its peers, and the state of its flow control.
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -11,7 +11,7 @@ use crate::rpc;
 
 #[derive(Serialize)]
 pub(super) struct Links {
-    /// The store whose links these are.
+    /// The store whose peer connections are listed.
     store: String,
     stores: Vec<Name>,
     peers: Vec<Peer>,

@@ -31,10 +31,10 @@ pub(super) struct Moves {
 #[derive(Serialize)]
 struct Work {
     kind: String,
-    /// Empty for all keyspaces.
+    /// The keyspace that the task works on; empty if it works on all keyspaces.
     keyspace: String,
     place: String,
-    /// The store that runs the task, or to which its command reports.
+    /// The store that runs the task, or to which the CLI command that runs it reports its progress.
     store: String,
     done: u64,
     total: u64,
@@ -122,7 +122,7 @@ async fn works(site: &Site, caller: &Caller) -> Result<Vec<Work>, ApiError> {
     Ok(works)
 }
 
-/// The match index of a new replica, and the leader's last index.
+/// Returns the progress of a replica move: the new replica's match index, and the leader's last index.
 async fn progress(
     site: &Site,
     caller: &Caller,
@@ -147,7 +147,7 @@ pub(super) async fn moves(State(site): State<Site>, req: ApiRequest) -> ApiResul
     let (works, cluster) = tokio::join!(works(&site, caller), cluster(&site, caller));
     let works = works?;
     let mut moves = match cluster {
-        // An owner may not see the cluster's moves.
+        // A keyspace owner may not see the cluster's replica moves.
         Err(error) if error.code == StatusCode::FORBIDDEN => Moves::default(),
         cluster => cluster?,
     };
@@ -157,7 +157,8 @@ pub(super) async fn moves(State(site): State<Site>, req: ApiRequest) -> ApiResul
     Ok(Json(Moves { works, ..moves }))
 }
 
-/// Everything on the page except the tasks.
+/// Fetches the cluster-wide part of the page of replica moves: everything except the long-running tasks, such
+/// as backups.
 async fn cluster(site: &Site, caller: &Caller) -> Result<Moves, ApiError> {
     let mut client = rpc::admin(site.service());
     let moving =

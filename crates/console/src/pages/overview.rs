@@ -54,7 +54,7 @@ struct Report {
     backups: Vec<Backup>,
 }
 
-/// A continuous backup of the groups that the store leads.
+/// The status of the continuous backup of the groups that a store leads.
 #[derive(Serialize)]
 struct Backup {
     place: String,
@@ -125,7 +125,7 @@ pub(super) async fn overview(State(site): State<Site>, req: ApiRequest) -> ApiRe
         severity: problems.iter().map(|problem| problem.severity).min(),
         stores: health.stores.iter().map(store).collect(),
         keyspaces: health.keyspaces,
-        // The count may include the meta group, which is not a keyspace.
+        // The count of leaderless groups may include the cluster's metadata group, which is not a keyspace.
         without_leader: health.groups_without_leader.min(health.keyspaces),
         problems,
     }))

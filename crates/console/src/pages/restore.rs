@@ -27,7 +27,7 @@ use crate::rpc::{self, Caller};
 /// The memory limit of a rewind, which holds the old state in the store's memory. Larger rewinds must use the
 /// command line.
 const REWIND_BYTES_MAX: u64 = 128 << 20;
-/// The timeout of each call of a job. It allows for an election.
+/// The timeout of each gRPC call of a restore or rewind job. It allows for a leader election.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of keys that a report lists for each kind of change, and the characters of each.
 const LISTED_KEYS_MAX: usize = 100;
@@ -63,7 +63,7 @@ impl TryFrom<Point> for Until {
     }
 }
 
-/// The result of a job.
+/// The result of a job that restores a keyspace from a backup, or rewinds it to an earlier state.
 #[derive(Clone, Serialize)]
 #[serde(untagged)]
 pub(super) enum Outcome {
@@ -80,13 +80,14 @@ pub(super) enum Outcome {
         deleted: Keys,
         leased: Keys,
         conflicts: Keys,
-        /// After a dry run, the rewind that makes the listed changes once the user confirms it.
+        /// After a dry run, the parameters of the real rewind, which makes the listed changes once the user
+        /// confirms it.
         #[serde(skip)]
         confirmable: Option<Box<Rewind>>,
     },
 }
 
-/// The total number of keys with one kind of change, and the first few of them.
+/// The keys that a rewind changes in one way: their total number, and the first few of them.
 #[derive(Clone, Serialize)]
 pub(super) struct Keys {
     total: usize,
@@ -106,7 +107,7 @@ impl From<Vec<String>> for Keys {
 #[derive(Clone)]
 pub(super) struct Rewind {
     name: String,
-    /// The keyspace's id, which protects a newer keyspace of the same name.
+    /// The keyspace's id, which prevents rewinding a newer keyspace of the same name.
     id: String,
     options: RewindOptions,
 }
@@ -183,7 +184,7 @@ impl Site {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Restore {
-    /// The keyspace's name in the backup.
+    /// The name that the keyspace to restore has in the backup.
     from: String,
     #[serde(default)]
     at: Point,
@@ -325,7 +326,7 @@ pub(super) async fn plan_rewind(
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ApplyRewind {
-    /// The job id of the dry run.
+    /// The id of the dry-run job that listed the changes of this rewind.
     dry_run: String,
     #[serde(default)]
     confirm: String,

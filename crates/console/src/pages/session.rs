@@ -17,7 +17,7 @@ pub(super) struct Session {
     owner: bool,
     /// The caller's role, if it is logged in. The page uses it only to hide controls.
     role: Option<&'static str>,
-    /// The caller's role, or the listener, allows no changes to keyspaces.
+    /// Whether the caller's role, or the listener that it connected to, forbids changes to keyspaces.
     read_only: bool,
     /// The listener accepts changes from this client.
     accepts_changes: bool,
@@ -45,7 +45,8 @@ pub(super) async fn session(State(site): State<Site>, req: ApiRequest) -> ApiRes
         }
         Err(status) => return Err(status.into()),
     };
-    // `Identity` needs a login unless the cluster is open, so the caller has a token or an operator's certificate.
+    // The `Identity` call has succeeded. Unless the cluster requires no login, the caller therefore has a
+    // token or an operator's certificate.
     let has_login = !site.is_open(&req.caller).await;
     let role = has_login.then_some(match operator.role {
         OperatorRole::Admin => "admin",

@@ -13,7 +13,7 @@ use crate::rpc;
 #[derive(Clone, Copy, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum Retention {
-    /// The stores' `--auto-compaction-retention` applies.
+    /// The keyspace has no retention of its own, so the stores' `--auto-compaction-retention` applies.
     Default,
     Off,
     PeriodMs(u64),

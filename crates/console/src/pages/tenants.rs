@@ -9,14 +9,14 @@ use super::keyspaces::{Availability, Shown, availability, shown, table};
 use super::{ApiRequest, ApiResult, Json, Site};
 use crate::table::Row;
 
-/// The length of each ranking.
+/// The number of keyspaces in each ranking (busiest and fullest).
 const RANKED_MAX: usize = 5;
 
 #[derive(Serialize)]
 pub(super) struct Tenants {
     unavailable: usize,
     under_replicated: usize,
-    /// False until two samples have given write rates.
+    /// Whether the keyspaces' write rates are known. They need two samples.
     has_rates: bool,
     /// The keyspaces with the highest write rates.
     busiest: Vec<Shown>,

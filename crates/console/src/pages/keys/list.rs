@@ -13,14 +13,14 @@ use crate::query::encode;
 
 /// Entries per page.
 const ENTRIES_MAX: usize = 1000;
-/// Keys per range request while folding.
+/// The limit of each range request when keys are grouped into folders at `/`.
 const BATCH: i64 = 200;
-/// Range requests per page. They count against the keyspace's rate limit.
+/// The maximum number of range requests for one page of keys. They count against the keyspace's rate limit.
 const READS_MAX: usize = 40;
 
 #[derive(Default, Serialize)]
 pub(crate) struct List {
-    /// The keyspace requires a user login. The list is then empty.
+    /// Whether the keyspace requires the login of an etcd user. The list of keys is then empty.
     login: bool,
     keys: Vec<Entry>,
     /// The number of keys with the prefix, from the start of this page on.
@@ -28,7 +28,7 @@ pub(crate) struct List {
     more: bool,
     /// The `from` parameter of the next page.
     next: Option<String>,
-    /// The keyspace has no quorum, and this is one replica's state.
+    /// Whether the keys may be stale, because the keyspace has no quorum and they were read from one replica.
     maybe_old: bool,
 }
 
