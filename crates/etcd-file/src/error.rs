@@ -24,7 +24,7 @@ pub enum FileError {
     Cut {
         /// The length that the file's metadata implies.
         expected: u64,
-        /// The actual length.
+        /// The actual length of the truncated file.
         found: u64,
     },
     /// The trailing checksum does not match.
@@ -43,7 +43,7 @@ pub enum FileError {
     Record {
         /// The bucket.
         bucket: &'static str,
-        /// A description of the damage.
+        /// A description of the record's defect.
         what: &'static str,
     },
     /// Another process holds the file's lock.

@@ -50,7 +50,7 @@ pub struct Auth {
 #[derive(Debug)]
 pub struct EtcdFile {
     database: Database,
-    /// The latest revision.
+    /// The latest revision of the etcd database.
     revision: i64,
     /// The compacted revision, or -1 if there was no compaction.
     compact_revision: i64,

@@ -27,7 +27,7 @@ pub struct Database {
 /// A raw key and its value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// The key.
+    /// The raw key within its bucket.
     pub key: Bytes,
     /// The value.
     pub value: Bytes,
@@ -251,7 +251,7 @@ impl Page {
 #[derive(Debug)]
 pub struct Entries<'a> {
     database: &'a Database,
-    /// The subtree to descend into next.
+    /// The subtree that the iteration descends into next.
     pending: Option<Root>,
     /// The path from the root: each page, with the index of its next element.
     levels: Vec<(Page, usize)>,

@@ -11,25 +11,25 @@
 //!
 //! Numbers in keys, and those of `meta` and `auth`, are big-endian.
 
-/// Every change of every key.
+/// The bucket with every retained change of every key.
 pub const KEY: &str = "key";
-/// Indexes and compactions.
+/// The bucket with the applied Raft index and the compaction revisions.
 pub const META: &str = "meta";
-/// Leases.
+/// The bucket of leases.
 pub const LEASE: &str = "lease";
-/// Alarms.
+/// The bucket of alarms.
 pub const ALARM: &str = "alarm";
-/// The cluster's version.
+/// The bucket with the cluster's version.
 pub const CLUSTER: &str = "cluster";
-/// Members.
+/// The bucket of cluster members.
 pub const MEMBERS: &str = "members";
-/// The ids of removed members, which must not be reused.
+/// The bucket with the ids of removed members, which must not be reused.
 pub const MEMBERS_REMOVED: &str = "members_removed";
-/// Whether authentication is enabled, and the auth revision.
+/// The bucket that holds whether authentication is enabled, and the auth revision.
 pub const AUTH: &str = "auth";
-/// Users.
+/// The bucket of users.
 pub const AUTH_USERS: &str = "authUsers";
-/// Roles.
+/// The bucket of roles.
 pub const AUTH_ROLES: &str = "authRoles";
 
 /// In `meta`: the index of the last applied Raft entry.

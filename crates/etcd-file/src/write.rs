@@ -33,9 +33,9 @@ impl Layout {
 /// A page that is being filled.
 #[derive(Debug, Default)]
 struct Node {
-    /// The element table: one element for each entry of a leaf, or for each child of a branch.
+    /// The page's element table: one element for each entry of a leaf, or for each child of a branch.
     elements: Vec<Element>,
-    /// Keys and values.
+    /// The concatenated keys and values of the page's elements.
     payload: Vec<u8>,
 }
 
@@ -43,7 +43,7 @@ struct Node {
 struct Element {
     key_bytes: u32,
     value_bytes: u32,
-    /// In a branch the child page, and in a leaf the flags.
+    /// In a branch page, the number of the child page; in a leaf page, the element's flags.
     child: u64,
 }
 
@@ -71,7 +71,7 @@ pub struct DatabaseWriter<W> {
     out: W,
     layout: Option<Layout>,
     next_page: u64,
-    /// The open page at each level of the current bucket's tree, leaf first.
+    /// The page that is being filled at each level of the current bucket's tree, leaf first.
     levels: Vec<Node>,
     bucket: Option<&'static str>,
     last_key: Vec<u8>,

@@ -125,7 +125,8 @@ fn a_write_beyond_the_commit_index_of_the_log_is_missed() {
         let record = [&[0x08, kind, 0x1a, data.len() as u8], data].concat();
         [&(record.len() as u64).to_le_bytes()[..], &record].concat()
     };
-    // A hard state with the commit index 1, and the entry 16,384 with a put of the key `k`.
+    // Build two WAL records: a hard state with the commit index 1, and the entry 16,384 with a put of the key
+    // `k`.
     let state = record(3, &[0x18, 1]);
     let put = record(2, &[0x18, 0x80, 0x80, 0x01, 0x22, 5, 0x22, 3, 0x0a, 1, b'k']);
     let database = fs::read(of_etcd("killed.db")).expect("a database");
@@ -223,7 +224,7 @@ fn written(buckets: &[(&'static str, Entries)]) -> Vec<u8> {
     bytes
 }
 
-/// Returns the number of children of each branch page.
+/// Returns the number of children of each branch page of a bbolt file.
 fn branch_sizes(bytes: &[u8]) -> Vec<u16> {
     let (mut sizes, mut at) = (Vec::new(), 0);
     while at < bytes.len() {
@@ -239,7 +240,8 @@ fn branch_sizes(bytes: &[u8]) -> Vec<u16> {
 /// etcd panics at its first compaction of keys below a branch page that has a single child.
 #[test]
 fn no_branch_page_has_a_single_child() {
-    // Each entry fills a leaf. A branch holds 123 revisions, or very few long keys: the latter gives deep trees.
+    // Each entry fills a leaf page. A branch page holds 123 keys of a revision's length, or very few long
+    // keys, which gives deep trees.
     for (key_bytes, leaves_max) in [(17, 260), (1000, 100), (3000, 40)] {
         for leaves in 1..=leaves_max {
             let key = |n: u32| [&n.to_be_bytes()[..], &vec![0; key_bytes - 4]].concat();

@@ -50,12 +50,12 @@ fn changes_auth(mut command: Bytes) -> bool {
     false
 }
 
-/// Counts the commands that would change the database. Each command is evaluated without the effects of the
-/// earlier ones, so the count reliably shows only whether there are any. A write that etcd refused for its
-/// permissions or its quota counts too.
+/// Counts the commands from the end of a WAL that would change the database. Each command is evaluated
+/// without the effects of the earlier ones, so the count reliably shows only whether there are any. A write
+/// that etcd refused for its permissions or its quota counts too.
 pub(super) fn count(file: &EtcdFile, commands: Vec<Bytes>) -> Result<usize, FileError> {
     let (mut changes, mut writes) = (0, Vec::new());
-    // Whether each lease exists after its last command.
+    // For each lease that the commands grant or revoke, whether it exists after the last of them.
     let mut leases = BTreeMap::new();
     for bytes in commands {
         let Ok(command) = Command::decode(bytes.clone()) else { continue };
@@ -113,7 +113,8 @@ fn add_ranges(request: &Request, ranges: &mut BTreeSet<(Bytes, Bytes)>) {
     }
 }
 
-/// The leases, and the live keys that the commands refer to.
+/// The part of the database against which WAL commands are evaluated: the leases, and the live keys that the
+/// commands refer to.
 struct State {
     keys: BTreeMap<Bytes, KeyValue>,
     leases: BTreeSet<i64>,
