@@ -57,7 +57,7 @@ pub struct BackupReport {
     pub logs: usize,
     /// The total size of the saved keyspaces and logs, in bytes.
     pub bytes: u64,
-    /// The number of groups that an interrupted run had saved.
+    /// The number of groups that an earlier, interrupted run of this backup had already saved.
     pub kept: usize,
 }
 
@@ -147,7 +147,8 @@ async fn open_history(root: &Bucket, cluster: &str) -> anyhow::Result<Bucket> {
         [] => {
             let mut objects = root.list("", None);
             while let Some(object) = objects.try_next().await? {
-                // A crash can leave the staging file of the first object.
+                // Tolerate the temporary file of the backup's first object, which a crashed run can leave
+                // behind.
                 if !object.name.ends_with("/IDENTITY.part") {
                     return refuse("it is not empty, and holds no backup that this release can continue");
                 }

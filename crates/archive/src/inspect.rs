@@ -37,7 +37,7 @@ pub struct ListedGroup {
     pub kind: GroupKind,
     /// The group's name.
     pub name: String,
-    /// Its id, as 16 hex digits.
+    /// The group's id, as 16 hex digits.
     pub id: String,
     /// Whether the keyspace is closed (private).
     pub closed: bool,
@@ -187,7 +187,7 @@ fn names(ids: &[u64], groups: &BTreeMap<u64, SavedGroup>) -> String {
     if ids.len() > NAMED_MAX { format!("{named} and {} more", ids.len() - NAMED_MAX) } else { named }
 }
 
-/// Returns a group's row and its problems.
+/// Returns a group's entry in the backup listing, and messages about its damaged or missing objects.
 async fn inspect_group(
     bucket: &Bucket,
     inventory: &Inventory,

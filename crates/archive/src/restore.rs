@@ -54,7 +54,7 @@ pub struct RestoreOptions {
 #[derive(Clone, Debug, Serialize)]
 #[non_exhaustive]
 pub struct RestoreReport {
-    /// The history that was restored.
+    /// The name of the history (backup directory) that was restored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub history: Option<String>,
     /// The id of the cluster that was backed up.
@@ -67,7 +67,7 @@ pub struct RestoreReport {
     pub kept: usize,
     /// Keyspaces and logs for which the backup has no data. They are not created.
     pub empty: Vec<String>,
-    /// The state that each group reached.
+    /// The state to which each keyspace and log was restored.
     pub groups: Vec<Reached>,
 }
 
@@ -77,14 +77,14 @@ pub struct RestoreReport {
 pub struct Reached {
     /// Keyspace or log.
     pub kind: GroupKind,
-    /// The name in the restored cluster.
+    /// The name of the keyspace or log in the restored cluster.
     pub name: String,
     /// The keyspace's revision. For a log, the index of its last entry in the saved cluster.
     pub revision: i64,
-    /// A time by which that revision was committed, in RFC 3339.
+    /// A time by which the restored revision was committed, in RFC 3339.
     pub time: String,
-    /// Later revisions up to this one may also precede the requested time, because their commit times were
-    /// not recorded.
+    /// Revisions after the restored one, up to this one, may also precede the requested time, because their
+    /// commit times were not recorded.
     pub uncertain_until: Option<i64>,
     /// Whether the keyspace is closed (private).
     pub closed: bool,
@@ -157,7 +157,8 @@ async fn run(
         select(&root, Query { until: args.at, history, keyspace: args.keyspace.as_deref() }).await?;
     backup.warnings.iter().for_each(|warning| session.note(warning));
     if root.is_directory() {
-        // Reading local files twice is cheap, so damage is detected before anything is created.
+        // Verify a local backup first, so that damage is detected before anything is created. Reading local
+        // files twice is cheap.
         for (group, data) in &backup.groups {
             let checked = data.copy_to(group, std::io::sink()).await;
             checked.map_err(|error| {
@@ -216,7 +217,8 @@ pub struct KeyspaceRestoreOptions {
     pub history: Option<String>,
     /// Changes to the saved definition.
     pub overrides: Overrides,
-    /// A change to the saved revision.
+    /// Raises the restored keyspace's revision above the saved one, and optionally marks earlier revisions as
+    /// compacted.
     pub bump: RevisionBump,
 }
 

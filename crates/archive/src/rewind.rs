@@ -28,7 +28,7 @@ use crate::snapshot::download::SnapshotStream;
 
 /// Keys per range request.
 const PAGE_KEYS: i64 = 256;
-/// The bounds of one transaction, well below the stores' defaults.
+/// The most keys and bytes in one transaction of a rewind, well below the stores' default limits.
 const TXN_KEYS_MAX: usize = 64;
 const TXN_BYTES_MAX: usize = 256 * 1024;
 
@@ -64,9 +64,9 @@ pub struct RewindOptions {
 pub struct RewindReport {
     /// The keyspace's name.
     pub keyspace: String,
-    /// Whether nothing was written.
+    /// Whether this was a dry run, which writes nothing.
     pub dry_run: bool,
-    /// The revision whose state is written.
+    /// The earlier revision whose state the rewind writes.
     pub to_revision: i64,
     /// The revision before the rewind. Rewinding to it undoes this one.
     pub from_revision: i64,
@@ -74,7 +74,8 @@ pub struct RewindReport {
     pub put: Vec<String>,
     /// Keys that did not exist at the old revision.
     pub deleted: Vec<String>,
-    /// Keys that differ and were skipped because they have a lease, then or now.
+    /// Keys that differ from their old state, but were skipped because they have a lease in the old state or
+    /// the current one.
     pub leased: Vec<String>,
     /// Keys that were skipped because a client changed them during the rewind.
     pub conflicts: Vec<String>,
@@ -120,10 +121,11 @@ impl<'a> Keyspace<'a> {
     }
 }
 
-/// The change of one key, valid while the key is unchanged.
+/// A put or deletion that rewinds one key. It is applied only if no client has changed the key since it was
+/// read.
 struct Edit {
     key: Bytes,
-    /// 0 if the key does not exist.
+    /// The key's mod revision when it was read; 0 if the key did not exist.
     mod_revision: i64,
     /// `None` deletes the key.
     value: Option<Bytes>,

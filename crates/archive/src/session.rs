@@ -104,9 +104,9 @@ impl Connector for Channel {
 pub struct Operation {
     /// `backup`, `restore`, `import` or `export`.
     pub kind: &'static str,
-    /// The keyspace; empty for the whole cluster.
+    /// The name of the keyspace that the operation works on; empty for the whole cluster.
     pub keyspace: String,
-    /// The directory or URL, without secrets; may be empty.
+    /// The directory or URL that the operation reads or writes, without secrets; may be empty.
     pub location: String,
 }
 
@@ -118,13 +118,13 @@ pub enum Event<'a> {
     Note(&'a str),
     /// An operation has started or advanced. Operations can nest.
     Progress {
-        /// The operation.
+        /// The operation whose progress is reported.
         operation: &'a Operation,
-        /// The number of completed units.
+        /// The amount of work completed, counted in `unit`.
         done: u64,
-        /// The number of all units; 0 if unknown.
+        /// The total amount of work, counted in `unit`; 0 if unknown.
         total: u64,
-        /// `keyspaces`, `bytes` or another plural noun.
+        /// The unit of `done` and `total`: `keyspaces`, `bytes` or another plural noun.
         unit: &'a str,
     },
     /// An operation has ended, successfully or not.
@@ -162,7 +162,8 @@ impl fmt::Debug for Progress {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Retry {
     Idempotent,
-    /// The first store may have executed the call. Only a failure to connect moves on to the next store.
+    /// Do not retry after a timeout, because the first store may have executed the call. Only a failure to
+    /// connect moves on to the next store.
     Never,
 }
 
@@ -244,7 +245,8 @@ impl Session {
         (self.callback)(Event::Note(text));
     }
 
-    /// Starts an [`Operation`].
+    /// Reports the start of an [`Operation`] to the session's callback, and returns the handle that reports
+    /// its progress.
     #[must_use]
     pub fn begin(&self, kind: &'static str, keyspace: &str, location: &str) -> Progress {
         let operation = Operation { kind, keyspace: keyspace.to_owned(), location: location.to_owned() };
@@ -306,7 +308,7 @@ impl Session {
         retry: Retry,
         call: impl AsyncFn(&mut AdminClient<Channel>) -> Result<Response<T>, Status>,
     ) -> anyhow::Result<T> {
-        // The list of all groups has no size limit.
+        // Lift tonic's response size limit, because the list of all groups can be arbitrarily large.
         let client = |channel| AdminClient::new(channel).max_decoding_message_size(usize::MAX);
         self.call(retry, async |channel| call(&mut client(channel)).await).await
     }

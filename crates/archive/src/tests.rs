@@ -89,7 +89,7 @@ async fn restored(bucket: &Bucket, group: u64, until: Until) -> Result<Vec<u8>, 
 #[tokio::test]
 async fn pruning_levels_off_and_keeps_every_point_of_the_retention() {
     const KEEP: u64 = 40;
-    // By this registry, no group has been deleted.
+    // With the default registry, pruning treats no group as deleted.
     let (bucket, mut random, registry) = (bucket(), Random::new(), Registry::default());
     // The last index of each log at each second.
     let (mut history, mut counts) = (BTreeMap::<(u64, u64), u64>::new(), Vec::new());
@@ -152,7 +152,8 @@ async fn pruning_levels_off_and_keeps_every_point_of_the_retention() {
     let cold = bucket.get(&Segment { start_ms: 60_000, writer: 0, is_cold: true }.batch(0)).await;
     let cold = cold.expect("read").expect("log 5 needs it");
     assert!(!cold.windows(3).any(|window| window == b"1/1"), "it has the stale copy of log 1");
-    // Log 4 keeps the segments of second 20, which have stale pieces of log 1.
+    // The idle log 4 keeps the segments (runs of batches) of second 20 from being pruned. Log 1's stale
+    // backups in them must not be restorable.
     let stale = restored(&bucket, 1, Until::Time(20_000)).await;
     assert!(stale.as_ref().is_err_and(|error| error.contains("does not reach back")), "{stale:?}");
 }
@@ -186,7 +187,8 @@ async fn load(bucket: &Bucket, directory: &Path) {
     }
 }
 
-/// Runs every reader. Returns the latest state of each group, and whether verification has found nothing.
+/// Reads a backup in every supported way. Returns the latest state of each group, and whether verification
+/// found no problem.
 async fn read_all(history: &Bucket) -> (Option<Vec<Vec<u8>>>, bool) {
     let Ok(Some(Catalogue { groups, .. })) = Catalogue::load(history, u64::MAX).await else {
         return (None, false);

@@ -23,7 +23,7 @@ mod uploader;
 
 /// The interval at which changed groups are sampled. It is the resolution of restores to a time.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(400);
-/// The delay before a failed request is retried.
+/// The delay before a failed request to the bucket is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The longest interval between checks that this cluster's backup directory (its history) still exists in the
 /// bucket.
@@ -38,13 +38,13 @@ pub struct Archivist {
     pub node: Node,
     /// The engine that holds the store's keyspaces.
     pub engine: Engine,
-    /// The directory in which the store's logs are looked up.
+    /// The in-memory directory in which this store's replicas of plain replicated logs are looked up.
     pub directory: Arc<KeyspaceDirectory>,
     /// The registry, from which the backup's catalogues (manifests of definitions and operators) are built.
     pub registry: watch::Receiver<Arc<Registry>>,
     /// The cluster's id.
     pub cluster: u64,
-    /// The destination.
+    /// The bucket to which the backup is uploaded.
     pub bucket: Bucket,
     /// The retention of restore points.
     pub keep: Duration,
@@ -137,7 +137,8 @@ impl Archivist {
         (self.keep / 4).clamp(Duration::from_secs(2), Duration::from_secs(6 * 3600))
     }
 
-    /// The pruning cutoff, in milliseconds since 1970.
+    /// The pruning cutoff: the oldest time to which the backup must be able to restore, in milliseconds since
+    /// 1970.
     fn oldest_ms(&self) -> u64 {
         now_ms().saturating_sub(millis(self.keep))
     }

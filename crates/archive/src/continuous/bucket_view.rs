@@ -59,9 +59,10 @@ pub(crate) struct BucketView {
     pub(crate) groups: BTreeMap<u64, Tail>,
     /// The groups that have a directory in `groups/`, the layout of earlier releases.
     pub(crate) legacy: BTreeSet<u64>,
-    /// The segments without an index, and the batches of each that were read.
+    /// The segments (runs of uploaded batches) that have no index object, and the batches of each whose
+    /// headers were read instead.
     pub(crate) unindexed: BTreeMap<Segment, Batches>,
-    /// The segments whose index was read.
+    /// The segments (runs of uploaded batches) whose index object was read.
     indexed: BTreeSet<Segment>,
 }
 
@@ -73,7 +74,7 @@ impl BucketView {
         bucket_view.refresh(bucket, window_ms, method).await
     }
 
-    /// Adds the objects that were uploaded since the last call.
+    /// Updates this summary of the bucket with the objects that were uploaded since the last call.
     pub(crate) async fn refresh(
         mut self,
         bucket: &Bucket,

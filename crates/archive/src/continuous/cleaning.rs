@@ -18,7 +18,7 @@ const BATCH: usize = 1000;
 /// are deleted. Duplicate uploads overlap by far fewer.
 const SUCCESSORS_CHECKED: usize = 16;
 
-/// Deletes the pieces of a group that no restore to `before_ms` or later needs.
+/// Deletes the backups in a group's directory in `groups/` that no restore to `before_ms` or later needs.
 pub(crate) async fn group(bucket: &Bucket, group: u64, before_ms: u64) -> Result<(), BucketError> {
     let full_copies = pieces(bucket, group, Kind::Whole, Moment::default()).await?;
     let Some(kept) =
@@ -72,7 +72,7 @@ pub(crate) async fn is_in_use(
     }
 }
 
-/// Deletes a group's directory.
+/// Deletes a group's directory in the bucket's `groups/`, with all its backups.
 pub(crate) async fn delete_group(bucket: &Bucket, group: u64) -> Result<(), BucketError> {
     loop {
         let names = bucket.list(&format!("groups/{group:016x}"), None).map_ok(|listed| listed.name);
@@ -82,7 +82,8 @@ pub(crate) async fn delete_group(bucket: &Bucket, group: u64) -> Result<(), Buck
     }
 }
 
-/// Deletes the groups that had been deleted by `before_ms`, and the old catalogues. Updates the list of deleted groups.
+/// Prunes the backups in `groups/` of the groups that had been deleted by `before_ms`, and the old catalogues
+/// (manifests). Updates `gone`, the list of deleted groups.
 pub(crate) async fn gone(
     bucket: &Bucket,
     registry: &Registry,
@@ -140,7 +141,7 @@ mod tests {
         for id in [7, 9] {
             bucket.put(&piece(Whole, 0, 1).object(id), "x".into()).await.expect("stored");
         }
-        // Group 9 is newer than this registry.
+        // Group 9 is newer than this registry, so it must not count as deleted.
         let (mut registry, mut list) = (Registry::default(), Vec::new());
         registry.next_group = 8;
         gone(&bucket, &registry, &mut list, 0).await.expect("pruned");

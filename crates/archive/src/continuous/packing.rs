@@ -15,18 +15,20 @@ use crate::format::timeline::Sample;
 pub(crate) const PIECE_BYTES_MAX: usize = 4 << 20;
 /// At this size a batch is full, and the next one follows without waiting for the interval.
 const BATCH_BYTES_MAX: usize = 16 << 20;
-/// A batch of this size takes no optional full copies, so that they do not delay changes.
+/// Once a batch has this size, no optional full copies of groups are added to it, so that they do not delay
+/// the upload of changes.
 const OPTIONAL_BYTES_MAX: usize = 4 << 20;
 /// The largest full copy in a cold batch (one with only full copies). The limit bounds the number of cold
 /// segments, all of which every store reads when it starts.
 const COLD_PIECE_BYTES_MAX: u64 = 256 << 10;
 
-/// The reason for uploading a full copy in addition to the incremental piece.
+/// The reason for uploading a full copy of a group in addition to its incremental backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rebase {
     /// A restore would read too many incremental backups.
     Cost,
-    /// The group's latest state depends on old batches, which keeps them from being pruned.
+    /// Restoring the group's latest state needs old batches in the bucket, which keeps them from being
+    /// pruned.
     Age,
 }
 
@@ -37,7 +39,7 @@ pub(crate) struct Leadership {
     pub(crate) number: u64,
 }
 
-/// The input for reading the next piece of one group.
+/// The input for reading one group's next full or incremental backup from its local replica.
 #[derive(Debug)]
 pub(crate) struct Task {
     pub(crate) leadership: Leadership,
@@ -55,7 +57,8 @@ pub(crate) struct Receipt {
     pub(crate) leadership: Leadership,
     pub(crate) piece: Piece,
     pub(crate) bytes: u64,
-    /// The position from which the next piece continues; `None` for an additional full copy.
+    /// The position from which the group's next incremental backup continues; `None` for a full copy that is
+    /// uploaded in addition to the incremental backups.
     pub(crate) position: Option<Position>,
 }
 
@@ -66,18 +69,20 @@ pub(crate) struct PackedBatch {
     pub(crate) receipts: Vec<Receipt>,
 }
 
-/// A piece that is too large for a shared batch.
+/// A full or incremental backup that is too large to share a batch with other groups, and is streamed into an
+/// object of its own.
 #[derive(Debug)]
 pub(crate) struct Large {
     pub(crate) receipt: Receipt,
     header: Header,
-    /// The part of the payload that was read already.
+    /// The start of the backup's payload, which was already read from the replica.
     start: Vec<u8>,
     rest: PayloadReader,
     expected_bytes: u64,
 }
 
-/// The free slots for concurrent uploads of large pieces. Full copies have separate slots, because they can take long.
+/// The free slots for concurrent uploads of backups that are too large for a shared batch. Full copies have
+/// separate slots, because they can take long.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Slots {
     pub(crate) full_copies: usize,
@@ -90,7 +95,7 @@ impl Slots {
     }
 }
 
-/// The reason why a task produced no new piece.
+/// The reason why no new backup of a group was read for upload.
 #[derive(Debug)]
 pub(crate) enum Skipped {
     /// The group has no new entries, or the batch is full.
@@ -107,7 +112,7 @@ pub(crate) struct Packed {
     pub(crate) cold: PackedBatch,
     pub(crate) large: Vec<Large>,
     pub(crate) skipped: Vec<(Leadership, Skipped)>,
-    /// Groups had to be left for the next batch.
+    /// Whether the batch filled up, so that some groups had to be left for the next one.
     pub(crate) is_full: bool,
     slots: Slots,
 }
@@ -153,7 +158,8 @@ impl Packed {
         Ok(())
     }
 
-    /// Adds the full copy that the task asks for, if it fits. Otherwise the group's next task asks again.
+    /// Adds the group's additional full copy to a batch, if `task` asks for one and it fits. Otherwise the
+    /// group's next task asks again.
     fn add_rebase(&mut self, task: &Task, snapshot: &Snapshot) {
         let Some(rebase) = task.rebase else { return };
         let is_cold = rebase == Rebase::Age;

@@ -32,7 +32,8 @@ const DELETES_PER_REQUEST: usize = 1000;
 
 #[derive(Clone, PartialEq, Eq, Message)]
 struct State {
-    /// The latest cutoff at which objects were deleted.
+    /// The latest cutoff time with which pruning has deleted objects. Restore points before it may be
+    /// missing.
     #[prost(uint64, tag = "1")]
     cutoff_ms: u64,
     /// The deleted groups that still have data in the bucket.
@@ -51,7 +52,7 @@ struct Pass<'a> {
     bases: BTreeMap<u64, Span>,
     /// The time at which the deletion of each group was first noticed.
     gone: BTreeMap<u64, u64>,
-    /// `None` if the stored state is damaged.
+    /// The pruning state as stored in the bucket; `None` if it is damaged.
     stored: Option<State>,
 }
 
@@ -132,7 +133,8 @@ impl Pass<'_> {
 
     fn find_gone(&mut self, registry: &Registry, present: &BTreeSet<u64>) {
         let known = self.stored.iter().flat_map(|state| &state.gone);
-        // The pieces of a recently deleted group may be in segments that this pass has not read.
+        // Keep a recently deleted group on the list: its backups may be in segments (runs of batches) that
+        // this pruning pass has not read.
         let known = known.filter(|gone| gone.since_ms > self.cutoff_ms || present.contains(&gone.id));
         self.gone = known.map(|gone| (gone.id, gone.since_ms)).collect();
         for &id in present.range(..registry.next_group) {
@@ -153,7 +155,8 @@ impl Pass<'_> {
             || self.bases.get(&group).is_some_and(precedes)
     }
 
-    /// Writes the state if it has changed. The cutoff advances only before a deletion.
+    /// Writes the pruning state to the bucket if it has changed. The stored cutoff time advances only if
+    /// objects are about to be deleted (`will_delete`).
     async fn save(&mut self, will_delete: bool) -> Result<(), BucketError> {
         let before_ms = self.stored.as_ref().map_or(self.cutoff_ms, |state| state.cutoff_ms);
         let state = State {

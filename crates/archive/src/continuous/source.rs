@@ -80,7 +80,7 @@ impl Source {
         }
     }
 
-    /// Whether the state is present, and no restore into it is unfinished.
+    /// Whether the replica's state is present, and no restore into it is unfinished.
     pub(crate) fn is_readable(&self) -> bool {
         match self {
             Self::Keyspace(keyspace) => !keyspace.is_withheld() && keyspace.unfinished_restore().is_none(),
@@ -88,7 +88,8 @@ impl Source {
         }
     }
 
-    /// Takes a snapshot as the leader of `term`.
+    /// Takes a read snapshot of the replica for an upload. `term` is the term in which this store leads the
+    /// group.
     pub(crate) fn snapshot(&self, term: u64) -> Result<Snapshot, UploadError> {
         let (state, mark, side) = match self {
             Self::Keyspace(keyspace) => {
@@ -114,7 +115,7 @@ impl Source {
     }
 }
 
-/// The position at which a piece ends, and from which the next one continues.
+/// The position in a group at which one backup ends, and from which the next incremental backup continues.
 #[derive(Clone, Debug)]
 pub(crate) struct Position {
     pub(crate) mark: KeyspaceMark,
@@ -135,7 +136,7 @@ pub(crate) struct Snapshot {
     pub(crate) at_ms: u64,
 }
 
-/// Reads the payload of a piece, with blocking I/O.
+/// Reads the payload of a full or incremental backup from the local replica, with blocking I/O.
 #[derive(Debug)]
 pub(crate) enum PayloadReader {
     Keyspace(Box<Shipment>),
@@ -152,7 +153,8 @@ impl PayloadReader {
 }
 
 impl Snapshot {
-    /// Whether the snapshot has entries after a position.
+    /// Whether the snapshot has applied Raft entries after `since`, the position at which the group's last
+    /// backup ends.
     pub(crate) fn is_after(&self, since: &Position) -> Result<bool, UploadError> {
         let (now, then) = (self.position.mark.moment, since.mark.moment);
         match self.state {
@@ -169,7 +171,8 @@ impl Snapshot {
         }
     }
 
-    /// Returns the changes since a position, or `None` if a compaction has overtaken it.
+    /// Returns an incremental backup of the changes after the position `since`, or `None` if a compaction has
+    /// overtaken that position.
     pub(crate) fn changes(&self, since: &Position) -> Option<(Piece, PayloadReader)> {
         let after = since.mark.moment;
         Some(match &self.state {
@@ -202,7 +205,7 @@ impl Snapshot {
 /// The progress of a group's backup.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Progress {
-    /// The end of the last piece; `None` if the next one must be a full copy.
+    /// The position at which the group's last backup ends; `None` if the next one must be a full copy.
     pub(crate) last: Option<Position>,
     /// Whether the bucket has no backup of the group yet.
     pub(crate) is_new: bool,
@@ -211,12 +214,13 @@ pub(crate) struct Progress {
     pub(crate) hot_since_ms: Option<u64>,
     /// The position and the length of the last full copy.
     full_copy: (Moment, u64),
-    /// The restore cost of the pieces since the last full copy.
+    /// The estimated cost, in bytes, of restoring the group's incremental backups since its last full copy.
     cost_bytes: u64,
 }
 
 impl Progress {
-    /// Continues from the pieces in the bucket view, which may be outdated. After a gap, the next piece is a full copy.
+    /// Derives a group's backup progress from the cached summary of the bucket, which may be outdated. If the
+    /// group's backups have a gap, the next one is a full copy.
     pub(crate) fn find(bucket_view: &BucketView, group: u64, term: u64) -> Self {
         let Some(tail) = bucket_view.groups.get(&group) else {
             return Self { is_new: !bucket_view.legacy.contains(&group), ..Self::default() };

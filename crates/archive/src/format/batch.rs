@@ -13,18 +13,19 @@ use crate::format::envelope::{self, Header, PieceReader, damaged};
 use crate::format::piece::Piece;
 use crate::format::records::EntryRecord;
 
-/// One piece in the header of a batch: a validated [`EntryRecord`].
+/// The description of one group's backup in the header of a batch: a validated [`EntryRecord`].
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     pub(crate) group: u64,
     pub(crate) piece: Piece,
-    /// The encoded [`Header`].
+    /// The encoded [`Header`] that this backup would have as an object of its own.
     pub(crate) header: Bytes,
     /// The length of the payload. `None` for a streamed piece, which is alone in its batch.
     pub(crate) bytes: Option<u64>,
 }
 
-/// Returns the header of a batch that holds one streamed piece.
+/// Returns the header of a batch that holds a single large backup, which is streamed and so has no recorded
+/// length.
 pub(crate) fn streamed(group: u64, piece: Piece, header: &Header) -> Header {
     let entry = EntryRecord { group, piece: piece.into(), header: Bytes::new(), bytes: None };
     Header { entries: vec![entry], ..header.clone() }
@@ -50,12 +51,12 @@ impl Builder {
         self.payloads.extend_from_slice(payload);
     }
 
-    /// The approximate length of the object.
+    /// The approximate length of the encoded batch so far, in bytes.
     pub(crate) fn len(&self) -> usize {
         self.header_bytes + self.payloads.len()
     }
 
-    /// Returns the contents of the object `name`.
+    /// Encodes the batch for upload as the object `name`. The checksum covers that name.
     pub(crate) fn finish(self, name: &str) -> Bytes {
         envelope::wrap(name, &Header { entries: self.entries, ..Header::default() }, &self.payloads)
     }
@@ -71,7 +72,7 @@ pub(crate) struct BatchReader {
 }
 
 impl BatchReader {
-    /// Reads and checks the header.
+    /// Opens the batch object `name`, and reads and checks its header.
     pub(crate) async fn open(bucket: &Bucket, name: &str) -> Result<Self, BucketError> {
         let mut reader = PieceReader::open(bucket, name.to_owned()).await?;
         let records = reader.header.take().unwrap_or_default().entries;

@@ -117,7 +117,7 @@ pub struct GoneGroup {
 /// The manifest of a backup at one time: the definitions of all keyspaces and logs, and the operators.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Catalogue {
-    /// The groups that existed at that time.
+    /// The keyspaces and logs that existed when this catalogue took effect.
     #[prost(message, repeated, tag = "1")]
     pub groups: Vec<SavedGroup>,
     /// The deleted groups that still have objects in `groups/`, and so are yet to be pruned.

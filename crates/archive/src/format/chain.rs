@@ -14,7 +14,7 @@ pub(crate) struct Link {
     pub(crate) bytes: u64,
     /// Whether an unbroken sequence of backups leads from a full copy to this one.
     pub(crate) is_reachable: bool,
-    /// The index of the previous link in the sequence that leads here from a full copy.
+    /// The index of the previous backup in the sequence that leads from a full copy to this one.
     previous: Option<usize>,
 }
 
@@ -51,12 +51,13 @@ impl Chain {
         Self { links }
     }
 
-    /// The newest piece, unless it cannot be reached.
+    /// The group's newest backup; `None` if no unbroken sequence of backups leads to it from a full copy.
     pub(crate) fn tip(&self) -> Option<Piece> {
         self.links.last().filter(|link| link.is_reachable).map(|link| link.piece)
     }
 
-    /// The pieces from a full copy up to the reachable link `n`, with their lengths.
+    /// Returns the backups that lead from a full copy to the one at index `n`, with their lengths. That
+    /// backup must be reachable from a full copy.
     pub(crate) fn path(&self, n: usize) -> Vec<(Piece, u64)> {
         let backwards = std::iter::successors(Some(n), |n| self.links[*n].previous);
         let mut path: Vec<_> = backwards.map(|n| (self.links[n].piece, self.links[n].bytes)).collect();

@@ -33,12 +33,12 @@ pub(crate) struct Header {
     /// directory).
     #[prost(bool, tag = "2")]
     pub(crate) is_first: bool,
-    /// The pieces of a batch.
+    /// If the object is a batch, the descriptions of the backups in it.
     #[prost(message, repeated, tag = "3")]
     pub(crate) entries: Vec<EntryRecord>,
 }
 
-/// Returns the contents of the object `name`.
+/// Frames a payload with a header and a checksum, for upload as the object `name`.
 pub(crate) fn wrap(name: &str, header: &Header, payload: &[u8]) -> Bytes {
     let (mut sum, start) = Checksum::begin(name, header);
     sum.add(payload);
@@ -83,7 +83,8 @@ impl Checksum {
         Self(sum)
     }
 
-    /// Begins the object `name`, and returns its first bytes.
+    /// Starts the checksum of the object `name`. Also returns the bytes before its payload: the magic, the
+    /// version and the header.
     pub(crate) fn begin(name: &str, header: &Header) -> (Self, Bytes) {
         let header = header.encode_to_vec();
         let mut start = BytesMut::from(&MAGIC[..]);
@@ -100,19 +101,21 @@ impl Checksum {
         self.0.update(payload);
     }
 
-    /// Returns the object's last bytes.
+    /// Returns the checksum, which is stored as the object's last bytes.
     pub(crate) fn finish(self) -> Bytes {
         Bytes::copy_from_slice(self.0.finish().as_ref())
     }
 }
 
-/// Reads a piece and checks it. The payload is intact only once [`Self::next`] has returned `None`.
+/// Reads a backup object and verifies its checksum. The payload is known to be intact only once
+/// [`Self::next`] has returned `None`.
 pub(crate) struct PieceReader {
     bucket: Bucket,
     name: String,
     reading: Reading,
     buffer: BytesMut,
-    /// `None` for an object without an envelope.
+    /// The object's header; `None` for an object from an earlier release, which consists of the payload
+    /// alone.
     pub(crate) header: Option<Header>,
     sum: Option<Checksum>,
 }

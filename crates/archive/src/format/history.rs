@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::hex;
 use crate::now_ms;
 
-/// The first object of a history: a [`History`] as unencrypted JSON.
+/// The name of the first object in a history (backup directory). It holds a [`History`] as unencrypted JSON.
 pub(crate) const IDENTITY: &str = "IDENTITY";
 const FORMAT: u32 = 1;
 /// The name of an empty history (backup directory) that serves as a warning. Earlier builds do not know
@@ -30,7 +30,8 @@ pub struct History {
     pub cluster: String,
     /// The creation time, in RFC 3339.
     pub began: String,
-    /// The random ids of the stores' data directories at that time. They distinguish clusters that have the same id.
+    /// The random ids of the stores' data directories when this backup began. They distinguish clusters that
+    /// have the same id.
     lineages: BTreeSet<String>,
     /// The id of the key that encrypts the history's objects.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -82,7 +83,8 @@ pub(crate) async fn warn_earlier_builds(bucket: &Bucket) -> Result<(), BucketErr
 /// # Errors
 /// The bucket cannot be read.
 pub async fn histories(bucket: &Bucket) -> Result<Vec<History>, BucketError> {
-    // Identities are not encrypted, so that a reader without the right key can learn which one it needs.
+    // The `IDENTITY` objects are not encrypted, so that a reader without the right key can learn which key it
+    // needs.
     let bucket = bucket.without_key();
     let mut names = bucket.directories("").await?;
     names.retain(|name| name != NOTICE);
@@ -104,7 +106,8 @@ pub async fn histories(bucket: &Bucket) -> Result<Vec<History>, BucketError> {
     Ok(found)
 }
 
-/// The data-directory ids of all current and removed stores of a cluster, and `own`.
+/// The data-directory ids of all current and removed stores of a cluster, and `own`, the id of this store's
+/// directory.
 fn known(registry: &Registry, own: u64) -> BTreeSet<String> {
     let stores = registry.stores.values().map(|store| store.lineage);
     let removed = registry.removed.values().map(|store| store.lineage);
@@ -178,7 +181,7 @@ async fn create(
     salt: u64,
 ) -> Result<String, BucketError> {
     let began = humantime::format_rfc3339_seconds(std::time::SystemTime::now()).to_string();
-    // Names sort by time.
+    // The directory name starts with the creation time, so that names sort by time.
     let name = format!("{}-{:08x}", began.replace(':', "-"), (salt ^ now_ms()) & 0xffff_ffff);
     let (cluster, key) = (cluster.to_owned(), bucket.key_id());
     let mut history =

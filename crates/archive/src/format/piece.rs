@@ -12,7 +12,7 @@ use pontoon_kv::archive::Moment;
 
 const COPIES: &str = "copies";
 
-/// The contents of a piece.
+/// The kind of a backup of one group: a full copy, or one of two kinds of incremental backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// A full copy.
@@ -36,7 +36,7 @@ pub struct Piece {
     pub at_ms: u64,
     /// The Raft position at which the piece starts; zero for a full copy.
     pub after: Moment,
-    /// Full or incremental.
+    /// Whether the backup is full or incremental.
     pub kind: Kind,
 }
 
@@ -63,7 +63,7 @@ impl fmt::Display for Piece {
 }
 
 impl Piece {
-    /// Parses the last component of an object's name.
+    /// Parses a backup's metadata from the last component of its object name.
     #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
         let mut fields = name.rsplit('/').next()?.split('-');
@@ -104,7 +104,7 @@ impl Piece {
         (self.at, self.at_ms)
     }
 
-    /// Whether the piece can be applied to the state at `moment`.
+    /// Whether this backup can be applied to a group's state at the Raft position `moment`, without a gap.
     pub(crate) fn follows(&self, moment: Moment) -> bool {
         match self.kind {
             // Compare the index as well. A plain log's position has the term in which it was uploaded, not

@@ -24,7 +24,8 @@ pub(crate) struct PieceRecord {
     after_term: u64,
     #[prost(uint64, tag = "7")]
     after_index: u64,
-    /// 0: [`Kind::Changes`], 1: [`Kind::Complete`], 2: [`Kind::Whole`].
+    /// The kind of backup. The incremental kinds are 0 ([`Kind::Changes`]) and 1 ([`Kind::Complete`]); 2 is a
+    /// full copy ([`Kind::Whole`]).
     #[prost(uint32, tag = "8")]
     kind: u32,
 }
@@ -49,7 +50,7 @@ impl From<Piece> for PieceRecord {
 }
 
 impl PieceRecord {
-    /// Returns `None` if a field is out of range.
+    /// Converts the record to a backup's metadata. Returns `None` if a field is out of range.
     pub(crate) fn piece(&self) -> Option<Piece> {
         Some(Piece {
             at: Moment { term: self.term, index: self.index },
@@ -69,7 +70,8 @@ pub(crate) struct EntryRecord {
     pub(crate) group: u64,
     #[prost(message, required, tag = "2")]
     pub(crate) piece: PieceRecord,
-    /// The encoded header that the piece would have as an object of its own.
+    /// The encoded header that this backup would have if it were an object of its own instead of part of a
+    /// batch.
     #[prost(bytes = "bytes", tag = "3")]
     pub(crate) header: Bytes,
     #[prost(uint64, optional, tag = "4")]

@@ -67,9 +67,10 @@ pub(crate) struct Span {
     pub(crate) last: Piece,
     pub(crate) pieces: u64,
     pub(crate) bytes: u64,
-    /// `None` for a full copy that is an object of its own.
+    /// The segment (run of batches) that holds these backups; `None` for a full copy that is an object of its
+    /// own.
     pub(crate) segment: Option<Segment>,
-    /// The batches of that segment that hold the pieces.
+    /// The numbers of the batches in `segment` that hold these backups.
     pub(crate) batches: Batches,
 }
 
@@ -98,7 +99,8 @@ impl Span {
         }
     }
 
-    /// Returns a single piece that has the same start and end positions, with the length of the span.
+    /// Describes this run of backups as a single backup with the same start and end positions. Also returns
+    /// the run's total length.
     pub(crate) fn as_piece(&self) -> (Piece, u64) {
         let kind = if self.is_full_copy() { Kind::Whole } else { Kind::Complete };
         (Piece { after: self.first.after, kind, ..self.last }, self.bytes)
@@ -127,16 +129,16 @@ struct Index {
     spans: Vec<SpanRecord>,
 }
 
-/// The contents of a segment.
+/// A summary of the backups in one segment (a run of batches that share an index).
 #[derive(Debug, Default)]
 pub(crate) struct Summary {
-    /// The spans of each group, in the order of their uploads.
+    /// Each group's full copies and runs of incremental backups, in the order of their uploads.
     pub(crate) groups: BTreeMap<u64, Vec<Span>>,
     /// The batches that the summary covers.
     pub(crate) batches: Batches,
-    /// The error of an index that had to be bypassed.
+    /// The error of the segment's index object, if it was unusable and the batch headers were read instead.
     pub(crate) damaged_index: Option<BucketError>,
-    /// The errors of batches whose header is unreadable. Their pieces are left out.
+    /// The errors of batches whose header is unreadable. The summary omits the backups in those batches.
     pub(crate) damaged_batches: Vec<BucketError>,
 }
 
@@ -146,14 +148,15 @@ impl Summary {
     }
 }
 
-/// The source of a [`Summary`].
+/// Where the [`Summary`] of a segment's backups is read from: the segment's index object, or the headers of
+/// its batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Method {
-    /// The index object, unchecked.
+    /// The segment's index object, without checking it against a listing of the bucket.
     Index,
     /// The index object, if the batches that it covers are exactly those that a listing of the bucket shows.
     CheckedIndex,
-    /// The headers of all batches except these.
+    /// The headers of all batches of the segment, except for the batches in this set.
     Headers(Batches),
 }
 
@@ -176,7 +179,7 @@ pub(crate) async fn list(bucket: &Bucket) -> Result<BTreeMap<Segment, bool>, Buc
     Ok(segments)
 }
 
-/// Loads summaries in the given order, a few at a time.
+/// Loads the summaries of segments (runs of batches) in the given order, a few at a time.
 pub(crate) fn summaries(
     bucket: &Bucket,
     segments: Vec<(Segment, Method)>,
@@ -198,7 +201,7 @@ impl Segment {
         name.ends_with(&segment.to_string()).then_some(segment)
     }
 
-    /// The name of a batch.
+    /// The object name of the batch with this number in the segment.
     pub(crate) fn batch(self, number: u8) -> String {
         format!("{BATCHES}/{self}/{number:02x}")
     }
@@ -207,7 +210,7 @@ impl Segment {
         format!("{INDEXES}/{self}")
     }
 
-    /// Lists the batches with their lengths.
+    /// Lists the segment's batches that exist in the bucket: the length of each, by batch number.
     pub(crate) async fn stored(self, bucket: &Bucket) -> Result<BTreeMap<u8, u64>, BucketError> {
         let number = |name: &str| u8::from_str_radix(name.rsplit('/').next()?, 16).ok();
         let listed = bucket.list(&format!("{BATCHES}/{self}"), None);
@@ -290,7 +293,8 @@ impl Segment {
         Ok(summary)
     }
 
-    /// Writes the index. No upload into the segment may be in flight.
+    /// Writes the segment's index, which summarises the headers of its batches. No upload into the segment
+    /// may be in flight.
     pub(crate) async fn write_index(self, bucket: &Bucket) -> Result<(), BucketError> {
         let mut summary = self.summary(bucket, Method::Headers(Batches::default())).await?;
         if let Some(error) = summary.damaged_batches.pop() {

@@ -12,7 +12,8 @@ const SAMPLES_MAX: usize = 1024;
 /// A position of a group, and the time interval in which the group reached it, in milliseconds since 1970.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(crate) struct Sample {
-    /// The last time at which the group was seen at the previous position; 0 if this store did not lead it then.
+    /// The last time at which the group was seen at the previous sample's position; 0 if this store did not
+    /// lead the group then.
     #[prost(uint64, tag = "1")]
     pub(crate) from_ms: u64,
     #[prost(uint64, tag = "2")]
@@ -25,7 +26,7 @@ pub(crate) struct Sample {
     pub(crate) index: u64,
 }
 
-/// The samples of one group that are not uploaded yet.
+/// The samples of one group's commit times that are not uploaded yet.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Timeline {
     samples: Vec<Sample>,
@@ -34,7 +35,8 @@ pub(crate) struct Timeline {
 }
 
 impl Timeline {
-    /// Records a sample, if the applied index has advanced.
+    /// Records a sample of the group's position and time, if its applied index has advanced since the last
+    /// sample.
     pub(crate) fn observe(&mut self, mut sample: Sample) {
         match self.index.replace(sample.index) {
             Some(index) if index == sample.index => return,
@@ -47,7 +49,8 @@ impl Timeline {
         self.samples.push(sample);
     }
 
-    /// Merges the two neighbours that together span the shortest time, so that the resolution degrades evenly.
+    /// Merges the two neighbouring samples that together span the shortest time, so that the resolution of
+    /// commit times degrades evenly.
     fn merge_closest(&mut self) {
         let span = |n: &usize| self.samples[n + 1].at_ms.saturating_sub(self.samples[*n].from_ms);
         if let Some(n) = (0..self.samples.len() - 1).min_by_key(span) {

@@ -67,11 +67,12 @@ struct Servers {
     timeout: Duration,
     user: Option<String>,
     keyspace: Option<String>,
-    /// Only members of this cluster are used.
+    /// If set, the client uses only servers of the cluster with this id.
     cluster: Option<u64>,
 }
 
-/// A connection to one of several servers.
+/// An etcd API connection to one of an etcd's members or of a keyspace's stores, which can fail over to the
+/// others.
 #[derive(Clone)]
 pub(super) struct Etcd {
     servers: Servers,
@@ -131,7 +132,7 @@ impl Etcd {
         Ok(())
     }
 
-    /// The number of servers.
+    /// The number of etcd members or stores that this client can connect to.
     pub(super) fn server_count(&self) -> usize {
         self.servers.connector.endpoints()
     }
@@ -267,7 +268,8 @@ impl Etcd {
         tokio::time::timeout(timeout, call).await.map_err(late)
     }
 
-    /// The header of a linearizable read.
+    /// Makes a linearizable read and returns its response header, which has the cluster id and the current
+    /// revision.
     pub(super) async fn header(&self) -> anyhow::Result<ResponseHeader> {
         let any = RangeRequest { key: "\0".into(), count_only: true, ..RangeRequest::default() };
         let response = self.call(KvClient::new(self.channel()).range(self.request(any)?)).await?;
@@ -284,7 +286,7 @@ impl Etcd {
         self.leases_where(known, |_| true).await
     }
 
-    /// As [`Self::leases`], for the ids that `is_wanted` selects.
+    /// Like [`Self::leases`], returns leases with their TTLs, but only those whose ids `is_wanted` selects.
     pub(super) async fn leases_where(
         &self,
         known: &BTreeMap<i64, i64>,

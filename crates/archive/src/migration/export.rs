@@ -30,10 +30,10 @@ use crate::session::{Progress, Session};
 /// The interval at which the etcd's leases are renewed and reconciled. etcd's minimum TTL is two seconds.
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(700);
 
-/// The wait before another attempt to reach either side.
+/// The delay before another attempt to reach the keyspace or the etcd.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The timeout for the first changes from the watch.
+/// The timeout for the first changes from a new watch of the keyspace.
 const FIRST_EVENT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The TTL for a lease that ended in the keyspace before it could be granted in the etcd. Later changes delete its keys.
@@ -71,7 +71,7 @@ struct Follower {
     revision: i64,
     /// The leases that exist in the etcd, with their TTLs in seconds.
     leases: BTreeMap<i64, i64>,
-    /// The time at which those leases were last renewed in the etcd.
+    /// The time at which the export last renewed the leases in the etcd.
     renewed: Instant,
     progress: Progress,
     session: Session,
@@ -246,7 +246,8 @@ impl Follower {
     async fn replay_all(&mut self, changes: &[Change]) -> anyhow::Result<()> {
         for transaction in changes.chunk_by(|a, b| position(a).revision == position(b).revision) {
             self.replay(transaction).await?;
-            // A long backlog arrives in batches that take longer than the TTL of a short lease.
+            // Renew the etcd's leases between transactions: replaying one batch of a long backlog can take
+            // longer than the TTL of a short lease.
             if self.renewed.elapsed() > LEASE_POLL_INTERVAL {
                 self.keep_alive().await?;
             }
@@ -310,11 +311,11 @@ impl Follower {
             let mut client = KvClient::new(self.etcd.channel()).max_decoding_message_size(usize::MAX);
             let found = match self.etcd.in_time(client.range(self.etcd.request(request)?)).await? {
                 Ok(response) => response.into_inner().kvs.pop().unwrap_or_default(),
-                // The etcd has compacted that revision.
+                // The etcd has compacted this revision, so the change cannot be compared.
                 Err(status) if status.code() == Code::OutOfRange => continue,
                 Err(status) => return Err(self.etcd.refusal(&status)),
             };
-            // A deleted key is not found, and has default values on both sides.
+            // The etcd does not find a deleted key, so both the response and the change have default values.
             let mod_revision = if change.deleted { 0 } else { revision };
             if (found.mod_revision, found.version, &found.value)
                 != (mod_revision, change.version, &change.value)

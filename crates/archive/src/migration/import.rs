@@ -50,10 +50,10 @@ mod tenant;
 /// The largest batch of changes in one log entry.
 const BATCH_BYTES: usize = 512 * 1024;
 
-/// The wait before another attempt to reach either side.
+/// The delay before another attempt to reach the etcd or the keyspace.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The number of times that one call starts over with a new snapshot.
+/// The maximum number of times that one import starts over with a new snapshot of the etcd.
 const RESTARTS_MAX: usize = 3;
 
 /// The options of [`import`].
@@ -65,7 +65,7 @@ pub struct ImportOptions {
     pub without_users: bool,
     /// The new keyspace's definition.
     pub overrides: Overrides,
-    /// The protection against lost writes.
+    /// The options that protect against lost writes during the cut-over from the etcd to the keyspace.
     pub cut_over: CutOverOptions,
 }
 
@@ -75,9 +75,9 @@ pub struct ImportOptions {
 pub struct ImportReport {
     /// The new keyspace's name.
     pub keyspace: String,
-    /// Its id, as 16 hex digits.
+    /// The new keyspace's id, as 16 hex digits.
     pub id: String,
-    /// The revision at which it opened.
+    /// The revision at which the keyspace began to serve clients.
     pub revision: i64,
     /// The time from the last query of the source's revision until the keyspace was open.
     pub cut_over_ms: u64,
@@ -167,7 +167,7 @@ impl<'a> Import<'a> {
         }
     }
 
-    /// Follows the etcd from the keyspace's last change.
+    /// Resumes an interrupted import by watching the etcd from the last change that the keyspace has.
     async fn resume(&self, etcd: Etcd, store: Store, found: &LookResponse) -> anyhow::Result<Follower<'a>> {
         let feed = Feed::start(&etcd, source_revision(found), self.session)?;
         let tenant = self.scan_tenant(&etcd, false).await?;
@@ -211,7 +211,8 @@ impl<'a> Import<'a> {
                 )
             },
         )?;
-        // After a failover, the snapshot may come from a member that lagged.
+        // After a failover, the snapshot may come from an etcd member that lagged, and so end before the
+        // watch starts. Restart the watch from the snapshot then.
         if copied < watched_from {
             return self.resume(etcd, store, &found).await;
         }

@@ -17,7 +17,7 @@ use crate::format::piece::{Kind, Piece};
 use crate::reader::restore_point::RestorePoint;
 use crate::reader::stored::Payload;
 
-/// Pieces up to this length are downloaded concurrently, and larger ones are streamed.
+/// Full and incremental backups up to this length are downloaded concurrently, and larger ones are streamed.
 const SMALL_BYTES: u64 = 256 * 1024;
 const CONCURRENT_DOWNLOADS: usize = 32;
 /// The size limit of a log entry. A greater length means corruption.
@@ -61,7 +61,8 @@ pub async fn assemble<W: Write>(
     joined.finish().map_err(AssemblyError::Output)
 }
 
-/// Joins the pieces of one group, which it receives in order. Errors of the kind `InvalidData` mean damage.
+/// Joins one group's full copy and incremental backups, which it receives in order. Errors of the kind
+/// `InvalidData` mean that a backup is damaged.
 trait Joiner {
     fn begin_piece(&mut self, piece: &Piece);
     fn feed_piece(&mut self, bytes: &[u8]) -> io::Result<()>;
@@ -82,7 +83,7 @@ impl<W: Write> Joiner for Joined<W> {
     }
 }
 
-/// Writes each entry of a log once, although pieces may overlap.
+/// Joins a log's backups into one file. Writes each entry once, although the backups may overlap.
 struct JoinedLog<W> {
     out: W,
     /// The index of the last entry to write.

@@ -29,7 +29,7 @@ const LATER_SPANS_KEPT: usize = 3;
 struct Selection {
     /// The newest full copy before the pruning cutoff. Anything before it may have gaps.
     floor: Option<Span>,
-    /// The newest full copy at or before the point.
+    /// The group's newest full copy at or before the restore point.
     base: Option<Span>,
     /// The runs of incremental backups that begin at or before the restore point.
     changes: Vec<Span>,
@@ -75,7 +75,7 @@ impl Selection {
             .chain(&self.later_full_copies)
     }
 
-    /// Whether a piece in a batch belongs to one of the spans.
+    /// Whether a backup in a batch of `segment` is one of those selected for the restore.
     fn has(&self, piece: &Piece, segment: Segment) -> bool {
         let has = |span: &Span| {
             span.segment == Some(segment)
@@ -86,8 +86,8 @@ impl Selection {
     }
 }
 
-/// The pieces that restore some groups to one point. Those from batches are in a temporary file in `TMPDIR`, which lasts as
-/// long as this value or a [`RestorePoint`] from it.
+/// The full and incremental backups that restore some groups to one point. Those extracted from batch objects
+/// are in a temporary file in `TMPDIR`, which lasts as long as this value or a [`RestorePoint`] from it.
 #[derive(Debug)]
 pub struct Download {
     bucket: Bucket,
@@ -104,7 +104,8 @@ impl Download {
     /// The bucket cannot be read, one of these batches is damaged, or the temporary file cannot be written.
     pub async fn new(bucket: &Bucket, groups: &[u64], until: Until) -> Result<Self, BucketError> {
         match Self::with(bucket, groups, until, Method::Index).await {
-            // An index names a batch that was deleted.
+            // An index names a batch that was deleted, so retry with each index checked against a listing of
+            // the bucket.
             Err(error) if error.is_missing() => Self::with(bucket, groups, until, Method::CheckedIndex).await,
             other => other,
         }
@@ -179,7 +180,7 @@ async fn select(
     let segments = segments.map(|(segment, has_index)| (segment, method.if_indexed(has_index)));
     let mut summaries = segment::summaries(bucket, segments.collect());
     while let Some((_, mut summary)) = summaries.try_next().await? {
-        // A damaged batch may hold the newest changes of any group.
+        // Fail on a damaged batch, because it may hold the newest changes of any group.
         if let Some(error) = summary.damaged_batches.pop() {
             return Err(error);
         }
@@ -188,7 +189,7 @@ async fn select(
     Ok(selections)
 }
 
-/// The pieces of each group.
+/// The full and incremental backups of each group, with their lengths and locations, by group id.
 type Located = BTreeMap<u64, Vec<(Piece, u64, Location)>>;
 
 async fn spool(bucket: &Bucket, selections: &BTreeMap<u64, Selection>) -> Result<Located, BucketError> {
@@ -230,12 +231,12 @@ async fn spool(bucket: &Bucket, selections: &BTreeMap<u64, Selection>) -> Result
 /// batch's header records no size.
 const STREAMED_BYTES_MIN: u64 = crate::continuous::packing::PIECE_BYTES_MAX as u64;
 
-/// The wanted part of a batch.
+/// The backups in one downloaded batch that the restore needs.
 struct Extract {
     segment: Segment,
     number: u8,
     entries: Vec<Entry>,
-    /// The header and the payload of each entry, unless it is streamed.
+    /// The header and the payload of each extracted backup, except for a large one that is streamed instead.
     bytes: Vec<u8>,
 }
 

@@ -22,7 +22,7 @@ use crate::{Catalogue, SavedGroup};
 
 pub(crate) const MANIFEST: &str = "MANIFEST";
 const PROGRESS: &str = "PROGRESS";
-/// The last version of the manifest.
+/// The last format version of the `MANIFEST` file that earlier releases wrote.
 const FORMAT: u32 = 2;
 
 /// One group's file. The manifest's checksum depends on the names and the order of the fields.
@@ -36,7 +36,7 @@ pub(crate) struct FileEntry {
     file: String,
     /// A keyspace's revision, or the index of a log's last entry.
     pub(crate) last: u64,
-    /// etcd's `HashKV` at that revision; only in format 1.
+    /// etcd's `HashKV` of the keyspace at the revision `last`; only in manifest format 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     kv_hash: Option<u32>,
     pub(crate) bytes: u64,
@@ -101,7 +101,8 @@ impl Manifest {
         !self.catalogue.is_empty()
     }
 
-    /// Returns the definitions, in the order of the files, and the operators.
+    /// Returns the definitions of the saved keyspaces and logs, in the order of their files, and the
+    /// operators (admin API users).
     pub(crate) fn catalogue(&self) -> anyhow::Result<Catalogue> {
         if !self.has_definitions() {
             let group = |entry: &FileEntry| SavedGroup {

@@ -45,7 +45,7 @@ impl Until {
 pub struct Plan {
     /// The full copy and the incremental backups after it, in order, with their sizes.
     pub pieces: Vec<(Piece, u64)>,
-    /// The revision to stop at.
+    /// The revision at which the restore stops applying changes.
     pub revision: i64,
 }
 
@@ -53,7 +53,7 @@ pub struct Plan {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RestorePoint {
-    /// The pieces that make up the state.
+    /// The full and incremental backups that restore this state.
     pub plan: Plan,
     /// A time by which this state was committed, in milliseconds since 1970.
     pub at_ms: u64,
@@ -66,7 +66,7 @@ pub struct RestorePoint {
 }
 
 impl RestorePoint {
-    /// The state at the end of the last of these pieces.
+    /// Returns the restore point at the end of the last of these full and incremental backups.
     pub(crate) fn end_of(pieces: Vec<(Piece, u64)>) -> Self {
         let (revision, at_ms) = pieces.last().map_or((0, 0), |(piece, _)| (piece.revision, piece.at_ms));
         let (plan, locations) = (Plan { pieces, revision }, Locations::default());
@@ -101,29 +101,30 @@ pub enum PlanError {
     /// The bucket cannot be read.
     #[error(transparent)]
     Bucket(#[from] BucketError),
-    /// The point precedes the oldest full copy.
+    /// The requested restore point precedes the group's oldest full copy.
     #[error("the backup does not reach back to that point; the oldest restore point is {oldest}")]
     TooOld {
-        /// The time of that copy.
+        /// The time of the oldest full copy.
         oldest: String,
     },
-    /// The backup has not reached that revision.
+    /// The backup has not reached the requested revision.
     #[error("the backup goes up to revision {last}; choose that revision or an earlier one")]
     TooNew {
-        /// The newest revision.
+        /// The newest revision in the backup.
         last: i64,
     },
-    /// A piece is missing.
+    /// A backup that the requested restore point needs is missing from the bucket.
     #[error(
         "changes after {last} are missing in the bucket; restore with --at {last} to get the state before the gap"
     )]
     Gap {
-        /// The time of the last piece before the gap.
+        /// The time of the last backup before the missing one.
         last: String,
     },
 }
 
-/// Finds a restore point among the stored pieces. Returns `None` if the group had not been uploaded by then.
+/// Finds the restore point `until` among a group's stored backups. Returns `None` if the group had not been
+/// uploaded by then.
 pub(crate) async fn find(stored: &Stored<'_>, until: Until) -> Result<Option<RestorePoint>, PlanError> {
     let full_copies = stored.full_copies().await?;
     let point = match (full_copies.first(), full_copies.iter().rposition(|(piece, _)| until.includes(piece)))
@@ -186,7 +187,7 @@ fn uncertain_until(point: &RestorePoint, timeline: &[Sample], ms: u64) -> Option
     revision.filter(|revision| *revision > point.plan.revision)
 }
 
-/// Finds a point at or after the first of these full copies.
+/// Finds the restore point `until`, which lies at or after the first of these full copies.
 async fn from_full_copies(
     stored: &Stored<'_>,
     full_copies: &[(Piece, u64)],

@@ -40,15 +40,15 @@ pub(crate) struct Selection {
     pub(crate) history: Option<String>,
     pub(crate) operators: Option<Operators>,
     pub(crate) groups: Vec<(SavedGroup, Data)>,
-    /// The names of groups that existed at that point, but had not been uploaded.
+    /// The names of the groups that existed at the restore point, but had not been uploaded.
     pub(crate) empty: Vec<String>,
     /// Lines to show to the user.
     pub(crate) warnings: Vec<String>,
 }
 
-/// The location of one group's data.
+/// The location of one group's data in a backup.
 pub(crate) enum Data {
-    /// The pieces of a restore point, in the directory of a history.
+    /// The backup's directory, and the full and incremental backups in it that make up the restore point.
     Pieces(Bucket, RestorePoint),
     /// A file in a one-off backup of an earlier release (one with a [`Manifest`]), and the time at which that
     /// backup completed.
@@ -144,7 +144,7 @@ pub(crate) fn choose_history(
     Err(unusable(root.place(), &why))
 }
 
-/// The explanation for a history without a catalogue.
+/// The error message for a history (backup directory) that has no catalogue (manifest).
 pub(crate) fn no_catalogue(history: &History) -> String {
     if history.is_one_off() {
         return "this backup is not complete; run `pontoon backup` with the same destination again to finish it".to_owned();
@@ -212,8 +212,8 @@ async fn from_history(root: &Bucket, history: History, query: Query<'_>) -> anyh
     })
 }
 
-/// Reads the last of the catalogues with these times. For a revision, reads the last one that lists the keyspace, so that a
-/// deleted keyspace is found.
+/// Reads the last of the catalogues (backup manifests) with these times. For a restore to a revision, reads
+/// the last one that lists the keyspace, so that a deleted keyspace is found.
 async fn find_catalogue(
     bucket: &Bucket,
     times: &[u64],

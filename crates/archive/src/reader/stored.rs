@@ -17,15 +17,17 @@ use crate::format::segment::Segment;
 /// The location of a full or incremental backup, unless it is in `groups/` (the layout of earlier releases).
 #[derive(Clone, Debug)]
 pub(crate) enum Location {
-    /// In `copies/`.
+    /// A full copy that is an object of its own in the bucket's `copies/`.
     Copy,
-    /// The only entry of the batch with this segment and number.
+    /// A large backup that is the only entry of the batch with this segment and number.
     Streamed(Segment, u8),
-    /// In a local file, after its encoded header.
+    /// A backup that was extracted from its batch into a local file, where its payload follows its encoded
+    /// header.
     Spooled { file: Arc<File>, offset: u64, header_bytes: usize },
 }
 
-/// Pieces with their lengths and locations, sorted by [`Piece::order`]. Any other piece is in `groups/`.
+/// A group's full and incremental backups with their lengths and locations, sorted by [`Piece::order`]. A
+/// backup that is not listed is in `groups/`, the layout of earlier releases.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Locations(Arc<[(Piece, u64, Location)]>);
 
@@ -38,7 +40,7 @@ impl PartialEq for Locations {
 
 impl Eq for Locations {}
 
-/// The payload of a piece.
+/// A reader of the payload of one full or incremental backup.
 pub(crate) enum Payload {
     Object(Box<PieceReader>),
     Memory(Option<Bytes>),
@@ -88,7 +90,8 @@ impl Locations {
         }
     }
 
-    /// Returns the header, which the oldest format lacks, and the payload.
+    /// Opens one full or incremental backup. Returns its header, which the oldest format lacks, and its
+    /// payload.
     pub(crate) async fn open(
         &self,
         bucket: &Bucket,
@@ -109,7 +112,7 @@ impl Locations {
     }
 }
 
-/// The pieces from which a restore point of one group is chosen.
+/// One group's stored full and incremental backups, from which a restore point is chosen.
 #[derive(Debug)]
 pub(crate) struct Stored<'a> {
     pub(crate) bucket: &'a Bucket,
@@ -138,7 +141,8 @@ impl Stored<'_> {
         self.pieces(true, Moment::default()).await
     }
 
-    /// Links `full_copies` and the incremental pieces after the first of them.
+    /// Orders `full_copies` and the incremental backups after the first of them, and finds which backups are
+    /// reachable from a full copy.
     pub(crate) async fn chain(&self, full_copies: &[(Piece, u64)]) -> Result<Chain, BucketError> {
         let mut all =
             self.pieces(false, full_copies.first().map(|(piece, _)| piece.at).unwrap_or_default()).await?;

@@ -23,7 +23,7 @@ const CONCURRENT_CHECKS: usize = 8;
 pub struct Range {
     /// The full copy at the start of the range.
     pub first: Piece,
-    /// The piece at the end of the range.
+    /// The full or incremental backup at the end of the range.
     pub last: Piece,
 }
 
@@ -33,7 +33,7 @@ pub struct Range {
 pub struct Survey {
     /// The restorable ranges, oldest first. More than one means that pieces are missing in between.
     pub ranges: Vec<Range>,
-    /// Whether the last range includes the newest piece.
+    /// Whether the group's newest backup can be restored, because the last of `ranges` includes it.
     pub is_latest_restorable: bool,
     /// The full and incremental backups that are objects of their own, with their sizes.
     pub pieces: Vec<(Piece, u64)>,
@@ -46,7 +46,8 @@ pub struct Survey {
 }
 
 impl Survey {
-    /// Downloads and decodes [`Self::pieces`]. Returns one message for each that fails.
+    /// Downloads and decodes the group's backups that are objects of their own ([`Self::pieces`]). Returns
+    /// one message for each that fails.
     pub async fn verify_objects(&self, bucket: &Bucket, group: &SavedGroup) -> Vec<String> {
         let check = async |piece: &(Piece, u64)| {
             let point =
@@ -74,7 +75,7 @@ pub(crate) async fn check_copy(
 #[derive(Debug, Default)]
 struct Spans {
     spans: Vec<Span>,
-    /// A position that is known to be reachable from a full copy.
+    /// A Raft position to which an unbroken sequence of backups is known to lead from a full copy.
     reached: Option<Moment>,
     copies: Vec<(Piece, u64, Location)>,
     piece_count: u64,
@@ -99,7 +100,7 @@ impl Spans {
     }
 }
 
-/// The contents of a history, from one pass over its indexes.
+/// A list of all groups' backups in one history (backup directory), built in one pass over its index objects.
 #[derive(Debug)]
 pub struct Inventory {
     bucket: Bucket,
@@ -179,7 +180,8 @@ fn ranges(chain: &Chain) -> Vec<Range> {
     for link in &chain.links {
         match ranges.last_mut() {
             _ if !link.is_reachable => after_gap = true,
-            // An incremental piece that is reachable bridges the gap.
+            // An incremental backup that is reachable from a full copy extends the range, even across
+            // unreachable backups.
             Some(range) if !after_gap || link.piece.kind != Kind::Whole => range.last = link.piece,
             _ => ranges.push(Range { first: link.piece, last: link.piece }),
         }

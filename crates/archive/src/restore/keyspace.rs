@@ -77,9 +77,9 @@ fn is_bumped(saved: i64, restored: i64, bump: RevisionBump) -> bool {
 pub struct RestoredKeyspace {
     /// The new keyspace's name.
     pub keyspace: String,
-    /// Its id, as 16 hex digits.
+    /// The restored keyspace's id, as 16 hex digits.
     pub id: String,
-    /// Its revision.
+    /// The restored keyspace's revision.
     pub revision: i64,
     /// The length of the uploaded snapshot.
     pub bytes: u64,
@@ -138,7 +138,7 @@ pub async fn clone_keyspace(
     restore_keyspace(session, &wanted, source, RevisionBump::default(), None).await
 }
 
-/// Creates a keyspace without data, or gives an existing empty one the definition.
+/// Creates a keyspace without data, or applies the definition in `wanted` to an existing empty keyspace.
 pub(crate) async fn create_empty(wanted: &KeyspaceSpec, session: &Session) -> anyhow::Result<()> {
     Restore::new(wanted, RevisionBump::default(), None, session).await?.claim().await.map(drop)
 }
@@ -390,7 +390,8 @@ impl<'a> Restore<'a> {
         deleted.map(drop).map_err(|status| self.store.refusal(&status))
     }
 
-    /// Deletes the unusable keyspace after a failure if this attempt owns its restore. Returns the error to report.
+    /// Deletes the partly restored keyspace after a failure, if its unfinished restore belongs to this
+    /// attempt. Returns the error to report.
     async fn roll_back(&self, why: &Status) -> anyhow::Error {
         let (why, name) = (self.store.refusal(why), self.name);
         let rolled_back = async {
@@ -426,7 +427,8 @@ impl<'a> Restore<'a> {
                     mark_compacted: bump.mark_compacted,
                     goes_on,
                 };
-                // If the store stops reading, its response gives the reason.
+                // The send fails if the store stops reading the snapshot. The store's response then gives the
+                // reason.
                 pieces.blocking_send(part).is_ok()
             })
         });

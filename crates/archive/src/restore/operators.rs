@@ -27,7 +27,7 @@ pub(crate) async fn has_admin(session: &Session) -> anyhow::Result<bool> {
 /// The operators to restore.
 pub(crate) struct OperatorRestore {
     operators: Operators,
-    /// The admin whose token this command has.
+    /// The name of the admin in the backup whose token the caller uses, if any.
     own: Option<String>,
 }
 
@@ -77,7 +77,8 @@ impl OperatorRestore {
         for record in self.operators.by_name.values().filter(|record| record.role() != Role::Owner) {
             let role = role(record);
             if let Some(existing) = existing.iter().find(|o| o.name == record.name && o.role() == role) {
-                // Adding the saved tokens could revive one that this cluster has revoked.
+                // Leave an existing operator's tokens unchanged: adding those from the backup could revive
+                // one that this cluster has revoked.
                 let mut saved =
                     self.operators.tokens.iter().filter(|(_, token)| token.operator == record.name);
                 if saved.any(|(id, _)| existing.tokens.iter().all(|token| token.id != *id))

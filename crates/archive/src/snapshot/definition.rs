@@ -42,7 +42,7 @@ pub struct Overrides {
 /// The keyspace that a restore or an import creates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyspaceSpec {
-    /// Its name, access, limits and settings.
+    /// The keyspace's name, access rules, limits and settings.
     pub definition: NewKeyspace,
     /// The number of replicas comes from a backup, so it may exceed the number of stores.
     pub allow_fewer_stores: bool,
@@ -67,7 +67,8 @@ fn has_default_replicas(saved: &NewKeyspace) -> bool {
 }
 
 impl Overrides {
-    /// Applies the changes to a saved definition, or to the default one.
+    /// Applies these overrides to a keyspace's saved definition, or to the default definition if none was
+    /// saved.
     #[must_use]
     pub fn apply(&self, name: &str, saved: Option<NewKeyspace>) -> KeyspaceSpec {
         let KeyspaceSpec { mut definition, .. } = KeyspaceSpec::as_saved(name, saved.unwrap_or_default());
@@ -87,7 +88,7 @@ impl Overrides {
 /// The store rejects the call.
 pub async fn describe(store: &Store, names: &[&str]) -> Result<Vec<(u64, NewKeyspace)>, Status> {
     let request = DescribeManyRequest { names: names.iter().map(|name| (*name).to_owned()).collect() };
-    // A page grows with the certificates of its keyspaces.
+    // Lift the response size limit, because a page of keyspace descriptions grows with their certificates.
     let mut client = KeyspacesClient::new(store.channel.clone()).max_decoding_message_size(usize::MAX);
     let mut pages = client.describe_many(request).await?.into_inner();
     let mut found = Vec::new();
@@ -106,7 +107,8 @@ pub async fn describe(store: &Store, names: &[&str]) -> Result<Vec<(u64, NewKeys
     Ok(found)
 }
 
-/// Encodes the blocks of a definition; none for the default one.
+/// Encodes a keyspace's definition as the blocks that precede a snapshot file's checksum. The default
+/// definition needs no blocks.
 pub(crate) fn blocks(definition: &NewKeyspace) -> Vec<u8> {
     let KeyspaceSpec { definition, .. } = KeyspaceSpec::as_saved("", definition.clone());
     let encoded = definition.encode_to_vec();

@@ -44,7 +44,7 @@ impl SnapshotFormat {
         }
     }
 
-    /// Verifies a newly written file.
+    /// Verifies that a newly written file is a valid snapshot in this format.
     fn check(self, path: &Path) -> anyhow::Result<()> {
         if self == Self::Pontoon {
             return check(path).map(drop);
@@ -124,7 +124,7 @@ pub(crate) struct SnapshotStream {
     store: Store,
     name: String,
     format: SnapshotFormat,
-    /// Each chunk with an estimate of the total length.
+    /// The chunks of the snapshot, each with an estimate of the snapshot's total length.
     chunks: BoxStream<'static, Result<(Bytes, u64), Status>>,
     /// Whether the caller presented credentials that could grant access to a closed keyspace.
     has_credentials: bool,
@@ -184,7 +184,7 @@ impl SnapshotStream {
         })
     }
 
-    /// Returns the next bytes as the store sends them, and an estimate of the total length.
+    /// Returns the snapshot's next bytes as the store sends them, and an estimate of its total length.
     pub(crate) async fn next(&mut self) -> anyhow::Result<Option<(Bytes, u64)>> {
         self.chunks.try_next().await.map_err(|status| self.store.refusal(&status))
     }
@@ -205,7 +205,8 @@ impl SnapshotStream {
         Ok(revision)
     }
 
-    /// Whether the name still belongs to the keyspace with this id.
+    /// Whether the keyspace name that the snapshot was requested by still belongs to the keyspace with this
+    /// id.
     pub(crate) async fn has_id(&self, id: u64) -> anyhow::Result<bool> {
         match definition::describe(&self.store, &[&self.name]).await {
             Ok(found) => Ok(found.iter().any(|(found, _)| *found == id)),
@@ -227,7 +228,7 @@ impl SnapshotStream {
         Ok(NewKeyspace { closed: self.has_credentials, ..NewKeyspace::default() })
     }
 
-    /// Writes the file; returns its length.
+    /// Writes the snapshot to the file `to`, and returns the file's length.
     pub(crate) async fn save_to(mut self, to: &Path) -> anyhow::Result<u64> {
         let (shown, format) = (to.display(), self.format);
         // Use a temporary name until the file is complete and verified.
@@ -274,7 +275,8 @@ impl Default for StreamChecker {
 }
 
 impl StreamChecker {
-    /// Takes the next bytes, and returns those that are known not to belong to the checksum.
+    /// Takes the snapshot's next bytes, and returns those that are known not to belong to its trailing
+    /// checksum.
     fn feed(&mut self, piece: &[u8]) -> Bytes {
         let missing = HEAD_BYTES.saturating_sub(self.head.len());
         self.head.extend_from_slice(&piece[..missing.min(piece.len())]);
@@ -285,7 +287,8 @@ impl StreamChecker {
         std::mem::replace(&mut self.last, rest).into()
     }
 
-    /// Returns the end of the file: the definition and a checksum that covers it.
+    /// Returns the end of the snapshot file: the keyspace's definition, and a checksum that covers the
+    /// definition too.
     fn ending(mut self, definition: &NewKeyspace) -> Bytes {
         let mut ending = definition::blocks(definition);
         self.sum.update(&ending);

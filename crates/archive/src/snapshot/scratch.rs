@@ -25,7 +25,7 @@ impl Scratch {
         Ok(Self { file, path })
     }
 
-    /// The error context for a failed write.
+    /// The error context for a failed write to a temporary file, with advice to set `TMPDIR`.
     pub fn trouble() -> String {
         format!(
             "cannot write to {}; set TMPDIR to a directory with more free space",

@@ -14,15 +14,15 @@ use super::definition;
 use super::file::{CHUNK_BYTES, MAGIC, check, read_up_to, revision};
 use super::scratch::Scratch;
 
-/// A checked source.
+/// A verified snapshot file or etcd database, from which a keyspace can be restored.
 #[expect(clippy::large_enum_variant, reason = "a command has one source")]
 #[derive(Debug)]
 pub enum Source {
     /// A snapshot in Pontoon's format.
     Saved {
-        /// The file.
+        /// The snapshot file.
         path: PathBuf,
-        /// The length excluding the definition and the checksum.
+        /// The file's length, excluding the keyspace's definition and the checksum at its end.
         length: u64,
         /// The snapshot's revision.
         revision: i64,
@@ -153,7 +153,7 @@ fn read_saved(path: &Path, length: u64, give: &mut dyn FnMut(Bytes) -> bool) -> 
         let got = read_up_to(&mut file, &mut data)?;
         data.truncate(got);
         left -= got as u64;
-        // If the file was truncated meanwhile, the store detects that.
+        // If the file was truncated after it was verified, the store that receives the snapshot detects that.
         if got == 0 || !give(data.into()) {
             break;
         }

@@ -25,7 +25,8 @@ const CLEAN_INTERVAL_MAX: Duration = Duration::from_secs(3600);
 struct Change {
     at_ms: u64,
     registry: Arc<Registry>,
-    /// Whether this is the first change since this store became the leader.
+    /// Whether this is the first registry change that this store has seen since it became the leader of the
+    /// registry's Raft group.
     is_first: bool,
 }
 
@@ -46,7 +47,8 @@ impl Archivist {
     async fn observe_registry(&self, changes: mpsc::Sender<Change>) {
         let mut last: Option<(Arc<Registry>, Catalogue)> = None;
         while let Ok(slot) = changes.reserve().await {
-            // A new leader may not have applied the latest entries yet.
+            // A new leader may not have applied the latest registry entries yet, so it first waits for a read
+            // barrier.
             if !self.node.leads(META_GROUP)
                 || (last.is_none() && self.node.read_barrier(META_GROUP).await.is_err())
             {
@@ -105,8 +107,8 @@ impl Archivist {
         }
     }
 
-    /// Prunes the data of deleted groups. Uploads the newest catalogue again if its list of deleted groups
-    /// has changed, or if the stored one is missing or damaged.
+    /// Prunes the backup data of deleted groups. Uploads the newest catalogue (the backup's manifest) again
+    /// if its list of deleted groups has changed, or if the stored one is missing or damaged.
     async fn clean(
         &self,
         bucket: &Bucket,

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use crate::format::segment::Segment;
 use crate::now_ms;
 
-/// The segment that takes new batches.
+/// The open segment (a run of batches that share an index), to which this store adds the batches that it
+/// uploads.
 #[derive(Debug)]
 struct Current {
     segment: Segment,
@@ -18,14 +19,14 @@ struct Current {
 #[derive(Debug)]
 pub(super) struct Segments {
     writer: u64,
-    /// A segment is closed at this age. It then stays within the period of recent segments that stores read,
-    /// and can eventually be pruned.
+    /// The age at which a segment (a run of uploaded batches) stops taking new batches. Its batches then stay
+    /// within the period of recent segments that stores read, and it can eventually be pruned.
     age_max: Duration,
     current: Option<Current>,
     last_start_ms: u64,
     /// The number of uploads in flight into each segment.
     in_flight: BTreeMap<Segment, usize>,
-    /// The closed segments without an index.
+    /// The segments (runs of uploaded batches) that take no more batches, and whose index is not written yet.
     closed: BTreeSet<Segment>,
 }
 
@@ -89,7 +90,8 @@ impl Segments {
         self.closed.extend(old.map(|old| old.segment));
     }
 
-    /// Takes a closed segment without uploads in flight.
+    /// Removes and returns a segment (a run of batches) whose index can be written: it is closed, and has no
+    /// uploads in flight.
     pub(super) fn take_complete(&mut self) -> Option<Segment> {
         self.close_if_old();
         let segment = *self.closed.iter().find(|segment| !self.in_flight.contains_key(segment))?;

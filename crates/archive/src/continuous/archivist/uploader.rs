@@ -51,14 +51,15 @@ struct Group {
     timeline: Timeline,
     /// The group's next piece (a full or incremental backup) is being read or uploaded.
     is_busy: bool,
-    /// An additional full copy is being uploaded.
+    /// Whether a full copy of the group is being uploaded in addition to its incremental backups.
     is_copying: bool,
-    /// The last check found that the group depends on old batches, and so is due for a full copy.
+    /// Whether the last check of the bucket found that restoring the group's latest state needs old batches,
+    /// so that the group is due for a full copy.
     is_aged: bool,
     /// The group's next piece (a full or incremental backup) is too large for a shared batch, and waits for
     /// an upload slot of this kind.
     needs_slot: Option<Kind>,
-    /// The time of the oldest change that is not in the bucket.
+    /// The time of the group's oldest change that has not been uploaded to the bucket.
     behind: Option<Instant>,
     /// The end of the back-off after a failure.
     retry_at: Option<Instant>,
@@ -73,7 +74,7 @@ enum Target {
     Copy,
 }
 
-/// The result of a job.
+/// The result of one of the uploader's jobs: packing a batch, uploading an object, or background maintenance.
 enum Done {
     Packed(Instant, Box<Packed>),
     /// The `Instant` is the time at which the pieces were read.
@@ -92,15 +93,16 @@ pub(super) struct Uploader<'a> {
     changed: ChangedGroups,
     /// The groups that may have something to upload, or have failed.
     pending: BTreeSet<GroupId>,
-    /// The time of the last sampling.
+    /// The time at which the positions of the changed groups were last sampled, in milliseconds since 1970.
     observed_ms: u64,
     jobs: JoinSet<Done>,
     slots: Slots,
     segments: Segments,
-    /// The start of the shared batch that is in flight.
+    /// The start time of the shared batch (one object with the backups of many groups) that is in flight.
     batch_since: Option<Instant>,
     is_cold_in_flight: bool,
-    /// The earliest time for the next shared batch.
+    /// The earliest time at which to start the next shared batch (one object with the backups of many
+    /// groups).
     next_batch: Instant,
     maintenance: Maintenance,
 }
@@ -138,8 +140,8 @@ impl<'a> Uploader<'a> {
     pub(super) async fn run(mut self) {
         let mut ticks = tokio::time::interval(SAMPLE_INTERVAL.min(self.interval));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // Whether a sampling since `next_batch` has found nothing to upload. If so, the next tick starts a
-        // batch, and the loop does not wait for `next_batch` again.
+        // Whether the groups were sampled after the time `next_batch`, and had nothing to upload. If so, the
+        // next timer tick starts a batch, and the loop does not wait for `next_batch` again.
         let mut has_polled = true;
         loop {
             let is_waiting = !has_polled && self.batch_since.is_none();
@@ -192,7 +194,8 @@ impl<'a> Uploader<'a> {
         self.groups.insert(id, group);
     }
 
-    /// Samples the groups that have changed. Returns those that can be uploaded now, with the start of their lag.
+    /// Records the current position and time of each group that has changed. Returns the groups that can be
+    /// uploaded now, each with the time since which its backup has lagged.
     fn sample(&mut self) -> Vec<(Instant, GroupId, Source)> {
         let (archivist, now, mut due) = (self.archivist, Instant::now(), Vec::new());
         let (node, from_ms) = (&archivist.node, std::mem::replace(&mut self.observed_ms, now_ms()));
@@ -377,7 +380,8 @@ impl<'a> Uploader<'a> {
             if position.is_some() {
                 progress.last = position;
                 group.timeline.uploaded(piece.at.index);
-                // Any change that is still missing was committed after the batch was read.
+                // Any change of the group that is not uploaded yet was committed after this batch was read,
+                // so the backup lag starts then.
                 group.behind = Some(began);
             }
         }
@@ -386,7 +390,7 @@ impl<'a> Uploader<'a> {
         }
     }
 
-    /// Publishes the lag and the first error.
+    /// Publishes the continuous backup's lag and its first error.
     fn report(&self) {
         let pending = || self.pending.iter().filter_map(|id| self.groups.get(id));
         let behind = pending().filter_map(|group| group.behind).chain(self.maintenance.behind()).min();

@@ -30,7 +30,8 @@ impl Attempt {
         Self(mark << 48 | source_bits(source) << 24 | low)
     }
 
-    /// Whether the import began with this source. Also `true` if the id does not record one.
+    /// Whether the import began with the etcd cluster and key prefix that `source` identifies. Also `true` if
+    /// the attempt id does not record a source.
     pub(super) fn has_source(self, source: u64) -> bool {
         ![WITH_USERS, WITHOUT_USERS].contains(&(self.0 >> 48))
             || (self.0 >> 24) & BITS_24 == source_bits(source)
@@ -41,7 +42,7 @@ impl Attempt {
         self.0 >> 48 == WITH_USERS
     }
 
-    /// Whether the recorded hash of the users is this one.
+    /// Whether `users`, a hash of the etcd's users, matches the hash that the attempt id records.
     pub(super) fn has_users(self, users: u64) -> bool {
         (self.0 >> 8) & 0xffff == users & 0xffff
     }

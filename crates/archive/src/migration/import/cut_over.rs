@@ -42,7 +42,7 @@ impl Default for CutOverOptions {
 }
 
 fn deadline_after(duration: Duration) -> Instant {
-    // The cap avoids overflowing the clock, and is still practically infinite.
+    // Cap the duration, so that the addition cannot overflow. The cap is still practically infinite.
     Instant::now() + duration.min(Duration::from_secs(1 << 30))
 }
 
@@ -107,8 +107,8 @@ impl Follower<'_> {
         self.etcd.call(client.alarm(self.etcd.request(request)?)).await.map(drop)
     }
 
-    /// Follows until the source has had no client write for `quiet` and the keyspace has everything. Returns when the last
-    /// check began.
+    /// Applies the source etcd's changes until it has had no client write for `quiet` and the keyspace has
+    /// caught up. Returns the time at which the last check of the source began.
     async fn wait_until_quiet(&mut self, quiet: Duration) -> anyhow::Result<Instant> {
         self.session.note(&format!("waiting until the etcd has had no write for {quiet:?}"));
         let (deadline, mut quiet_at) = (deadline_after(WRITERS_STOP_WITHIN), deadline_after(quiet));

@@ -23,13 +23,13 @@ use crate::snapshot::Scratch;
 /// After this long without a change, the member is probed: a hung one keeps its watch open.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The offset and length of a batch in the file.
+/// The offset and length of a batch of changes in the temporary file that buffers them.
 type Extent = (u64, usize);
 
 /// The temporary file that buffers changes between the watch and the reader.
 struct Spool {
     file: Scratch,
-    /// The batches that were written and not read yet.
+    /// The number of batches of changes that were written to the file and not read yet.
     unread: AtomicUsize,
 }
 
@@ -48,11 +48,12 @@ impl Drop for Feed {
 }
 
 impl Feed {
-    /// Starts with the changes of the revision `from`, which the reader already has, at least in part. After a failover, the
-    /// changes of the last revision are repeated too.
+    /// Starts watching the source etcd at the revision `from`, whose changes the reader already has, at least
+    /// in part. After a failover to another member, the changes of the last revision are repeated too.
     pub(super) fn start(etcd: &Etcd, from: i64, session: &Session) -> anyhow::Result<Self> {
         let spool = Arc::new(Spool { file: Scratch::new()?, unread: AtomicUsize::new(0) });
-        // An extent takes 16 bytes; the changes themselves are in the file.
+        // The channel can be unbounded: each message is a 16-byte offset and length, and the changes
+        // themselves are in the temporary file.
         let (sender, extents) = mpsc::unbounded_channel();
         let watcher = Watcher {
             etcd: etcd.clone(),
@@ -89,8 +90,8 @@ impl Feed {
 struct Watcher {
     etcd: Etcd,
     session: Session,
-    /// The last revision in the file. A new watch starts there and not at the next one: etcd 3.4.23 and other versions silently
-    /// omit the deletions of a start revision that it has compacted to.
+    /// The last revision in the temporary file. A new watch starts there and not at the next one: etcd 3.4.23
+    /// and other versions silently omit the deletions of a start revision that it has compacted to.
     revision: i64,
     spool: Arc<Spool>,
     offset: u64,
@@ -147,7 +148,7 @@ impl Watcher {
             }
             self.revision = revision;
         }
-        // The file is reused whenever the reader has caught up.
+        // Write from the start of the temporary file again whenever the reader has caught up.
         if self.spool.unread.fetch_add(1, Ordering::Acquire) == 0 {
             self.offset = 0;
         }

@@ -33,7 +33,7 @@ const TTL_QUERY_TIMEOUT: Duration = Duration::from_millis(400);
 pub(super) enum Stale {
     #[error("the etcd has compacted changes that the keyspace lacks")]
     Compacted,
-    /// A watch does not report changes of users and roles.
+    /// The etcd's users or roles have changed since the snapshot, and a watch does not report such changes.
     #[error("the etcd's users or roles have changed since the snapshot")]
     Users,
     #[error("the import began without --without-users")]
@@ -57,7 +57,7 @@ pub(super) struct Follower<'a> {
     pub(super) feed: Feed,
     /// The changes up to this revision came with the snapshot.
     pub(super) copied: i64,
-    /// The position of the last applied change.
+    /// The position, in the source etcd's history, of the last change that the keyspace has applied.
     pub(super) last: Place,
     /// The revision of the source up to which changes were read.
     pub(super) revision: i64,
@@ -84,7 +84,8 @@ impl Follower<'_> {
         (self.etcd, GiveUpRequest { attempt: self.attempt.0, pieces: self.pieces })
     }
 
-    /// Fails with [`Stale`] if the keyspace has other users and roles than it should.
+    /// Fails with [`Stale`] if the imported users and roles no longer match the etcd's, or if
+    /// `--without-users` now excludes them.
     pub(super) async fn check_users(&self) -> anyhow::Result<()> {
         let why = if !self.attempt.records_users() {
             return Ok(());
@@ -119,7 +120,8 @@ impl Follower<'_> {
             tokio::select! {
                 changes = self.next_changes() => self.apply(changes?).await?,
                 _ = leases.tick() => {
-                    // After an error, the next poll catches up.
+                    // A failure to copy the source's new leases is not fatal, because the next poll catches
+                    // up.
                     if let Err(error) = self.sync_leases(false).await {
                         tracing::debug!(%error, "the leases are polled later");
                         let _ = self.etcd.reconnect().await;
@@ -161,7 +163,7 @@ impl Follower<'_> {
         }
     }
 
-    /// Sends changes in log entries of bounded size.
+    /// Sends the source's changes to the keyspace, in Raft log entries of bounded size.
     pub(super) async fn apply(&mut self, changes: Vec<Change>) -> anyhow::Result<()> {
         if changes.is_empty() {
             return Ok(());
@@ -184,7 +186,8 @@ impl Follower<'_> {
         self.send(FollowRequest { changes: part, ..FollowRequest::default() }).await
     }
 
-    /// Sends changes, and retries until a store has applied them. Duplicates are ignored.
+    /// Sends the source's changes to the keyspace, and retries until a store has applied them. The keyspace
+    /// ignores duplicates.
     async fn send(&mut self, mut request: FollowRequest) -> anyhow::Result<()> {
         request.after = Some(self.last);
         loop {
@@ -225,7 +228,8 @@ impl Follower<'_> {
         }
     }
 
-    /// Grants the new leases. With `all`, also revokes those that have ended, and sets the remaining TTL of the others.
+    /// Grants the source's new leases in the keyspace. With `all`, also revokes those that have ended in the
+    /// source, and sets the remaining TTL of the others.
     pub(super) async fn sync_leases(&mut self, all: bool) -> anyhow::Result<()> {
         let is_wanted = |id| self.tenant.as_ref().is_none_or(|tenant| tenant.has_lease(id));
         let mut found = self.etcd.leases_where(&self.leases, is_wanted).await?;
@@ -268,7 +272,7 @@ impl Follower<'_> {
                 Ok(opened) => return Ok(opened.into_inner().revision),
                 Err(status) if status.code() == Code::Unavailable => {
                     self.reconnect_store().await;
-                    // The call may have succeeded despite the error.
+                    // The call may have opened the keyspace despite the error.
                     if self.store.look(self.name).await?.is_some_and(|found| found.restore.is_none()) {
                         return Ok(self.revision.max(self.last.revision));
                     }

@@ -68,7 +68,7 @@ impl Tenant {
         self.leases.contains(&id)
     }
 
-    /// Drops the leases that were alive `before` and are not `now`.
+    /// Removes from the tenant's leases those that have ended: they are in `before` and not in `now`.
     pub(super) fn drop_ended(&mut self, before: &BTreeMap<i64, i64>, now: &BTreeMap<i64, i64>) {
         self.leases.retain(|id| now.contains_key(id) || !before.contains_key(id));
     }
@@ -82,7 +82,8 @@ pub(super) fn raise(revision: i64) -> Vec<Change> {
     vec![Change { create_revision: revision, version: 1, ..change(0) }, Change { deleted: true, ..change(1) }]
 }
 
-/// Returns the source's revision at the cut-over, if an interrupted import has raised the revision already.
+/// Returns the source's revision at the cut-over, if an interrupted import has already raised the keyspace's
+/// revision above it.
 pub(super) fn raised_from(found: &LookResponse) -> Option<i64> {
     let restore = found.restore.filter(|_| found.last_change_hash == change_hash(MARKER, b"", true))?;
     Some(restore.revision - REVISION_MARGIN)

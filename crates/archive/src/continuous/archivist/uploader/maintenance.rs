@@ -20,12 +20,13 @@ use crate::format::segment::Method;
 /// A new leader whose cached view of the bucket may be stale uploads up to this many revisions a second time,
 /// instead of reading the newest batches of the other stores.
 const OVERLAP_REVISIONS_MAX: i64 = 64;
-/// The longest delay of the first check, so that a store that restarts often still prunes. Also the delay after a failure.
+/// The longest delay of the first check that the uploads are in the bucket. Pruning follows that check, so a
+/// store that restarts often still prunes. Also the delay after a failure.
 const FIRST_CHECK_AFTER: Duration = Duration::from_secs(600);
 /// The rate limit for loading dormant groups, per sampling tick.
 const WOKEN_PER_TICK: usize = 200;
 
-/// The result of a job, with the time at which it began.
+/// The result of a background job of the uploader, with the time at which the job began.
 pub(super) enum Done {
     Refreshed(Instant, Result<BucketView, BucketError>),
     /// A check of the bucket has finished. Includes the Raft positions whose uploads had been confirmed when
@@ -39,14 +40,15 @@ pub(super) enum Done {
 pub(super) struct Maintenance {
     /// The cached summary of the bucket, and the time up to which it reflects every upload.
     bucket_view: Option<(Arc<BucketView>, Instant)>,
-    /// A group waits for a newer bucket view.
+    /// Whether a group's upload waits for a newer bucket view (the cached summary of the bucket).
     wants_refresh: bool,
-    /// The earliest time for the next refresh; `None` while one runs.
+    /// The earliest time for the next refresh of the cached summary of the bucket; `None` while one runs.
     next_refresh: Option<Instant>,
-    /// The time of the next check; `None` while one runs or prunes.
+    /// The time of the next check that the uploads are in the bucket; `None` while a check, or the pruning
+    /// that follows it, runs.
     next_check: Option<Instant>,
     is_indexing: bool,
-    /// The dormant groups that are still to be woken.
+    /// The dormant (unloaded) groups that are still to be opened, so that their leaders can back them up.
     groups_to_wake: Vec<GroupId>,
     /// The time at which the uploader started. It is cleared once every dormant (unloaded) group is known to
     /// be in the bucket or has been opened. Until then, the elapsed time counts as backup lag.
@@ -69,7 +71,8 @@ impl Maintenance {
         }
     }
 
-    /// Returns the progress from which a new leader continues, or `None` if it must wait for a newer bucket view.
+    /// Returns the backup progress from which a group's new leader continues uploading, or `None` if it must
+    /// wait for a newer bucket view (the cached summary of the bucket).
     pub(super) fn progress(&mut self, id: GroupId, group: &Group, revision: i64) -> Option<Progress> {
         let (bucket_view, as_of) = self.bucket_view.as_ref()?;
         let progress = Progress::find(bucket_view, id.0, group.term);
@@ -89,7 +92,8 @@ impl Uploader<'_> {
         self.jobs.spawn(async move { super::Done::Maintained(job.await) });
     }
 
-    /// Starts the jobs that are due.
+    /// Starts the uploader's background jobs that are due, and opens some of the dormant (unloaded) groups
+    /// that need an upload.
     pub(super) fn maintain(&mut self) {
         let (now, window_ms, state) = (Instant::now(), self.archivist.window_ms(), &mut self.maintenance);
         for group in state.groups_to_wake.drain(state.groups_to_wake.len().saturating_sub(WOKEN_PER_TICK)..) {
@@ -139,11 +143,12 @@ impl Uploader<'_> {
         }
     }
 
-    /// The end positions of the confirmed uploads. A check that does not find them in the bucket triggers a repair.
+    /// Returns the Raft position at which each group's confirmed uploads end. If the periodic check of the
+    /// bucket does not find a position, the group is uploaded again.
     fn confirmed(&self) -> Vec<(Leadership, Moment)> {
         let position = |(id, group): (&GroupId, &Group)| {
-            // Skip a group that is due for a full copy. Its backup may begin in segments that are too old for
-            // the check to read.
+            // Skip a group that is due for a full copy. Its backup may begin in segments (runs of uploaded
+            // batches) that are too old for the check of the bucket to read.
             let progress =
                 group.progress.as_ref().filter(|progress| !self.archivist.is_aged(progress.hot_since_ms))?;
             Some((Leadership { group: *id, number: group.leadership }, progress.moment()?))
@@ -204,7 +209,7 @@ impl Uploader<'_> {
             group.is_aged =
                 self.archivist.is_aged(group.progress.as_ref().and_then(|progress| progress.hot_since_ms));
         }
-        // Sampling also drops the groups that were deleted.
+        // Queue all groups for sampling, which also drops the upload state of the groups that were deleted.
         self.pending.extend(self.groups.keys());
     }
 
@@ -223,7 +228,7 @@ impl Uploader<'_> {
         self.maintenance.groups_to_wake = groups_to_wake.into_iter().map(|(group, _)| group).collect();
     }
 
-    /// Prunes, if this store leads the registry.
+    /// Starts pruning expired backup data from the bucket, if this store leads the registry's Raft group.
     fn start_pruning(&mut self, bucket_view: Arc<BucketView>) {
         let Some(registry) =
             self.archivist.node.leads(META_GROUP).then(|| Arc::clone(&self.archivist.registry.borrow()))
