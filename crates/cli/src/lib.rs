@@ -97,7 +97,7 @@ pub struct Cli<S: Args, B: Subcommand> {
     global: Global,
     #[command(subcommand)]
     command: Command<S, B>,
-    /// Logged before the command runs.
+    /// Warnings that are logged before the command runs.
     #[arg(skip)]
     warnings: Vec<String>,
 }
@@ -117,7 +117,7 @@ pub enum LogFormat {
 pub struct Logging<'a> {
     /// The value of `--log`.
     pub filter: Option<&'a str>,
-    /// The command's default filter.
+    /// The command's default log filter.
     pub default: &'static str,
     /// The format of log lines.
     pub format: LogFormat,
@@ -203,7 +203,8 @@ impl Global {
     /// The failpoints of commands with several steps.
     pub(crate) fn failures(&self) -> Arc<Failures> {
         let failures = Failures::new(self.failure_test.is_some());
-        // Without --failure-test, arming is rejected, which is the intended result.
+        // Ignore the error: without `--failure-test`, arming a failpoint is rejected, which is the intended
+        // result.
         let _ = failures.arm(self.failure_test);
         failures
     }

@@ -12,7 +12,8 @@ use std::sync::{Arc, Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// The queue's capacity in bytes. Further lines are dropped.
+/// The capacity, in bytes, of the queue of lines that wait to be written to one output stream. Further lines
+/// are dropped.
 const QUEUED_BYTES_MAX: usize = 1 << 20;
 /// The delay before retrying after `WouldBlock`, which occurs if another process made the stream non-blocking.
 const WOULD_BLOCK_DELAY: Duration = Duration::from_millis(10);
@@ -56,7 +57,7 @@ pub fn install_panic_hook() {
             _ => String::new(),
         };
         stderr().line(&format!("thread '{}' {panic}{trace}", thread.name().unwrap_or("<unnamed>")));
-        // The panic may be about to end the process.
+        // Flush the queued message, because the panic may be about to end the process.
         stderr().flush(Instant::now() + FLUSH_MAX / 10);
     }));
 }
@@ -67,7 +68,8 @@ pub fn tell_panics() {
     install_panic_hook();
 }
 
-/// Writes a prefix of the bytes and returns its length.
+/// A function that, like `write(2)`, writes a prefix of the bytes to the output stream and returns that
+/// prefix's length.
 type Sink = Box<dyn Fn(&[u8]) -> io::Result<usize> + Send + Sync>;
 
 /// A line-oriented output stream that never blocks its callers.
@@ -186,7 +188,8 @@ impl Shared {
                 Ok(()) => {
                     let lost = self.lost.load(Relaxed);
                     if lost > reported {
-                        // The warning goes through the queue, in the configured log format.
+                        // Log the warning instead of writing it directly, so that it is queued like other
+                        // lines and has the configured log format.
                         tracing::warn!(
                             lines = lost - reported,
                             "log lines were lost: the output was blocked or failed"

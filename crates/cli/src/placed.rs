@@ -67,7 +67,7 @@ pub(super) struct Placed {
     /// Whether the keyspace is closed (private).
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     closed: bool,
-    /// The voters on stores that are up.
+    /// The number of the group's voting replicas on stores that are up.
     #[serde(skip_serializing_if = "Option::is_none")]
     replicas_live: Option<u32>,
     #[serde(flatten)]

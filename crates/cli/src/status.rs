@@ -157,7 +157,7 @@ struct ClusterDocument {
     leftovers: Option<u64>,
     /// Current and past health warnings of the contacted store and its replicas.
     troubles: Vec<String>,
-    /// Present if a store has a continuous backup.
+    /// The state of the continuous backup; present only if a store runs one.
     #[serde(skip_serializing_if = "Option::is_none")]
     backup: Option<backup::BackupStatus>,
     #[serde(flatten)]

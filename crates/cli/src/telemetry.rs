@@ -101,7 +101,7 @@ pub fn init(logging: Logging<'_>) -> Result<(), UsageError> {
     let (filter, handle) = reload::Layer::new(filter);
     let lines = fmt::layer()
         .with_writer(outlet::stderr)
-        // Internal errors would be printed with `eprintln!`, which can block or panic.
+        // The logging layer would print its own errors with `eprintln!`, which can block or panic.
         .log_internal_errors(false)
         .with_ansi(false);
     let lines = match logging.format {

@@ -126,7 +126,7 @@ impl GroupRow {
     }
 }
 
-/// The data of one refresh.
+/// The data that `top` shows after one refresh.
 #[derive(Debug, Serialize)]
 struct Page {
     cluster: Hex,
@@ -416,7 +416,7 @@ impl Screen {
 
 impl Drop for Screen {
     fn drop(&mut self) {
-        // This fails only if the terminal is gone.
+        // Leaving the alternate screen fails only if the terminal is gone.
         let _ = put(LEAVE);
     }
 }

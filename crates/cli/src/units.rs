@@ -43,7 +43,7 @@ pub(crate) fn bytes(bytes: u64) -> String {
     }
 }
 
-/// Parses a limit; `none` removes it, which the admin API encodes as 0.
+/// Parses a keyspace limit; `none` removes the limit, which the admin API encodes as 0.
 fn limit(text: &str, parse: impl FnOnce(&str) -> Result<u64, String>) -> Result<u64, String> {
     match text.trim() {
         text if text.eq_ignore_ascii_case("none") => Ok(0),

@@ -20,7 +20,7 @@ use crate::output::{OutputFormat, print_text, table};
 use crate::saved::{Store, addressed};
 use crate::{screen, units};
 
-/// Records per range request.
+/// The number of audit records that each range request reads.
 const PAGE: i64 = 1000;
 
 /// Arguments of `audit`.
@@ -100,7 +100,7 @@ fn calls_table(calls: &[Value], columns: Option<usize>) -> String {
     text.lines().map(|line| screen::clip(line, columns)).collect::<Vec<_>>().join("\n")
 }
 
-/// Prints the calls.
+/// Prints the calls that the audit log has recorded.
 pub(crate) async fn run(args: AuditArgs, global: &Global) -> anyhow::Result<()> {
     let store = Store::connect(global).await?;
     let since = args.since.and_then(|ago| SystemTime::now().checked_sub(ago));

@@ -24,7 +24,7 @@ pub(crate) struct ManArgs {
     dir: PathBuf,
 }
 
-/// Prints the script.
+/// Prints the completion script for a shell.
 pub(crate) fn completions(mut pontoon: Command, args: &CompletionsArgs) -> anyhow::Result<()> {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut pontoon, "pontoon", &mut script);

@@ -45,10 +45,10 @@ impl Sources<'_> {
     }
 }
 
-/// One setting that did not come from the command line.
+/// One flag's setting from the environment or the configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Setting {
-    /// The values; a list in the file has several.
+    /// The flag's values; a list in the configuration file has several.
     pub values: Vec<String>,
     /// The setting's origin for error messages: `PONTOON_NAME`, or `name in FILE`.
     pub source: String,

@@ -77,7 +77,7 @@ pub(crate) fn refuse_if_open(path: &Path, what: &str) -> Result<(), UsageError> 
             "{what} {0} holds a token, and every user of this machine can read it; run `chmod 600 {0}`",
             path.display()
         ))),
-        // The caller's read reports any I/O error.
+        // Ignore an I/O error here. The caller reports it when it reads the file.
         _ => Ok(()),
     }
 }

@@ -15,9 +15,9 @@ use tonic::Code;
 use crate::connect::{Dialer, StoreChannel, refusal};
 use crate::progress::Progress;
 
-/// Keyspaces per request of the stream.
+/// The number of keyspaces in each request of a bulk stream.
 const BATCH: usize = 500;
-/// The timeout of one response.
+/// The timeout for each response from the store while keyspaces are created or deleted.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum number of concurrent per-keyspace calls. Concurrent calls share disk syncs.
 const CONCURRENT_CALLS_MAX: usize = 32;

@@ -17,7 +17,7 @@ use crate::args::config::ENV_PREFIX;
 
 /// Delay before the first restart; doubled each time until the store has run for [`STABLE_UPTIME`].
 const RESTART_DELAY_MIN: Duration = Duration::from_millis(200);
-/// Longest delay before a restart.
+/// The longest delay before a store that exited is restarted.
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(5);
 /// A store that ran for this long has its restart back-off reset.
 const STABLE_UPTIME: Duration = Duration::from_secs(10);
@@ -72,7 +72,7 @@ impl<'a> Children<'a> {
         self.slots.iter().map(|slot| slot.running.as_ref().map(|running| running.pid)).collect()
     }
 
-    /// Whether no process is left.
+    /// Whether no store process is running.
     pub(super) fn none_runs(&self) -> bool {
         self.slots.iter().all(|slot| slot.running.is_none())
     }
@@ -149,7 +149,7 @@ impl<'a> Children<'a> {
         }
     }
 
-    /// Waits until no process is left.
+    /// Waits until all store processes have exited.
     pub(super) async fn all_gone(&mut self) {
         while !self.none_runs() {
             self.next_exit().await;

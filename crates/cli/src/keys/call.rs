@@ -24,7 +24,7 @@ fn kv(channel: StoreChannel) -> KvClient<StoreChannel> {
     KvClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
 }
 
-/// Calls one keyspace.
+/// A client of one keyspace, with failover across the endpoints.
 pub(super) struct KeyspaceClient {
     pub(super) dialer: Dialer,
     endpoints: Vec<Endpoint>,
@@ -81,7 +81,8 @@ impl KeyspaceClient {
         .await
     }
 
-    /// Writes at most once.
+    /// Sends a write to the keyspace, and retries only if it was not executed, so that it takes effect at
+    /// most once.
     pub(super) async fn write<T: Clone, R>(
         &self,
         message: T,

@@ -13,7 +13,7 @@ use super::{Encoding, KeyspaceArgs, NO_MATCH, code};
 use crate::output::{OutputFormat, note, or_dash, table};
 use crate::{Global, units};
 
-/// Versions per request.
+/// The number of key versions that each request fetches.
 const PAGE: usize = 1000;
 /// The number of leading bytes of each value to show, in the table and in JSON.
 const TABLE_VALUE_BYTES: u32 = 40;

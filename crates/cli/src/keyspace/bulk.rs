@@ -24,7 +24,7 @@ mod deletion;
 
 pub(crate) use deletion::{delete, undelete};
 
-/// Names per request. Progress is reported after each response.
+/// The number of keyspace names in each request. Progress is reported after each response.
 const BATCH: usize = 500;
 /// The timeout of one response. It is long because a store may be opening thousands of replicas.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);

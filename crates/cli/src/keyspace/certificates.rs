@@ -159,7 +159,7 @@ pub(crate) async fn of(name: &str, global: &Global) -> anyhow::Result<Vec<Row>> 
     Ok(found.await?.iter().flat_map(rows).collect())
 }
 
-/// Makes a keyspace accept certificates.
+/// Adds client certificates or CAs to those that a keyspace accepts.
 pub(crate) async fn add(request: AddCertificatesRequest, global: &Global) -> anyhow::Result<()> {
     let added = ask_any(global, Retry::Always, async |channel| {
         CredentialsClient::new(channel).add_certificates(request.clone()).await

@@ -91,7 +91,7 @@ struct Credentials {
     endpoints: Vec<String>,
     /// The directory of the files; absent for a Secret.
     dir: Option<PathBuf>,
-    /// The output in the form of `--print`.
+    /// The credentials as text, in the form that `--print` selects.
     text: String,
 }
 
@@ -159,7 +159,7 @@ fn only_certificates(pem: &str) -> String {
     blocks.map(|(base64, _)| format!("-----BEGIN CERTIFICATE-----{base64}{END}\n")).collect()
 }
 
-/// Checks the directory, and returns the certificate that `--renew` replaces.
+/// Checks the output directory against the flags, and returns the certificate in it that `--renew` replaces.
 fn previous(args: &CredentialsArgs, dir: &Path) -> Result<Option<Summary>, UsageError> {
     let file = dir.join(CERTIFICATE);
     if args.print == OutputForm::Secret && !args.renew {

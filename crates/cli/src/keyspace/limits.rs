@@ -104,7 +104,7 @@ pub(crate) struct Limits {
     watches: Option<u64>,
     leases: Option<u64>,
     connections: Option<u64>,
-    /// `gold`, `standard` or `background`.
+    /// The keyspace's service class in fair queueing: `gold`, `standard` or `background`.
     class: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     record_authors: Option<bool>,
@@ -132,7 +132,7 @@ impl From<KeyspaceLimits> for Limits {
     }
 }
 
-/// A keyspace's usage on the store that responded.
+/// A keyspace's use of the resources that its limits apply to, on the store that responded.
 #[derive(Serialize)]
 pub(crate) struct LimitUsage {
     storage_bytes: u64,

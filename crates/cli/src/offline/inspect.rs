@@ -28,7 +28,7 @@ struct GroupDocument {
     group: Option<String>,
     group_id: u64,
     kind: Option<&'static str>,
-    /// The replica's number on this store.
+    /// The number that, together with the store's id, identifies this replica of the group.
     replica: u64,
     term: u64,
     vote: Option<Hex>,

@@ -26,7 +26,7 @@ pub(crate) fn ca_name(ca: &str) -> String {
     format!("pontoon-{ca}")
 }
 
-/// A step of the rotation.
+/// A step of the CA rotation that `pontoon init --rotate-ca` runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Step {
     /// Create new CAs and trust them in addition to the old ones

@@ -59,7 +59,7 @@ pub(crate) struct InitArgs {
 }
 
 impl InitArgs {
-    /// Whether the directory holds a cluster already.
+    /// Whether the flags renew the files of an existing cluster in `--out-dir`, instead of creating new ones.
     fn renews(&self) -> bool {
         self.renew || self.rotate_ca.is_some()
     }
@@ -264,7 +264,7 @@ impl Setup<'_> {
     }
 }
 
-/// Checks the arguments against each other and against the directory.
+/// Checks the arguments of `init` against each other and against the output directory.
 fn check(args: &InitArgs, setup: &Setup<'_>) -> Result<(), UsageError> {
     let (mut names, mut addresses) = (BTreeSet::new(), BTreeSet::new());
     for store in &args.stores {

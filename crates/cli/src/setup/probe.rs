@@ -31,7 +31,7 @@ struct Probed {
     ok: bool,
 }
 
-/// Fails unless the page responds with status 200.
+/// Requests the store's `/livez` or `/readyz`, and fails unless the response has status 200.
 pub(crate) async fn run(args: ProbeArgs, global: &Global) -> anyhow::Result<()> {
     let (listener, page) = (args.metrics_listen, if args.readyz { "/readyz" } else { "/livez" });
     let host = match listener.host() {

@@ -12,7 +12,7 @@ use crate::health::health;
 use crate::paint::{Paint, Tone};
 use crate::status::overview::problem_text;
 
-/// The maximum number of secondary findings, of which only the first sentence is printed.
+/// The maximum number of secondary problems that `explain` lists. It prints only the first sentence of each.
 const ALSO_MAX: usize = 5;
 
 /// Flags of `explain`.

@@ -64,7 +64,8 @@ impl From<FlowPools> for PoolsDocument {
 }
 
 impl FlowDocument {
-    /// Formats a line with the limits, and a table of the pools.
+    /// Formats a line with the flow-control limits, and a table of the token pools for each destination
+    /// store.
     pub(super) fn table(&self, name_of: impl Fn(Hex) -> String) -> String {
         let kib = |bytes: i64| (bytes / 1024).to_string();
         let pools = table(

@@ -9,7 +9,7 @@ use super::connection::{ConnectionDocument, connection_table};
 use super::kind_name;
 use crate::output::{Hex, or_dash, table};
 
-/// `status --group NAME --output json`.
+/// The JSON document that `status --group NAME --output json` prints.
 #[derive(Serialize)]
 pub(super) struct GroupDocument {
     group: String,

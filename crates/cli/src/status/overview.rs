@@ -22,7 +22,8 @@ const BUSIEST_MAX: usize = 3;
 /// Formats the overview.
 pub(super) fn page(health: &HealthResponse, problems: &[Problem], paint: Paint) -> String {
     let (verdict, groups) = (verdict(problems, paint), groups(health, paint));
-    // Five more lines: two blank ones, the table's header and last line, and the shell prompt.
+    // Besides the summary and the groups, reserve five lines: two blank ones, the store table's header and
+    // last line, and the shell prompt.
     let others = verdict.lines().count() + groups.lines().count() + 5;
     let stores = stores(health, ROWS.saturating_sub(others).clamp(1, STORES_MAX));
     format!("{verdict}\n\n{stores}\n\n{groups}")

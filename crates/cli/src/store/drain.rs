@@ -32,9 +32,9 @@ pub(crate) struct DrainArgs {
 #[derive(Serialize)]
 struct Drained {
     name: String,
-    /// `draining`, `drained` or `member`.
+    /// The store's state: `draining`, `drained` or `member`.
     state: &'static str,
-    /// The replicas that cannot move.
+    /// The number of replicas that cannot move off the drained store.
     #[serde(skip_serializing_if = "Option::is_none")]
     replicas_left: Option<u64>,
 }

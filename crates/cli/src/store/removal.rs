@@ -70,7 +70,7 @@ pub(crate) struct MovesArgs {
 struct Removed {
     store: Hex,
     name: String,
-    /// `left`, `kicked`, or with --detach `leaving`.
+    /// The removed store's state: `left`, `kicked`, or with --detach `leaving`.
     state: &'static str,
 }
 
@@ -191,7 +191,7 @@ async fn wait_until_gone(name: &str, store: u64, wait: Duration, global: &Global
 #[derive(Default)]
 struct RemovalProgress {
     bar: Progress,
-    /// The highest replica count seen.
+    /// The highest number of replicas seen remaining on the store, which is the progress bar's total.
     total: u64,
     remaining: Option<u64>,
 }

@@ -65,7 +65,7 @@ fn totals(health: &HealthResponse, page: &Page) -> String {
     format!("{} groups{leaderless}; {}; {}", page.groups_total, of("write"), of("read"))
 }
 
-/// Builds the page, with at most `rows` lines.
+/// Builds the lines of `top`'s screen, at most `rows` of them.
 pub(super) fn lines(
     health: &HealthResponse,
     problems: &[Problem],

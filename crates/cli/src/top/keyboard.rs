@@ -8,7 +8,7 @@ use std::io::{IsTerminal as _, Read as _};
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
-/// A key.
+/// A key that the user pressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Key {
     Char(char),
@@ -68,7 +68,7 @@ impl Keyboard {
 impl Drop for Keyboard {
     fn drop(&mut self) {
         if let Some(before) = &self.before {
-            // The terminal is gone if this fails.
+            // Restoring the terminal's settings fails only if the terminal is gone.
             let _ = tcsetattr(std::io::stdin(), OptionalActions::Now, before);
         }
     }

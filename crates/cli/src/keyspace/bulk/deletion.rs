@@ -36,7 +36,7 @@ struct Ids {
 /// The action for one entry of the `--from` list.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
-    /// Change the keyspace with this id.
+    /// Delete or undelete the keyspace with this id.
     ById(u64),
     /// Delete the live keyspace of this name, if there is one.
     ByName,
@@ -83,12 +83,12 @@ fn undeletion_step(id: Option<u64>, ids: &Ids) -> Step {
     }
 }
 
-/// The entries of a list, grouped by the action that they need.
+/// The entries of a `--from` list of keyspaces, grouped by the action that they need.
 #[derive(Default)]
 struct Plan {
     by_id: Vec<(String, u64)>,
     by_name: Vec<String>,
-    /// The outcomes of the entries that need no call.
+    /// The outcomes of the list entries that need no call to a store, because they are unchanged or refused.
     settled: Vec<KeyspaceOutcome>,
 }
 

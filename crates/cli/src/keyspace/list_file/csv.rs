@@ -86,7 +86,7 @@ enum Column {
     /// A column to skip: its title starts with `#`, or it is the untitled index that pandas and R save as the
     /// first column.
     Ignored,
-    /// Padding without a title, which must be empty.
+    /// A padding column without a title. Its cells must be empty.
     Untitled,
 }
 

@@ -9,7 +9,8 @@ use crate::keyspace::settings::retention;
 use crate::placed::hex_id;
 use crate::units;
 
-/// A keyspace of a list. An absent setting takes the value of the command's flag.
+/// One keyspace in the file of `--from`. A setting that the entry lacks takes the value of the command's
+/// flag.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Entry {
     pub(crate) name: String,
@@ -70,7 +71,7 @@ impl Entry {
         Ok(Self { name, ..Self::default() })
     }
 
-    /// Sets the setting with this canonical name.
+    /// Parses `value` into one of the entry's keyspace settings. `setting` is the setting's canonical name.
     pub(super) fn set(&mut self, setting: &str, value: &str) -> Result<(), String> {
         self.parse(setting, value.trim()).map_err(|why| format!("{setting} is {value:?}: {why}"))
     }
