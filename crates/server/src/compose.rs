@@ -116,7 +116,7 @@ struct StartupSteps {
 }
 
 impl Store {
-    /// Starts everything but the replicas.
+    /// Starts all of the store's components, but opens none of its Raft replicas.
     fn start(
         config: Config,
         opened: Opened,
@@ -212,7 +212,7 @@ impl Store {
         self.spawn(async { drop(task.await) });
     }
 
-    /// Spawns a task that handles shutdown itself.
+    /// Spawns a task that is not cancelled at shutdown, and so must detect the shutdown and exit by itself.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         // Box the task, so that the spawning code is compiled only once.
         let task: BoxFuture<'static, ()> = Box::pin(task);
@@ -553,8 +553,8 @@ impl Store {
             tokio::task::spawn_blocking(move || drop(engine)).await
         };
         if let End::Failed(_) = end {
-            // Closing may hang on the failed component, so it has a timeout. Abandoning it is safe: the next
-            // start recovers as after a crash.
+            // Closing the node and the engine may hang on the failed component, so it has a timeout.
+            // Abandoning it is safe: the next start recovers as after a crash.
             let _ = tokio::time::timeout(DRAIN_TIMEOUT, close).await;
         } else {
             close.await?;
@@ -632,7 +632,8 @@ async fn open_meta(
     let node = node.clone();
     let opened = tokio::task::spawn_blocking(move || match joining {
         Some(own) => node.join_group(META_GROUP, own, Box::new(machine)),
-        // An existing log's configuration takes precedence over the initial voters.
+        // If the replica's Raft log already exists, its membership takes precedence over the initial voters
+        // in `founders`.
         None => node.open_group(META_GROUP, &founders, Box::new(machine)),
     });
     opened.await?.map_err(wrong_state)

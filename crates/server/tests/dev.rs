@@ -158,7 +158,7 @@ fn a_store_may_die_while_keyspaces_are_made() {
     let killer = std::thread::spawn(move || {
         let began = Instant::now();
         let read = |name: &str| std::fs::read_to_string(home.join(name)).unwrap_or_default();
-        // Wait until the first new group has started an election on that store.
+        // Wait until the first new keyspace has started an election on the store `n1`.
         while !read("n1.log").contains("leadership group=2 ") && began.elapsed() < PATIENCE {
             std::thread::sleep(Duration::from_millis(2));
         }

@@ -209,7 +209,8 @@ pub(super) struct Opened {
 }
 
 impl Opened {
-    /// Opens the rest of the data directory, and determines the advertised peer address.
+    /// Opens the parts of the data directory other than the Raft log, and determines the advertised peer
+    /// address.
     pub(super) async fn new(
         config: &mut Config,
         log: LogStore,
@@ -310,7 +311,8 @@ impl Opened {
         Ok(())
     }
 
-    /// Initialises a new store. The header is written last, so after a crash the directory is initialised again.
+    /// Initialises a new store's data directory. The Raft log's header is written last, so after a crash the
+    /// directory is initialised again.
     fn initialize(config: &Config, log: &LogStore) -> anyhow::Result<(Header, Registry)> {
         super::placement::check_empty(config)?;
         let bootstrap = config.bootstrap()?;

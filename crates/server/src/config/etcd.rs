@@ -40,7 +40,8 @@ pub(crate) struct EtcdArgs {
     #[arg(long, hide = true)]
     etcd_url_scheme: Vec<String>,
 
-    /// The warnings of [`translate`], which runs before logging is set up.
+    /// The warnings from the translation of etcd's flags ([`translate`]). They are kept here because it runs
+    /// before logging is set up.
     #[arg(long, hide = true)]
     etcd_warning: Vec<String>,
 }
@@ -63,7 +64,8 @@ fn txn_ops(text: &str) -> Result<usize, String> {
         .ok_or_else(|| "it must be a number, 128 or more".into())
 }
 
-/// Checks these flags against the others, and logs the warnings of the translation.
+/// Checks the etcd-compatibility flags against the other flags of `serve`, and logs the warnings from
+/// translating etcd's spellings.
 pub(super) fn check(args: &ServeArgs) -> Result<(), UsageError> {
     // The response budget must fit two values of the maximum size, which a put or a watch event with
     // `prev_kv` returns.
@@ -191,7 +193,7 @@ fn joined(flag: &str, value: &OsStr) -> OsString {
 
 #[derive(Default)]
 struct Translated {
-    /// Pontoon's flags, with their values.
+    /// The flags of `pontoon serve` that etcd's flags were translated into, with their values.
     flags: Vec<(String, OsString)>,
     needs_client_auth: bool,
     /// `FLAG=SCHEME` for each etcd-style URL, to be checked against the TLS settings later.

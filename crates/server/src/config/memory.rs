@@ -7,13 +7,14 @@ use clap::Args;
 use pontoon_cli::units;
 use pontoon_kv::EngineOptions;
 
-/// The default budget is the memory that the process may use divided by this.
+/// The default `--memory-budget` is the memory that the process may use, divided by this number.
 const DEFAULT_DIVISOR: u64 = 8;
 
-/// The largest default. The kernel's page cache holds the files too, so a larger cache saves little.
+/// The largest default `--memory-budget`. The kernel's page cache holds the engine's files too, so a larger
+/// cache saves little.
 const DEFAULT_MAX: u64 = 512 << 20;
 
-/// The default if the machine does not report its memory.
+/// The default `--memory-budget` if the machine does not report its memory.
 const DEFAULT_UNKNOWN: u64 = 128 << 20;
 
 #[derive(Args, Clone, Debug)]
@@ -25,7 +26,7 @@ pub(crate) struct MemoryArgs {
 }
 
 impl MemoryArgs {
-    /// The budget in bytes.
+    /// The memory budget for the page cache and write buffers of all keyspaces, in bytes.
     pub(crate) fn budget(&self) -> u64 {
         self.memory_budget.unwrap_or_else(|| default_budget(Path::new("/")))
     }
@@ -70,7 +71,7 @@ fn cgroup_limits(root: &Path) -> Vec<u64> {
             _ => continue,
         };
         for group in Path::new(path.trim_start_matches('/')).ancestors() {
-            // A file without a limit holds "max".
+            // The file of a cgroup without a memory limit holds "max", which does not parse and is skipped.
             let limit = |file| {
                 fs::read_to_string(root.join(mount).join(group).join(file)).ok()?.trim().parse::<u64>().ok()
             };

@@ -21,7 +21,7 @@ use crate::cluster::PATIENCE;
 /// How long a stream must stay idle when no further response is expected.
 const QUIET: Duration = Duration::from_millis(400);
 
-/// An open stream.
+/// An open gRPC stream of a script, with both its directions.
 struct Stream {
     requests: mpsc::Sender<DynamicMessage>,
     answers: Streaming<DynamicMessage>,
@@ -192,7 +192,7 @@ fn show(mut message: DynamicMessage, hidden: &[String]) -> Vec<String> {
         for value in values {
             let mut alone = DynamicMessage::new(message.descriptor());
             alone.set_field(&field, value);
-            // All ids are normalized to 1, so omit them for readability.
+            // The cluster id, member id and Raft term are all normalized to 1, so omit them for readability.
             let line = text(&alone);
             lines.push(
                 line.replace("cluster_id:1,member_id:1,", "")

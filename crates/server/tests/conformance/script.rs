@@ -16,12 +16,12 @@
 
 use std::fmt;
 
-/// One request.
+/// One request of a conformance script, with its recorded response.
 #[derive(Debug, Default)]
 pub(crate) struct Case {
     /// The line number, starting at 1.
     pub(crate) line: usize,
-    /// The whole line, without the `>`.
+    /// The request's whole line in the script, without the leading `>`.
     pub(crate) call: String,
     pub(crate) method: String,
     pub(crate) hidden: Vec<String>,

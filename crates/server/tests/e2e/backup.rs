@@ -97,7 +97,7 @@ async fn backup_and_restore_survive_a_crash_at_each_step() {
         let (code, _, error) = run(&cluster, &["restore", shown]);
         assert!(code == Some(2) && error.contains("not complete"), "{point}: {error}");
     }
-    // One keyspace requires a login.
+    // Without `--user` the backup fails, because one keyspace requires a login.
     let (code, _, error) = run(&cluster, &["backup", shown]);
     assert!(code == Some(1) && error.contains("zz-guarded") && error.contains("run it again"), "{error}");
     let dies = DriverStep::WriteManifest.before().to_string();
@@ -123,7 +123,7 @@ async fn backup_and_restore_survive_a_crash_at_each_step() {
         cluster.kill(i);
     }
 
-    // Corruption is detected before anything is created.
+    // A restore detects a corrupt backup before it creates any keyspace or log.
     let other = Cluster::start(1, &[]);
     other.leader(&[0]).await;
     let tenant =

@@ -16,7 +16,7 @@ use tonic::transport::{Channel, Endpoint};
 /// The timeout of every wait, generous enough for a loaded machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
-/// One store.
+/// One store of a test cluster: its ports, its data directory and its process.
 pub(crate) struct Store {
     pub(crate) name: String,
     pub(crate) client: u16,
@@ -118,7 +118,7 @@ impl Cluster {
         cluster
     }
 
-    /// Chooses ports and directories.
+    /// Chooses the ports and directories of `n` stores, without starting them.
     pub(crate) fn new(n: usize, extra: &[&str]) -> Self {
         let ports = free_ports(2 * n);
         let directory = tempfile::tempdir().expect("a directory");
@@ -287,7 +287,7 @@ impl Cluster {
         self.directory.path().join(name)
     }
 
-    /// Whether the process runs.
+    /// Whether the process of store `i` is running.
     pub(crate) fn runs(&mut self, i: usize) -> bool {
         self.stores[i].child.as_mut().is_some_and(|c| c.try_wait().expect("waits").is_none())
     }

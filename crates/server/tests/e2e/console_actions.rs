@@ -188,7 +188,7 @@ async fn restores_and_rewinds_use_the_own_backup_and_the_callers_role() {
     let shop = |words: &[&str]| pontoon(&cluster, &admin, &[words, &["--keyspace=shop"]].concat());
     let id_of =
         |name: &str| expect(200, ask(port, &format!("keyspace?keyspace={name}"), &admin))["id"].clone();
-    // Revisions 2 to 5.
+    // These puts create revisions 2 to 5 of the keyspace `shop`.
     for (key, value) in [("a", "good"), ("b", "good"), ("a", "bad"), ("b", "bad")] {
         shop(&["put", key, value]);
     }
@@ -209,7 +209,8 @@ async fn restores_and_rewinds_use_the_own_backup_and_the_callers_role() {
     assert_eq!(pontoon(&cluster, &admin, &["get", "a", "--keyspace=copy"]), "good\n");
     assert_eq!(expect(200, ask(port, "keyspace?keyspace=copy", &admin))["closed"], true);
     expect(409, post(port, "keyspace/restore", &olga, &restore));
-    // The backup knows the deleted `cafe` only as open. The live keyspace of that name decides.
+    // In the backup, the deleted keyspace `cafe` is always open (public). The live keyspace of that name
+    // decides whether a restored copy is closed.
     pontoon(&cluster, &admin, &["keyspace", "create", "cafe"]);
     pontoon(&cluster, &admin, &["put", "a", "old", "--keyspace=cafe"]);
     let restore = json!({"from": "cafe", "name": "cafe-open", "at": {"revision": 2}});

@@ -81,7 +81,8 @@ fn play_of(step: DriverStep) -> Option<Play> {
         S::ClaimKeyspace | S::FillKeyspace => Play::Restore,
         S::GiveUpRestore | S::DeleteUnfinished => Play::RestoreAgain,
         S::SaveGroup | S::WriteManifest | S::RestoreGroup => Play::Backup,
-        // `recover apply` writes this in the same batch as `RecoverRegistry`, so it is not a separate step.
+        // `recover apply` writes the record of the recovery in the same batch as `RecoverRegistry`, so no
+        // crash can fall between the two.
         S::RecordRecovery => return None,
     })
 }
@@ -115,7 +116,7 @@ impl Stage {
         self.point = Some(point);
         self.deaths = 0;
         for i in self.wanted.clone() {
-            // The store may still be starting.
+            // Retry arming the crash point, because the store may still be starting.
             let name = point.to_string();
             self.until("it can be told", |stage| stage.try_at(i, &["failure-test", &name]).is_ok()).await;
         }
@@ -123,7 +124,8 @@ impl Stage {
 
     /// Waits until at least one store has died, and disarms the crash point.
     async fn disarm(&mut self) {
-        // The step's effect may be visible before the process has exited.
+        // Wait for the crash: the effect of the step at the crash point may be visible before the process has
+        // exited.
         self.until("somebody has died", |stage| stage.deaths > 0).await;
         // Other stores may not have reached the point yet. A store that dies before it is disarmed restarts unarmed.
         for i in self.wanted.clone() {
@@ -187,7 +189,7 @@ impl Stage {
         Ok(serde_json::from_slice(&output.stdout).unwrap_or_default())
     }
 
-    /// Whether the registry shows no moves in progress, and exactly these members.
+    /// Whether the registry shows no replica moves in progress, and exactly these stores as members.
     fn is_at_rest(&self, members: &[usize]) -> bool {
         let Ok(list) = self.try_any(&["store", "list"]) else { return false };
         let Ok(moves) = self.try_any(&["moves"]) else { return false };
@@ -230,7 +232,7 @@ impl Stage {
         self.arm(point).await;
         self.going = Some((i, code));
         let stay: Vec<_> = self.wanted.iter().copied().filter(|s| *s != i).collect();
-        // The store that serves the command may die before or after it has executed it.
+        // Repeat the removal command, because the store that serves it may die before or after executing it.
         self.until("it is to go", |stage| {
             let asked = if command[0] == "leave" { stage.try_at(i, command) } else { stage.try_any(command) };
             // A store that has just started may have an incomplete store list, so all stores must confirm the removal.
@@ -284,7 +286,8 @@ fn nothing_left(dir: &Path, groups: &[u64]) {
     let engine = Engine::open(&dir.join("kv"), &EngineOptions::default()).expect("opens");
     let mut states: Vec<_> = engine.groups().expect("lists").into_iter().map(|g| g.0).collect();
     states.sort_unstable();
-    // A state that was not synced may be missing, because it is rebuilt from its log.
+    // A group's state may be missing from the engine if it was not synced, because the store rebuilds it from
+    // the Raft log.
     assert!(states.iter().all(|g| groups.contains(g)), "{}: {states:?}", dir.display());
 }
 
@@ -351,7 +354,8 @@ async fn group_creation_and_deletion_survive_a_crash_at_each_step() {
             })
             .await;
         if creates {
-            // Each store eventually opens its replica.
+            // Each store eventually opens its replica of the new group, so one of them reaches the crash
+            // point.
             stage.until("somebody has died", |stage| stage.deaths > 0).await;
             stage.until("it is led", |stage| stage.try_any(&["take-leadership", &name]).is_ok()).await;
             stage.disarm().await;
@@ -490,7 +494,8 @@ impl Stage {
                 if found.is_ok_and(|found| done(&found.into_inner().members)) {
                     return;
                 }
-                // The store may be dead, or may report that the change was already made.
+                // Ignore the result: the store may be dead, or may report that the membership change was
+                // already made.
                 let _ = tokio::time::timeout(Duration::from_secs(5), call(client)).await;
             }
             assert!(start.elapsed() < PATIENCE, "{:?}", self.point);

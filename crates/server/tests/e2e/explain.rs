@@ -66,7 +66,7 @@ async fn the_cause_is_found_whatever_happens() {
     assert!(code == 0 && said.starts_with("tenant takes writes"), "{said}");
     assert_eq!(pontoon(&cluster, &["explain", "nobody"]).0, 1);
 
-    // Four such values fill the quota, which also counts old versions.
+    // Four values of this size fill the keyspace's quota, which also counts a key's old versions.
     let large = "x".repeat(100_000);
     while on(&["put", "large", &large]).0 == 0 {}
     let full = becomes(&cluster, &["status", "--check"], 4, "the keyspace tenant is full").await;

@@ -70,7 +70,7 @@ async fn crash_points(points: &[(&str, bool)]) {
         let asked = clients.into_iter().map(|mut kv| {
             tokio::spawn(async move {
                 let put = PutRequest { key: "asked".into(), ..PutRequest::default() };
-                // The put's outcome is irrelevant.
+                // Ignore the result: the put serves only to trigger the crash point.
                 let _ = kv.put(put).await;
             })
         });

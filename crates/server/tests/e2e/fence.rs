@@ -80,12 +80,13 @@ async fn a_wiped_store_is_refused_and_the_others_go_on() {
     cluster.kill(victim);
     std::fs::remove_dir_all(cluster.data_dir(victim)).expect("removed");
     for _ in 0..2 {
-        // The second start is rejected by the record in the store's own directory.
+        // Start the wiped store twice. The peers reject the first start, and the record of that rejection in
+        // the store's own directory rejects the second.
         cluster.spawn(victim);
         refused(&mut cluster, victim, "not the one that the store ran on");
         load.progress(50).await;
     }
-    // The store exits at the first refusal, so the other peer may never have seen it.
+    // The wiped store exits as soon as one peer rejects it, so the other peer may never have seen it.
     let states: Vec<_> = others.iter().map(|other| state_of(&cluster, *other, victim)).collect();
     assert!(states.iter().any(|(state, why)| state == "fenced" && why.contains("lineage")), "{states:?}");
     assert_eq!(state_of(&cluster, others[0], others[1]), ("member".to_owned(), String::new()));
@@ -137,7 +138,7 @@ async fn an_older_copy_is_refused_and_the_right_directory_is_taken() {
     cluster.spawn(victim);
     refused(&mut cluster, victim, "its data directory is a copy");
     load.progress(50).await;
-    // Put the correct directory back.
+    // Put the store's up-to-date data directory back in place of the stale copy.
     replace(cluster.data_dir(victim), &right);
     cluster.restart(victim);
     load.progress(50).await;
@@ -235,12 +236,13 @@ async fn a_new_cluster_needs_all_stores_once_and_then_a_majority() {
             cluster.log(i)
         );
     }
-    // The waiting store listens, and returns an error that etcd clients understand.
+    // A store that still waits for a peer listens for clients, and returns an error that etcd clients
+    // understand.
     cluster.wait_ready(0);
     let early = PutRequest { key: "w/early".into(), ..PutRequest::default() };
     let early = cluster.kv(0).await.put(early).await.expect_err("nobody leads");
     assert_eq!((early.code(), early.message()), (tonic::Code::Unavailable, "etcdserver: no leader"));
-    // It also handles SIGTERM while it waits.
+    // A store also handles SIGTERM while it waits for a peer.
     cluster.signal(1, "TERM");
     assert_eq!(cluster.wait_exit(1), Some(0));
     cluster.spawn(1);

@@ -123,7 +123,7 @@ async fn gzip_and_stream_deadlines_work_directly_and_forwarded() {
         let found = cluster.kv(store).await.range(get).await.expect("reads").into_inner();
         assert_eq!(found.kvs[0].value, put_of(bytes).value);
 
-        // Limits apply to the uncompressed size.
+        // Message size limits apply to the uncompressed size.
         let reply = call(&cluster, store, PUT, &[one, GZIP], gzipped(&put_of(3 << 20))).await;
         assert!(reply.status.message().contains("larger than max"), "{reply:?}");
 
@@ -211,7 +211,7 @@ async fn an_unparsable_authority_means_the_default_keyspace() {
     }
 }
 
-/// A chain of `count` transactions around one put.
+/// Builds `count` nested transactions, with one put in the innermost.
 fn chain(count: usize) -> TxnRequest {
     let around = |op| TxnRequest { success: vec![RequestOp { request: Some(op) }], ..TxnRequest::default() };
     (1..count).fold(around(Op::RequestPut(put_of(1))), |inner, _| around(Op::RequestTxn(inner)))

@@ -70,7 +70,7 @@ async fn a_store_whose_engine_has_failed_restarts_until_it_works() {
     assert!(troubles.contains("started itself anew") && troubles.contains("engine has failed"), "{troubles}");
 }
 
-/// Applies a forged entry to a state, in place of the log's entry at that index.
+/// Applies a forged put to the state machine in the directory `kv`, in place of the Raft log's next entry.
 fn falsify(kv: &Path) {
     let engine = Engine::open(kv, &EngineOptions::default()).expect("opens");
     let mut machine = engine.open_keyspace(DEFAULT).expect("opens");

@@ -221,7 +221,8 @@ async fn a_new_keyspace_is_found_through_every_store_at_once() {
             put.await.expect("no panic").unwrap_or_else(|status| panic!("{name} at store {i}: {status:?}"));
         }
     }
-    // A store that missed the creation checks the registry before it reports the keyspace as unknown.
+    // A store that missed a keyspace's creation checks the cluster's registry before it reports the keyspace
+    // as unknown.
     for n in 0..3 {
         cluster.signal(2, "STOP");
         let name = format!("unheard{n}");
@@ -270,7 +271,7 @@ async fn many_requests_for_unknown_keyspaces_are_rejected() {
             })
         })
         .collect();
-    // Requests to existing keyspaces still succeed meanwhile.
+    // Requests to existing keyspaces still succeed during the flood of requests to nonexistent ones.
     for n in 0..20 {
         cluster.put(1, &format!("k{n}"), "v").await;
     }
@@ -330,7 +331,7 @@ async fn bulk_commands_create_describe_and_delete_keyspaces_idempotently() {
     assert_eq!(described["keyspaces"].as_array().map(Vec::len), Some(KEYSPACES + 1));
     let one = &described["keyspaces"][0];
     assert_eq!((&one["name"], &one["limits"]["watches"]), (&"one".into(), &10.into()), "{one}");
-    // The output of `describe` is valid input for `create`, which finds nothing new in it.
+    // The output of `describe` is valid input for `create`, which reports every keyspace in it as unchanged.
     let again = directory.path().join("again.json");
     std::fs::write(&again, described.to_string()).expect("writes");
     let (code, made, err) = run(&["keyspace", "create", "--from", again.to_str().expect("UTF-8")]);

@@ -358,7 +358,8 @@ async fn three_api_servers_share_a_cluster_and_see_nothing_of_each_other() {
         async { play(ApiServer::new(&cluster, "k8s-c", 2).await, 3).await },
     );
     assert!(a.revision != b.revision && b.revision != c.revision, "they went different ways");
-    // Eighteen compactions of other keyspaces did not affect this one: every revision can still be read and watched from.
+    // Eighteen compactions of other keyspaces did not affect the idle keyspace: each of its revisions can
+    // still be read and watched from.
     for revision in 1..=quiet.revision {
         let range = RangeRequest {
             key: PREFIX.into(),

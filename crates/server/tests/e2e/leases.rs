@@ -89,7 +89,8 @@ async fn leases_outlive_their_leader_and_end_in_time() {
         assert_eq!(ttl, 3, "the lease ended early");
         assert!(is_there(&cluster, others[1], 10).await || last.elapsed() > Duration::from_secs(3));
     }
-    // The other lease expires and its key is deleted. Leases with a long TTL remain, also across a restart of all stores.
+    // Lease 11, which gets no keep-alives, expires and its key is deleted. Leases with a long TTL remain,
+    // also across a restart of all stores.
     let start = Instant::now();
     while is_there(&cluster, others[0], 11).await {
         assert!(start.elapsed() < PATIENCE, "a lease never ended");

@@ -62,12 +62,12 @@ struct Held {
     until: Instant,
 }
 
-/// A lease that is no longer renewed.
+/// A lease that the test has stopped renewing, so that it must expire.
 struct Abandoned {
     key: String,
     /// The time just before the last acknowledged renewal was sent.
     sent: Instant,
-    /// The time of that renewal's response.
+    /// The time of the response to the last acknowledged renewal.
     answered: Instant,
     /// The time when the lease's key was first seen to be deleted.
     gone: Option<Instant>,
@@ -227,7 +227,8 @@ async fn compete(world: Arc<World>, number: i64) {
         let id = 1_000_000_000 * (number + 1) + round;
         let lock = format!("lock{}", (number + round).unsigned_abs() as usize % LOCKS);
         if hold(&world, store, &lock, id).await.is_err() {
-            // If this client's key is still in a wait queue, later waiters block until its lease expires.
+            // Fail over to the next store. If this client's key is still in the lock's wait queue, later
+            // waiters block until its lease expires.
             store += 1;
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -412,7 +413,8 @@ fn held_twice(history: &[Event], held: &[Held]) -> Vec<String> {
     violations
 }
 
-/// Returns the latest time by which a lease must expire. A fault before that time restarts the period from the fault's end.
+/// Returns the latest time by which a lease whose last renewal was acknowledged at `answered` must expire. A
+/// fault before that time restarts the expiry period from the fault's end.
 fn due(answered: Instant, faults: &[(Instant, Instant)]) -> Instant {
     let allowed = TTL + 2 * ELECTION_TIMEOUT + SLACK;
     let mut due = answered + allowed;

@@ -113,7 +113,7 @@ async fn new_watches_wait_for_the_next_leader() {
     cluster.put(others[0], "a", "1").await;
     cluster.kill(leader);
     let began = Instant::now();
-    // Spread the requests over the time that an election takes.
+    // Spread the watch requests over the time that the election of a new leader takes.
     for n in 0..40 {
         if let Err(status) = watch(&cluster, others[n % 2], "a").await {
             panic!("{status} {:?} after the leader's end", began.elapsed());

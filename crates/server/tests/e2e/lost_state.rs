@@ -90,7 +90,8 @@ async fn damaged_state_is_fetched_from_the_other_stores() {
         cluster.kill(victim);
         damage(cluster.data_dir(victim));
         cluster.restart(victim);
-        // An immediate read is forwarded or waits. It is never served from an empty state.
+        // A read right after the restart is forwarded to another store, or waits. It is never served from the
+        // empty state that replaces the damaged one.
         let found = cluster.range(victim, "small/", false).await;
         assert_eq!(found.kvs.len(), round + 1, "{what}");
         cluster.equal_hashes().await;

@@ -274,7 +274,7 @@ async fn a_store_that_runs_is_kicked_by_its_address_and_stops() {
     assert_eq!(cluster.wait_exit(victim), Some(2), "{}", cluster.log(victim));
     cluster.spawn(victim);
     assert_eq!(cluster.wait_exit(victim), Some(2), "it starts again");
-    // Repeating the request has no further effect.
+    // Kicking the same store again has no further effect.
     let name = cluster.stores[victim].name.clone();
     assert_eq!(json(&cluster, others[1], &["kick", &name])["state"], "kicked");
     let acknowledged = load.end().await;
@@ -484,7 +484,7 @@ async fn a_store_that_comes_back_at_another_address_is_found() {
         list["stores"].as_array().expect("a list").iter().any(|s| s["address"] == address.as_str())
     })
     .await;
-    // The store is a full voter: a quorum that depends on it works.
+    // At its new address the store is still a voter: a quorum that depends on it commits a write.
     cluster.kill(0);
     cluster.put(1, "w/c", "3").await;
 }

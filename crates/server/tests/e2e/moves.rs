@@ -52,7 +52,7 @@ async fn files_of_etcd_come_in_and_go_out_with_the_same_hash() {
         assert_eq!(leases(&was), leases(&is));
     }
 
-    // etcdctl can save such a file too, and etcd's own tools can read it.
+    // etcdctl can also save a keyspace in etcd's snapshot format, and etcd's own tools can read the file.
     if !etcdctl::available() {
         return;
     }
@@ -74,7 +74,7 @@ async fn files_of_etcd_come_in_and_go_out_with_the_same_hash() {
     assert!(out.contains("revision 2"), "{out}");
 }
 
-/// Starts an import whose prompt is never answered.
+/// Starts an import that never cuts over, because its prompt for the cut-over is never answered.
 fn begin_import(to: &Cluster, from: &str) -> Child {
     Command::new(env!("CARGO_BIN_EXE_pontoon"))
         .args(["keyspace", "import", "copy", "--from", from, "--endpoints", &to.endpoint(0)])
@@ -233,7 +233,7 @@ async fn an_import_keeps_lease_ttls_and_authenticates_to_etcd() {
     assert!(!out.contains("copy"), "{out}");
     let (code, out, err) = import(&["--etcd-cacert", &ca, "--etcd-user", "root:secret"]);
     assert_eq!(code, Some(0), "{out}{err}");
-    // The TTL is reported in whole seconds.
+    // Allow one second of rounding, because the TTL is reported in whole seconds.
     let after = seconds_left(LeaseClient::new(cluster.channel(0).await), "copy").await;
     assert!(after <= before + 1, "{before} s were left, and now {after} s are");
 }
@@ -253,7 +253,7 @@ async fn an_etcd_is_kept_up_to_date() {
         }
         let put = PutRequest { key: "leased".into(), lease: 7, ..PutRequest::default() };
         cluster.kv(0).await.put(put).await.expect("written");
-        // More keys than the limit on operations in a transaction.
+        // Delete more keys in one range than a transaction may have operations.
         let range =
             DeleteRangeRequest { key: "k".into(), range_end: "k18".into(), ..DeleteRangeRequest::default() };
         cluster.kv(0).await.delete_range(range).await.expect("deleted");

@@ -104,7 +104,7 @@ async fn a_stopped_cluster_is_inspected_and_checked() {
     assert!([&named["name"], &named["other_name"]].contains(&&Value::from("n3")), "{named}");
 }
 
-/// Returns a term that one of the two stores has recorded as its own.
+/// Returns a term in which one of the two stores recorded that it was the leader.
 fn led_term(a: &Path, b: &Path) -> Term {
     let histories = [a, b].map(|dir| {
         let mut records = StoreRecords::read(&dir.join("log"), &[]).expect("a good store");
@@ -141,7 +141,8 @@ fn an_invalid_directory_is_rejected() {
     }
     assert_eq!(std::fs::read_dir(dir.path()).expect("readable").count(), 0);
 
-    // A complete store with a corrupt journal gets the same error as at startup.
+    // The offline commands report the same error for a store with a corrupt Raft log as the store does at
+    // startup.
     let log = dir.path().join("log");
     let (store, _) = LogStore::open(&log, Options::default()).expect("a new store");
     let (done, written) = std::sync::mpsc::channel();

@@ -98,7 +98,8 @@ async fn every_caller_must_log_in_once_an_admin_exists() {
     refused(&run(0, &owner, &["keyspace", "describe", "none"]), "there is no keyspace \"none\"");
     refused(&run(0, &owner, &["status"]), "this call needs a viewer");
 
-    // The accepted and rejected sources of a token.
+    // A token is accepted from a private file, and rejected from a world-readable file and from the command
+    // line.
     let open = file(&cluster, "open.token", &admin, 0o644);
     refused(&pontoon(&at[0], &[], &["--token-file", &open, "status"]), &format!("chmod 600 {open}"));
     refused(&pontoon(&at[0], &[], &["--token", &admin, "status"]), "not for the command line");

@@ -69,7 +69,7 @@ async fn only_a_full_keyspace_rejects_writes_until_space_is_freed() {
         assert_eq!(alarms(&cluster, i, true).await, [nospace]);
         assert_eq!(alarms(&cluster, i, false).await, [0; 0], "another keyspace has nothing to do with it");
         let mut kv = cluster.kv(i).await;
-        // The alarm also rejects small puts, on every store.
+        // While the NOSPACE alarm is raised, every store rejects even small puts.
         let small = PutRequest { key: "s".into(), ..PutRequest::default() };
         assert_no_space(kv.put(to_tenant(small.clone())).await);
         let txn = TxnRequest {

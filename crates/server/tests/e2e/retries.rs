@@ -83,8 +83,8 @@ pub(crate) fn once(key: &str) -> TxnRequest {
     TxnRequest { compare: vec![compare], success, failure }
 }
 
-/// Makes the call while responses are dropped, waits until another store shows its effect, runs the test's action, and returns
-/// the call's result.
+/// Sends a write while the proxy drops responses, waits until another store shows its effect, runs the test's
+/// action, and returns the write's result.
 async fn lose_one(
     cluster: &Cluster,
     keyspace: &Keyspace,
@@ -134,7 +134,7 @@ async fn a_write_whose_response_is_lost_is_executed_once() {
         Client::new(config).expect("a client").default_keyspace()
     };
 
-    // The same store serves the retry.
+    // The store whose response was lost also serves the client's retry.
     let keyspace = client(std::slice::from_ref(&proxy.address));
     keyspace.put("first", "of all").await.expect("written");
     for round in 0..4 {
@@ -154,7 +154,8 @@ async fn a_write_whose_response_is_lost_is_executed_once() {
     .await;
     assert_eq!(keyspace.session().remote.as_deref(), Some(&*cluster.endpoint(1)));
 
-    // All stores still have the response after a restart. The first store is already dead; this call reaps it.
+    // After a restart, all stores still have the saved response for retries of the write. The first store is
+    // already dead; this call reaps its process.
     cluster.kill(0);
     cluster.kill(1);
     cluster.kill(2);

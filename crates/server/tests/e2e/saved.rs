@@ -95,7 +95,7 @@ async fn a_saved_keyspace_can_be_restored_into_a_new_one() {
         .await;
     }
 
-    // A corrupt file creates nothing, and neither does a file in another format.
+    // Restoring a corrupt file creates no keyspace, and neither does restoring a file in another format.
     let bytes = std::fs::read(file).expect("the file");
     let damaged = cluster.beside("damaged");
     for (what, change) in [("checksum is wrong", bytes.len() / 2), ("checksum is wrong", bytes.len() - 1)] {
@@ -113,7 +113,7 @@ async fn a_saved_keyspace_can_be_restored_into_a_new_one() {
     assert!(code == Some(1) && err.contains("truncated"), "{err}");
     let (_, out, _) = pontoon(&cluster, &["keyspace", "list"]);
     assert!(out.contains("copy") && !out.contains("broken"), "{out}");
-    // An existing keyspace of that name is left unchanged.
+    // A restore under the name of an existing keyspace fails, and leaves that keyspace unchanged.
     let (code, _, err) = pontoon(&cluster, &["keyspace", "restore", "copy", "--from", file]);
     assert_eq!(code, Some(1), "{err}");
     assert_eq!(hash(&cluster, 0, "copy").await, saved);

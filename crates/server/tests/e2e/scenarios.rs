@@ -326,7 +326,7 @@ async fn disruptive_server_with_the_old_term_and_outdated_log() {
     cluster.put(0, "w/x", "1").await;
     agreed(&cluster).await;
     cluster.kill(2);
-    // The other stores advance to a later term and a longer log.
+    // While store 2 is down, leadership transfers advance the other stores to a later term and a longer log.
     for i in [0, 1, 0] {
         retry("leadership moves", || async {
             match pontoon_at(&cluster, i, &["take-leadership", "default"]) {
@@ -411,7 +411,7 @@ async fn torture(n: usize) {
         cluster.restart(*victim);
         load.progress(10).await;
     }
-    // A restarted store immediately knows the stores that it knew before.
+    // A restarted store immediately knows its peers, so no store was ever refused as unknown.
     for store in &there {
         assert!(!cluster.log(*store).contains("REFUSAL_UNKNOWN_STORE"), "{}", cluster.log(*store));
     }
@@ -493,7 +493,7 @@ async fn stays_disconnected(cluster: &Cluster, i: usize) {
         if now == DISCONNECTED { Ok(()) } else { Err(now.to_string()) }
     })
     .await;
-    // Keep checking for several election timeouts.
+    // Check that the store keeps reporting that it is disconnected, for several election timeouts.
     for _ in 0..40 {
         assert_eq!(status(), DISCONNECTED, "no flicker");
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -505,11 +505,12 @@ async fn follower_disconnect_from_cluster_and_initial_status_should_be_disconnec
     let mut cluster = Cluster::start(3, &[]);
     let leader = cluster.leader(&[0, 1, 2]).await;
     let followers: Vec<_> = (0..3).filter(|i| *i != leader).collect();
-    // Kill the leader last.
+    // Kill one follower and then the leader, which leaves the other follower alone.
     cluster.kill(followers[1]);
     cluster.kill(leader);
     stays_disconnected(&cluster, followers[0]).await;
-    // Stop all stores and start one. It must never report that it is connected.
+    // Stop the last store too, and restart it alone. It must never report that it is connected to the
+    // cluster.
     cluster.kill(followers[0]);
     cluster.spawn(followers[0]);
     cluster.wait_ready(followers[0]);

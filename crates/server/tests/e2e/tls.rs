@@ -137,7 +137,7 @@ async fn only_certificates_of_the_authority_are_served_and_bound_ones_for_their_
     let mallory = Authority::new("theirs").issue(files.directory.path(), "mallory", &[]);
     let refused = pontoon(&cluster, 0, &files, Some(&mallory), &["status"]);
     assert_eq!(refused.status.code(), Some(1), "{}", text(&refused.stderr));
-    // The store logs the reason.
+    // The store logs why it rejected the certificate from the other CA.
     wait_for(&cluster, 0, "UnknownIssuer");
 
     // A certificate that is bound to a keyspace is valid for that keyspace, whichever store has its replica.
@@ -336,7 +336,7 @@ async fn the_forwarding_secret_is_created_despite_crashes() {
             assert!(start.elapsed() < PATIENCE, "nobody came by {point}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        // The crash point is armed on the other stores too.
+        // Kill the surviving stores, because the crash point is armed on them too.
         for i in 0..3 {
             if cluster.runs(i) {
                 cluster.kill(i);
@@ -396,7 +396,7 @@ async fn certificates_are_renewed_at_run_time_and_an_unknown_peer_cannot_connect
     }
     let mut kv = client(&cluster, &files, &renewed, "localhost").await;
     kv.put(PutRequest { key: b"k".to_vec().into(), ..PutRequest::default() }).await.expect("a quorum");
-    // New peer connections use the new files too.
+    // New peer connections use the renewed certificate files too.
     cluster.kill(1);
     cluster.spawn(1);
     cluster.wait_ready(1);
@@ -435,7 +435,7 @@ async fn stores_join_leave_and_are_kicked_where_everything_asks_for_certificates
     let log = cluster.log(3);
     assert!(log.contains("UnknownIssuer") || log.contains("UnknownCA"), "it says why:\n{log}");
     cluster.kill(3);
-    // Then start it without certificates, so that it uses plaintext while its peers use TLS.
+    // Then start the joining store without certificates, so that it uses plaintext while its peers use TLS.
     cluster.extra_mut().clear();
     cluster.spawn_prepared(3);
     let start = Instant::now();
@@ -449,7 +449,7 @@ async fn stores_join_leave_and_are_kicked_where_everything_asks_for_certificates
     assert!(!listed.contains("n4"), "nobody was let in: {listed}");
     cluster.spawn_prepared(3);
     cluster.wait_ready(3);
-    // Join with flags.
+    // Another store joins through the flags of `serve`, without a prepared data directory.
     cluster.add(4);
     cluster.spawn_joining(4, &[3]);
     cluster.wait_ready(4);

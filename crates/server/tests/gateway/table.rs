@@ -86,7 +86,7 @@ fn settle(value: &mut Value, hidden: &[String]) {
     }
 }
 
-/// Formats a response as in the table.
+/// Formats a response as it is recorded in `answers.txt`.
 pub(crate) fn shown(case: &Case, answer: &Answer) -> String {
     let lines = answer.body();
     let lines = lines.lines().map(|line| match serde_json::from_str::<Value>(line) {

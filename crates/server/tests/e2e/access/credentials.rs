@@ -98,7 +98,8 @@ async fn start(
     stays_open: bool,
 ) -> JoinHandle<(bool, Result<(), Status>)> {
     let (message, (begun, has_begun)) = (request(method), oneshot::channel());
-    // The body is first polled after the headers were queued.
+    // The request body is first polled after the headers were queued, so that poll signals that the call has
+    // begun.
     let message = futures_util::stream::once(async move {
         let _ = begun.send(());
         let _ = go.wait_for(|go| *go).await;

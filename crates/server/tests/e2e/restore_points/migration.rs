@@ -220,7 +220,8 @@ async fn an_export_renews_a_lease_while_it_catches_up() {
     });
     let session = PutRequest { key: "session".into(), lease: 7, ..PutRequest::default() };
     cluster.kv(0).await.put(session).await.expect("writes");
-    // This backlog arrives in one response, and takes longer to export than the lease lives.
+    // The export receives these puts in one watch response, and replaying them takes longer than the lease's
+    // TTL.
     for n in 0..110 {
         cluster.put(0, "k", &n.to_string()).await;
     }

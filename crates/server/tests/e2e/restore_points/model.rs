@@ -193,7 +193,7 @@ async fn random_histories_restore_whatever_the_bucket_does() {
     until_listed(&cli, &url, "doomed", doomed.revision()).await;
     let (before_deletion, deleted_in, imported_in) =
         (now(), 1 + random.below(ROUNDS - 1), random.below(ROUNDS));
-    // The import stays unfinished for some rounds, which must not block restores of the others.
+    // The import stays unfinished for some rounds, which must not block restores of the other keyspaces.
     Import::start(&cli, "imported", &etcd.endpoint(0), &[]).until_it_says("follows from");
     // Each restore point is a time and, for each keyspace, the revision that was uploaded by then and the
     // revision that was committed by then.

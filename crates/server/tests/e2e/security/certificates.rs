@@ -109,7 +109,7 @@ async fn an_issued_certificate_serves_its_keyspace_until_it_is_revoked() {
     for store in 0..2 {
         let channel = scene.accepted(store, &files(&dir), "").await;
         assert_eq!(put(&channel, "default").await.expect_err("bound").code(), Code::PermissionDenied);
-        // An etcd client gets etcd's format, although only its certificate names the keyspace.
+        // An etcd client gets a snapshot in etcd's format, although only its certificate names the keyspace.
         let snapshot = MaintenanceClient::new(channel.clone()).snapshot(SnapshotRequest::default()).await;
         let first = snapshot.expect("a stream").into_inner().message().await.expect("bytes").expect("bytes");
         assert_eq!(first.blob[16..20], 0xED0C_DAED_u32.to_le_bytes(), "the magic number of bbolt");
@@ -225,7 +225,7 @@ async fn a_restore_keeps_certificates_cas_and_revocations() {
     other.admin.run(&["keyspace", "clone", "tenant", "staging"]);
     assert_eq!(other.listed("staging"), ["client leaked revoked"]);
 
-    // A backup from before a revocation does not undo it.
+    // Restoring a backup from before a certificate's revocation does not undo the revocation.
     scene.admin.run(&["keyspace", "certificates", "revoke", "tenant", &late_id]);
     scene.admin.run(&["keyspace", "restore", "earlier", "--from", text(&file)]);
     assert!(scene.listed("earlier").contains(&"client late revoked".to_owned()));

@@ -93,7 +93,7 @@ async fn init_sets_up_a_cluster_that_is_secure_from_its_first_start() {
     assert!(admin.run(&["keyspace", "describe", "limited", "--output=json"]).contains("4194304"));
     assert!(["default", "plain", "limited"].iter().all(|name| is_closed(&admin, name)));
     admin.record("AddOperator", "admin", "Ok").await;
-    // A store's certificate has the same CA, but is not a valid login.
+    // A store's certificate has the same CA as the admin's, but is not a valid login.
     let mut other = admin.clone();
     other.flags.extend(["cert=store.pem", "key=store.key"].map(|flag| {
         let (flag, file) = flag.split_once('=').expect("a file");

@@ -75,7 +75,7 @@ async fn the_author_is_the_verified_client_through_any_store() {
         at(i, &owner).run(&["put", "a/k", "1", "--keyspace=shop"]);
         at(i, &admin).run(&["del", "a/k", "--keyspace=shop"]);
         expected.extend([json!([null, "olga", "store"]), json!([null, "ann", "store"])]);
-        // No header changes or hides the identity.
+        // No request header changes or hides the identity that is recorded as a write's author.
         let claimed = format!("616e6e0a.{}.{}", now_ms() / 1000 + 100, "0".repeat(64));
         for (name, value) in [
             ("user-agent", "plain"),

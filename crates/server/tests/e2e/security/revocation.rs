@@ -65,7 +65,8 @@ impl Held {
         if let Some(message) = unsent.take_if(|_| sent == Sent::Message) {
             messages.try_send(message).expect("room");
         }
-        // The body is first polled after the headers were queued.
+        // The request body is first polled after the headers were queued, so that poll signals that the call
+        // has begun.
         let (begun, has_begun) = oneshot::channel();
         let signal = futures_util::stream::once(async move { begun.send(()) }).filter_map(|_| None);
         let request = cli.request(signal.chain(ReceiverStream::new(queued)), keyspace);

@@ -24,7 +24,7 @@ use super::member::{Member, is_available, snapshot_tool};
 use super::put;
 use crate::restore_points::text;
 
-/// A value of this size fills a leaf.
+/// A value of this size fills one leaf page of a bbolt file.
 const LEAF_VALUE_BYTES: usize = 3000;
 /// The most leaf pages of key revisions that fit under one level of branch pages, and under two. A branch
 /// page has room for 123 children. When it is full, its last child moves to the next branch page.
@@ -33,7 +33,7 @@ const TWO_LEVELS_MAX: usize = 123 * 122 + 1;
 /// The number of leases that the test revokes: more than fit in one leaf page.
 const LEASES_REVOKED: usize = 150;
 
-/// The contents of a file.
+/// The contents of a generated etcd snapshot file: its keys, leases and roles.
 #[derive(Clone, Copy, Debug, Default)]
 struct Shape {
     /// The number of keys, each with its own revision. One more revision overwrites the last key with an empty value.
@@ -41,7 +41,8 @@ struct Shape {
     value_bytes: usize,
     leases: usize,
     roles: usize,
-    /// Long names give branches with few children, and so deep trees.
+    /// The length of each role's name. Long names give bbolt branch pages with few children, and so deep
+    /// trees.
     role_name_bytes: usize,
 }
 
@@ -155,7 +156,7 @@ fn all_shapes() -> Vec<Shape> {
     shapes.extend(boundaries(Shape::small_keys, 1..=4));
     shapes.extend(boundaries(Shape::large_values, 1..=10));
     shapes.push(Shape::large_values(1536 << 10));
-    // In the bucket of leases, a branch page has room for 170 leaves.
+    // In bbolt's bucket of leases, a branch page has room for 170 leaves.
     shapes.extend([1..=4, 170..=173].into_iter().flat_map(|pages| boundaries(Shape::leases, pages)));
     // Long role names give trees with up to three branch levels, and branch pages that need overflow pages
     // themselves.
